@@ -2,10 +2,18 @@
 
 // Runs statements on the caller's connection, without importing its driver.
 //
-// A write must be queued in the same tick as its transaction check. Otherwise a ROLLBACK could get
-// in between, as when another promise in a `Promise.all` rejects, and the write would autocommit.
+// Each write is conditional on a transaction check that the server runs just before it. The driver's
+// own status is stale while a ROLLBACK is queued, as when another promise in a `Promise.all` rejects.
+// The check and the write are queued in the same tick, so that no statement can get in between.
 
 const { describe } = require('../event')
+
+const JSON_COLUMNS = ['headers', 'payload']
+
+// SAVEPOINT fails outside a transaction. Nothing is written under it, so it takes no transaction id.
+const POSTGRES_CHECK = 'SAVEPOINT toa_outbox; RELEASE toa_outbox; SET LOCAL toa_outbox.in_transaction = on'
+const POSTGRES_IN_TRANSACTION = "current_setting('toa_outbox.in_transaction', true) = 'on'"
+const NO_ACTIVE_SQL_TRANSACTION = '25P01'
 
 class PostgresTable {
   dialect = 'postgres'
@@ -17,21 +25,22 @@ class PostgresTable {
   }
 
   async query(statement, values = []) {
+    const [sql, bound] = bindAsAscii(statement, values, "convert_from(decode(?, 'base64'), 'UTF8')")
     let number = 0
-    const text = statement.replaceAll('?', () => `$${++number}`)
-    const { rows, rowCount } = await this.source.query({ text, values, rowMode: 'array' })
+    const text = sql.replaceAll('?', () => `$${++number}`)
+    const { rows, rowCount } = await this.source.query({ text, values: bound, rowMode: 'array' })
     return { rows, count: rowCount }
   }
 
   /** Returns false if the value of column `unique` is taken. The transaction stays usable. */
   async insert(row, unique) {
-    const values = Object.values(row)
-    const insert = `INSERT INTO ${this.quoted} (${Object.keys(row)}) SELECT ${values.map(() => '?')}`
-    if (!unique) return (await this.#write(insert, values)).count > 0
+    const [columns, values] = [Object.keys(row), Object.values(row)]
+    const marks = columns.map((column) => (JSON_COLUMNS.includes(column) ? 'CAST(? AS json)' : '?'))
+    const insert = `INSERT INTO ${this.quoted} (${columns}) SELECT ${marks} WHERE ${POSTGRES_IN_TRANSACTION}`
+    if (!unique) return this.#write(insert, values)
     // With ON CONFLICT alone, the trigger would use up a sequence number for a duplicate.
     const absent = `NOT EXISTS (SELECT 1 FROM ${this.quoted} WHERE ${unique} = ?)`
-    const { count } = await this.#write(`${insert} WHERE ${absent} ON CONFLICT (${unique}) DO NOTHING`, [...values, row[unique]])
-    return count > 0
+    return this.#write(`${insert} AND ${absent} ON CONFLICT (${unique}) DO NOTHING`, [...values, row[unique]])
   }
 
   /** Returns false if the event's id is taken. */
@@ -41,21 +50,24 @@ class PostgresTable {
 
   /** Deletes the event if it matches `condition`. Returns true if it did. */
   async deleteEvent(id, condition) {
-    return (await this.#write(`DELETE FROM ${this.quoted} WHERE event_id = ? AND ${condition}`, [id])).count > 0
+    return this.#write(`DELETE FROM ${this.quoted} WHERE ${POSTGRES_IN_TRANSACTION} AND event_id = ? AND ${condition}`, [id])
   }
 
   async #write(statement, values) {
-    // In a failed transaction ('E'), the server reports the error.
-    if (!['T', 'E'].includes(this.source.getTransactionStatus?.())) throw noTransactionError()
-    return this.query(statement, values)
+    if (!this.source.getTransactionStatus) throw noTransactionError()
+    const [check, write] = await Promise.allSettled([this.source.query(POSTGRES_CHECK), this.query(statement, values)])
+    const error = check.reason ?? write.reason
+    if (error) throw error.code === NO_ACTIVE_SQL_TRANSACTION ? noTransactionError() : error
+    return write.value.count > 0
   }
 }
 
-// mysql2 does not track the transaction status, so each write is conditional on this variable.
-const IN_TRANSACTION = '@toa_outbox_in_transaction'
+const MYSQL_IN_TRANSACTION = '@toa_outbox_in_transaction'
 // Outside a transaction, the savepoint is discarded and releasing it fails, so ROW_COUNT() is -1.
 // A write cannot call that function itself, because MySQL may evaluate it only once, on prepare.
-const CHECK_TRANSACTION = ['SAVEPOINT toa_outbox', 'RELEASE SAVEPOINT toa_outbox', `SET ${IN_TRANSACTION} = (ROW_COUNT() = 0)`]
+// With autocommit off, a write after a rollback would start a transaction that the next BEGIN commits.
+const MYSQL_CHECK = ['SAVEPOINT toa_outbox', 'RELEASE SAVEPOINT toa_outbox', `SET ${MYSQL_IN_TRANSACTION} = (ROW_COUNT() = 0 AND @@autocommit)`]
+const SERVER_STATUS_AUTOCOMMIT = 2
 // The result of a lookup stays on the server, so that the write can be queued in the same tick.
 const FOUND_ID = '@toa_outbox_found_id'
 
@@ -68,26 +80,27 @@ class MysqlTable {
     this.quoted = name.replace(/\w+/g, '`$&`')
   }
 
-  async query(sql, values) {
+  async query(statement, values = []) {
+    const [sql, bound] = bindAsAscii(statement, values, 'CONVERT(from_base64(?) USING utf8mb4)')
     // Bind values on the server, because client-side escaping is wrong with NO_BACKSLASH_ESCAPES.
-    const [result] = await this.source[values ? 'execute' : 'query']({ sql, rowsAsArray: true }, values)
+    const [result] = await this.source[bound.length ? 'execute' : 'query']({ sql, rowsAsArray: true }, bound)
     return { rows: result, count: result.affectedRows, status: result.serverStatus }
   }
 
   /** Returns false for a duplicate. The row's first column must be NOT NULL. */
   async insert(row) {
-    return this.#insertIf(IN_TRANSACTION, row)
+    return this.#insertIf(MYSQL_IN_TRANSACTION, row)
   }
 
   async insertEventOnce(row) {
     // A duplicate key error keeps locks that block other inserts, so look first.
-    const [, isInserted] = await Promise.all([this.#find(row.event_id), this.#insertIf(`${IN_TRANSACTION} AND ${FOUND_ID} IS NULL`, row)])
+    const [, isInserted] = await Promise.all([this.#find(row.event_id), this.#insertIf(`${MYSQL_IN_TRANSACTION} AND ${FOUND_ID} IS NULL`, row)])
     return isInserted
   }
 
   async deleteEvent(id, condition) {
     // Deleting a missing event id would lock the gap, and block other inserts.
-    const statement = `DELETE FROM ${this.quoted} WHERE ${IN_TRANSACTION} AND id = ${FOUND_ID} AND ${condition}`
+    const statement = `DELETE FROM ${this.quoted} WHERE ${MYSQL_IN_TRANSACTION} AND id = ${FOUND_ID} AND ${condition}`
     const [, isDeleted] = await Promise.all([this.#find(id, condition), this.#write(statement)])
     return isDeleted
   }
@@ -114,12 +127,27 @@ class MysqlTable {
 
   async #write(statement, values) {
     if (this.source.getConnection) throw noTransactionError()
-    const queued = [...CHECK_TRANSACTION.map((check) => this.query(check)), this.query(statement, values)]
+    const queued = [...MYSQL_CHECK.map((check) => this.query(check)), this.query(statement, values)]
     const results = await Promise.allSettled(queued)
+    const savepoint = results[0].value
+    if (savepoint && !(savepoint.status & SERVER_STATUS_AUTOCOMMIT)) throw autocommitOffError()
     const error = results.find(({ reason }) => reason)?.reason
     if (error) throw error.code === 'ER_SP_DOES_NOT_EXIST' ? noTransactionError() : error
     return results.at(-1).value.count > 0
   }
+}
+
+/**
+ * Returns the statement and its values, with non-ASCII text in base64, which the server reverses
+ * with `decode`. Otherwise the connection's character set could alter the text.
+ */
+function bindAsAscii(statement, values, decode) {
+  const isEncoded = values.map((value) => typeof value === 'string' && /[^\0-\x7f]/.test(value))
+  let position = 0
+  return [
+    statement.replaceAll('?', () => (isEncoded[position++] ? decode : '?')),
+    values.map((value, index) => (isEncoded[index] ? Buffer.from(value).toString('base64') : value)),
+  ]
 }
 
 /** Returns a table on a connection or pool. Statements use `?` placeholders. */
@@ -135,7 +163,11 @@ function openTable(source, name) {
 }
 
 function noTransactionError() {
-  return new TypeError('The first argument must be a connection in a transaction, not a pool or an idle connection. Await BEGIN first')
+  return new TypeError('The first argument must be a connection in a transaction, not a pool or an idle connection. Call this between BEGIN and COMMIT or ROLLBACK')
+}
+
+function autocommitOffError() {
+  return new TypeError('The connection has autocommit off, so a write could outlive its transaction. Run SET autocommit = 1 after connecting, and use BEGIN')
 }
 
 /** PostgreSQL rejects NUL, and UTF-8 cannot encode lone surrogates. */

@@ -34,12 +34,14 @@ async function cancel(connection, id, { table = 'outbox', ...rest } = {}) {
 
 async function readEvent(outbox, id) {
   const isMysql = outbox.dialect === 'mysql'
-  // The cast keeps the drivers from parsing the payload.
-  const select = `SELECT name, msg_key, CAST(payload AS ${isMysql ? 'char' : 'text'}), not_before FROM ${outbox.quoted} WHERE event_id = ?`
+  // Read bytes, which the connection's character set cannot alter.
+  const toBytes = (column) => (isMysql ? `CAST(${column} AS binary)` : `encode(convert_to(${column}::text, 'UTF8'), 'hex')`)
+  const toText = (bytes) => bytes && (isMysql ? bytes : Buffer.from(bytes, 'hex')).toString()
+  const select = `SELECT ${['name', 'msg_key', 'payload'].map(toBytes)}, not_before FROM ${outbox.quoted} WHERE event_id = ?`
   let { rows } = await outbox.query(select, [id])
   // On MySQL, only a locking read sees an insert or a cancellation after the transaction's snapshot.
   if (isMysql && rows[0]?.[3] !== null) rows = (await outbox.query(`${select} LOCK IN SHARE MODE`, [id])).rows
-  return rows.map(([name, key, payload]) => [name, key, JSON.parse(payload)])[0]
+  return rows.map(([name, key, payload]) => [toText(name), toText(key), JSON.parse(toText(payload))])[0]
 }
 
 function buildRow({ name, payload, key, headers, id, notBefore, ...rest }, integrity) {

@@ -10,6 +10,15 @@ async function query(statement) {
   return isMysql ? (await pool.query({ sql: statement, rowsAsArray: true }))[0] : (await pool.query({ text: statement, rowMode: 'array' })).rows
 }
 
+/** Returns a connection outside the pool, which is closed when the test ends. */
+async function connect(t, options) {
+  const connection = await (isMysql
+    ? require('mysql2/promise').createConnection({ uri: url, ...options })
+    : new (require('pg').Client)({ connectionString: url, ...options }).connect())
+  t.after(() => connection.end())
+  return connection
+}
+
 async function transaction(work, end = 'COMMIT') {
   const connection = await (isMysql ? pool.getConnection() : pool.connect())
   await connection.query('BEGIN')
@@ -21,4 +30,4 @@ async function transaction(work, end = 'COMMIT') {
   }
 }
 
-module.exports = { isMysql, pool, query, transaction, url }
+module.exports = { connect, isMysql, pool, query, transaction, url }

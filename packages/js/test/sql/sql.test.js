@@ -1,19 +1,28 @@
 'use strict'
 
 const assert = require('node:assert/strict')
+const { createHash } = require('node:crypto')
 const { readFileSync } = require('node:fs')
 const { after, beforeEach, test } = require('node:test')
 const { inspect } = require('node:util')
 const { propagation } = require('@opentelemetry/api')
 
 const { cancel, emit, IdTaken, Inbox, MissingId } = require('toa-outbox/sql')
-const { isMysql, pool, query, transaction, url } = require('./drivers')
+const { connect, isMysql, pool, query, transaction, url } = require('./drivers')
 
 const message = { row: 'r/1', label: 'placed', component: 'shop.orders' }
 const committed = async (column = 'event_id') => (await query(`SELECT concat(${column}) FROM outbox ORDER BY id`)).flat()
 const nested = (depth) => JSON.parse(`${'['.repeat(depth)}1${']'.repeat(depth)}`)
 const inSeconds = (seconds) => new Date(Date.now() + seconds * 1000)
+const startWrites = (db) => [emit(db, { name: 'placed' }), emit(db, { name: 'placed', id: 'b' }), cancel(db, 'a'), inbox.claim(db, 'billing', message)]
+const scheduleEvent = () => transaction((db) => emit(db, { name: 'due', id: 'a', notBefore: inSeconds(1000) }))
 let inbox
+
+async function assertRefused(writes, error = /TypeError: .* must be a connection in a transaction/) {
+  await Promise.all(writes.map((write) => assert.rejects(write, error)))
+  assert.deepEqual(await committed(), ['a'])
+  assert.deepEqual(await query('SELECT * FROM inbox'), [])
+}
 
 beforeEach(async () => {
   inbox = await Inbox.open(pool)
@@ -63,13 +72,90 @@ test('pools and idle connections are refused', async () => {
 })
 
 test('a rollback does not overtake calls in progress', async () => {
-  await transaction((db) => emit(db, { name: 'due', id: 'a', notBefore: inSeconds(80) }))
-  const start = (db) => [emit(db, { name: 'placed' }), emit(db, { name: 'placed', id: 'b' }), cancel(db, 'a'), inbox.claim(db, 'billing', message)]
-  await transaction((db) => Promise.allSettled([...start(db), db.query('ROLLBACK'), db.query('BEGIN')]))
-  await transaction((db) => Promise.allSettled([...start(db), db.query('ROLLBACK')]))
+  await scheduleEvent()
+  await transaction((db) => Promise.allSettled([...startWrites(db), db.query('ROLLBACK'), db.query('BEGIN')]))
+  await transaction((db) => Promise.allSettled([...startWrites(db), db.query('ROLLBACK')]))
   assert.deepEqual(await committed(), ['a'])
   assert.deepEqual(await query('SELECT * FROM inbox'), [])
 })
+
+for (const pipeline of isMysql ? [false] : [false, true]) {
+  const options = pipeline ? { pipeline } : {}
+  const mode = pipeline ? ' in pipeline mode' : ''
+
+  test(`writes behind a queued rollback are refused${mode}`, async (t) => {
+    const db = await connect(t, options)
+    await scheduleEvent()
+    await db.query('BEGIN')
+    await emit(db, { name: 'placed' })
+    const [read, rollback] = [db.query('SELECT 1'), db.query('ROLLBACK')]
+    await read
+    await assertRefused(startWrites(db))
+    await rollback
+  })
+
+  test(`writes between a queued BEGIN and COMMIT succeed${mode}`, async (t) => {
+    const db = await connect(t, options)
+    await scheduleEvent()
+    const [, id, ...results] = await Promise.all([db.query('BEGIN'), ...startWrites(db), db.query('COMMIT')])
+    assert.deepEqual(results.slice(0, 3), ['b', 'cancelled', true])
+    assert.deepEqual(await committed(), [id, 'b'])
+  })
+}
+
+test('the transaction check creates no subtransaction id', { skip: isMysql }, async () => {
+  await transaction(async (db) => {
+    await emit(db, { name: 'placed' })
+    assert.equal((await db.query('SELECT 1 FROM outbox WHERE xmin = pg_current_xact_id()::xid')).rowCount, 1)
+  })
+})
+
+test('writes after a deadlock are refused', { skip: !isMysql }, async (t) => {
+  const connections = [await connect(t), await connect(t)]
+  await scheduleEvent()
+  const lock = (db, key) => emit(db, { name: 'placed', key })
+  for (const [key, db] of connections.entries()) await db.query('BEGIN').then(() => lock(db, key))
+  const results = await Promise.allSettled(connections.map((db, key) => lock(db, 1 - key)))
+  const victim = results.findIndex(({ reason }) => reason?.code === 'ER_LOCK_DEADLOCK')
+  await connections[1 - victim].query('ROLLBACK')
+  await assertRefused(startWrites(connections[victim]))
+})
+
+test('a connection with autocommit off is refused', { skip: !isMysql }, async (t) => {
+  const db = await connect(t)
+  await scheduleEvent()
+  for (const statement of ["SET autocommit = 0, sql_mode = ''", 'BEGIN']) await db.query(statement)
+  // The next user's BEGIN commits whatever was written after the rollback.
+  const [rollback, writes, begin] = [db.query('ROLLBACK'), startWrites(db), db.query('BEGIN')]
+  await Promise.allSettled([rollback, ...writes, begin])
+  await assertRefused(writes, /TypeError: .*autocommit/)
+})
+
+const ENCODINGS = isMysql
+  ? ['utf8', 'latin1'].flatMap((charset) => ['DEFAULT', "''"].map((mode) => [{ charset }, `SET sql_mode = ${mode}`]))
+  : [[{}, 'SET client_encoding = LATIN1']]
+
+for (const [options, setup] of ENCODINGS) {
+  test(`text is unchanged with ${inspect(options)} and ${setup}`, async (t) => {
+    const db = await connect(t, options)
+    const [text, similar] = ['Привет🙂é', 'Привет🙃é']
+    const event = { name: text, payload: text, key: text, headers: { [text]: text }, id: text }
+    for (const statement of [setup, 'BEGIN']) await db.query(statement)
+    for (const _ of [1, 2]) await emit(db, event, { integrity: true })
+    for (const field of ['name', 'payload', 'key']) await assert.rejects(emit(db, { ...event, [field]: similar }), IdTaken)
+    await emit(db, { ...event, id: similar, notBefore: inSeconds(1000) })
+    assert.equal(await cancel(db, similar), 'cancelled')
+    const claims = []
+    for (const row of [text, similar, text]) claims.push(await inbox.claim(db, 'billing', { row, label: 'placed' }))
+    assert.deepEqual(claims, [true, true, false])
+    await db.query('COMMIT')
+
+    const content = [text, text, JSON.stringify(event.headers), `"${text}"`]
+    const digest = createHash('sha256').update(content.join('\n')).digest('hex')
+    assert.deepEqual(await committed('name, msg_key, headers, payload, digest, event_id'), [[...content, digest, text].join('')])
+    assert.deepEqual((await query('SELECT message_key FROM inbox ORDER BY 1')).flat(), [`billing//placed/${text}`, `billing//placed/${similar}`])
+  })
+}
 
 test('invalid input leaves the transaction usable', async () => {
   const unstorable = ['a\0', '\ud800']

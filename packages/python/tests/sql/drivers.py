@@ -11,18 +11,17 @@ URL = os.environ["TOA_OUTBOX_STORE"]
 DIALECT = urlsplit(URL).scheme
 
 
-def connect(autocommit=False):
+def connect(autocommit=False, **options):
     url = urlsplit(URL)
     if DIALECT == "postgres":
         import psycopg
 
-        return psycopg.connect(URL, autocommit=autocommit)
+        return psycopg.connect(URL, autocommit=autocommit, **options)
     if DIALECT == "mysql":
         import pymysql
 
-        return pymysql.connect(
-            host=url.hostname, port=url.port, user=url.username, database=url.path[1:], autocommit=autocommit
-        )
+        address = {"host": url.hostname, "port": url.port, "user": url.username, "database": url.path[1:]}
+        return pymysql.connect(**address, autocommit=autocommit, **options)
     import sqlite3
 
     return sqlite3.connect(url.path, isolation_level=None if autocommit else "", check_same_thread=False)

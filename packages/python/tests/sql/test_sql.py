@@ -1,8 +1,11 @@
 import asyncio
+import hashlib
 import json
 import re
+import sys
 import unittest
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from uuid import UUID
@@ -123,6 +126,84 @@ class Sql(unittest.TestCase):
         self.assertEqual(UUID(emit(self.admin, "placed")).version, 7)
         run(self.admin, "ROLLBACK")
         self.assert_refused(RuntimeError, self.admin)
+
+    @unittest.skipUnless(DIALECT == "postgres", "threads can share a psycopg connection")
+    def test_rollback_just_before_the_write(self):
+        class RolledBack(self.db.cursor_factory):
+            def execute(cursor, statement, *values):
+                if statement.startswith(("INSERT", "DELETE")):
+                    cursor.connection.rollback()
+                return super().execute(statement, *values)
+
+        emit(self.db, "due", id="a", not_before=datetime.now(timezone.utc) + timedelta(days=1))
+        self.db.commit()
+        for autocommit in True, False:
+            shared = self.connect(autocommit=autocommit, cursor_factory=RolledBack)
+            for call, *arguments in (emit, "placed"), (cancel, "a"), (self.inbox.claim, "billing", MESSAGE):
+                run(shared, "BEGIN")
+                self.assertRaisesRegex(RuntimeError, "not in a transaction", call, shared, *arguments)
+                shared.commit()
+        self.assertEqual(self.committed(), [("a",)])
+        self.assertEqual(run(self.admin, "SELECT * FROM inbox"), [])
+
+    @unittest.skipUnless(DIALECT == "postgres", "uses psycopg")
+    def test_pipeline_mode_is_refused_before_the_write(self):
+        with self.admin.pipeline():
+            run(self.admin, "SET application_name = 'pipeline'")
+            self.assertRaises(RuntimeError, emit, self.admin, "placed")
+        self.assertEqual(self.committed(), [])
+
+    @unittest.skipUnless(DIALECT == "postgres", "uses asyncpg")
+    def test_driver_that_missed_a_rollback_is_refused(self):
+        async def main():
+            engine = create_async_engine(URL.replace("postgres", "postgresql+asyncpg", 1))
+            async with engine.connect() as connection:
+                await connection.exec_driver_sql("ROLLBACK")
+                await connection.run_sync(lambda source: self.assert_refused(RuntimeError, source))
+            await engine.dispose()
+
+        asyncio.run(main())
+
+    @unittest.skipUnless(DIALECT == "sqlite", "tests SQLite's automatic rollback")
+    def test_writes_after_an_automatic_rollback_are_refused(self):
+        connections = [self.connect(autocommit=True)]
+        if sys.version_info >= (3, 12):
+            self.db.autocommit = False
+            connections.append(self.db)
+        for connection in connections:
+            if not connection.in_transaction:
+                run(connection, "BEGIN")
+            with self.assertRaises(connection.IntegrityError):
+                run(connection, "INSERT OR ROLLBACK INTO inbox (message_key) VALUES (NULL)")
+            self.assert_refused(RuntimeError, connection)
+
+    @unittest.skipIf(DIALECT == "sqlite", "SQLite has no connection encoding")
+    def test_text_is_unchanged_in_any_connection_encoding(self):
+        encodings = [{"client_encoding": "LATIN1"}]
+        if DIALECT == "mysql":
+            modes = "STRICT_ALL_TABLES", "ANSI_QUOTES"
+            encodings = [{"charset": charset, "sql_mode": mode} for charset in ("utf8mb3", "latin1") for mode in modes]
+        text, similar = "Привет🙂é", "Привет🙃é"
+        event = {"name": text, "payload": text, "key": text, "headers": {text: text}, "id": text}
+        content = text, text, f'{{"{text}":"{text}"}}', f'"{text}"'
+        digest = hashlib.sha256("\n".join(content).encode()).hexdigest()
+        for options in encodings:
+            with self.subTest(**options), closing(connect(**options)) as db:
+                for table in "outbox", "inbox":
+                    run(self.admin, f"DELETE FROM {table}")
+                for _ in range(2):
+                    emit(db, **event, integrity=True)
+                for field in "name", "payload", "key":
+                    self.assertRaises(IdTaken, emit, db, **{**event, field: similar})
+                emit(db, "due", id=similar, not_before=datetime.now(timezone.utc) + timedelta(days=1))
+                self.assertIs(cancel(db, similar), Cancellation.CANCELLED)
+                claims = [self.inbox.claim(db, "c", {"row": row, "label": "l"}) for row in (text, similar, text)]
+                self.assertEqual(claims, [True, True, False])
+                db.commit()
+                columns = "name, msg_key, concat(headers), concat(payload), digest, event_id"
+                self.assertEqual(self.committed(columns), [(*content, digest, text)])
+                keys = run(self.admin, "SELECT message_key FROM inbox ORDER BY 1")
+                self.assertEqual(keys, [(f"c//l/{text}",), (f"c//l/{similar}",)])
 
     def test_duplicate_committed_after_the_first_read(self):
         run(self.db, "SELECT * FROM outbox")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import inspect
 import itertools
 import re
@@ -25,6 +26,19 @@ _NOW = {
     "sqlite": "(CAST(round((julianday('now') - 2440587.5) * 86400000) AS integer))",
 }
 
+# The connection's character set could alter non-ASCII text, so that is sent in base64.
+_DECODE = {
+    "postgres": "convert_from(decode(?, 'base64'), 'UTF8')",
+    "mysql": "CONVERT(from_base64(?) USING utf8mb4)",
+}
+
+# This setting ends with the transaction. A write that is conditional on it cannot autocommit, even
+# if the driver's status is stale, or another thread or task rolls back in between.
+_MARK_TRANSACTION = "SELECT set_config('toa_outbox.in_transaction', 'on', true)"
+_IS_MARKED = "current_setting('toa_outbox.in_transaction', true) = 'on'"
+
+_JSON_COLUMNS = ("headers", "payload")
+
 _ER_DUP_ENTRY = 1062
 _ER_SP_DOES_NOT_EXIST = 1305
 
@@ -46,9 +60,12 @@ class Table:
         self.quoted = ".".join(quote + part + quote for part in name.split("."))
         self.now = _NOW[self.dialect]
 
-    def require_transaction(self, action: str) -> None:
-        if self._would_autocommit():
-            raise RuntimeError(f"Cannot {action}: the connection is in autocommit mode. Begin a transaction first.")
+    def require_transaction(self) -> None:
+        """Must precede `insert` and `delete`. On PostgreSQL, they complete the check."""
+        if self.dialect == "postgres":
+            self.write(_MARK_TRANSACTION)
+        elif self._would_autocommit():
+            raise _no_transaction()
 
     def _would_autocommit(self) -> bool:
         dbapi = driver = self._connection
@@ -56,12 +73,24 @@ class Table:
             # These differ for async drivers, which SQLAlchemy wraps in a DB-API adapter.
             dbapi, driver = dbapi.connection.dbapi_connection, dbapi.connection.driver_connection
         if self.dialect == "sqlite":
-            autocommit = driver.isolation_level is None or getattr(driver, "autocommit", None) is True
-            return autocommit and not driver.in_transaction
-        if self.dialect == "postgres":
-            return dbapi.autocommit and not (hasattr(driver, "info") and driver.info.transaction_status)
-        if not (driver.get_autocommit() if hasattr(driver, "get_autocommit") else driver.autocommit):
+            # aiosqlite keeps the sqlite3 connection in `_conn`.
+            mode = getattr(getattr(driver, "_conn", driver), "autocommit", None)
+            if mode is False:
+                # This mode does not begin another transaction after SQLite rolls back on an error.
+                return not driver.in_transaction
+            is_autocommit = mode is True or driver.isolation_level is None
+        else:
+            is_autocommit = driver.get_autocommit() if hasattr(driver, "get_autocommit") else driver.autocommit
+        if not is_autocommit:
             return False
+        if dbapi is not driver:
+            raise RuntimeError(
+                "An async MySQL or SQLite connection must not be in autocommit mode, even after BEGIN, because "
+                "another task could roll back just before the write. Use the driver's default isolation level, "
+                "or autocommit=False."
+            )
+        if self.dialect == "sqlite":
+            return not driver.in_transaction
         # Not every driver reports the status. Outside a transaction, MySQL discards the savepoint.
         with ignore_mysql_error(_ER_SP_DOES_NOT_EXIST):
             self.query("SAVEPOINT toa_outbox")
@@ -84,17 +113,34 @@ class Table:
 
     def insert(self, row: Mapping[str, object], unique: str | None = None) -> bool:
         """Returns False if the value of column `unique` is taken. The transaction stays usable."""
-        insert, marks = f"INSERT INTO {self.quoted} ({', '.join(row)})", ", ".join("?" * len(row))
-        if unique and self.dialect != "mysql":
-            # With ON CONFLICT alone, the trigger would use up a sequence number for a duplicate.
-            absent = f"NOT EXISTS (SELECT 1 FROM {self.quoted} WHERE {unique} = ?)"
-            statement = f"{insert} SELECT {marks} WHERE {absent} ON CONFLICT ({unique}) DO NOTHING"
-            return self.write(statement, *row.values(), row[unique]) > 0
-        with ignore_mysql_error(_ER_DUP_ENTRY):
-            return self.write(f"{insert} VALUES ({marks})", *row.values()) > 0
-        return False
+        insert, values = f"INSERT INTO {self.quoted} ({', '.join(row)})", [*row.values()]
+        is_postgres = self.dialect == "postgres"
+        marks = ", ".join("CAST(? AS json)" if is_postgres and column in _JSON_COLUMNS else "?" for column in row)
+        if self.dialect == "mysql":
+            with ignore_mysql_error(_ER_DUP_ENTRY):
+                return self.write(f"{insert} VALUES ({marks})", *values) > 0
+            return False
+        if not unique:
+            return self._write_where(f"{insert} SELECT {marks}", "true", *values)
+        # With ON CONFLICT alone, the trigger would use up a sequence number for a duplicate.
+        absent = f"NOT EXISTS (SELECT 1 FROM {self.quoted} WHERE {unique} = ?) ON CONFLICT ({unique}) DO NOTHING"
+        return self._write_where(f"{insert} SELECT {marks}", absent, *values, row[unique])
+
+    def delete(self, condition: str, *values: object) -> bool:
+        """Returns True if a row matched."""
+        return self._write_where(f"DELETE FROM {self.quoted}", condition, *values)
+
+    def _write_where(self, statement: str, condition: str, *values: object) -> bool:
+        if self.dialect != "postgres":
+            return self.write(f"{statement} WHERE {condition}", *values) > 0
+        is_written = self.write(f"{statement} WHERE {_IS_MARKED} AND {condition}", *values) > 0
+        if not is_written and not self.query(f"SELECT 1 WHERE {_IS_MARKED}"):
+            raise _no_transaction()
+        return is_written
 
     def _execute(self, statement: str, values: tuple[object, ...]) -> Any:
+        if self.dialect in _DECODE:
+            statement, values = _bind_as_ascii(statement, values, _DECODE[self.dialect])
         if self._is_sqlalchemy:
             from sqlalchemy import text
 
@@ -104,6 +150,23 @@ class Table:
         cursor = self._connection.cursor()
         cursor.execute(statement if self.dialect == "sqlite" else statement.replace("?", "%s"), values)
         return cursor
+
+
+def _bind_as_ascii(statement: str, values: tuple[object, ...], decode: str) -> tuple[str, tuple[object, ...]]:
+    """Encodes the non-ASCII values in base64, and replaces their placeholders with `decode`."""
+    marks, bound = [], []
+    for value in values:
+        is_encoded = isinstance(value, str) and not value.isascii()
+        marks.append(decode if is_encoded else "?")
+        bound.append(base64.b64encode(str(value).encode()).decode() if is_encoded else value)
+    return re.sub(r"\?", lambda _: marks.pop(0), statement), tuple(bound)
+
+
+def _no_transaction() -> RuntimeError:
+    return RuntimeError(
+        "The connection is not in a transaction, so the write could not be rolled back. Turn autocommit off "
+        "or begin a transaction, and do not end it before the call returns."
+    )
 
 
 def _resolve(source: Any) -> tuple[Any, str]:

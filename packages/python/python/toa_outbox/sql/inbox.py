@@ -85,14 +85,14 @@ class Inbox:
 
         Raises:
             MissingId: The message has no id or label to deduplicate by.
-            RuntimeError: The connection is in autocommit mode and not in a transaction.
+            RuntimeError: The connection is not in a transaction.
             ValueError: The consumer name is invalid, or the key cannot be stored.
         """
         key = record_id(consumer, message)
         if not is_storable(key) or len(key.encode()) > _MAX_KEY_BYTES:
             raise ValueError(f"The inbox key must be at most {_MAX_KEY_BYTES} bytes, without NUL or surrogates.")
         inbox = Table(connection, self.table)
-        inbox.require_transaction("claim message")
+        inbox.require_transaction()
         return inbox.insert({"message_key": key}, unique="message_key")
 
     def prune(self, connection: Any, *, keep_days: float = 30) -> int:

@@ -19,6 +19,13 @@ _MAX_DEPTH = 100
 _MAX_IDENTIFIER_BYTES = 255
 _EPOCH = datetime.fromtimestamp(0, timezone.utc)
 
+# Reads a column as UTF-8 bytes if the connection has a character set, which could alter text.
+_SELECT_TEXT = {
+    "postgres": "convert_to(CAST({} AS text), 'UTF8')",
+    "mysql": "CAST({} AS binary)",
+    "sqlite": "{}",
+}
+
 
 def emit(
     connection: Any,
@@ -51,7 +58,7 @@ def emit(
 
     Raises:
         IdTaken: A different event has this `id`. The transaction can continue.
-        RuntimeError: The connection is in autocommit mode and not in a transaction.
+        RuntimeError: The connection is not in a transaction.
         TypeError: `connection` is not supported, or an `await` is missing.
         ValueError: An argument is invalid. No statement was run.
     """
@@ -72,7 +79,7 @@ def emit(
     row["event_id"] = event_id
 
     outbox = Table(connection, table)
-    outbox.require_transaction("emit event")
+    outbox.require_transaction()
     # On MySQL, a failed insert keeps locks that block other inserts, so look first.
     stored = _read_event(outbox, event_id) if id is not None and outbox.dialect == "mysql" else None
     # Try twice, because retention can delete the conflicting row before it is read.
@@ -97,11 +104,11 @@ def cancel(connection: Any, id: str | UUID, *, table: str = "outbox") -> Cancell
         `MAY_BE_DELIVERED` if it is due, not scheduled or unknown.
 
     Raises:
-        RuntimeError: The connection is in autocommit mode and not in a transaction.
+        RuntimeError: The connection is not in a transaction.
         ValueError: An argument is invalid.
     """
     event_id, outbox = _identifier(id, "An event id"), Table(connection, table)
-    outbox.require_transaction("cancel event")
+    outbox.require_transaction()
     is_early = f"state + 0 = 0 AND not_before > {outbox.now}"  # `+ 0` rules out the indexes on state
     column, value = "event_id", event_id
     if outbox.dialect == "mysql":
@@ -110,20 +117,24 @@ def cancel(connection: Any, id: str | UUID, *, table: str = "outbox") -> Cancell
         if not rows:
             return Cancellation.MAY_BE_DELIVERED
         column, value = "id", rows[0][0]
-    deleted = outbox.write(f"DELETE FROM {outbox.quoted} WHERE {column} = ? AND {is_early}", value)
+    deleted = outbox.delete(f"{column} = ? AND {is_early}", value)
     return Cancellation.CANCELLED if deleted else Cancellation.MAY_BE_DELIVERED
 
 
 def _read_event(outbox: Table, event_id: str, *, is_duplicate: bool = False) -> str | None:
-    payload = "payload" if outbox.dialect == "mysql" else "CAST(payload AS text)"
+    columns = ", ".join(_SELECT_TEXT[outbox.dialect].format(column) for column in ("name", "msg_key", "payload"))
     # On MySQL, only a locking read sees a row that committed after the transaction's snapshot.
     lock = " LOCK IN SHARE MODE" if is_duplicate and outbox.dialect == "mysql" else ""
-    select = f"SELECT name, msg_key, {payload}, not_before FROM {outbox.quoted} WHERE event_id = ?"
+    select = f"SELECT {columns}, not_before FROM {outbox.quoted} WHERE event_id = ?"
     rows = outbox.query(select + lock, event_id)
     if rows and rows[0][3] is not None and not is_duplicate:
         # The event may have been cancelled since the snapshot.
         return _read_event(outbox, event_id, is_duplicate=True)
-    return _canonical(*rows[0][:3]) if rows else None
+    return _canonical(*map(_to_text, rows[0][:3])) if rows else None
+
+
+def _to_text(value: Any) -> Any:
+    return str(value, "utf-8") if isinstance(value, (bytes, bytearray, memoryview)) else value
 
 
 def _canonical(name: str, key: str | None, payload: str) -> str:
