@@ -1,3 +1,4 @@
+@rabbitmq
 Feature: AMQP
   The exchanges, message properties and body encodings that a RabbitMQ consumer sees.
 

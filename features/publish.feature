@@ -108,6 +108,7 @@ Feature: Publish
   @mongodb
   Rule: A label that fails to render does not delay other labels
 
+    @rabbitmq
     Scenario Outline: A label whose <part> <fault>
       Given a label "priced" whose <part> <fault>
       When the pot "blue" is created

@@ -18,7 +18,7 @@ Feature: Recovery
       And nothing else arrives
 
     # Only an entity change can have several labels.
-    @mongodb
+    @mongodb @rabbitmq
     Scenario: Only outstanding routes are delivered
       Given a label "sync"
       And a crashed writer's row for the pot "blue", with only "amqp/sync" outstanding
@@ -131,7 +131,7 @@ Feature: Recovery
       Then there are 0 rows
 
     # A table cannot hold such an id.
-    @mongodb
+    @mongodb @rabbitmq
     Scenario: A row whose id is too long for AMQP stays outstanding and delays no other row
       Given a crashed writer's row for the pot "wordy", with an id of 256 characters
       And a crashed writer's row for the pot "brief", with an id of 255 characters
@@ -140,7 +140,7 @@ Feature: Recovery
       And the row of the pot "wordy" has only amqp/created outstanding
       And nothing else arrives
 
-    @sql
+    @sql @rabbitmq
     Scenario: The longest id that the table allows fits in an AMQP message
       Given a crashed writer's row for the pot "brief", with an id of 255 characters
       When the service starts
@@ -155,6 +155,7 @@ Feature: Recovery
 
   Rule: The pump retries a failed first send
 
+    @rabbitmq
     Scenario: Rows written during a broker outage are delivered after it ends
       Given the service is running
       And the broker is down

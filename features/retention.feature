@@ -17,7 +17,7 @@ Feature: Retention
     And the row of the pot "broken" is unchanged
 
   # Only an entity change can have several labels.
-  @mongodb
+  @mongodb @rabbitmq
   Scenario: A partially delivered row does not expire
     Given a retention of 1 s
     And a label "priced" whose payload fails

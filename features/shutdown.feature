@@ -25,6 +25,7 @@ Feature: Shutdown
     When the service starts again
     Then "created" arrives exactly once for each of the 200 pots
 
+  @rabbitmq
   Scenario: Rows written during a broker outage are delivered after a restart
     Given the service is running
     And the broker is down
@@ -35,6 +36,7 @@ Feature: Shutdown
     And the service starts again
     Then "created" arrives exactly once for each of the 3 pots
 
+  @rabbitmq
   Scenario: An unresponsive broker delays shutdown only until the timeout
     Given a shutdown timeout of 500 ms
     And a poll interval of 2000 ms
@@ -57,6 +59,7 @@ Feature: Shutdown
     When the service starts again
     Then "created" arrives for the pot "blue"
 
+  @rabbitmq
   Scenario: A second shutdown returns the same report
     Given a shutdown timeout of 500 ms
     And a poll interval of 2000 ms
@@ -76,7 +79,7 @@ Feature: Shutdown
     And every row is marked published
 
   # Labels apply only to entity changes.
-  @mongodb
+  @mongodb @rabbitmq
   Scenario: A label that failed to render is retried after a restart
     Given a label "priced" whose payload fails
     When the pot "blue" is created

@@ -8,6 +8,7 @@ Feature: Sinks
 
   Rule: Each sink receives the labels it subscribes to
 
+    @rabbitmq
     Scenario: A sink works alongside the broker
       Given a consumer of every label
       And a sink "search" subscribed to "tea.pots.*"
@@ -44,6 +45,7 @@ Feature: Sinks
       Then the sink "search" accepts "created" for each of the 300 pots once
       And every row is marked published
 
+    @rabbitmq
     Scenario: A sink receives rows during a broker outage
       Given the broker is down
       And a sink "search" subscribed to "tea.pots.*"
@@ -131,6 +133,7 @@ Feature: Sinks
 
   Rule: Invalid sink configuration is rejected at startup
 
+    @rabbitmq
     Scenario Outline: <case> is rejected
       Given a sink "<name>" subscribed to "<patterns>"
       And a sink "search" subscribed to "tea.pots.*"

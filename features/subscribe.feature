@@ -30,7 +30,7 @@ Feature: Subscribe
     And the subscription receives "created" for the pot "blue"
 
   # Only a change stream shows a row as it was inserted.
-  @mongodb
+  @mongodb @rabbitmq
   Scenario: Rows inserted with the matching label already delivered are ignored
     When a subscription to "tea.pots.*" starts
     And a published row is restored for the pot "old"
@@ -38,6 +38,7 @@ Feature: Subscribe
     And the pot "blue" is created
     Then the subscription receives "created" for the pot "blue"
 
+  @rabbitmq
   Scenario: A broker outage does not affect subscriptions
     Given the broker is down
     When a subscription to "tea.pots.*" starts

@@ -16,7 +16,7 @@ Feature: Write
       And nothing else arrives
 
     # The document format and the gap are specific to MongoDB.
-    @mongodb
+    @mongodb @rabbitmq
     Scenario: A new row has the documented fields
       Given the service is running
       And the broker stops responding
@@ -268,6 +268,7 @@ Feature: Write
 
   Rule: No operation waits for the broker
 
+    @rabbitmq
     Scenario Outline: A broker that <fault> delays no commit
       Given the broker <fault>
       When the pot "blue" is created
@@ -282,6 +283,7 @@ Feature: Write
 
   Rule: The backlog limit rejects new writes
 
+    @rabbitmq
     Scenario: A write over the limit is rejected, and existing rows are still published
       Given the broker is down
       And a backlog limit of 2 rows
@@ -320,7 +322,7 @@ Feature: Write
   Rule: Events are published only if they are consumed
 
     # Labels apply only to entity changes.
-    @mongodb
+    @mongodb @rabbitmq
     Scenario: Only consumed labels are published
       Given only the label created is consumed
       When the pot "blue" is created
@@ -345,6 +347,7 @@ Feature: Write
       Then there is 1 row
       And nothing else arrives
 
+    @rabbitmq
     Scenario: Consuming an undeclared label is an error
       Given only the label creatd is consumed
       When the service starts, expecting an error
@@ -372,6 +375,7 @@ Feature: Write
       Then "created" has arrived for the pot "blue"
       And there is no outbox
 
+    @rabbitmq
     Scenario: The operation waits for the broker
       Given the broker is down
       When the pot "blue" is being created
@@ -381,6 +385,7 @@ Feature: Write
       Then the operation completes
       And "created" has arrived for the pot "blue"
 
+    @rabbitmq
     Scenario: The operation fails if the broker stays down
       Given the broker is down
       And a transaction timeout of 300 ms

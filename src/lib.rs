@@ -83,13 +83,6 @@ mod sink;
 mod store;
 mod telemetry;
 
-/// Test fixtures shared with the integration tests, which refer to this crate as `toa_outbox`.
-#[cfg(test)]
-#[path = "../tests/support/mod.rs"]
-mod support;
-#[cfg(test)]
-extern crate self as toa_outbox;
-
 #[cfg(feature = "sql")]
 pub use client::sql::{SqlDatabase, SqlInbox, SqlOutbox};
 pub use client::{

@@ -1,17 +1,13 @@
 //! A trace continues from the write to the handler, even if another process delivers the message.
 
-#[path = "support/mod.rs"]
-mod support;
-
 use std::time::Duration;
 
 use mongodb::Client;
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData};
+use test_support::{eventually, servers, state, unique};
 use toa_outbox::{Component, Event, Outbox, Settings};
 use tracing::Instrument;
 use tracing_subscriber::layer::SubscriberExt;
-
-use crate::support::{eventually, servers, state, unique};
 
 /// Opens one instance of the service. With `defer`, it writes rows but does not deliver them.
 async fn open(namespace: &str, defer: bool) -> Outbox {

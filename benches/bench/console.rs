@@ -7,6 +7,7 @@ use std::{
 };
 
 use bson::{DateTime, Document, doc};
+use test_support::{eventually, ports, state};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -19,7 +20,6 @@ use crate::{
     fixture::{BenchDb, Fixture, TIMEOUT, row},
     report::{Goal, Metric, Samples},
     sidecar::Launch,
-    support::{eventually, ports, state},
 };
 
 const PAGES: [&str; 20] = [

@@ -14,12 +14,12 @@ use std::{
 use bson::{Document, doc};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use test_support::{eventually, peak_memory};
 
 use crate::{
     env_text,
     fixture::{BenchDb, Fixture, TIMEOUT, state},
     progress::Progress,
-    support::{eventually, peak_memory},
 };
 
 /// The JARs that `install.sh debezium` installs if a JDK is available.

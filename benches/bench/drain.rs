@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bson::doc;
+use test_support::eventually;
 
 use crate::{
     Scale, debezium, env_text,
@@ -10,7 +11,6 @@ use crate::{
     raw::{self, Target},
     report::{Goal, Metric, Samples},
     sidecar::Launch,
-    support::eventually,
 };
 
 /// Something that drains a backlog to RabbitMQ.

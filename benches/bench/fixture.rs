@@ -5,12 +5,10 @@ use std::time::Duration;
 use bson::{Binary, Document, doc, spec::BinarySubtype};
 use lapin::{Channel, options::*, types::FieldTable};
 use mongodb::{Collection, Database, options::CollectionOptions, options::WriteConcern};
+use test_support::{Rabbit, ReplicaSet, state, unique};
 use uuid::Uuid;
 
-use crate::{
-    env_text,
-    support::{Rabbit, ReplicaSet, state, unique},
-};
+use crate::env_text;
 
 /// Upper bound on any wait in a benchmark.
 pub const TIMEOUT: Duration = Duration::from_secs(300);
@@ -224,5 +222,5 @@ pub fn row() -> Document {
 
 /// Returns the cumulative CPU time of this process.
 pub fn own_cpu_time() -> Duration {
-    crate::support::cpu_time(std::process::id())
+    test_support::cpu_time(std::process::id())
 }

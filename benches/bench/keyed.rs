@@ -3,6 +3,7 @@
 use std::cell::Cell;
 
 use bson::doc;
+use test_support::eventually;
 
 use crate::{
     Scale,
@@ -10,7 +11,6 @@ use crate::{
     progress::Progress,
     report::{Goal, Metric},
     sidecar::Launch,
-    support::eventually,
 };
 
 pub async fn run(size: &Scale) -> Vec<Metric> {

@@ -16,6 +16,7 @@ use futures::StreamExt;
 use hdrhistogram::Histogram;
 use lapin::options::*;
 use mongodb::Collection;
+use test_support::unique;
 use toa_outbox::{Event, Outbox, Settings};
 use tokio::sync::mpsc;
 
@@ -25,7 +26,6 @@ use crate::{
     raw,
     report::{Goal, Metric},
     sidecar::Launch,
-    support::unique,
     write,
 };
 

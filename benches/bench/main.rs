@@ -8,9 +8,6 @@
 //! persistent, and go to a durable fanout exchange with one durable queue. Each benchmark starts
 //! new servers.
 
-#[path = "../../tests/support/mod.rs"]
-mod support;
-
 mod components;
 mod console;
 mod debezium;

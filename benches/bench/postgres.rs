@@ -9,6 +9,10 @@ mod table;
 use std::{collections::HashMap, time::Instant};
 
 use futures::future::try_join_all;
+use test_support::{
+    Rabbit,
+    sql::{Engine, SqlServer},
+};
 
 use crate::{
     Scale, debezium,
@@ -18,10 +22,6 @@ use crate::{
     raw::Target,
     report::{Goal, Metric},
     sidecar::Launch,
-    support::{
-        Rabbit,
-        sql::{Engine, SqlServer},
-    },
 };
 use connector::Connector;
 use table::Table;

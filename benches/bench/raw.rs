@@ -7,12 +7,12 @@ use futures::{Stream, StreamExt, channel::mpsc, stream};
 use lapin::{
     BasicProperties, Channel, PublisherConfirm, options::BasicPublishOptions, types::FieldTable,
 };
+use test_support::unique;
 use uuid::Uuid;
 
 use crate::{
     fixture::{BenchDb, Fixture, row, state},
     progress::Progress,
-    support::unique,
 };
 
 /// Maximum number of unconfirmed messages. A larger window does not improve throughput.

@@ -5,13 +5,14 @@
 
 use std::{collections::HashMap, time::Duration};
 
+use test_support::{ShardedCluster, unique};
+
 use crate::{
     Scale,
     fixture::Fixture,
     live::{Latencies, consume, insert, next},
     report::Metric,
     sidecar::Launch,
-    support::{ShardedCluster, unique},
 };
 
 /// Not a divisor of the poll interval, so that commits fall on all its phases.

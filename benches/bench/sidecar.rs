@@ -12,12 +12,12 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::NamedTempFile;
+use test_support::{cpu_time, eventually, memory, peak_memory};
 
 use crate::{
     env_text,
     fixture::{BenchDb, Fixture, TIMEOUT},
     progress::Progress,
-    support::{cpu_time, eventually, memory, peak_memory},
 };
 
 /// Enables only the log lines that are parsed, because logging affects the measurement.

@@ -17,6 +17,7 @@ use axum::{
     http::{HeaderMap, StatusCode},
     routing::post,
 };
+use test_support::{eventually, state};
 use tokio::{net::TcpListener, task::AbortHandle};
 
 use crate::{
@@ -26,7 +27,6 @@ use crate::{
     raw,
     report::{Goal, Metric},
     sidecar::{Launch, Sidecar},
-    support::{eventually, state},
 };
 
 /// Number of chunks the rows are written in. Each chunk yields one sample.

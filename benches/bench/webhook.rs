@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use axum::{Router, body::Bytes, http::StatusCode, routing::post};
 use rustls::{ClientConfig, RootCertStore, crypto::aws_lc_rs};
+use test_support::state;
 use tokio::{net::TcpListener, task::JoinSet};
 
 use crate::{
@@ -17,7 +18,6 @@ use crate::{
     raw,
     report::{Goal, Metric},
     sidecar::Launch,
-    support::state,
 };
 
 /// The default `concurrency` of a webhook sink.

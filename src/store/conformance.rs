@@ -1,11 +1,10 @@
-//! The contract of the storage interface, tested on the store that `STORE` selects:
+//! The contract of the storage interface, tested on every store:
 //!
 //! ```sh
-//! STORE=postgres cargo test --lib conformance
+//! cargo test --lib conformance -- --include-ignored
 //! ```
 //!
-//! The values are `mongodb` (the default), `postgres`, `mysql`, `mariadb` and `sqlite`. `SEED`
-//! repeats a random sequence. The server must share the test's clock.
+//! `SEED` repeats a random sequence. The server must share the test's clock.
 
 mod cursors;
 mod fixture;
@@ -18,6 +17,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bson::{Bson, DateTime, Document, RawDocument, doc};
 use futures::{TryStreamExt, future::join_all};
+use test_support::{eventually, store_test};
 
 use super::{
     BATCH_SIZE, InitOptions, RowCursor, Store, StoreOptions,
@@ -39,7 +39,6 @@ use crate::{
             SkipCause, Transition,
         },
     },
-    support::eventually,
 };
 use fixture::{Fixture, NewRow, keyed, row, scheduled};
 

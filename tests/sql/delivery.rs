@@ -2,12 +2,11 @@
 
 use aws_lc_rs::digest::{SHA256, digest};
 use sqlx::{AssertSqlSafe, Executor};
+use test_support::store_test;
 
-use crate::{
-    fixture::{Fixture, count, engine, insert_into, now_millis, wait_count},
-    support::sql::Engine,
-};
+use crate::fixture::{Fixture, count, engine, insert_into, now_millis, wait_count};
 
+#[store_test(sql)]
 #[tokio::test]
 async fn plain_insert_is_delivered_and_then_expires() {
     let fixture = Fixture::new().await;
@@ -45,6 +44,7 @@ async fn plain_insert_is_delivered_and_then_expires() {
     assert!(sidecar.stop().await.success());
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn payload_is_delivered_verbatim() {
     let unchanged = [
@@ -98,6 +98,7 @@ async fn payload_is_delivered_verbatim() {
     }
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn malformed_rows_are_reported_and_block_nothing() {
     let mut fixture = Fixture::new().await;
@@ -139,12 +140,10 @@ async fn malformed_rows_are_reported_and_block_nothing() {
     );
 }
 
+#[store_test(postgres, mysql, mariadb)]
 #[tokio::test]
 async fn late_commit_with_lower_id_is_delivered() {
     // SQLite has one writer at a time, so it commits in id order.
-    if engine() == Engine::Sqlite {
-        return;
-    }
     let mut fixture = Fixture::new().await;
     fixture.add_sink("commit", "order = 'commit'");
     fixture.add_sink("audit", "order = 'audit'");
@@ -166,6 +165,7 @@ async fn late_commit_with_lower_id_is_delivered() {
     }
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn scheduled_row_waits_until_due() {
     let mut fixture = Fixture::new().await;

@@ -4,13 +4,12 @@ use std::{fs, process::Stdio, time::Duration};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use test_support::{eventually, http_get, ports};
 use tokio::{
     io::{AsyncBufReadExt, BufReader, Lines},
     process::{Child, ChildStdout, Command},
     time::timeout,
 };
-
-use crate::support::{eventually, http_get, ports, sql::Engine};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -22,11 +21,8 @@ struct Demo {
 }
 
 impl Demo {
-    /// Starts the demo amid settings that it must ignore. Returns `None` on other stores.
-    fn start(args: &[&str]) -> Option<Self> {
-        if Engine::from_env().is_some_and(|engine| engine != Engine::Sqlite) {
-            return None;
-        }
+    /// Starts the demo amid settings that it must ignore.
+    fn start(args: &[&str]) -> Self {
         let dir = TempDir::new().unwrap();
         fs::write(dir.path().join("toa-outbox.toml"), "invalid").unwrap();
         let mut child = Command::new(env!("CARGO_BIN_EXE_toa-outbox"))
@@ -42,7 +38,7 @@ impl Demo {
             .spawn()
             .unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        Some(Self { child, lines, dir })
+        Self { child, lines, dir }
     }
 
     /// Returns the rest of the next line that starts with `prefix`.
@@ -71,9 +67,7 @@ impl Demo {
 #[tokio::test]
 async fn delivers_exactly_the_committed_events() {
     let port = ports::allocate(1).to_string();
-    let Some(mut demo) = Demo::start(&["--events", "20", "--listen", &port]) else {
-        return;
-    };
+    let mut demo = Demo::start(&["--events", "20", "--listen", &port]);
     assert_eq!(
         demo.read("Console: ").await,
         format!("http://127.0.0.1:{port}/")
@@ -86,9 +80,7 @@ async fn delivers_exactly_the_committed_events() {
 
 #[tokio::test]
 async fn serves_console_and_drains_on_interrupt() {
-    let Some(mut demo) = Demo::start(&[]) else {
-        return;
-    };
+    let mut demo = Demo::start(&[]);
     let address = demo.read("Console: http://").await.replace('/', "");
     demo.read("committed 20,").await;
     eventually(TIMEOUT, "the console shows the outbox", async || {

@@ -1,17 +1,17 @@
 //! Open transactions, unusual database settings and malformed input.
 
 use sqlx::{AssertSqlSafe, Executor};
+use test_support::{TIMEOUT, eventually, sql::Engine, store_test};
 
 use crate::{
     errors::switch_user,
     fixture::{Fixture, count, engine, fresh_database, insert_into, now_millis, wait_count},
-    process::TIMEOUT,
-    support::{eventually, sql::Engine},
 };
 
 const FAST: &[(&str, &str)] = &[("INTERVAL", "200ms"), ("HEARTBEAT", "1000")];
 
 /// If the relay sent the old event, it would record that delivery on the new one.
+#[store_test(sql)]
 #[tokio::test]
 async fn event_that_replaces_a_scheduled_one_is_delivered_instead() {
     let fixture = Fixture::new().await;
@@ -52,11 +52,9 @@ async fn event_that_replaces_a_scheduled_one_is_delivered_instead() {
     assert_eq!(labels, ["placed"]);
 }
 
+#[store_test(postgres)]
 #[tokio::test]
 async fn row_level_security_is_reported() {
-    if engine() != Engine::Postgres {
-        return;
-    }
     let mut fixture = Fixture::new().await;
     fixture.insert("hidden").await;
     switch_user(&mut fixture, "SELECT, INSERT, UPDATE, DELETE").await;
@@ -71,11 +69,9 @@ async fn row_level_security_is_reported() {
         .await;
 }
 
+#[store_test(postgres)]
 #[tokio::test]
 async fn init_behind_an_open_transaction_does_not_block_inserts() {
-    if engine() != Engine::Postgres {
-        return;
-    }
     let fixture = Fixture::new().await;
     let database = &fixture.database;
     let mut open = database.pool.begin().await.unwrap();
@@ -96,11 +92,9 @@ async fn init_behind_an_open_transaction_does_not_block_inserts() {
     assert_eq!(count(database, "outbox_keys").await, 0);
 }
 
+#[store_test(postgres)]
 #[tokio::test]
 async fn invalid_byte_in_sql_ascii_database_blocks_only_its_row() {
-    if engine() != Engine::Postgres {
-        return;
-    }
     // The pool is lazy, so the database has no connections yet.
     let (admin, database) = (fresh_database().await, fresh_database().await);
     let name = &database.name;
@@ -122,6 +116,7 @@ async fn invalid_byte_in_sql_ascii_database_blocks_only_its_row() {
     assert_eq!(fixture.distinct("hook"), 2);
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn huge_name_is_not_logged_whole() {
     let fixture = Fixture::new().await;
@@ -134,11 +129,9 @@ async fn huge_name_is_not_logged_whole() {
     assert!(longest < 5000, "a log line has {longest} bytes");
 }
 
+#[store_test(postgres, mysql, mariadb)]
 #[tokio::test]
 async fn password_after_a_misplaced_ampersand_is_not_echoed() {
-    if engine() == Engine::Sqlite {
-        return;
-    }
     let mut fixture = Fixture::empty().await;
     fixture.url += "&password=hunter2";
     for command in ["status", "check", "init", "run"] {
@@ -148,6 +141,7 @@ async fn password_after_a_misplaced_ampersand_is_not_echoed() {
     }
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn check_passes_with_a_running_relay_and_an_empty_outbox() {
     let fixture = Fixture::new().await;

@@ -1,9 +1,8 @@
 //! Each setup mistake gets one error, which names the cause and contains no secret.
 
-use crate::{
-    fixture::{Fixture, component, engine},
-    support::{sql::Engine, unique},
-};
+use test_support::{sql::Engine, store_test, unique};
+
+use crate::fixture::{Fixture, component, engine};
 
 const PASSWORD: &str = "correct-horse";
 
@@ -36,6 +35,7 @@ async fn assert_all_fail(fixture: &Fixture, commands: &[&str], cause: &str) {
     futures::future::join_all(runs).await;
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn missing_table_suggests_init() {
     let mut fixture = Fixture::empty().await;
@@ -49,6 +49,7 @@ async fn missing_table_suggests_init() {
     assert!(fixture.database.rows("events").await.is_err());
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn missing_column_is_named() {
     let mut fixture = Fixture::new().await;
@@ -60,11 +61,9 @@ async fn missing_column_is_named() {
     assert_all_fail(&fixture, &["run", "check", "init"], "digest").await;
 }
 
+#[store_test(postgres, mysql, mariadb)]
 #[tokio::test]
 async fn missing_schema_is_named() {
-    if engine() == Engine::Sqlite {
-        return;
-    }
     let fixture = Fixture::new().await;
     assert_all_fail(
         &fixture,
@@ -79,11 +78,9 @@ async fn missing_schema_is_named() {
     .await;
 }
 
+#[store_test(postgres, mysql, mariadb)]
 #[tokio::test]
 async fn missing_privilege_is_reported() {
-    if engine() == Engine::Sqlite {
-        return;
-    }
     let mut fixture = Fixture::new().await;
     fixture.insert("first").await;
     switch_user(&mut fixture, "SELECT").await;
@@ -101,11 +98,9 @@ async fn missing_privilege_is_reported() {
     assert_eq!(fixture.distinct("hook"), 0);
 }
 
+#[store_test(postgres, mysql, mariadb)]
 #[tokio::test]
 async fn relay_needs_no_ddl_privilege() {
-    if engine() == Engine::Sqlite {
-        return;
-    }
     let mut fixture = Fixture::empty().await;
     fixture.run(&["init", "--ordered"]).await;
     switch_user(&mut fixture, "SELECT, INSERT, UPDATE, DELETE").await;
@@ -118,12 +113,12 @@ async fn relay_needs_no_ddl_privilege() {
     }
 }
 
+#[store_test(postgres, mysql, mariadb)]
 #[tokio::test]
 async fn wrong_password_is_reported() {
     let cause = match engine() {
         Engine::Postgres => "authentication failed",
-        Engine::MySql | Engine::MariaDb => "Access denied",
-        Engine::Sqlite => return,
+        _ => "Access denied",
     };
     let mut fixture = Fixture::new().await;
     switch_user(&mut fixture, "SELECT").await;
@@ -131,6 +126,7 @@ async fn wrong_password_is_reported() {
     assert_all_fail(&fixture, &["run", "check", "status", "init"], cause).await;
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn unreachable_store_is_reported() {
     let mut fixture = Fixture::empty().await;

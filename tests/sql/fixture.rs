@@ -2,19 +2,14 @@
 
 use std::{collections::BTreeSet, process::Stdio};
 
-use serde_json::Value;
+use test_support::{
+    CliOutput, Request, Sidecar, TIMEOUT, WebhookServer, eventually,
+    sql::{Engine, SqlServer, TestDatabase},
+};
 use tokio::{process::Command, time::timeout};
 
-use crate::{
-    process::{Sidecar, TIMEOUT},
-    support::{
-        Request, WebhookServer, eventually,
-        sql::{Engine, SqlServer, TestDatabase},
-    },
-};
-
 pub fn engine() -> Engine {
-    Engine::from_env().unwrap_or(Engine::Sqlite)
+    Engine::current().expect("a SQL store")
 }
 
 pub async fn fresh_database() -> TestDatabase {
@@ -33,21 +28,6 @@ pub fn insert_into(table: &str, id: &str) -> String {
 /// Returns the declaration of a component whose outbox is `table`.
 pub fn component(table: &str) -> String {
     format!("[[component]]\nnamespace = 'tea'\nname = 'pots'\noutbox = '{table}'\n")
-}
-
-#[derive(Debug)]
-pub struct CliOutput {
-    pub code: Option<i32>,
-    pub stdout: String,
-    pub stderr: String,
-}
-
-impl CliOutput {
-    /// Parses stdout as one JSON document per line.
-    pub fn json(&self) -> Vec<Value> {
-        let parse = |line: &str| serde_json::from_str(line).expect(line);
-        self.stdout.lines().map(parse).collect()
-    }
 }
 
 pub struct Fixture {
@@ -114,14 +94,8 @@ impl Fixture {
         let mut command = self.command(args);
         command.env("TOA_OUTBOX_CONFIG", config.path());
         let output = timeout(TIMEOUT, command.output()).await;
-        let output = output
-            .unwrap_or_else(|_| panic!("{args:?} did not exit"))
-            .unwrap();
-        CliOutput {
-            code: output.status.code(),
-            stdout: String::from_utf8(output.stdout).unwrap(),
-            stderr: String::from_utf8(output.stderr).unwrap(),
-        }
+        let output = output.unwrap_or_else(|_| panic!("{args:?} did not exit"));
+        output.unwrap().into()
     }
 
     /// Runs a command that must succeed.

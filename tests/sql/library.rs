@@ -11,14 +11,12 @@ use std::{
 use futures::future::join_all;
 use serde_json::json;
 use sqlx::{Executor, Pool};
+use test_support::{sql::Engine, store_test};
 use toa_outbox::{
     Cancellation, Component, Error, Event, RowId, Settings, SqlDatabase, SqlInbox, SqlOutbox,
 };
 
-use crate::{
-    fixture::{Fixture, count, engine, wait_count},
-    support::sql::Engine,
-};
+use crate::fixture::{Fixture, count, engine, wait_count};
 
 /// Calls a generic function with a new fixture and a pool of the selected engine.
 macro_rules! with_pool {
@@ -41,6 +39,7 @@ fn id(text: &str) -> RowId {
     RowId::Text(text.into())
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn writer_emits_in_the_callers_transaction() {
     async fn test<DB: SqlDatabase>(fixture: &Fixture, pool: Pool<DB>) {
@@ -91,6 +90,7 @@ async fn writer_emits_in_the_callers_transaction() {
     with_pool!(test);
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn cancel_deletes_only_rows_that_are_not_due() {
     async fn test<DB: SqlDatabase>(fixture: &Fixture, pool: Pool<DB>) {
@@ -128,11 +128,9 @@ async fn cancel_deletes_only_rows_that_are_not_due() {
     with_pool!(test);
 }
 
+#[store_test(mysql, mariadb)]
 #[tokio::test]
 async fn emit_sees_a_cancellation_after_its_snapshot() {
-    if !matches!(engine(), Engine::MySql | Engine::MariaDb) {
-        return;
-    }
     let fixture = Fixture::empty().await;
     let pool = sqlx::MySqlPool::connect_lazy(&fixture.url).unwrap();
     let outbox = SqlOutbox::writer(&pool, pots(), Settings::default())
@@ -158,6 +156,7 @@ async fn emit_sees_a_cancellation_after_its_snapshot() {
 }
 
 /// The handler writes, but fails on its first attempt. The row is later replayed.
+#[store_test(sql)]
 #[tokio::test]
 async fn consume_once_applies_effects_once() {
     async fn test<DB: SqlDatabase>(fixture: &Fixture, pool: Pool<DB>)
@@ -202,6 +201,7 @@ async fn consume_once_applies_effects_once() {
     with_pool!(test);
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn inbox_admits_one_of_concurrent_duplicates() {
     async fn test<DB: SqlDatabase>(fixture: &Fixture, pool: Pool<DB>) {

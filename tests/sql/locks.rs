@@ -2,22 +2,17 @@
 
 use rustix::process::Signal;
 use sqlx::{AssertSqlSafe, Executor};
+use test_support::{Reply, TIMEOUT, eventually, store_test};
 
-use crate::{
-    fixture::{Fixture, engine, insert_into},
-    process::TIMEOUT,
-    support::{Reply, eventually, sql::Engine},
-};
+use crate::fixture::{Fixture, insert_into};
 
 /// How often the relay must be caught while it holds row locks.
 const FREEZES: usize = 10;
 
 /// MySQL's shortest lock timeout is a second, so the test freezes the relay to prolong its locks.
+#[store_test(mysql, mariadb)]
 #[tokio::test]
 async fn frozen_relay_does_not_block_inserts() {
-    if !matches!(engine(), Engine::MySql | Engine::MariaDb) {
-        return;
-    }
     let mut fixture = Fixture::empty().await;
     fixture
         .run(&["init", "--ordered", "--retention", "1s"])

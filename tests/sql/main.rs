@@ -1,15 +1,7 @@
-//! Black-box tests of the SQL stores. `STORE` selects the engine, and defaults to SQLite.
-//!
-//! A test that does not apply to the selected engine returns at once.
+//! Black-box tests of the SQL stores. `cargo test` runs them on SQLite. To add a server, run
+//! `cargo test --test sql -- --ignored ::postgres`.
 
-#[path = "../support/mod.rs"]
-mod support;
-
-// This suite uses only part of the module.
-#[allow(dead_code)]
-#[path = "../sidecar/process.rs"]
-mod process;
-
+mod crashes;
 mod delivery;
 mod demo;
 mod edge_cases;

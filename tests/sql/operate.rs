@@ -2,17 +2,14 @@
 
 use std::process::Stdio;
 
+use test_support::{Reply, Sidecar, TIMEOUT, eventually, store_test};
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncWriteExt, BufReader},
     net::TcpStream,
     time::timeout,
 };
 
-use crate::{
-    fixture::{Fixture, now_millis},
-    process::{Sidecar, TIMEOUT},
-    support::{Reply, eventually},
-};
+use crate::fixture::{Fixture, now_millis};
 
 /// Starts a relay, and leaves one row in each state. Each id is `row-` and the state.
 async fn populate() -> (Fixture, Sidecar) {
@@ -62,6 +59,7 @@ async fn read_until(reader: impl AsyncRead + Unpin, text: &str) -> String {
     timeout(TIMEOUT, search).await.expect(text)
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn commands_inspect_and_replay_rows_in_every_state() {
     let (fixture, _sidecar) = populate().await;
@@ -126,6 +124,7 @@ async fn commands_inspect_and_replay_rows_in_every_state() {
     assert!(!check.contains("MongoDB"), "{check}");
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn sink_can_be_paused_resumed_and_removed() {
     let mut fixture = Fixture::new().await;
@@ -169,6 +168,7 @@ async fn sink_can_be_paused_resumed_and_removed() {
     );
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn tail_prints_only_new_rows() {
     let fixture = Fixture::new().await;
@@ -185,6 +185,7 @@ async fn tail_prints_only_new_rows() {
     assert!(line.starts_with("new\t"), "{line}");
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn console_serves_every_page() {
     let (fixture, sidecar) = populate().await;

@@ -6,16 +6,14 @@ use std::time::Duration;
 
 use serde_json::{Deserializer, Value};
 use sqlx::{AssertSqlSafe, Executor};
+use test_support::{
+    Reply, TIMEOUT, eventually,
+    sql::{Engine, SqlServer, TestDatabase},
+    store_test,
+};
 use tokio::time::sleep;
 
-use crate::{
-    fixture::{Fixture, count, engine, insert_into, now_millis},
-    process::TIMEOUT,
-    support::{
-        Reply, eventually,
-        sql::{Engine, SqlServer, TestDatabase},
-    },
-};
+use crate::fixture::{Fixture, count, insert_into, now_millis};
 
 const FINISHED: u32 = 800_000;
 const SCHEDULED: u32 = 100_000;
@@ -175,11 +173,9 @@ async fn run_relay(fixture: &Fixture, server: &SqlServer) -> (Vec<Scan>, Vec<Sca
     )
 }
 
+#[store_test(postgres)]
 #[tokio::test]
 async fn polls_use_indexes_and_inserts_never_wait() {
-    if engine() != Engine::Postgres {
-        return;
-    }
     let server = SqlServer::start_with(Engine::Postgres, &SERVER_OPTIONS).await;
     let mut fixture = Fixture::with_database(server.fresh_database().await).await;
     fixture.run(&["init", "--ordered"]).await;

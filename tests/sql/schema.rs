@@ -1,12 +1,11 @@
 //! Creating, naming and discovering tables.
 
 use sqlx::Row;
+use test_support::{sql::Engine, store_test, unique};
 
-use crate::{
-    fixture::{Fixture, component, count, engine, insert_into, wait_count},
-    support::{sql::Engine, unique},
-};
+use crate::fixture::{Fixture, component, count, engine, insert_into, wait_count};
 
+#[store_test(sql)]
 #[tokio::test]
 async fn printed_schema_works_without_auto_migrate() {
     let mut fixture = Fixture::empty().await;
@@ -34,6 +33,7 @@ async fn printed_schema_works_without_auto_migrate() {
     fixture.run(&["check"]).await;
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn table_names_are_validated() {
     let mut fixture = Fixture::empty().await;
@@ -67,11 +67,9 @@ async fn table_names_are_validated() {
     }
 }
 
+#[store_test(postgres, mysql, mariadb)]
 #[tokio::test]
 async fn outbox_in_another_schema_is_delivered() {
-    if engine() == Engine::Sqlite {
-        return;
-    }
     let fixture = Fixture::empty().await;
     let (database, schema) = (&fixture.database, unique("app"));
     let table = format!("{schema}.outbox");
@@ -94,13 +92,13 @@ async fn outbox_in_another_schema_is_delivered() {
 }
 
 /// With separate registries, each relay would finish rows without the other's sink.
+#[store_test(postgres, mysql, mariadb)]
 #[tokio::test]
 async fn qualified_and_unqualified_names_share_a_registry() {
     let mut fixture = Fixture::empty().await;
     let qualified = match engine() {
         Engine::Postgres => "public.events".into(),
-        Engine::MySql | Engine::MariaDb => format!("{}.events", fixture.database.name),
-        Engine::Sqlite => return,
+        _ => format!("{}.events", fixture.database.name),
     };
     fixture.config += &component(&qualified);
     fixture.run(&["init"]).await;
@@ -124,6 +122,7 @@ async fn qualified_and_unqualified_names_share_a_registry() {
     assert_eq!(fixture.list("--sink hook").await, ["second"]);
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn foreign_table_is_never_modified() {
     let mut fixture = Fixture::empty().await;

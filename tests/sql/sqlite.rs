@@ -3,18 +3,14 @@
 use std::{env, process::Stdio};
 
 use sqlx::{Connection, Executor, SqliteConnection};
+use test_support::{child_test, store_test};
 use tokio::process::Command;
 
-use crate::{
-    fixture::{Fixture, count, engine},
-    support::sql::Engine,
-};
+use crate::fixture::{Fixture, count};
 
+#[store_test(sqlite)]
 #[tokio::test]
 async fn second_relay_is_refused_until_the_first_dies() {
-    if engine() != Engine::Sqlite {
-        return;
-    }
     let mut fixture = Fixture::new().await;
     fixture.insert("first").await;
     let sidecar = fixture.start();
@@ -33,11 +29,9 @@ async fn second_relay_is_refused_until_the_first_dies() {
     fixture.wait_received("hook", "second").await;
 }
 
+#[store_test(sqlite)]
 #[tokio::test]
 async fn second_relay_waits_for_the_first_to_stop() {
-    if engine() != Engine::Sqlite {
-        return;
-    }
     let fixture = Fixture::new().await;
     fixture.insert("first").await;
     let first = fixture.start();
@@ -49,11 +43,9 @@ async fn second_relay_waits_for_the_first_to_stop() {
     fixture.wait_received("hook", "second").await;
 }
 
+#[store_test(sqlite)]
 #[tokio::test]
 async fn size_limit_refuses_new_rows_and_evicts_none() {
-    if engine() != Engine::Sqlite {
-        return;
-    }
     let fixture = Fixture::empty().await;
     let insert_kib = async || {
         let insert = sqlx::query("INSERT INTO outbox (name, payload) VALUES ('placed', ?)");
@@ -84,14 +76,12 @@ async fn size_limit_refuses_new_rows_and_evicts_none() {
 }
 
 /// Each writer is this test in a child process.
+#[store_test(sqlite)]
 #[tokio::test]
 async fn many_processes_write_concurrently() {
     const WRITERS: usize = 8;
     const ROWS: usize = 50;
 
-    if engine() != Engine::Sqlite {
-        return;
-    }
     if let Ok(url) = env::var("WRITER_URL") {
         let mut connection = SqliteConnection::connect(&url).await.unwrap();
         connection
@@ -110,10 +100,10 @@ async fn many_processes_write_concurrently() {
     let sidecar = fixture.start();
     fixture.wait_drained().await;
     let writers = [(); WRITERS].map(|()| {
-        let mut command = Command::new(env::current_exe().unwrap());
-        command
-            .arg("many_processes_write_concurrently")
-            .env("WRITER_URL", &fixture.url);
+        let mut command = Command::from(child_test(
+            "sqlite::many_processes_write_concurrently::sqlite",
+        ));
+        command.env("WRITER_URL", &fixture.url);
         command
             .stdout(Stdio::piped())
             .kill_on_drop(true)

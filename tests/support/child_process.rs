@@ -22,22 +22,12 @@ pub struct ChildProcess {
 
 /// Returns the path of a script in `tests/support`.
 pub fn script_path(name: &str) -> PathBuf {
-    // Search upwards, because the demo package includes this file from a subdirectory.
-    let mut ancestors = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
-    let scripts = ancestors.find_map(|dir| {
-        let scripts = dir.join("tests/support");
-        scripts.is_dir().then_some(scripts)
-    });
-    scripts.expect("a tests/support directory").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(name)
 }
 
 /// Creates a data directory for one server. The supervisor removes it on exit.
 pub fn create_dir() -> PathBuf {
-    // Cargo sets this variable for tests, but not for examples.
-    let parent = option_env!("CARGO_TARGET_TMPDIR").map_or_else(std::env::temp_dir, PathBuf::from);
-    let dir = tempfile::Builder::new()
-        .prefix("server-")
-        .tempdir_in(parent);
+    let dir = tempfile::Builder::new().prefix("server-").tempdir();
     dir.expect("a data directory").keep()
 }
 

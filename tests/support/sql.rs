@@ -1,6 +1,6 @@
 //! Private PostgreSQL, MySQL and MariaDB servers, and SQLite files behind the same interface.
 
-use std::{env, fs, process::Command, time::Duration};
+use std::{cell::Cell, fs, process::Command, time::Duration};
 
 use bson::{Bson, DateTime, Document, doc};
 use rustix::process::{Pid, Signal, kill_process};
@@ -18,6 +18,10 @@ use super::{
 const TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_CONNECTIONS: u32 = 32;
 
+thread_local! {
+    static CURRENT: Cell<Option<Option<Engine>>> = const { Cell::new(None) };
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Engine {
     Postgres,
@@ -29,11 +33,20 @@ pub enum Engine {
 impl Engine {
     const ALL: [Self; 4] = [Self::Postgres, Self::MySql, Self::MariaDb, Self::Sqlite];
 
-    /// Returns the engine that `STORE` names, or `None` if it is unset or `mongodb`.
-    pub fn from_env() -> Option<Self> {
-        let name = env::var("STORE").ok().filter(|name| name != "mongodb")?;
-        let engine = Self::ALL.into_iter().find(|engine| engine.name() == name);
-        Some(engine.expect("STORE must be mongodb, postgres, mysql, mariadb or sqlite"))
+    /// Returns the store under test, where `None` is MongoDB. Call it from the test's own thread.
+    pub fn current() -> Option<Self> {
+        CURRENT
+            .get()
+            .expect("a test with the `store_test` attribute")
+    }
+
+    /// Selects the store under test for this thread.
+    pub fn set_current(engine: Option<Self>) {
+        CURRENT.set(Some(engine));
+    }
+
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|engine| engine.name() == name)
     }
 
     pub fn name(self) -> &'static str {

@@ -1,19 +1,18 @@
-//! Runs the seeds of a chaos test on the SQL store that `STORE` selects.
+//! Runs the seeds of a chaos test on the SQL store under test.
 
 use super::{
     Rabbit, seeds,
     sql::{Engine, SqlServer},
 };
 
-/// Calls `run` with private servers for five seeds on PostgreSQL, or for one on another store. The
-/// default store is SQLite.
+/// Calls `run` with private servers for five seeds on PostgreSQL, or for one on another store.
 ///
 /// The seeds run in sequence. Together they would saturate two cores, and leases would expire
 /// without a fault.
 pub async fn run_sql_seeds(run: impl AsyncFn(SqlServer, Rabbit, u64)) {
-    let engine = Engine::from_env().unwrap_or(Engine::Sqlite);
+    let engine = Engine::current().expect("a SQL store");
     for seed in seeds(if engine == Engine::Postgres { 5 } else { 1 }) {
-        println!("STORE={} SEED={seed}", engine.name());
+        println!("SEED={seed}");
         let (server, broker) = tokio::join!(SqlServer::start(engine), Rabbit::start());
         run(server, broker, seed).await;
     }

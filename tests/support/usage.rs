@@ -26,21 +26,6 @@ pub fn peak_memory(pid: u32) -> u64 {
     status_kib(pid, "VmHWM:")
 }
 
-/// Runs `test` in a child process, which isolates its memory usage and global state. Returns `true`
-/// in the child. In the parent, waits for the child to pass and returns `false`.
-pub fn run_isolated(test: &str) -> bool {
-    const ISOLATED_ENV: &str = "TEST_IS_ISOLATED";
-    if std::env::var_os(ISOLATED_ENV).is_some() {
-        return true;
-    }
-    let mut command = std::process::Command::new(std::env::current_exe().unwrap());
-    command
-        .args([test, "--exact", "--nocapture"])
-        .env(ISOLATED_ENV, "1");
-    assert!(command.status().unwrap().success());
-    false
-}
-
 fn status_kib(pid: u32, field: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("a running process");
     let line = status.lines().find_map(|line| line.strip_prefix(field));

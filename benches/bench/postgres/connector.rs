@@ -4,14 +4,10 @@
 //! server, because its slot would otherwise decode the writes of the other relays as they run.
 
 use rustix::process::Signal;
+use test_support::sql::{Engine, SqlServer};
 
 use super::table::Table;
-use crate::{
-    debezium::Debezium,
-    drain::Run,
-    fixture::Fixture,
-    support::sql::{Engine, SqlServer},
-};
+use crate::{debezium::Debezium, drain::Run, fixture::Fixture};
 
 /// Only the columns that the outbox event router and the writer need. The publication and the slot
 /// have Debezium's default names.

@@ -6,17 +6,17 @@ use futures::StreamExt;
 use lapin::options::BasicConsumeOptions;
 use serde_json::Value;
 use sqlx::{PgPool, postgres::PgConnectOptions};
+use test_support::{
+    eventually,
+    sql::{SqlServer, TestDatabase},
+    unique,
+};
 use tokio::process::Command;
 
 use crate::{
     fixture::{self, Fixture, TIMEOUT},
     raw::BATCH_SIZE,
     sidecar::Launch,
-    support::{
-        eventually,
-        sql::{SqlServer, TestDatabase},
-        unique,
-    },
 };
 
 /// An existing membership group spares the sidecar the wait for the leases of a lost one.

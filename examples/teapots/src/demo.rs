@@ -14,12 +14,11 @@ use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
 use lapin::{options::*, types::FieldTable};
 use mongodb::Collection;
+use test_support::{Rabbit, ReplicaSet};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::{Child, Command},
 };
-
-use crate::support::{Rabbit, ReplicaSet};
 
 /// The minimum number of changes to commit.
 const CHANGES: u64 = 4_000;

@@ -5,7 +5,6 @@
 //! ordinary application code.
 
 mod demo;
-mod support;
 
 use std::time::Duration;
 

@@ -17,6 +17,7 @@ use bson::{Bson, Document, doc};
 use futures::{TryStreamExt, future::join_all};
 use mongodb::{Collection, Database, options::UpdateModifications};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use test_support::{ReplicaSet, unique};
 
 use super::*;
 use crate::{
@@ -29,7 +30,6 @@ use crate::{
         registry::{DEFAULT_GRACE, RegistrationId, RegistrationRequest, Registry},
         state,
     },
-    support::{ReplicaSet, unique},
 };
 
 const COLLECTION: &str = "pots_outbox";
@@ -512,12 +512,14 @@ fn env_or<T: std::str::FromStr>(name: &str, default: T) -> T {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MongoDB"]
 async fn concurrent_completions_lose_no_delivery() {
     let violations = simulate(env_or("STORM", 6.0), env_or("SEED", 1), Defect::None).await;
     assert!(violations.is_empty(), "{violations:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MongoDB"]
 async fn simulation_detects_injected_defects() {
     for (defect, expected) in [
         (Defect::NoTimeCheck, "lost"),

@@ -3,13 +3,13 @@
 use bson::{Document, doc};
 use futures::FutureExt;
 use mongodb::Collection;
+use test_support::{row, shared_mongo, unique};
 
 use super::*;
 use crate::{
     relay::in_flight::Source,
     routing::{component::Component, label::Label},
     store::mongo::{MongoDatabase, MongoStore, update::RowUpdate},
-    support::{row, shared_mongo, unique},
 };
 
 async fn outbox_with(row: Document) -> (Collection<Document>, MongoStore) {
@@ -63,6 +63,7 @@ fn deliver(rows: usize, in_flight: &Arc<InFlight>, sender: &mpsc::UnboundedSende
 
 /// Otherwise a slow update would apply no backpressure, and completions would pile up.
 #[tokio::test]
+#[ignore = "needs MongoDB"]
 async fn completions_during_update_count_as_unwritten() {
     let hang = |_: RowUpdate| std::future::pending::<RowUpdate>().boxed();
     let (completer, in_flight) = completer(|store| store.with_interceptor(Arc::new(hang))).await;
@@ -77,6 +78,7 @@ async fn completions_during_update_count_as_unwritten() {
 }
 
 #[tokio::test]
+#[ignore = "needs MongoDB"]
 async fn full_batches_are_written_concurrently() {
     let barrier = Arc::new(tokio::sync::Barrier::new(CONCURRENCY));
     let meet = move |update: RowUpdate| {
@@ -98,6 +100,7 @@ async fn full_batches_are_written_concurrently() {
 }
 
 #[tokio::test]
+#[ignore = "needs MongoDB"]
 async fn completions_are_written_after_workers_stop() {
     let (completer, in_flight) = completer(|store| store).await;
     let (sender, receiver) = mpsc::unbounded_channel();
@@ -113,6 +116,7 @@ async fn completions_are_written_after_workers_stop() {
 
 /// A change stream makes a row due, and the pump delivers it before that update is acknowledged.
 #[tokio::test]
+#[ignore = "needs MongoDB"]
 async fn stream_update_keeps_pump_claim() {
     let (started, mut updates) = mpsc::unbounded_channel();
     let gated = move |update: RowUpdate| {
@@ -162,6 +166,7 @@ async fn stream_update_keeps_pump_claim() {
 
 /// A busy outbox always has new rows, which are outstanding for every registered route.
 #[tokio::test]
+#[ignore = "needs MongoDB"]
 async fn orphaned_route_expires_under_constant_writes() {
     let (rows, store) = outbox_with(row(doc! { "material": "clay" })).await;
     let (completer, _) = completer(|_| store).await;
@@ -197,6 +202,7 @@ async fn complete(completer: &Completer) {
 }
 
 #[tokio::test]
+#[ignore = "needs MongoDB"]
 async fn slow_update_is_not_repeated() {
     let mut row = row(doc! { "material": "clay" });
     let deliveries = ["hook", "other"].map(|sink| doc! { "sink": sink, "label": "created" });
@@ -216,6 +222,7 @@ async fn slow_update_is_not_repeated() {
 
 /// Otherwise the row would block every other row in its batch.
 #[tokio::test]
+#[ignore = "needs MongoDB"]
 async fn row_with_malformed_dead_field_completes() {
     let mut row = row(doc! { "material": "clay" });
     row.extend(doc! { "_id": "x", "dead": false });

@@ -2,13 +2,13 @@
 
 use std::{fs, time::Duration};
 
+use test_support::{Reply, WebhookServer};
 use tokio::net::TcpListener;
 
 use super::*;
 use crate::{
     routing::label::Encoding,
     sink::fixtures::{encoded_message, keyed_message, message},
-    support::{Reply, WebhookServer},
 };
 
 fn builder(server: &WebhookServer) -> HttpBuilder {

@@ -11,6 +11,7 @@ fn row_id(id: &str) -> RowId {
     RowId::Text(id.into())
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test]
 async fn new_owner_fences_the_previous_one() {
     let fixture = Fixture::new().await;
@@ -45,6 +46,7 @@ async fn new_owner_fences_the_previous_one() {
     assert_eq!(acquire().await.failures(row), 0);
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test]
 async fn snapshot_makes_existing_rows_outstanding_once() {
     let fixture = Fixture::new().await;
@@ -85,6 +87,7 @@ async fn snapshot_makes_existing_rows_outstanding_once() {
     assert_eq!(read_until(&mut *feed, &ids[MANY - 1]).await, ids[1..]);
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test]
 async fn feed_follows_commit_order_while_rows_are_routed() {
     let fixture = Fixture::new().await;
@@ -110,6 +113,7 @@ async fn feed_follows_commit_order_while_rows_are_routed() {
     assert_eq!(read, Vec::from_iter(rows.iter().map(|it| &*it.id)));
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test]
 async fn feed_reports_the_rows_that_bypass_it() {
     let fixture = Fixture::new().await;
@@ -146,6 +150,7 @@ async fn feed_reports_the_rows_that_bypass_it() {
     assert_eq!(sorted(passed), ["due", "remote"]);
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test]
 async fn lookups_see_the_latest_state() {
     let (fixture, ids) = (Fixture::new().await, ["discarded", "new", "published"]);

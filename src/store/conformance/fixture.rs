@@ -4,16 +4,14 @@ use std::{cell::RefCell, collections::HashMap};
 
 use mongodb::{ClientSession, options::WriteConcern};
 use sqlx::Executor;
+use test_support::{
+    shared_mongo,
+    sql::{Engine, SqlServer, TestDatabase},
+    unique,
+};
 
 use super::*;
-use crate::{
-    store::{ConnectOptions, DatabaseRef, Purpose, StoreRef, connect},
-    support::{
-        shared_mongo,
-        sql::{Engine, SqlServer, TestDatabase},
-        unique,
-    },
-};
+use crate::store::{ConnectOptions, DatabaseRef, Purpose, StoreRef, connect};
 
 #[derive(Clone)]
 pub(super) struct NewRow {
@@ -120,7 +118,7 @@ impl Fixture {
 
     pub(super) async fn empty() -> Self {
         let name = unique("conformance");
-        let (url, writer) = if let Some(engine) = Engine::from_env() {
+        let (url, writer) = if let Some(engine) = Engine::current() {
             let database = SqlServer::shared(engine).await.database(&name).await;
             (database.url.clone(), Writer::Sql(database))
         } else {

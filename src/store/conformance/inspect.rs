@@ -119,6 +119,7 @@ async fn populate() -> (Fixture, Date) {
     (fixture, middle)
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test]
 async fn query_selects_by_state_and_filter() {
     let (fixture, middle) = populate().await;
@@ -141,6 +142,7 @@ async fn query_selects_by_state_and_filter() {
     }
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test]
 async fn reports_summarize_the_rows() {
     let (fixture, middle) = populate().await;
@@ -238,6 +240,7 @@ async fn reports_summarize_the_rows() {
     assert_eq!(store.unknown_routes(&[]).await.unwrap().len(), 20);
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test]
 async fn bounded_query_reports_unexamined_rows() {
     let fixture = Fixture::new().await;

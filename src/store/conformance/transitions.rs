@@ -3,6 +3,7 @@
 use std::{collections::HashSet, future::poll_fn, task::Poll};
 
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use test_support::seeds;
 
 use super::*;
 use crate::{
@@ -11,7 +12,6 @@ use crate::{
         transition::{DeadDelivery, PendingDelivery, reference::RowState},
     },
     store::{RemainingRoutes, state},
-    support::seeds,
 };
 
 const SEEDS: u64 = 3;
@@ -434,6 +434,7 @@ impl Model {
     }
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test]
 async fn random_transitions_match_the_model() {
     let (seeds, mut effective) = (seeds(SEEDS), HashSet::new());
@@ -501,6 +502,7 @@ async fn random_transitions_match_the_model() {
     }
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test]
 async fn stale_snapshot_matches_nothing() {
     let (fixture, ids) = (Fixture::new().await, ["new", "routed"]);
@@ -535,6 +537,7 @@ async fn stale_snapshot_matches_nothing() {
     }
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test]
 async fn concurrent_transitions_lose_no_update() {
     let (fixture, sinks) = (Fixture::new().await, ["a", "b", "c", "d", "e", "f"]);
@@ -568,6 +571,7 @@ async fn concurrent_transitions_lose_no_update() {
     }
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test]
 async fn competing_transitions_have_one_winner_per_row() {
     let fixture = Fixture::new().await;
@@ -593,6 +597,7 @@ async fn competing_transitions_have_one_winner_per_row() {
     }
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test]
 async fn dropped_transition_leaves_rows_unlocked_and_indexed() {
     let fixture = Fixture::new().await;

@@ -347,13 +347,14 @@ mod tests {
     use crate::{
         routing::{component::Component, label::Label},
         store::{REGISTRY_MAX_AGE, cursors::Phase, mongo::MongoStore},
-        support::{shared_mongo, unique},
     };
+    use test_support::{shared_mongo, unique};
 
     const OUTBOX: &str = "pots_outbox";
 
     /// The process may stop right after the renewal, before the snapshot has updated any row.
     #[tokio::test]
+    #[ignore = "needs MongoDB"]
     async fn renewal_keeps_dead_letters_out_of_ttl_index() {
         let client = shared_mongo().await.client().await;
         let database = client.database(&unique("origin"));
@@ -373,6 +374,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs MongoDB"]
     async fn snapshot_survives_conflict_outlasting_registry_freshness() {
         let client = shared_mongo().await.client().await;
         let database = client.database(&unique("origin"));

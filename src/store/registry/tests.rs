@@ -2,12 +2,10 @@ use std::sync::OnceLock;
 
 use futures::future::try_join_all;
 use mongodb::Collection;
+use test_support::{shared_mongo, unique};
 
 use super::{edit::MAX_EDIT_AGE, *};
-use crate::{
-    store::mongo::MongoDatabase,
-    support::{shared_mongo, unique},
-};
+use crate::store::mongo::MongoDatabase;
 
 pub(super) async fn open() -> (Registry, Collection<Document>) {
     let client = shared_mongo().await.client().await;
@@ -29,6 +27,7 @@ fn request(label: &str) -> RegistrationRequest {
 }
 
 #[tokio::test]
+#[ignore = "needs MongoDB"]
 async fn concurrent_registrations_keep_all_routes_and_have_one_creator() {
     let (registry, _) = open().await;
     let before = RegistrySnapshot::default();
@@ -41,6 +40,7 @@ async fn concurrent_registrations_keep_all_routes_and_have_one_creator() {
 }
 
 #[tokio::test]
+#[ignore = "needs MongoDB"]
 async fn unknown_fields_survive_edits() {
     let ((registry, documents), request) = (open().await, request("created"));
     let route = doc! { "route": "hook/old", "at": DateTime::now(), "note": "$kept" };
@@ -55,6 +55,7 @@ async fn unknown_fields_survive_edits() {
 }
 
 #[tokio::test]
+#[ignore = "needs MongoDB"]
 async fn update_does_not_create_a_document() {
     let ((registry, documents), id) = (open().await, request("created").id);
     registry.activate(&id, Duration::ZERO).await.unwrap();
@@ -62,6 +63,7 @@ async fn update_does_not_create_a_document() {
 }
 
 #[tokio::test]
+#[ignore = "needs MongoDB"]
 async fn stalled_edit_is_repeated_with_a_later_time() {
     let ((registry, documents), id) = (open().await, request("created").id.encode());
     for write in ["insert", "replace"] {
@@ -81,6 +83,7 @@ async fn stalled_edit_is_repeated_with_a_later_time() {
 }
 
 #[tokio::test]
+#[ignore = "needs MongoDB"]
 async fn tombstone_never_predates_its_route() {
     let ((registry, documents), id) = (open().await, request("created").id);
     let since = DateTime::now().saturating_add_duration(DEFAULT_GRACE);

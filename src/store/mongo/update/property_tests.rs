@@ -8,6 +8,7 @@ use std::collections::HashSet;
 use bson::{RawDocument, RawDocumentBuf};
 use futures::TryStreamExt;
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use test_support::{shared_mongo, unique};
 
 use super::*;
 use crate::{
@@ -16,7 +17,6 @@ use crate::{
         transition::reference::RowState,
     },
     store::{Store, mongo::MongoStore, state::*},
-    support::{shared_mongo, unique},
 };
 
 const SEEDS: u64 = 40;
@@ -265,6 +265,7 @@ async fn load(store: &MongoStore) -> Vec<RowState> {
 }
 
 #[tokio::test]
+#[ignore = "needs MongoDB"]
 async fn transitions_match_their_definition() {
     let client = shared_mongo().await.client().await;
     let store = MongoStore::new(&client.database(&unique("transitions")), "pots_outbox");

@@ -1,0 +1,4 @@
+//! The parts of the command line that need no database: help, arguments and configuration.
+
+mod help;
+mod settings;

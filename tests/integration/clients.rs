@@ -1,0 +1,116 @@
+//! Runs the Node and Python packages' own test suites against real servers and the sidecar binary.
+//!
+//! `tests/support/clients.sh` installs their dependencies.
+
+mod sql;
+
+use std::{fs, os::unix::fs::PermissionsExt, path::Path};
+
+use bson::doc;
+use test_support::{Mongo, Rabbit, ReplicaSet};
+use tokio::{process::Command, sync::OnceCell};
+
+struct Servers {
+    mongo: ReplicaSet,
+    /// Requires authentication.
+    auth_mongo: ReplicaSet,
+    standalone: Mongo,
+    rabbit: Rabbit,
+}
+
+async fn servers() -> &'static Servers {
+    static SERVERS: OnceCell<Servers> = OnceCell::const_new();
+
+    // A killed consumer leaves a transaction open, blocking others until MongoDB aborts it.
+    let args = ["--setParameter", "transactionLifetimeLimitSeconds=3"];
+    SERVERS
+        .get_or_init(|| async {
+            let (mongo, auth_mongo, standalone, rabbit) = tokio::join!(
+                ReplicaSet::start_with(1, &args),
+                start_auth_mongo(),
+                Mongo::standalone(),
+                Rabbit::start()
+            );
+            Servers {
+                mongo,
+                auth_mongo,
+                standalone,
+                rabbit,
+            }
+        })
+        .await
+}
+
+async fn start_auth_mongo() -> ReplicaSet {
+    let key = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&key, "testkeyfile").unwrap();
+    fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
+    let args = ["--auth", "--keyFile", key.path().to_str().unwrap()];
+    let mongo = ReplicaSet::start_with(1, &args).await;
+    // MongoDB's localhost exception allows creating the first user without authentication.
+    let admin = doc! { "createUser": "admin", "pwd": "hunter2", "roles": ["root"] };
+    let client = mongo.client().await;
+    client.database("admin").run_command(admin).await.unwrap();
+    mongo
+}
+
+/// Runs `command` in `packages/<dir>` against MongoDB and RabbitMQ.
+async fn assert_succeeds(dir: &str, command: &[&str]) {
+    let servers = servers().await;
+    let port = servers.auth_mongo.port(0);
+    let auth_uri = format!("mongodb://admin:hunter2@127.0.0.1:{port}/?replicaSet=rs0");
+    let env: [(&str, &str); 4] = [
+        ("TOA_OUTBOX_MONGODB", &servers.mongo.uri()),
+        ("TOA_OUTBOX_AMQP", &servers.rabbit.uri()),
+        ("STANDALONE_MONGODB", &servers.standalone.uri()),
+        ("AUTH_MONGODB", &auth_uri),
+    ];
+    assert_succeeds_with(dir, command, &env).await;
+}
+
+/// Runs `command` in `packages/<dir>` and asserts that it exits successfully.
+async fn assert_succeeds_with(dir: &str, command: &[&str], env: &[(&str, &str)]) {
+    let project = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let binary = Path::new(env!("CARGO_BIN_EXE_toa-outbox"));
+    let (bin_dir, path) = (binary.parent().unwrap(), std::env::var("PATH").unwrap());
+    let output = Command::new(command[0])
+        .args(&command[1..])
+        .current_dir(project.join("packages").join(dir))
+        .env("PATH", format!("{}:{path}", bin_dir.display()))
+        .env("NODE_PATH", project.join(".servers/node/node_modules"))
+        .env("PYTHONPATH", project.join(".servers/python"))
+        .env_remove("TOA_OUTBOX_MONGODB")
+        .env_remove("TOA_OUTBOX_STORE")
+        .envs(env.iter().copied())
+        .kill_on_drop(true)
+        .output()
+        .await
+        .unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}:\n{stdout}\n{stderr}");
+    println!("{stdout}");
+}
+
+#[tokio::test]
+async fn node_package_tests_pass() {
+    assert_succeeds("js", &["npm", "test"]).await;
+}
+
+#[tokio::test]
+async fn python_package_tests_pass() {
+    assert_succeeds(
+        "python",
+        &["python3", "-m", "unittest", "discover", "tests"],
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn orders_are_billed_once_despite_crashes() {
+    let orders = match std::env::var_os("SOAK") {
+        Some(_) => "5000",
+        None => "200",
+    };
+    assert_succeeds("contract", &["python3", "crash_test.py", orders]).await;
+}

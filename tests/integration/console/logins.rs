@@ -1,0 +1,96 @@
+//! Signing in and out: redirects, the rate limit and the end of a login.
+
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, BufReader},
+    time::timeout,
+};
+
+use crate::console::{
+    fixture::{ConsoleFixture, READ_TOKEN, TIMEOUT, WRITE_TOKEN},
+    http::Client,
+};
+
+#[tokio::test]
+async fn sign_in_never_redirects_off_site() {
+    let fixture = ConsoleFixture::new().await;
+    let client = Client::anonymous(&fixture);
+    let redirect = async |target: &str| {
+        let form = format!("token={READ_TOKEN}&next={target}&to={target}");
+        let response = client.post(&format!("/login?to={target}"), &form).await;
+        response.header("location").unwrap().to_owned()
+    };
+    for target in [
+        "/%09/host",
+        "/%0A/host",
+        "/%0D%0ALocation:%20//host",
+        "/%00/host",
+        "/%20/host",
+        "%09//host",
+        "//host",
+        "/%2Fhost",
+        "/%5Chost",
+        "%5C%5Chost",
+        "/%2509/host",
+        "/%252Fhost",
+        "/.//host",
+        "/%EF%BC%8Fhost",
+        "https://host",
+        "javascript:alert(1)",
+    ] {
+        assert_eq!(redirect(target).await, "/", "{target}");
+    }
+    assert_eq!(redirect("/rows%3Fstate%3Ddead").await, "/rows?state=dead");
+}
+
+#[tokio::test]
+async fn sign_out_ends_copied_cookie_and_live_stream() {
+    let fixture = ConsoleFixture::new().await;
+    let client = Client::sign_in(&fixture, WRITE_TOKEN).await;
+    let other_login = Client::sign_in(&fixture, WRITE_TOKEN).await;
+    let mut live = BufReader::new(client.send("GET", "/live/rows", "").await);
+    let mut text = String::new();
+    live.read_line(&mut text).await.unwrap();
+    assert!(text.contains("200"), "{text}");
+    let forged = "action=pause&sink=shop&csrf_token=wrong";
+    assert_eq!(client.post("/api/actions", forged).await.status, 403);
+
+    assert_eq!(client.post("/logout", "").await.status, 303);
+    assert_eq!(client.get("/api/live").await.status, 401);
+    let end = timeout(TIMEOUT, live.read_to_string(&mut text)).await;
+    end.expect("the live stream ends").unwrap();
+    assert_eq!(other_login.get("/api/live").await.status, 200);
+}
+
+#[tokio::test]
+async fn failed_sign_ins_are_logged_and_limited() {
+    let fixture = ConsoleFixture::new().await;
+    let operator = Client::sign_in(&fixture, WRITE_TOKEN).await;
+    let script = Client::bearer(&fixture, READ_TOKEN);
+    assert_eq!(script.get("/api/live").await.status, 200);
+
+    // The form and bearer tokens share one limit.
+    let attacker = Client::anonymous(&fixture);
+    for attempt in 0..5 {
+        let form = format!("token=guess-form-{attempt}");
+        assert_eq!(attacker.post("/login", &form).await.status, 403);
+        let bearer = Client::bearer(&fixture, &format!("guess-bearer-{attempt}"));
+        assert_eq!(bearer.get("/api/live").await.status, 401);
+    }
+    // A correct guess must look like a wrong one.
+    for token in ["guess-again", WRITE_TOKEN, READ_TOKEN] {
+        let response = attacker.post("/login", &format!("token={token}")).await;
+        assert_eq!(response.status, 429);
+        assert_eq!(response.header("retry-after"), Some("60"));
+        let bearer = Client::bearer(&fixture, token);
+        assert_eq!(bearer.get("/api/live").await.status, 429);
+    }
+    assert_eq!(operator.get("/api/live").await.status, 200);
+
+    fixture.sidecar.wait_for_log("blocked=true").await;
+    let lines = fixture.sidecar.logs("console sign-in failed");
+    assert_eq!(lines.len(), 10);
+    assert!(lines.iter().all(|line| line.contains("client=127.0.0.1")));
+    for secret in ["guess-", WRITE_TOKEN, READ_TOKEN] {
+        assert!(fixture.sidecar.logs(secret).is_empty(), "{secret}");
+    }
+}

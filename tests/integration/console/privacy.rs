@@ -1,0 +1,169 @@
+//! With `console_payloads = false`, no response contains any part of an event.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bson::{Document, doc};
+use mongodb::Collection;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+use tempfile::NamedTempFile;
+use test_support::{Reply, WebhookServer, eventually, state};
+use tokio::{
+    io::{AsyncBufReadExt, BufReader},
+    time::timeout,
+};
+
+use crate::{
+    console::{
+        fixture::{ConsoleFixture, TIMEOUT, WRITE_TOKEN},
+        http::Client,
+    },
+    sidecar::fixture::row,
+};
+
+const CANARY: &str = "xcanaryx";
+
+/// Declares a label whose condition fails, and sinks that reject, pause and are unavailable.
+fn config(hook: &WebhookServer) -> String {
+    let component = "[[component]]\nnamespace = 'tea'\nname = 'pots'\n\
+        [[component.label]]\nname = 'hot'\nwhen = 'state[state.owner] == 1'\n";
+    let sink = |(name, events): (&str, &str)| {
+        let url = hook.url(&format!("/{name}"));
+        format!(
+            "[[sink]]\nname = '{name}'\nkind = 'http'\nurl = '{url}'\nevents = ['{events}']\n\
+             capture_response = true\n"
+        )
+    };
+    let sinks = [
+        ("s400", "*"),
+        ("s410", "tea.pots.created"),
+        ("s503", "tea.pots.created"),
+    ];
+    component.to_owned() + &sinks.map(sink).concat()
+}
+
+fn canary_row() -> Document {
+    let (_, mut row) = row(doc! { "owner": CANARY });
+    let traceparent = format!("00-{CANARY}-b7ad6b7169203331-01");
+    row.insert(
+        "headers",
+        doc! { "user": CANARY, "traceparent": traceparent },
+    );
+    row.insert("key", CANARY);
+    row
+}
+
+/// Checks every page that links lead to, and its JSON. Returns the visited paths.
+async fn crawl(client: &Client) -> BTreeSet<String> {
+    let states = ["outstanding", "retrying", "dead", "delivered", "skipped"];
+    let mut queue = Vec::from(states.map(|state| format!("/rows?state={state}")));
+    let unlinked = [
+        "/",
+        "/api/status",
+        "/readyz",
+        "/metrics",
+        "/review?action=replay&sink=s410",
+    ];
+    queue.extend(unlinked.map(str::to_owned));
+    let mut visited = BTreeSet::new();
+    while let Some(path) = queue.pop() {
+        if !visited.insert(path.clone()) {
+            continue;
+        }
+        let body = client.get(&path).await.body;
+        assert!(!body.contains(CANARY), "{path}: {body}");
+        if body.starts_with("<!DOCTYPE") {
+            queue.push(format!("/api{path}"));
+        }
+        for link in body.split("href=\"").skip(1) {
+            let link = link.split(['"', '#']).next().unwrap();
+            queue.extend(link.starts_with('/').then(|| link.replace("&amp;", "&")));
+        }
+    }
+    visited
+}
+
+async fn get_json(client: &Client, path: &str) -> Value {
+    serde_json::from_str(&client.get(path).await.body).unwrap()
+}
+
+/// Discards the dead letters that have the error `reason`, and returns their number.
+async fn discard(client: &Client, reason: &str) -> u64 {
+    let reason = utf8_percent_encode(reason, NON_ALPHANUMERIC);
+    let form = format!("action=discard&sink=s400&reason={reason}");
+    let response = client.post("/api/actions", &form).await;
+    let action: Value = serde_json::from_str(&response.body).unwrap();
+    let path = format!("/api/actions?id={}", action["id"].as_str().unwrap());
+    eventually(TIMEOUT, "the action ends", async || {
+        get_json(client, &path).await[0]["affected"].as_u64()
+    })
+    .await
+}
+
+#[tokio::test]
+async fn no_response_contains_event_data() {
+    let hook = WebhookServer::start().await;
+    hook.respond_with(|request| {
+        let (_, status) = request.request_line.split_once("/s").unwrap();
+        Reply::Response(status[..3].parse().unwrap(), Vec::new(), CANARY.into())
+    });
+    let file = NamedTempFile::new().unwrap();
+    std::fs::write(&file, config(&hook)).unwrap();
+    let path = file.path().to_str().unwrap();
+    let fixture =
+        ConsoleFixture::with_settings(&[("CONFIG", path), ("CONSOLE_PAYLOADS", "0")]).await;
+    let client = Client::bearer(&fixture, WRITE_TOKEN);
+    let rows: Collection<Document> = fixture.base.database.collection("tea_pots_outbox");
+    rows.insert_one(canary_row()).await.unwrap();
+
+    // Wait until the canary is in a CEL error, a rejection, a pause and a health issue.
+    let errors = eventually(TIMEOUT, "both deliveries to s400 fail", async || {
+        let failed = state::failed(&rows).await.into_iter();
+        let failed = failed.filter(|it| it.route.starts_with("s400/"));
+        let errors: Vec<String> = failed.map(|it| it.error).collect();
+        (errors.len() == 2).then_some(errors)
+    })
+    .await;
+    assert!(errors.iter().all(|it| it.contains(CANARY)), "{errors:?}");
+    let groups = eventually(TIMEOUT, "the console lists every failure", async || {
+        let body = client.get("/api/failures").await.body;
+        let expected = ["HTTP 400", "\"hot\"", "sink is paused", "s503"];
+        expected.iter().all(|it| body.contains(it)).then_some(body)
+    })
+    .await;
+    let visited = crawl(&client).await;
+    for page in ["/api/row?id=", "/api/review?", "/api/sinks", "/api/actions"] {
+        assert!(visited.iter().any(|it| it.starts_with(page)), "{page}");
+    }
+
+    // A mask selects its failure group. The text does not, because that would confirm a guess.
+    let text = errors.iter().find(|it| it.contains("HTTP 400")).unwrap();
+    assert_eq!(discard(&client, text).await, 0);
+    let groups: Vec<Value> = serde_json::from_str(&groups).unwrap();
+    let mut masks = groups.iter().filter_map(|group| group["reason"].as_str());
+    let mask = masks.find(|mask| mask.contains("HTTP 400")).unwrap();
+    assert_eq!(discard(&client, mask).await, 1);
+    crawl(&client).await;
+
+    // The stream opens in the background, so write until it shows a row.
+    let mut live = BufReader::new(client.send("GET", "/live/rows", "").await).lines();
+    let write = async {
+        loop {
+            rows.insert_one(canary_row()).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    };
+    let read = async {
+        loop {
+            let line = live.next_line().await.unwrap().unwrap();
+            if line.starts_with("data:") {
+                return line;
+            }
+        }
+    };
+    let line: String = tokio::select! {
+        never = write => never,
+        line = timeout(TIMEOUT, read) => line.unwrap(),
+    };
+    assert!(!line.contains(CANARY), "{line}");
+}

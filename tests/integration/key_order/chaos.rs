@@ -1,0 +1,220 @@
+//! Randomized runs: 16 writers in three languages, and three sidecars that deliver to RabbitMQ and
+//! a flaky webhook while they are killed in turn.
+//!
+//! Each test runs five seeds, or 25 with `SOAK=1`. `SEEDS` sets another number, and `SEED` repeats
+//! the workload of one run.
+
+mod sql;
+
+use std::{collections::HashSet, ops::Range, sync::Mutex};
+
+use bson::{Document, doc};
+use futures::TryStreamExt;
+use rand::{Rng, SeedableRng, rngs::StdRng};
+use test_support::{
+    Rabbit, ReplicaSet, Reply, Sidecar, TIMEOUT, TestConsumer, WebhookServer, eventually, is_soak,
+    ledger::Outcome,
+};
+
+use crate::key_order::{
+    fixture::{Config, Fixture, accepted, accepted_from},
+    oracle::{self, Commit, Repeats, Violation},
+    writers::{EVENTS, KEYS, Writers},
+};
+
+const INSTANCES: usize = 3;
+
+/// Enough transactions to cycle through all keys.
+const COMMITS_PER_100_KEYS: usize = 220;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Faults {
+    Kills,
+    /// Also a broker restart and an election.
+    All,
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kills_keep_order_without_late_repeats() {
+    let (mongo, rabbit) = tokio::join!(ReplicaSet::start(1), Rabbit::start());
+    for seed in seeds() {
+        run(&mongo, &rabbit, seed, Faults::Kills).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kills_broker_restart_and_election_keep_order() {
+    let (mongo, rabbit) = tokio::join!(ReplicaSet::start(3), Rabbit::start());
+    for seed in seeds() {
+        run(&mongo, &rabbit, seed, Faults::All).await;
+    }
+}
+
+fn seeds() -> Range<u64> {
+    test_support::seeds(if is_soak() { 25 } else { 5 })
+}
+
+async fn run(mongo: &ReplicaSet, rabbit: &Rabbit, seed: u64, faults: Faults) {
+    println!("SEED={seed}, faults: {faults:?}");
+    let fixture = Fixture::new(mongo).await;
+    fail_randomly(&fixture.webhook, seed);
+    let queue = bind_queue(rabbit, &fixture.namespace).await;
+    let sink = broker_sink(rabbit);
+    let spawn = |instance: usize| {
+        fixture.spawn(Config {
+            instance,
+            order: "key",
+            settings: "",
+            component: "",
+            sink: &sink,
+        })
+    };
+    let mut sidecars: Vec<Sidecar> = (0..INSTANCES).map(spawn).collect();
+    // The Rust writers store no rows until a sink is registered.
+    for sidecar in &sidecars {
+        sidecar.wait_for_log("acquired lanes").await;
+    }
+    let writers = Writers::start(&fixture, seed).await;
+
+    let kills = async {
+        for instance in 0..INSTANCES {
+            wait_for_flow(&fixture.webhook, &writers, instance).await;
+            sidecars.remove(0).kill();
+            sidecars.push(spawn(instance));
+        }
+    };
+    match faults {
+        Faults::Kills => kills.await,
+        Faults::All => {
+            tokio::join!(kills, restart_broker(rabbit, &queue));
+            wait_for_flow(&fixture.webhook, &writers, INSTANCES - 1).await;
+            force_election(mongo).await;
+        }
+    }
+    wait_for_flow(&fixture.webhook, &writers, INSTANCES - 1).await;
+    wait_for_all_keys(&writers, KEYS).await;
+    let outcomes = writers.stop().await;
+    fixture.webhook.respond_with(|_| Reply::status(204));
+    fixture.wait_published().await;
+    queue.drain(&rabbit.uri()).await;
+
+    assert_outcomes_stored(&fixture, &outcomes).await;
+    let commits = fixture.commits().await;
+    let repeats = match faults {
+        Faults::Kills => Repeats::Latest,
+        Faults::All => Repeats::Any,
+    };
+    assert_ordered(&commits, KEYS, &queue, &fixture.webhook, repeats, seed);
+}
+
+async fn bind_queue(rabbit: &Rabbit, namespace: &str) -> TestConsumer {
+    let exchanges = EVENTS.map(|name| format!("{namespace}.pots.{name}"));
+    let exchanges = exchanges.each_ref().map(String::as_str);
+    TestConsumer::queue_with_type(&rabbit.uri(), &exchanges, "classic").await
+}
+
+fn broker_sink(rabbit: &Rabbit) -> String {
+    let broker = rabbit.uri();
+    format!("[[sink]]\nname = 'amqp'\nkind = 'amqp'\nurl = '{broker}'\norder = 'key'")
+}
+
+/// Returns the row ids that each sink has received, in arrival order.
+fn logs(queue: &TestConsumer, webhook: &WebhookServer) -> [(&'static str, Vec<String>); 2] {
+    let queued = queue.received().into_iter();
+    let queued = queued.map(|message| message.message_id).collect();
+    [("amqp", queued), ("hook", accepted(webhook))]
+}
+
+/// Asserts that the run covered most keys and some retries, and that both sinks satisfy the oracle.
+fn assert_ordered(
+    commits: &[Commit],
+    key_count: usize,
+    queue: &TestConsumer,
+    webhook: &WebhookServer,
+    repeats: Repeats,
+    seed: u64,
+) {
+    let keys: HashSet<&str> = commits.iter().map(|commit| commit.key.as_str()).collect();
+    assert!(keys.len() > key_count * 4 / 5, "only {} keys", keys.len());
+    assert!(!webhook.requests_with_status(500).is_empty());
+
+    for (sink, log) in logs(queue, webhook) {
+        println!("{sink}: {} deliveries of {} rows", log.len(), commits.len());
+        assert_no_violations(&oracle::check(commits, &log, repeats), sink, seed);
+    }
+}
+
+fn assert_no_violations(violations: &[Violation], sink: &str, seed: u64) {
+    let examples = &violations[..violations.len().min(10)];
+    assert!(
+        violations.is_empty(),
+        "{} violations at {sink} with SEED={seed}: {examples:#?}",
+        violations.len()
+    );
+}
+
+/// Makes the webhook fail 3% of the first attempts.
+fn fail_randomly(webhook: &WebhookServer, seed: u64) {
+    let rng = Mutex::new(StdRng::seed_from_u64(seed));
+    webhook.respond_with(move |request| {
+        let is_first = request.header("toa-attempt") == "1";
+        let should_fail = is_first && rng.lock().unwrap().random_ratio(3, 100);
+        Reply::status(if should_fail { 500 } else { 204 })
+    });
+}
+
+/// Waits until writers commit and `instance` delivers, so that the next fault hits rows in flight.
+async fn wait_for_flow(webhook: &WebhookServer, writers: &Writers, instance: usize) {
+    const ROWS: usize = 20;
+
+    let (committed, accepted) = (writers.committed(), accepted_from(webhook, instance));
+    let description = format!("rows flow through instance {instance}");
+    eventually(TIMEOUT * 2, &description, async || {
+        writers.committed() >= committed + ROWS
+            && accepted_from(webhook, instance) >= accepted + ROWS
+    })
+    .await;
+}
+
+async fn wait_for_all_keys(writers: &Writers, keys: usize) {
+    eventually(TIMEOUT * 2, "the writers have used all keys", async || {
+        writers.committed() >= keys * COMMITS_PER_100_KEYS / 100
+    })
+    .await;
+}
+
+async fn restart_broker(rabbit: &Rabbit, queue: &TestConsumer) {
+    eventually(TIMEOUT, "rows reach the broker", async || {
+        queue.drain(&rabbit.uri()).await;
+        queue.count() >= 50
+    })
+    .await;
+    rabbit.kill().await;
+    rabbit.restart().await;
+}
+
+/// Kills the primary, and restarts it once another member has been elected.
+async fn force_election(mongo: &ReplicaSet) {
+    let primary = mongo.primary_index().await;
+    mongo.kill(primary).await;
+    assert_ne!(mongo.primary_index().await, primary);
+    mongo.restart(primary).await;
+}
+
+/// Asserts that the outbox has the rows of every acknowledged transaction, and of no rollback.
+async fn assert_outcomes_stored(fixture: &Fixture, outcomes: &[(String, Outcome)]) {
+    let cursor = fixture.rows.find(doc! {}).await.unwrap();
+    let rows: Vec<Document> = cursor.try_collect().await.unwrap();
+    let mut stored = HashSet::new();
+    for row in &rows {
+        let payload = row.get_document("event").unwrap().get_document("payload");
+        stored.insert(payload.unwrap().get_str("job").unwrap());
+    }
+    for (job, outcome) in outcomes {
+        if *outcome != Outcome::Unknown {
+            let is_committed = *outcome == Outcome::Committed;
+            assert_eq!(stored.contains(job.as_str()), is_committed, "job {job}");
+        }
+    }
+    assert!(outcomes.iter().any(|(_, it)| *it == Outcome::RolledBack));
+}

@@ -1,0 +1,121 @@
+//! The randomized run on each SQL store, with plain `INSERT`s as the client.
+//!
+//! A run first only kills sidecars, which must cause no late repeats. It then freezes a sidecar and
+//! kills the broker and the database. SQLite has one sidecar and no server to kill.
+
+use std::{sync::Arc, time::Duration};
+
+use rustix::process::Signal;
+use test_support::{
+    Rabbit, Reply, Sidecar, TIMEOUT, WebhookServer, eventually,
+    ledger::Ledger,
+    run_sql_seeds,
+    sql::{Engine, SqlServer},
+    store_test,
+};
+use tokio::{process::Command, time::sleep};
+
+use super::{
+    INSTANCES, assert_no_violations, assert_ordered, bind_queue, broker_sink, fail_randomly, logs,
+    restart_broker, wait_for_all_keys, wait_for_flow,
+};
+use crate::key_order::{
+    fixture::Config,
+    oracle::{self, Commit, Repeats, Violation},
+    writers::{SQL_KEYS, Writers, key_name},
+};
+
+const NAMESPACE: &str = "tea";
+const OUTBOX: &str = "tea_pots_outbox";
+const SETTINGS: &str = "heartbeat = '1s'\ninterval = '1s'";
+
+/// Longer than a lease of three heartbeats.
+const FREEZE: Duration = Duration::from_secs(5);
+
+#[store_test(sql)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sql_faults_keep_order() {
+    run_sql_seeds(run).await;
+}
+
+async fn run(server: SqlServer, rabbit: Rabbit, seed: u64) {
+    println!("SEED={seed}");
+    let is_sqlite = server.engine() == Engine::Sqlite;
+    let ledger = Arc::new(create_tables(&server).await);
+    let webhook = WebhookServer::start().await;
+    fail_randomly(&webhook, seed);
+    let queue = bind_queue(&rabbit, NAMESPACE).await;
+    let sink = broker_sink(&rabbit);
+    let spawn = |instance: usize| {
+        let config = Config {
+            instance,
+            order: "key",
+            settings: SETTINGS,
+            component: "",
+            sink: &sink,
+        };
+        config.spawn(&ledger.database.url, NAMESPACE, &webhook)
+    };
+    let instances = if is_sqlite { 1 } else { INSTANCES };
+    let mut sidecars: Vec<Sidecar> = (0..instances).map(spawn).collect();
+    let writers = Writers::start_sql(&ledger, seed);
+
+    for instance in (0..instances).cycle().take(INSTANCES) {
+        wait_for_flow(&webhook, &writers, instance).await;
+        sidecars.remove(0).kill();
+        sidecars.push(spawn(instance));
+    }
+    let last = instances - 1;
+    wait_for_flow(&webhook, &writers, last).await;
+    queue.drain(&rabbit.uri()).await;
+    let logs_after_kills = logs(&queue, &webhook);
+
+    tokio::join!(freeze(&sidecars[last]), restart_broker(&rabbit, &queue));
+    wait_for_flow(&webhook, &writers, last).await;
+    if !is_sqlite {
+        ledger.kill_database(&server, Duration::ZERO).await;
+        wait_for_flow(&webhook, &writers, last).await;
+    }
+    wait_for_all_keys(&writers, SQL_KEYS).await;
+    ledger.wait_for_writes().await;
+    eventually(TIMEOUT * 2, "the webhook fails a request", async || {
+        !webhook.requests_with_status(500).is_empty()
+    })
+    .await;
+    writers.stop().await;
+    webhook.respond_with(|_| Reply::status(204));
+    eventually(TIMEOUT * 2, "every row is published", async || {
+        ledger.outstanding().await == 0
+    })
+    .await;
+    queue.drain(&rabbit.uri()).await;
+
+    let commits = ledger.resolve().await.into_iter().map(|row| Commit {
+        row: row.row,
+        key: row.key.expect("every job has a key"),
+    });
+    let commits: Vec<Commit> = commits.collect();
+    assert_ordered(&commits, SQL_KEYS, &queue, &webhook, Repeats::Any, seed);
+    for (sink, log) in logs_after_kills {
+        let mut violations = oracle::check(&commits, &log, Repeats::Latest);
+        // These logs end before the writers stopped.
+        violations.retain(|violation| !matches!(violation, Violation::Missing(_)));
+        assert_no_violations(&violations, sink, seed);
+    }
+}
+
+async fn create_tables(server: &SqlServer) -> Ledger {
+    let database = server.fresh_database().await;
+    let mut init = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+    init.args(["init", OUTBOX, "--ordered", "--store", &database.url]);
+    let output = init.kill_on_drop(true).output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let keys: Vec<String> = (0..SQL_KEYS).map(key_name).collect();
+    Ledger::create(database, OUTBOX, &keys).await
+}
+
+async fn freeze(sidecar: &Sidecar) {
+    sidecar.signal(Signal::STOP);
+    sleep(FREEZE).await;
+    sidecar.signal(Signal::CONT);
+}

@@ -1,0 +1,127 @@
+//! Lane handover while rows are in flight.
+
+use std::time::Duration;
+
+use test_support::{Proxy, eventually, servers};
+
+use crate::leases::{
+    fixture::{Fixture, TIMEOUT, assert_one_owner},
+    process::Instance,
+    timeline,
+};
+
+const BACKLOG: i32 = 150;
+
+fn amqp_uri(proxy: &Proxy) -> String {
+    format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port())
+}
+
+/// Returns the boot clock times at which `instance` logged `message`.
+fn log_times(instance: &Instance, message: &str) -> impl Iterator<Item = u64> {
+    let mut logs = instance.logs();
+    logs.retain(|line| line["message"] == message);
+    logs.into_iter().filter_map(|line| line["now"].as_u64())
+}
+
+/// Confirms never arrive. The owner aborts the connection after 10 s, and only then releases the
+/// lanes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn in_flight_rows_block_takeover_until_aborted() {
+    // An expired lease would end the drain early.
+    let fixture = Fixture::shared().await.slow_heartbeat();
+    fixture.create_group().await;
+    let consumer = fixture.consume().await;
+    let proxy = Proxy::start(servers().await.rabbit.port()).await;
+    let stuck = fixture.instance().env("TOA_OUTBOX_AMQP", amqp_uri(&proxy));
+    let mut cluster = vec![stuck.start()];
+    fixture.wait_balanced(&cluster).await;
+    // Warm up, so that the exchange is declared and the channel is open.
+    fixture.seed(128).await;
+    fixture.wait_delivered(&consumer).await;
+    proxy.hold_responses();
+    fixture.seed(BACKLOG).await;
+    // How many are published without a confirm depends on how the batches form.
+    consumer.wait_for(128 + 1, TIMEOUT).await;
+    let (start_nanos, start) = (timeline::now(), tokio::time::Instant::now());
+    cluster.push(fixture.instance().start());
+    let released_at = eventually(TIMEOUT, "the lanes are released", async || {
+        log_times(&cluster[0], "released lanes").find(|&at| at > start_nanos)
+    })
+    .await;
+    // The drain starts when the joiner is admitted, which can take a heartbeat.
+    let revoked_at = log_times(&cluster[0], "lane assignment changed").find(|&at| at > start_nanos);
+    let drain = Duration::from_nanos(released_at - revoked_at.unwrap());
+    assert!(
+        drain > Duration::from_secs(9) && drain < Duration::from_secs(14),
+        "{drain:?}"
+    );
+    let delay = Duration::from_nanos(released_at - start_nanos);
+    assert!(cluster[1].count_logs("without lanes for longer than a lease") > 0);
+    proxy.restore();
+    let duplicates = fixture.wait_resent(&consumer).await;
+    println!(
+        "released after {delay:.2?}, {} of {BACKLOG} rows resent",
+        duplicates.len()
+    );
+    assert!(!duplicates.is_empty(), "unconfirmed rows must be resent");
+    for delivery in &duplicates {
+        assert!(
+            delivery.received_at >= start + delay - Duration::from_millis(50),
+            "resent while the previous owner still had the row in flight"
+        );
+    }
+    fixture.wait_balanced(&cluster).await;
+    assert_one_owner(&cluster);
+}
+
+/// Members join while confirms are slow.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn handover_drains_without_duplicates() {
+    let mut fixture = Fixture::shared().await.slow_heartbeat();
+    fixture.interval = Duration::from_secs(2);
+    let consumer = fixture.consume().await;
+    let proxy = Proxy::start(servers().await.rabbit.port()).await;
+    proxy.delay(Duration::from_millis(150));
+    let slow = fixture
+        .instance()
+        .env("TOA_OUTBOX_AMQP", amqp_uri(&proxy))
+        .env("TOA_OUTBOX_MAX_IN_FLIGHT", 100);
+    let mut cluster = vec![slow.start()];
+    fixture.wait_balanced(&cluster).await;
+    fixture.seed(5_000).await;
+    consumer.wait_for(500, TIMEOUT).await;
+    for _ in 0..3 {
+        cluster.push(slow.start());
+        fixture.wait_balanced(&cluster).await;
+    }
+    assert_eq!(fixture.wait_delivered(&consumer).await.len(), 0);
+    assert_one_owner(&cluster);
+}
+
+/// The disconnected instance stays a member and keeps writing, but loses its lanes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn broker_outage_moves_lanes_to_healthy_instance() {
+    let fixture = Fixture::shared().await;
+    let consumer = fixture.consume().await;
+    let proxy = Proxy::start(servers().await.rabbit.port()).await;
+    let isolated = fixture.instance().env("TOA_OUTBOX_AMQP", amqp_uri(&proxy));
+    let mut cluster = vec![isolated.start(), fixture.instance().start()];
+    fixture.wait_balanced(&cluster).await;
+    cluster[0].set_write_rate(20).await;
+    proxy.disconnect();
+    fixture.wait_owners(&cluster, 1).await;
+    fixture.seed(1_000).await;
+    // The healthy instance delivers the disconnected instance's writes.
+    cluster[0].stop_writes().await;
+    fixture.wait_delivered(&consumer).await;
+    // A member that is evicted after a late heartbeat joins again.
+    eventually(TIMEOUT, "both instances are members", async || {
+        fixture.member_count().await == 2
+    })
+    .await;
+    proxy.restore();
+    fixture.wait_owners(&cluster, 2).await;
+    fixture.seed(1_000).await;
+    fixture.wait_delivered(&consumer).await;
+    assert_one_owner(&cluster);
+}

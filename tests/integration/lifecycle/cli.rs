@@ -1,0 +1,54 @@
+//! Runs operator commands without a configuration file, and parses their JSON output.
+
+use std::process::Stdio;
+
+use serde_json::Value;
+use tokio::{process::Command, time::timeout};
+
+use crate::lifecycle::instance::TIMEOUT;
+
+pub struct Cli {
+    pub store: String,
+}
+
+impl Cli {
+    /// Runs a command with space-separated arguments. Returns its documents, or why it failed.
+    pub async fn try_run(&self, args: &str) -> Result<Vec<Value>, String> {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+        command.args(args.split(' '));
+        command.args(["--json", "--store", &self.store]);
+        command.stdin(Stdio::null()).kill_on_drop(true);
+        let Ok(output) = timeout(TIMEOUT, command.output()).await else {
+            return Err(format!("`toa-outbox {args}` timed out"));
+        };
+        let output = output.unwrap();
+        if !output.status.success() {
+            let error = String::from_utf8_lossy(&output.stderr);
+            return Err(format!("`toa-outbox {args}` failed: {}", error.trim()));
+        }
+        let documents = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
+        Ok(documents.map(Result::unwrap).collect())
+    }
+
+    pub async fn run(&self, args: &str) -> Vec<Value> {
+        let result = self.try_run(args).await;
+        result.unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    /// Returns the lines of `status` that describe one sink of one outbox.
+    pub async fn sinks(&self) -> Vec<Value> {
+        let mut lines = self.run("status").await;
+        lines.retain(|line| line["isServed"].is_boolean());
+        lines
+    }
+}
+
+pub fn text<'a>(document: &'a Value, field: &str) -> &'a str {
+    let text = document[field].as_str();
+    text.unwrap_or_else(|| panic!("the CLI printed no `{field}` in {document}"))
+}
+
+/// Returns the elements of an array field, or none if it is null.
+pub fn entries<'a>(document: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
+    document[field].as_array().into_iter().flatten()
+}

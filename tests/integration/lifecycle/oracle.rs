@@ -1,0 +1,399 @@
+//! Decides which messages are expected, and compares that with the receiver's log and the CLI.
+//!
+//! A message is expected if its transaction committed, and one of its routes has been active ever
+//! since the transaction started. An audit precedes every step that can end a route, so such a step
+//! excuses only what was visibly outstanding shortly before.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    time::{Duration, Instant},
+};
+
+use serde_json::Value;
+
+use crate::lifecycle::{
+    cli::{Cli, entries, text},
+    config::{Config, HEARTBEAT_MS, LARGE, Name, Route, collection},
+    receiver::{MessageKey, Receiver},
+    registry::Registry,
+    writers::{Event, Write, Writers},
+};
+
+/// Three leases.
+const MAX_SERVED_AFTER_EXIT: Duration = Duration::from_millis(9 * HEARTBEAT_MS);
+
+/// `list` and `status` are not snapshots, so they can miss a row that changes state meanwhile.
+const CONFIRMATIONS: usize = 3;
+
+const MAX_EXAMPLES: usize = 3;
+
+const LOST: &str =
+    "guarantee 1 or 3: an expected message is neither received, outstanding nor dead";
+pub const STUCK: &str = "guarantee 1: an expected message was not received after healing";
+pub const NOT_RESTORED: &str = "guarantee 1: a deleted registration was not restored";
+const PHANTOM: &str = "guarantee 2: a rolled-back event was received";
+const EXPIRING: &str = "guarantee 3: a row with an outstanding or dead delivery has `publishedAt`";
+pub const FOREIGN: &str = "guarantee 3: a foreign collection or index was modified";
+const FALSE_DELIVERY: &str = "guarantee 9: a message is shown as delivered, but was not received";
+const FALSE_SKIP: &str = "guarantee 9: a delivery is shown as skipped for an untrue reason";
+const FALSE_BACKLOG: &str = "guarantee 9: `status` shows no backlog, but a message is undelivered";
+const FALSE_SERVED: &str = "guarantee 9: `status` shows a sink without a live instance as served";
+pub const FALSE_READY: &str = "guarantee 9: an instance that cannot query stays ready";
+pub const COMMAND_FAILED: &str = "an operator command failed";
+
+pub const OVERTAKEN: &str = "expected rows committed out of id order";
+
+/// The details of each violation, by rule and subject.
+type Violations = BTreeMap<(&'static str, String), String>;
+
+/// A period during which a process ran and was not frozen.
+pub struct Lifetime {
+    pub name: Name,
+    pub config: Config,
+    pub ended: Option<Instant>,
+}
+
+/// A message of a committed event, on one active route.
+struct Delivery {
+    write: Write,
+    route: Route,
+    key: MessageKey,
+    is_expected: bool,
+}
+
+pub struct Oracle {
+    pub registry: Registry,
+    pub lifetimes: Vec<Lifetime>,
+    /// The sinks and row ids whose dead letters the test has discarded.
+    pub discarded: HashSet<(String, String)>,
+    /// What the audits have seen, as evidence that the run was not vacuous.
+    coverage: BTreeMap<&'static str, HashSet<String>>,
+    violations: Violations,
+    writers: Writers,
+    started: Instant,
+}
+
+impl Oracle {
+    pub fn new(writers: &Writers, started: Instant) -> Self {
+        Self {
+            registry: Registry::default(),
+            lifetimes: Vec::new(),
+            discarded: HashSet::new(),
+            coverage: BTreeMap::new(),
+            violations: Violations::new(),
+            writers: writers.clone(),
+            started,
+        }
+    }
+
+    /// Records a violation. The run continues, so that one failure shows all of them.
+    pub fn report(&mut self, rule: &'static str, subject: String, details: &str) {
+        let details = format!("seen at {:.1?}: {details}", self.started.elapsed());
+        self.violations.entry((rule, subject)).or_insert(details);
+    }
+
+    /// Describes the violations, with a few examples per rule. Empty if there are none.
+    pub fn failures(&self) -> String {
+        let violations = Vec::from_iter(&self.violations);
+        let mut text = String::new();
+        for group in violations.chunk_by(|a, b| a.0.0 == b.0.0) {
+            text += &format!("{} ({} cases)\n", group[0].0.0, group.len());
+            let step = group.len().div_ceil(MAX_EXAMPLES);
+            for ((_, subject), details) in group.iter().step_by(step) {
+                text += &format!("  {subject}, {details}\n");
+            }
+        }
+        text
+    }
+
+    pub fn count(&self, what: &str) -> usize {
+        self.coverage.get(what).map_or(0, HashSet::len)
+    }
+
+    pub fn coverage(&self) -> String {
+        let counts = self.coverage.iter();
+        let counts = counts.map(|(what, seen)| format!("{} {what}", seen.len()));
+        counts.collect::<Vec<_>>().join(", ")
+    }
+
+    /// Returns the components and sinks for which an expected message was received.
+    pub fn attached(&self, receiver: &Receiver) -> BTreeSet<(Name, Name)> {
+        let accepted = receiver.accepted();
+        let deliveries = self.deliveries().into_iter();
+        deliveries
+            .filter(|delivery| delivery.is_expected && accepted.contains(&delivery.key))
+            .map(|delivery| (delivery.route.component, delivery.route.sink))
+            .collect()
+    }
+
+    /// Returns the undelivered expected messages of the selected routes that are not yet known to
+    /// be lost, each as its row id, subject and details.
+    pub fn missing(
+        &self,
+        receiver: &Receiver,
+        is_selected: impl Fn(&Route) -> bool,
+    ) -> Vec<(String, String, String)> {
+        let accepted = receiver.accepted();
+        let deliveries = self.deliveries().into_iter();
+        deliveries
+            .filter(|delivery| is_selected(&delivery.route) && self.is_missing(delivery, &accepted))
+            .map(|it| (it.key.1.clone(), subject(&it.key), self.describe(&it)))
+            .filter(|(_, subject, _)| !self.violations.contains_key(&(LOST, subject.clone())))
+            .collect()
+    }
+
+    /// Resolves unacknowledged commits from the ids in the business table, which must have been
+    /// read after `accepted`.
+    pub fn resolve(&mut self, accepted: &HashSet<MessageKey>, committed: &HashSet<String>) {
+        let writers = self.writers.clone();
+        for write in &mut writers.state().log {
+            if write.is_finished && !write.is_committed && !write.event.rolls_back {
+                self.cover("unacknowledged commits", write.event.id.clone());
+                write.is_committed = committed.contains(&write.event.id);
+            }
+        }
+        for (_, id, _) in accepted.iter().filter(|(_, id, _)| !committed.contains(id)) {
+            self.report(PHANTOM, format!("row {id}"), "it has no business row");
+        }
+    }
+
+    /// Compares the CLI's output with the logs, while the instances and writers keep running.
+    pub async fn audit(&mut self, cli: &Cli, receiver: &Receiver) {
+        let mut suspects = self.inspect(cli, receiver).await;
+        suspects.retain(|key, _| !self.violations.contains_key(key));
+        for _ in 1..CONFIRMATIONS {
+            if !suspects.is_empty() {
+                let again = self.inspect(cli, receiver).await;
+                suspects.retain(|key, _| again.contains_key(key));
+            }
+        }
+        for ((rule, subject), details) in suspects {
+            self.report(rule, subject, &details);
+        }
+    }
+
+    /// Reports the violations that are certain, and returns those that need confirmation.
+    async fn inspect(&mut self, cli: &Cli, receiver: &Receiver) -> Violations {
+        // The order matters: a row is committed before it is listed, and a message is received
+        // before the CLI stops showing it as outstanding.
+        let (deliveries, began) = (self.deliveries(), Instant::now());
+        let (rows, sinks) = tokio::join!(cli.run("list --state all --limit 0"), cli.sinks());
+        let accepted = receiver.accepted();
+        let rows: HashMap<&str, &Value> = rows.iter().map(|row| (text(row, "id"), row)).collect();
+
+        let mut suspects = Violations::new();
+        let mut shown = 0;
+        for delivery in &deliveries {
+            let (event, route, key) = (&delivery.write.event, &delivery.route, &delivery.key);
+            let row = rows.get(event.id.as_str()).copied();
+            let is_in = |field| row.is_some_and(|row| has_entry(row, field, event, key));
+            let is_new = row.is_some_and(|row| row["outstanding"].is_null());
+            let is_visible = is_new || is_in("outstanding") || is_in("dead");
+            if delivery.is_expected {
+                self.cover("expected", subject(key));
+                if delivery.write.is_overtaken {
+                    self.cover(OVERTAKEN, event.id.clone());
+                }
+                if row.is_none() {
+                    self.cover("rows expired", event.id.clone());
+                }
+                if let Some(row) = row {
+                    self.check_expected_skip(delivery, row);
+                }
+            }
+            if self.is_missing(delivery, &accepted) {
+                let state = if is_in("dead") { "dead" } else { "outstanding" };
+                self.cover(state, subject(key));
+                if !is_visible {
+                    let row = row.map_or("no row".into(), Value::to_string);
+                    let details = format!("{}; `list` shows {row}", self.describe(delivery));
+                    suspects.insert((LOST, subject(key)), details);
+                }
+                let outbox = collection(route.component);
+                let is_match =
+                    |line: &&Value| line["sink"] == route.sink && line["collection"] == outbox;
+                let line = sinks.iter().find(is_match);
+                let is_empty = |line: &Value| line["outstanding"] == 0 && line["dead"] == 0;
+                if is_visible && line.is_none_or(is_empty) {
+                    let line = line.map_or("no such sink".into(), Value::to_string);
+                    let details = format!("{}; `status` shows {line}", self.describe(delivery));
+                    suspects.insert((FALSE_BACKLOG, subject(key)), details);
+                }
+            }
+            // `list` implies that such a message was delivered, and `show` says so explicitly.
+            let is_implied = row.is_some() && !is_visible && !is_in("skipped");
+            let is_known = || {
+                self.violations
+                    .contains_key(&(FALSE_DELIVERY, subject(key)))
+            };
+            if is_implied && !accepted.contains(key) && shown < MAX_EXAMPLES && !is_known() {
+                shown += 1;
+                self.check_shown(delivery, cli, receiver).await;
+            }
+        }
+        for row in rows.values() {
+            self.check_row(row);
+        }
+        self.check_served(&sinks, began);
+        self.check_rollbacks(&accepted);
+        suspects
+    }
+
+    /// A route that has been active since before the transaction neither postdates the row nor was
+    /// removed.
+    fn check_expected_skip(&mut self, delivery: &Delivery, row: &Value) {
+        let route = &delivery.route;
+        let is_untrue = |entry: &Value| {
+            entry["sink"] == route.sink
+                && route_label(entry) == route.label
+                && entry["reason"] != "discarded"
+        };
+        if entries(row, "skipped").any(is_untrue) {
+            let details = format!("{}; `list` shows {row}", self.describe(delivery));
+            self.report(FALSE_SKIP, subject(&delivery.key), &details);
+        }
+    }
+
+    async fn check_shown(&mut self, delivery: &Delivery, cli: &Cli, receiver: &Receiver) {
+        // This fails if retention has deleted the row meanwhile.
+        let shown = cli.try_run(&format!("show {}", delivery.key.1)).await;
+        let shown = shown.unwrap_or_default();
+        let mut messages = shown.iter().flat_map(|row| entries(row, "messages"));
+        let route = &delivery.route;
+        let message = messages.find(|message| {
+            let entry = &message["delivery"];
+            entry["sink"] == route.sink && route_label(entry) == route.label
+        });
+        if message.is_some_and(|message| message["delivery"]["state"] == "delivered")
+            && !receiver.accepted().contains(&delivery.key)
+        {
+            let details = format!("{}; row {}", self.describe(delivery), shown[0]["row"]);
+            self.report(FALSE_DELIVERY, subject(&delivery.key), &details);
+        }
+    }
+
+    fn check_row(&mut self, row: &Value) {
+        let id = text(row, "id");
+        let unfinished = entries(row, "outstanding").chain(entries(row, "dead"));
+        if !row["publishedAt"].is_null() && unfinished.count() > 0 {
+            self.report(EXPIRING, format!("row {id}"), &row.to_string());
+        }
+        for entry in entries(row, "skipped") {
+            let sink = text(entry, "sink");
+            let subject = format!("{sink}/{} of row {id}", route_label(entry));
+            let is_true = match text(entry, "reason") {
+                "discarded" => self.discarded.contains(&(sink.into(), id.into())),
+                "cancelled" => self.registry.was_removed(sink),
+                reason => reason == "before start",
+            };
+            self.cover("skipped", subject.clone());
+            if !is_true {
+                self.report(FALSE_SKIP, subject, &row.to_string());
+            }
+        }
+    }
+
+    fn check_served(&mut self, sinks: &[Value], began: Instant) {
+        for line in sinks {
+            let (sink, outbox) = (text(line, "sink"), text(line, "collection"));
+            let component = outbox.split('_').nth(1).unwrap();
+            let may_serve = |lifetime: &Lifetime| {
+                let is_recent = |ended| began < ended + MAX_SERVED_AFTER_EXIT;
+                lifetime.config.covers(component, sink) && lifetime.ended.is_none_or(is_recent)
+            };
+            if !self.lifetimes.iter().any(may_serve) {
+                let subject = format!("{sink} of {outbox}");
+                self.cover("orphaned sinks", subject.clone());
+                if line["isServed"] == true {
+                    self.report(FALSE_SERVED, subject, &line.to_string());
+                }
+            }
+        }
+    }
+
+    fn check_rollbacks(&mut self, accepted: &HashSet<MessageKey>) {
+        let received: HashSet<&String> = accepted.iter().map(|(_, id, _)| id).collect();
+        let log = self.writers.state().log.clone();
+        for Write { event, .. } in log.iter().filter(|write| write.event.rolls_back) {
+            self.cover("rolled back", event.id.clone());
+            if received.contains(&event.id) {
+                self.report(PHANTOM, format!("row {}", event.id), &format!("{event:?}"));
+            }
+        }
+    }
+
+    pub fn cover(&mut self, what: &'static str, subject: String) {
+        self.coverage.entry(what).or_default().insert(subject);
+    }
+
+    fn is_missing(&self, delivery: &Delivery, accepted: &HashSet<MessageKey>) -> bool {
+        let (sink, id, _) = &delivery.key;
+        delivery.is_expected
+            && !accepted.contains(&delivery.key)
+            && !self.discarded.contains(&(sink.clone(), id.clone()))
+    }
+
+    /// Returns the messages of all committed events on the routes that are active now.
+    fn deliveries(&self) -> Vec<Delivery> {
+        let log = self.writers.state().log.clone();
+        let mut deliveries = Vec::new();
+        for write in log.iter().filter(|write| write.is_committed) {
+            let event = &write.event;
+            let routes = self.registry.active().iter();
+            for (route, since) in routes.filter(|(route, _)| route.component == event.component) {
+                if let Some(label) = event.message_label(&route.label)
+                    && (label != LARGE || self.is_large(write, route))
+                {
+                    deliveries.push(Delivery {
+                        write: write.clone(),
+                        route: route.clone(),
+                        key: (route.sink.into(), event.id.clone(), label.into()),
+                        is_expected: *since < write.started,
+                    });
+                }
+            }
+        }
+        deliveries
+    }
+
+    /// Returns `true` if the event meets the label's condition in every declaration that may have
+    /// evaluated it. Where declarations disagree, either result is correct.
+    fn is_large(&self, write: &Write, route: &Route) -> bool {
+        let mut lifetimes = self.lifetimes.iter();
+        !lifetimes.any(|Lifetime { config, ended, .. }| {
+            ended.is_none_or(|ended| ended > write.started)
+                && config.covers(route.component, route.sink)
+                && config.labels.contains(LARGE)
+                && write.event.size < config.large_from
+        })
+    }
+
+    fn describe(&self, Delivery { write, route, .. }: &Delivery) -> String {
+        format!(
+            "`{}` of size {} written to {} by {} at {:.2?}, route {} active since {:.2?}",
+            write.event.name,
+            write.event.size,
+            route.component,
+            write.writer,
+            write.started - self.started,
+            route.label,
+            self.registry.active()[route] - self.started,
+        )
+    }
+}
+
+fn subject((sink, id, label): &MessageKey) -> String {
+    format!("{sink}/{label} of row {id}")
+}
+
+/// Returns the label of a delivery's route. For a named event, `label` is the name instead.
+fn route_label(entry: &Value) -> &str {
+    entry["routeLabel"].as_str().unwrap_or(text(entry, "label"))
+}
+
+/// Returns `true` if a list of deliveries in a row has an entry that carries the message.
+fn has_entry(row: &Value, field: &str, event: &Event, (sink, _, label): &MessageKey) -> bool {
+    entries(row, field).any(|entry| {
+        entry["sink"] == *sink && event.message_label(route_label(entry)) == Some(label.as_str())
+    })
+}

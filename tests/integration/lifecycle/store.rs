@@ -1,0 +1,105 @@
+//! The operations of a schedule that depend on the kind of database.
+
+use bson::Document;
+use test_support::sql::Engine;
+
+use crate::lifecycle::{
+    config::{EVENT_NAMES, Name},
+    mongo::MongoStore,
+    sql::SqlStore,
+    writers::Writers,
+};
+
+pub enum Store {
+    Mongo(MongoStore),
+    Sql(Box<SqlStore>),
+}
+
+impl Store {
+    /// Starts a database and its external writer, which idles until it is given a component.
+    pub async fn start(engine: Option<Engine>, seed: u64) -> (Self, Writers) {
+        if let Some(engine) = engine {
+            // SQL outboxes hold only named events.
+            let writers = Writers::new(seed, &EVENT_NAMES);
+            let store = SqlStore::start(engine, &writers).await;
+            return (Self::Sql(Box::new(store)), writers);
+        }
+        let names = &["created", "updated", EVENT_NAMES[0], EVENT_NAMES[1]];
+        let writers = Writers::new(seed, names);
+        (Self::Mongo(MongoStore::start(&writers).await), writers)
+    }
+
+    pub fn engine(&self) -> Option<Engine> {
+        match self {
+            Self::Mongo(_) => None,
+            Self::Sql(store) => Some(store.database.engine),
+        }
+    }
+
+    pub fn has_single_relay(&self) -> bool {
+        self.engine() == Some(Engine::Sqlite)
+    }
+
+    pub fn url(&self) -> String {
+        match self {
+            Self::Mongo(store) => store.url(),
+            Self::Sql(store) => store.database.url.clone(),
+        }
+    }
+
+    /// Returns the URL for an instance. [`Self::deny`] requires `is_deniable`.
+    pub fn instance_url(&self, name: Name, is_deniable: bool) -> String {
+        match self {
+            Self::Mongo(store) => store.instance_url(name),
+            Self::Sql(store) if is_deniable => store.database.url_via(store.proxy().port()),
+            Self::Sql(_) => self.url(),
+        }
+    }
+
+    /// Fails an instance's queries until [`Self::allow`].
+    pub async fn deny(&self, name: Name) {
+        match self {
+            Self::Mongo(store) => store.deny(name).await,
+            Self::Sql(store) => store.proxy().disconnect(),
+        }
+    }
+
+    pub async fn allow(&self) {
+        match self {
+            Self::Mongo(store) => store.allow().await,
+            Self::Sql(store) => store.proxy().restore(),
+        }
+    }
+
+    /// Creates a component's outbox if it is missing.
+    pub async fn create_outbox(&self, component: Name) {
+        match self {
+            Self::Mongo(store) => store.create_outbox(component).await,
+            Self::Sql(store) => store.create_outbox(component).await,
+        }
+    }
+
+    /// Deletes all registrations of a sink, without leaving a tombstone.
+    pub async fn delete_registrations(&self, sink: Name) {
+        match self {
+            Self::Mongo(store) => store.delete_registrations(sink).await,
+            Self::Sql(store) => store.delete_registrations(sink).await,
+        }
+    }
+
+    /// Creates data that no instance may modify.
+    pub async fn create_foreign_data(&self) {
+        match self {
+            Self::Mongo(store) => store.create_foreign_data().await,
+            Self::Sql(store) => store.create_foreign_data().await,
+        }
+    }
+
+    /// Returns a snapshot of the foreign data.
+    pub async fn foreign_data(&self) -> Document {
+        match self {
+            Self::Mongo(store) => store.foreign_data().await,
+            Self::Sql(store) => store.foreign_data().await,
+        }
+    }
+}

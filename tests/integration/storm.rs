@@ -1,0 +1,82 @@
+//! Chaos tests: three sidecars deliver to a broker, a flaky webhook and an ordered file sink while
+//! faults are injected one after another.
+//!
+//! Every committed row must reach every sink under every label, duplicates must have been in flight
+//! during a fault, and the files must be in commit order.
+//!
+//! Each fault is injected once, or ten times with `SOAK=1`. The order depends on a seed, which is
+//! printed. Set `SEED` to repeat it. The webhook takes batches if the seed is a multiple of three,
+//! and single messages otherwise.
+//!
+//! On SQL stores, `SEEDS` sets the number of runs. Each adds an audit sink, and checks
+//! the weaker [`order`] that SQL stores promise.
+
+mod faults;
+mod fixture;
+mod history;
+mod instance;
+mod order;
+mod receivers;
+mod store;
+mod writers;
+
+use fixture::{Fixture, Servers};
+use instance::{INSTANCES, InstanceConfig};
+use test_support::{run_sql_seeds, seed, sql::Engine, store_test};
+
+/// An instance that serves every label and sink.
+const FULL: InstanceConfig = InstanceConfig {
+    labels: &["created", "sync"],
+    has_hook: true,
+};
+
+const WITHOUT_HOOK: InstanceConfig = InstanceConfig {
+    has_hook: false,
+    ..FULL
+};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn identical_instances_lose_nothing() {
+    let servers = Servers::single().await;
+    let fixture = Fixture::new(servers, &[FULL; INSTANCES], seed()).await;
+    fixture.run().await;
+}
+
+/// Each kill or stop leaves only one instance running, which lacks the webhook or a label.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn temporarily_orphaned_routes_lose_nothing() {
+    let without_sync = InstanceConfig {
+        labels: &["created"],
+        ..FULL
+    };
+    let servers = Servers::single().await;
+    let configs = [FULL, WITHOUT_HOOK, without_sync];
+    Fixture::new(servers, &configs, seed()).await.run().await;
+}
+
+/// Replica set members and broker nodes are killed in turn.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn clustered_servers_lose_nothing() {
+    let servers = Servers::clustered().await;
+    let fixture = Fixture::new(servers, &[FULL; INSTANCES], seed()).await;
+    fixture.run().await;
+}
+
+/// SQLite allows only one instance. Elsewhere, every fifth seed temporarily orphans the webhook.
+#[store_test(sql)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sql_instances_lose_nothing() {
+    run_sql_seeds(async |server, broker, seed| {
+        let configs: &[InstanceConfig] = if server.engine() == Engine::Sqlite {
+            &[FULL]
+        } else if seed.is_multiple_of(5) {
+            &[FULL, WITHOUT_HOOK, FULL]
+        } else {
+            &[FULL; INSTANCES]
+        };
+        let servers = Servers::sql(server, broker).await;
+        Fixture::new(servers, configs, seed).await.run().await;
+    })
+    .await;
+}
