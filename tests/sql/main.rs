@@ -2,6 +2,7 @@
 //! `cargo test --test sql -- --ignored ::postgres`.
 
 mod crashes;
+mod charsets;
 mod delivery;
 mod demo;
 mod edge_cases;

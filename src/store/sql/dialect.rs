@@ -44,6 +44,33 @@ impl Dialect {
         }
     }
 
+    /// Converts a [binary](super::Params::binary) parameter to text.
+    pub(super) fn decode(self, placeholder: &str) -> String {
+        match self {
+            Self::Postgres => format!("convert_from({placeholder}, 'UTF8')"),
+            Self::MySql => format!("CONVERT({placeholder} USING utf8mb4)"),
+            Self::Sqlite => placeholder.to_owned(),
+        }
+    }
+
+    /// Compares `column` with a [binary](super::Params::binary) parameter.
+    pub(super) fn equals(self, column: &str, placeholder: &str) -> String {
+        match self {
+            // A converted value would have a collation, which could conflict with the column's.
+            Self::MySql => format!("{column} = {placeholder}"),
+            Self::Postgres | Self::Sqlite => format!("{column} = {}", self.decode(placeholder)),
+        }
+    }
+
+    /// Selects `column` as UTF-8, whatever the character set of the session.
+    pub(super) fn encode(self, column: &str) -> String {
+        match self {
+            Self::Postgres => format!("convert_to({column}::text, 'UTF8')"),
+            Self::MySql => format!("CAST({column} AS binary)"),
+            Self::Sqlite => column.to_owned(),
+        }
+    }
+
     /// Returns a reference to `table` that must be read through the index `<table>_<index>`.
     ///
     /// PostgreSQL has no hints. There, the [session](Self::session_setup) disables sorting, and
@@ -126,10 +153,13 @@ impl Dialect {
                 )),
             ),
             // At the default isolation level, gap locks would block the application's inserts.
-            Self::MySql => "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; \
+            // The character set of the caller's options or of the server may lack some characters.
+            Self::MySql => {
+                "SET NAMES utf8mb4; SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; \
                  SET SESSION autocommit = 1, wait_timeout = 20, innodb_lock_wait_timeout = 25, \
                  lock_wait_timeout = 25"
-                .to_owned(),
+                    .to_owned()
+            }
             Self::Sqlite => "PRAGMA busy_timeout = 25000".to_owned(),
         }
     }

@@ -29,14 +29,25 @@ pub struct Params {
     values: Vec<String>,
     /// Whether the connection keeps the statement prepared. By default it is planned each time.
     pub(super) is_cached: bool,
+    is_binary: bool,
 }
 
 pub(super) const NO_PARAMS: &Params = &Params {
     values: Vec::new(),
     is_cached: false,
+    is_binary: false,
 };
 
 impl Params {
+    /// Returns parameters that are sent as UTF-8 bytes. A server would convert text from the
+    /// character set of the session, which we cannot choose on a caller's connection.
+    pub(super) fn binary() -> Self {
+        Self {
+            is_binary: true,
+            ..Self::default()
+        }
+    }
+
     /// Returns a placeholder for `value`, which may be used any number of times, in any order.
     pub(super) fn bind(&mut self, value: impl Into<String>) -> String {
         self.values.push(value.into());
@@ -217,13 +228,19 @@ fn prepare<'a, DB>(sql: &str, params: &'a Params) -> sqlx::query::Query<'a, DB, 
 where
     DB: Driver + sqlx::database::HasStatementCache,
     &'a str: sqlx::Encode<'a, DB> + sqlx::Type<DB>,
+    &'a [u8]: sqlx::Encode<'a, DB> + sqlx::Type<DB>,
 {
     let (sql, values) = params.expand(sql, DB::DIALECT);
     // The text consists of constants, integers and validated identifiers.
     let query = sqlx::query(AssertSqlSafe(sql)).persistent(params.is_cached);
-    values
-        .into_iter()
-        .fold(query, |query, value| query.bind(value))
+    values.into_iter().fold(query, |query, value| {
+        // SQLite has no sessions, and would store bytes as a blob.
+        if params.is_binary && DB::DIALECT != Dialect::Sqlite {
+            query.bind(value.as_bytes())
+        } else {
+            query.bind(value)
+        }
+    })
 }
 
 fn to_record<'a, R: Row>(row: &'a R) -> sqlx::Result<Record>

@@ -1,10 +1,12 @@
 //! The statements that run in the application's own transaction.
+//!
+//! That session can have any character set, so text crosses it as [bytes](Params::binary).
 
 use std::time::Duration;
 
 use super::{
     Dialect, NO_PARAMS, Params, SqlDatabase, TableName,
-    driver::{Connection, or_null},
+    driver::{Connection, list, or_null},
     json,
     row::{self, NEW},
     schema::{META, Section},
@@ -82,22 +84,22 @@ impl Writer {
         connection: &mut dyn Connection,
         row: &NewRow,
     ) -> Result<Inserted> {
-        let (key, headers, mut params) = (
-            row.key.as_deref(),
-            row.headers.as_deref(),
-            Params::default(),
-        );
+        let (key, headers, mut params) =
+            (row.key.as_deref(), row.headers.as_deref(), Params::binary());
         let digest = row
             .has_digest
             .then(|| row::digest(&row.name, key, headers, &row.payload));
+        let mut text = |value: Option<&str>| {
+            or_null(value.map(|value| self.dialect.decode(&params.bind(value))))
+        };
         let values = [
-            params.bind(&row.id),
-            params.bind(&row.name),
-            self.dialect.cast(&params.bind(&row.payload), "json"),
-            self.dialect.cast(&params.bind_opt(headers), "json"),
-            params.bind_opt(key),
+            text(Some(&row.id)),
+            text(Some(&row.name)),
+            self.dialect.cast(&text(Some(&row.payload)), "json"),
+            self.dialect.cast(&text(headers), "json"),
+            text(key),
             or_null(row.not_before),
-            params.bind_opt(digest.as_deref()),
+            text(digest.as_deref()),
         ];
         params.is_cached = row.not_before.is_none();
         let columns = [
@@ -118,18 +120,19 @@ impl Writer {
         connection: &mut dyn Connection,
         key: &str,
     ) -> Result<Inserted> {
-        let mut params = Params::default();
+        let mut params = Params::binary();
         params.is_cached = true;
-        self.insert(connection, &["message_key"], &[params.bind(key)], &params)
+        let values = [self.dialect.decode(&params.bind(key))];
+        self.insert(connection, &["message_key"], &values, &params)
             .await
     }
 
     pub(crate) async fn has_key(&self, connection: &mut dyn Connection, key: &str) -> Result<bool> {
-        let mut params = Params::default();
+        let mut params = Params::binary();
         let sql = format!(
-            "SELECT 1 FROM {} WHERE message_key = {}",
+            "SELECT 1 FROM {} WHERE {}",
             self.table,
-            params.bind(key)
+            self.dialect.equals("message_key", &params.bind(key))
         );
         let records = connection.query(&sql, &params).await;
         Ok(!records
@@ -180,16 +183,16 @@ impl Writer {
         if self.dialect == Dialect::Sqlite {
             // A transaction that has read cannot wait for the write lock, so take it first.
             let sql = format!("DELETE FROM {} WHERE false", self.table);
-            let locked = connection.update(&sql, &Params::default()).await;
+            let locked = connection.update(&sql, NO_PARAMS).await;
             locked.map_err(|error| Error::store("taking the write lock", &self.name, error))?;
         }
-        let mut params = Params::default();
+        let mut params = Params::binary();
         let to_error = |error| Error::store("reading a row", &self.name, error);
         let sql = format!(
-            "SELECT name, msg_key, {}, not_before FROM {} WHERE event_id = {}",
-            self.dialect.cast("payload", "text"),
+            "SELECT {}, not_before FROM {} WHERE {}",
+            list(["name", "msg_key", "payload"].map(|column| self.dialect.encode(column))),
             self.table,
-            params.bind(&row.id)
+            self.dialect.equals("event_id", &params.bind(&row.id))
         );
         let mut records = connection.query(&sql, &params).await.map_err(to_error)?;
         // MySQL's snapshot may predate the row or its cancellation. Lock only in these cases,
@@ -213,9 +216,9 @@ impl Writer {
         id: &str,
     ) -> Result<bool> {
         let to_error = |error| Error::store("cancelling a scheduled row", &self.name, error);
-        let (table, now, mut params) = (&self.table, self.dialect.now(), Params::default());
+        let (table, now, mut params) = (&self.table, self.dialect.now(), Params::binary());
         let is_early = format!("state + 0 = {NEW} AND not_before > {now}");
-        let mut key = format!("event_id = {}", params.bind(id));
+        let mut key = self.dialect.equals("event_id", &params.bind(id));
         if self.dialect == Dialect::MySql {
             // Deleting a missing row would lock the gap, and block other inserts.
             let sql = format!("SELECT id FROM {table} WHERE {key} AND {is_early}");

@@ -1,0 +1,114 @@
+//! Text arrives unchanged, whatever the character set of the URL, the session or the server.
+
+use std::time::{Duration, SystemTime};
+
+use serde_json::json;
+use sqlx::{Executor, Pool, mysql::MySqlPoolOptions, postgres::PgPoolOptions};
+use toa_outbox::{Cancellation, Component, Event, RowId, Settings, SqlDatabase, SqlOutbox};
+
+use crate::{
+    fixture::{Fixture, count, engine, wait_count},
+    support::sql::Engine,
+};
+
+const TEXT: &str = "Привет🙂";
+
+#[tokio::test]
+async fn url_charset_does_not_alter_events() {
+    let queries = match engine() {
+        Engine::Postgres => [
+            "client_encoding=LATIN1",
+            "options=-c%20client_encoding=LATIN1",
+        ],
+        Engine::Sqlite => return,
+        _ => ["charset=utf8", "charset=latin1&collation=latin1_bin"],
+    };
+    let runs = queries.map(async |query| {
+        let mut fixture = Fixture::new().await;
+        fixture.url += &format!("?{query}");
+        let values = format!("('{TEXT}', 'placed', '\"{TEXT}\"')");
+        let insert = format!("INSERT INTO outbox (event_id, name, payload) VALUES {values}");
+        fixture.database.execute(&insert).await;
+        let _sidecar = fixture.start_with(&[("HEARTBEAT", "200ms")]);
+        fixture.wait_drained().await;
+        let message = &fixture.requests("hook")[0].messages()[0];
+        assert_eq!([&message["row"], &message["data"]], [TEXT; 2], "{query}");
+    });
+    futures::future::join_all(runs).await;
+}
+
+/// Writes on the connections of `pool`, and relays on connections derived from its options.
+async fn assert_round_trip<DB: SqlDatabase>(fixture: &Fixture, pool: Pool<DB>) {
+    let component = Component::new("tea", "pots").ordered(true).integrity(true);
+    let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
+    let outbox = SqlOutbox::builder(&pool, component, Settings::default())
+        .consume_once("billing", "**", move |_, message| {
+            sender.send(message.payload::<String>().unwrap()).unwrap();
+            Box::pin(async { Ok(()) })
+        })
+        .open()
+        .await
+        .unwrap();
+    let event = |id: &str| {
+        let event = Event::named(TEXT, TEXT).key(TEXT).header(TEXT, TEXT);
+        event.id(RowId::Text(id.into()))
+    };
+
+    let mut tx = pool.begin().await.unwrap();
+    // A repeat is compared with the stored row.
+    for _ in 0..2 {
+        outbox.emit(&mut tx, event(TEXT)).await.unwrap();
+    }
+    let later = SystemTime::now() + Duration::from_secs(3600);
+    for id in ["🙂", "🙃"] {
+        let scheduled = event(id).not_before(later);
+        outbox.emit(&mut tx, scheduled).await.unwrap();
+    }
+    let result = outbox.cancel(&mut tx, &RowId::Text("🙃".into())).await;
+    assert_eq!(result.unwrap(), Cancellation::Cancelled);
+    tx.commit().await.unwrap();
+
+    let rows = fixture.database.rows("tea_pots_outbox").await.unwrap();
+    let ids = Vec::from_iter(rows.iter().map(|row| row.get_str("_id").unwrap()));
+    assert_eq!(ids, [TEXT, "🙂"]);
+    assert_eq!(
+        json!([rows[0].get("event"), rows[0].get("headers")]),
+        json!([{ "name": TEXT, "payload": TEXT, "key": TEXT }, { TEXT: TEXT }])
+    );
+    wait_count(&fixture.database, "tea_pots_outbox WHERE state = 3", 1).await;
+    assert_eq!(received.try_recv().unwrap(), TEXT);
+    let claims = format!("inbox WHERE message_key LIKE '%{TEXT}%{TEXT}%'");
+    assert_eq!(count(&fixture.database, &claims).await, 1);
+    outbox.shutdown().await;
+}
+
+#[tokio::test]
+async fn session_charset_does_not_alter_events() {
+    let sessions: &[_] = match engine() {
+        Engine::Postgres => &[("", "SET client_encoding = 'LATIN1'")],
+        Engine::Sqlite => return,
+        _ => &[
+            ("?charset=utf8", "SET sql_mode = 'STRICT_ALL_TABLES'"),
+            ("?charset=utf8", "SET sql_mode = ''"),
+            ("?charset=latin1", "SET sql_mode = ''"),
+            ("?charset=gbk", "SET character_set_connection = ascii"),
+            ("?collation=utf8mb4_bin", "SET sql_mode = ''"),
+        ],
+    };
+    let runs = sessions.iter().map(async |&(query, setup)| {
+        let fixture = Fixture::empty().await;
+        let url = format!("{}{query}", fixture.url);
+        if engine() == Engine::Postgres {
+            let pool = PgPoolOptions::new().after_connect(move |it, _| {
+                Box::pin(async move { it.execute(setup).await.map(drop) })
+            });
+            assert_round_trip(&fixture, pool.connect_lazy(&url).unwrap()).await;
+        } else {
+            let pool = MySqlPoolOptions::new().after_connect(move |it, _| {
+                Box::pin(async move { it.execute(setup).await.map(drop) })
+            });
+            assert_round_trip(&fixture, pool.connect_lazy(&url).unwrap()).await;
+        }
+    });
+    futures::future::join_all(runs).await;
+}
