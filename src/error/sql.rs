@@ -84,6 +84,9 @@ impl SqlFailure {
 /// Describes `error`, with a remedy if one is known.
 pub(super) fn describe(error: &sqlx::Error) -> String {
     let remedy = match SqlFailure::of(error) {
+        SqlFailure::Unreachable if is_wrong_host(error) => {
+            "; verification includes the host name, so use one that the certificate lists"
+        }
         SqlFailure::Unreachable => {
             "; check the host, port and TLS options in the URL, and that the database is running"
         }
@@ -97,4 +100,16 @@ pub(super) fn describe(error: &sqlx::Error) -> String {
         sqlx::Error::Database(error) => format!("{}{remedy}", error.message()),
         error => format!("{error}{remedy}"),
     }
+}
+
+fn is_wrong_host(error: &sqlx::Error) -> bool {
+    use rustls::{CertificateError::NotValidForNameContext, Error::InvalidCertificate};
+    let sqlx::Error::Io(error) = error else {
+        return false;
+    };
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(
+        cause,
+        Some(InvalidCertificate(NotValidForNameContext { .. }))
+    )
 }

@@ -3,6 +3,8 @@
 pub(crate) mod de;
 pub(crate) mod env;
 pub(crate) mod layer;
+#[cfg(feature = "amqp")]
+pub(crate) mod query;
 mod uri;
 
 use std::{collections::HashMap, fmt, path::PathBuf, time::Duration};

@@ -35,7 +35,7 @@ pub(crate) enum Purpose {
 
 /// Never quotes the URL, which may contain a password.
 pub(crate) enum ConnectError {
-    InvalidUrl { expected: &'static str },
+    InvalidUrl(String),
     NoDatabase { remedy: &'static str },
     Failed(Error),
 }
@@ -53,18 +53,27 @@ pub(crate) async fn connect(
         return Ok(std::sync::Arc::new(database));
     }
     if options.schema.is_some() {
-        return Err(ConnectError::InvalidUrl {
-            expected: "MongoDB has no schemas; unset `schema`",
-        });
+        let problem = "MongoDB has no schemas; unset `schema`";
+        return Err(ConnectError::InvalidUrl(problem.into()));
     }
     mongo::connect::connect(url, options).await
 }
 
-/// Checks the syntax of `url` without any I/O.
-pub(crate) fn validate_url(url: &str) -> Result<(), ConnectError> {
+/// Checks `url` without connecting. A schema in the URL sets `schema`.
+#[cfg_attr(
+    not(feature = "sql"),
+    expect(unused_variables, reason = "only SQL needs it")
+)]
+pub(crate) fn validate_url(url: &str, schema: &mut Option<String>) -> Result<(), ConnectError> {
     #[cfg(feature = "sql")]
     if dialect(url).is_some() {
-        return Target::parse(url).map(drop);
+        if let Some(own) = Target::parse(url)?.schema()
+            && own != schema.get_or_insert_with(|| own.to_owned())
+        {
+            let problem = "the URL and the setting `schema` name different schemas; remove one";
+            return Err(ConnectError::InvalidUrl(problem.into()));
+        }
+        return Ok(());
     }
     mongo::connect::validate_url(url)
 }

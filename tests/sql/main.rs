@@ -14,3 +14,4 @@ mod operate;
 mod plans;
 mod schema;
 mod sqlite;
+mod urls;

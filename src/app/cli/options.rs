@@ -115,7 +115,8 @@ impl Options {
     pub(super) fn load_config(&self) -> Result<Config, Error> {
         let mut config = Config::load(self.layer()?)?;
         if let Some(url) = &config.settings.store {
-            store::validate_url(url).map_err(|error| config.connect_error(error))?;
+            store::validate_url(url, &mut config.process.schema)
+                .map_err(|error| config.connect_error(error))?;
             let mut names = HashSet::new();
             for component in &mut config.components {
                 let name = store::resolve_name(
@@ -204,7 +205,7 @@ impl Config {
 
     fn connect_error(&self, error: ConnectError) -> Error {
         match error {
-            ConnectError::InvalidUrl { expected } => self.setting_error("store", "…", expected),
+            ConnectError::InvalidUrl(problem) => self.setting_error("store", "…", problem),
             ConnectError::NoDatabase { remedy } => missing("TOA_OUTBOX_DATABASE", remedy),
             ConnectError::Failed(error) => error,
         }

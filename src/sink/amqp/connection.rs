@@ -20,7 +20,17 @@ use tracing::Dispatch;
 use super::tls::{self, Certificates};
 use crate::{
     error::{Error, Result},
-    model::{lock::lock, settings::Settings},
+    model::{
+        lock::lock,
+        settings::{
+            Settings,
+            query::{
+                Query,
+                Rule::{Apply, Ignore, Number, Refuse},
+                Rules,
+            },
+        },
+    },
     sink::connect::connect_any,
 };
 
@@ -38,6 +48,43 @@ const DEFAULT_FRAME_MAX: u32 = 131_072;
 
 /// The smallest frame size that RabbitMQ accepts (4096 before version 4.1).
 const MIN_FRAME_MAX: u32 = 8192;
+
+/// See <https://www.rabbitmq.com/docs/uri-query-parameters>.
+const RULES: &Rules = &[
+    ("heartbeat", Number),
+    ("frame_max", Number),
+    ("channel_max", Number),
+    (
+        "auth_mechanism",
+        Apply(&[
+            "plain",
+            "amqplain",
+            "external",
+            "anonymous",
+            "rabbit-cr-demo",
+        ]),
+    ),
+    // The sink has its own timeouts and retries.
+    (
+        "connection_timeout socket_timeout stack_timeout blocked_connection_timeout \
+         connection_attempts retry_delay locale",
+        Ignore,
+    ),
+    (
+        "ssl tls sslmode ssl_options verify fail_if_no_peer_cert server_name_indication",
+        Refuse(
+            &[],
+            "use amqps://, which always verifies the certificate and the host name",
+        ),
+    ),
+    (
+        "cacertfile certfile keyfile",
+        Refuse(
+            &[],
+            "use amqps:// with amqp_ca, amqp_cert and amqp_key, or a sink's ca, cert and key",
+        ),
+    ),
+];
 
 #[derive(Clone)]
 pub(crate) struct Node {
@@ -84,18 +131,19 @@ impl Node {
     }
 }
 
-fn parse(uri: &str) -> Result<AMQPUri, &'static str> {
+fn parse(uri: &str) -> Result<AMQPUri, String> {
     let plain = uri.strip_prefix("amqp://");
     let Some(address) = plain.or_else(|| uri.strip_prefix("amqps://")) else {
-        return Err("the scheme must be amqp or amqps");
+        return Err("the scheme must be amqp or amqps".into());
     };
     let end = address.find(['/', '?', '#']).unwrap_or(address.len());
     let (authority, rest) = address.split_at(end);
     // An unescaped `/`, `?` or `#` in the password would be parsed as part of `host:port`.
     if rest.contains('@') {
-        return Err("special characters in user and password have to be percent-encoded");
+        return Err("special characters in user and password have to be percent-encoded".into());
     }
     let ipv6 = ipv6_host(authority);
+    let uri = Query::parse(uri, RULES)?.to_url();
     // Discard the parser's error, which may contain the password.
     let mut uri: AMQPUri = uri.parse().map_err(
         |_| "malformed URI; percent-encode special characters in the user, password and vhost",

@@ -11,28 +11,34 @@ use mongodb::{
 use super::MongoDatabase;
 use crate::{
     error::{Error, Result},
+    model::settings::query::check_delimiters,
     store::{ConnectError, ConnectOptions, DatabaseRef, Purpose},
 };
 
 /// Server selection timeout for the first request to MongoDB.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Replaces the driver's error, which may quote the password.
-const INVALID_URL: ConnectError = ConnectError::InvalidUrl {
-    expected: "expected a connection string such as \
-               mongodb://user:password@host/?replicaSet=rs0, with user and password percent-encoded",
-};
+const INVALID_URL: &str = "expected a connection string such as \
+    mongodb://user:password@host/?replicaSet=rs0, with user and password percent-encoded";
 
 pub(crate) fn validate_url(url: &str) -> Result<(), ConnectError> {
-    ConnectionString::parse(url)
-        .map(drop)
-        .map_err(|_| INVALID_URL)
+    // The driver's errors about the part before the options may quote the password.
+    let (base, options) = url.split_once('?').unwrap_or((url, ""));
+    let without_options = ConnectionString::parse(base);
+    match ConnectionString::parse(url) {
+        Ok(_) => check_delimiters(url).map_err(|problem| ConnectError::InvalidUrl(problem.into())),
+        Err(error) if without_options.is_ok() && !options.contains('@') => {
+            Err(to_connect_error(error))
+        }
+        Err(_) => Err(ConnectError::InvalidUrl(INVALID_URL.into())),
+    }
 }
 
 pub(crate) async fn connect(
     url: &str,
     options: ConnectOptions<'_>,
 ) -> Result<DatabaseRef, ConnectError> {
+    validate_url(url)?;
     let mut client_options = ClientOptions::parse(url).await.map_err(to_connect_error)?;
     if options.purpose == Purpose::FailFast {
         client_options
@@ -60,7 +66,10 @@ fn open(options: ClientOptions, name: Option<&str>) -> Result<mongodb::Database,
 
 fn to_connect_error(error: mongodb::error::Error) -> ConnectError {
     match error.kind.as_ref() {
-        ErrorKind::InvalidArgument { .. } => INVALID_URL,
+        // The driver refuses unknown options, and quotes no secret when it does.
+        ErrorKind::InvalidArgument { message, .. } => {
+            ConnectError::InvalidUrl(format!("correct the connection string: {message}"))
+        }
         _ => ConnectError::Failed(Error::store("opening connections", "MongoDB", error)),
     }
 }

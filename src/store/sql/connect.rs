@@ -1,6 +1,16 @@
 //! Opens a SQL database by URL.
+//!
+//! A CA file or `verify-ca` turns on full verification. sqlx trusts the system roots in addition to
+//! that file, so without a check of the host name it would accept any publicly issued certificate.
 
-use std::time::Duration;
+#[cfg(feature = "mysql")]
+mod mysql;
+#[cfg(feature = "postgres")]
+mod postgres;
+#[cfg(feature = "sqlite")]
+mod sqlite;
+
+use std::{str::FromStr, time::Duration};
 
 use super::{
     Dialect, SqlDatabase, TableName,
@@ -9,24 +19,34 @@ use super::{
 };
 use crate::{
     error::Result,
+    model::settings::query::Query,
     store::{ConnectError, ConnectOptions, InitOptions, Purpose},
 };
 
 const FAIL_FAST_TIMEOUT: Duration = Duration::from_secs(3);
 
-const INVALID_URL: ConnectError = ConnectError::InvalidUrl {
-    expected: "expected a URL such as postgres://user:password@host/database, mysql://… or \
-               sqlite:PATH, with user and password percent-encoded",
-};
+const INVALID_URL: &str = "expected a URL such as postgres://user:password@host/database, \
+    mysql://… or sqlite:PATH, with user and password percent-encoded";
+
+/// Parameters that tune the pools of other clients. The relay has its own sizes and timeouts.
+const POOL_PARAMS: &str = "connection_limit pool pool_size pool_timeout pool_recycle max_overflow \
+    conn_max_age max_connection_lifetime max_idle_connection_lifetime connect_timeout \
+    socket_timeout idle_timeout tcpKeepAlive";
 
 /// A parsed URL.
 pub(in crate::store) enum Target {
     #[cfg(feature = "postgres")]
-    Postgres(sqlx::postgres::PgConnectOptions),
+    Postgres {
+        options: sqlx::postgres::PgConnectOptions,
+        schema: Option<String>,
+    },
     #[cfg(feature = "mysql")]
     MySql(sqlx::mysql::MySqlConnectOptions),
     #[cfg(feature = "sqlite")]
-    Sqlite(sqlx::sqlite::SqliteConnectOptions),
+    Sqlite {
+        options: sqlx::sqlite::SqliteConnectOptions,
+        has_mode: bool,
+    },
 }
 
 pub(in crate::store) fn dialect(url: &str) -> Option<Dialect> {
@@ -51,22 +71,34 @@ impl Target {
             .next()
             .and_then(|it| it.splitn(4, '/').nth(3));
         let is_ambiguous = is_ambiguous || path.is_some_and(|path| path.contains('='));
-        // sqlx logs unknown parameters with their values.
-        let _quiet = tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::new());
         let target = match dialect(url) {
             #[cfg(feature = "sqlite")]
-            Some(Dialect::Sqlite) => url.parse().map(Self::Sqlite),
-            _ if is_ambiguous => return Err(INVALID_URL),
-            #[cfg(feature = "postgres")]
-            Some(Dialect::Postgres) => url.parse().map(Self::Postgres),
-            #[cfg(feature = "mysql")]
-            Some(Dialect::MySql) => url.parse().map(Self::MySql),
-            _ => {
-                let expected = "this build lacks the Cargo feature for that database";
-                return Err(ConnectError::InvalidUrl { expected });
+            Some(Dialect::Sqlite) => {
+                sqlite::parse(url).map(|(options, has_mode)| Self::Sqlite { options, has_mode })
             }
+            _ if is_ambiguous => Err(INVALID_URL.into()),
+            #[cfg(feature = "postgres")]
+            Some(Dialect::Postgres) => {
+                postgres::parse(url).map(|(options, schema)| Self::Postgres { options, schema })
+            }
+            #[cfg(feature = "mysql")]
+            Some(Dialect::MySql) => mysql::parse(url).map(Self::MySql),
+            _ => Err("this build lacks the Cargo feature for that database".into()),
         };
-        target.map_err(|_| INVALID_URL)
+        target.map_err(ConnectError::InvalidUrl)
+    }
+
+    /// Returns the schema that the URL names.
+    pub(in crate::store) fn schema(&self) -> Option<&str> {
+        #[cfg(feature = "postgres")]
+        if let Self::Postgres {
+            schema: Some(schema),
+            ..
+        } = self
+        {
+            return Some(schema);
+        }
+        None
     }
 
     pub(in crate::store) fn open(self, options: &ConnectOptions<'_>) -> Result<SqlDatabase> {
@@ -76,7 +108,10 @@ impl Target {
         };
         match self {
             #[cfg(feature = "postgres")]
-            Self::Postgres(mut target) => {
+            Self::Postgres {
+                options: mut target,
+                ..
+            } => {
                 if let Some(name) = options.database {
                     target = target.database(name);
                 }
@@ -93,12 +128,24 @@ impl Target {
                 SqlDatabase::new::<sqlx::MySql>(target, options.schema, timeout)
             }
             #[cfg(feature = "sqlite")]
-            Self::Sqlite(target) => {
-                let target = target.create_if_missing(options.may_create);
+            Self::Sqlite {
+                options: mut target,
+                has_mode,
+            } => {
+                if !has_mode {
+                    target = target.create_if_missing(options.may_create);
+                }
                 SqlDatabase::new::<sqlx::Sqlite>(target, options.schema, timeout)
             }
         }
     }
+}
+
+/// Discards the parser's error, which may quote the password.
+fn parse_options<T: FromStr>(query: &Query<'_>) -> Result<T, &'static str> {
+    // sqlx logs `schema`, which it does not know, and malformed lines of the password file.
+    let _quiet = tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::new());
+    query.to_url().parse().map_err(|_| INVALID_URL)
 }
 
 /// Returns the DDL that `init` runs for `tables`, or for the default outbox if there are none.

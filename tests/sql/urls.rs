@@ -1,0 +1,215 @@
+//! A URL parameter is applied, harmless or refused, and never weakens TLS.
+
+use std::{fs, os::unix::fs::PermissionsExt};
+
+use crate::{
+    fixture::{Fixture, count, engine},
+    support::{
+        CertAuthority,
+        sql::{Engine, SqlServer},
+    },
+};
+
+/// Runs `command` for each line `[VARIABLE=value] ARGUMENT... => OUTCOME`. The outcome is `ok`, or
+/// a part of the error.
+async fn assert_outcomes(command: &str, cases: &str) {
+    let mut failures = Vec::new();
+    for case in cases.lines().map(str::trim).filter(|it| !it.is_empty()) {
+        let (input, expected) = case.split_once(" => ").unwrap();
+        let mut process = tokio::process::Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+        process.arg(command).env_clear();
+        for word in input.split(' ') {
+            match word.split_once('=') {
+                Some((name, value)) if !name.contains(':') => process.env(name, value),
+                _ => process.arg(word),
+            };
+        }
+        let output = process.output().await.unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        let is_expected = match expected {
+            "ok" => output.status.success(),
+            _ => !output.status.success() && text.contains(expected),
+        };
+        if !is_expected || text.contains("hunter2") {
+            failures.push(format!("{case}\n    {:.300}", text.trim()));
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[tokio::test]
+async fn parameters_are_checked_without_connecting() {
+    if engine() != Engine::Sqlite {
+        return;
+    }
+    let cases = "
+        PG?schema=public&connection_limit=5&pool_timeout=10& => ok
+        PG?sslmode=require&channel_binding=prefer&options=endpoint%3Dep-1 => ok
+        PG?sslmode=require&sslmode=require&ApplicationName=shop => ok
+        PG?ssl=true => sslmode=verify-full
+        PG?sslaccept=strict => sslmode=verify-full
+        PG?sslmode=require&channel_binding=require => `channel_binding`
+        PG?sslMode=VERIFY_IDENTITY => verify-full
+        PG?sslmode= => `sslmode`
+        PG?sslmode => parameter 1
+        PG?sslmod=require => did you mean `sslmode`
+        PG?sslmode=require&ssl-mode=disable => twice
+        PG?sslmode=disable&sslrootcert=ca.pem => sslmode=verify-full
+        PG?sslcert=ca.pem => `sslkey`
+        PG?sslcrl=crl.pem => `sslcrl`
+        PG?port=x => `port`
+        PG#?sslmode=require => %23
+        PG?connect_timeout=5?sslmode=require => `&`
+        PG?application_name=a;sslmode=require => `&`
+        PG?password=a&hunter2=b => parameter 2
+        PG?sslpassword=hunter2 => `sslpassword`
+        PG?hunter2 => parameter 1
+        PG?schema=app --schema other => `schema`
+        PGSSLMODE=required PG => PGSSLMODE
+        PGSSLMODE=required PG?sslmode=require => ok
+        PGREQUIRESSL=1 PG => PGREQUIRESSL
+        PGCHANNELBINDING=require PG => PGCHANNELBINDING
+        PGGSSENCMODE=require PG => PGGSSENCMODE
+        PGGSSENCMODE=disable PG => ok
+        PGSSLROOTCERT=ca.pem PG?sslmode=disable => ok
+        MY?charset=utf8&parseTime=True&loc=Local&serverTimezone=UTC => ok
+        MY?ssl=true => ssl-mode=VERIFY_IDENTITY
+        MY?ssl={\"rejectUnauthorized\":true} => ssl-mode=VERIFY_IDENTITY
+        MY?sslaccept=strict => ssl-mode=VERIFY_IDENTITY
+        MY?tls=true => ssl-mode=VERIFY_IDENTITY
+        MY?useSSL=true => ssl-mode=VERIFY_IDENTITY
+        MY?sslmode=verify-full => VERIFY_IDENTITY
+        MY?password=hunter2 => user:password@
+        MY?schema=app => `schema`
+        TOA_OUTBOX_STORE=mysql://db/shop?ssl=true => ssl-mode=VERIFY_IDENTITY
+        --store sqlite:shop.db?mode=rwc&_busy_timeout=5000 => ok
+        --store sqlite:shop.db?mode=ro&mode=rw => twice
+        --store sqlite:shop.db?key=hunter2 => `key`
+        --store mongodb://db/shop?retryWrites=true&w=majority&appName=a => ok
+        --store mongodb://db/shop?tlsCA=ca.pem => tlscafile
+        --store mongodb://db/shop?authMechanism=hunter2 => mechanism
+        --store mongodb://db/shop&tls=true => `&`
+        --store mongodb://db/shop?appName=a;tls=true => `&`
+        --store mongodb://me:12?hunter2=a@db/shop => percent-encoded
+        MQ?heartbeat=5&connection_timeout=1000 => ok
+        MQ?heartbeat=soon => `heartbeat`
+        MQ?ssl=true => amqps://
+        MQ?verify=verify_peer => always verifies
+        MQ?cacertfile=ca.pem => amqp_ca
+        MQ#ssl=true => %23";
+    let cases = cases
+        .replace("PG?", "PG_URL?")
+        .replace("PG#", "PG_URL#")
+        .replace("PG ", "PG_URL ")
+        .replace("PG_URL", "--store postgres://me:hunter2@db/shop")
+        .replace("MY", "--store mysql://me:hunter2@db/shop")
+        .replace("MQ", "--amqp amqp://me:hunter2@mq/shop");
+    assert_outcomes("config", &cases).await;
+}
+
+/// Returns the names of the mode and of the CA file, and the modes from `require` upwards.
+fn spellings() -> [&'static str; 5] {
+    match engine() {
+        Engine::Postgres => [
+            "sslMode",
+            "sslrootcert",
+            "require",
+            "verify-ca",
+            "verify-full",
+        ],
+        _ => [
+            "sslMode",
+            "ssl_ca",
+            "REQUIRED",
+            "VERIFY_CA",
+            "VERIFY_IDENTITY",
+        ],
+    }
+}
+
+#[tokio::test]
+async fn server_without_tls_is_refused() {
+    if engine() == Engine::Sqlite {
+        return;
+    }
+    let (fixture, authority) = (Fixture::empty().await, CertAuthority::new());
+    let (url, [mode, ca, require, _, full]) = (&fixture.url, spellings());
+    let cases = format!(
+        "--store {url} => ok
+         --store {url}?{mode}={require} => does not support TLS
+         --store {url}?{mode}={full} => does not support TLS
+         --store {url}?{ca}={} => does not support TLS",
+        authority.ca_path().display()
+    );
+    assert_outcomes("init", &cases).await;
+}
+
+#[tokio::test]
+async fn server_with_tls_is_verified() {
+    if engine() == Engine::Sqlite {
+        return;
+    }
+    let (authority, stranger) = (CertAuthority::new(), CertAuthority::new());
+    let identity = authority.issue("server", &["localhost"]);
+    fs::set_permissions(&identity.key, fs::Permissions::from_mode(0o600)).unwrap();
+    let (cert, key) = (identity.cert.display(), identity.key.display());
+    let hba = identity.cert.with_file_name("pg_hba.conf");
+    let rules = "hostssl all all 127.0.0.1/32 trust\nhost postgres all 127.0.0.1/32 trust";
+    fs::write(&hba, rules).unwrap();
+    // The server itself refuses connections that are not encrypted.
+    let args = match engine() {
+        Engine::Postgres => format!(
+            "--ssl=on --ssl_cert_file={cert} --ssl_key_file={key} --hba_file={}",
+            hba.display()
+        ),
+        _ => format!(
+            "--ssl-cert={cert} --ssl-key={key} --tls-version=TLSv1.3 --require-secure-transport=ON"
+        ),
+    };
+    let server = SqlServer::start_with(engine(), &Vec::from_iter(args.split(' '))).await;
+    let by_address = server.fresh_database().await.url;
+    let url = by_address.replace("127.0.0.1", "localhost");
+    let (good, bad) = (authority.ca_path(), stranger.ca_path());
+    let (good, bad) = (good.display(), bad.display());
+    let [mode, ca, require, verify_ca, full] = spellings();
+    let mut cases = format!(
+        "--store {url}?{mode}={require} => ok
+         --store {url}?{mode}={full}&{ca}={good} => ok
+         --store {url}?{mode}={verify_ca}&{ca}={good} => ok
+         --store {url}?{ca}={good} => ok
+         --store {url}?{mode}={full} => UnknownIssuer
+         --store {url}?{mode}={full}&{ca}={bad} => UnknownIssuer
+         --store {url}?{mode}={require}&{ca}={bad} => UnknownIssuer
+         --store {url}?{ca}={bad} => UnknownIssuer
+         --store {by_address}?{mode}={full}&{ca}={good} => not valid for name
+         SSL_CERT_FILE={good} --store {by_address}?{mode}={verify_ca}&{ca}={bad} => certificate lists\n"
+    );
+    cases += &match engine() {
+        Engine::Postgres => format!(
+            "--store {url}?sslmode=disable => no encryption
+             --store {url}?sslmode=allow => ok
+             --store {url}?sslrootcert=system => UnknownIssuer
+             SSL_CERT_FILE={good} --store {url}?sslrootcert=system => ok
+             PGSSLROOTCERT={good} --store {url}?sslmode=require => ok
+             PGSSLROOTCERT={bad} --store {url}?sslmode=require => UnknownIssuer
+             PGSSLMODE=verify-full --store {url} => UnknownIssuer"
+        ),
+        Engine::MySql => format!("--store {url}?ssl-mode=DISABLED => insecure transport"),
+        _ => format!("--store {url}?ssl-mode=DISABLED => Access denied"),
+    };
+    assert_outcomes("init", &cases).await;
+}
+
+#[tokio::test]
+async fn schema_parameter_selects_the_schema() {
+    if engine() != Engine::Postgres {
+        return;
+    }
+    let mut fixture = Fixture::empty().await;
+    fixture.database.execute("CREATE SCHEMA app").await;
+    fixture.url += "?schema=app";
+    let ddl = fixture.run(&["init", "--print"]).await.stdout;
+    assert!(ddl.contains("\"app\"."), "{ddl}");
+    fixture.run(&["init"]).await;
+    assert_eq!(count(&fixture.database, "app.outbox").await, 0);
+}
