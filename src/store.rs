@@ -240,6 +240,12 @@ pub(crate) trait Store: Send + Sync {
     #[cfg(feature = "sidecar")]
     async fn init(&self, options: InitOptions) -> Result<()>;
 
+    /// Returns the account that must be kept, because every insert runs triggers as that account.
+    #[cfg(feature = "sidecar")]
+    async fn definer(&self) -> Result<Option<String>> {
+        Ok(None)
+    }
+
     /// Shards the outbox and, if `with_keys`, its key counters. Otherwise like
     /// [`check_sharding`](Self::check_sharding).
     #[cfg(feature = "sidecar")]

@@ -104,25 +104,33 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         let tables = sql::SqlDatabase::beside(&self.database, name.schema.as_deref())?;
         let database: DatabaseRef = Arc::new(tables.clone());
         let store = database.store(&name.table, StoreOptions::default());
+        let has_relay = with_relay && !routes.list.is_empty();
         if self.settings.auto_migrate {
-            tables
-                .ensure_outbox(&name.table, self.component.ordered)
-                .await?;
+            let (table, is_ordered) = (&name.table, self.component.ordered);
+            let mut result = tables.ensure_outbox(table, is_ordered).await;
+            if !has_relay && result.is_ok() {
+                let registry = Registry::new(&database);
+                result = registry.declare(table, &self.component.id()).await;
+            }
+            if let Err(error) = result {
+                // A writer needs only `INSERT` on an outbox that an administrator has created.
+                let is_optional = !has_relay && error.is_unauthorized();
+                if !is_optional || !tables.accepts_rows(table, is_ordered).await? {
+                    return Err(error);
+                }
+                tracing::debug!(%error, "skipping migration for lack of privileges");
+            }
         }
         if self.needs_inbox {
             SqlInbox::open(&self.database).await?;
         }
         let mut started = None;
-        if with_relay && !routes.list.is_empty() {
+        if has_relay {
             let relay = self
                 .start_relay(&database, store.clone(), routes, true)
                 .await?;
             relay.activation.wait().await;
             started = Some(relay);
-        } else if self.settings.auto_migrate {
-            Registry::new(&database)
-                .declare(&name.table, &self.component.id())
-                .await?;
         }
         let inner = Inner {
             component: self.component,

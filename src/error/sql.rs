@@ -11,6 +11,7 @@ pub(crate) enum SqlFailure {
     Authentication,
     Unauthorized,
     MissingDatabase,
+    /// A table, or on MySQL also a trigger, does not exist.
     MissingTable,
     MissingColumn,
     Duplicate,
@@ -49,8 +50,10 @@ impl SqlFailure {
             // These have no SQLSTATE of their own.
             match error.number() {
                 1044 | 1142 | 1143 | 1227 | 1419 => return Self::Unauthorized,
+                1048 => return Self::InvalidData,
                 1049 => return Self::MissingDatabase,
                 1205 => return Self::Conflict,
+                1360 => return Self::MissingTable,
                 _ => {}
             }
         }

@@ -34,7 +34,7 @@ pub(crate) struct Drift {
 pub(crate) enum DriftKind {
     /// The outbox does not exist, so its rows are not checked.
     Missing,
-    /// Polls are slow or incorrect. This is the only kind that is an error.
+    /// Polls are slow or incorrect, or inserts fail. This is the only kind that is an error.
     Broken,
     /// Malformed rows may be accepted.
     Validator,

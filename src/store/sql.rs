@@ -19,6 +19,7 @@ mod driver;
 mod inspect;
 mod json;
 mod metadata;
+mod numbering;
 mod ordered;
 mod row;
 mod scan;

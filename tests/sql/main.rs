@@ -12,6 +12,7 @@ mod library;
 mod locks;
 mod operate;
 mod plans;
+mod privileges;
 mod schema;
 mod sqlite;
 mod urls;

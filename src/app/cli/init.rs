@@ -30,7 +30,8 @@ pub(super) struct Init {
     /// else the table outbox]
     #[arg(value_name = "COLLECTION")]
     collections: Vec<String>,
-    /// Also create the key counters, COLLECTION_keys, which the writers of an ordered outbox need
+    /// Also create the key counters, COLLECTION_keys, which the writers of an ordered outbox need.
+    /// On SQL databases, also create or repair the triggers that use them
     #[arg(long)]
     ordered: bool,
     /// Print the SQL statements for a migration tool instead of running them
@@ -121,7 +122,7 @@ impl Init {
             let warnings: Vec<_> = drift
                 .iter()
                 .flatten()
-                .filter(|drift| drift.kind == DriftKind::Unmanaged)
+                .filter(|drift| matches!(drift.kind, DriftKind::Unmanaged | DriftKind::Broken))
                 .map(|drift| format!("{}; {}", drift.message, drift.remedy))
                 .collect();
             let mut lines = vec![format!("{collection}: ready")];
@@ -136,8 +137,14 @@ impl Init {
             if self.clear_embedded && Registry::new(&database).clear_embedded(collection).await? {
                 lines.push(format!("{collection}: no longer embedded"));
             }
+            let mut json = json!({ "collection": collection, "warnings": warnings });
+            if let Some(definer) = store.definer().await? {
+                lines.push(format!(
+                    "{collection}: the definer of its triggers is {definer}; keep that account and its privileges, or every insert fails"
+                ));
+                json["definer"] = definer.into();
+            }
             lines.extend(warnings.iter().map(|text| format!("warning: {text}")));
-            let json = json!({ "collection": collection, "warnings": warnings });
             output.print(&json, lines.join("\n"))?;
         }
         Ok(())

@@ -2,7 +2,7 @@
 //!
 //! A relay runs DDL only for what is missing, because even DDL without effect blocks inserts.
 
-use super::{Dialect, NO_PARAMS, Params, SqlDatabase};
+use super::{Dialect, NO_PARAMS, Params, SqlDatabase, numbering::Numbering};
 use crate::{
     error::{Error, Result, SqlFailure},
     model::settings::mask_uris,
@@ -24,6 +24,9 @@ const MAX_TABLE_LEN: usize = 40;
 
 /// The key of the PostgreSQL advisory lock that serializes DDL.
 const DDL_LOCK: i64 = i64::from_be_bytes(*b"toa-outb");
+
+/// How long to wait for another process that creates MySQL's triggers.
+const DDL_LOCK_SECONDS: u32 = 10;
 
 /// A validated table name. Only lowercase is allowed, because the databases fold case differently
 /// and the registry must know a table under one name.
@@ -120,8 +123,8 @@ impl Section {
         }
     }
 
-    /// Returns the suffixes of the indexes and triggers that delivery depends on.
-    fn objects(self) -> &'static [&'static str] {
+    /// Returns the suffixes of the indexes that delivery depends on.
+    fn indexes(self) -> &'static [&'static str] {
         match self {
             Self::Outbox => &[
                 "by_event",
@@ -133,8 +136,7 @@ impl Section {
                 "deliveries_by_key",
                 "deliveries_dead",
             ],
-            Self::Keys => &["number"],
-            Self::Meta | Self::Inbox => &[],
+            Self::Meta | Self::Keys | Self::Inbox => &[],
         }
     }
 }
@@ -143,8 +145,8 @@ impl Section {
 pub(super) enum Presence {
     /// One of the section's tables does not exist.
     Missing,
-    /// The named index or trigger does not exist.
-    Lacks(String),
+    /// An index or a trigger is missing or does not work, as the text describes.
+    Broken(String),
     Complete,
 }
 
@@ -198,10 +200,13 @@ impl SqlDatabase {
         let mut is_missing = false;
         for (suffix, columns) in section.tables(self.dialect) {
             let name = format!("{table}{suffix}");
-            match self.missing_columns(&name, columns).await? {
-                None => is_missing = true,
-                Some(missing) if missing.is_empty() => {}
-                Some(missing) => {
+            match self.missing_columns(&name, columns).await {
+                // Only the triggers need access to the counters.
+                Err(error) if section == Section::Keys && error.is_unauthorized() => {}
+                Err(error) => return Err(error),
+                Ok(None) => is_missing = true,
+                Ok(Some(missing)) if missing.is_empty() => {}
+                Ok(Some(missing)) => {
                     return Err(self.unsupported(format!(
                         "table {name} does not have the schema of toa-outbox (missing columns: \
                          {missing}) and was left unchanged; choose another table name or schema"
@@ -212,19 +217,28 @@ impl SqlDatabase {
         if is_missing {
             return Ok(Presence::Missing);
         }
+        if section == Section::Keys {
+            return Ok(match self.numbering(table).await? {
+                Numbering::Absent => Presence::Broken("no trigger numbers its keys".into()),
+                Numbering::Broken(problem) => Presence::Broken(problem),
+                Numbering::Unverified | Numbering::Working => Presence::Complete,
+            });
+        }
         let existing = self.object_names(table).await?;
         let mut expected = section
-            .objects()
+            .indexes()
             .iter()
             .map(|suffix| format!("{table}_{suffix}"));
         Ok(expected
             .find(|name| !existing.contains(name))
-            .map_or(Presence::Complete, Presence::Lacks))
+            .map_or(Presence::Complete, |name| {
+                Presence::Broken(format!("index {name} is missing"))
+            }))
     }
 
     /// Returns the names of an outbox's indexes and triggers. Rows are updated by `event_id`, so
     /// its index counts only if it is unique.
-    async fn object_names(&self, table: &str) -> Result<Vec<String>> {
+    pub(super) async fn object_names(&self, table: &str) -> Result<Vec<String>> {
         let mut params = Params::default();
         let [rows, deliveries, by_event] =
             ["", "_deliveries", "_by_event"].map(|suffix| params.bind(format!("{table}{suffix}")));
@@ -266,7 +280,7 @@ impl SqlDatabase {
         Ok(())
     }
 
-    async fn catalog(&self, params: &Params, sql: &str) -> Result<Vec<String>> {
+    pub(super) async fn catalog(&self, params: &Params, sql: &str) -> Result<Vec<String>> {
         let records = self.query("reading the catalog", "*", sql, params).await?;
         if records.is_empty() {
             self.require_schema().await?;
@@ -299,7 +313,7 @@ impl SqlDatabase {
             Presence::Missing => {
                 format!("table {table}, or one that belongs to it, does not exist")
             }
-            Presence::Lacks(name) => format!("table {table} lacks the index or trigger {name}"),
+            Presence::Broken(problem) => format!("table {table} is not usable: {problem}"),
         };
         let arguments = match section {
             Section::Keys => format!(" --ordered {table}"),
@@ -309,6 +323,13 @@ impl SqlDatabase {
         Err(self.unsupported(format!(
             "{problem}; run `toa-outbox init{arguments}`, or add `--print` to see the DDL"
         )))
+    }
+
+    /// Returns `true` if the outbox is ready for a writer, who may have no access to other tables.
+    pub(crate) async fn accepts_rows(&self, table: &str, is_ordered: bool) -> Result<bool> {
+        let missing = self.missing_columns(table, OUTBOX_COLUMNS).await?;
+        Ok(missing.is_some_and(|missing| missing.is_empty())
+            && (!is_ordered || self.presence(Section::Keys, table).await? == Presence::Complete))
     }
 
     /// Runs the section's DDL. Idempotent, and safe to run concurrently.
@@ -331,11 +352,32 @@ impl SqlDatabase {
             Dialect::MySql => session.script("SET SESSION lock_wait_timeout = 1").await?,
             Dialect::Sqlite => {}
         }
+        let has_definer = (self.dialect, section) == (Dialect::MySql, Section::Keys);
+        if has_definer {
+            // The script replaces the triggers, so of concurrent callers only the first runs it.
+            let name = format!("sha2(concat(database(), '.{table}'), 256)");
+            let lock = format!("DO get_lock({name}, {DDL_LOCK_SECONDS})");
+            session.script(&lock).await?;
+            if self.presence(section, table).await? == Presence::Complete {
+                return Ok(());
+            }
+            self.require_trigger_names(table).await?;
+            // MariaDB's triggers cannot use their definer's roles, so the script must not either.
+            session.script("/*M! SET ROLE NONE */").await?;
+        }
         session
             .script(&section.ddl(self.dialect, None, table))
             .await?;
         // The connection is not reused, because its settings have changed.
-        session.script("COMMIT").await
+        session.script("COMMIT").await?;
+        if has_definer && let Some(definer) = self.definer(table).await? {
+            tracing::info!(
+                table,
+                definer,
+                "created triggers; inserts fail if their definer is dropped"
+            );
+        }
+        Ok(())
     }
 
     /// Switches SQLite to its write-ahead log, without which polls would block writers.

@@ -36,6 +36,7 @@ use crate::{
 #[cfg(feature = "sidecar")]
 use {
     super::{
+        numbering::Numbering,
         row::FINISHED,
         schema::{META, Presence},
     },
@@ -537,25 +538,52 @@ impl Store for Table {
 
     #[cfg(feature = "sidecar")]
     async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>> {
-        let (kind, message) = match self.database.presence(Section::Outbox, &self.name).await? {
-            Presence::Missing => (DriftKind::Missing, "the table does not exist".to_owned()),
-            Presence::Lacks(index) => (DriftKind::Broken, format!("index {index} is missing")),
-            Presence::Complete => {
-                let actual = self.database.retention(&self.name).await?;
-                let Some(expected) = retention.filter(|it| *it != actual) else {
-                    return Ok(Vec::new());
-                };
-                (
-                    DriftKind::Retention,
-                    format!("the retention of published rows is {actual}, expected {expected}"),
-                )
-            }
+        let (database, name) = (&self.database, self.name.as_str());
+        let mut drift = Vec::new();
+        let mut add = |kind, message, remedy| {
+            drift.push(Drift {
+                kind,
+                message,
+                remedy,
+            })
         };
-        Ok(vec![Drift {
-            kind,
-            message,
-            remedy: format!("run: toa-outbox init {}", self.name),
-        }])
+        let init = format!("run: toa-outbox init {name}");
+        match database.presence(Section::Outbox, name).await? {
+            Presence::Missing => add(DriftKind::Missing, "the table does not exist".into(), init),
+            Presence::Broken(problem) => add(DriftKind::Broken, problem, init),
+            Presence::Complete => {
+                let actual = database.retention(name).await?;
+                if let Some(expected) = retention.filter(|it| *it != actual) {
+                    let message =
+                        format!("the retention of published rows is {actual}, expected {expected}");
+                    add(DriftKind::Retention, message, init);
+                }
+            }
+        }
+        match database.numbering(name).await? {
+            Numbering::Absent | Numbering::Working => {}
+            Numbering::Broken(problem) => add(
+                DriftKind::Broken,
+                problem,
+                format!(
+                    "as an administrator whose account will be kept, run: toa-outbox init --ordered {name}"
+                ),
+            ),
+            Numbering::Unverified => add(
+                DriftKind::Unmanaged,
+                "cannot verify the definer of the triggers, without which every insert fails"
+                    .into(),
+                format!(
+                    "grant this user `INSERT (name)` on {name}, which is too little to write an event"
+                ),
+            ),
+        }
+        Ok(drift)
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn definer(&self) -> Result<Option<String>> {
+        self.database.definer(&self.name).await
     }
 
     #[cfg(feature = "sidecar")]

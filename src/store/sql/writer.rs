@@ -156,7 +156,8 @@ impl Writer {
         );
         // On the other databases, a failed statement does not abort the transaction.
         if self.dialect == Dialect::Postgres {
-            sql += &format!(" ON CONFLICT ({}) DO NOTHING", columns[0]);
+            // Naming the column would require the privilege to read it.
+            sql += " ON CONFLICT DO NOTHING";
         }
         let error = match connection.update(&sql, params).await {
             Ok(0) => return Ok(Inserted::Duplicate),

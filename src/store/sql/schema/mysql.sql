@@ -62,17 +62,31 @@ CREATE TABLE IF NOT EXISTS {schema}{table}_keys (
     seq     bigint NOT NULL,
     lane    smallint NOT NULL
 ) ENGINE InnoDB /*!80017 COLLATE utf8mb4_0900_bin */ /*M! COLLATE utf8mb4_nopad_bin */;
+-- The triggers run as the account that creates them, their definer. Keep that account: without it,
+-- every insert fails. The next three statements only fail early if it lacks a privilege.
+INSERT INTO {schema}{table}_keys SELECT * FROM {schema}{table}_keys LIMIT 0;
+UPDATE {schema}{table}_keys SET seq = seq LIMIT 0;
+UPDATE {schema}`{table}` SET seq = seq, lane = lane LIMIT 0;
+-- DDL is not transactional. Inserts wait for the lock, and if this script is interrupted, the guard
+-- refuses them until it is run again.
+LOCK TABLES {schema}`{table}` WRITE;
+CREATE TRIGGER IF NOT EXISTS {schema}{table}_guard BEFORE INSERT ON {schema}`{table}` FOR EACH ROW
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'the installation of the outbox triggers is incomplete';
+DROP TRIGGER IF EXISTS {schema}{table}_number;
+DROP TRIGGER IF EXISTS {schema}{table}_count;
 -- Two triggers of one statement each, so that no client needs DELIMITER.
-CREATE TRIGGER IF NOT EXISTS {schema}{table}_count BEFORE INSERT ON {schema}`{table}` FOR EACH ROW
+CREATE TRIGGER {schema}{table}_count BEFORE INSERT ON {schema}`{table}` FOR EACH ROW
     INSERT INTO {table}_keys SELECT NEW.msg_key, 1, floor(rand() * 128) FROM dual
     WHERE NEW.msg_key IS NOT NULL AND NEW.not_before IS NULL
     ON DUPLICATE KEY UPDATE seq = seq + 1;
-CREATE TRIGGER IF NOT EXISTS {schema}{table}_number BEFORE INSERT ON {schema}`{table}` FOR EACH ROW
+CREATE TRIGGER {schema}{table}_number BEFORE INSERT ON {schema}`{table}` FOR EACH ROW
     FOLLOWS {table}_count
     SET NEW.seq = IF(NEW.msg_key IS NULL OR NEW.not_before IS NOT NULL, NULL,
             (SELECT seq FROM {table}_keys WHERE msg_key = NEW.msg_key)),
         NEW.lane = IF(NEW.seq IS NULL, NEW.lane,
             (SELECT lane FROM {table}_keys WHERE msg_key = NEW.msg_key));
+DROP TRIGGER {schema}{table}_guard;
+UNLOCK TABLES;
 
 -- section: inbox
 CREATE TABLE IF NOT EXISTS {schema}`{table}` (

@@ -79,14 +79,37 @@ CREATE TABLE IF NOT EXISTS {schema}{table}_keys (
     seq     bigint NOT NULL,
     lane    smallint NOT NULL
 );
-CREATE OR REPLACE FUNCTION {schema}toa_outbox_number_{table}() RETURNS trigger
-LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+-- The function runs as the owner of the counters, so writers need no privilege on them. It is
+-- generated, because it must name the tables with their schema.
+DO $do$
+DECLARE
+    outbox_id regclass := '{schema}"{table}"';
+    counters_id regclass := '{schema}{table}_keys';
+    definer regrole := (SELECT relowner FROM pg_class WHERE oid = counters_id);
+    namespace regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = counters_id);
 BEGIN
-    INSERT INTO {schema}{table}_keys AS counter VALUES (NEW.msg_key, 1, NEW.lane)
-    ON CONFLICT (msg_key) DO UPDATE SET seq = counter.seq + 1
-    RETURNING seq, lane INTO NEW.seq, NEW.lane;
-    RETURN NEW;
-END $$;
+    EXECUTE format($create$
+        CREATE OR REPLACE FUNCTION {schema}toa_outbox_number_{table}() RETURNS trigger
+        LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+        BEGIN
+            IF TG_RELID <> %L::regclass THEN
+                RAISE 'this trigger function is only for the table {table}';
+            END IF;
+            INSERT INTO %s AS counter VALUES (NEW.msg_key, 1, NEW.lane)
+            ON CONFLICT (msg_key) DO UPDATE SET seq = counter.seq + 1
+            RETURNING seq, lane INTO NEW.seq, NEW.lane;
+            RETURN NEW;
+        END $$
+    $create$,
+        (pg_identify_object('pg_class'::regclass, outbox_id, 0)).identity,
+        (pg_identify_object('pg_class'::regclass, counters_id, 0)).identity);
+    EXECUTE format('ALTER FUNCTION {schema}toa_outbox_number_{table}() OWNER TO %s', definer);
+    EXECUTE format('GRANT SELECT, INSERT, UPDATE ON %s TO %s', counters_id, definer);
+    IF NOT has_schema_privilege(definer, namespace, 'USAGE') THEN
+        EXECUTE format('GRANT USAGE ON SCHEMA %s TO %s', namespace, definer);
+    END IF;
+END $do$;
+REVOKE ALL ON FUNCTION {schema}toa_outbox_number_{table}() FROM PUBLIC;
 CREATE OR REPLACE TRIGGER {table}_number BEFORE INSERT ON {schema}"{table}" FOR EACH ROW
     WHEN (NEW.msg_key IS NOT NULL AND NEW.not_before IS NULL)
     EXECUTE FUNCTION {schema}toa_outbox_number_{table}();
