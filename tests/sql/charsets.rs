@@ -4,15 +4,14 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 use sqlx::{Executor, Pool, mysql::MySqlPoolOptions, postgres::PgPoolOptions};
+use test_support::{sql::Engine, store_test};
 use toa_outbox::{Cancellation, Component, Event, RowId, Settings, SqlDatabase, SqlOutbox};
 
-use crate::{
-    fixture::{Fixture, count, engine, wait_count},
-    support::sql::Engine,
-};
+use crate::fixture::{Fixture, count, engine, wait_count};
 
 const TEXT: &str = "Привет🙂";
 
+#[store_test(postgres, mysql, mariadb)]
 #[tokio::test]
 async fn url_charset_does_not_alter_events() {
     let queries = match engine() {
@@ -20,7 +19,6 @@ async fn url_charset_does_not_alter_events() {
             "client_encoding=LATIN1",
             "options=-c%20client_encoding=LATIN1",
         ],
-        Engine::Sqlite => return,
         _ => ["charset=utf8", "charset=latin1&collation=latin1_bin"],
     };
     let runs = queries.map(async |query| {
@@ -82,11 +80,11 @@ async fn assert_round_trip<DB: SqlDatabase>(fixture: &Fixture, pool: Pool<DB>) {
     outbox.shutdown().await;
 }
 
+#[store_test(postgres, mysql, mariadb)]
 #[tokio::test]
 async fn session_charset_does_not_alter_events() {
     let sessions: &[_] = match engine() {
         Engine::Postgres => &[("", "SET client_encoding = 'LATIN1'")],
-        Engine::Sqlite => return,
         _ => &[
             ("?charset=utf8", "SET sql_mode = 'STRICT_ALL_TABLES'"),
             ("?charset=utf8", "SET sql_mode = ''"),

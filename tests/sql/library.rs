@@ -241,3 +241,32 @@ async fn inbox_admits_one_of_concurrent_duplicates() {
     }
     with_pool!(test);
 }
+
+/// An explicit `ROLLBACK` leaves sqlx as unaware as a deadlock or a full disk does.
+#[store_test(sqlite, mysql, mariadb)]
+#[tokio::test]
+async fn writes_fail_after_the_database_rolled_back() {
+    async fn test<DB: SqlDatabase>(fixture: &Fixture, pool: Pool<DB>)
+    where
+        for<'c> &'c mut DB::Connection: Executor<'c, Database = DB>,
+    {
+        let outbox = SqlOutbox::writer(&pool, pots(), Settings::default());
+        let outbox = outbox.await.unwrap();
+        let later = SystemTime::now() + Duration::from_secs(3600);
+        let scheduled = Event::named("due", 1).id(id("kept")).not_before(later);
+        let mut tx = pool.begin().await.unwrap();
+        outbox.emit(&mut tx, scheduled).await.unwrap();
+        tx.commit().await.unwrap();
+
+        let mut tx = pool.begin().await.unwrap();
+        tx.execute("ROLLBACK").await.unwrap();
+        let emitted = outbox.emit(&mut tx, Event::named("placed", 1)).await;
+        let cancelled = outbox.cancel(&mut tx, &id("kept")).await;
+        for error in [emitted.unwrap_err(), cancelled.unwrap_err()] {
+            assert!(error.to_string().contains("rolled back"), "{error}");
+        }
+        let rows = fixture.database.rows("tea_pots_outbox").await.unwrap();
+        assert_eq!(Vec::from_iter(rows.iter().map(test_support::id)), ["kept"]);
+    }
+    with_pool!(test);
+}

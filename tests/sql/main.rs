@@ -1,8 +1,8 @@
 //! Black-box tests of the SQL stores. `cargo test` runs them on SQLite. To add a server, run
 //! `cargo test --test sql -- --ignored ::postgres`.
 
-mod crashes;
 mod charsets;
+mod crashes;
 mod delivery;
 mod demo;
 mod edge_cases;

@@ -7,13 +7,10 @@ use std::{
 
 use futures::future::join_all;
 use sqlx::{AnyConnection, AssertSqlSafe, Connection, Executor, Pool};
+use test_support::{TIMEOUT, eventually, sql::Engine, store_test, unique};
 use toa_outbox::{Cancellation, Component, Event, RowId, Settings, SqlDatabase, SqlOutbox};
 
-use crate::{
-    fixture::{Fixture, count, engine},
-    process::TIMEOUT,
-    support::{eventually, sql::Engine, unique},
-};
+use crate::fixture::{Fixture, count, engine};
 
 const PASSWORD: &str = "correct-horse";
 
@@ -72,11 +69,9 @@ async fn assert_numbered(fixture: &Fixture, table: &str, last: i64) {
     }
 }
 
+#[store_test(postgres, mysql, mariadb)]
 #[tokio::test]
 async fn documented_privileges_suffice_after_init_ordered() {
-    if engine() == Engine::Sqlite {
-        return;
-    }
     let mut fixture = Fixture::new().await;
     let writer = User::create(&fixture, &["INSERT ON outbox"]).await;
     let relay = User::create(&fixture, RELAY).await;
@@ -99,11 +94,9 @@ async fn documented_privileges_suffice_after_init_ordered() {
     fixture.run(&["check"]).await;
 }
 
+#[store_test(postgres, mysql, mariadb)]
 #[tokio::test]
 async fn insert_suffices_with_printed_schema() {
-    if engine() == Engine::Sqlite {
-        return;
-    }
     let fixture = Fixture::empty().await;
     let schema = unique("app");
     let create = format!("CREATE SCHEMA {schema}");
@@ -130,6 +123,7 @@ async fn insert_suffices_with_printed_schema() {
     fixture.run(&["check", "--schema", &schema]).await;
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn rust_writer_needs_only_documented_privileges() {
     async fn test<DB: SqlDatabase>(fixture: &Fixture) {
@@ -183,11 +177,9 @@ async fn rust_writer_needs_only_documented_privileges() {
     }
 }
 
+#[store_test(postgres)]
 #[tokio::test]
 async fn postgres_function_cannot_be_abused() {
-    if engine() != Engine::Postgres {
-        return;
-    }
     let fixture = Fixture::empty().await;
     fixture.run(INIT_ORDERED).await;
     let attach = "CREATE TEMP TABLE outbox (name text, payload text, msg_key text, seq int, \
@@ -211,11 +203,9 @@ async fn postgres_function_cannot_be_abused() {
     assert_numbered(&fixture, "outbox", 1).await;
 }
 
+#[store_test(postgres)]
 #[tokio::test]
 async fn broken_postgres_function_is_reported_and_repaired() {
-    if engine() != Engine::Postgres {
-        return;
-    }
     let mut fixture = Fixture::new().await;
     let usage = "USAGE ON SCHEMA public";
     let writer = User::create(&fixture, &[usage, "INSERT ON outbox"]).await;
@@ -247,11 +237,9 @@ async fn broken_postgres_function_is_reported_and_repaired() {
     fixture.run(&["check"]).await;
 }
 
+#[store_test(mysql, mariadb)]
 #[tokio::test]
 async fn broken_mysql_definer_is_reported_and_repaired() {
-    if !is_mysql() {
-        return;
-    }
     let mut fixture = Fixture::new().await;
     let writer = User::create(&fixture, &["INSERT ON outbox"]).await;
     let relay = User::create(&fixture, &[RELAY, &["INSERT (name) ON outbox"]].concat()).await;
@@ -290,11 +278,9 @@ async fn broken_mysql_definer_is_reported_and_repaired() {
     assert!(!report.contains("are valid"), "{report}");
 }
 
+#[store_test(mysql, mariadb)]
 #[tokio::test]
 async fn unfit_mysql_account_does_not_become_the_definer() {
-    if !is_mysql() {
-        return;
-    }
     let mut fixture = Fixture::new().await;
     let writer = User::create(&fixture, &["INSERT ON outbox"]).await;
     let grants = [
@@ -316,6 +302,7 @@ async fn unfit_mysql_account_does_not_become_the_definer() {
     writer.execute(&insert_keyed("outbox")).await.unwrap();
 }
 
+#[store_test(sql)]
 #[tokio::test]
 async fn missing_counters_are_reported() {
     let fixture = Fixture::empty().await;
@@ -324,11 +311,9 @@ async fn missing_counters_are_reported() {
     fixture.assert_fails(&["check"], "init --ordered").await;
 }
 
+#[store_test(postgres, mysql, mariadb)]
 #[tokio::test]
 async fn installing_and_replacing_triggers_skips_no_number() {
-    if engine() == Engine::Sqlite {
-        return;
-    }
     let fixture = Fixture::new().await;
     let (database, is_done) = (&fixture.database, AtomicBool::new(false));
     let writers = join_all((0..3).map(async |_| {
@@ -362,11 +347,9 @@ async fn installing_and_replacing_triggers_skips_no_number() {
     assert_numbered(&fixture, &numbered, count(database, &numbered).await).await;
 }
 
+#[store_test(mysql, mariadb)]
 #[tokio::test]
 async fn interrupted_mysql_replacement_refuses_inserts() {
-    if !is_mysql() {
-        return;
-    }
     let fixture = Fixture::empty().await;
     fixture.run(INIT_ORDERED).await;
     let (admin, insert) = (

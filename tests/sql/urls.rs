@@ -2,13 +2,13 @@
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
-use crate::{
-    fixture::{Fixture, count, engine},
-    support::{
-        CertAuthority,
-        sql::{Engine, SqlServer},
-    },
+use test_support::{
+    CertAuthority,
+    sql::{Engine, SqlServer},
+    store_test,
 };
+
+use crate::fixture::{Fixture, count, engine};
 
 /// Runs `command` for each line `[VARIABLE=value] ARGUMENT... => OUTCOME`. The outcome is `ok`, or
 /// a part of the error.
@@ -37,11 +37,9 @@ async fn assert_outcomes(command: &str, cases: &str) {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
+#[store_test(sqlite)]
 #[tokio::test]
 async fn parameters_are_checked_without_connecting() {
-    if engine() != Engine::Sqlite {
-        return;
-    }
     let cases = "
         PG?schema=public&connection_limit=5&pool_timeout=10& => ok
         PG?sslmode=require&channel_binding=prefer&options=endpoint%3Dep-1 => ok
@@ -127,11 +125,9 @@ fn spellings() -> [&'static str; 5] {
     }
 }
 
+#[store_test(postgres, mysql, mariadb)]
 #[tokio::test]
 async fn server_without_tls_is_refused() {
-    if engine() == Engine::Sqlite {
-        return;
-    }
     let (fixture, authority) = (Fixture::empty().await, CertAuthority::new());
     let (url, [mode, ca, require, _, full]) = (&fixture.url, spellings());
     let cases = format!(
@@ -144,11 +140,9 @@ async fn server_without_tls_is_refused() {
     assert_outcomes("init", &cases).await;
 }
 
+#[store_test(postgres, mysql, mariadb)]
 #[tokio::test]
 async fn server_with_tls_is_verified() {
-    if engine() == Engine::Sqlite {
-        return;
-    }
     let (authority, stranger) = (CertAuthority::new(), CertAuthority::new());
     let identity = authority.issue("server", &["localhost"]);
     fs::set_permissions(&identity.key, fs::Permissions::from_mode(0o600)).unwrap();
@@ -200,11 +194,9 @@ async fn server_with_tls_is_verified() {
     assert_outcomes("init", &cases).await;
 }
 
+#[store_test(postgres)]
 #[tokio::test]
 async fn schema_parameter_selects_the_schema() {
-    if engine() != Engine::Postgres {
-        return;
-    }
     let mut fixture = Fixture::empty().await;
     fixture.database.execute("CREATE SCHEMA app").await;
     fixture.url += "?schema=app";

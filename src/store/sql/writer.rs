@@ -16,6 +16,17 @@ use crate::{
     model::clock::millis,
 };
 
+/// The SQLSTATE of `ER_SP_DOES_NOT_EXIST`.
+const MYSQL_NO_SAVEPOINT: &str = "42000";
+
+/// `SQLITE_ERROR`, the result of `BEGIN` in a transaction.
+const SQLITE_NESTED_BEGIN: &str = "1";
+
+fn has_code(error: &sqlx::Error, code: &str) -> bool {
+    let actual = error.as_database_error().and_then(|error| error.code());
+    actual.is_some_and(|actual| actual == code)
+}
+
 /// The columns that a writer sets. `payload` and `headers` are JSON.
 pub(crate) struct NewRow {
     pub(crate) id: String,
@@ -77,6 +88,36 @@ impl Writer {
             table: Vec::from_iter(parts.iter().map(|part| dialect.quote(part))).join("."),
             name: parts.join("."),
         }
+    }
+
+    /// Fails if the database has ended the transaction, so that a write would commit on its own.
+    ///
+    /// sqlx does not notice when MySQL rolls back after a deadlock, or SQLite after an error such
+    /// as a full disk. PostgreSQL refuses further statements by itself.
+    async fn require_transaction(&self, connection: &mut dyn Connection) -> Result<()> {
+        let to_error = |error| Error::store("checking the transaction", &self.name, error);
+        let is_open = match self.dialect {
+            Dialect::Postgres => true,
+            // Outside a transaction, the savepoint is gone before it can be released.
+            Dialect::MySql => {
+                let probe = "SAVEPOINT toa_outbox; RELEASE SAVEPOINT toa_outbox";
+                match connection.script(probe).await {
+                    Ok(()) => true,
+                    Err(error) if has_code(&error, MYSQL_NO_SAVEPOINT) => false,
+                    Err(error) => return Err(to_error(error)),
+                }
+            }
+            Dialect::Sqlite => match connection.script("BEGIN; ROLLBACK").await {
+                Ok(()) => false,
+                Err(error) if has_code(&error, SQLITE_NESTED_BEGIN) => true,
+                Err(error) => return Err(to_error(error)),
+            },
+        };
+        if is_open {
+            return Ok(());
+        }
+        let problem = "the database has rolled back this transaction; retry it from the start";
+        Err(to_error(sqlx::Error::InvalidArgument(problem.into())))
     }
 
     pub(crate) async fn insert_row(
@@ -148,6 +189,7 @@ impl Writer {
         values: &[String],
         params: &Params,
     ) -> Result<Inserted> {
+        self.require_transaction(connection).await?;
         let mut sql = format!(
             "INSERT INTO {} ({}) VALUES ({})",
             self.table,
@@ -216,6 +258,7 @@ impl Writer {
         connection: &mut dyn Connection,
         id: &str,
     ) -> Result<bool> {
+        self.require_transaction(connection).await?;
         let to_error = |error| Error::store("cancelling a scheduled row", &self.name, error);
         let (table, now, mut params) = (&self.table, self.dialect.now(), Params::binary());
         let is_early = format!("state + 0 = {NEW} AND not_before > {now}");

@@ -335,6 +335,7 @@ async fn reports_unreachable_mongodb() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn reports_standalone_server() {
     let mongo = Mongo::standalone().await;
     let fixture = Fixture::with_servers(&mongo.uri(), "").await;
@@ -343,6 +344,7 @@ async fn reports_standalone_server() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn reports_missing_privileges() {
     let mongo = Mongo::standalone_with(&["--auth"]).await;
     let (user, password) = ("root", "hunter2");

@@ -92,6 +92,7 @@ async fn tail_filters_component_and_tolerates_closed_stdout() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn tail_rejects_standalone_server() {
     let mongo = Mongo::standalone().await;
     let fixture = Fixture::with_servers(&mongo.uri(), "").await;

@@ -1,7 +1,7 @@
 //! Captures screenshots of the console for the docs and for reviewing UI changes.
 //!
-//! `PICTURES=target/pictures cargo test --test integration screenshots -- --ignored` replaces the screenshots in
-//! `docs`, and writes light, dark and narrow captures of every page to `target/pictures`.
+//! `PICTURES=target/pictures cargo test --test integration screenshots` replaces the screenshots
+//! in `docs`, and writes light, dark and narrow captures of every page to `target/pictures`.
 
 use std::{
     fs,

@@ -82,6 +82,7 @@ async fn concurrent_writers_overshoot_within_bound() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn writes_resume_when_backlog_shrinks() {
     let fixture = stalled_fixture(BacklogLimit::Rows(20)).await;
     let outbox = fixture.open().await;
@@ -174,6 +175,7 @@ async fn full_outbox_accepts_only_duplicate_appends() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn limit_fails_open_on_count_error() {
     let (_guard, set, mut fixture) = crate::library::write::fail_point_fixture().await;
     stall(&mut fixture, BacklogLimit::Rows(1));
@@ -196,6 +198,7 @@ async fn limit_fails_open_on_count_error() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn limit_is_ignored_on_standalone_server() {
     let mongo = Mongo::standalone().await;
     let mut fixture = Fixture::new(&mongo.uri(), &servers().await.rabbit.uri()).await;

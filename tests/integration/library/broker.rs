@@ -18,6 +18,7 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn every_publish_resolves_under_faults() {
     let rabbit = exclusive_broker().await;
     let proxy = Proxy::start(rabbit.port()).await;
@@ -91,6 +92,7 @@ async fn every_publish_resolves_under_faults() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn backlog_drains_after_outage() {
     if !run_isolated() {
         return;
@@ -143,6 +145,7 @@ async fn backlog_drains_after_outage() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn fails_over_to_next_node() {
     let first = exclusive_broker().await;
     let mut fixture = Fixture::shared().await;
@@ -166,6 +169,7 @@ async fn fails_over_to_next_node() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn confirmed_messages_survive_broker_crash() {
     let rabbit = exclusive_broker().await;
     let mut fixture = Fixture::shared().await;

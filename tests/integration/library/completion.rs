@@ -21,6 +21,7 @@ use crate::library::{
 
 /// The broker restarts repeatedly while the relay drains a backlog.
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn published_rows_are_always_in_the_queue() {
     let rabbit = Rabbit::start().await;
     let fixture = Fixture::new(&servers().await.mongo.uri(), &rabbit.uri()).await;
@@ -55,6 +56,7 @@ async fn published_rows_are_always_in_the_queue() {
 
 /// 32 tasks write concurrently and roll back one transaction in ten while the broker restarts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn only_committed_rows_arrive_across_broker_restarts() {
     let rabbit = Rabbit::start().await;
     let fixture = Fixture::new(&servers().await.mongo.uri(), &rabbit.uri()).await;
@@ -215,6 +217,7 @@ async fn foreign_ttl_index_is_not_modified() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn open_succeeds_without_retention_privileges() {
     let set = ReplicaSet::start_with(1, &[]).await;
     let mut fixture = Fixture::new(&set.uri(), &servers().await.rabbit.uri()).await;

@@ -130,6 +130,7 @@ async fn assert_connect_error(address: String, scheme: &str, cause: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn blocked_broker_does_not_block_writes() {
     if !run_isolated() {
         return;
@@ -198,6 +199,7 @@ async fn blocked_broker_does_not_block_writes() {
 /// The broker stops reading, so most of a message is still in the send buffer when the shutdown
 /// aborts it. It must be discarded, not sent once the broker resumes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn aborted_publishes_are_not_sent_later() {
     let rabbit = exclusive_broker().await;
     let mut fixture = Fixture::shared().await;
@@ -260,6 +262,7 @@ async fn half_open_connection_is_detected() {
 
 /// A channel hangs in the broker while the connection stays up, so confirms never arrive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn hung_channel_times_out() {
     let rabbit = exclusive_broker().await;
     let mut fixture = Fixture::shared().await.with_long_lease();

@@ -129,6 +129,7 @@ async fn concurrent_duplicates_apply_once() {
 /// The caller is cancelled while its first operation is delayed. MongoDB still runs the operation,
 /// in a transaction that would hold its locks for a minute unless aborted.
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn cancelled_work_holds_no_locks() {
     let (_guard, set, fixture) = fail_point_fixture().await;
     let message = ("shop.orders", "1", "placed");

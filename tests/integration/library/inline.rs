@@ -41,6 +41,7 @@ async fn open_standalone(mongo: &Mongo, sink: impl Sink) -> Outbox {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn inline_rejection_is_not_retried() {
     let mongo = Mongo::standalone().await;
     let sent = Arc::new(AtomicUsize::new(0));
@@ -60,6 +61,7 @@ async fn inline_rejection_is_not_retried() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn inline_webhook_recovers_after_410() {
     let (mongo, server) = (Mongo::standalone().await, WebhookServer::start().await);
     let http = Http::builder(server.url("/")).build().unwrap();
@@ -88,6 +90,7 @@ async fn inline_webhook_recovers_after_410() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn uninitiated_replica_set_is_not_standalone() {
     let mongo = Mongo::standalone_with(&["--replSet", "rs0"]).await;
     let fixture = Fixture::without_groups(&mongo.uri(), "amqp://127.0.0.1:1").await;
@@ -114,6 +117,7 @@ async fn uninitiated_replica_set_is_not_standalone() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn append_fails_on_standalone_server() {
     let mongo = Mongo::standalone().await;
     let outbox = open_standalone(&mongo, RejectingSink(Arc::default())).await;

@@ -304,6 +304,7 @@ async fn call_that_outlasts_gap_is_not_repeated_in_steady_state() {
 
 /// The handler outlasts the drain, so the rebalance aborts the call.
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn rebalance_repeats_only_the_in_flight_call() {
     let mut fixture = Fixture::shared().await;
     fixture.settings.heartbeat = Duration::from_secs(1);

@@ -170,6 +170,7 @@ async fn deleted_exchange_keeps_messages_across_reconnects() {
 /// With a long send queue, the client acknowledges the channel close before it has written all
 /// frames for that channel. The broker then closes the whole connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn oversized_message_does_not_block_others() {
     let rabbit = Rabbit::start_with(&["max_message_size = 300000"]).await;
     let mut fixture = Fixture::shared().await.with_long_lease();
@@ -224,6 +225,7 @@ async fn oversized_message_does_not_block_others() {
 /// RabbitMQ closes the connection when a message is routed to a corrupt stream, which also
 /// interrupts the messages in flight to other exchanges.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn connection_killing_exchange_does_not_block_others() {
     let rabbit = Rabbit::start().await;
     let mut fixture = Fixture::shared().await.with_long_lease();
@@ -269,6 +271,7 @@ async fn connection_killing_exchange_does_not_block_others() {
 
 /// One routing key leads to a corrupt stream, so only that message closes the connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn connection_killing_message_is_isolated_and_named() {
     let rabbit = Rabbit::start().await;
     let mut fixture = Fixture::shared().await.with_long_lease();

@@ -21,6 +21,7 @@ fn metric_value(metrics: &PrometheusHandle, key: &str) -> Option<f64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn row_outcomes_are_counted() {
     // The metrics recorder is global to the process.
     if !run_isolated() {

@@ -128,11 +128,13 @@ async fn kill_under_load(members: usize, kills: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn server_crash_under_load_loses_nothing() {
     kill_under_load(1, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn failover_under_load_loses_nothing() {
     kill_under_load(3, 2).await;
 }

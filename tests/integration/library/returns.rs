@@ -188,6 +188,7 @@ async fn nacked_message_is_retried_after_a_delay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn errors_leak_no_channels_or_memory() {
     let _guard = measurement_lock().await;
     let rabbit = exclusive_broker().await;

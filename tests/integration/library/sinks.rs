@@ -216,6 +216,7 @@ async fn hanging_sink_does_not_block_recovering_sink() {
 
 /// Without registry access, the relay could complete rows without delivering them to every sink.
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn open_fails_without_registry_privileges() {
     let key = tempfile::NamedTempFile::new().unwrap();
     fs::write(&key, "test replica set key").unwrap();
@@ -301,6 +302,7 @@ async fn sink_continues_after_panic_on_abort() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn hanging_sink_does_not_extend_shutdown() {
     let mut fixture = Fixture::shared().await;
     fixture.settings.shutdown_timeout = Duration::from_secs(1);
@@ -407,6 +409,7 @@ async fn hanging_handler_does_not_block_same_name_handler() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn paused_sink_receives_nothing_during_startup() {
     let set = ReplicaSet::start(1).await;
     let mut fixture = Fixture::new(&set.uri(), "").await;

@@ -67,6 +67,7 @@ async fn tls_broker() -> MutexGuard<'static, TlsBroker> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn delivers_over_mutual_tls() {
     let broker = tls_broker().await;
     let server = broker.authority.issue("mongod", &["127.0.0.1"]);
@@ -122,6 +123,7 @@ async fn assert_recovers(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn untrusted_broker_certificate_is_rejected() {
     let broker = tls_broker().await;
     let untrusted_ca = CertAuthority::new();
@@ -138,6 +140,7 @@ async fn untrusted_broker_certificate_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn missing_client_certificate_is_reported() {
     let broker = tls_broker().await;
     let mut fixture = Fixture::shared().await;
@@ -160,6 +163,7 @@ async fn missing_client_certificate_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn untrusted_client_certificate_is_reported_until_replaced() {
     let broker = tls_broker().await;
     let untrusted_ca = CertAuthority::new();
@@ -177,6 +181,7 @@ async fn untrusted_client_certificate_is_reported_until_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn hostname_mismatch_is_rejected() {
     let broker = tls_broker().await;
     let issue_cert = |hosts: &[&str]| drop(broker.authority.issue("broker", hosts));
@@ -190,6 +195,7 @@ async fn hostname_mismatch_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn expired_certificate_is_rejected() {
     let broker = tls_broker().await;
     broker.authority.issue_expired("broker", &[HOST]);
@@ -203,6 +209,7 @@ async fn expired_certificate_is_rejected() {
 
 /// Publishes that a shutdown aborted must not be sent when the broker resumes, also over TLS.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn aborted_publishes_are_not_sent_later() {
     let broker = tls_broker().await;
     let mut fixture = Fixture::shared().await;

@@ -62,6 +62,7 @@ async fn committed_row_is_delivered_and_marked() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn lost_commit_reply_retries_only_the_commit() {
     let (_guard, set, fixture) = fail_point_fixture().await;
     let created = fixture.consume("created").await;
@@ -95,6 +96,7 @@ async fn lost_commit_reply_retries_only_the_commit() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn unacknowledged_commit_times_out() {
     let (_guard, set, mut fixture) = fail_point_fixture().await;
     fixture.settings.transaction_timeout = Duration::from_secs(2);
@@ -122,6 +124,7 @@ async fn unacknowledged_commit_times_out() {
 
 /// The primary is up, but the secondary has stopped replicating.
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn commit_without_majority_times_out() {
     let set = ReplicaSet::start(2).await;
     let mut fixture = Fixture::new(&set.uri(), &servers().await.rabbit.uri()).await;
@@ -149,6 +152,7 @@ async fn commit_without_majority_times_out() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn retried_transaction_keeps_row_id() {
     let (_guard, set, fixture) = fail_point_fixture().await;
     let created = fixture.consume("created").await;
@@ -233,6 +237,7 @@ async fn uncommitted_transaction_publishes_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn failed_transaction_is_not_left_open() {
     let (_guard, set, fixture) = fail_point_fixture().await;
     let outbox = fixture.open().await;

@@ -71,6 +71,7 @@ async fn membership_changes_cause_bounded_duplicates() {
 
 /// One sidecar is killed, one stops and one joins. Then the primary fails and the broker restarts.
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn combined_failures_lose_nothing() {
     let (mongo, rabbit) = tokio::join!(ReplicaSet::start(3), Rabbit::start());
     let fixture = Fixture::with_servers(&mongo, &rabbit.uri())
@@ -107,6 +108,7 @@ async fn combined_failures_lose_nothing() {
 
 /// Rows are committed while a change stream opens, at startup and during a rebalance.
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn rows_written_during_rebalance_arrive_once() {
     let fixture = Fixture::shared().await.with_slow_timers();
     fixture.write(1).await;

@@ -244,6 +244,7 @@ async fn removed_sink_starts_now_again() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn unreadable_collection_is_reported_and_blocks_no_other() {
     let (mongo, hook) = tokio::join!(ReplicaSet::start(1), WebhookServer::start());
     let fixture = Fixture::with_servers(&mongo, "").await;

@@ -10,6 +10,7 @@ use crate::sidecar::fixture::{Fixture, row};
 const STREAM_FAILED: &str = "change stream failed, reopening";
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn standalone_server_is_rejected_with_one_line() {
     let mongo = Mongo::standalone().await;
     let uri = mongo.uri().replace("/?", "/tea?");
@@ -24,6 +25,7 @@ async fn standalone_server_is_rejected_with_one_line() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn lost_history_reopens_change_stream() {
     let mongo = ReplicaSet::start(1).await;
     let fixture = Fixture::with_servers(&mongo, &servers().await.rabbit.uri()).await;
@@ -56,6 +58,7 @@ async fn lost_history_reopens_change_stream() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn indexes_are_built_while_secondary_is_down() {
     let mongo = ReplicaSet::start(3).await;
     let fixture = Fixture::with_servers(&mongo, &servers().await.rabbit.uri()).await;
@@ -105,6 +108,7 @@ async fn oversized_event_is_delivered_by_pump() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn restart_is_fast_after_unrelated_writes() {
     let fixture = Fixture::shared().await;
     fixture.write(1).await;

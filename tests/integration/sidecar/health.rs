@@ -45,6 +45,7 @@ async fn wait_for_readyz(sidecar: &Sidecar, status: u16, text: &str) {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn broker_outage_fails_readiness_but_not_liveness() {
     let (rabbit, fixture) = setup().await;
     // Without a queue, publishing the row would leave a warning about dropped messages.
@@ -67,6 +68,7 @@ async fn broker_outage_fails_readiness_but_not_liveness() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn blocked_broker_is_reported_with_bounded_memory() {
     let (rabbit, fixture) = setup().await;
     let consumer = fixture.consumer().await;
@@ -247,6 +249,7 @@ async fn unusable_exchange_does_not_delay_others() {
 
 /// Alerts depend on the backlog age, so it must keep growing without indexes, broker or database.
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn backlog_age_is_reported_without_index_or_mongodb() {
     let mongo = ReplicaSet::start(1).await;
     let fixture = Fixture::with_servers(&mongo, "amqp://127.0.0.1:1").await;
@@ -277,6 +280,7 @@ async fn backlog_age_is_reported_without_index_or_mongodb() {
 /// An unreadable backlog must not be reported as empty: a row may have been written right after the
 /// last successful query.
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn backlog_age_grows_while_mongodb_is_unresponsive() {
     let mongo = ReplicaSet::start(1).await;
     let fixture = Fixture::with_servers(&mongo, &servers().await.rabbit.uri()).await;
@@ -309,6 +313,7 @@ async fn metric(sidecar: &Sidecar, name: &str) -> Option<f64> {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn failing_polls_fail_readiness() {
     let mongo = ReplicaSet::start(1).await;
     let fixture = Fixture::with_servers(&mongo, &servers().await.rabbit.uri()).await;

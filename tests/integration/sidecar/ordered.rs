@@ -495,6 +495,7 @@ async fn ordered_sink_supports_operator_commands() {
 
 /// Each collection has its own change stream, and each waiting stream holds a connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts its own servers"]
 async fn ordered_sink_stays_fast_with_hundred_collections() {
     // On the shared server, each of the 101 change streams would scan every other test's writes.
     let mongo = ReplicaSet::start(1).await;

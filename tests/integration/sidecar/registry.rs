@@ -74,6 +74,7 @@ async fn frozen_sidecar_restores_deleted_registration() {
 
 /// Registry writes are slow, so a sidecar that does not wait for them is ready too early.
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn sidecar_registers_before_it_is_ready_without_any_outbox() {
     let (mongo, fixture) = private_fixture().await;
     let base = &fixture.base;
@@ -234,6 +235,7 @@ async fn fail_point_hits(fixture: &Fixture) -> i64 {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn failed_pause_write_is_retried_with_backoff() {
     let (mongo, fixture) = private_fixture().await;
     let base = &fixture.base;

@@ -38,6 +38,7 @@ async fn count_streams(fixture: &Fixture) -> usize {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn two_hundred_collections_share_one_stream() {
     let mongo = ReplicaSet::start(1).await;
     let fixture = Fixture::with_servers(&mongo, &servers().await.rabbit.uri()).await;

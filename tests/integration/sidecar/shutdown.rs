@@ -79,6 +79,7 @@ impl ShutdownFixture {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn graceful_shutdown_sends_no_duplicates() {
     let mut fixture = ShutdownFixture::in_flight(&servers().await.rabbit).await;
     fixture.sidecar.signal(Signal::TERM);
@@ -89,6 +90,7 @@ async fn graceful_shutdown_sends_no_duplicates() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn stops_while_broker_is_down() {
     let rabbit = Rabbit::start().await;
     let mut fixture = ShutdownFixture::in_flight(&rabbit).await;
@@ -103,6 +105,7 @@ async fn stops_while_broker_is_down() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn stops_while_broker_is_blocked() {
     let rabbit = Rabbit::start().await;
     let mut fixture = ShutdownFixture::in_flight(&rabbit).await;
@@ -121,6 +124,7 @@ async fn stops_while_broker_is_blocked() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn stops_while_mongodb_is_down() {
     let mut fixture = ShutdownFixture::in_flight(&servers().await.rabbit).await;
     fixture.mongo.kill(0).await;
@@ -130,6 +134,7 @@ async fn stops_while_mongodb_is_down() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn second_signal_exits_immediately() {
     let mut fixture = ShutdownFixture::in_flight(&servers().await.rabbit).await;
     fixture.mongo.pause(0);
@@ -154,6 +159,7 @@ async fn second_signal_exits_immediately() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
 async fn stops_while_mongodb_is_paused() {
     let mut fixture = ShutdownFixture::in_flight(&servers().await.rabbit).await;
     fixture.mongo.pause(0);

@@ -9,6 +9,7 @@ use super::{RecordingSink, dead_letters, fixture, open, try_open, write_rows};
 use crate::library::fixture::{Fixture, TIMEOUT};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts its own servers"]
 async fn mode_change_and_standalone_server_are_rejected() {
     let fixture = fixture().await;
     let sink = RecordingSink::default();
