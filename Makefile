@@ -2,7 +2,7 @@
 
 support := tests/support
 
-.PHONY: help demo test test-extended test-all soak lint lint-release docs packages bench bench-full micro instructions up down
+.PHONY: help demo test test-all soak lint lint-features lint-release docs packages bench bench-full micro instructions up down
 
 help:
 	@sed -n 's/^\([a-z-]*\):.* ## \(.*\)/  make \1\t\2/p' Makefile
@@ -21,23 +21,16 @@ demo: ## kill a service, stop the broker, and verify that no event is lost; fall
 	echo 'Building the demo. The first build takes a few minutes.'; \
 	cargo run --quiet --profile demo $$demo
 
-test: ## run the core tests against SQLite and private MongoDB and RabbitMQ servers
+test: ## run `cargo test`, and the core tests against private MongoDB and RabbitMQ servers
 	@$(support)/install.sh rust
 	@$(support)/test.sh core
 
-test-extended: ## run the tests that `make test` leaves out; needs Python, Node and Chromium
+test-all: ## run every test with random seeds; SUITE=name runs one suite; needs Python, Node and Chromium
 	@$(support)/install.sh rust clients browser promtool sql
-	@$(support)/test.sh extended
+	@$(support)/test.sh $(or $(SUITE),all)
 
-test-all: ## run `test` and `test-extended`
-	@$(support)/install.sh rust clients browser promtool sql
-	@$(support)/test.sh core
-	@$(support)/test.sh extended
-
-# LTO would repeat its slow link for every test binary.
-soak: ## run all tests in release mode, with the long fault-injection runs
-	@$(support)/install.sh rust clients browser promtool sql
-	SOAK=1 CARGO_PROFILE_RELEASE_LTO=false cargo test --release --features opentelemetry -- --nocapture
+soak: ## run `test-all` with optimizations and long fault-injection runs
+	SOAK=1 CARGO_PROFILE_DEV_OPT_LEVEL=2 $(MAKE) test-all
 
 # Source files that must not know the stored format of delivery state.
 others := find src -name '*.rs' ! -path 'src/store*' ! -path 'src/relay/completer*'
@@ -50,13 +43,15 @@ lint: lint-release ## check formatting, clippy, licenses, module layering, docs,
 	@! $(others) | xargs grep -nE '"((deliveries|dead|reopened)(\.[a-zA-Z]+)?|skipped\.[a-zA-Z]+|routedAt)" *:' || { echo 'only src/store may name the stored delivery fields'; exit 1; }
 	@! $(others) ! -path 'src/model/transition*' ! -path src/admin/replay.rs | xargs grep -nE '\b(Transition::|RowUpdate)' || { echo 'only the completer and replay may change delivery state'; exit 1; }
 	@! grep -rnE '\b(counter|gauge|histogram)!\("' src || { echo 'declare the metric and its help text in src/telemetry/metrics/catalog.rs'; exit 1; }
-	cargo clippy --workspace --all-targets --features micro,opentelemetry -- -D warnings
-	cargo clippy --no-default-features --features amqp,opentelemetry --all-targets -- -D warnings
-	cargo clippy --no-default-features --features sqlite -- -D warnings
-	cargo clippy --no-default-features -- -D warnings
+	cargo clippy --workspace --lib --bins --examples --benches --test '*' --features micro,opentelemetry -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --no-deps
 	@python3 $(support)/links.py
 	@if command -v docker-compose >/dev/null; then docker-compose --profile sidecar config -q; fi
+
+lint-features:
+	cargo clippy --no-default-features --features amqp,opentelemetry --all-targets -- -D warnings
+	cargo clippy --no-default-features --features sqlite -- -D warnings
+	cargo clippy --no-default-features -- -D warnings
 
 chart := examples/deploy/helm
 release_tools := $(CURDIR)/.servers/release/bin

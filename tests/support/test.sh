@@ -1,42 +1,37 @@
 #!/usr/bin/env bash
-# Runs one tier of the tests, then prints each suite's duration and repeats the failures.
+# Runs tests, then prints each step's duration and repeats the failures.
 #
-# Usage: test.sh core|extended
-#        test.sh store postgres|mysql|mariadb|sqlite
-#
-# `extended` is everything that `core` does not select, so a new test or suite always runs in one
-# of the two. `store` runs the tests of both tiers for one SQL store.
+# Usage: test.sh core    what `make test` runs
+#        test.sh gate    what `.ci/run` adds to that
+#        test.sh all     every suite
+#        test.sh SUITE...
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.." || exit
 
-# The integration suites of the core tier, with their test name filters. No filter selects the
-# whole suite. These tests must not need Node, Python or a browser.
-declare -A core=(
-    [features]=''
-    [http]='_conform'
-    [inputs]='settings::'
-    [lifecycle]='short_seed'
-    [operate]='help:: init:: inspect::'
-    [sidecar]='file:: delivery:: discovery:: toa:: failing_polls'
-    [storm]='identical_instances'
+# The modules of tests/integration.
+modules=(library sinks commands diagnostics sidecar console clients leases key_order sharding storm lifecycle)
+suites=(unit sql scenarios "${modules[@]}" features downstream)
+
+# The integration tests of `core`. They must not need Node, Python or a browser.
+core=(
+    _conform commands::init:: commands::inspect:: sidecar::file:: sidecar::delivery::
+    sidecar::discovery:: sidecar::toa:: failing_polls
 )
 
-# Tests of the extended tier that saturate two cores, by suite. Each runs alone.
-declare -A serial=(
-    [console]='charts_match_receiver'
-    [sidecar]='hundred_collections'
+# Integration tests that saturate two cores, or are disturbed by others that do. Each runs alone.
+serial=(
+    charts_match_receiver hundred_collections random_churn_keeps paused_instance_loses
+    primary_failover_evicts takeover_time_is_bounded group_scales_past rolling_restart_has_no
 )
 
-# The suites with tests named `sql_*`, which run once per SQL store.
-checkers=(storm lifecycle keyed)
-
-# Selects the store under test. This script sets it for each run.
-unset STORE
+# Makes the randomized tests of `core` and `gate` repeatable.
+fixed_seed=1
 
 # Most tests spend part of their time waiting for servers.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-4}
 # Several brokers share the cores, so give each a single scheduler that is not pinned to one.
 export ERL_FLAGS='+S 1:1' RABBITMQ_SCHEDULER_BIND_TYPE=u
+unset STORE BROKER
 
 # The test processes and brokers hold many connections at once.
 ulimit -Sn hard
@@ -45,79 +40,112 @@ log=$(mktemp)
 trap 'rm -f "$log"' EXIT
 summary=() status=0
 
-# Usage: run NAME CARGO_ARGUMENT...
-run() {
-    local name=$1${STORE:+ ($STORE)} start=$SECONDS result=ok
+# Usage: step NAME COMMAND...
+step() {
+    local name=$1 start=$SECONDS result=ok
     shift
-    cargo test --no-fail-fast --features opentelemetry "$@" 2>&1 | tee -a "$log" ||
-        result=FAILED status=1
-    summary+=("$(printf '%-22s %4d s  %s' "$name" $((SECONDS - start)) "$result")")
+    "$@" 2>&1 | tee -a "$log" || result=FAILED status=1
+    summary+=("$(printf '%-26s %4d s  %s' "$name" $((SECONDS - start)) "$result")")
 }
 
-# Builds all targets in one invocation, so that they compile in parallel.
-build() {
-    run build --no-run "$@"
-    [[ $status == 0 ]] || exit "$status"
+# Usage: run NAME CARGO_TEST_ARGUMENT...
+run() {
+    step "$1" cargo test --no-fail-fast "${@:2}"
 }
 
-# Usage: run_store_suites STORE
-run_store_suites() {
-    local -x STORE=$1
-    run conformance --lib conformance
-    run sql --test sql
-    run features --test features
+# Usage: integration NAME HARNESS_ARGUMENT...
+integration() {
+    run "$1" --test integration -- --skip=child_process "${@:2}"
 }
 
-# Usage: run_store_checkers STORE
-run_store_checkers() {
-    local -x STORE=$1
-    for suite in "${checkers[@]}"; do
-        run "$suite" --test "$suite" -- sql_
-    done
+# Usage: scenarios STORE
+scenarios() {
+    STORE=$1 BROKER=rabbitmq run "scenarios ($1)" --test scenarios
+}
+
+# Resolves the latest dependencies, as a new user's crate does.
+resolve_downstream() {
+    local manifest=tests/downstream/Cargo.toml providers
+    cargo generate-lockfile --quiet --manifest-path "$manifest" || return
+    providers=$(cargo tree --manifest-path "$manifest" --invert rustls --depth 0 --format '{f}' |
+        grep -owE 'ring|aws_lc_rs')
+    echo "rustls providers: $providers"
+    [[ $providers == aws_lc_rs ]]
+}
+
+run_core() {
+    run build --no-run --lib --test={cli,sql,scenarios,integration}
+    [[ $status == 0 ]] || return
+    run 'no servers'
+    run 'unit (mongodb)' --lib -- --ignored --skip=::{postgres,mysql,mariadb}
+    scenarios mongodb
+    integration integration "${core[@]}"
+    SEED=$fixed_seed integration 'storm, lifecycle' --exact \
+        storm::identical_instances_lose_nothing lifecycle::short_schedule
+}
+
+run_gate() {
+    run 'unit, sql (sql servers)' --lib --test sql -- --ignored ::{postgres,mysql,mariadb} \
+        --skip=plans::
+    integration 'shared servers' "${core[@]/#/--skip=}" \
+        --skip={diagnostics,console,leases,key_order,sharding,storm,lifecycle,clients}::
+    integration 'clients, browser' clients:: console::dead_letters::dead_letter_is_inspected
+    SEED=$fixed_seed integration 'storm, key order' --test-threads=1 --include-ignored --exact \
+        storm::sql_instances_lose_nothing::postgres \
+        key_order::chaos::kills_keep_order_without_late_repeats
+    step 'downstream (resolve)' resolve_downstream
+}
+
+run_suite() {
+    case $1 in
+    unit)
+        run unit --lib --test cli -- --include-ignored
+        run doc --doc --package toa-outbox
+        ;;
+    sql) run sql --test sql -- --include-ignored ;;
+    scenarios)
+        run 'scenarios (no servers)' --test scenarios
+        for store in mongodb sqlite postgres mysql mariadb; do scenarios "$store"; done
+        ;;
+    features)
+        step 'feature matrix' make --no-print-directory lint-features
+        run traces --features opentelemetry --test traces
+        ;;
+    downstream)
+        step 'downstream (resolve)' resolve_downstream
+        step 'downstream (run)' cargo run --manifest-path tests/downstream/Cargo.toml \
+            --target-dir "${CARGO_TARGET_DIR:-target}/downstream"
+        ;;
+    *)
+        local tests together alone pattern threads=$RUST_TEST_THREADS
+        tests=$(cargo test --test integration -- --list | sed -n "s/^\($1::.*\): test$/\1/p" |
+            grep -v child_process) || { status=1; return; }
+        pattern=$(IFS='|' && echo "${serial[*]}")
+        mapfile -t together < <(grep -vE "$pattern" <<<"$tests")
+        mapfile -t alone < <(grep -E "$pattern" <<<"$tests")
+        # These tests start many processes each.
+        case $1 in
+        storm) threads=1 ;;
+        key_order | leases | lifecycle) threads=3 ;;
+        esac
+        run "$1" --test integration -- --include-ignored --test-threads="$threads" --exact "${together[@]}"
+        [[ ${#alone[@]} == 0 ]] ||
+            run "$1 (serial)" --test integration -- --include-ignored --test-threads=1 --exact "${alone[@]}"
+        ;;
+    esac
 }
 
 case $* in
-core)
-    suites=("${!core[@]}")
-    build --lib --test=sql "${suites[@]/#/--test=}"
-    run unit --lib
-    for suite in "${suites[@]}"; do
-        read -ra filters <<<"${core[$suite]}"
-        run "$suite" --test "$suite" -- "${filters[@]}"
-    done
-    run_store_suites sqlite
-    ;;
-extended)
-    build
-    run bin --bins
-    run doc --doc --package toa-outbox
-    run_store_checkers sqlite
-    for store in postgres mysql mariadb; do
-        run_store_suites "$store"
-        run_store_checkers "$store"
-    done
-    for path in tests/*.rs tests/*/main.rs; do
-        suite=$(basename "${path%/main.rs}" .rs)
-        [[ $suite != sql ]] || continue
-        read -ra filters <<<"${core[$suite]-}"
-        [[ " ${checkers[*]} " != *" $suite "* ]] || filters+=(sql_)
-        read -ra alone <<<"${serial[$suite]-}"
-        if [[ ! -v core[$suite] || ${#filters[@]} != 0 ]]; then
-            run "$suite" --test "$suite" -- "${filters[@]/#/--skip=}" "${alone[@]/#/--skip=}"
-        fi
-        if [[ ${#alone[@]} != 0 ]]; then
-            run "$suite (serial)" --test "$suite" -- --test-threads=1 "${alone[@]}"
-        fi
-    done
-    ;;
-'store postgres' | 'store mysql' | 'store mariadb' | 'store sqlite')
-    build --lib --test=sql --test=features "${checkers[@]/#/--test=}"
-    run_store_suites "$2"
-    run_store_checkers "$2"
-    ;;
+core) run_core ;;
+gate) run_gate ;;
 *)
-    echo 'usage: test.sh core|extended, or test.sh store postgres|mysql|mariadb|sqlite' >&2
-    exit 2
+    [[ $* != all ]] || set -- "${suites[@]}"
+    for suite in "${@:-}"; do
+        [[ " ${suites[*]} " == *" $suite "* ]] && continue
+        echo "test.sh: expected core, gate, all, or some of: ${suites[*]}" >&2
+        exit 2
+    done
+    for suite in "$@"; do run_suite "$suite"; done
     ;;
 esac
 
