@@ -4,7 +4,12 @@ use bson::{Bson, Document, doc};
 use cucumber::{given, when};
 use test_support::state;
 
-use super::{change::now, json, store::Store, world::TestWorld};
+use super::{
+    change::now,
+    json,
+    store::Store,
+    world::{TestWorld, consumer_sink},
+};
 
 /// Builds a row that became due one second ago.
 fn due_row(w: &TestWorld, pot: &str) -> Document {
@@ -146,7 +151,8 @@ pub fn probe_row(w: &TestWorld, lane: i32) -> Document {
         Store::Sql(_) => set_path(&mut row, "event.name", "probe".into()),
     }
     row.insert("lane", lane);
-    row.extend(state::outstanding_fields(["amqp/created"]));
+    let route = format!("{}/created", consumer_sink());
+    row.extend(state::outstanding_fields([route.as_str()]));
     row
 }
 

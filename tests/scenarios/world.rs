@@ -24,9 +24,6 @@ use super::{
 /// Upper bound on any wait in a step.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The sink name of the [`Recorder`].
-const RECORDER: &str = "recorder";
-
 /// The component `tea.pots`, its running instances, and the results of earlier steps.
 ///
 /// The namespace `tea` in feature files maps to a unique name per scenario. The first step that
@@ -180,11 +177,7 @@ impl TestWorld {
         if !self.has_new_groups {
             let sinks = self.sinks.iter().map(|sink| sink.name.as_str());
             self.store
-                .create_groups(
-                    sinks
-                        .chain([if has_rabbitmq() { "amqp" } else { RECORDER }])
-                        .collect(),
-                )
+                .create_groups(sinks.chain([consumer_sink()]).collect())
                 .await;
         }
         match &self.store {
@@ -207,7 +200,7 @@ impl TestWorld {
             return Ok(builder);
         }
         if !has_rabbitmq() {
-            return Ok(builder.sink(RECORDER, ["*"], self.recorder.clone()));
+            return Ok(builder.sink(consumer_sink(), ["*"], self.recorder.clone()));
         }
         let amqp = Amqp::start(&self.settings)?;
         let up = tokio::time::timeout(TIMEOUT, amqp.connected()).await;
@@ -305,6 +298,11 @@ pub fn has_rabbitmq() -> bool {
     broker
         .inspect(|name| assert_eq!(name, "rabbitmq", "unknown BROKER"))
         .is_ok()
+}
+
+/// Returns the name of the sink that feeds the consumer.
+pub fn consumer_sink() -> &'static str {
+    if has_rabbitmq() { "amqp" } else { "recorder" }
 }
 
 /// Returns the broker that all scenarios share, starting it on first use.
