@@ -24,6 +24,12 @@ pub struct Identity {
     pub bundle: PathBuf,
 }
 
+impl Default for CertAuthority {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl CertAuthority {
     /// Creates a self-signed CA.
     pub fn new() -> Self {

@@ -255,15 +255,6 @@ impl SinkFixture {
         state::resume(&self.database, sink).await;
     }
 
-    /// Waits until an ordered sink gets its rows from the change stream.
-    pub async fn wait_streaming(&self, sink: &str) {
-        eventually(TIMEOUT, "the change stream starts", async || {
-            let cursor = state::cursor(&self.rows(), sink).await;
-            cursor.is_some_and(|cursor| cursor.is_streaming)
-        })
-        .await;
-    }
-
     fn rows(&self) -> Collection<Document> {
         let name = format!("{}_pots_outbox", self.namespace);
         self.database.collection(&name)
