@@ -1,5 +1,5 @@
 # Unit tests of the example alerts, for `promtool test rules`.
-rule_files: [../../examples/deploy/alerts.yaml]
+rule_files: [../../../examples/deploy/alerts.yaml]
 evaluation_interval: 1m
 
 tests:
