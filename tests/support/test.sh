@@ -80,7 +80,7 @@ run_core() {
     run 'unit (mongodb)' --lib -- --ignored --skip=::{postgres,mysql,mariadb}
     scenarios mongodb
     integration integration "${core[@]}"
-    SEED=$fixed_seed integration 'storm, lifecycle' --exact \
+    SEED=$fixed_seed integration 'storm, lifecycle' --test-threads=1 --exact \
         storm::identical_instances_lose_nothing lifecycle::short_schedule
 }
 
