@@ -10,7 +10,7 @@ Feature: Publish
     Scenario: A committed row does not wait for the pump
       Given a manually triggered pump
       When the pot "blue" is created
-      Then "created" arrives for the pot "blue" within 5 seconds
+      Then "created" arrives for the pot "blue"
       And the row of the pot "blue" is marked published
 
     @sql
@@ -18,7 +18,7 @@ Feature: Publish
       Given a manually triggered pump
       And the service is running
       When a plain INSERT for the pot "blue"
-      Then "created" arrives for the pot "blue" within 5 seconds
+      Then "created" arrives for the pot "blue"
       And the row of the pot "blue" is marked published
 
     Scenario: With deferred delivery, a row waits for the pump
@@ -36,7 +36,7 @@ Feature: Publish
       And delivery is deferred to the pump
       When the pot "blue" is created
       And the pump is woken
-      Then "created" arrives for the pot "blue" within 5 seconds
+      Then "created" arrives for the pot "blue"
 
     Scenario: Under load each event arrives exactly once
       When 400 pots are created by 8 tasks

@@ -161,4 +161,4 @@ Feature: Recovery
       And the broker is down
       When 20 pots are created by 4 tasks
       And the broker recovers
-      Then "created" arrives exactly once for each of the 20 pots within 10 seconds
+      Then "created" arrives exactly once for each of the 20 pots

@@ -17,9 +17,12 @@ fn is_message(delivery: &Delivery, label: &str, id: &str) -> bool {
     delivery.kind == label && pot_id(delivery).is_some_and(|pot| pot == id)
 }
 
-#[then(regex = r#"^"(\w+)" arrives for the pot "(\w+)"(?: within (\d+) seconds)?$"#)]
-async fn arrives(w: &mut TestWorld, label: String, pot_id: String, seconds: String) {
-    let timeout = seconds.parse().map_or(TIMEOUT, Duration::from_secs);
+#[then(regex = r#"^"(\w+)" arrives for the pot "(\w+)"$"#)]
+async fn arrives(w: &mut TestWorld, label: String, pot_id: String) {
+    wait_for_message(w, label, pot_id, TIMEOUT).await;
+}
+
+async fn wait_for_message(w: &mut TestWorld, label: String, pot_id: String, timeout: Duration) {
     w.delivery = Some(
         w.consumer()
             .wait_for(timeout, |delivery| is_message(delivery, &label, &pot_id))
@@ -32,12 +35,12 @@ async fn arrives(w: &mut TestWorld, label: String, pot_id: String, seconds: Stri
 #[then(regex = r#"^"(\w+)" has arrived for the pot "(\w+)"$"#)]
 async fn has_arrived(w: &mut TestWorld, label: String, pot_id: String) {
     w.consumer().flush().await;
-    arrives(w, label, pot_id, "0".into()).await;
+    wait_for_message(w, label, pot_id, Duration::ZERO).await;
 }
 
 #[then(regex = r#"^"(\w+)" arrives for the pot "(\w+)", not before it was due$"#)]
 async fn arrives_when_due(w: &mut TestWorld, label: String, pot_id: String) {
-    arrives(w, label, pot_id.clone(), String::new()).await;
+    arrives(w, label, pot_id.clone()).await;
     let age = w
         .delivery
         .as_ref()
@@ -64,7 +67,7 @@ async fn arrives_as(w: &mut TestWorld, label: String, expected: String, content_
 /// Compares fields one at a time, so that a failure names the field.
 #[then(regex = r#"^"(\w+)" arrives for the pot "(\w+)" with the expected JSON values$"#)]
 async fn arrives_with_fields(w: &mut TestWorld, label: String, pot_id: String) {
-    arrives(w, label, pot_id, String::new()).await;
+    arrives(w, label, pot_id).await;
     let body = json::body(w.delivery.as_ref().expect("a message")).unwrap();
     for (field, expected) in &w.fields {
         assert_eq!(&body[field], expected, "{field}");
@@ -91,7 +94,7 @@ async fn arrives_times(w: &mut TestWorld, label: String, count: usize) {
 }
 
 #[then(
-    regex = r#"^"(\w+)" (arrives|has arrived) (exactly|at least) once for each of the (\d+) pots(?: within (\d+) seconds)?$"#
+    regex = r#"^"(\w+)" (arrives|has arrived) (exactly|at least) once for each of the (\d+) pots$"#
 )]
 async fn arrives_for_each(
     w: &mut TestWorld,
@@ -99,14 +102,12 @@ async fn arrives_for_each(
     tense: String,
     mode: String,
     count: usize,
-    seconds: String,
 ) {
-    let timeout = seconds.parse().map_or(TIMEOUT, Duration::from_secs);
     let expected: HashSet<String> = w.pots.iter().cloned().collect();
     assert_eq!(expected.len(), count);
     if tense == "arrives" {
         let consumer = w.consumer();
-        eventually(timeout, "a message arrives for every pot", async || {
+        eventually(TIMEOUT, "a message arrives for every pot", async || {
             pot_ids(consumer.unread(), &label).len() == count
         })
         .await;

@@ -56,7 +56,7 @@ fn set_backlog_limit(w: &mut TestWorld, rows: u64) {
 /// Sets a poll interval long enough that the scenario ends before the next scheduled poll.
 #[given("a manually triggered pump")]
 fn use_manual_pump(w: &mut TestWorld) {
-    w.settings.interval = Duration::from_secs(20);
+    w.settings.interval = Duration::from_secs(3600);
     w.manual_pump = true;
 }
 
