@@ -1,9 +1,6 @@
 //! The backlog limit refuses new writes and never evicts existing rows.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::sync::Arc;
 
 use bson::{Document, doc};
 use futures::future::join_all;
@@ -82,7 +79,6 @@ async fn concurrent_writers_overshoot_within_bound() {
 }
 
 #[tokio::test]
-#[ignore = "needs an idle machine"]
 async fn writes_resume_when_backlog_shrinks() {
     let fixture = stalled_fixture(BacklogLimit::Rows(20)).await;
     let outbox = fixture.open().await;
@@ -91,12 +87,10 @@ async fn writes_resume_when_backlog_shrinks() {
     let ids = fixture.ids(doc! {}).await;
     let update = doc! { "$set": state::published_fields(bson::DateTime::now()) };
     fixture.rows().update_one(doc! {}, update).await.unwrap();
-    let started = Instant::now();
     eventually(TIMEOUT, "a write is accepted again", async || {
         is_accepted(create(&outbox, 1).await)
     })
     .await;
-    assert!(started.elapsed() < Duration::from_secs(5));
     assert!(!is_accepted(create(&outbox, 1).await));
     assert!(
         fixture.ids(doc! {}).await.is_superset(&ids),

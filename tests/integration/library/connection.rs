@@ -12,7 +12,7 @@ use toa_outbox::{Amqp, Outbox, Settings, Sink};
 
 use crate::{
     library::{
-        fixture::{Fixture, TIMEOUT},
+        fixture::{DAY, Fixture, TIMEOUT, shut_down},
         load::{commit, exclusive_broker, p50, padded, proxy_uri},
     },
     log::LogCapture,
@@ -104,6 +104,8 @@ async fn assert_connect_error(address: String, scheme: &str, cause: &str) {
         "s3cr3t-w0rd"
     };
     fixture.settings.amqp = vec![format!("{scheme}://guest:{password}@{address}")];
+    // Nothing is in flight, so the shutdown must not wait for its timeout.
+    fixture.settings.shutdown_timeout = DAY;
     let log = LogCapture::start();
     let outbox = fixture.open().await;
     commit(&outbox, 3, |_| doc! {}).await;
@@ -116,13 +118,7 @@ async fn assert_connect_error(address: String, scheme: &str, cause: &str) {
     })
     .await;
     println!("{}", lines()[0]);
-    let started = Instant::now();
-    let report = outbox.shutdown().await;
-    assert!(
-        started.elapsed() < fixture.settings.shutdown_timeout / 2,
-        "{:?}",
-        started.elapsed()
-    );
+    let report = shut_down(&outbox).await;
     assert_eq!((report.in_flight, report.unwritten), (0, 0));
     assert_eq!(fixture.count(doc! { "published": false }).await, 3);
     let leaks = log.all_lines("s3cr3t-w0rd");
@@ -176,16 +172,9 @@ async fn blocked_broker_does_not_block_writes() {
 
     rabbit.block().await;
     commit(&outbox, 1000, |_| padded(1000)).await;
-    let started = Instant::now();
-    let report = outbox.shutdown().await;
-    println!("{report:?} after {:?}", started.elapsed());
+    // The broker stays blocked, so only the shutdown timeout can end the drain.
+    let report = shut_down(&outbox).await;
     assert!(report.in_flight > 0, "{report:?}");
-    // Three seconds to drain and one to leave the group, with a margin for a stall.
-    assert!(
-        started.elapsed() < Duration::from_secs(8),
-        "{:?}",
-        started.elapsed()
-    );
     rabbit.unblock().await;
     let outstanding = fixture.count(doc! { "published": false }).await;
     assert!(outstanding > 0);
@@ -231,6 +220,8 @@ async fn half_open_connection_is_detected() {
     let direct_uri = fixture.settings.amqp[0].clone();
     let consumer = TestConsumer::bind(&direct_uri, &fixture.exchange("created")).await;
     fixture.settings.amqp = vec![proxy_uri(&proxy)];
+    // Only the missed AMQP heartbeats can end the connection, after 20 s.
+    fixture.settings.confirm_timeout = DAY;
     let outbox = fixture.open().await;
     commit(&outbox, 10, |_| doc! {}).await;
     fixture.drained().await;
@@ -239,15 +230,11 @@ async fn half_open_connection_is_detected() {
     let started = Instant::now();
     commit(&outbox, 10, |_| doc! {}).await;
     let port = proxy.port().to_string();
-    eventually(
-        Duration::from_secs(27),
-        "the lost connection is logged",
-        async || {
-            log.crate_lines(&port)
-                .iter()
-                .any(|line| line.contains("lost the connection"))
-        },
-    )
+    eventually(TIMEOUT * 2, "the lost connection is logged", async || {
+        log.crate_lines(&port)
+            .iter()
+            .any(|line| line.contains("lost the connection"))
+    })
     .await;
     println!(
         "detected after {:?}: {}",

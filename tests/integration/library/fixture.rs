@@ -6,10 +6,13 @@ use bson::{Document, doc};
 use futures::TryStreamExt;
 use mongodb::{Client, Collection, Database};
 use test_support::{TestConsumer, eventually, ids, row, state, unique};
-use toa_outbox::{Amqp, Builder, Component, Label, Outbox, Settings};
+use toa_outbox::{Amqp, Builder, Component, Label, Outbox, Settings, ShutdownReport};
 
 /// Default timeout for waiting on a condition.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A timeout that never elapses during a test.
+pub const DAY: Duration = Duration::from_secs(86_400);
 
 /// The sinks whose groups exist from the start. Any other sink is first polled after one lease.
 const SINKS: &str = "amqp audit back billing bills both briefly busy fails-once for-ever half hook \
@@ -222,6 +225,12 @@ impl Fixture {
             .unwrap()
             .clone()
     }
+}
+
+/// Shuts down `outbox`. Panics if that takes longer than [`TIMEOUT`].
+pub async fn shut_down(outbox: &Outbox) -> ShutdownReport {
+    let result = tokio::time::timeout(TIMEOUT, outbox.shutdown()).await;
+    result.expect("timed out waiting for the shutdown")
 }
 
 /// Builds rows spread over all lanes, without inserting them.

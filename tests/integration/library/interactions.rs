@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     library::{
-        fixture::{Fixture, TIMEOUT},
+        fixture::{DAY, Fixture, TIMEOUT},
         load::{commit, proxy_uri},
     },
     log::LogCapture,
@@ -302,17 +302,13 @@ async fn call_that_outlasts_gap_is_not_repeated_in_steady_state() {
     join_all([first.shutdown(), second.shutdown()]).await;
 }
 
-/// The handler outlasts the drain, so the rebalance aborts the call.
+/// The first call never returns or times out, so the rebalance must abort it.
 #[tokio::test]
-#[ignore = "needs an idle machine"]
 async fn rebalance_repeats_only_the_in_flight_call() {
     let mut fixture = Fixture::shared().await;
-    fixture.settings.heartbeat = Duration::from_secs(1);
     fixture.settings.interval = Duration::from_secs(1);
-    let (busy, idle) = (
-        slow_sink(1, Duration::from_secs(20)),
-        slow_sink(0, Duration::ZERO),
-    );
+    fixture.settings.sink_timeout = DAY;
+    let (busy, idle) = (slow_sink(1, DAY), slow_sink(0, Duration::ZERO));
     let open = async |handler: &RecordingSink<_>| {
         let builder = Outbox::builder(
             &fixture.database,
@@ -325,15 +321,9 @@ async fn rebalance_repeats_only_the_in_flight_call() {
     fixture.seed(1, |_, _| {}).await;
     busy.wait_for(1).await;
     let in_flight = busy.counts().into_keys().next().unwrap();
-    let started = Instant::now();
     let second = open(&idle).await.unwrap();
     fixture.seed(256, |_, _| {}).await;
     idle.wait_for(50).await;
-    assert!(
-        started.elapsed() < Duration::from_secs(16),
-        "{:?}",
-        started.elapsed()
-    );
     fixture.drained().await;
     let (mut totals, idle_counts) = (busy.counts(), idle.counts());
     for (row, count) in idle_counts {

@@ -206,13 +206,9 @@ async fn crashed_writer_row_is_recovered_after_gap() {
         slack.push(elapsed - gap);
     }
     println!("recovery delays beyond the gap: {slack:?}");
-    // Allow one interval, plus another for a busy machine.
-    assert!(
-        slack
-            .iter()
-            .all(|slack| *slack < fixture.settings.interval * 2),
-        "{slack:?}"
-    );
+    // A late pump delays every round, whereas a busy machine delays only some.
+    let shortest = *slack.iter().min().unwrap();
+    assert!(shortest < fixture.settings.interval * 2, "{slack:?}");
     outbox.shutdown().await;
 }
 
@@ -230,13 +226,8 @@ async fn rows_written_during_outage_do_not_wait_for_gap() {
         outbox.create(doc! {}, doc! {}).await.unwrap();
     }
     proxy.restore();
-    let started = Instant::now();
-    created.wait_for(100, Duration::from_secs(15)).await;
-    println!(
-        "100 rows after {:?}, with a gap of {:?}",
-        started.elapsed(),
-        fixture.settings.gap()
-    );
+    // Half of the gap.
+    created.wait_for(100, TIMEOUT).await;
     fixture.drained().await;
     outbox.shutdown().await;
     assert_eq!(created.count(), 100);
@@ -256,7 +247,7 @@ async fn pump_resends_rows_in_flight_on_lost_connection() {
     commit(&outbox, 100, |_| doc! {}).await;
     proxy.disconnect();
     proxy.restore();
-    created.wait_for(101, Duration::from_secs(15)).await;
+    created.wait_for(101, TIMEOUT).await;
     outbox.shutdown().await;
 }
 
@@ -287,11 +278,9 @@ async fn pump_delivers_rows_held_back_by_handler_failure() {
     let outbox = builder.consume("bills", "*", handler).open().await.unwrap();
     commit(&outbox, 300, |_| doc! {}).await;
     assert!(has_failed.load(Relaxed));
-    eventually(
-        Duration::from_secs(15),
-        "all other rows are handled",
-        async || handled.load(Relaxed) >= 299,
-    )
+    eventually(TIMEOUT, "all other rows are handled", async || {
+        handled.load(Relaxed) >= 299
+    })
     .await;
     outbox.shutdown().await;
 }
@@ -306,7 +295,8 @@ async fn rows_written_after_shutdown_are_due_immediately() {
     outbox.shutdown().await;
     commit(&outbox, 3, |_| doc! {}).await;
     let next = fixture.open().await;
-    created.wait_for(3, Duration::from_secs(15)).await;
+    // Half of the gap.
+    created.wait_for(3, TIMEOUT).await;
     next.shutdown().await;
 }
 

@@ -8,7 +8,7 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bson::{Document, doc};
@@ -20,9 +20,7 @@ use toa_outbox::{
 };
 use tokio::sync::Notify;
 
-use crate::library::fixture::{Fixture, TIMEOUT, is_soak};
-
-const DAY: Duration = Duration::from_secs(86_400);
+use crate::library::fixture::{DAY, Fixture, TIMEOUT, is_soak, shut_down};
 
 /// Number of polls to profile.
 const POLLS: usize = 5;
@@ -302,9 +300,9 @@ async fn sink_continues_after_panic_on_abort() {
 }
 
 #[tokio::test]
-#[ignore = "needs an idle machine"]
 async fn hanging_sink_does_not_extend_shutdown() {
-    let mut fixture = Fixture::shared().await;
+    let mut fixture = Fixture::shared().await.with_long_lease();
+    fixture.settings.sink_timeout = DAY;
     fixture.settings.shutdown_timeout = Duration::from_secs(1);
     let created = fixture.consume("created").await;
     let called = Arc::new(Notify::new());
@@ -338,9 +336,7 @@ async fn hanging_sink_does_not_extend_shutdown() {
         async || state::count_outstanding(&fixture.rows(), &["hung/created"]).await == 10,
     )
     .await;
-    let started = Instant::now();
-    let report = outbox.shutdown().await;
-    assert!(started.elapsed() < TIMEOUT / 2);
+    let report = shut_down(&outbox).await;
     // Only rows already passed to the sink count as in flight. Queued rows were withdrawn.
     assert!(
         (1..=10).contains(&report.in_flight) && report.unwritten == 0,

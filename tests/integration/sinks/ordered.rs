@@ -27,6 +27,7 @@ async fn shutdown_interrupts_rate_limit_wait() {
         WebhookServer::start().await,
     );
     fixture.settings.sink_timeout = TIMEOUT;
+    fixture.settings.shutdown_timeout = Duration::from_secs(3600);
     fixture.seed([100; 600]).await;
     let limit = RateLimit::per(Duration::from_secs(3600)).requests(2);
     let options = SinkOptions::commit_order().rate_limit(limit);
@@ -47,7 +48,7 @@ async fn shutdown_interrupts_rate_limit_wait() {
                 backlog == expected
             })
             .await;
-        let result = timeout(TIMEOUT / 3, outbox.shutdown()).await;
+        let result = timeout(TIMEOUT, outbox.shutdown()).await;
         assert!(result.is_ok(), "shutdown waited for the rate limiter");
     }
     assert_eq!(hook.requests().len(), 4);
