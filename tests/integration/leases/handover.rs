@@ -32,7 +32,9 @@ async fn in_flight_rows_block_takeover_until_aborted() {
     fixture.create_group().await;
     let consumer = fixture.consume().await;
     let proxy = Proxy::start(servers().await.rabbit.port()).await;
-    let stuck = fixture.instance().env("TOA_OUTBOX_AMQP", amqp_uri(&proxy));
+    // Missed AMQP heartbeats must not end the drain either.
+    let uri = amqp_uri(&proxy) + "?heartbeat=60";
+    let stuck = fixture.instance().env("TOA_OUTBOX_AMQP", uri);
     let mut cluster = vec![stuck.start()];
     fixture.wait_balanced(&cluster).await;
     // Warm up, so that the exchange is declared and the channel is open.
@@ -51,8 +53,9 @@ async fn in_flight_rows_block_takeover_until_aborted() {
     // The drain starts when the joiner is admitted, which can take a heartbeat.
     let revoked_at = log_times(&cluster[0], "lane assignment changed").find(|&at| at > start_nanos);
     let drain = Duration::from_nanos(released_at - revoked_at.unwrap());
+    // The next timer that could end the drain is the confirm timeout of 60 s.
     assert!(
-        drain > Duration::from_secs(9) && drain < Duration::from_secs(14),
+        drain > Duration::from_secs(9) && drain < Duration::from_secs(30),
         "{drain:?}"
     );
     let delay = Duration::from_nanos(released_at - start_nanos);

@@ -6,7 +6,6 @@ use bson::doc;
 use rustix::process::Signal;
 use test_support::{Sidecar, TIMEOUT, TestConsumer, eventually, state};
 use toa_outbox::{Component, Label, Outbox, Settings};
-use tokio::time::Instant;
 
 use crate::sidecar::{fixture::Fixture, webhook::WebhookFixture};
 
@@ -139,22 +138,17 @@ async fn dropped_or_renamed_outbox_is_still_delivered() {
 #[tokio::test]
 async fn first_collection_is_streamed() {
     let mut fixture = Fixture::shared().await;
-    fixture.interval = Duration::from_secs(30);
+    // No poll happens during the test, so only the change stream can deliver the later rows.
+    fixture.interval = Duration::from_secs(3600);
     let consumer = fixture.consumer().await;
     let sidecar = fixture.sidecar();
     sidecar.wait_for_log("no outbox collections found").await;
     fixture.write(1).await;
     consumer.wait_for(1, TIMEOUT).await;
-    let start = Instant::now();
     for written in 2..5 {
         fixture.write(1).await;
         consumer.wait_for(written, TIMEOUT).await;
     }
-    assert!(
-        start.elapsed() < fixture.interval / 2,
-        "{:?}",
-        start.elapsed()
-    );
     assert!(sidecar.stop().await.success());
 }
 

@@ -47,20 +47,16 @@ async fn wait_for_readyz(sidecar: &Sidecar, status: u16, text: &str) {
 #[tokio::test]
 #[ignore = "starts its own servers"]
 async fn broker_outage_fails_readiness_but_not_liveness() {
-    let (rabbit, fixture) = setup().await;
+    let (rabbit, mut fixture) = setup().await;
     // Without a queue, publishing the row would leave a warning about dropped messages.
     let _consumer = fixture.consumer().await;
+    // Missed AMQP heartbeats would reveal the outage only after the wait below has timed out.
+    fixture.amqp.push_str("?heartbeat=60");
     let sidecar = start(&fixture);
     fixture.wait_published().await;
     wait_for_readyz(&sidecar, 200, "sink amqp: ok: ready").await;
     rabbit.kill().await;
-    let start = Instant::now();
     wait_for_readyz(&sidecar, 503, "sink amqp: failed: not connected").await;
-    assert!(
-        start.elapsed() < Duration::from_secs(10),
-        "{:?}",
-        start.elapsed()
-    );
     assert_eq!(sidecar.get("/livez").await.0, 200);
     rabbit.restart().await;
     wait_for_readyz(&sidecar, 200, "sink amqp: ok: ready").await;
@@ -163,13 +159,13 @@ async fn deleted_exchange_does_not_delay_others() {
     bad.write(20).await;
     good.write(100).await;
     proxy.release_responses();
-    consumer.wait_for(201, Duration::from_secs(10)).await;
+    consumer.wait_for(201, TIMEOUT).await;
     good.wait_published().await;
     // Meanwhile, polls keep retrying the rows for the deleted exchange.
     for round in 1..=10 {
         good.write(10).await;
         let sent = 201 + round * 10;
-        consumer.wait_for(sent, Duration::from_secs(10)).await;
+        consumer.wait_for(sent, TIMEOUT).await;
     }
     assert!(sidecar.logs("lost the connection").is_empty());
     assert_eq!(

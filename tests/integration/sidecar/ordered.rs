@@ -496,14 +496,15 @@ async fn ordered_sink_supports_operator_commands() {
 /// Each collection has its own change stream, and each waiting stream holds a connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "starts its own servers"]
-async fn ordered_sink_stays_fast_with_hundred_collections() {
+async fn ordered_sink_streams_hundred_collections() {
     // On the shared server, each of the 101 change streams would scan every other test's writes.
     let mongo = ReplicaSet::start(1).await;
     let mut fixture = WebhookFixture::with_base(
         Fixture::with_servers(&mongo, &servers().await.rabbit.uri()).await,
     )
     .await;
-    fixture.base.interval = Duration::from_secs(60);
+    // No poll happens during the test, so only the change streams can deliver.
+    fixture.base.interval = Duration::from_secs(3600);
     // Startup saturates two cores, and a shorter lease would expire during it. The test also counts
     // timeouts, and a heartbeat times out after three quarters of this interval.
     fixture.base.heartbeat = Duration::from_secs(5);
@@ -525,18 +526,13 @@ async fn ordered_sink_stays_fast_with_hundred_collections() {
     // Once the backlog has arrived, every collection's change stream is open.
     fixture.wait_for("warehouse", 102).await;
     let timeouts = || sidecar.logs("timed out after").len();
-    let (before, mut slowest) = (timeouts(), Duration::ZERO);
+    let before = timeouts();
     for written in 3..23 {
-        let start = Instant::now();
         fixture.base.commit_change().await;
         consumer.wait_for(written, TIMEOUT).await;
         fixture.wait_for("warehouse", 100 + written).await;
         fixture.base.wait_published().await;
-        slowest = slowest.max(start.elapsed());
     }
-    println!("the slowest of 20 rows took {slowest:?}");
-    // Well below the interval, so the rows were not found by polling.
-    assert!(slowest < Duration::from_secs(20), "{slowest:?}");
     assert_eq!(
         timeouts(),
         before,

@@ -10,8 +10,9 @@ use tokio::time::Instant;
 
 use crate::sidecar::fixture::Fixture;
 
-/// Covers draining (10 s), leaving the group (1 s), and a margin for a busy machine.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
+/// Draining takes 10 s and leaving the group 1 s. A shutdown that waits for a server instead takes
+/// at least 30 s, the timeout of a MongoDB request.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
 
 const ROWS: usize = 1000;
 
@@ -37,6 +38,8 @@ impl ShutdownFixture {
         base.amqp = base
             .amqp
             .replace(&rabbit.port().to_string(), &proxy.port().to_string());
+        // Missed AMQP heartbeats must not end the drain.
+        base.amqp.push_str("?heartbeat=60");
         let sidecar = base.sidecar();
         base.wait_published().await;
         proxy.hold_responses();
@@ -145,14 +148,13 @@ async fn second_signal_exits_immediately() {
         .await;
     // Signals in quick succession count as one, because `npx` delivers a single Ctrl-C twice.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let start = Instant::now();
     fixture.sidecar.signal(Signal::TERM);
     assert_eq!(fixture.sidecar.wait().await.code(), Some(1));
-    // Without the second signal, shutdown would take at least 5 s more.
+    let logs = |text: &str| fixture.sidecar.logs(text);
+    assert!(!logs("shutdown aborted by a second signal").is_empty());
     assert!(
-        start.elapsed() < Duration::from_secs(4),
-        "{:?}",
-        start.elapsed()
+        logs("relay stopped").is_empty(),
+        "the drain was not cut short"
     );
     fixture.mongo.resume(0);
     fixture.restart_and_drain().await;
