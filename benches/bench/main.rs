@@ -25,6 +25,7 @@ mod sharded;
 mod sidecar;
 mod sink_outage;
 mod sinks;
+mod takeover;
 mod webhook;
 mod write;
 
@@ -102,10 +103,12 @@ const BENCHES: &[Bench] = &[
     full("growth", |size| Box::pin(drain::growth(size))),
     full("keyed", |size| Box::pin(keyed::run(size))),
     full("keyed-write", |size| Box::pin(write::ordered(size))),
+    full("outage-write", |size| Box::pin(write::outage(size))),
     full("sharded", |size| Box::pin(sharded::run(size))),
     full("tail", |size| Box::pin(listener::run(size))),
     full("sinks", |size| Box::pin(sinks::run(size))),
     full("sink-outage", |size| Box::pin(sink_outage::run(size))),
+    full("takeover", |size| Box::pin(takeover::run(size))),
     full("idle", |size| Box::pin(idle::run(size))),
     full("idle-after", |size| Box::pin(idle::after_drain(size))),
     full("console", |size| Box::pin(console::pages(size))),

@@ -116,6 +116,35 @@ pub async fn ordered(size: &Scale) -> Vec<Metric> {
     vec![Metric::from_pairs("keyed-write", "tx/s", &pairs[1..])]
 }
 
+/// Compares writes while the broker is unreachable with writes while it is up.
+pub async fn outage(size: &Scale) -> Vec<Metric> {
+    let fixture = Fixture::new().await;
+    let mut pairs = Vec::new();
+    for _ in 0..=size.pairs() {
+        let mut rates = Vec::new();
+        // The first URI names a closed port.
+        for uri in ["amqp://127.0.0.1:1".to_owned(), fixture.rabbit.uri()] {
+            let db = fixture.create_db().await;
+            let entities = format!("{}_pots", db.namespace);
+            db.database.create_collection(entities).await.unwrap();
+            let settings = Settings {
+                amqp: vec![uri],
+                ..Settings::default()
+            };
+            let component = Component::new(&db.namespace, "pots").labels([Label::created()]);
+            let outbox = Outbox::open(&db.database, component, settings);
+            let outbox = outbox.await.unwrap();
+            let write = async || library_write(&outbox, state()).await;
+            let (count, elapsed) = run_writers(size.seconds(4, 10), write).await;
+            rates.push(count as f64 / elapsed.as_secs_f64());
+            outbox.shutdown().await;
+        }
+        pairs.push((rates[0], rates[1]));
+    }
+    // The first round is a warm-up.
+    vec![Metric::from_pairs("outage-write", "tx/s", &pairs[1..]).goal(Goal::AtLeast(0.5))]
+}
+
 /// Opens the `pots` outbox and waits until it owns all lanes.
 pub async fn open(fixture: &Fixture, db: &BenchDb, settings: Settings) -> Outbox {
     open_with(fixture, db, settings, |builder| builder).await

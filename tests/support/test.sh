@@ -21,7 +21,7 @@ core=(
 # Integration tests that saturate two cores, or are disturbed by others that do. Each runs alone.
 serial=(
     charts_match_receiver hundred_collections random_churn_keeps paused_instance_loses
-    primary_failover_evicts takeover_time_is_bounded group_scales_past rolling_restart_has_no
+    primary_failover_evicts group_scales_past rolling_restart_has_no
 )
 
 # Makes the randomized tests of `core` and `gate` repeatable.

@@ -1,9 +1,6 @@
 //! Rebalancing when instances join or leave: takeover time, duplicates and exclusive ownership.
 
-use std::{
-    collections::HashSet,
-    time::{Duration, Instant},
-};
+use std::{collections::HashSet, time::Duration};
 
 use bson::Document;
 use test_support::{TestConsumer, eventually};
@@ -53,68 +50,47 @@ async fn kill_duplicates_only_in_flight_rows() {
     assert_one_owner(&cluster);
 }
 
-/// Uses the default heartbeat and poll interval.
+/// Uses the default heartbeat and poll interval. The simulation in `membership` bounds the takeover
+/// time, and the `takeover` benchmark measures it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn takeover_time_is_bounded() {
+async fn takeovers_cause_no_duplicates() {
     let mut fixture = Fixture::shared().await.slow_heartbeat();
     fixture.interval = Duration::from_secs(5);
     let consumer = fixture.consume().await;
     let (mut cluster, mut stopped) = (fixture.start(2), Vec::new());
     fixture.wait_balanced(&cluster).await;
-    let (mut stop_times, mut kill_times, mut join_times) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..scale(3, 30) {
-        let start = Instant::now();
         cluster.push(fixture.instance().start());
         wait_takeover(&fixture, &consumer, &cluster, async || {}).await;
-        join_times.push(start.elapsed());
         let mut instance = cluster.remove(0);
-        let start =
-            wait_takeover(&fixture, &consumer, &cluster, async || instance.terminate()).await;
-        stop_times.push(start.elapsed());
+        wait_takeover(&fixture, &consumer, &cluster, async || instance.terminate()).await;
         instance.wait_stopped().await;
         cluster.push(fixture.instance().start());
         fixture.wait_balanced(&cluster).await;
         // A kill would repeat rows that are delivered but not yet completed.
         fixture.wait_published().await;
         let mut other = cluster.remove(0);
-        let start = wait_takeover(&fixture, &consumer, &cluster, async || other.kill().await).await;
-        kill_times.push(start.elapsed());
+        wait_takeover(&fixture, &consumer, &cluster, async || other.kill().await).await;
         stopped.extend([instance, other]);
     }
-    let report = |name: &str, times: &mut Vec<Duration>| {
-        times.sort();
-        let (median, max) = (times[times.len() / 2], times[times.len() - 1]);
-        println!(
-            "{name}: {} runs, median {median:.2?}, max {max:.2?}",
-            times.len()
-        );
-        max
-    };
-    // The bounds are loose enough for a busy machine. Only a kill may wait for lease expiry.
-    let lease = fixture.heartbeat * 3;
-    assert!(report("third instance joins", &mut join_times) < lease);
-    assert!(report("SIGTERM of an owner", &mut stop_times) < lease);
-    assert!(report("SIGKILL of an owner", &mut kill_times) < lease * 2);
     assert!(fixture.wait_delivered(&consumer).await.is_empty());
     cluster.extend(stopped);
     assert_one_owner(&cluster);
 }
 
-/// Runs `trigger` and waits until the lanes are balanced and one row per lane is delivered. Returns
-/// when `trigger` started. The rows are seeded first, so a new owner's first poll finds them.
+/// Runs `trigger` and waits until the lanes are balanced and one row per lane is delivered. The
+/// rows are seeded first, so a new owner's first poll finds them.
 async fn wait_takeover(
     fixture: &Fixture,
     consumer: &TestConsumer,
     cluster: &[Instance],
     trigger: impl AsyncFnOnce(),
-) -> Instant {
+) {
     let before = consumer.distinct();
     fixture.seed(128).await;
-    let start = Instant::now();
     trigger().await;
     consumer.wait_for(before + 128, TIMEOUT).await;
     fixture.wait_balanced(cluster).await;
-    start
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -12,7 +12,7 @@ use toa_outbox::{Event, ShutdownReport};
 use crate::{
     library::{
         fixture::{Fixture, TIMEOUT},
-        load::{StallMonitor, commit, exclusive_broker, p50, padded, proxy_uri, seed, soak_or},
+        load::{StallMonitor, commit, exclusive_broker, padded, proxy_uri, seed, soak_or},
     },
     log::LogCapture,
 };
@@ -102,7 +102,7 @@ async fn backlog_drains_after_outage() {
     fixture.settings.amqp = vec![rabbit.uri()];
     let consumer = TestConsumer::queue(&rabbit.uri(), &fixture.exchange("created")).await;
     let outbox = fixture.open().await;
-    let baseline = p50(commit(&outbox, 500, |_| padded(8000)).await);
+    commit(&outbox, 500, |_| padded(8000)).await;
     fixture.drained().await;
 
     let log = LogCapture::start();
@@ -110,14 +110,13 @@ async fn backlog_drains_after_outage() {
     let before = memory(std::process::id());
     let outage_end = Instant::now() + Duration::from_secs(soak_or(20, 300));
     seed(&fixture, 1000, |_| doc! {}).await;
-    let mut latencies = Vec::new();
+    let mut written = 0;
     // Write up to 500 rows per second during the outage.
     let mut ticker = tokio::time::interval(Duration::from_millis(400));
     while Instant::now() < outage_end {
         ticker.tick().await;
-        latencies.extend(commit(&outbox, 200, |_| padded(8000)).await);
+        written += commit(&outbox, 200, |_| padded(8000)).await.len();
     }
-    let (written, degraded) = (latencies.len(), p50(latencies));
     let growth = memory(std::process::id()).saturating_sub(before) / 1024;
     let lines = log.crate_lines(&rabbit.port().to_string()).len()
         + log.crate_lines(fixture.namespace()).len();
@@ -130,12 +129,8 @@ async fn backlog_drains_after_outage() {
     })
     .await;
     println!(
-        "{written} rows written; p50 {baseline:?}, {degraded:?} during the outage; memory grew by {growth} MiB; {lines} log lines; drained in {:?}",
+        "{written} rows written; memory grew by {growth} MiB; {lines} log lines; drained in {:?}",
         started.elapsed()
-    );
-    assert!(
-        degraded < baseline * 2,
-        "p50 rose from {baseline:?} to {degraded:?}"
     );
     assert!(growth < 60, "memory grew by {growth} MiB");
     assert!(lines < 20, "{lines} log lines");

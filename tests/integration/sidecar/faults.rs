@@ -1,8 +1,6 @@
 //! MongoDB failures and limits, as seen by the sidecar.
 
-use std::time::Duration;
-
-use bson::{Document, doc};
+use bson::doc;
 use test_support::{Mongo, ReplicaSet, Sidecar, TIMEOUT, eventually, servers, state};
 
 use crate::sidecar::fixture::{Fixture, row};
@@ -104,38 +102,5 @@ async fn oversized_event_is_delivered_by_pump() {
     .await;
     assert_eq!(consumer.count(), 103, "duplicate messages");
     assert!(sidecar.logs(STREAM_FAILED).len() <= 2);
-    assert!(sidecar.stop().await.success());
-}
-
-#[tokio::test]
-#[ignore = "needs an idle machine"]
-async fn restart_is_fast_after_unrelated_writes() {
-    let fixture = Fixture::shared().await;
-    fixture.write(1).await;
-    let sidecar = fixture.sidecar();
-    fixture.wait_published().await;
-    assert!(sidecar.stop().await.success());
-    let writes = match std::env::var_os("SOAK") {
-        Some(_) => 2_000_000,
-        None => 50_000,
-    };
-    let unrelated = fixture.database.collection::<Document>("elsewhere");
-    for _ in 0..writes / 10_000 {
-        let documents = (0..10_000).map(|n| doc! { "n": n });
-        unrelated.insert_many(documents).await.unwrap();
-    }
-    let consumer = fixture.consumer().await;
-    let start = tokio::time::Instant::now();
-    let sidecar = fixture.sidecar();
-    fixture.commit_change().await;
-    eventually(TIMEOUT, "the message arrives", async || {
-        consumer.distinct() == 1
-    })
-    .await;
-    assert!(
-        start.elapsed() < Duration::from_secs(5),
-        "{:?}",
-        start.elapsed()
-    );
     assert!(sidecar.stop().await.success());
 }

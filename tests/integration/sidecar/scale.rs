@@ -6,7 +6,6 @@ use bson::{Document, doc};
 use futures::{StreamExt, TryStreamExt, stream};
 use mongodb::Collection;
 use test_support::{ReplicaSet, TIMEOUT, TestConsumer, eventually, servers, unique};
-use tokio::time::Instant;
 
 use crate::sidecar::fixture::{Fixture, row};
 
@@ -45,29 +44,16 @@ async fn two_hundred_collections_share_one_stream() {
     let mut fixture = fixture.with_slow_timers();
     fixture.collection = unique("tea");
     let collections = create_outboxes(&fixture).await;
-    let start = Instant::now();
     let sidecar = fixture.sidecar();
     // The first start builds the indexes of every collection.
     eventually(TIMEOUT * 3, "the sidecar acquires lanes", async || {
         sidecar.logs("acquired lanes").pop()
     })
     .await;
-    println!(
-        "first startup, including index builds: {:?}",
-        start.elapsed()
-    );
     assert!(sidecar.stop().await.success());
 
-    let start = Instant::now();
     let sidecar = fixture.sidecar();
     fixture.wait_for_lanes(&sidecar).await;
-    println!("second startup: {:?}", start.elapsed());
-    // Startup takes less than 5 s on an idle machine.
-    assert!(
-        start.elapsed() < Duration::from_secs(20),
-        "{:?}",
-        start.elapsed()
-    );
     eventually(TIMEOUT, "exactly one change stream is open", async || {
         count_streams(&fixture).await == 1
     })
