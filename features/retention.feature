@@ -54,6 +54,7 @@ Feature: Retention
       | before  | after   | expire                           |
       | 86400 s | 60 s    | expire 60 s after publication    |
       | 60 s    | 86400 s | expire 86400 s after publication |
+      | 60 s    | 60 s    | expire 60 s after publication    |
       | forever | 60 s    | expire 60 s after publication    |
       | 60 s    | forever | never expire                     |
       | forever | forever | never expire                     |

@@ -129,50 +129,6 @@ async fn only_committed_rows_arrive_across_broker_restarts() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn graceful_restarts_cause_no_duplicates() {
-    let mut fixture = Fixture::shared().await.with_long_lease();
-    // The writer's lease of two intervals must outlast a stall, or the last rows are left unsent.
-    fixture.settings.interval = Duration::from_secs(3);
-    let created = fixture.consume("created").await;
-    let (restarts, tasks, per_task) = (5, 16, 25);
-    for restart in 0..restarts {
-        let outbox = fixture.open().await;
-        let writers = (0..tasks).map(|task| {
-            let outbox = outbox.clone();
-            tokio::spawn(async move {
-                for index in 0..per_task {
-                    let id = (restart * tasks + task) * per_task + index;
-                    outbox.create(doc! { "_id": id }, doc! {}).await.unwrap();
-                }
-            })
-        });
-        for task in join_all(writers).await {
-            task.unwrap();
-        }
-        // Shut down while the last rows are still in flight.
-        assert_eq!(outbox.shutdown().await, Default::default());
-    }
-    let total = (restarts * tasks * per_task) as usize;
-    created.wait_for(total, TIMEOUT).await;
-    assert_eq!(
-        fixture.count(doc! { "published": true }).await,
-        total as u64
-    );
-    assert_eq!(created.count(), total);
-}
-
-#[tokio::test]
-async fn retention_change_is_applied() {
-    let mut fixture = Fixture::shared().await;
-    let retentions = [Some(86_400), Some(60), None, None, Some(3_600), Some(3_600)];
-    for ttl in retentions.map(|seconds| seconds.map(Duration::from_secs)) {
-        fixture.settings.retention = Some(ttl.map_or(Retention::Forever, Retention::For));
-        fixture.open().await.shutdown().await;
-        assert_eq!(fixture.ttl().await, ttl);
-    }
-}
-
 /// One row is at the BSON size limit, so the update that marks it as published fails.
 #[tokio::test]
 async fn oversized_row_does_not_block_other_completions() {

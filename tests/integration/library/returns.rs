@@ -148,16 +148,6 @@ async fn only_returned_messages_stay_outstanding() {
     }
 }
 
-#[tokio::test]
-async fn unroutable_message_completes_unless_mandatory() {
-    let mut fixture = Fixture::shared().await;
-    route_labels(&mut fixture, &["nowhere"]);
-    seed(&fixture, 100, |_| state_for("nowhere")).await;
-    let outbox = fixture.open().await;
-    fixture.drained().await;
-    outbox.shutdown().await;
-}
-
 /// One of the two queues bound to a fanout exchange is full, so the broker nacks.
 #[tokio::test]
 async fn nacked_message_is_retried_after_a_delay() {

@@ -137,18 +137,20 @@ async fn dropped_or_renamed_outbox_is_still_delivered() {
 
 #[tokio::test]
 async fn first_collection_is_streamed() {
-    let mut fixture = Fixture::shared().await;
+    let mut fixture = Fixture::shared().await.with_slow_timers();
     // No poll happens during the test, so only the change stream can deliver the later rows.
     fixture.interval = Duration::from_secs(3600);
     let consumer = fixture.consumer().await;
     let sidecar = fixture.sidecar();
     sidecar.wait_for_log("no outbox collections found").await;
-    fixture.write(1).await;
+    fixture.commit_change().await;
     consumer.wait_for(1, TIMEOUT).await;
     for written in 2..5 {
         fixture.write(1).await;
         consumer.wait_for(written, TIMEOUT).await;
     }
+    fixture.wait_published().await;
+    assert_eq!(consumer.count(), 4, "duplicate messages");
     assert!(sidecar.stop().await.success());
 }
 

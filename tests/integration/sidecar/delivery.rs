@@ -43,19 +43,6 @@ async fn foreign_rows_are_published_immediately() {
 }
 
 #[tokio::test]
-async fn new_collections_are_discovered() {
-    let fixture = Fixture::shared().await.with_slow_timers();
-    let consumer = fixture.consumer().await;
-    let sidecar = fixture.sidecar();
-    sidecar.wait_for_log("no outbox collections found").await;
-    fixture.commit_change().await;
-    fixture.wait_published().await;
-    consumer.wait_for(1, TIMEOUT).await;
-    assert_eq!(consumer.count(), 1);
-    assert!(sidecar.stop().await.success());
-}
-
-#[tokio::test]
 async fn scheduled_rows_are_published_when_due() {
     let mut fixture = Fixture::shared().await.with_slow_timers();
     fixture.interval = Duration::from_secs(60);

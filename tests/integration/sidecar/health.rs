@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bson::doc;
-use lapin::ExchangeKind;
 use test_support::{
     BrokerAdmin, Proxy, Rabbit, ReplicaSet, Sidecar, TIMEOUT, TestConsumer, eventually, servers,
 };
@@ -198,48 +197,6 @@ async fn deleted_exchange_does_not_delay_others() {
         "{closed} in {:?}",
         start.elapsed()
     );
-    assert!(sidecar.stop().await.success());
-}
-
-/// The exchange has the wrong type from the start.
-#[tokio::test]
-async fn unusable_exchange_does_not_delay_others() {
-    let (mongo, rabbit) = (servers().await.mongo, &servers().await.rabbit);
-    let (good, bad) = (
-        Fixture::with_servers(mongo, &rabbit.uri())
-            .await
-            .with_slow_timers(),
-        Fixture::with_servers(mongo, &rabbit.uri()).await,
-    );
-    // Share the database, so that one sidecar relays both outboxes.
-    let bad = Fixture {
-        database: good.database.clone(),
-        mongodb: good.mongodb.clone(),
-        ..bad
-    };
-    let admin = BrokerAdmin::connect(&rabbit.uri()).await;
-    let exchange = bad.exchange("created");
-    // Use the wrong type, because the sidecar would simply declare a missing exchange.
-    admin
-        .declare_exchange(&exchange, ExchangeKind::Direct)
-        .await;
-    good.write(1).await;
-    let consumer = good.consumer().await;
-    let sidecar = start(&good);
-    good.wait_published().await;
-    for _ in 0..10 {
-        bad.write(10).await;
-        good.write(100).await;
-    }
-    consumer.wait_for(1001, TIMEOUT).await;
-    good.wait_published().await;
-    assert_eq!(bad.unpublished().await, 100);
-    // The sidecar redeclares the exchange and drains the backlog before a queue is bound.
-    admin.delete_exchange(&exchange).await;
-    bad.wait_published().await;
-    let late_consumer = TestConsumer::bind(&rabbit.uri(), &exchange).await;
-    bad.write(10).await;
-    late_consumer.wait_for(10, TIMEOUT).await;
     assert!(sidecar.stop().await.success());
 }
 

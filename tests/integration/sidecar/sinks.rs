@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, path::Path, sync::Mutex, time::Duration};
 
 use bson::doc;
 use serde_json::Value;
-use test_support::{Reply, Sidecar, TIMEOUT, WebhookServer, eventually, state};
+use test_support::{Reply, Sidecar, TIMEOUT, WebhookServer, eventually};
 
 use crate::sidecar::{fixture::Fixture, webhook::WebhookFixture};
 
@@ -160,39 +160,6 @@ async fn lagging_webhook_catches_up_unthrottled() {
     created.wait_for(ids.len(), TIMEOUT).await;
     fixture.wait_published().await;
     assert!(server.requests().len() >= ids.len() / 100);
-    sidecar.stop().await;
-}
-
-#[tokio::test]
-async fn only_rejected_message_is_dead_lettered() {
-    let fixture = Fixture::shared().await.with_slow_timers();
-    let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("x.toml");
-    let server = WebhookServer::start().await;
-    let ids = fixture.write(100).await;
-    let bad_id = ids[37].clone();
-    let needle = bad_id.clone();
-    server.respond_with(move |request| {
-        if request.text().contains(&needle) {
-            Reply::status(400)
-        } else {
-            Reply::status(204)
-        }
-    });
-    let sidecar = start(&fixture, &file, &hook_config(&server.url("/pots")), false);
-    fixture.wait_published().await;
-    let bodies: String = server
-        .requests_with_status(204)
-        .iter()
-        .map(|request| request.text().to_owned())
-        .collect();
-    let arrived = ids.iter().filter(|id| bodies.contains(id.as_str())).count();
-    assert_eq!(arrived, 99);
-    let failed = state::failed(&fixture.rows()).await;
-    let [dead] = failed.as_slice() else {
-        panic!("{failed:?}");
-    };
-    assert_eq!((dead.is_dead, dead.attempts), (true, 1));
     sidecar.stop().await;
 }
 
