@@ -60,7 +60,7 @@ pub enum Error {
         source: BoxError,
     },
 
-    /// The server's topology, contents or granted privileges do not allow the operation.
+    /// The session's state, or the server's topology, contents or privileges, rule out the call.
     #[error("database {database}: {problem}")]
     Unsupported {
         /// The database name.

@@ -151,7 +151,8 @@ impl Outbox {
     /// Abort the transaction after [`Error::TooLarge`], [`Error::Unencodable`],
     /// [`Error::BacklogFull`] or [`Error::Store`]. It may continue after [`Error::IdTaken`].
     ///
-    /// Returns [`Error::Unsupported`] on a standalone server, which stores no rows.
+    /// Returns [`Error::Unsupported`] if `session` has no open transaction, and on a standalone
+    /// server, which stores no rows.
     pub async fn append(
         &self,
         session: &mut ClientSession,
@@ -294,6 +295,7 @@ impl Outbox {
         let Mode::Relayed(_, collection) = &self.inner.mode else {
             return Ok(None);
         };
+        commit::require_transaction(session, self.inner.database.name()).await?;
         let content = prepare_content(&self.inner.component, event.content)?;
         if let Some(id) = &event.id {
             let existing = self.find_duplicate(session, id, &content).await?;

@@ -181,6 +181,9 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
     /// The payload and the headers are stored as [plain JSON](Encoding::Json), and the key as text.
     /// With [commit order](crate::SinkOptions::commit_order), update the entity before emitting.
     ///
+    /// End the transaction through its methods. sqlx does not notice a raw `COMMIT` or `ROLLBACK`,
+    /// after which PostgreSQL commits each statement on its own, including this one.
+    ///
     /// # Errors
     ///
     /// The transaction can continue after any of these except [`Error::Store`].

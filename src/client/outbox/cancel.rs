@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mongodb::ClientSession;
 
-use super::{Mode, Outbox};
+use super::{Mode, Outbox, commit::require_transaction};
 use crate::{
     error::{Error, Result},
     model::row::RowId,
@@ -28,14 +28,15 @@ impl Outbox {
     ///
     /// # Errors
     ///
-    /// Abort the transaction after [`Error::Store`]. Returns [`Error::Unsupported`] on a standalone
-    /// server, which stores no rows.
+    /// Abort the transaction after [`Error::Store`]. Returns [`Error::Unsupported`] if `session`
+    /// has no open transaction, and on a standalone server, which stores no rows.
     pub async fn cancel(&self, session: &mut ClientSession, id: &RowId) -> Result<Cancellation> {
         let (inner, store) = (&self.inner, &self.inner.store);
         if let Mode::Inline { .. } = inner.mode {
             let reason = "stores no rows, so events cannot be cancelled";
             return Err(Error::standalone(&inner.database, reason));
         }
+        require_transaction(session, inner.database.name()).await?;
         // Promise success only if the row cannot become due while the transaction is open.
         let load = || store.max_transaction_duration();
         let margin = *inner.cancel_margin.get_or_try_init(load).await?;

@@ -18,7 +18,10 @@ use futures::{
 };
 use mongodb::{
     Client, ClientSession,
-    error::{Error as DriverError, TRANSIENT_TRANSACTION_ERROR, UNKNOWN_TRANSACTION_COMMIT_RESULT},
+    error::{
+        Error as DriverError, ErrorKind, TRANSIENT_TRANSACTION_ERROR,
+        UNKNOWN_TRANSACTION_COMMIT_RESULT,
+    },
     options::WriteConcern,
 };
 use tokio::{
@@ -181,6 +184,19 @@ async fn begin(collection: &str, timeout: Duration, session: &mut ClientSession)
         .write_concern(majority);
     let store_error = |error| Error::store("starting a transaction", collection, error);
     action.await.map_err(store_error)
+}
+
+/// Fails if `session` has no open transaction, so that a write would commit on its own.
+pub(super) async fn require_transaction(session: &mut ClientSession, database: &str) -> Result<()> {
+    // The driver reveals its state only by refusing a second transaction. No request is sent.
+    let probe = session.start_transaction();
+    match probe.write_concern(WriteConcern::majority()).await {
+        Ok(()) => abort(session).await,
+        Err(error) if matches!(*error.kind, ErrorKind::Transaction { .. }) => return Ok(()),
+        Err(error) => return Err(Error::store("checking the transaction", database, error)),
+    }
+    let problem = "the session has no open transaction; start one, or retry it if it was aborted";
+    Err(Error::unsupported(database, problem))
 }
 
 /// Commits, retrying while the outcome is unknown.

@@ -10,7 +10,7 @@ use mongodb::{
     options::{ClientOptions, IndexOptions},
 };
 use test_support::{ReplicaSet, eventually, servers, state};
-use toa_outbox::{Error, Event, Outbox};
+use toa_outbox::{Error, Event, Outbox, RowId};
 use tokio::sync::{Mutex, MutexGuard, OnceCell};
 
 use crate::library::fixture::{Fixture, TIMEOUT};
@@ -229,6 +229,35 @@ async fn uncommitted_transaction_publishes_nothing() {
     assert_eq!(fixture.count(doc! {}).await, 1);
     assert_eq!(outbox.shutdown().await, Default::default());
     assert_eq!(created.count(), 1);
+}
+
+#[tokio::test]
+async fn writes_fail_outside_a_transaction() {
+    let fixture = Fixture::shared().await;
+    let _created = fixture.consume("created").await;
+    let outbox = fixture.open().await;
+    let event = || Event::created(doc! { "_id": 1 });
+    let after_abort = outbox.transaction(async |tx| {
+        tx.session().abort_transaction().await?;
+        tx.emit(event()).await
+    });
+    let after_abort = after_abort.await;
+
+    let mut session = fixture.database.client().start_session().await.unwrap();
+    let appended = outbox.append(&mut session, event()).await;
+    let cancelled = outbox.cancel(&mut session, &RowId::new()).await;
+    assert_eq!(fixture.count(doc! {}).await, 0);
+    for error in [after_abort.err(), appended.err(), cancelled.err()] {
+        let error = error.unwrap().to_string();
+        assert!(error.contains("no open transaction"), "{error}");
+    }
+
+    // The refusals leave the session usable.
+    session.start_transaction().await.unwrap();
+    outbox.append(&mut session, event()).await.unwrap();
+    session.commit_transaction().await.unwrap();
+    assert_eq!(fixture.count(doc! {}).await, 1);
+    outbox.shutdown().await;
 }
 
 #[tokio::test]
