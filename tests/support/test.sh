@@ -15,7 +15,7 @@ suites=(unit sql scenarios "${modules[@]}" features downstream)
 # The integration tests of `core`. They must not need Node, Python or a browser.
 core=(
     _conform commands::init:: commands::inspect:: sidecar::file:: sidecar::delivery::
-    sidecar::discovery:: sidecar::toa:: failing_polls
+    sidecar::discovery:: sidecar::toa:: failing_polls first_collection_is_streamed
 )
 
 # Integration tests that saturate two cores, or are disturbed by others that do. Each runs alone.

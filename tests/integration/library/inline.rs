@@ -90,7 +90,6 @@ async fn inline_webhook_recovers_after_410() {
 }
 
 #[tokio::test]
-#[ignore = "starts its own servers"]
 async fn uninitiated_replica_set_is_not_standalone() {
     let mongo = Mongo::standalone_with(&["--replSet", "rs0"]).await;
     let fixture = Fixture::without_groups(&mongo.uri(), "amqp://127.0.0.1:1").await;

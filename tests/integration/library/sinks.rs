@@ -214,7 +214,6 @@ async fn hanging_sink_does_not_block_recovering_sink() {
 
 /// Without registry access, the relay could complete rows without delivering them to every sink.
 #[tokio::test]
-#[ignore = "starts its own servers"]
 async fn open_fails_without_registry_privileges() {
     let key = tempfile::NamedTempFile::new().unwrap();
     fs::write(&key, "test replica set key").unwrap();

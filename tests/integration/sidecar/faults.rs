@@ -23,7 +23,6 @@ async fn standalone_server_is_rejected_with_one_line() {
 }
 
 #[tokio::test]
-#[ignore = "starts its own servers"]
 async fn lost_history_reopens_change_stream() {
     let mongo = ReplicaSet::start(1).await;
     let fixture = Fixture::with_servers(&mongo, &servers().await.rabbit.uri()).await;

@@ -74,7 +74,6 @@ async fn frozen_sidecar_restores_deleted_registration() {
 
 /// Registry writes are slow, so a sidecar that does not wait for them is ready too early.
 #[tokio::test]
-#[ignore = "starts its own servers"]
 async fn sidecar_registers_before_it_is_ready_without_any_outbox() {
     let (mongo, fixture) = private_fixture().await;
     let base = &fixture.base;

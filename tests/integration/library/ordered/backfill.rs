@@ -14,7 +14,6 @@ use super::{RecordingSink, SINK, cursor, fixture, long_timeout, open, write_rows
 use crate::library::fixture::{Fixture, TIMEOUT, is_soak};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts its own servers"]
 async fn backfill_misses_nothing_with_short_retention() {
     // The TTL monitor is off until the snapshot starts, so that no row expires during a slow setup.
     let set = ReplicaSet::start_with(1, &["--setParameter", "ttlMonitorEnabled=false"]).await;

@@ -65,7 +65,6 @@ async fn stream_follows_recreated_collection() {
 
 /// Simulates an election: the server loses the stream's cursor, and reopening the stream fails.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts its own servers"]
 async fn stream_resumes_after_repeated_open_failures() {
     let set = ReplicaSet::start(1).await;
     let amqp = test_support::servers().await.rabbit.uri();
