@@ -7,6 +7,7 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import datetime, timedelta, timezone
+from importlib import import_module
 from pathlib import Path
 from uuid import UUID
 
@@ -85,9 +86,13 @@ class Sql(unittest.TestCase):
         self.assert_transactional(cursor, self.db)
         self.assertEqual(cursor.fetchone(), (42,))
 
-    @unittest.skipUnless(DIALECT == "sqlite", "uses the sqlite3 row factory")
     def test_dict_rows(self):
-        self.db.row_factory = lambda cursor, row: dict(zip(cursor.description, row))
+        if DIALECT == "postgres":
+            self.db.row_factory = import_module("psycopg.rows").dict_row
+        elif DIALECT == "mysql":
+            self.db.cursorclass = import_module("pymysql.cursors").DictCursor
+        else:
+            self.db.row_factory = lambda cursor, row: dict(zip(cursor.description, row))
         self.assert_transactional(self.db)
 
     def test_sqlalchemy_connection(self):

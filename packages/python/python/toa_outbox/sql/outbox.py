@@ -122,7 +122,9 @@ def cancel(connection: Any, id: str | UUID, *, table: str = "outbox") -> Cancell
 
 
 def _read_event(outbox: Table, event_id: str, *, is_duplicate: bool = False) -> str | None:
-    columns = ", ".join(_SELECT_TEXT[outbox.dialect].format(column) for column in ("name", "msg_key", "payload"))
+    # Without aliases, PostgreSQL gives these columns one name, and a dict row keeps only one.
+    as_text = _SELECT_TEXT[outbox.dialect].format
+    columns = ", ".join(f"{as_text(column)} AS {column}" for column in ("name", "msg_key", "payload"))
     # On MySQL, only a locking read sees a row that committed after the transaction's snapshot.
     lock = " LOCK IN SHARE MODE" if is_duplicate and outbox.dialect == "mysql" else ""
     select = f"SELECT {columns}, not_before FROM {outbox.quoted} WHERE event_id = ?"
