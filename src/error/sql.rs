@@ -87,12 +87,9 @@ impl SqlFailure {
 /// Describes `error`, with a remedy if one is known.
 pub(super) fn describe(error: &sqlx::Error) -> String {
     let remedy = match SqlFailure::of(error) {
-        SqlFailure::Unreachable if is_wrong_host(error) => {
-            "; verification includes the host name, so use one that the certificate lists"
-        }
-        SqlFailure::Unreachable => {
-            "; check the host, port and TLS options in the URL, and that the database is running"
-        }
+        SqlFailure::Unreachable => connection_remedy(error).unwrap_or(
+            "; check the host, port and TLS options in the URL, and that the database is running",
+        ),
         SqlFailure::Authentication => "; check the user and password in the URL",
         SqlFailure::Unauthorized => "; grant this user the privileges that docs/sql.md lists",
         SqlFailure::MissingDatabase => "; correct the name, or create the database",
@@ -105,14 +102,21 @@ pub(super) fn describe(error: &sqlx::Error) -> String {
     }
 }
 
-fn is_wrong_host(error: &sqlx::Error) -> bool {
-    use rustls::{CertificateError::NotValidForNameContext, Error::InvalidCertificate};
+fn connection_remedy(error: &sqlx::Error) -> Option<&'static str> {
+    use rustls::{CertificateError, Error::InvalidCertificate};
     let sqlx::Error::Io(error) = error else {
-        return false;
+        return None;
     };
-    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-    matches!(
-        cause,
-        Some(InvalidCertificate(NotValidForNameContext { .. }))
-    )
+    if error.kind() == std::io::ErrorKind::NotFound {
+        return Some("; check the paths of the certificates, the key or the socket in the URL");
+    }
+    match error.get_ref()?.downcast_ref::<rustls::Error>()? {
+        InvalidCertificate(CertificateError::NotValidForNameContext { .. }) => {
+            Some("; verification includes the host name, so use one that the certificate lists")
+        }
+        InvalidCertificate(CertificateError::UnknownIssuer) => {
+            Some("; give the server's CA as a PEM file in `sslrootcert` (`ssl-ca` on MySQL)")
+        }
+        _ => None,
+    }
 }

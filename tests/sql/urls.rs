@@ -171,7 +171,8 @@ async fn server_with_tls_is_verified() {
          --store {url}?{mode}={full}&{ca}={good} => ok
          --store {url}?{mode}={verify_ca}&{ca}={good} => ok
          --store {url}?{ca}={good} => ok
-         --store {url}?{mode}={full} => UnknownIssuer
+         --store {url}?{mode}={full} => give the server's CA
+         --store {url}?{ca}=missing.pem => check the paths of the certificates
          --store {url}?{mode}={full}&{ca}={bad} => UnknownIssuer
          --store {url}?{mode}={require}&{ca}={bad} => UnknownIssuer
          --store {url}?{ca}={bad} => UnknownIssuer
