@@ -266,7 +266,6 @@ async fn metric(sidecar: &Sidecar, name: &str) -> Option<f64> {
 }
 
 #[tokio::test]
-#[ignore = "starts its own servers"]
 async fn failing_polls_fail_readiness() {
     let mongo = ReplicaSet::start(1).await;
     let fixture = Fixture::with_servers(&mongo, &servers().await.rabbit.uri()).await;
