@@ -1,7 +1,7 @@
 //! The tests that need MongoDB, RabbitMQ or other programs. Each module is a suite of
-//! `tests/support/test.sh`, and all of them share one set of servers.
+//! `tests/support/test.sh`, and most tests share one set of servers.
 //!
-//! A test that is slow or breaks a server is ignored, which leaves it to `make test-all`. A test
+//! The merge gate leaves out ignored tests, and the suites that `test.sh` skips by name. A test
 //! whose name starts with `child_process` is an entry point that other tests run.
 
 mod clients;
