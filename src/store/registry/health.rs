@@ -126,6 +126,7 @@ mod tests {
     use crate::store::registry::tests::open;
 
     #[tokio::test]
+    #[ignore = "needs MongoDB"]
     async fn reports_are_merged_until_cleared_or_expired() {
         let (registry, documents) = open().await;
         let report = async |instance, reasons: &[&str]| {
