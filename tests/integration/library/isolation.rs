@@ -366,7 +366,14 @@ async fn confirm_timeout_keeps_the_other_outcomes() {
     let outbox = fixture.open().await;
     wait_published(&fixture, "good", 10).await;
     assert_eq!(fixture.count(doc! { "published": true }).await, 10);
-    assert_eq!(admin.depth(&good).await, 10);
+    // A confirm that arrives with another message's return proves nothing once the batch has timed
+    // out, so its message is repeated.
+    let mut received = HashSet::new();
+    while let Some(message) = admin.get(&good).await {
+        let id = message.properties.message_id().as_ref().unwrap();
+        received.insert(id.to_string());
+    }
+    assert_eq!(received, fixture.ids(doc! { "published": true }).await);
     rabbit.resume_queue(&stuck).await;
     wait_published(&fixture, "stuck", 10).await;
     assert_eq!(fixture.count(doc! { "published": false }).await, 10);
