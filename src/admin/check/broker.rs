@@ -59,8 +59,11 @@ impl Findings {
                 }
             }
         }
-        for (address, reason) in unreachable {
-            let remedy = remedy_for(&reason);
+        for (address, error) in unreachable {
+            // Most connection errors end with their remedy.
+            let (reason, remedy) = error
+                .rsplit_once("; ")
+                .unwrap_or((&error, "check the broker URI and the broker's log"));
             let reason = format!("{reason} (sink {sink})");
             if usable.is_some() {
                 self.warn(&address, reason, remedy)
@@ -132,17 +135,5 @@ impl CheckContext<'_> {
             (has_sinks || registered.peek().is_some()) && registered.all(|sink| sink.sink != AMQP)
         };
         (has_sinks || !self.collections.is_empty()) && self.collections.iter().all(is_brokerless)
-    }
-}
-
-/// Chooses a remedy from the text of a connection error.
-fn remedy_for(reason: &str) -> &'static str {
-    let contains = |text: &str| reason.to_lowercase().contains(text);
-    if contains("access_refused") || contains("login was refused") {
-        "check the user and password in the URI"
-    } else if contains("vhost") || contains("not_allowed") {
-        "check the virtual host in the URI and the user's permissions on it"
-    } else {
-        "check that the broker is running, its host and port, and whether it requires TLS (amqps)"
     }
 }

@@ -246,11 +246,11 @@ async fn reports_broker_connection_errors() {
     for (uri, hint) in [
         (
             "amqp://me:hunter2@127.0.0.1:1".to_owned(),
-            "check that the broker is running",
+            "check host and port",
         ),
         (
             format!("amqp://me:hunter2@{host}"),
-            "check the user and password",
+            "check user and password",
         ),
         (
             format!("amqp://guest:guest@{host}/nowhere"),
