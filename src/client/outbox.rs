@@ -151,8 +151,8 @@ impl Outbox {
     /// Abort the transaction after [`Error::TooLarge`], [`Error::Unencodable`],
     /// [`Error::BacklogFull`] or [`Error::Store`]. It may continue after [`Error::IdTaken`].
     ///
-    /// Returns [`Error::Unsupported`] if `session` has no open transaction, and on a standalone
-    /// server, which stores no rows.
+    /// Returns [`Error::Unsupported`] if there is a row to store but `session` has no open
+    /// transaction, and on a standalone server, which stores no rows.
     pub async fn append(
         &self,
         session: &mut ClientSession,
