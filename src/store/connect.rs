@@ -8,6 +8,9 @@ use super::sql::{
 use super::{DatabaseRef, InitOptions, mongo};
 use crate::error::{Error, Result};
 
+const UNKNOWN_SCHEME: &str = "expected a URL that starts with mongodb://, postgres://, mysql:// or \
+    sqlite:, without `jdbc:` or `+driver`";
+
 pub(crate) struct ConnectOptions<'a> {
     /// Overrides the database in the URL.
     pub(crate) database: Option<&'a str>,
@@ -74,6 +77,9 @@ pub(crate) fn validate_url(url: &str, schema: &mut Option<String>) -> Result<(),
             return Err(ConnectError::InvalidUrl(problem.into()));
         }
         return Ok(());
+    }
+    if !url.starts_with("mongodb") {
+        return Err(ConnectError::InvalidUrl(UNKNOWN_SCHEME.into()));
     }
     mongo::connect::validate_url(url)
 }

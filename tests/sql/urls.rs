@@ -82,6 +82,9 @@ async fn parameters_are_checked_without_connecting() {
         TOA_OUTBOX_STORE=mysql://db/shop?ssl=true => ssl-mode=VERIFY_IDENTITY
         --store sqlite:shop.db?mode=rwc&_busy_timeout=5000 => ok
         --store sqlite:shop.db?mode=ro&mode=rw => twice
+        --store sqlite:shop.db?mode=RWC&cache=Private => ok
+        --store jdbc:postgresql://me:hunter2@db/shop => `jdbc:`
+        --store postgresql+psycopg://me:hunter2@db/shop => `+driver`
         --store sqlite:shop.db?key=hunter2 => `key`
         --store mongodb://db/shop?retryWrites=true&w=majority&appName=a => ok
         --store mongodb://db/shop?tlsCA=ca.pem => tlscafile

@@ -66,7 +66,13 @@ impl<'a> Query<'a> {
             return Ok(false);
         };
         let decoded = decode(value);
-        let is_among = |values: &[&str]| values.iter().any(|it| it.eq_ignore_ascii_case(&decoded));
+        let is_match = |known: &&str| known.eq_ignore_ascii_case(&decoded);
+        let is_among = |values: &[&str]| values.iter().any(is_match);
+        // Some drivers accept only the listed spelling.
+        let value = match rule {
+            Rule::Apply(values) => values.iter().copied().find(is_match).unwrap_or(value),
+            _ => value,
+        };
         let problem = match rule {
             Rule::Ignore if decoded.contains('=') => "must be followed by `&`".into(),
             Rule::Ignore => return Ok(true),
@@ -78,7 +84,7 @@ impl<'a> Query<'a> {
             }
             _ if value.is_empty() => "is empty; give it a value or remove it".into(),
             _ => match self.get(first(names)) {
-                Some(earlier) if earlier == decoded => return Ok(true),
+                Some(earlier) if earlier == decode(value) => return Ok(true),
                 Some(_) => "is set twice, to different values; remove one".into(),
                 None => {
                     self.params.push((first(names), value.to_owned()));

@@ -19,8 +19,7 @@ use crate::{
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 const INVALID_URL: &str = "expected a connection string such as \
-    mongodb://user:password@host/?replicaSet=rs0, with user and password percent-encoded. \
-    The SQL schemes are postgres://, mysql:// and sqlite:, without `jdbc:` or `+driver`";
+    mongodb://user:password@host/?replicaSet=rs0, with user and password percent-encoded";
 
 pub(crate) fn validate_url(url: &str) -> Result<(), ConnectError> {
     // The driver's errors about the part before the options may quote the password.
