@@ -46,7 +46,7 @@ TOA_OUTBOX_BACKLOG_LIMIT=64XB => `TOA_OUTBOX_BACKLOG_LIMIT` (environment) | such
 TOA_ATOMICITY_INTERVAL=2m => TOA_ATOMICITY_INTERVAL | from 10ms to 1m
 TOA_OUTBOX_DATABASE= => TOA_OUTBOX_DATABASE | omit it
 TOA_OUTBOX_MONGODB= => TOA_OUTBOX_MONGODB | omit it
-TOA_OUTBOX_MONGODB=http://me:hunter2@db => `TOA_OUTBOX_MONGODB` (environment) | connection string such as
+TOA_OUTBOX_MONGODB=http://me:hunter2@db => `TOA_OUTBOX_MONGODB` (environment) | starts with mongodb://
 TOA_OUTBOX_MONGODB=mongodb://me:hun ter2/hunter2@db => percent-encoded
 TOA_OUTBOX_MONGODB=mongodb://me:hunter2@db/?w=majority&tls=maybe => TOA_OUTBOX_MONGODB | connection string
 TOA_OUTBOX_AMQP=me:hunter2@mq => `TOA_OUTBOX_AMQP` (environment) | scheme must be amqp or amqps
@@ -61,7 +61,7 @@ TOA_OUTBOX_CONFIG=folder => TOA_OUTBOX_CONFIG | cannot read
 TOA_OUTBOX_MONGODB_FILE=hunter2 => TOA_OUTBOX_MONGODB_FILE | cannot read
 TOA_OUTBOX_CONSOLE_TOKENS=hunter2 => TOA_OUTBOX_CONSOLE_TOKENS | cannot read
 TOA_OUTBOX_MONGODB_FILE=empty => TOA_OUTBOX_MONGODB_FILE | the file is empty
-TOA_OUTBOX_MONGODB_FILE=secret => TOA_OUTBOX_MONGODB_FILE | from secret | connection string such as
+TOA_OUTBOX_MONGODB_FILE=secret => TOA_OUTBOX_MONGODB_FILE | from secret | starts with mongodb://
 TOA_OUTBOX_AMQP_FILE=folder => TOA_OUTBOX_AMQP_FILE | cannot read
 TOA_OUTBOX_AMQP_FILE=secret => TOA_OUTBOX_AMQP_FILE | from secret | scheme must be amqp or amqps
 "#,
