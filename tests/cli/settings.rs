@@ -61,7 +61,7 @@ TOA_OUTBOX_CONFIG=folder => TOA_OUTBOX_CONFIG | cannot read
 TOA_OUTBOX_MONGODB_FILE=hunter2 => TOA_OUTBOX_MONGODB_FILE | cannot read
 TOA_OUTBOX_CONSOLE_TOKENS=hunter2 => TOA_OUTBOX_CONSOLE_TOKENS | cannot read
 TOA_OUTBOX_MONGODB_FILE=empty => TOA_OUTBOX_MONGODB_FILE | the file is empty
-TOA_OUTBOX_MONGODB_FILE=secret => TOA_OUTBOX_MONGODB_FILE | from secret | starts with mongodb://
+TOA_OUTBOX_MONGODB_FILE=secret => TOA_OUTBOX_MONGODB_FILE | from secret | connection string such as
 TOA_OUTBOX_AMQP_FILE=folder => TOA_OUTBOX_AMQP_FILE | cannot read
 TOA_OUTBOX_AMQP_FILE=secret => TOA_OUTBOX_AMQP_FILE | from secret | scheme must be amqp or amqps
 "#,
