@@ -5,6 +5,7 @@ pub(crate) mod canonical;
 pub(crate) mod clock;
 pub(crate) mod entity_fields;
 pub(crate) mod extended_json;
+pub(crate) mod file_lock;
 pub(crate) mod lane;
 pub(crate) mod lock;
 pub(crate) mod pause;

@@ -19,7 +19,7 @@ use super::{
     json::{self, encode_lines},
 };
 use crate::{
-    model::{lock::lock, sink::HealthIssue},
+    model::{file_lock::FileLock, lock::lock, sink::HealthIssue},
     routing::message::Message,
     telemetry::log::LogThrottle,
 };
@@ -63,7 +63,7 @@ struct FileWriter {
     size: u64,
     /// Whether a failed write may have left bytes beyond `size`.
     is_torn: bool,
-    _lock: File,
+    _lock: FileLock,
 }
 
 impl JsonLines {
@@ -160,12 +160,9 @@ async fn retry_open(file: Weak<LazyFile>) {
     }
 }
 
-fn lock_file(path: &Path) -> io::Result<File> {
-    let mut options = OpenOptions::new();
-    let path = with_suffix(path, "lock");
-    let file = options.create(true).append(true).open(path)?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
+fn lock_file(path: &Path) -> io::Result<FileLock> {
+    match FileLock::try_acquire(&with_suffix(path, "lock")) {
+        Ok(lock) => Ok(lock),
         Err(TryLockError::Error(error)) => Err(error),
         Err(TryLockError::WouldBlock) => Err(io::Error::other(
             "locked by another process; give each instance its own file",

@@ -1,6 +1,6 @@
 //! A database that holds outboxes.
 
-use std::{fs::File, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 
@@ -14,12 +14,15 @@ use super::{
 };
 #[cfg(feature = "sidecar")]
 use crate::error::Error;
-use crate::{error::Result, model::settings::Settings};
+use crate::{
+    error::Result,
+    model::{file_lock::FileLock, settings::Settings},
+};
 
 pub(crate) type DatabaseRef = Arc<dyn Database>;
 
 /// A locked file that excludes other relays, if the database supports only one.
-pub(crate) type RelayGuard = Option<File>;
+pub(crate) type RelayGuard = Option<FileLock>;
 
 /// A connection pool for one database.
 #[async_trait]

@@ -1,7 +1,7 @@
 //! The outboxes of one schema.
 
 use std::{
-    fs::{File, TryLockError},
+    fs::TryLockError,
     io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     error::{Error, Result, SqlFailure},
-    model::settings::Settings,
+    model::{file_lock::FileLock, settings::Settings},
     store::{Database, NewRows, RelayGuard, RelayRole, StoreRef},
 };
 #[cfg(feature = "sidecar")]
@@ -189,26 +189,21 @@ impl SqlDatabase {
     /// descriptor of the database would release the locks of SQLite itself.
     ///
     /// Waits up to `timeout`, because the previous relay may still be shutting down.
-    async fn lock(&self, database: &Path, timeout: Duration) -> Result<File> {
+    async fn lock(&self, database: &Path, timeout: Duration) -> Result<FileLock> {
         let not_a_file = |_| self.unsupported("an outbox needs a file, not an in-memory database");
         let mut path = database.canonicalize().map_err(not_a_file)?;
         path.as_mut_os_string().push("-relay.lock");
-        let to_error = |source| Error::File {
-            path: path.clone(),
-            source,
-        };
-        let file = File::create(&path).map_err(to_error)?;
-        let (started, mut result) = (Instant::now(), file.try_lock());
+        let (started, mut result) = (Instant::now(), FileLock::try_acquire(&path));
         if matches!(result, Err(TryLockError::WouldBlock)) {
             tracing::info!(lock = %path.display(), ?timeout, "waiting for another relay to stop");
         }
         while matches!(result, Err(TryLockError::WouldBlock)) && started.elapsed() < timeout {
             sleep(MAX_POLL_DELAY).await;
-            result = file.try_lock();
+            result = FileLock::try_acquire(&path);
         }
         match result {
-            Ok(()) => Ok(file),
-            Err(TryLockError::Error(error)) => Err(to_error(error)),
+            Ok(lock) => Ok(lock),
+            Err(TryLockError::Error(source)) => Err(Error::File { path, source }),
             Err(TryLockError::WouldBlock) => Err(self.unsupported(format!(
                 "another relay holds {}; a SQLite file has one relay, so stop the other first",
                 path.display()
