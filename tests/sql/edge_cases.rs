@@ -26,7 +26,7 @@ async fn event_that_replaces_a_scheduled_one_is_delivered_instead() {
 
     let database = &fixture.database;
     let mut tx = database.pool.begin().await.unwrap();
-    let due = now_millis() + 2000;
+    let due = now_millis() + 5000;
     fixture.schedule("r", due).await;
     // On MySQL, reusing an id locks the gaps around it. This row bounds them.
     fixture.insert("s").await;

@@ -101,11 +101,15 @@ async fn commands_inspect_and_replay_rows_in_every_state() {
     let status = fixture.run(&["status"]).await.stdout;
     assert!(status.contains("422") && status.contains("500"), "{status}");
 
+    let replay = async |state| {
+        let args = ["replay", "--sink", "hook", "--state", state];
+        fixture.run(&args).await
+    };
+    // Once the receiver recovers, the retrying row may become a delivered one at any time.
+    replay("delivered").await;
     fixture.hook.respond_with(|_| Reply::status(204));
-    for state in ["delivered", "dead", "skipped", "retrying"] {
-        fixture
-            .run(&["replay", "--sink", "hook", "--state", state])
-            .await;
+    for state in ["dead", "skipped", "retrying"] {
+        replay(state).await;
     }
     fixture.wait_listed("--state outstanding", &[]).await;
     let mut received = fixture.received("hook");

@@ -216,7 +216,7 @@ async fn rows_written_during_startup_stay_in_order() {
 
 #[tokio::test]
 async fn audit_sink_gets_full_events_and_never_skips() {
-    let fixture = WebhookFixture::new().await;
+    let fixture = WebhookFixture::new().await.with_long_lease();
     let mut ids = fixture.seed_published(20).await;
     ids.sort();
     let log = fixture.dir.path().join("audit.jsonl");
@@ -273,7 +273,7 @@ async fn audit_sink_gets_full_events_and_never_skips() {
 
 #[tokio::test]
 async fn discard_unblocks_audit_sink_and_is_audited() {
-    let fixture = WebhookFixture::new().await;
+    let fixture = WebhookFixture::new().await.with_long_lease();
     fixture.base.write(1).await;
     let sidecar = fixture.start(&fixture.sink("audit", "order = \"audit\""));
     fixture.wait_for("audit", 1).await;
@@ -366,9 +366,7 @@ async fn changing_registered_order_is_rejected() {
         }
         let after = state::registry(&fixture.base.database).await;
         assert_eq!(after, before, "the registry should be unchanged");
-        fixture
-            .cli_json(&["sinks", "remove", "warehouse", "--json"])
-            .await;
+        fixture.remove_sink(&["warehouse"]).await;
         assert!(!state::is_registered(&fixture.base.database, "warehouse").await);
         fixture.base.write(1).await;
     }
@@ -482,9 +480,7 @@ async fn ordered_sink_supports_operator_commands() {
         "{metrics}"
     );
     assert!(sidecar.stop().await.success());
-    fixture
-        .cli_json(&["sinks", "remove", "warehouse", "--json"])
-        .await;
+    fixture.remove_sink(&["warehouse"]).await;
     assert!(!state::is_registered(&fixture.base.database, "warehouse").await);
     let cursor = state::cursor(&fixture.base.rows(), "warehouse").await;
     assert!(

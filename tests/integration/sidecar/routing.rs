@@ -56,7 +56,7 @@ fn routing_keys(messages: &[BasicGetMessage]) -> Vec<&str> {
 
 #[tokio::test]
 async fn queues_receive_messages_by_routing_key() {
-    let fixture = WebhookFixture::new().await;
+    let fixture = WebhookFixture::new().await.with_long_lease();
     let (admin, exchange) = (
         BrokerAdmin::connect(&fixture.base.amqp).await,
         unique("shop"),
@@ -142,7 +142,7 @@ async fn forbidden_routing_key_does_not_starve_its_exchange() {
 
 #[tokio::test]
 async fn nacked_and_returned_messages_do_not_starve_their_exchange() {
-    let fixture = WebhookFixture::new().await;
+    let fixture = WebhookFixture::new().await.with_long_lease();
     let (admin, exchange) = (
         BrokerAdmin::connect(&fixture.base.amqp).await,
         unique("shop"),
@@ -181,7 +181,7 @@ async fn nacked_and_returned_messages_do_not_starve_their_exchange() {
 /// One routing key template covers both named events and entity changes.
 #[tokio::test]
 async fn named_events_are_routed_without_label() {
-    let fixture = WebhookFixture::new().await;
+    let fixture = WebhookFixture::new().await.with_long_lease();
     let (admin, exchange) = (
         BrokerAdmin::connect(&fixture.base.amqp).await,
         unique("shop"),

@@ -17,7 +17,7 @@ async fn event_that_replaces_a_scheduled_one_is_delivered_instead() {
 
     let (_, mut new) = row(doc! {});
     new.extend(doc! { "_id": "r", "event": { "name": "new", "payload": 1 } });
-    let (mut old, due) = (new.clone(), now() + 2000);
+    let (mut old, due) = (new.clone(), now() + 5000);
     old.insert("event", doc! { "name": "old", "payload": 1 });
     old.extend(doc! { "pending": due, "notBefore": DateTime::from_millis(due) });
     let rows = base.database.collection::<Document>(base.rows().name());

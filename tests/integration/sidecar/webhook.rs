@@ -31,6 +31,13 @@ impl WebhookFixture {
         }
     }
 
+    /// Lengthens the heartbeat, for tests that count deliveries. A lease that expires on a busy
+    /// machine repeats what was in flight.
+    pub fn with_long_lease(mut self) -> Self {
+        self.base.heartbeat = Duration::from_secs(3);
+        self
+    }
+
     pub fn config_path(&self) -> PathBuf {
         self.dir.path().join("toa-outbox.toml")
     }
