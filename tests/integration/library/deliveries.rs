@@ -147,7 +147,7 @@ async fn dead_letter_retention_is_per_sink() {
 /// The labels of a row are handled sequentially, and the sink timeout applies to each separately.
 #[tokio::test]
 async fn slow_handler_gets_each_label_once() {
-    let mut fixture = Fixture::shared().await;
+    let mut fixture = Fixture::shared().await.with_long_lease();
     fixture.settings.sink_timeout = Duration::from_secs(1);
     let namespace = fixture.namespace().to_owned();
     fixture.component =

@@ -123,7 +123,9 @@ async fn open_without_sinks(fixture: &Fixture) -> Outbox {
 
 #[tokio::test]
 async fn open_transaction_writes_its_events_for_a_new_sink() {
-    let fixture = Fixture::shared().await;
+    let mut fixture = Fixture::shared().await;
+    // The transaction spans a whole startup.
+    fixture.settings.transaction_timeout = TIMEOUT;
     let outbox = open_without_sinks(&fixture).await;
     let created = fixture.consume("created").await;
     let mut relay = None;

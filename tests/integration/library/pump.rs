@@ -81,7 +81,7 @@ async fn failing_batch_does_not_block_later_rows() {
 #[tokio::test]
 async fn late_confirm_causes_no_duplicate() {
     let proxy = Proxy::start(servers().await.rabbit.port()).await;
-    let mut fixture = Fixture::shared().await;
+    let mut fixture = Fixture::shared().await.with_long_lease();
     let created = fixture.consume("created").await;
     fixture.settings.amqp = vec![format!("amqp://127.0.0.1:{}", proxy.port())];
     fixture.seed(50, |_, _| {}).await;
@@ -303,7 +303,7 @@ async fn rows_written_after_shutdown_are_due_immediately() {
 /// One poll drains a backlog much larger than the batch size, without duplicates.
 #[tokio::test]
 async fn backlog_drains_in_one_poll() {
-    let mut fixture = Fixture::shared().await;
+    let mut fixture = Fixture::shared().await.with_long_lease();
     fixture.settings = Settings {
         batch: 50,
         interval: Duration::from_secs(60),

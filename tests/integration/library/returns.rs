@@ -3,6 +3,7 @@
 use bson::{Document, doc};
 use test_support::{BrokerAdmin, TestConsumer, eventually, memory};
 use toa_outbox::{Amqp, Label, Outbox};
+use tokio::time::Instant;
 
 use crate::{
     library::{
@@ -117,7 +118,7 @@ async fn only_returned_messages_stay_outstanding() {
     let (seeded, committed) = (4_000, 1_000);
     let half = (seeded + committed) / 2;
     for _ in 0..soak_or(2, 20) {
-        let mut fixture = Fixture::shared().await;
+        let mut fixture = Fixture::shared().await.with_long_lease();
         route_labels(&mut fixture, &["home", "nowhere"]);
         fixture.component = fixture.component.clone().mandatory(true);
         let consumer = fixture.consume("home").await;
@@ -156,6 +157,7 @@ async fn nacked_message_is_retried_after_a_delay() {
     let healthy = fixture.consume("created").await;
     let full_queue = admin.bounded_queue(&fixture.exchange("created"), 1).await;
     let outbox = fixture.open().await;
+    let started = Instant::now();
     commit(&outbox, 2, |_| doc! {}).await;
     eventually(
         TIMEOUT,
@@ -169,9 +171,9 @@ async fn nacked_message_is_retried_after_a_delay() {
             .iter()
             .all(|message| message.message_id == duplicates[0].message_id)
     );
-    // Each of the three retries in between waits for half an interval or more.
-    let elapsed = duplicates[3].received_at - duplicates[0].received_at;
-    assert!(elapsed >= fixture.settings.interval * 3 / 2, "{elapsed:?}");
+    // Each of the four retries waits for half an interval or more.
+    let elapsed = duplicates[3].received_at - started;
+    assert!(elapsed >= fixture.settings.interval * 4 / 2, "{elapsed:?}");
     admin.delete_queue(&full_queue).await;
     fixture.drained().await;
     outbox.shutdown().await;

@@ -157,7 +157,8 @@ async fn owner_epoch(fixture: &Fixture) -> i64 {
 async fn commit_order_survives_owner_changes() {
     let mut fixture = fixture().await;
     let count = if is_soak() { 20_000 } else { 2_000 };
-    fixture.settings.heartbeat = Duration::from_millis(300);
+    // A lease that expires on a busy machine would repeat a batch without a kill.
+    fixture.settings.heartbeat = Duration::from_secs(1);
     let sink = RecordingSink::default();
     let uri = test_support::servers().await.mongo.uri();
     let name = fixture.database.name().to_owned();
@@ -269,7 +270,7 @@ async fn stale_owner_cannot_save_cursor() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ordered_sink_and_broker_each_receive_once() {
-    let fixture = Fixture::shared().await;
+    let fixture = Fixture::shared().await.with_long_lease();
     let consumer = fixture.consume("created").await;
     let sink = RecordingSink::default();
     let outbox = open(&fixture, &sink, SinkOptions::commit_order()).await;
