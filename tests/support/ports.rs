@@ -2,10 +2,7 @@
 
 use std::{
     net::TcpListener,
-    sync::{
-        LazyLock,
-        atomic::{AtomicU16, Ordering},
-    },
+    sync::{LazyLock, Mutex},
 };
 
 use uuid::Uuid;
@@ -14,18 +11,25 @@ use uuid::Uuid;
 const MIN_PORT: u16 = 20_000;
 const MAX_PORT: u16 = 32_000;
 
-/// Returns the first of `count` consecutive free ports that this process has not used yet.
+/// Returns the first of `count` consecutive free ports.
+///
+/// This process hands out a port again only after it has gone through the whole range, so the
+/// caller can bind it later.
 pub fn allocate(count: u16) -> u16 {
     // A random offset keeps concurrent test processes apart.
-    static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| {
-        let random = Uuid::now_v7().as_u128() % u128::from(MAX_PORT - MIN_PORT);
-        AtomicU16::new(random as u16)
+    static NEXT: LazyLock<Mutex<u16>> = LazyLock::new(|| {
+        let offset = Uuid::now_v7().as_u128() % u128::from(MAX_PORT - MIN_PORT);
+        Mutex::new(MIN_PORT + offset as u16)
     });
 
+    let mut next = NEXT.lock().expect("no panic during an earlier allocation");
     for _ in MIN_PORT..MAX_PORT {
-        let first =
-            MIN_PORT + NEXT.fetch_add(count, Ordering::Relaxed) % (MAX_PORT - MIN_PORT - count);
-        if (first..first + count).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok()) {
+        if *next + count > MAX_PORT {
+            *next = MIN_PORT;
+        }
+        let first = *next;
+        *next += count;
+        if (first..*next).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok()) {
             return first;
         }
     }
