@@ -115,10 +115,10 @@ impl Outboxes {
         topology: &Topology<'_>,
         only: &[String],
     ) -> Result<Self> {
-        let (mut components, mut skipped) = (topology.components.to_vec(), Vec::new());
-        let mut registry = RegistrySnapshot::default();
+        let registry = Registry::new(database).load_optional().await?;
+        let mut components = locate_all(database, topology.components, &registry).await?;
+        let mut skipped = Vec::new();
         if components.is_empty() {
-            registry = Registry::new(database).load().await?;
             for outbox in discover(database, |_| false).await? {
                 let outbox = outbox?;
                 if let Some(reason) = outbox.sidecar_skip_reason {
@@ -132,6 +132,14 @@ impl Outboxes {
             for collection in undeclared_outboxes(database, &components).await? {
                 skipped.push((collection, SkipReason::Undeclared));
             }
+            components.retain(|component| {
+                let collection = component.outbox_collection();
+                let Some(cause) = registry.newer_format(&collection) else {
+                    return true;
+                };
+                skipped.push((collection, SkipReason::NewerFormat { cause }));
+                false
+            });
         }
         if !only.is_empty() {
             retain_named(&mut components, &mut skipped, only, database)?;
@@ -144,6 +152,30 @@ impl Outboxes {
             skipped,
         })
     }
+}
+
+/// Points each of the `declared` components at [its outbox](Registry::locate).
+pub(crate) async fn locate_all(
+    database: &DatabaseRef,
+    declared: &[Component],
+    snapshot: &RegistrySnapshot,
+) -> Result<Vec<Component>> {
+    let (registry, mut located) = (Registry::new(database), Vec::<Component>::new());
+    for component in declared {
+        let component = registry.locate(component.clone(), snapshot).await?;
+        let outbox = component.outbox_collection();
+        if let Some(other) = located.iter().find(|it| it.outbox_collection() == outbox) {
+            return Err(Error::Component {
+                component: component.id(),
+                problem: format!(
+                    "{} also uses {outbox}; give each its own `outbox`",
+                    other.id()
+                ),
+            });
+        }
+        located.push(component);
+    }
+    Ok(located)
 }
 
 /// Reads the registry, and includes the sinks of those `outboxes` that no relay has attached yet.

@@ -269,6 +269,13 @@ impl Error {
         }
     }
 
+    pub(crate) fn is_missing_table(&self) -> bool {
+        #[cfg(feature = "sql")]
+        return self.is_sql(SqlFailure::MissingTable);
+        #[cfg(not(feature = "sql"))]
+        false
+    }
+
     /// Returns `true` if the user lacks a privilege.
     pub(crate) fn is_unauthorized(&self) -> bool {
         #[cfg(feature = "sql")]
@@ -279,7 +286,6 @@ impl Error {
     }
 
     /// Returns `true` if the server cancelled a query that exceeded its time limit.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn is_timeout(&self) -> bool {
         self.has_code(MAX_TIME_EXPIRED)
     }

@@ -241,7 +241,12 @@ impl Relay {
                 let errors = self.errors.clone();
                 self.spawn_cancellable(sharding::monitor(store.clone(), sinks.clone(), errors));
             }
-            self.spawn_cancellable(retention::run(store.clone(), self.settings.interval));
+            let cleaner = retention::Cleaner {
+                store: store.clone(),
+                registry: self.registry.clone(),
+                configured: self.settings.retention,
+            };
+            self.spawn_cancellable(cleaner.run(self.settings.interval));
             let completer = Completer {
                 store: store.clone(),
                 routes: routes.clone(),

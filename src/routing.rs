@@ -5,6 +5,7 @@ pub(crate) mod cloud_event;
 pub(crate) mod component;
 pub(crate) mod label;
 pub(crate) mod message;
+pub(crate) mod naming;
 pub(crate) mod redact;
 pub(crate) mod routes;
 pub(crate) mod selector;

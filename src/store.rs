@@ -22,6 +22,7 @@ pub(crate) mod feed;
 pub(crate) mod inspect;
 pub(crate) mod members;
 pub(crate) mod metadata;
+pub(crate) mod migration;
 pub(crate) mod mongo;
 pub(crate) mod registry;
 #[cfg(feature = "sql")]
@@ -193,9 +194,22 @@ pub(crate) trait Store: Send + Sync {
     /// precondition. `ids` may be empty.
     async fn apply(&self, ids: &[Bson], transition: &Transition<'_>) -> Result<u64>;
 
-    /// Deletes a batch of finished rows whose retention is over, unless the server does that
+    /// Looks for what an outbox without a manifest has retained.
+    async fn history(&self) -> Result<History>;
+
+    /// Makes the server delete finished rows after `retention`, if it can do that itself.
+    async fn set_retention(&self, _retention: Retention) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns `true` if [`delete_expired`](Self::delete_expired) may find a row.
+    async fn has_expired(&self, _retention: Duration) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Deletes a batch of rows that finished more than `retention` ago, unless the server does that
     /// itself. Returns `true` if there may be more.
-    async fn delete_expired(&self) -> Result<bool> {
+    async fn delete_expired(&self, _retention: Duration) -> Result<bool> {
         Ok(false)
     }
 
@@ -226,17 +240,16 @@ pub(crate) trait Store: Send + Sync {
         Ok(())
     }
 
-    /// Prepares the outbox at startup. With `auto_migrate`, creates it and any missing indexes, and
-    /// applies the retention if one is set. Safe to run concurrently. Missing privileges are logged
-    /// as a warning rather than returned.
-    async fn ensure_schema(&self, settings: &Settings) -> Result<()>;
+    /// Prepares the outbox at startup. With `may_migrate`, creates it and any missing indexes. Safe
+    /// to run concurrently. Missing privileges are logged as a warning rather than returned.
+    async fn ensure_schema(&self, may_migrate: bool) -> Result<()>;
 
     /// Prepares the key counters for the writer of an ordered outbox. Runs before
     /// [`ensure_schema`](Self::ensure_schema), so the outbox may not exist yet.
     async fn ensure_keys(&self, settings: &Settings) -> Result<()>;
 
-    /// Creates the outbox with its complete schema. Idempotent. Fails if its name is taken by
-    /// something that is not an outbox.
+    /// Gives the outbox the schema of the latest [migration], creating it if needed. Idempotent.
+    /// Fails if its name is taken by something that is not an outbox.
     #[cfg(feature = "sidecar")]
     async fn init(&self, options: InitOptions) -> Result<()>;
 
@@ -254,7 +267,7 @@ pub(crate) trait Store: Send + Sync {
     }
 
     /// Compares the outbox with what [`init`](Self::init) creates. A `retention` of `None` accepts
-    /// the current one.
+    /// any that the server applies.
     #[cfg(feature = "sidecar")]
     async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>>;
 
@@ -328,11 +341,33 @@ impl dyn Store {
     }
 }
 
+/// What an outbox without a manifest reveals about its retention.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum History {
+    /// It has no finished rows.
+    None,
+    /// The server deletes its finished rows already.
+    Expiring(Retention),
+    /// It may have finished rows, which nothing deletes.
+    Retained,
+}
+
+/// What the DDL for a migration tool includes.
+#[cfg(feature = "sidecar")]
+#[cfg_attr(not(feature = "sql"), expect(dead_code, reason = "only SQL has DDL"))]
+pub(crate) struct DdlOptions<'a> {
+    pub(crate) migrations: &'a [migration::Migration],
+    pub(crate) ordered: bool,
+    /// The name for an outbox that has none yet. It must be
+    /// [valid](crate::routing::naming::is_valid_name).
+    pub(crate) name: Option<&'a str>,
+    /// `None` keeps the current retention, or uses the default for a new outbox.
+    pub(crate) retention: Option<Retention>,
+}
+
 #[cfg(feature = "sidecar")]
 #[derive(Clone, Copy)]
 pub(crate) struct InitOptions {
-    /// `None` keeps the current retention, or uses the default for a new outbox.
-    pub(crate) retention: Option<Retention>,
     /// Whether to create the key counters too.
     pub(crate) ordered: bool,
     /// The limit on the size of the unfinished rows, if the database

@@ -119,7 +119,8 @@ impl Findings {
         }
         for (collection, reason) in outboxes.skipped {
             let level = match reason {
-                SkipReason::Undeclared => Level::Warning,
+                SkipReason::NewerFormat { .. } => Level::Error,
+                SkipReason::Undeclared | SkipReason::Incomplete { .. } => Level::Warning,
                 _ => Level::Ok,
             };
             let subject = format!("{}.{collection}", database.name());

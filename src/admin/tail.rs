@@ -14,6 +14,7 @@ use crate::{
         feed::{Collections, InsertFeed},
         inspect::RowSummary,
         is_row,
+        registry::Registry,
     },
 };
 
@@ -73,12 +74,14 @@ impl RowTail {
             .components
             .iter()
             .find(|component| component.outbox_collection() == collection);
-        // For an outbox created after the stream opened, derive the component from its name.
         let component = match declared {
             Some(declared) => declared.id(),
+            // The outbox was created after the stream opened.
             None if is_row(raw) => {
-                Component::from_outbox(database.name(), collection, database.default_outbox())
-                    .map_or_else(|| collection.to_owned(), |component| component.id())
+                let registry = Registry::new(database).load().await?;
+                let found = registry.component(collection);
+                self.components.extend(found.clone());
+                found.map_or_else(|| collection.to_owned(), |component| component.id())
             }
             None => return Ok(None),
         };

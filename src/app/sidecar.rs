@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use crate::{
-    admin::open_store,
+    admin::{locate_all, open_store},
     app::{config::Config, health::Health},
     error::{Error, Result},
     model::lock::lock,
@@ -40,7 +40,7 @@ use crate::{
         Candidate, DatabaseRef, RelayRole, SkipReason, StoreRef,
         cursors::Watermarks,
         discover,
-        registry::{RegistrationRequest, Registry, RegistrySnapshot},
+        registry::{Author, RegistrationRequest, Registry, RegistrySnapshot},
         undeclared_outboxes,
     },
     telemetry::{log::LogThrottle, metrics},
@@ -221,7 +221,8 @@ impl Sidecar {
         let mut components = Vec::new();
         for outbox in outboxes {
             match outbox.sidecar_skip_reason {
-                None => components.push(outbox.component),
+                // Attaching it fails, which reports the problem.
+                None | Some(SkipReason::NewerFormat { .. }) => components.push(outbox.component),
                 Some(SkipReason::Embedded { kept_by, .. }) if kept_by.iter().any(is_local) => {
                     components.push(outbox.component);
                 }
@@ -245,6 +246,12 @@ impl Sidecar {
             .map(|it| self.selector_request(it))
             .collect();
         let snapshot = self.relay.registry.snapshot();
+        let formats = self.database.outbox_names().await?;
+        let formats: Vec<_> = formats.iter().map(|it| snapshot.check_format(it)).collect();
+        // With nothing to serve, registering the sinks would only make rows wait for them.
+        if formats.iter().all(Result::is_err) {
+            formats.into_iter().collect::<Result<()>>()?;
+        }
         startup::check_orders(&requests, &snapshot)?;
         let ordered = self
             .workers()
@@ -259,6 +266,7 @@ impl Sidecar {
         let components = self.filter_attachable(outboxes.into_iter().collect::<Result<_>>()?);
         let stores: Vec<StoreRef> = components
             .iter()
+            .filter(|it| snapshot.newer_format(&it.outbox_collection()).is_none())
             .map(|it| open_store(&self.database, it))
             .collect();
         let activation = startup::register(&self.relay.registry, &requests, &stores).await?;
@@ -293,10 +301,11 @@ impl Sidecar {
 
     /// Registers and attaches all declared outboxes, or none if any of them fails.
     async fn start_declared(&self) -> Result<Activation> {
-        let (declared, settings) = (&self.config.components, &self.config.settings);
-        let snapshot = self.relay.registry.snapshot();
+        let (snapshot, settings) = (self.relay.registry.snapshot(), &self.config.settings);
+        let declared = &locate_all(&self.database, &self.config.components, &snapshot).await?;
         let (mut outboxes, mut requests) = (Vec::new(), Vec::new());
         for component in declared {
+            snapshot.check_format(&component.outbox_collection())?;
             if let Some(routes) = self.routes(component, &snapshot)? {
                 let name = component.outbox_collection();
                 requests.extend(startup::declared_requests(
@@ -311,8 +320,9 @@ impl Sidecar {
         startup::check_orders(&requests, &snapshot)?;
         for (store, routes) in &outboxes {
             self.prepare(store, routes).await?;
+            let author = Author::Declaration(routes.component());
             self.registry
-                .declare(store.collection(), routes.component())
+                .attach(&**store, &snapshot, author, settings)
                 .await?;
             let starting = startup::starting_now(&requests, Some(store.collection()), &snapshot);
             create_cursors(store, routes, self.workers(), &starting).await?;
@@ -397,8 +407,8 @@ impl Sidecar {
                 tracing::warn!(
                     collection = store.collection(),
                     component,
-                    "multiple collections share a component name and its exchanges; declare each \
-                     as a [[component]] with its own name"
+                    "multiple collections share a component name and its exchanges; rename one \
+                     with `toa-outbox init --name`"
                 );
             }
         }
@@ -432,11 +442,20 @@ impl Sidecar {
         snapshot: &RegistrySnapshot,
         starting: &[&str],
     ) -> Result<Option<(StoreRef, Arc<Routes>)>> {
+        let store = open_store(&self.database, component);
+        snapshot.check_format(store.collection())?;
         let Some(routes) = self.routes(component, snapshot)? else {
             return Ok(None);
         };
-        let store = open_store(&self.database, component);
         self.prepare(&store, &routes).await?;
+        let settings = &self.config.settings;
+        let attached = self
+            .registry
+            .attach(&*store, snapshot, Author::Discovery, settings);
+        if attached.await?.name != Some(component.id()) {
+            let problem = "it was renamed while it was being attached";
+            return Err(Error::unsupported(self.database.name(), problem));
+        }
         let sinks: Vec<&str> = self.workers().iter().map(|it| &*it.name).collect();
         self.registry
             .mark_discovered(store.collection(), &sinks)
@@ -464,7 +483,7 @@ impl Sidecar {
             let ordered = ordered_sinks(routes, self.workers());
             store.check_sharding(ordered.first().copied()).await?;
         }
-        store.ensure_schema(&self.config.settings).await
+        store.ensure_schema(self.config.settings.auto_migrate).await
     }
 
     fn workers(&self) -> &[Arc<Worker>] {

@@ -25,7 +25,7 @@ use crate::{
     routing::{component::Component, label::Encoding},
     store::{
         DatabaseRef, StoreOptions,
-        registry::Registry,
+        registry::{Author, Registry},
         sql::{self, Driver, Inserted, NewRow, TableName, Writer},
     },
 };
@@ -39,9 +39,9 @@ impl<DB: Driver> SqlDatabase for DB {}
 
 /// Writes [named events](Event::named) to a SQL table, and relays them to its sinks.
 ///
-/// The table is the component's [outbox](Component::outbox), by default
-/// `<namespace>_<name>_outbox`. Except on SQLite, it may be qualified with a schema. The relay
-/// opens up to 16 connections of its own, with the options of the caller's pool.
+/// The table is the component's [outbox](Component::outbox): by default the one that has its name,
+/// or else `<namespace>_<name>_outbox`. Except on SQLite, it may be qualified with a schema. The
+/// relay opens up to 16 connections of its own, with the options of the caller's pool.
 ///
 /// Cheap to clone. Dropping the last clone drains the relay in the background.
 ///
@@ -97,20 +97,28 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
     }
 
     async fn open_with(mut self, with_relay: bool) -> Result<SqlOutbox<DB>> {
-        let name = TableName::parse(&self.component.outbox_collection())?;
+        let mut name = TableName::parse(&self.component.outbox_collection())?;
         // The registry is in the table's schema, and knows it by its unqualified name.
-        self.component = self.component.outbox(&name.table);
-        let routes = self.routes()?;
+        if name.schema.is_some() {
+            self.component = self.component.outbox(&name.table);
+        }
+        // Reject an invalid configuration before connecting.
+        self.routes()?;
         let tables = sql::SqlDatabase::beside(&self.database, name.schema.as_deref())?;
         let database: DatabaseRef = Arc::new(tables.clone());
+        let snapshot = self.locate(&database).await?;
+        name.table = TableName::parse(&self.component.outbox_collection())?.table;
+        let routes = self.routes()?;
         let store = database.store(&name.table, StoreOptions::default());
         let has_relay = with_relay && !routes.list.is_empty();
         if self.settings.auto_migrate {
             let (table, is_ordered) = (&name.table, self.component.ordered);
             let mut result = tables.ensure_outbox(table, is_ordered).await;
             if !has_relay && result.is_ok() {
-                let registry = Registry::new(&database);
-                result = registry.declare(table, &self.component.id()).await;
+                let (registry, id) = (Registry::new(&database), self.component.id());
+                let (author, retention) = (Author::Declaration(&id), self.settings.retention);
+                let written = registry.write_manifest(&*store, &snapshot, author, retention);
+                result = written.await.map(drop);
             }
             if let Err(error) = result {
                 // A writer needs only `INSERT` on an outbox that an administrator has created.
@@ -165,7 +173,9 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
     }
 
     /// Opens the outbox without a relay, because a sidecar or another process delivers its rows.
-    /// Sends no request if [`Settings::auto_migrate`] is off.
+    ///
+    /// A user who may not read `outbox_meta` cannot look the table up by the component's name. Set
+    /// [`Component::outbox`] then, unless the table has the default name.
     ///
     /// # Errors
     ///

@@ -82,6 +82,9 @@ impl Dispatcher {
         if !self.lanes.serve(served) {
             return;
         }
+        if let Err(error) = snapshot.check_format(collection) {
+            return tracing::error!(%error, "stopped serving the outbox");
+        }
         let withheld = self.routes.ids(RouteSet::all().difference(served));
         let withheld: BTreeSet<&str> = withheld.iter().map(|route| &*route.sink).collect();
         let records = snapshot.records(collection);

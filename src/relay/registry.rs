@@ -118,12 +118,13 @@ impl RegistryCache {
     ///
     /// Call it between reading rows and updating them. An older snapshot may lack a sink that was
     /// registered before the rows were committed, and the update would complete them without it.
+    /// Fails if the outbox has been migrated to a format that this release must not write.
     pub(super) async fn sync_routes(&self, collection: &str) -> Result<()> {
         let current = self.registry.load_routes(collection).await?;
         if !current.has_same_routes(&self.snapshot(), collection) {
             self.refresh().await?;
         }
-        Ok(())
+        current.check_format(collection)
     }
 
     #[cfg(all(test, feature = "sidecar"))]
@@ -266,9 +267,10 @@ impl RegistryMaintainer {
             }
         }
         let deadline = Instant::now() + CLEANUP_BUDGET;
-        for dispatcher in self.dispatchers.list() {
+        let dispatchers = self.usable_outboxes(&snapshot);
+        for dispatcher in &dispatchers {
             for sink in snapshot.sinks_for(dispatcher.store.collection()) {
-                self.clean_up(&dispatcher, sink, deadline).await?;
+                self.clean_up(dispatcher, sink, deadline).await?;
             }
         }
         for selector in snapshot.open_selectors() {
@@ -280,10 +282,23 @@ impl RegistryMaintainer {
             }
         }
         if self.pruned_at.elapsed() >= self.settings.interval * PRUNE_INTERVALS {
-            self.prune().await?;
+            self.prune(&dispatchers).await?;
             self.pruned_at = Instant::now();
         }
         Ok(())
+    }
+
+    /// Returns the attached outboxes whose format this release supports, and reports the others.
+    fn usable_outboxes(&self, snapshot: &RegistrySnapshot) -> Vec<Arc<Dispatcher>> {
+        let mut dispatchers = self.dispatchers.list();
+        dispatchers.retain(|dispatcher| {
+            let collection = dispatcher.store.collection();
+            let error = snapshot.check_format(collection).err();
+            self.errors
+                .set(&format!("format {collection}"), error.as_ref());
+            error.is_none()
+        });
+        dispatchers
     }
 
     /// Stores each sink's health issues when they change, and renews them before they expire.
@@ -406,14 +421,14 @@ impl RegistryMaintainer {
     }
 
     /// Deletes dead letters that are older than their sink's retention.
-    async fn prune(&self) -> Result<()> {
+    async fn prune(&self, dispatchers: &[Arc<Dispatcher>]) -> Result<()> {
         for worker in self.dispatchers.workers.iter() {
             let Some(retention) = worker.options.retry.retention() else {
                 continue;
             };
             let retention = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
             let cutoff = DateTime::from_millis(self.cache.now().saturating_sub(retention));
-            for dispatcher in self.dispatchers.list() {
+            for dispatcher in dispatchers {
                 if !dispatcher.routes.for_sink(&worker.name).is_empty() {
                     prune_dead(&dispatcher.store, &worker.name, cutoff, SkipCause::Expired).await?;
                 }

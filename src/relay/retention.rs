@@ -1,25 +1,61 @@
 //! Deletes finished rows once their retention is over, where the database does not do so itself.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use crate::{error::Result, model::clock::ticker, store::StoreRef, telemetry::log::LogThrottle};
+use super::registry::RegistryCache;
+use crate::{
+    error::Result,
+    model::{clock::ticker, retention::Retention},
+    store::{StoreRef, registry::RegistrySnapshot},
+    telemetry::log::LogThrottle,
+};
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(store: StoreRef, interval: Duration) {
-    let mut tick = ticker(interval.max(MIN_INTERVAL));
-    let mut log_throttle = LogThrottle::default();
-    loop {
-        tick.tick().await;
-        if let Err(error) = delete_all(&store).await {
-            log_throttle.log_similar(&error.to_string(), |count| {
-                tracing::warn!(%error, count, "cannot delete expired rows, retrying");
-            });
-        }
-    }
+pub(super) struct Cleaner {
+    pub(super) store: StoreRef,
+    pub(super) registry: Arc<RegistryCache>,
+    /// This instance's setting. A restored backup can bring back a shorter one in the manifest.
+    pub(super) configured: Option<Retention>,
 }
 
-async fn delete_all(store: &StoreRef) -> Result<()> {
-    while store.delete_expired().await? {}
-    Ok(())
+impl Cleaner {
+    pub(super) async fn run(self, interval: Duration) {
+        let mut tick = ticker(interval.max(MIN_INTERVAL));
+        let mut log_throttle = LogThrottle::default();
+        loop {
+            tick.tick().await;
+            if let Err(error) = self.delete_all().await {
+                log_throttle.log_similar(&error.to_string(), |count| {
+                    tracing::warn!(%error, count, "cannot delete expired rows, retrying");
+                });
+            }
+        }
+    }
+
+    async fn delete_all(&self) -> Result<()> {
+        match self.retention(&self.registry.snapshot()) {
+            Some(retention) if self.store.has_expired(retention).await? => {}
+            _ => return Ok(()),
+        }
+        // The cached retention may have just been raised.
+        let mut snapshot = self.registry.refresh().await?;
+        while let Some(retention) = self.retention(&snapshot)
+            && self.store.delete_expired(retention).await?
+        {
+            snapshot = self.registry.fresh_snapshot().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the longer of the stored and the configured retention, or `None` to keep all rows.
+    fn retention(&self, snapshot: &RegistrySnapshot) -> Option<Duration> {
+        let collection = self.store.collection();
+        snapshot.check_format(collection).ok()?;
+        let stored = snapshot.retention(collection)?;
+        match (stored, self.configured.unwrap_or(stored)) {
+            (Retention::For(stored), Retention::For(configured)) => Some(stored.max(configured)),
+            _ => None,
+        }
+    }
 }

@@ -16,6 +16,7 @@ use crate::{
             pattern::{self, Coverage},
         },
         message::{LABEL_PLACEHOLDER, Message, MessageType},
+        naming,
         redact::Redact,
         routes::{Route, Routes, short_digest},
     },
@@ -95,6 +96,9 @@ impl Component {
     }
 
     /// Sets the outbox collection. Defaults to `<collection>_outbox`.
+    ///
+    /// If neither this nor [`collection`](Self::collection) is set, an existing outbox that has the
+    /// component's name comes first, such as one created by `toa-outbox init --name`.
     pub fn outbox(mut self, name: impl Into<String>) -> Self {
         self.outbox = Some(name.into());
         self
@@ -243,30 +247,19 @@ impl Component {
         self
     }
 
-    /// Infers an undeclared component from its outbox collection. Both `shop_orders_outbox` and
-    /// `orders_outbox` in the database `shop` give `shop.orders`. Its `default_outbox`, such as
-    /// `outbox`, gives `shop.outbox`.
-    pub(crate) fn from_outbox(
-        database: &str,
-        collection: &str,
-        default_outbox: Option<&str>,
-    ) -> Option<Self> {
-        if default_outbox == Some(collection) {
-            return Some(Self {
-                origin: Origin::Discovered,
-                ..Self::new(database, collection).outbox(collection)
-            });
-        }
-        let entities = collection.strip_suffix("_outbox")?;
-        let parts = entities.split_once('_');
-        let parts = parts.filter(|(namespace, name)| !namespace.is_empty() && !name.is_empty());
-        let (namespace, name) = parts.unwrap_or((database, entities));
-        (!name.is_empty()).then(|| Self {
+    /// Returns the undeclared component `id` of an outbox, or `None` if `id` has no namespace.
+    pub(crate) fn discovered(id: &str, outbox: &str) -> Option<Self> {
+        let (namespace, name) = id.split_once('.')?;
+        Some(Self {
             origin: Origin::Discovered,
-            ..Self::new(namespace, name)
-                .collection(entities)
-                .outbox(collection)
+            collection: naming::entity_collection(outbox).map(str::to_owned),
+            ..Self::new(namespace, name).outbox(outbox)
         })
+    }
+
+    /// Returns `true` if the declaration determines the outbox, so that it is not looked up.
+    pub(crate) fn names_outbox(&self) -> bool {
+        self.outbox.is_some() || self.collection.is_some()
     }
 
     pub(crate) fn to_json(&self) -> serde_json::Value {
@@ -578,17 +571,6 @@ mod tests {
     use super::*;
     use crate::{model::route::RouteId, routing::routes::matches_name};
 
-    #[cfg(feature = "sidecar")]
-    #[test]
-    fn component_is_inferred_from_outbox_name() {
-        let id = |collection| Component::from_outbox("tea", collection, None).map(|pots| pots.id());
-        assert_eq!(id("tea_pots_outbox").as_deref(), Some("tea.pots"));
-        assert_eq!(id("tea_big_pots_outbox").as_deref(), Some("tea.big_pots"));
-        assert_eq!(id("pots_outbox").as_deref(), Some("tea.pots"));
-        assert_eq!(id("tea_pots"), None);
-        assert_eq!(id("_outbox"), None);
-    }
-
     fn pots() -> Component {
         Component::new("tea", "pots")
     }
@@ -686,7 +668,7 @@ mod tests {
     fn entity_fields_are_part_of_the_digest() {
         let fields = EntityFields::new("id", "VERSION", "DELETED");
         let digest = |component: &Component| component.broker_routes(None).unwrap().digest();
-        let discovered = Component::from_outbox("tea", "tea_pots_outbox", None).unwrap();
+        let discovered = Component::discovered("tea.pots", "tea_pots_outbox").unwrap();
         for default in [pots(), discovered] {
             let renamed = default.clone().entity_fields(fields.clone());
             assert_ne!(digest(&renamed), digest(&default));

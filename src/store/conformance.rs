@@ -20,7 +20,7 @@ use futures::{TryStreamExt, future::join_all};
 use test_support::{eventually, store_test};
 
 use super::{
-    BATCH_SIZE, InitOptions, RowCursor, Store, StoreOptions,
+    BATCH_SIZE, History, InitOptions, RowCursor, Store, StoreOptions,
     backlog::RowFilter,
     cursors::{Cursor, FeedOptions, OrderedFeed, Start},
     inspect::{Filter, RowSummary, StateFilter},
@@ -44,7 +44,6 @@ use fixture::{Fixture, NewRow, keyed, row, scheduled};
 
 const OUTBOX: &str = "tea_pots_outbox";
 const INIT: InitOptions = InitOptions {
-    retention: None,
     ordered: true,
     max_size: None,
 };

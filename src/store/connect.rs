@@ -5,7 +5,7 @@ use super::sql::{
     self, TableName,
     connect::{Target, dialect},
 };
-use super::{DatabaseRef, InitOptions, mongo};
+use super::{DatabaseRef, DdlOptions, mongo};
 use crate::error::{Error, Result};
 
 const UNKNOWN_SCHEME: &str = "expected a URL that starts with mongodb://, postgres://, mysql:// or \
@@ -128,7 +128,7 @@ pub(crate) fn ddl(
     url: &str,
     schema: Option<&str>,
     names: &[String],
-    options: InitOptions,
+    options: &DdlOptions<'_>,
 ) -> Result<String> {
     #[cfg(feature = "sql")]
     if let Some(dialect) = dialect(url) {

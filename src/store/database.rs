@@ -4,12 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 
-use super::{StoreRef, change_stream::ChangeSource, metadata::Metadata};
+use super::{StoreRef, change_stream::ChangeSource, discover::Contents, metadata::Metadata};
 #[cfg(feature = "sidecar")]
 use super::{
     check::{ClockSkew, Finding, Usage, Wording},
     cursors::Watermarks,
-    discover::Contents,
     feed::{Collections, InsertFeed},
 };
 #[cfg(feature = "sidecar")]
@@ -17,6 +16,7 @@ use crate::error::Error;
 use crate::{
     error::Result,
     model::{file_lock::FileLock, settings::Settings},
+    routing::naming::Naming,
 };
 
 pub(crate) type DatabaseRef = Arc<dyn Database>;
@@ -29,10 +29,8 @@ pub(crate) type RelayGuard = Option<FileLock>;
 pub(crate) trait Database: Metadata + Send + Sync {
     fn name(&self) -> &str;
 
-    /// Returns the name of the outbox that is discovered in addition to those named `*_outbox`.
-    fn default_outbox(&self) -> Option<&'static str> {
-        None
-    }
+    /// Returns the discovery rule. Sends at most one request in the lifetime of this handle.
+    async fn naming(&self) -> Result<Naming>;
 
     /// Returns a handle to an outbox, which need not exist. Sends no request.
     #[cfg_attr(not(any(feature = "sidecar", feature = "sql")), expect(dead_code))]
@@ -78,8 +76,7 @@ pub(crate) trait Database: Metadata + Send + Sync {
     #[cfg(feature = "sidecar")]
     async fn list_outboxes(&self) -> Result<Vec<(String, bool)>>;
 
-    /// Returns what a collection from [`list_outboxes`](Self::list_outboxes) holds.
-    #[cfg(feature = "sidecar")]
+    /// Returns what a collection holds. One that does not exist is empty.
     async fn sample_contents(&self, name: &str) -> Result<Contents>;
 
     /// Returns other databases of the server that seem to have an outbox. Best effort.

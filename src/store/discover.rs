@@ -37,6 +37,9 @@ pub(crate) enum Contents {
     Empty,
     /// Documents that are not rows. Holds the names of the missing fields.
     Foreign(String),
+    /// Rows, but without a table that belongs to them, as in a copy. Holds the problem.
+    #[cfg_attr(not(feature = "sql"), expect(dead_code))]
+    Incomplete(#[cfg_attr(not(feature = "sidecar"), expect(dead_code))] String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -62,6 +65,12 @@ pub(crate) enum SkipReason {
         "it has rows, but no [[component]] in the configuration file; add one, or remove all [[component]] tables to discover every outbox"
     )]
     Undeclared,
+    #[cfg(feature = "sidecar")]
+    #[error("{problem}; if it is not a copy, run `toa-outbox init {collection}`")]
+    Incomplete { collection: String, problem: String },
+    #[cfg(feature = "sidecar")]
+    #[error("{cause}; upgrade toa-outbox")]
+    NewerFormat { cause: String },
 }
 
 #[cfg(feature = "sidecar")]
@@ -83,19 +92,29 @@ impl Candidate {
         let collection = component.outbox_collection();
         let record = registry.outbox(&collection);
         let is_empty = matches!(contents, Contents::Empty);
-        let skip_reason = match contents {
-            Contents::Rows => None,
+        let newer_format = registry.newer_format(&collection);
+        let skip_reason = match (contents, newer_format) {
+            (Contents::Foreign(missing), _) if !is_initialized && record.is_none() => {
+                Some(SkipReason::Foreign { missing })
+            }
+            (_, Some(cause)) => Some(SkipReason::NewerFormat { cause }),
+            (Contents::Rows, None) => None,
+            (Contents::Incomplete(problem), None) => Some(SkipReason::Incomplete {
+                collection: collection.clone(),
+                problem,
+            }),
             _ if is_initialized => None,
-            Contents::Empty => record.is_none().then_some(SkipReason::Empty),
-            Contents::Foreign(missing) => Some(SkipReason::Foreign { missing }),
+            (Contents::Empty, None) => record.is_none().then_some(SkipReason::Empty),
+            (Contents::Foreign(missing), None) => Some(SkipReason::Foreign { missing }),
         };
         let sidecar_skip_reason = match record {
+            _ if skip_reason.is_some() => skip_reason.clone(),
             Some(record) if record.embedded => Some(SkipReason::Embedded {
                 collection,
                 kept_by: record.discovered_by.clone(),
             }),
-            None if is_empty => Some(SkipReason::Empty),
-            _ => skip_reason.clone(),
+            _ if is_empty && record.is_none_or(|it| !it.is_used()) => Some(SkipReason::Empty),
+            _ => None,
         };
         Self {
             component,
@@ -119,19 +138,9 @@ pub(crate) async fn discover(
     let mut collections = database.list_outboxes().await?;
     collections.retain(|(name, _)| !is_known(name));
     collections.sort();
-    let outboxes = collections
-        .into_iter()
-        .filter_map(|(name, is_initialized)| {
-            let component =
-                Component::from_outbox(database.name(), &name, database.default_outbox())?;
-            Some((component, is_initialized))
-        });
-    let outboxes: Vec<_> = outboxes.collect();
-    let sampled = stream::iter(outboxes).map(async |(component, is_initialized)| {
-        let contents = database
-            .sample_contents(&component.outbox_collection())
-            .await?;
-        Ok::<_, Error>((component, contents, is_initialized))
+    let sampled = stream::iter(collections).map(async |(name, is_initialized)| {
+        let contents = database.sample_contents(&name).await?;
+        Ok::<_, Error>((name, contents, is_initialized))
     });
     let sampled: Vec<_> = sampled.buffered(CONCURRENCY).collect().await;
     if sampled.is_empty() {
@@ -139,14 +148,17 @@ pub(crate) async fn discover(
     }
     // Must be loaded after sampling; see `Candidate::sidecar_skip_reason`.
     let registry = Registry::new(database).load().await?;
-    let candidates = sampled.into_iter().map(|sample| {
-        let (component, contents, is_initialized) = sample?;
-        Ok(Candidate::new(
-            component,
-            contents,
-            is_initialized,
-            &registry,
-        ))
+    let candidates = sampled.into_iter().filter_map(|sample| {
+        let candidate = sample.map(|(name, contents, is_initialized)| {
+            let component = registry.component(&name)?;
+            Some(Candidate::new(
+                component,
+                contents,
+                is_initialized,
+                &registry,
+            ))
+        });
+        candidate.transpose()
     });
     Ok(candidates.collect())
 }

@@ -16,6 +16,7 @@ pub(crate) mod keys;
 mod metadata;
 mod migrate;
 mod ordered_feed;
+mod retention;
 mod rows;
 mod schema_check;
 mod sequenced;

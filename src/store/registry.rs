@@ -2,7 +2,8 @@
 //!
 //! The collection holds several kinds of documents, distinguished by `_id`:
 //!
-//! - `{ collection, sink }` and `{ outbox }`: [registrations and outboxes](records)
+//! - `{ collection, sink }` and `{ outbox }`: [registrations and outboxes](records), the latter
+//!   with their [manifests](manifest)
 //! - `{ sink }`: a pause, which applies to all outboxes
 //! - `{ health, instance }`: the [health issues](health) of a sink on one instance
 //! - `{ cursor }` and `{ watermark }`: the positions of an ordered sink
@@ -14,6 +15,7 @@
 mod admin;
 mod edit;
 mod health;
+mod manifest;
 mod outboxes;
 mod records;
 mod recovery;
@@ -42,6 +44,7 @@ use crate::{
 use edit::{EditResult, array, entries_for, remove_entries, set_default};
 
 pub(crate) use health::{HealthIssue, ISSUE_TTL};
+pub(crate) use manifest::Author;
 pub(crate) use records::RegistrationId;
 pub(crate) use snapshot::{Registration, RegistrySnapshot, RemovedRegistration, SinkRecord};
 
@@ -57,13 +60,18 @@ pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
 pub(crate) const PROPAGATION_DELAY: Duration = Duration::from_secs(45);
 
 /// The fields that a snapshot needs. The rest, such as resume tokens, can be large.
-pub(super) const FIELDS: [&str; 14] = [
+pub(super) const FIELDS: &[&str] = &[
     "kind",
     "order",
     "since",
     "activeAt",
     "routes",
     "removed",
+    "name",
+    "adopted",
+    "retention",
+    "version",
+    "minVersion",
     "components",
     "embedded",
     "discoveredBy",
@@ -152,14 +160,19 @@ impl RegistrationRequest {
 
 impl RegistrySnapshot {
     /// Adds a registry document. Ignores unknown kinds.
-    fn insert(&mut self, document: Document) -> bson::error::Result<()> {
+    fn insert(&mut self, mut document: Document) -> bson::error::Result<()> {
         let id = document.get_document("_id").ok();
         if let Some(name) = id.and_then(|id| id.get_str("outbox").ok()) {
             let name = name.to_owned();
-            let outbox = bson::deserialize_from_document(document)?;
+            let outbox = records::OutboxRecord::parse(document)?;
             self.outboxes.insert(name, outbox);
         } else if id.is_some_and(|id| id.contains_key("collection")) {
+            let unknown = records::take_unknown::<Order>(&mut document, "order")
+                .or(records::take_unknown::<SinkKind>(&mut document, "kind"));
             let sink: records::StoredSink = bson::deserialize_from_document(document)?;
+            if let Some(setting) = unknown.filter(|_| !sink.routes.is_empty()) {
+                self.unknown.insert(sink.id.clone(), setting);
+            }
             self.stored.insert(sink.id.clone(), sink);
         } else {
             self.paused.extend(parse_pause(&document));
@@ -199,6 +212,14 @@ impl Registry {
         request: &RegistrationRequest,
         snapshot: &RegistrySnapshot,
     ) -> Result<bool> {
+        if let Some(setting) = snapshot.unknown.get(&request.id) {
+            let sink = &request.id.sink;
+            let problem = format!(
+                "sink {sink} is registered with {setting}, which this release does not know; \
+                 upgrade toa-outbox"
+            );
+            return Err(Error::unsupported(self.database.name(), problem));
+        }
         let (id, token) = (request.id.encode(), ObjectId::new());
         let displaced = snapshot.displaced_by(request);
         let adds_routes = snapshot.adds_routes(request);
@@ -248,11 +269,9 @@ impl Registry {
         let (operation, requested_at) = ("reading the sink registry", BootInstant::now());
         let (documents, read_at) = self.database.read_registry(operation, collection).await?;
         let mut snapshot = RegistrySnapshot {
-            database: self.database.name().to_owned(),
-            default_outbox: self.database.default_outbox(),
             read_at,
             requested_at,
-            ..RegistrySnapshot::default()
+            ..self.empty_snapshot().await?
         };
         for mut document in documents {
             // Health reports and order losses expire relative to this field.
@@ -265,12 +284,23 @@ impl Registry {
         Ok(snapshot)
     }
 
+    async fn empty_snapshot(&self) -> Result<RegistrySnapshot> {
+        Ok(RegistrySnapshot {
+            database: self.database.name().to_owned(),
+            naming: self.database.naming().await?,
+            ..RegistrySnapshot::default()
+        })
+    }
+
     fn error(&self, operation: &'static str, problem: String) -> Error {
         Error::store(operation, self.database.metadata_name(COLLECTION), problem)
     }
 
     fn damaged(&self, operation: &'static str, id: impl Display, error: impl Display) -> Error {
-        let problem = format!("document {id} is damaged ({error}); repair or delete it");
+        let problem = format!(
+            "cannot read document {id} ({error}); if a newer release wrote it, upgrade toa-outbox, \
+             and if it is damaged, repair it"
+        );
         self.error(operation, problem)
     }
 

@@ -1,4 +1,4 @@
-//! Outboxes in PostgreSQL, MySQL, MariaDB and SQLite. `sql/schema/` has the tables.
+//! Outboxes in PostgreSQL, MySQL, MariaDB and SQLite. `sql/migrations/` has the tables.
 //!
 //! A row's `delivery` column holds its whole delivery state, so any read of a row is consistent.
 //! `<table>_deliveries` only indexes that column, and has no entries for a row that every sink

@@ -13,6 +13,7 @@ mod leases;
 mod library;
 mod lifecycle;
 mod log;
+mod manifest;
 mod sharding;
 mod sidecar;
 mod sinks;

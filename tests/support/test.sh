@@ -9,7 +9,7 @@ set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.." || exit
 
 # The modules of tests/integration.
-modules=(library sinks commands diagnostics sidecar console clients leases key_order sharding storm lifecycle)
+modules=(library sinks commands diagnostics manifest sidecar console clients leases key_order sharding storm lifecycle)
 suites=(unit sql scenarios "${modules[@]}" features downstream)
 
 # The integration tests of `core`. They must not need Node, Python or a browser.
@@ -89,6 +89,7 @@ run_gate() {
         --skip=plans::
     integration 'shared servers' "${core[@]/#/--skip=}" \
         --skip={diagnostics,console,leases,key_order,sharding,storm,lifecycle,clients}::
+    integration manifest --ignored manifest:: --skip=::mariadb
     integration 'clients, browser' clients:: console::dead_letters::dead_letter_is_inspected
     SEED=$fixed_seed integration 'storm, key order' --test-threads=1 --include-ignored --exact \
         storm::sql_instances_lose_nothing::postgres \

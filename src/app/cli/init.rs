@@ -1,7 +1,7 @@
 //! The `init` command.
 
 use clap::Args;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     failure::{CliError, CliResult},
@@ -10,26 +10,37 @@ use super::{
     target::Target,
 };
 use crate::{
-    admin::{Outboxes, invalid_arg},
+    admin::{Outboxes, invalid_arg, locate_all},
     app::config::Config,
     error::Error,
-    routing::component::Component,
-    store::{self, DatabaseRef, InitOptions, StoreOptions, check::DriftKind, registry::Registry},
+    model::retention::Retention,
+    routing::{component::Component, naming::is_valid_name},
+    store::{
+        self, DatabaseRef, DdlOptions, InitOptions, StoreOptions,
+        check::DriftKind,
+        migration::{self, LATEST, MIGRATIONS, Migration},
+        registry::{Author, Registry, RegistrySnapshot},
+    },
 };
 
-/// Create outbox collections or tables, with their indexes and retention.
+/// Create, upgrade or repair outbox collections or tables, and store their name and retention.
 ///
 /// Run it as a privileged user if the service lacks the privileges to do this itself. Retention
 /// comes from TOA_OUTBOX_RETENTION. The command is idempotent.
 #[derive(Args)]
 #[command(after_help = "Examples:
   toa-outbox init --store 'mongodb://localhost/tea?replicaSet=rs0' tea_pots_outbox
+  toa-outbox init --store postgres://localhost/tea --name tea.pots
   toa-outbox init --store postgres://localhost/tea --ordered --print")]
 pub(super) struct Init {
     /// The collections or tables, such as tea_pots_outbox [default: those of all components, or
     /// else the table outbox]
     #[arg(value_name = "COLLECTION")]
     collections: Vec<String>,
+    /// The component name that the outbox's events start with, such as shop.orders [default: the
+    /// stored one, or else derived from the names of the database and the outbox]
+    #[arg(long, value_name = "NS.NAME", value_parser = parse_name)]
+    name: Option<String>,
     /// Also create the key counters, COLLECTION_keys, which the writers of an ordered outbox need.
     /// On SQL databases, also create or repair the triggers that use them
     #[arg(long)]
@@ -37,6 +48,9 @@ pub(super) struct Init {
     /// Print the SQL statements for a migration tool instead of running them
     #[arg(long, conflicts_with_all = ["shard", "clear_embedded", "max_size", "names"])]
     print: bool,
+    /// With --print, print only the migration to this format version
+    #[arg(long, value_name = "VERSION", requires = "print", value_parser = parse_migration)]
+    migration: Option<Migration>,
     /// Make SQLite refuse inserts once the undelivered rows have this size, such as 64MiB, or `none`
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     max_size: Option<u64>,
@@ -51,40 +65,30 @@ pub(super) struct Init {
     target: Target,
 }
 
+/// An outbox to initialize.
+struct Selected {
+    component: Component,
+    /// `false` if it was only discovered. Such an outbox may be a copy, which must not expire.
+    is_chosen: bool,
+}
+
 impl Init {
     pub(super) async fn run(mut self, options: &Options) -> CliResult {
         let mut config = options.load_config()?;
-        let (url, retention) = (config.store_url()?.to_owned(), config.settings.retention);
-        let init_options = InitOptions {
-            retention,
-            ordered: self.ordered,
-            max_size: self.max_size,
-        };
+        let url = config.store_url()?.to_owned();
         for name in &mut self.collections {
             *name = store::resolve_name(&url, name, &mut config.process.schema)?;
         }
-        if self.collections.is_empty() && !self.target.is_filtered() {
-            self.collections
-                .extend(config.components.iter().map(Component::outbox_collection));
-        }
         if self.print {
-            let ddl = store::ddl(
-                &url,
-                config.process.schema.as_deref(),
-                &self.collections,
-                init_options,
-            )?;
+            let ddl = self.ddl(&url, &config)?;
             return Ok(Output::new(options.json).print(&json!({ "sql": ddl }), &ddl)?);
         }
         config.process.may_create = true;
         let database = config.connect().await?;
-        if init_options.max_size.is_some() && !database.can_limit_size() {
+        if self.max_size.is_some() && !database.can_limit_size() {
             return Err(
                 invalid_arg("--max-size", "", "only SQLite supports it; omit the option").into(),
             );
-        }
-        for name in &self.collections {
-            find_component(name, &config, &database)?;
         }
         if self.shard {
             database.probe().await?;
@@ -93,75 +97,189 @@ impl Init {
             let message = "--shard needs a sharded cluster; connect to mongos, or omit the option";
             return Err(CliError::Failed(message.into()));
         }
-        let mut collections = self.collections.clone();
-        if collections.is_empty() && !self.target.is_filtered() {
-            collections.extend(database.default_outbox().map(str::to_owned));
-        }
-        if collections.is_empty() || self.target.is_filtered() {
-            let outboxes =
-                Outboxes::find(&database, &config.topology(), &self.target.names).await?;
-            let outboxes = outboxes.collections.iter();
-            collections.extend(outboxes.map(|outbox| outbox.name().to_owned()));
-        }
-
-        if collections.is_empty() {
+        let snapshot = Registry::new(&database).load_optional().await?;
+        let outboxes = self.select(&config, &database, &snapshot).await?;
+        if outboxes.is_empty() {
             return Err(CliError::Failed(format!(
                 "no component is configured and database {} has no outbox collection; pass a name such as tea_pots_outbox",
                 database.name()
             )));
         }
+        self.check_single(outboxes.len())?;
+        for outbox in &outboxes {
+            snapshot.check_format(&outbox.component.outbox_collection())?;
+        }
         let mut output = Output::best_effort(options.json);
-        for collection in &collections {
-            let store = database.store(collection, StoreOptions::default());
-            store.init(init_options).await?;
-            if self.shard {
-                self.shard_outbox(&config, &database, collection).await?;
-            }
-            // The outbox is ready even if this user may not list collections.
-            let drift = store.drift(retention).await;
-            let warnings: Vec<_> = drift
-                .iter()
-                .flatten()
-                .filter(|drift| matches!(drift.kind, DriftKind::Unmanaged | DriftKind::Broken))
-                .map(|drift| format!("{}; {}", drift.message, drift.remedy))
-                .collect();
-            let mut lines = vec![format!("{collection}: ready")];
-            if self.shard {
-                let counters = if self.ordered {
-                    ", with its key counters"
-                } else {
-                    ""
-                };
-                lines.push(format!("{collection}: sharded by _id{counters}"));
-            }
-            if self.clear_embedded && Registry::new(&database).clear_embedded(collection).await? {
-                lines.push(format!("{collection}: no longer embedded"));
-            }
-            let mut json = json!({ "collection": collection, "warnings": warnings });
-            if let Some(definer) = store.definer().await? {
-                lines.push(format!(
-                    "{collection}: the definer of its triggers is {definer}; keep that account and its privileges, or every insert fails"
-                ));
-                json["definer"] = definer.into();
-            }
-            lines.extend(warnings.iter().map(|text| format!("warning: {text}")));
+        for outbox in &outboxes {
+            let (json, lines) = self.init(outbox, &config, &database, &snapshot).await?;
             output.print(&json, lines.join("\n"))?;
         }
         Ok(())
     }
 
-    async fn shard_outbox(
+    fn ddl(&self, url: &str, config: &Config) -> Result<String, Error> {
+        let mut tables = self.collections.clone();
+        if tables.is_empty() {
+            tables.extend(config.components.iter().map(Component::outbox_collection));
+        }
+        self.check_single(tables.len())?;
+        let options = DdlOptions {
+            migrations: self
+                .migration
+                .as_ref()
+                .map_or(&MIGRATIONS, std::slice::from_ref),
+            ordered: self.ordered,
+            name: self.name.as_deref(),
+            retention: config.settings.retention,
+        };
+        store::ddl(url, config.process.schema.as_deref(), &tables, &options)
+    }
+
+    fn check_single(&self, outboxes: usize) -> Result<(), Error> {
+        match &self.name {
+            Some(name) if outboxes > 1 => {
+                let expected =
+                    format!("it names one outbox, but {outboxes} are selected; pass one");
+                Err(invalid_arg("--name", name, expected))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the outboxes that the arguments name, or else the declared ones, or else the default
+    /// one, or else the discovered ones.
+    async fn select(
         &self,
         config: &Config,
         database: &DatabaseRef,
-        collection: &str,
-    ) -> Result<(), Error> {
-        let component = find_component(collection, config, database)?;
-        let registry = Registry::new(database).load().await?;
-        let ordered_sink = config.topology().ordered_sink(&component, &registry)?;
-        let store = database.store(collection, StoreOptions::default());
-        store.shard(ordered_sink.as_deref(), self.ordered).await
+        snapshot: &RegistrySnapshot,
+    ) -> Result<Vec<Selected>, Error> {
+        let declared = locate_all(database, &config.components, snapshot).await?;
+        let (mut names, is_filtered) = (self.collections.clone(), self.target.is_filtered());
+        if names.is_empty() && !is_filtered {
+            names.extend(declared.iter().map(Component::outbox_collection));
+        }
+        if names.is_empty() && !is_filtered {
+            names.extend(database.naming().await?.default_outbox.map(str::to_owned));
+        }
+        let mut selected = Vec::new();
+        for name in &names {
+            selected.push(Selected {
+                component: find_component(name, &declared, snapshot)?,
+                is_chosen: true,
+            });
+        }
+        if names.is_empty() || is_filtered {
+            let outboxes = Outboxes::find(database, &config.topology(), &self.target.names).await?;
+            for (collection, _) in &outboxes.skipped {
+                snapshot.check_format(collection)?;
+            }
+            selected.extend(outboxes.collections.into_iter().map(|outbox| Selected {
+                component: outbox.component,
+                is_chosen: is_filtered,
+            }));
+        }
+        Ok(selected)
     }
+
+    /// Initializes one outbox, and returns the report as JSON and as text.
+    async fn init(
+        &self,
+        outbox: &Selected,
+        config: &Config,
+        database: &DatabaseRef,
+        snapshot: &RegistrySnapshot,
+    ) -> Result<(Value, Vec<String>), Error> {
+        let (component, registry) = (&outbox.component, Registry::new(database));
+        let collection = &component.outbox_collection();
+        let store = database.store(collection, StoreOptions::default());
+        let (ordered, max_size) = (self.ordered, self.max_size);
+        store.init(InitOptions { ordered, max_size }).await?;
+
+        let before = snapshot.manifest(collection);
+        let former_name = before.and_then(|it| it.name.as_ref());
+        let first_name = former_name.is_none().then(|| component.id());
+        let author = Author::Init {
+            name: self.name.as_deref().or(first_name.as_deref()),
+            adopts: outbox.is_chosen,
+        };
+        let written = registry.write_manifest(&*store, snapshot, author, config.settings.retention);
+        let manifest = written.await?;
+        let retention = manifest.retention();
+        if let Some(retention) = retention {
+            store.set_retention(retention).await?;
+        }
+        let name = manifest.name.unwrap_or_else(|| component.id());
+        let kept = match retention {
+            Some(Retention::For(time)) => format!("for {}", humantime::format_duration(time)),
+            Some(Retention::Forever) => "forever".to_owned(),
+            None => format!("until you adopt it with `toa-outbox init {collection}`"),
+        };
+        let mut lines = vec![format!("{collection}: ready")];
+        let mut report = |text: String| lines.push(format!("{collection}: {text}"));
+        for applied in migration::after(before.map_or(0, |it| it.version)) {
+            report(format!(
+                "applied migration {}: {}",
+                applied.version, applied.summary
+            ));
+        }
+        report(format!(
+            "its name is {name}, and finished rows are kept {kept}"
+        ));
+        if let Some(former) = former_name.filter(|former| **former != name) {
+            report(format!(
+                "running relays send its events as {former} until they restart"
+            ));
+        }
+        if self.shard {
+            let snapshot = registry.load().await?;
+            let ordered_sink = config.topology().ordered_sink(component, &snapshot)?;
+            store.shard(ordered_sink.as_deref(), ordered).await?;
+            let counters = if ordered {
+                ", with its key counters"
+            } else {
+                ""
+            };
+            report(format!("sharded by _id{counters}"));
+        }
+        if self.clear_embedded && registry.clear_embedded(collection).await? {
+            report("no longer embedded".into());
+        }
+        // The outbox is ready even if this user may not list collections.
+        let drift = store.drift(retention).await;
+        let warnings: Vec<_> = drift
+            .iter()
+            .flatten()
+            .filter(|drift| matches!(drift.kind, DriftKind::Unmanaged | DriftKind::Broken))
+            .map(|drift| format!("{}; {}", drift.message, drift.remedy))
+            .collect();
+        let mut json = json!({
+            "collection": collection,
+            "name": name,
+            "retention": retention.map(|it| it.to_string()),
+            "version": manifest.version,
+            "warnings": warnings,
+        });
+        if let Some(definer) = store.definer().await? {
+            report(format!(
+                "the definer of its triggers is {definer}; keep that account and its privileges, or every insert fails"
+            ));
+            json["definer"] = definer.into();
+        }
+        lines.extend(warnings.iter().map(|text| format!("warning: {text}")));
+        Ok((json, lines))
+    }
+}
+
+fn parse_name(text: &str) -> Result<String, &'static str> {
+    let expected = "expected NAMESPACE.NAME of letters, digits, `_` and `-`, such as shop.orders";
+    is_valid_name(text).then(|| text.to_owned()).ok_or(expected)
+}
+
+fn parse_migration(text: &str) -> Result<Migration, String> {
+    let mut migrations = MIGRATIONS.into_iter();
+    let found = migrations.find(|it| text.parse() == Ok(it.version));
+    found.ok_or_else(|| format!("expected a version from 1 to {}", LATEST.version))
 }
 
 fn parse_size(text: &str) -> Result<u64, &'static str> {
@@ -175,13 +293,13 @@ fn parse_size(text: &str) -> Result<u64, &'static str> {
 /// Returns the component of the outbox called `name`.
 ///
 /// Rejects names that are not outboxes. The validator would block writes to any other collection.
-fn find_component(name: &str, config: &Config, database: &DatabaseRef) -> Result<Component, Error> {
-    let declared = &config.components;
+fn find_component(
+    name: &str,
+    declared: &[Component],
+    snapshot: &RegistrySnapshot,
+) -> Result<Component, Error> {
     let component = declared.iter().find(|it| it.outbox_collection() == name);
-    if let Some(component) = component
-        .cloned()
-        .or_else(|| Component::from_outbox(database.name(), name, database.default_outbox()))
-    {
+    if let Some(component) = component.cloned().or_else(|| snapshot.component(name)) {
         return Ok(component);
     }
     let suggestion = declared

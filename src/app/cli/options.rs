@@ -132,7 +132,9 @@ impl Options {
                         problem,
                     });
                 }
-                *component = component.clone().outbox(name);
+                if name != component.outbox_collection() {
+                    *component = component.clone().outbox(name);
+                }
             }
         }
         Ok(config)

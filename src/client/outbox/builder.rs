@@ -42,7 +42,7 @@ use crate::{
     store::{
         DatabaseRef, RelayRole, StoreOptions, StoreRef,
         mongo::{MongoDatabase, MongoStore, keys::KeyCounters},
-        registry::Registry,
+        registry::{Author, Registry, RegistrySnapshot},
     },
     telemetry::metrics,
 };
@@ -377,6 +377,19 @@ impl<D> Builder<D> {
         Ok(workers)
     }
 
+    /// Points the component at its outbox, and returns the registry as far as the user can read it.
+    /// Fails if the outbox has the format of a newer release.
+    pub(in crate::client) async fn locate(
+        &mut self,
+        database: &DatabaseRef,
+    ) -> Result<RegistrySnapshot> {
+        let registry = Registry::new(database);
+        let snapshot = registry.load_optional().await?;
+        self.component = registry.locate(self.component.clone(), &snapshot).await?;
+        snapshot.check_format(&self.component.outbox_collection())?;
+        Ok(snapshot)
+    }
+
     /// Registers the routes and starts the relay. A widened pattern also serves its earlier routes.
     ///
     /// `always_listens` is for writers without a commit hook. It has no effect with `defer`.
@@ -406,9 +419,16 @@ impl<D> Builder<D> {
             let ordered = ordered_sinks(&routes, &workers.workers);
             store.check_sharding(ordered.first().copied()).await?;
         }
+        let id = self.component.id();
+        let author = Author::Declaration(&id);
         if !requests.is_empty() || snapshot.has_sinks(collection) {
-            store.ensure_schema(settings).await?;
+            store.ensure_schema(settings.auto_migrate).await?;
+            registry
+                .attach(&*store, &snapshot, author, settings)
+                .await?;
         } else {
+            let manifest = registry.write_manifest(&*store, &snapshot, author, settings.retention);
+            manifest.await?;
             tracing::info!(
                 component = self.component.id(),
                 "no sink is registered, so no rows are written until one is"
@@ -420,7 +440,6 @@ impl<D> Builder<D> {
         } else {
             registry.embed(&store, &snapshot).await?;
         }
-        registry.declare(collection, &self.component.id()).await?;
         let starting = startup::starting_now(&requests, Some(collection), &snapshot);
         create_cursors(&store, &routes, &workers.workers, &starting).await?;
         let activation = startup::register(&cache, &requests, std::slice::from_ref(&store)).await?;
@@ -535,13 +554,19 @@ impl Builder<Database> {
     ///
     /// - [`Error::Component`] or [`Error::Setting`] if the configuration is invalid.
     /// - [`Error::Unsupported`] for an ordered sink or `consume_once` on a standalone server,
-    ///   for a shard key other than `_id`, and for commit or audit order on a sharded outbox.
+    ///   for a shard key other than `_id`, and for commit or audit order on a sharded outbox. Also
+    ///   if the outbox has the format of a newer release.
     /// - [`Error::Store`] if MongoDB is unreachable or the user lacks a privilege.
     pub async fn open(mut self) -> Result<Outbox> {
-        let routes = self.routes()?;
+        // Reject an invalid configuration before connecting.
+        self.routes()?;
         let database = MongoDatabase::new(&self.database);
         let has_transactions = database.topology().await?.supports_transactions();
         let database: DatabaseRef = Arc::new(database);
+        if has_transactions {
+            self.locate(&database).await?;
+        }
+        let routes = self.routes()?;
         // Only `consume_once` handlers subscribe to the context.
         let inbox = match self.context.receiver_count() {
             0 => None,

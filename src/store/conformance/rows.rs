@@ -48,7 +48,7 @@ async fn schema_is_created_concurrently_and_discovered() {
         .unwrap();
     join_all((0..4).map(async |_| {
         store.ensure_keys(&settings).await.unwrap();
-        store.ensure_schema(&settings).await.unwrap();
+        store.ensure_schema(true).await.unwrap();
     }))
     .await;
     assert!(!store.has_rows().await.unwrap());
@@ -58,15 +58,11 @@ async fn schema_is_created_concurrently_and_discovered() {
     ));
     fixture.insert(&[row("kept")]).await;
 
-    let hour = Some(Retention::For(Duration::from_secs(3600)));
-    for retention in [hour, None] {
-        store.init(InitOptions { retention, ..INIT }).await.unwrap();
-        assert_eq!(drift(hour).await, []);
-    }
-    assert_eq!(
-        drift(Some(Retention::Forever)).await,
-        [DriftKind::Retention]
-    );
+    assert_eq!(store.history().await.unwrap(), History::None);
+    let hour = Retention::For(Duration::from_secs(3600));
+    store.set_retention(hour).await.unwrap();
+    store.init(INIT).await.unwrap();
+    assert_eq!(drift(Some(hour)).await, []);
     assert!(store.has_rows().await.unwrap());
     assert!(matches!(
         database.sample_contents(OUTBOX).await,
@@ -404,21 +400,16 @@ async fn retention_deletes_only_finished_rows() {
     let finished = fixture.fill(MANY).await;
     assert_eq!(fixture.publish(&finished).await, MANY as u64);
 
-    for retention in [None, Some(Retention::Forever)] {
-        store.init(InitOptions { retention, ..INIT }).await.unwrap();
-        assert!(!store.delete_expired().await.unwrap());
-        assert_eq!(fixture.summaries(&finished[..5]).await.len(), 5);
-    }
-    let retention = Some(Retention::For(Duration::from_secs(1)));
-    store
-        .ensure_schema(&Settings {
-            retention,
-            ..Settings::default()
-        })
-        .await
-        .unwrap();
+    assert_eq!(store.history().await.unwrap(), History::Retained);
+    let (hour, second) = (Duration::from_secs(3600), Duration::from_secs(1));
+    assert!(!store.has_expired(hour).await.unwrap());
+    assert!(!store.delete_expired(hour).await.unwrap());
+    assert_eq!(fixture.summaries(&finished[..5]).await.len(), 5);
+    store.set_retention(Retention::For(second)).await.unwrap();
     eventually(TIMEOUT, "the finished rows are deleted", async || {
-        while store.delete_expired().await.unwrap() {}
+        while store.has_expired(second).await.unwrap()
+            && store.delete_expired(second).await.unwrap()
+        {}
         store.last_published_at().await.unwrap().is_none()
     })
     .await;

@@ -16,9 +16,10 @@ use super::{
 use crate::{
     error::{Error, Result},
     model::settings::Settings,
+    routing::naming::Naming,
     store::{
         Database, DatabaseRef, NewRows, RelayGuard, RelayRole, StoreOptions, StoreRef,
-        feed::Collections,
+        discover::Contents, feed::Collections,
     },
 };
 #[cfg(feature = "sidecar")]
@@ -27,7 +28,6 @@ use crate::{
     store::{
         check::{ClockSkew, Finding, Level, Usage, Wording},
         cursors::Watermarks,
-        discover::Contents,
         feed::InsertFeed,
     },
 };
@@ -73,6 +73,13 @@ impl MongoDatabase {
 impl Database for MongoDatabase {
     fn name(&self) -> &str {
         self.database.name()
+    }
+
+    async fn naming(&self) -> Result<Naming> {
+        Ok(Naming {
+            namespace: self.name().to_owned(),
+            ..Naming::default()
+        })
     }
 
     fn store(&self, name: &str, options: StoreOptions) -> StoreRef {
@@ -148,7 +155,6 @@ impl Database for MongoDatabase {
         discover::list_outboxes(&self.database).await
     }
 
-    #[cfg(feature = "sidecar")]
     async fn sample_contents(&self, name: &str) -> Result<Contents> {
         discover::sample_contents(&self.database, name).await
     }

@@ -95,7 +95,8 @@ impl Metadata for MongoDatabase {
     ) -> Result<(Vec<Document>, i64)> {
         let sinks = self.registry_collection();
         let filter = collection.map(routes_filter).unwrap_or_default();
-        let mut projection = Document::from_iter(registry::FIELDS.map(|it| (it.into(), 1.into())));
+        let fields = registry::FIELDS.iter().map(|&it| (it.into(), 1.into()));
+        let mut projection = Document::from_iter(fields);
         projection.insert("now", "$$NOW");
         let query = sinks.find(filter).projection(projection);
         let query = query.read_concern(ReadConcern::majority());

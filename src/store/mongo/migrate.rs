@@ -13,19 +13,22 @@ use mongodb::{
 };
 
 use super::{
-    MongoStore, discover,
+    MongoDatabase, MongoStore, discover,
     schema_check::{self, SchemaDrift},
     server::Hello,
 };
 use crate::{
     error::{Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
-    model::{lane::LANES, retention::Retention, row::MAX_KEY_LEN, settings::Settings},
-    store::{Store, codec::REQUIRED_FIELDS},
+    model::{lane::LANES, retention::Retention, row::MAX_KEY_LEN},
+    store::{
+        Store,
+        codec::REQUIRED_FIELDS,
+        registry::{Author, Registry},
+    },
 };
 
-// MongoDB error codes.
+/// A MongoDB error code.
 pub(super) const INDEX_NOT_FOUND: i32 = 27;
-const INDEX_OPTIONS_CONFLICT: i32 = 85;
 
 // Queries hint indexes by name: a hint by keys fails if another index, such as Toa's, has the same
 // keys. The name also tells our TTL index from one that we must not modify.
@@ -39,7 +42,8 @@ pub(super) const ID_INDEX: &str = "_id_";
 
 /// Creates an outbox collection with its indexes and a validator that rejects malformed rows.
 ///
-/// This is idempotent, and needs the `createIndex` and `collMod` privileges.
+/// This is idempotent. It needs the `createIndex` and `collMod` privileges, and write access to
+/// `outbox_sinks`, where it stores the outbox's name, retention and format version.
 ///
 /// `retention` sets how long published rows are kept. `None` keeps the current retention, or uses
 /// one day for a new outbox. Indexes that other software created are never modified: if one of them
@@ -47,49 +51,61 @@ pub(super) const ID_INDEX: &str = "_id_";
 ///
 /// # Errors
 ///
-/// - [`Error::Unsupported`] if the collection holds documents that are not outbox rows, or has a
-///   different index under the name of an outbox index.
+/// - [`Error::Unsupported`] if the collection holds documents that are not outbox rows, has a
+///   different index under the name of an outbox index, or has the format of a newer release.
 /// - [`Error::Store`] if a MongoDB operation fails, for example for lack of a privilege.
 pub async fn init(
     database: &Database,
     collection: &str,
     retention: Option<Retention>,
 ) -> Result<()> {
-    if let Some(reason) = discover::check_foreign(database, collection).await? {
-        return Err(Error::Unsupported {
-            database: database.name().to_owned(),
-            problem: format!("{collection} cannot become an outbox: {reason}"),
-        });
+    let registry = Registry::new(&MongoDatabase::shared(database));
+    let (snapshot, store) = (
+        registry.load().await?,
+        MongoStore::new(database, collection),
+    );
+    snapshot.check_format(collection)?;
+    store.create().await?;
+    let (name, adopts) = (None, true);
+    let author = Author::Init { name, adopts };
+    let manifest = registry.write_manifest(&store, &snapshot, author, retention);
+    match manifest.await?.retention() {
+        Some(retention) => store.set_retention(retention).await,
+        None => Ok(()),
     }
-    let store = MongoStore::new(database, collection);
-    let to_error = |error| store.error("initializing the outbox collection", error);
-    store.check_index_conflicts().await?;
-    store.migrate(retention).await.map_err(to_error)?;
-    store.install_validator().await.map_err(to_error)
 }
 
 impl MongoStore {
-    pub(crate) async fn ensure_schema(&self, settings: &Settings) -> Result<()> {
-        if !settings.auto_migrate {
+    /// Creates the collection with its validator and all indexes but the TTL index.
+    pub(super) async fn create(&self) -> Result<()> {
+        let collection = self.collection();
+        if let Some(reason) = discover::check_foreign(&self.database, collection).await? {
+            let problem = format!("{collection} cannot become an outbox: {reason}");
+            return Err(Error::unsupported(self.database.name(), problem));
+        }
+        let to_error = |error| self.error("initializing the outbox collection", error);
+        self.check_index_conflicts().await?;
+        self.migrate().await.map_err(to_error)?;
+        self.install_validator().await.map_err(to_error)
+    }
+
+    pub(crate) async fn ensure_schema(&self, may_migrate: bool) -> Result<()> {
+        if !may_migrate {
             return self.check_index_conflicts().await;
         }
-        let retention = settings.retention;
-        let result = self.migrate(retention).await;
+        let result = self.migrate().await;
         if result.is_err() {
             self.check_index_conflicts().await?;
         }
         match result {
             Ok(()) => Ok(()),
             Err(error) if code(&error) == Some(UNAUTHORIZED) => {
-                let retention =
-                    retention.map(|retention| format!("TOA_OUTBOX_RETENTION={retention} "));
                 tracing::warn!(
                     collection = self.name(),
                     %error,
                     "not authorized to create the outbox or update its indexes; \
-                     ask an administrator to run `{}toa-outbox init --database {} {}`, \
+                     ask an administrator to run `toa-outbox init --database {} {}`, \
                      or set TOA_OUTBOX_AUTO_MIGRATE=0 to skip this step",
-                    retention.unwrap_or_default(),
                     self.database.name(),
                     self.rows.name(),
                 );
@@ -117,36 +133,13 @@ impl MongoStore {
     }
 
     /// Takes a single request if the indexes are up to date.
-    async fn migrate(&self, retention: Option<Retention>) -> Result<(), DriverError> {
-        match self.try_migrate(retention).await {
-            // Another process concurrently created the TTL index with a different retention.
-            Err(error) if code(&error) == Some(INDEX_OPTIONS_CONFLICT) => {
-                self.try_migrate(retention).await
-            }
-            result => result,
-        }
+    async fn migrate(&self) -> Result<(), DriverError> {
+        let indexes = self.indexes().await?;
+        self.create_indexes(schema_check::missing_indexes(&indexes).collect())
+            .await
     }
 
-    async fn try_migrate(&self, retention: Option<Retention>) -> Result<(), DriverError> {
-        let indexes = self.indexes().await?;
-        let mut missing: Vec<_> = schema_check::missing_indexes(&indexes).collect();
-        for drift in schema_check::ttl_drift(&indexes, retention) {
-            let SchemaDrift::Retention { actual, expected } = drift else {
-                let remedy = drift.remedy(self.collection());
-                tracing::warn!(collection = self.name(), "{drift}; {remedy}");
-                continue;
-            };
-            match (actual, expected) {
-                (_, Retention::Forever) => self.drop_ttl_index().await?,
-                (Retention::Forever, Retention::For(expiry)) => missing.push(ttl_index(expiry)),
-                (Retention::For(_), Retention::For(expiry)) => {
-                    let seconds = i64::try_from(expiry.as_secs()).unwrap_or(i64::MAX);
-                    let index = doc! { "name": TTL_INDEX, "expireAfterSeconds": seconds };
-                    let command = doc! { "collMod": self.rows.name(), "index": index };
-                    self.database.run_command(command).await?;
-                }
-            }
-        }
+    pub(super) async fn create_indexes(&self, missing: Vec<IndexModel>) -> Result<(), DriverError> {
         if missing.is_empty() {
             return Ok(());
         }
@@ -178,14 +171,6 @@ impl MongoStore {
             "validationAction": "error",
         };
         self.database.run_command(command).await.map(|_| ())
-    }
-
-    async fn drop_ttl_index(&self) -> Result<(), DriverError> {
-        match self.rows.drop_index(TTL_INDEX).await {
-            // Another instance dropped it first.
-            Err(error) if code(&error) == Some(INDEX_NOT_FOUND) => Ok(()),
-            result => result,
-        }
     }
 }
 

@@ -31,6 +31,7 @@ use crate::{
         backlog_limit::BacklogLimit,
         lane::LANES,
         lock::lock,
+        retention::Retention,
         route::RouteId,
         row::{Row, RowId, Sequence},
         settings::Settings,
@@ -38,8 +39,8 @@ use crate::{
         transition::{PARKED, Transition},
     },
     store::{
-        BATCH_SIZE, Malformed, RelayRole, RemainingRoutes, RowBatch, RowCursor, RowPredicate,
-        Store,
+        BATCH_SIZE, History, Malformed, RelayRole, RemainingRoutes, RowBatch, RowCursor,
+        RowPredicate, Store,
         backlog::{BacklogStats, RowFilter},
         codec,
         cursors::CursorStore,
@@ -49,7 +50,7 @@ use crate::{
 };
 #[cfg(feature = "sidecar")]
 use crate::{
-    model::{retention::Retention, row::Date},
+    model::row::Date,
     store::{
         InitOptions,
         backlog::LaneBacklog,
@@ -242,7 +243,7 @@ impl Store for MongoStore {
 
     #[cfg(feature = "sidecar")]
     async fn init(&self, options: InitOptions) -> Result<()> {
-        migrate::init(&self.database, self.collection(), options.retention).await?;
+        self.create().await?;
         if options.ordered {
             KeyCounters::new(self).create().await?;
         }
@@ -302,8 +303,16 @@ impl Store for MongoStore {
         Self::check_sharding(self, ordered_sink).await
     }
 
-    async fn ensure_schema(&self, settings: &Settings) -> Result<()> {
-        Self::ensure_schema(self, settings).await
+    async fn ensure_schema(&self, may_migrate: bool) -> Result<()> {
+        Self::ensure_schema(self, may_migrate).await
+    }
+
+    async fn history(&self) -> Result<History> {
+        self.read_history().await
+    }
+
+    async fn set_retention(&self, retention: Retention) -> Result<()> {
+        self.update_ttl_index(retention).await
     }
 
     #[cfg(feature = "sidecar")]

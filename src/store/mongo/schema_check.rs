@@ -8,7 +8,7 @@ use mongodb::IndexModel;
 use super::{MongoStore, migrate};
 #[cfg(feature = "sidecar")]
 use crate::store::check::{Drift, DriftKind};
-use crate::{error::Result, model::retention::Retention, store::DEFAULT_RETENTION};
+use crate::{error::Result, model::retention::Retention};
 
 /// A difference between an outbox and its expected schema.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -119,26 +119,29 @@ pub(super) fn index_drift(existing: &[IndexModel]) -> impl Iterator<Item = Schem
     })
 }
 
+/// Returns the name and the expiry of each TTL index on `publishedAt`.
+pub(super) fn ttl_indexes(indexes: &[IndexModel]) -> impl Iterator<Item = (String, Duration)> {
+    let indexes = indexes.iter();
+    let indexes = indexes.filter(|index| index.keys.contains_key("publishedAt"));
+    indexes.filter_map(|index| {
+        let options = index.options.as_ref()?;
+        options.name.clone().zip(options.expire_after)
+    })
+}
+
 /// Compares the TTL indexes on `publishedAt` with `retention`. Our own index is never requested
 /// next to a foreign one.
 pub(super) fn ttl_drift(indexes: &[IndexModel], retention: Option<Retention>) -> Vec<SchemaDrift> {
     let (mut actual, mut drift) = (Retention::Forever, Vec::new());
-    for index in indexes {
-        if index.keys.contains_key("publishedAt")
-            && let Some(options) = &index.options
-            && let (Some(name), Some(expiry)) = (options.name.clone(), options.expire_after)
-        {
-            if name == migrate::TTL_INDEX {
-                actual = Retention::For(expiry);
-            } else {
-                drift.push(SchemaDrift::ForeignTtl { name, expiry });
-            }
+    for (name, expiry) in ttl_indexes(indexes) {
+        if name == migrate::TTL_INDEX {
+            actual = Retention::For(expiry);
+        } else {
+            drift.push(SchemaDrift::ForeignTtl { name, expiry });
         }
     }
     let has_managed = actual != Retention::Forever;
-    // An outbox without an index on `lane` was never initialized, so no retention was chosen.
-    let is_new = !has_managed && !indexes.iter().any(|index| index.keys.contains_key("lane"));
-    if let Some(expected) = retention.or(is_new.then_some(DEFAULT_RETENTION))
+    if let Some(expected) = retention
         && expected != actual
         && (has_managed || drift.is_empty())
     {
@@ -184,8 +187,8 @@ mod tests {
     }
 
     #[test]
-    fn unset_retention_applies_the_default_to_new_outboxes_only() {
-        assert_eq!(ttl_drift(&[], None), retention_drift(Forever, For(DAY)));
+    fn unknown_retention_requests_no_change() {
+        assert_eq!(ttl_drift(&[], None), []);
         assert_eq!(ttl_drift(&migrate::query_indexes(), None), []);
         assert_eq!(ttl_drift(&[migrate::ttl_index(HOUR)], None), []);
         assert_eq!(ttl_drift(&initialized_with(foreign_index(None)), None), []);

@@ -12,12 +12,6 @@ use super::{
 use crate::{error::Result, store::StoreRef};
 
 impl Registry {
-    /// Records that `collection` is declared as `component`.
-    pub(crate) async fn declare(&self, collection: &str, component: &str) -> Result<()> {
-        self.update_outbox(collection, |it| add_names(it, "components", &[component]))
-            .await
-    }
-
     /// Announces a writer that omits rows while a snapshot younger than `window` shows no sink.
     ///
     /// The writer must load its first such snapshot after this call. A new sink then either appears

@@ -6,7 +6,9 @@
 //!   routes: [{ route, at, grace, since, outboxes }],
 //!   removed: [{ route, at, byOperator, masks, cleaned }] }
 //!
-//! { _id: { outbox }, components, embedded, discoveredBy, omitWindow }
+//! { _id: { outbox },
+//!   name, adopted, retention, version, minVersion,  // the manifest
+//!   components, embedded, discoveredBy, omitWindow }
 //! ```
 //!
 //! For discovered outboxes, the label of each `route` is a [`Selector`] instead.
@@ -16,9 +18,12 @@
 use std::time::Duration;
 
 use bson::{DateTime, Document, doc};
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
+use serde::{
+    Deserialize, Deserializer, Serialize, Serializer,
+    de::{DeserializeOwned, Error},
+};
 
-use super::{DEFAULT_GRACE, millis};
+use super::{DEFAULT_GRACE, manifest::Manifest, millis};
 use crate::model::{
     route::RouteId,
     sink::{Order, SinkKind},
@@ -110,11 +115,13 @@ pub(super) struct Tombstone {
     pub(super) cleaned: bool,
 }
 
-/// The component names and discovery state of an outbox.
+/// The manifest, aliases and discovery state of an outbox.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct OutboxRecord {
-    /// The component names under which it was declared.
+    #[serde(skip)]
+    pub(super) manifest: Manifest,
+    /// The component names under which it was declared, and its former names.
     pub(crate) components: Vec<String>,
     /// Whether a service relays it itself, which excludes it from discovery.
     pub(crate) embedded: bool,
@@ -126,10 +133,39 @@ pub(crate) struct OutboxRecord {
 }
 
 impl OutboxRecord {
+    pub(super) fn parse(document: Document) -> bson::error::Result<Self> {
+        if let Some(manifest) = Manifest::parse_newer(&document) {
+            return Ok(Self {
+                manifest,
+                ..Self::default()
+            });
+        }
+        Ok(Self {
+            manifest: bson::deserialize_from_document(document.clone())?,
+            ..bson::deserialize_from_document(document)?
+        })
+    }
+
+    /// Returns `true` if a relay or a writer has used the outbox, rather than only `init`.
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn is_used(&self) -> bool {
+        self.embedded || !self.components.is_empty() || !self.discovered_by.is_empty()
+    }
+
     /// Returns `true` if the outbox is in the scope of the discovering `sink`.
     pub(crate) fn is_discoverable_by(&self, sink: &str) -> bool {
         !self.embedded || self.discovered_by.iter().any(|name| name == sink)
     }
+}
+
+/// Removes `field` and describes it, if it is the name of a variant that `T` does not have.
+pub(super) fn take_unknown<T: DeserializeOwned>(
+    sink: &mut Document,
+    field: &str,
+) -> Option<String> {
+    let name = sink.get_str(field).ok()?;
+    bson::deserialize_from_bson::<T>(name.into()).err()?;
+    sink.remove(field).map(|name| format!("the {field} {name}"))
 }
 
 pub(super) fn duration(millis: i64) -> Duration {

@@ -1,5 +1,6 @@
-//! Restores registrations that were lost because the registry was edited, dropped or restored from
-//! a backup. An offline sink cannot register again, so rows would be completed without it.
+//! Restores registrations and manifests that were lost because the registry was edited, dropped or
+//! restored from a backup. An offline sink cannot register again, so rows would be completed
+//! without it.
 //!
 //! Removal always leaves a tombstone, so a route that disappears without one was lost.
 
@@ -30,15 +31,20 @@ impl RegistrySnapshot {
                 ..old.clone()
             })
         };
-        previous.stored.values().filter_map(lost).collect()
+        // This release cannot write a setting that it does not know.
+        let known = previous.stored.values();
+        let known = known.filter(|sink| !previous.unknown.contains_key(&sink.id));
+        known.filter_map(lost).collect()
     }
 
     fn has_lost(&self, name: &str, old: &OutboxRecord) -> bool {
         let is_subset = |old: &[String], new: &[String]| old.iter().all(|name| new.contains(name));
         self.outbox(name).is_none_or(|new| {
-            !is_subset(&old.components, &new.components)
-                || !is_subset(&old.discovered_by, &new.discovered_by)
-                || new.omit_window < old.omit_window
+            !new.manifest.is_too_new()
+                && (old.manifest.is_lost_in(&new.manifest, &new.components)
+                    || !is_subset(&old.components, &new.components)
+                    || !is_subset(&old.discovered_by, &new.discovered_by)
+                    || new.omit_window < old.omit_window)
         })
     }
 }
@@ -57,6 +63,7 @@ impl Registry {
         for (name, outbox) in &outboxes {
             let operation = "restoring the record of an outbox";
             self.upsert(operation, &outbox_id(name), |stored, _| {
+                outbox.manifest.restore(stored, current.aliases(name))?;
                 add_names(stored, "components", &outbox.components)?;
                 add_names(stored, "discoveredBy", &outbox.discovered_by)?;
                 set_default(stored, "embedded", outbox.embedded);

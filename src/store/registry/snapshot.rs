@@ -27,7 +27,7 @@ use crate::{
         transition::{REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes},
     },
     routing::{
-        component::Component,
+        naming::Naming,
         routes::{RouteSet, Routes},
         selector::Selector,
     },
@@ -122,8 +122,10 @@ pub(crate) struct RemovedRegistration {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegistrySnapshot {
     pub(super) database: String,
-    pub(super) default_outbox: Option<&'static str>,
+    pub(super) naming: Naming,
     pub(super) stored: BTreeMap<RegistrationId, StoredSink>,
+    /// The registrations with a setting from a newer release, each with its description.
+    pub(super) unknown: BTreeMap<RegistrationId, String>,
     pub(super) outboxes: BTreeMap<String, OutboxRecord>,
     /// The result of [`resolve`](Self::resolve) for each [included](Self::include) outbox.
     pub(super) resolved: BTreeMap<String, Vec<SinkRecord>>,
@@ -195,7 +197,7 @@ impl RegistrySnapshot {
         self.outboxes.get(collection)
     }
 
-    /// Returns the component names under which `collection` was declared.
+    /// Returns the component names under which `collection` was declared, and its former names.
     pub(crate) fn aliases(&self, collection: &str) -> &[String] {
         let outbox = self.outbox(collection);
         outbox.map_or(&[], |outbox| &outbox.components)
@@ -215,6 +217,9 @@ impl RegistrySnapshot {
 
     /// Returns those of the local `routes` that this instance may send and complete.
     pub(crate) fn served(&self, collection: &str, routes: &Routes) -> RouteSet {
+        if self.newer_format(collection).is_some() {
+            return RouteSet::default();
+        }
         routes.select(|route| {
             routes.is_declared() || self.is_discoverable(collection, &route.id.sink)
         })
@@ -270,15 +275,17 @@ impl RegistrySnapshot {
             routes
         };
         routes(self) == routes(other)
+            && self.newer_format(collection) == other.newer_format(collection)
     }
 
     /// Returns `true` if a route of `request` is missing or due for renewal.
     pub(crate) fn needs_renewal(&self, request: &RegistrationRequest) -> bool {
         let stored = self.stored.get(&request.id);
-        request.routes.iter().any(|route| {
+        let is_due = |route| {
             let entry = stored.and_then(|stored| stored.route(route));
             entry.is_none_or(|entry| self.to_registration(route, entry).needs_renewal())
-        })
+        };
+        !self.unknown.contains_key(&request.id) && request.routes.iter().any(is_due)
     }
 
     /// Returns the discovered routes that a first declaration takes out of effect.
@@ -410,9 +417,7 @@ impl RegistrySnapshot {
         sink: &StoredSink,
         own: Option<&StoredSink>,
     ) -> Vec<Registration> {
-        let Some(component) =
-            Component::from_outbox(&self.database, collection, self.default_outbox)
-        else {
+        let Some(component) = self.component(collection) else {
             return Vec::new();
         };
         let covers = |entry: &&StoredRoute| {

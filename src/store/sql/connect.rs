@@ -12,15 +12,21 @@ mod sqlite;
 
 use std::{str::FromStr, time::Duration};
 
+use serde_json::json;
+
 use super::{
     Dialect, SqlDatabase, TableName,
     database::{DEFAULT_OUTBOX, REQUEST_TIMEOUT},
-    schema::{META, Section},
+    metadata::record_name,
+    schema::{META, Section, render},
 };
 use crate::{
     error::Result,
     model::settings::query::Query,
-    store::{ConnectError, ConnectOptions, InitOptions, Purpose},
+    store::{
+        ConnectError, ConnectOptions, DdlOptions, Purpose, migration::Migration,
+        registry::outbox_id,
+    },
 };
 
 const FAIL_FAST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -153,23 +159,53 @@ pub(in crate::store) fn ddl(
     dialect: Dialect,
     schema: Option<&str>,
     tables: &[String],
-    options: InitOptions,
+    options: &DdlOptions<'_>,
 ) -> Result<String> {
     schema
         .map(|name| TableName::check_schema(name, dialect))
         .transpose()?;
-    let mut sections = vec![Section::Meta.ddl(dialect, schema, META)];
-    let tables = tables
-        .iter()
-        .map(String::as_str)
-        .chain(tables.is_empty().then_some(DEFAULT_OUTBOX));
-    for table in tables {
-        sections.push(Section::Outbox.ddl(dialect, schema, table));
-        sections.extend(
-            options
-                .ordered
-                .then(|| Section::Keys.ddl(dialect, schema, table)),
-        );
+    let names = tables.iter().map(String::as_str);
+    let tables: Vec<_> = names
+        .chain(tables.is_empty().then_some(DEFAULT_OUTBOX))
+        .collect();
+    let mut parts = Vec::new();
+    for migration in options.migrations {
+        let ddl = |section: Section, table| section.ddl(migration, dialect, schema, table);
+        parts.push(format!(
+            "-- toa-outbox migration {}: {}",
+            migration.version, migration.summary
+        ));
+        parts.extend(ddl(Section::Meta, META));
+        for table in &tables {
+            parts.extend(ddl(Section::Outbox, table));
+            parts.extend(ddl(Section::Keys, table).filter(|_| options.ordered));
+            let manifest = render("manifest", migration, dialect, schema, table);
+            parts.extend(manifest.map(|sql| fill_manifest(&sql, migration, table, options)));
+        }
     }
-    Ok(sections.join("\n\n"))
+    Ok(parts.join("\n\n"))
+}
+
+/// Fills in the statement that merges a manifest's `{defaults}` and `{overrides}` into the record.
+fn fill_manifest(
+    sql: &str,
+    migration: &Migration,
+    table: &str,
+    options: &DdlOptions<'_>,
+) -> String {
+    let mut defaults = json!({
+        "_id": { "outbox": table },
+        "version": migration.version,
+        "minVersion": migration.min_version,
+    });
+    if let Some(name) = options.name {
+        defaults["name"] = name.into();
+    }
+    let mut overrides = json!({ "adopted": true });
+    if let Some(retention) = options.retention {
+        overrides["retention"] = retention.to_string().into();
+    }
+    sql.replace("{record}", &record_name(&outbox_id(table)))
+        .replace("{defaults}", &defaults.to_string())
+        .replace("{overrides}", &overrides.to_string())
 }

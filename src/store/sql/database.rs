@@ -10,7 +10,7 @@ use std::{
 
 use async_trait::async_trait;
 use tokio::{
-    sync::Mutex,
+    sync::{Mutex, OnceCell},
     time::{Instant, sleep},
 };
 
@@ -22,14 +22,14 @@ use super::{
 use crate::{
     error::{Error, Result, SqlFailure},
     model::{file_lock::FileLock, settings::Settings},
-    store::{Database, NewRows, RelayGuard, RelayRole, StoreRef},
+    routing::naming::Naming,
+    store::{Database, NewRows, RelayGuard, RelayRole, StoreRef, discover::Contents},
 };
 #[cfg(feature = "sidecar")]
 use crate::{
     model::row::now_millis,
     store::{
         check::{ClockSkew, Finding, Level, Usage, Wording},
-        discover::Contents,
         feed::{Collections, InsertFeed},
     },
 };
@@ -56,6 +56,8 @@ pub(crate) struct SqlDatabase {
     pub(super) name: String,
     /// `None` for the connection's default schema.
     pub(super) schema: Option<String>,
+    /// The schema of PostgreSQL that unqualified names refer to.
+    current_schema: Arc<OnceCell<String>>,
     pool: Arc<dyn Pool>,
     /// Reserved for membership requests, so that polls and updates cannot delay a heartbeat.
     lease_pool: Arc<dyn Pool>,
@@ -91,6 +93,7 @@ impl SqlDatabase {
             dialect: DB::DIALECT,
             name: name.ok_or_else(missing)?.to_owned(),
             schema: schema.map(str::to_owned),
+            current_schema: Arc::new(OnceCell::new_with(schema.map(str::to_owned))),
             path,
             next_batch_at: Arc::new(Mutex::new(Instant::now())),
             lease_pool: Arc::new(driver::pool::<DB>(options.clone(), schema, timeout)),
@@ -177,7 +180,10 @@ impl SqlDatabase {
             self.unsupported("there is no outbox table; create one with `toa-outbox init`");
         for name in self.outbox_names().await? {
             match self.presence(Section::Outbox, &name).await {
-                Ok(Presence::Missing) => {}
+                Ok(Presence::Missing) => {
+                    let ensured = self.ensure(Section::Outbox, &name, false).await;
+                    error = ensured.err().unwrap_or(error);
+                }
                 Ok(_) => return Ok(()),
                 Err(foreign) => error = foreign,
             }
@@ -263,8 +269,23 @@ impl Database for SqlDatabase {
         &self.name
     }
 
-    fn default_outbox(&self) -> Option<&'static str> {
-        Some(DEFAULT_OUTBOX)
+    async fn naming(&self) -> Result<Naming> {
+        let mut schema = None;
+        if self.dialect == Dialect::Postgres {
+            let read = async || {
+                let names = self
+                    .catalog(NO_PARAMS, "SELECT current_schema()::text")
+                    .await?;
+                Ok::<_, Error>(names.concat())
+            };
+            schema = Some(self.current_schema.get_or_try_init(read).await?);
+        }
+        let schema = schema.filter(|name| *name != "public" && !name.is_empty());
+        Ok(Naming {
+            namespace: schema.unwrap_or(&self.name).clone(),
+            is_schema: schema.is_some(),
+            default_outbox: Some(DEFAULT_OUTBOX),
+        })
     }
 
     fn store(&self, name: &str, options: StoreOptions) -> StoreRef {
@@ -330,23 +351,28 @@ impl Database for SqlDatabase {
         Ok(outboxes)
     }
 
-    #[cfg(feature = "sidecar")]
     async fn sample_contents(&self, name: &str) -> Result<Contents> {
-        Ok(
-            match self
-                .missing_columns(name, super::schema::OUTBOX_COLUMNS)
-                .await?
-            {
-                Some(missing) if !missing.is_empty() => Contents::Foreign(missing),
-                // Discovery waits for a first row in case a service relays the outbox itself. The
-                // default table is meant for the sidecar.
-                Some(_) if name == DEFAULT_OUTBOX => Contents::Rows,
-                Some(_) if self.store(name, StoreOptions::default()).has_rows().await? => {
-                    Contents::Rows
-                }
-                _ => Contents::Empty,
-            },
-        )
+        match self
+            .missing_columns(name, super::schema::OUTBOX_COLUMNS)
+            .await?
+        {
+            None => return Ok(Contents::Empty),
+            Some(missing) if !missing.is_empty() => return Ok(Contents::Foreign(missing)),
+            Some(_) => {}
+        }
+        if self.presence(Section::Outbox, name).await? == Presence::Missing {
+            let problem =
+                format!("a table that belongs to it, such as {name}_deliveries, is missing");
+            return Ok(Contents::Incomplete(problem));
+        }
+        // Discovery waits for a first row in case a service relays the outbox itself. The default
+        // table is meant for the sidecar.
+        let store = self.store(name, StoreOptions::default());
+        Ok(if name == DEFAULT_OUTBOX || store.has_rows().await? {
+            Contents::Rows
+        } else {
+            Contents::Empty
+        })
     }
 
     #[cfg(feature = "sidecar")]

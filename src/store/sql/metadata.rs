@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bson::{Bson, Document, doc, oid::ObjectId};
+use bson::{Bson, Document, oid::ObjectId};
 
 use super::{
     Dialect, NO_PARAMS, Params, SqlDatabase, driver::or_null, schema::META, update::retry_conflicts,
@@ -15,7 +15,7 @@ use crate::store::audit_log::{self, AuditEntry, AuditResult};
 use crate::{
     error::{Error, Result, SqlFailure},
     membership::{Request, Response},
-    model::{canonical, clock::millis, retention::Retention, stats::Counts},
+    model::{canonical, clock::millis, stats::Counts},
     store::{
         members::codec::{self, RequestError},
         metadata::Metadata,
@@ -27,11 +27,8 @@ use crate::{
 pub(super) const REGISTRY: &str = "registry";
 const MEMBERS: &str = "members";
 const STATS: &str = "stats";
-const RETENTION: &str = "retention";
 #[cfg(feature = "sidecar")]
 const ACTIONS: &str = "actions";
-
-const DEFAULT_RETENTION: Retention = Retention::For(Duration::from_secs(86_400));
 
 /// The size of the `name` column on MySQL.
 const MAX_NAME_LEN: usize = 512;
@@ -219,33 +216,6 @@ impl SqlDatabase {
         self.update("resetting group membership", META, &sql, NO_PARAMS)
             .await
             .map(drop)
-    }
-
-    pub(super) async fn retention(&self, table: &str) -> Result<Retention> {
-        match self.get("reading the retention", RETENTION, table).await?.0 {
-            Some(stored) => stored.get_str(RETENTION).unwrap_or_default().parse(),
-            None => Ok(DEFAULT_RETENTION),
-        }
-    }
-
-    /// Keeps the current retention if `retention` is `None`.
-    pub(super) async fn set_retention(
-        &self,
-        table: &str,
-        retention: Option<Retention>,
-    ) -> Result<()> {
-        let Some(retention) = retention else {
-            return Ok(());
-        };
-        self.modify(
-            "setting the retention",
-            (RETENTION, table),
-            None,
-            |stored, _| {
-                *stored = Some(doc! { "_id": table, RETENTION: retention.to_string() });
-            },
-        )
-        .await
     }
 }
 

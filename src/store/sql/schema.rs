@@ -6,6 +6,7 @@ use super::{Dialect, NO_PARAMS, Params, SqlDatabase, numbering::Numbering};
 use crate::{
     error::{Error, Result, SqlFailure},
     model::settings::mask_uris,
+    store::migration::{MIGRATIONS, Migration},
 };
 
 /// Holds the registry, the groups, statistics and the audit log of all outboxes in a schema.
@@ -83,28 +84,52 @@ pub(super) enum Section {
     Inbox,
 }
 
+/// The statements of each migration for PostgreSQL, MySQL and SQLite.
+const TEMPLATES: [[&str; 3]; MIGRATIONS.len()] = [[
+    include_str!("migrations/001/postgres.sql"),
+    include_str!("migrations/001/mysql.sql"),
+    include_str!("migrations/001/sqlite.sql"),
+]];
+
+/// Returns the section `title` of a migration, if it has one.
+pub(super) fn render(
+    title: &str,
+    migration: &Migration,
+    dialect: Dialect,
+    schema: Option<&str>,
+    table: &str,
+) -> Option<String> {
+    let [postgres, mysql, sqlite] = TEMPLATES[migration.version as usize - 1];
+    let template = match dialect {
+        Dialect::Postgres => postgres,
+        Dialect::MySql => mysql,
+        Dialect::Sqlite => sqlite,
+    };
+    let mut sections = template.split("-- section: ");
+    let section = sections.find_map(|it| it.strip_prefix(title))?.trim();
+    let prefix = schema.map_or_else(String::new, |it| dialect.quote(it) + ".");
+    let sql = section
+        .replace("{schema}", &prefix)
+        .replace("{table}", table);
+    Some(sql.replace("{now}", dialect.now()))
+}
+
 impl Section {
-    pub(super) fn ddl(self, dialect: Dialect, schema: Option<&str>, table: &str) -> String {
-        let template = match dialect {
-            Dialect::Postgres => include_str!("schema/postgres.sql"),
-            Dialect::MySql => include_str!("schema/mysql.sql"),
-            Dialect::Sqlite => include_str!("schema/sqlite.sql"),
-        };
+    /// Returns `None` if `migration` does not change this section.
+    pub(super) fn ddl(
+        self,
+        migration: &Migration,
+        dialect: Dialect,
+        schema: Option<&str>,
+        table: &str,
+    ) -> Option<String> {
         let title = match self {
             Self::Meta => "meta",
             Self::Outbox => "outbox",
             Self::Keys => "keys",
             Self::Inbox => "inbox",
         };
-        let section = template
-            .split("-- section: ")
-            .find_map(|it| it.strip_prefix(title));
-        let prefix = schema.map_or_else(String::new, |it| dialect.quote(it) + ".");
-        let section = section.expect("every template has every section").trim();
-        section
-            .replace("{schema}", &prefix)
-            .replace("{table}", table)
-            .replace("{now}", dialect.now())
+        render(title, migration, dialect, schema, table)
     }
 
     /// Returns the suffix and the columns of each table.
@@ -365,9 +390,12 @@ impl SqlDatabase {
             // MariaDB's triggers cannot use their definer's roles, so the script must not either.
             session.script("/*M! SET ROLE NONE */").await?;
         }
-        session
-            .script(&section.ddl(self.dialect, None, table))
-            .await?;
+        // Migrations are idempotent, so this also repairs what an earlier one created.
+        for migration in &MIGRATIONS {
+            if let Some(ddl) = section.ddl(migration, self.dialect, None, table) {
+                session.script(&ddl).await?;
+            }
+        }
         // The connection is not reused, because its settings have changed.
         session.script("COMMIT").await?;
         if has_definer && let Some(definer) = self.definer(table).await? {

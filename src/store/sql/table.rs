@@ -1,6 +1,6 @@
 //! One outbox table.
 
-use std::{collections::BTreeSet, fmt::Display, sync::Arc};
+use std::{collections::BTreeSet, fmt::Display, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bson::{Bson, DateTime, RawDocument, RawDocumentBuf};
@@ -9,7 +9,7 @@ use tokio::sync::Mutex;
 use super::{
     BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, SqlDatabase, StoreOptions, list,
     ordered::SqlCursor,
-    row::{self, NEW, PARTIAL, Projection, UNSCHEDULED},
+    row::{self, FINISHED, NEW, PARTIAL, Projection, UNSCHEDULED},
     schema::Section,
     tail::{self, Tail},
 };
@@ -25,7 +25,7 @@ use crate::{
         transition::{PARKED, Transition},
     },
     store::{
-        Malformed, RelayRole, RemainingRoutes, RowCursor, RowPredicate, Store,
+        History, Malformed, RelayRole, RemainingRoutes, RowCursor, RowPredicate, Store,
         backlog::{BacklogStats, RowFilter},
         codec,
         cursors::CursorStore,
@@ -37,7 +37,6 @@ use crate::{
 use {
     super::{
         numbering::Numbering,
-        row::FINISHED,
         schema::{META, Presence},
     },
     crate::{
@@ -441,8 +440,25 @@ impl Store for Table {
         self.write_batch(|| self.transition(&ids, transition)).await
     }
 
-    async fn delete_expired(&self) -> Result<bool> {
-        self.expire().await
+    async fn history(&self) -> Result<History> {
+        let sql = format!(
+            "SELECT id FROM {} WHERE state = {FINISHED} LIMIT 1",
+            self.quoted()
+        );
+        let finished = self.fetch("looking for finished rows", &sql, NO_PARAMS);
+        Ok(if finished.await?.is_empty() {
+            History::None
+        } else {
+            History::Retained
+        })
+    }
+
+    async fn has_expired(&self, retention: Duration) -> Result<bool> {
+        Ok(!self.find_expired(retention, 1).await?.0.is_empty())
+    }
+
+    async fn delete_expired(&self, retention: Duration) -> Result<bool> {
+        self.expire(retention).await
     }
 
     async fn backlog_stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats> {
@@ -489,13 +505,9 @@ impl Store for Table {
             .await
     }
 
-    async fn ensure_schema(&self, settings: &Settings) -> Result<()> {
+    async fn ensure_schema(&self, may_migrate: bool) -> Result<()> {
         self.database
-            .ensure(Section::Outbox, &self.name, settings.auto_migrate)
-            .await?;
-        // Also without `auto_migrate`, because migration tools do not set it.
-        self.database
-            .set_retention(&self.name, settings.retention)
+            .ensure(Section::Outbox, &self.name, may_migrate)
             .await
     }
 
@@ -533,11 +545,11 @@ impl Store for Table {
                 .update("setting the size limit", name, &sql, NO_PARAMS)
                 .await?;
         }
-        database.set_retention(name, options.retention).await
+        Ok(())
     }
 
     #[cfg(feature = "sidecar")]
-    async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>> {
+    async fn drift(&self, _: Option<Retention>) -> Result<Vec<Drift>> {
         let (database, name) = (&self.database, self.name.as_str());
         let mut drift = Vec::new();
         let mut add = |kind, message, remedy| {
@@ -551,14 +563,7 @@ impl Store for Table {
         match database.presence(Section::Outbox, name).await? {
             Presence::Missing => add(DriftKind::Missing, "the table does not exist".into(), init),
             Presence::Broken(problem) => add(DriftKind::Broken, problem, init),
-            Presence::Complete => {
-                let actual = database.retention(name).await?;
-                if let Some(expected) = retention.filter(|it| *it != actual) {
-                    let message =
-                        format!("the retention of published rows is {actual}, expected {expected}");
-                    add(DriftKind::Retention, message, init);
-                }
-            }
+            Presence::Complete => {}
         }
         match database.numbering(name).await? {
             Numbering::Absent | Numbering::Working => {}

@@ -20,7 +20,6 @@ use crate::{
     error::{Result, SqlFailure},
     model::{
         clock::millis,
-        retention::Retention,
         route::RouteId,
         row::Date,
         transition::{
@@ -239,20 +238,23 @@ impl Table {
         Ok(())
     }
 
+    /// Returns up to `limit` rows that finished more than `retention` ago, and that point in time.
+    pub(super) async fn find_expired(
+        &self,
+        retention: Duration,
+        limit: i64,
+    ) -> Result<(Vec<Record>, i64)> {
+        let cutoff = self.database.now().await? - millis(retention);
+        let scan = self.scan_state(FINISHED).and_time("<", cutoff);
+        let sql = scan.select("id", limit);
+        let expired = self.fetch("finding expired rows", &sql, NO_PARAMS).await?;
+        Ok((expired, cutoff))
+    }
+
     /// Deletes a batch of finished rows whose retention is over. Returns `true` if it was full.
-    pub(super) async fn expire(&self) -> Result<bool> {
-        let Retention::For(retention) = self.database.retention(&self.name).await? else {
-            return Ok(false);
-        };
-        let (operation, cutoff) = (
-            "deleting expired rows",
-            self.database.now().await? - millis(retention),
-        );
-        let sql = self
-            .scan_state(FINISHED)
-            .and_time("<", cutoff)
-            .select("id", BATCH_SIZE);
-        let expired = self.fetch(operation, &sql, NO_PARAMS).await?;
+    pub(super) async fn expire(&self, retention: Duration) -> Result<bool> {
+        let operation = "deleting expired rows";
+        let (expired, cutoff) = self.find_expired(retention, BATCH_SIZE).await?;
         if expired.is_empty() || self.is_backfilling().await? {
             return Ok(false);
         }

@@ -1,6 +1,7 @@
 use bson::{Bson, Document, doc};
 
 use super::*;
+use crate::routing::component::Component;
 
 const POTS: &str = "tea_pots_outbox";
 
@@ -68,7 +69,7 @@ fn declaration_beats_selector_until_it_is_removed() {
     let selector = discovered("*", 10, Bson::Null);
     let documents = [selector.clone(), declared(&["boiled"])];
     assert_eq!(labels(&documents, POTS), ["boiled"]);
-    let pots = Component::from_outbox("tea", POTS, None).unwrap();
+    let pots = Component::discovered("tea.pots", POTS).unwrap();
     let local = Routes {
         list: pots.sink_routes(&"hook".into(), &["*".into()]),
         ..Routes::default()

@@ -114,6 +114,13 @@ CREATE OR REPLACE TRIGGER {table}_number BEFORE INSERT ON {schema}"{table}" FOR 
     WHEN (NEW.msg_key IS NOT NULL AND NEW.not_before IS NULL)
     EXECUTE FUNCTION {schema}toa_outbox_number_{table}();
 
+-- section: manifest
+-- The outbox's name, retention and format version.
+INSERT INTO {schema}outbox_meta AS stored (kind, name, body)
+VALUES ('registry', '{record}', ('{defaults}'::jsonb || '{overrides}')::text)
+ON CONFLICT (kind, name) DO UPDATE
+SET body = (excluded.body::jsonb || stored.body::jsonb || '{overrides}')::text;
+
 -- section: inbox
 CREATE TABLE IF NOT EXISTS {schema}"{table}" (
     message_key varchar(768) COLLATE "C" PRIMARY KEY,

@@ -96,6 +96,13 @@ WHEN NEW.msg_key IS NOT NULL AND NEW.not_before IS NULL BEGIN
     WHERE id = NEW.id;
 END;
 
+-- section: manifest
+-- The outbox's name, retention and format version.
+INSERT INTO outbox_meta (kind, name, body)
+VALUES ('registry', '{record}', json_patch('{defaults}', '{overrides}'))
+ON CONFLICT (kind, name) DO UPDATE
+SET body = json_patch(json_patch(excluded.body, body), '{overrides}');
+
 -- section: inbox
 CREATE TABLE IF NOT EXISTS "{table}" (
     message_key text PRIMARY KEY,

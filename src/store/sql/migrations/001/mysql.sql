@@ -88,6 +88,13 @@ CREATE TRIGGER {schema}{table}_number BEFORE INSERT ON {schema}`{table}` FOR EAC
 DROP TRIGGER {schema}{table}_guard;
 UNLOCK TABLES;
 
+-- section: manifest
+-- The outbox's name, retention and format version.
+INSERT INTO {schema}outbox_meta (kind, name, body)
+VALUES ('registry', '{record}', json_merge_patch('{defaults}', '{overrides}'))
+ON DUPLICATE KEY UPDATE
+body = json_merge_patch('{defaults}', body, '{overrides}');
+
 -- section: inbox
 CREATE TABLE IF NOT EXISTS {schema}`{table}` (
     message_key varchar(768) PRIMARY KEY,

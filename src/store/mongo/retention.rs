@@ -1,0 +1,90 @@
+//! Applies an outbox's retention through a TTL index.
+
+use std::time::Duration;
+
+use bson::doc;
+use mongodb::error::Error as DriverError;
+
+use super::{
+    MongoStore,
+    migrate::{INDEX_NOT_FOUND, TTL_INDEX, ttl_index},
+    schema_check::{self, SchemaDrift},
+};
+use crate::{
+    error::{Result, UNAUTHORIZED, code},
+    model::retention::Retention,
+    store::{History, Store},
+};
+
+/// A MongoDB error code.
+const INDEX_OPTIONS_CONFLICT: i32 = 85;
+
+/// Limits the search for a finished row, which no index supports.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl MongoStore {
+    pub(super) async fn read_history(&self) -> Result<History> {
+        let indexes = match self.indexes().await {
+            Err(error) if code(&error) == Some(UNAUTHORIZED) => Vec::new(),
+            result => result.map_err(|error| self.error("listing indexes", error))?,
+        };
+        let expiries = schema_check::ttl_indexes(&indexes).map(|(_, expiry)| expiry);
+        if let Some(retention) = expiries.min().map(Retention::For)
+            && retention.is_valid()
+        {
+            return Ok(History::Expiring(retention));
+        }
+        let query = self.rows.find_one(doc! { "published": true });
+        let query = query.projection(doc! { "_id": 1 }).max_time(SCAN_TIMEOUT);
+        match query
+            .await
+            .map_err(|error| self.error("looking for finished rows", error))
+        {
+            Ok(None) => Ok(History::None),
+            Err(error) if !error.is_timeout() => Err(error),
+            Ok(Some(_)) | Err(_) => Ok(History::Retained),
+        }
+    }
+
+    pub(super) async fn update_ttl_index(&self, retention: Retention) -> Result<()> {
+        let result = match self.try_update_ttl_index(retention).await {
+            // Another process concurrently created the index with a different retention.
+            Err(error) if code(&error) == Some(INDEX_OPTIONS_CONFLICT) => {
+                self.try_update_ttl_index(retention).await
+            }
+            result => result,
+        };
+        result.map_err(|error| self.error("updating the TTL index", error))
+    }
+
+    async fn try_update_ttl_index(&self, retention: Retention) -> Result<(), DriverError> {
+        for drift in schema_check::ttl_drift(&self.indexes().await?, Some(retention)) {
+            let SchemaDrift::Retention { actual, expected } = drift else {
+                let remedy = drift.remedy(self.collection());
+                tracing::warn!(collection = self.name(), "{drift}; {remedy}");
+                continue;
+            };
+            match (actual, expected) {
+                (_, Retention::Forever) => self.drop_ttl_index().await?,
+                (Retention::Forever, Retention::For(expiry)) => {
+                    self.create_indexes(vec![ttl_index(expiry)]).await?;
+                }
+                (Retention::For(_), Retention::For(expiry)) => {
+                    let seconds = i64::try_from(expiry.as_secs()).unwrap_or(i64::MAX);
+                    let index = doc! { "name": TTL_INDEX, "expireAfterSeconds": seconds };
+                    let command = doc! { "collMod": self.rows.name(), "index": index };
+                    self.database.run_command(command).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn drop_ttl_index(&self) -> Result<(), DriverError> {
+        match self.rows.drop_index(TTL_INDEX).await {
+            // Another instance dropped it first.
+            Err(error) if code(&error) == Some(INDEX_NOT_FOUND) => Ok(()),
+            result => result,
+        }
+    }
+}

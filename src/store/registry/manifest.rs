@@ -1,0 +1,463 @@
+//! The manifest of an outbox: its component name, retention and format version.
+//!
+//! It is part of the outbox's [record](super::records). `init`, its printed DDL or the first relay
+//! writes it, and running relays [restore](super::recovery) it.
+
+use bson::Document;
+use serde::{Deserialize, Deserializer, de};
+
+use super::{
+    Registry, RegistrySnapshot,
+    edit::{EditResult, get_number, set_default},
+    outbox_id,
+    outboxes::add_names,
+};
+use crate::{
+    error::{Error, Result},
+    model::{retention::Retention, settings::Settings},
+    routing::component::Component,
+    store::{DEFAULT_RETENTION, History, Store, discover::Contents, migration::LATEST},
+};
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Manifest {
+    /// The component name. Printed DDL leaves it to the first relay, unless one was chosen.
+    pub(crate) name: Option<String>,
+    /// Whether finished rows may expire. They may be someone's history until then.
+    adopted: bool,
+    /// `None` stands for the default, so that restoring a chosen retention can replace it.
+    #[serde(deserialize_with = "parse_retention")]
+    retention: Option<Retention>,
+    /// The last migration that was applied, or 0 if there is no manifest.
+    pub(crate) version: i64,
+    /// A release whose latest format is older must leave the outbox alone.
+    min_version: i64,
+}
+
+impl Manifest {
+    /// Returns `None` if the outbox is not adopted, in which case no row may be deleted.
+    pub(crate) fn retention(&self) -> Option<Retention> {
+        self.adopted
+            .then(|| self.retention.unwrap_or(DEFAULT_RETENTION))
+    }
+
+    /// Reads only the versions of a record whose other fields may have changed their meaning.
+    pub(super) fn parse_newer(record: &Document) -> Option<Self> {
+        let min_version = get_number(record, "minVersion").filter(|it| *it > LATEST.version)?;
+        Some(Self {
+            version: get_number(record, "version").unwrap_or(min_version),
+            min_version,
+            ..Self::default()
+        })
+    }
+
+    pub(super) fn is_too_new(&self) -> bool {
+        self.min_version > LATEST.version
+    }
+
+    /// Returns `true` if `new` lacks something that no command removes. A renamed outbox has its
+    /// former name among the `aliases`.
+    pub(super) fn is_lost_in(&self, new: &Self, aliases: &[String]) -> bool {
+        self.is_name_lost(new.name.as_deref(), aliases)
+            || (self.adopted && !new.adopted)
+            || (self.retention.is_some() && new.retention.is_none())
+            || (self.version != 0 && new.version == 0)
+    }
+
+    fn is_name_lost(&self, new: Option<&str>, aliases: &[String]) -> bool {
+        self.name.as_ref().is_some_and(|old| match new {
+            Some(new) => new != old && !aliases.contains(old),
+            None => true,
+        })
+    }
+
+    /// Writes back what `record` [has lost](Self::is_lost_in). `aliases` are its component names.
+    pub(super) fn restore(&self, record: &mut Document, aliases: &[String]) -> EditResult {
+        if let Some(name) = &self.name
+            && self.is_name_lost(record.get_str("name").ok(), aliases)
+        {
+            rename(record, name)?;
+        }
+        if self.adopted {
+            record.insert("adopted", true);
+        }
+        if let Some(retention) = self.retention {
+            set_default(record, "retention", retention.to_string());
+        }
+        if self.version != 0 {
+            set_default(record, "version", self.version);
+            set_default(record, "minVersion", self.min_version);
+        }
+        Ok(())
+    }
+}
+
+fn parse_retention<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Retention>, D::Error> {
+    let text = Option::<String>::deserialize(input)?;
+    let retention = text.map(|text| text.parse().map_err(de::Error::custom));
+    retention.transpose()
+}
+
+/// Sets the name. The former one becomes an alias, so that registered patterns go on matching.
+fn rename(record: &mut Document, name: &str) -> EditResult {
+    match record
+        .insert("name", name)
+        .as_ref()
+        .and_then(|it| it.as_str())
+    {
+        Some(former) if former != name => add_names(record, "components", &[former]),
+        _ => Ok(()),
+    }
+}
+
+/// Who writes a manifest.
+#[derive(Clone, Copy)]
+pub(crate) enum Author<'a> {
+    /// A relay that discovered the outbox.
+    #[cfg_attr(not(any(test, feature = "sidecar")), expect(dead_code))]
+    Discovery,
+    /// A relay or a writer that declares the outbox as this component.
+    Declaration(&'a str),
+    /// The `init` command.
+    Init {
+        /// Replaces the stored name.
+        name: Option<&'a str>,
+        /// `false` if the operator did not select the outbox, so `init` merely discovered it.
+        adopts: bool,
+    },
+}
+
+/// An update of a manifest, and the facts that it is based on.
+struct Update<'a> {
+    author: Author<'a>,
+    /// The author's retention setting.
+    retention: Option<Retention>,
+    derived_name: Option<String>,
+    /// `None` if the outbox had a manifest, so that its rows were not looked at.
+    history: Option<History>,
+    /// `false` if no sink can have rows outstanding under the derived name.
+    is_in_use: bool,
+}
+
+impl Update<'_> {
+    fn apply(&self, record: &mut Document) -> EditResult {
+        self.apply_name(record)?;
+        self.apply_retention(record);
+        let is_migrated = matches!(self.author, Author::Init { .. });
+        let version = get_number(record, "version");
+        if version.is_none_or(|version| is_migrated && version < LATEST.version) {
+            record.insert("version", LATEST.version);
+            record.insert("minVersion", LATEST.min_version);
+        }
+        Ok(())
+    }
+
+    fn apply_name(&self, record: &mut Document) -> EditResult {
+        let is_named = record.get_str("name").is_ok();
+        let chosen = match self.author {
+            Author::Discovery => None,
+            Author::Declaration(name) => {
+                add_names(record, "components", &[name])?;
+                (!is_named).then_some(name)
+            }
+            Author::Init { name, .. } => name,
+        };
+        if let Some(derived) = &self.derived_name
+            && (chosen.is_none() || self.is_in_use)
+        {
+            set_default(record, "name", derived);
+        }
+        chosen.map_or(Ok(()), |name| rename(record, name))
+    }
+
+    fn apply_retention(&self, record: &mut Document) {
+        let history = self.history.filter(|_| !record.contains_key("version"));
+        if let Some(History::Expiring(retention)) = history {
+            record.insert("retention", retention.to_string());
+        }
+        let is_adopted = match self.author {
+            Author::Discovery => false,
+            Author::Declaration(_) => self.retention.is_some(),
+            Author::Init { adopts, .. } => adopts,
+        };
+        if is_adopted || history.is_some_and(|it| it != History::Retained) {
+            record.insert("adopted", true);
+        }
+        if let (Some(retention), Ok(true)) = (self.retention, record.get_bool("adopted")) {
+            record.insert("retention", retention.to_string());
+        }
+    }
+}
+
+impl RegistrySnapshot {
+    pub(crate) fn manifest(&self, collection: &str) -> Option<&Manifest> {
+        let manifest = &self.outbox(collection)?.manifest;
+        (manifest.version != 0).then_some(manifest)
+    }
+
+    /// Returns the retention of an outbox, or `None` if no row may be deleted.
+    pub(crate) fn retention(&self, collection: &str) -> Option<Retention> {
+        self.manifest(collection)?.retention()
+    }
+
+    /// Returns the name that the discovery rule gives `collection` in this database.
+    pub(crate) fn derived_name(&self, collection: &str) -> Option<String> {
+        self.naming.derive(collection)
+    }
+
+    /// Returns the component that discovery sees in `collection`, under its stored name if it has
+    /// one. Returns `None` if it is not named like an outbox.
+    pub(crate) fn component(&self, collection: &str) -> Option<Component> {
+        let derived = self.derived_name(collection)?;
+        let stored = self.manifest(collection).and_then(|it| it.name.as_ref());
+        Component::discovered(stored.unwrap_or(&derived), collection)
+    }
+
+    /// Explains why only a newer release can use `collection`, if that is so.
+    pub(crate) fn newer_format(&self, collection: &str) -> Option<String> {
+        if let Some(manifest) = self.manifest(collection).filter(|it| it.is_too_new()) {
+            return Some(format!(
+                "it has format version {}, and this release supports only version {}",
+                manifest.version, LATEST.version
+            ));
+        }
+        let (id, setting) = self.unknown.iter().find(|(id, _)| id.covers(collection))?;
+        Some(format!(
+            "its sink {} is registered with {setting}, which this release does not know",
+            id.sink
+        ))
+    }
+
+    /// Fails if only a newer release can use `collection`. Call this before changing anything.
+    pub(crate) fn check_format(&self, collection: &str) -> Result<()> {
+        self.newer_format(collection).map_or(Ok(()), |cause| {
+            let problem = format!("cannot use {collection}: {cause}; upgrade toa-outbox");
+            Err(Error::unsupported(&self.database, problem))
+        })
+    }
+}
+
+impl Registry {
+    /// Reads the registry. One that does not exist yet, or that the user may not read, counts as
+    /// empty. Relays must use [`load`](Self::load).
+    pub(crate) async fn load_optional(&self) -> Result<RegistrySnapshot> {
+        match self.load().await {
+            Err(error) if error.is_unauthorized() || error.is_missing_table() => {
+                self.empty_snapshot().await
+            }
+            result => result,
+        }
+    }
+
+    /// Points a declared `component` at its outbox, unless it names one itself.
+    ///
+    /// That is the outbox with the component's name in its manifest, or else an existing one that
+    /// discovery would give that name, or else the default one, which may not exist yet.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Component`] if several outboxes have the name.
+    pub(crate) async fn locate(
+        &self,
+        component: Component,
+        snapshot: &RegistrySnapshot,
+    ) -> Result<Component> {
+        if component.names_outbox() {
+            return Ok(component);
+        }
+        let (id, default) = (component.id(), component.outbox_collection());
+        let outboxes = || snapshot.outboxes.iter();
+        let named = outboxes().filter(|(_, it)| it.manifest.name.as_ref() == Some(&id));
+        let mut found: Vec<&str> = named.map(|(name, _)| name.as_str()).collect();
+        if found.is_empty() {
+            let aliased = outboxes().filter(|(_, it)| it.components.contains(&id));
+            found.extend(aliased.map(|(name, _)| name.as_str()));
+        }
+        match found[..] {
+            [] => {}
+            _ if found.contains(&&*default) => return Ok(component),
+            [collection] => return Ok(component.outbox(collection)),
+            _ => {
+                let problem = format!(
+                    "several outboxes have this name ({}); choose one with `outbox`",
+                    found.join(", ")
+                );
+                let component = id;
+                return Err(Error::Component { component, problem });
+            }
+        }
+        let is_unnamed = |name: &String| snapshot.manifest(name).is_none_or(|it| it.name.is_none());
+        if let Some(other) = snapshot.naming.unprefixed_outbox(&id).filter(is_unnamed)
+            && self.exists(&other, snapshot).await?
+            && !self.exists(&default, snapshot).await?
+        {
+            return Ok(component.outbox(other));
+        }
+        Ok(component)
+    }
+
+    /// Returns `true` if `collection` is known to be an outbox.
+    async fn exists(&self, collection: &str, snapshot: &RegistrySnapshot) -> Result<bool> {
+        if snapshot.outbox(collection).is_some() {
+            return Ok(true);
+        }
+        match self.database.sample_contents(collection).await {
+            Err(error) if error.is_unauthorized() => Ok(false),
+            result => Ok(matches!(result?, Contents::Rows | Contents::Incomplete(_))),
+        }
+    }
+
+    /// Writes the manifest of an outbox that a relay is about to serve, and applies its retention.
+    /// The outbox must have its schema.
+    pub(crate) async fn attach(
+        &self,
+        store: &dyn Store,
+        snapshot: &RegistrySnapshot,
+        author: Author<'_>,
+        settings: &Settings,
+    ) -> Result<Manifest> {
+        let written = self.write_manifest(store, snapshot, author, settings.retention);
+        let (manifest, collection) = (written.await?, store.collection());
+        if let (Some(name), Some(derived)) = (&manifest.name, snapshot.derived_name(collection))
+            && matches!(author, Author::Discovery)
+            && *name != derived
+        {
+            tracing::info!(collection, name, derived, "using the stored component name");
+        }
+        match manifest.retention() {
+            None => tracing::warn!(
+                collection,
+                "the outbox had finished rows but no manifest, so none of its rows expire; to \
+                 adopt it, run `toa-outbox init {collection} --retention DURATION`"
+            ),
+            Some(retention) if settings.auto_migrate => {
+                match store.set_retention(retention).await {
+                    Err(error) if error.is_unauthorized() => tracing::warn!(
+                        collection,
+                        %error,
+                        "not authorized to apply the retention; ask an administrator to run \
+                         `toa-outbox init {collection}`"
+                    ),
+                    result => result?,
+                }
+            }
+            Some(_) => {}
+        }
+        Ok(manifest)
+    }
+
+    /// Creates or updates a manifest, and returns it. `retention` is the author's setting.
+    pub(crate) async fn write_manifest(
+        &self,
+        store: &dyn Store,
+        snapshot: &RegistrySnapshot,
+        author: Author<'_>,
+        retention: Option<Retention>,
+    ) -> Result<Manifest> {
+        let collection = store.collection();
+        let history = match snapshot.manifest(collection) {
+            Some(_) => None,
+            None => Some(store.history().await?),
+        };
+        let update = Update {
+            author,
+            retention,
+            derived_name: snapshot.derived_name(collection),
+            history,
+            is_in_use: !matches!(author, Author::Init { .. }) || store.has_rows().await?,
+        };
+        let (operation, id) = ("writing the manifest of an outbox", outbox_id(collection));
+        let written = self.upsert(operation, &id, |record, _| {
+            if Manifest::parse_newer(record).is_none() {
+                update.apply(record)?;
+            }
+            Ok(record.clone())
+        });
+        let mut current = self.empty_snapshot().await?;
+        let result = current.insert(written.await?);
+        result.map_err(|error| self.damaged(operation, &id, error))?;
+        current.check_format(collection)?;
+        Ok(current.manifest(collection).cloned().unwrap_or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bson::doc;
+
+    use super::*;
+
+    const HOUR: Retention = Retention::For(Duration::from_secs(3600));
+    const INIT: Author<'_> = Author::Init {
+        name: None,
+        adopts: true,
+    };
+
+    fn update(author: Author<'_>, retention: Option<Retention>, history: History) -> Update<'_> {
+        Update {
+            author,
+            retention,
+            derived_name: Some("tea.pots".into()),
+            history: Some(history),
+            is_in_use: true,
+        }
+    }
+
+    fn written(updates: &[Update<'_>]) -> Document {
+        let mut record = doc! {};
+        for update in updates {
+            update.apply(&mut record).unwrap();
+        }
+        record
+    }
+
+    fn parse(record: &Document) -> Manifest {
+        bson::deserialize_from_document(record.clone()).unwrap()
+    }
+
+    #[test]
+    fn history_expires_only_once_adopted() {
+        let retention = |updates: &[Update<'_>]| parse(&written(updates)).retention();
+        let discovered = |history| update(Author::Discovery, Some(HOUR), history);
+        let declared = |setting| update(Author::Declaration("a.b"), setting, History::Retained);
+        assert_eq!(retention(&[discovered(History::None)]), Some(HOUR));
+        assert_eq!(retention(&[discovered(History::Retained)]), None);
+        assert_eq!(retention(&[declared(None)]), None);
+        assert_eq!(retention(&[declared(Some(HOUR))]), Some(HOUR));
+        let emptied = [discovered(History::Retained), discovered(History::None)];
+        assert_eq!(retention(&emptied), None);
+        let adopted = [declared(None), update(INIT, None, History::Retained)];
+        assert_eq!(retention(&adopted), Some(DEFAULT_RETENTION));
+        let indexed = update(INIT, None, History::Expiring(HOUR));
+        assert_eq!(retention(&[indexed]), Some(HOUR));
+    }
+
+    #[test]
+    fn only_init_replaces_a_name() {
+        let by = |author| update(author, None, History::None);
+        let record = written(&[by(Author::Discovery), by(Author::Declaration("a.b"))]);
+        assert_eq!(parse(&record).name.unwrap(), "tea.pots");
+        let (name, adopts) = (Some("a.b"), true);
+        let record = written(&[by(Author::Discovery), by(Author::Init { name, adopts })]);
+        assert_eq!(parse(&record).name.unwrap(), "a.b");
+        assert_eq!(
+            record.get_array("components").unwrap(),
+            &["tea.pots".into()]
+        );
+    }
+
+    #[test]
+    fn restore_replaces_defaults_that_were_written_meanwhile() {
+        let chosen = update(Author::Declaration("a.b"), Some(HOUR), History::None);
+        let (old, mut record) = (
+            parse(&written(&[chosen])),
+            written(&[update(INIT, None, History::Retained)]),
+        );
+        assert!(old.is_lost_in(&parse(&record), &[]));
+        old.restore(&mut record, &[]).unwrap();
+        assert_eq!(parse(&record), old);
+    }
+}

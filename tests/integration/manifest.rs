@@ -1,0 +1,6 @@
+//! An outbox keeps its name, retention and format version through restores, copies and upgrades.
+
+mod fixture;
+mod formats;
+mod names;
+mod retention;

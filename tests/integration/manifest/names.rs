@@ -1,0 +1,154 @@
+//! An outbox's name is derived once, and then stored.
+
+use test_support::{TIMEOUT, eventually, store_test};
+use toa_outbox::{Component, Event, Outbox, Settings, SqlOutbox};
+
+use super::fixture::{Fixture, OUTBOX, Store};
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn name_survives_a_restore_under_another_name() {
+    let mut fixture = Fixture::new().await;
+    let event = format!("{}.orders.placed", fixture.name);
+    fixture.add_sink("placed", &format!("events = ['{event}']"));
+    let ids = fixture.insert(OUTBOX, 40).await;
+
+    fixture.restore_elsewhere().await;
+    let sidecar = fixture.start();
+    for sink in ["placed", "all"] {
+        assert_eq!(fixture.wait_received(sink, &ids).await, [&*event]);
+    }
+    sidecar
+        .wait_for_log("using the stored component name")
+        .await;
+}
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn rename_keeps_registered_patterns_matching() {
+    let mut fixture = Fixture::new().await;
+    let former = format!("{}.orders.placed", fixture.name);
+    fixture.add_sink("former", &format!("events = ['{former}']"));
+    fixture.add_sink("new", "events = ['shop.sales.*']");
+    fixture.run(&["init", OUTBOX, "--name", "shop.sales"]).await;
+    // Without the option, `init` keeps the name.
+    fixture
+        .run(&["init", OUTBOX])
+        .await
+        .line("its name is shop.sales");
+
+    let (ids, _sidecar) = (fixture.insert(OUTBOX, 1).await, fixture.start());
+    for (sink, name) in [
+        ("all", "shop.sales.placed"),
+        ("new", "shop.sales.placed"),
+        ("former", &former),
+    ] {
+        assert_eq!(fixture.wait_received(sink, &ids).await, [name]);
+    }
+}
+
+#[store_test(sqlite)]
+#[tokio::test]
+async fn invalid_name_changes_nothing() {
+    let fixture = Fixture::empty().await;
+    for name in ["orders", "shop.", "shop.*", "a b.c", "a.b'"] {
+        fixture
+            .try_run(&["init", "--name", name])
+            .await
+            .assert_code(2);
+    }
+    let two = ["init", "a_outbox", "b_outbox", "--name", "shop.orders"];
+    fixture.try_run(&two).await.assert_code(2);
+    assert!(fixture.collections().await.is_empty());
+}
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn declared_component_finds_its_outbox() {
+    let mut fixture = Fixture::empty().await;
+    fixture
+        .run(&["init", "sales_outbox", "--name", "shop.sales"])
+        .await;
+    // This one has no stored name, so only the discovery rule finds it.
+    if let Store::Sql(database) = &fixture.store {
+        database
+            .execute(&fixture.run(&["init", OUTBOX, "--print"]).await.stdout)
+            .await;
+    }
+    let derived = format!("{}.orders", fixture.name);
+    let mut expected = Vec::new();
+    for (outbox, component) in [("sales_outbox", "shop.sales"), (OUTBOX, &derived)] {
+        expected.push((
+            fixture.insert(outbox, 2).await,
+            format!("{component}.placed"),
+        ));
+        fixture.declare(component);
+    }
+
+    let _sidecar = fixture.start();
+    for (ids, name) in expected {
+        assert_eq!(fixture.wait_received("all", &ids).await, [name]);
+    }
+    fixture.run(&["init"]).await;
+    let mut outboxes = fixture.collections().await;
+    outboxes.retain(|name| name.ends_with("_outbox"));
+    assert_eq!(Vec::from_iter(outboxes), [OUTBOX, "sales_outbox"]);
+    let listed = [
+        "list",
+        "--json",
+        "--component",
+        "shop.sales",
+        "--state",
+        "delivered",
+    ];
+    eventually(TIMEOUT, "commands find the outbox", async || {
+        fixture.run(&listed).await.json().len() == 2
+    })
+    .await;
+}
+
+#[store_test(mongodb, sqlite)]
+#[tokio::test]
+async fn library_finds_its_outbox() {
+    let fixture = Fixture::empty().await;
+    fixture.run(&["init", OUTBOX, "--name", "shop.sales"]).await;
+    let (component, event) = (Component::new("shop", "sales"), Event::named("placed", 1));
+    match &fixture.store {
+        Store::Mongo(database) => {
+            let builder = Outbox::builder(database, component, Settings::default());
+            let builder = builder.consume("billing", "shop.sales.*", async |_| Ok(()));
+            let outbox = builder.open().await.unwrap();
+            let emit = outbox.transaction(async |tx| tx.emit(event.clone()).await);
+            emit.await.unwrap();
+        }
+        Store::Sql(_) => {
+            let pool = sqlx::SqlitePool::connect(&fixture.url).await.unwrap();
+            let outbox = SqlOutbox::writer(&pool, component, Settings::default());
+            let (outbox, mut tx) = (outbox.await.unwrap(), pool.begin().await.unwrap());
+            outbox.emit(&mut tx, event).await.unwrap();
+            tx.commit().await.unwrap();
+        }
+    }
+    assert_eq!(fixture.rows(OUTBOX).await.len(), 1);
+}
+
+#[store_test(postgres)]
+#[tokio::test]
+async fn schemas_have_different_default_names() {
+    let mut fixture = Fixture::empty().await;
+    fixture
+        .sql()
+        .execute("CREATE SCHEMA eu; CREATE SCHEMA us")
+        .await;
+    let url = fixture.url.clone();
+    // The second schema is not configured, but it is the connection's current one.
+    for (schema, option) in [("eu", "schema=eu"), ("us", "options=-csearch_path%3Dus")] {
+        let separator = if url.contains('?') { '&' } else { '?' };
+        fixture.url = format!("{url}{separator}{option}");
+        fixture.run(&["init"]).await;
+        let ids = fixture.insert(&format!("{schema}.outbox"), 1).await;
+        let _sidecar = fixture.start();
+        let expected = format!("{schema}.outbox.placed");
+        assert_eq!(fixture.wait_received("all", &ids).await, [expected]);
+    }
+}
