@@ -28,6 +28,8 @@ nav:
   - Scaling: scaling.md
   - Sharded clusters: sharding.md
   - Operations: operations.md
+  - Backup and restore: backup.md
+  - Upgrading: upgrading.md
   - Console: console.md
   - Toa compatibility: toa.md
   - Performance: performance.md
