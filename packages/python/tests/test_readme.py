@@ -1,6 +1,7 @@
 """Runs the README's service and consumer against the sidecar, replacing only addresses and names."""
 
 import re
+import shlex
 import subprocess
 import sys
 import time
@@ -9,7 +10,7 @@ from pathlib import Path
 
 from pymongo import MongoClient
 
-from support import AMQP, BINARY, database_uri, run_command, start_sidecar, unique_name
+from support import AMQP, BINARY, database_uri, run_command, sidecar_env, start_sidecar, unique_name, wait_for
 
 try:
     import pika
@@ -26,6 +27,13 @@ SERVICE, CONSUMER = [
 ]
 
 
+def delete_from_broker(exchange, queue):
+    with pika.BlockingConnection(pika.URLParameters(AMQP)) as connection:
+        channel = connection.channel()
+        channel.queue_delete(queue)
+        channel.exchange_delete(exchange)
+
+
 class Readme(unittest.TestCase):
     def test_docs_contain_readme_snippets(self):
         for page, snippet in (
@@ -35,6 +43,39 @@ class Readme(unittest.TestCase):
             ("docs/consuming.md", CONSUMER),
         ):
             self.assertTrue(snippet in (ROOT / page).read_text("utf-8"), f"{page} differs from the package README")
+
+    @unittest.skipUnless(pika and AMQP and BINARY, "pika, RabbitMQ or toa-outbox is missing")
+    def test_following_the_main_readme_in_order_bills_every_order(self):
+        name = unique_name()
+        uri = database_uri(name)
+        client = MongoClient(uri)
+        db = client[name]
+        self.addCleanup(client.close)
+        self.addCleanup(client.drop_database, name)
+        self.addCleanup(delete_from_broker, exchange=f"{name}.orders.placed", queue=name)
+
+        def start(*command):
+            process = subprocess.Popen(command, env=sidecar_env(name))
+            self.addCleanup(process.wait)
+            self.addCleanup(process.kill)
+            return process
+
+        for language, block in re.findall(r"```(\S+)\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.DOTALL):
+            if "mongodb://" not in block:
+                continue
+            block = re.sub("mongodb:[^\"']+", uri, block).replace("amqp://localhost", AMQP)
+            block = block.replace("shop.", f"{name}.").replace('"billing"', f'"{name}"')
+            if language == "python":
+                process = start(sys.executable, "-W", "ignore::DeprecationWarning", "-c", block)
+                if "outbox.emit" in block:
+                    self.assertEqual(process.wait(30), 0)
+            elif language == "sh":
+                start(*shlex.split(block))
+                # A reader is slower than the relay.
+                untried = {"published": False, "deliveries": None}
+                wait_for(lambda: db.orders_outbox.count_documents(untried) == 0, "the first attempt")
+        self.assertEqual(db.orders.count_documents({}), 1)
+        wait_for(lambda: db.bills.count_documents({}) == 1, "the bill")
 
     @unittest.skipUnless(pika and AMQP and BINARY, "pika, RabbitMQ or toa-outbox is missing")
     def test_order_is_billed_once_when_event_is_delivered_twice(self):
