@@ -301,6 +301,13 @@ impl Error {
         })
     }
 
+    /// Returns `true` if an update would make a MongoDB document exceed the size limit.
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn is_too_large(&self) -> bool {
+        let code = self.mongo_source().and_then(write_code);
+        code.is_some_and(|code| code != VALIDATION_FAILURE && BAD_DOCUMENT_CODES.contains(&code))
+    }
+
     pub(crate) fn is_duplicate(&self) -> bool {
         self.mongo_source()
             .is_some_and(|source| write_code(source).or(code(source)) == Some(DUPLICATE_KEY))
@@ -379,8 +386,10 @@ pub(crate) const MAX_TIME_EXPIRED: i32 = 50;
 /// `InvalidResumeToken`, `FailedToParse`, two resume token decoding errors, `BSONObjectTooLarge`.
 const HISTORY_LOST_CODES: [i32; 8] = [286, 326, 280, 260, 9, 40649, 50811, 10334];
 
+const VALIDATION_FAILURE: i32 = 121;
+
 /// `DocumentValidationFailure`, and three codes for an oversized document.
-const BAD_DOCUMENT_CODES: [i32; 4] = [121, 10334, 17419, 17420];
+const BAD_DOCUMENT_CODES: [i32; 4] = [VALIDATION_FAILURE, 10334, 17419, 17420];
 
 /// `BadValue`, `FailedToParse`, `TypeMismatch`, `PathNotViable`, `ConflictingUpdateOperators`,
 /// `DollarPrefixedFieldName`, `ImmutableField`, `DuplicateKey`.

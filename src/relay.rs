@@ -145,7 +145,7 @@ impl Relay {
             stats,
         } = workers;
         // Delivery can start before the registry maintainer's first refresh completes.
-        registry::apply_pauses(&workers, &registry.snapshot());
+        registry::update_drivers(&workers, &registry.snapshot());
         let dispatchers = Dispatchers {
             workers: workers.into(),
             ..Dispatchers::default()

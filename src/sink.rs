@@ -40,7 +40,7 @@ pub(crate) use handler::{Consumer, Handler};
 /// | Result | Effect |
 /// | --- | --- |
 /// | [`Delivered`](Outcome::Delivered) | The message is complete. |
-/// | [`Unroutable`](Outcome::Unroutable) | The message is recorded as skipped. |
+/// | [`Unroutable`](Outcome::Unroutable) | The message is skipped, unless it is mandatory. |
 /// | [`Retry`](Outcome::Retry) | Counts an attempt. See [`RetryPolicy`](crate::RetryPolicy). |
 /// | [`Reject`](Outcome::Reject) | The message is dead-lettered. |
 /// | [`Throttled`](Outcome::Throttled) | Delays the message without counting an attempt. |
@@ -168,7 +168,7 @@ pub enum Outcome {
     /// The destination acknowledged the message, or already had it.
     Delivered,
     /// The destination accepted the message but has no recipient for it. The delivery is recorded
-    /// as skipped and is not retried.
+    /// as skipped. With [`mandatory`](crate::SinkOptions::mandatory), it is retried instead.
     Unroutable,
     /// The message failed for the given reason and should be retried.
     Retry(String),

@@ -110,6 +110,12 @@ pub(crate) trait Store: Send + Sync {
     /// Decodes a row that this store returned, and verifies its digest.
     fn decode(&self, raw: &RawDocument) -> Result<(Row, RemainingRoutes), Malformed>;
 
+    /// Returns `true` if a row is so large that its delivery state may not fit.
+    #[cfg(feature = "sidecar")]
+    fn is_full(&self, _raw: &RawDocument) -> bool {
+        false
+    }
+
     /// Returns `true` if the outbox exists and has a row in any state.
     async fn has_rows(&self) -> Result<bool>;
 
@@ -218,6 +224,15 @@ pub(crate) trait Store: Send + Sync {
 
     /// Counts the dead letters of `sink` in up to `max` rows.
     async fn count_dead(&self, sink: &str, max: u64) -> Result<u64>;
+
+    /// Counts the rows that `sink` skipped as unroutable in each of `partitions`, up to `max` rows
+    /// in total. Leaves out the partitions that have none.
+    async fn count_unroutable(
+        &self,
+        sink: &str,
+        partitions: &[&str],
+        max: u64,
+    ) -> Result<Vec<(String, u64)>>;
 
     /// Measures unpublished and dead-lettered rows in the unit of `limit`, stopping at the limit.
     async fn backlog_size(&self, limit: BacklogLimit) -> Result<u64>;

@@ -20,10 +20,15 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::{route::RouteId, settings::mask_uris, sink::Order, transition::Transition},
+    model::{
+        route::RouteId,
+        settings::mask_uris,
+        sink::Order,
+        transition::{SkipCause, Transition},
+    },
     routing::routes::Routes,
     store::{
-        DatabaseRef, DeadDelivery, RegisteredRoutes, StoreRef,
+        DatabaseRef, DeadDelivery, StoreRef,
         inspect::{Filter, RouteState, RowMatch, RowSummary, StateFilter, id_candidates},
         members::snapshot::MembershipSnapshot,
         registry::{Registry, RegistrySnapshot},
@@ -51,8 +56,10 @@ enum Step {
     Unskip,
     /// Retry an outstanding delivery now.
     ClearBackoff,
-    /// Discard an outstanding delivery to an ordered sink.
-    Unblock(RegisteredRoutes),
+    DiscardOutstanding,
+    DiscardUnroutable,
+    /// Discard all unfinished deliveries in one update. Every step of the row is of this kind.
+    DiscardRow,
     Skip(SkipReason),
 }
 
@@ -65,8 +72,12 @@ pub(crate) enum SkipReason {
     Orphaned,
     #[error("the row is unreadable: {0}")]
     Unreadable(String),
-    #[error("scheduled and not due yet; to prevent its delivery, cancel the event")]
+    #[error(
+        "scheduled and not due yet; cancel the event, or discard it for all sinks by omitting --sink"
+    )]
     Scheduled,
+    #[error("the row is unreadable or too large; discard it for all sinks by omitting --sink")]
+    NeedsWholeRow,
     #[error("its state changed concurrently")]
     Conflict,
 }
@@ -80,6 +91,7 @@ struct PlanItem<'a> {
     key: Option<String>,
     stored_id: Bson,
     bytes: u64,
+    is_unreadable: bool,
     steps: Vec<(RouteId, Step)>,
     /// The routes that were changed, or would be in a dry run.
     changed: Vec<RouteId>,
@@ -136,23 +148,19 @@ pub(crate) struct Plan<'a> {
 
 impl<'a> Plan<'a> {
     /// Selects deliveries without changing anything. Without ids or a state, it selects dead
-    /// letters. So does [`Operation::Discard`], but given both ids and an ordered sink, it also
-    /// selects the deliveries that wait in that sink's stream.
+    /// letters.
     pub(crate) async fn new(
         operation: Operation,
         database: &'a DatabaseRef,
         collections: &'a [OutboxHandle],
         mut filter: Filter,
     ) -> Result<Self> {
-        let may_unblock = filter.state.is_none() && !filter.ids.is_empty() && filter.sink.is_some();
-        if operation == Operation::Discard && !may_unblock
-            || filter.state.is_none() && filter.ids.is_empty()
-        {
+        if filter.state.is_none() && filter.ids.is_empty() {
             filter.state = Some(StateFilter::Dead);
         }
         let max_rows = filter.max_rows().unwrap_or(MAX_ROWS).min(MAX_ROWS);
         filter.limit = max_rows + 1;
-        // `plan_steps` selects each delivery by its own state.
+        // The steps select each delivery by its own state.
         filter.allows_skipped = true;
         let registry = load_registry(database, collections).await?;
         let (mut items, mut summary, mut scanned) = (Vec::new(), Summary::default(), 0);
@@ -163,21 +171,10 @@ impl<'a> Plan<'a> {
                 break;
             }
             scanned += 1;
-            let mut steps = plan_steps(operation, &filter, &row, &registry);
-            if operation == Operation::Discard {
-                steps.retain_mut(|(route, step)| {
-                    if may_unblock && is_outstanding_in_order(&row, route, &registry) {
-                        if row.row.scheduled_for().is_some() {
-                            *step = Step::Skip(SkipReason::Scheduled);
-                            return true;
-                        }
-                        let routes =
-                            registry.registered_routes(&row.collection, &Routes::default());
-                        *step = Step::Unblock(routes);
-                    }
-                    matches!(step, Step::Dead(_) | Step::Unblock(_))
-                });
-            }
+            let mut steps = match operation {
+                Operation::Replay => replay_steps(&filter, &row, &registry),
+                Operation::Discard => discard_steps(&filter, collection, &row, &registry),
+            };
             drop_empty_resends(&mut steps, collection, &row).await?;
             // An id alone resends nothing that was delivered if a skipped delivery can be replayed.
             if !is_explicit(&filter) && steps.iter().any(|(_, step)| matches!(step, Step::Unskip)) {
@@ -192,6 +189,7 @@ impl<'a> Plan<'a> {
                     key: row.row.key,
                     stored_id: row.stored_id,
                     bytes: row.bytes,
+                    is_unreadable: row.problem.is_some(),
                     steps,
                     changed: Vec::new(),
                 });
@@ -233,7 +231,7 @@ impl<'a> Plan<'a> {
     /// Returns `true` if the plan discards a delivery that is still outstanding.
     pub(crate) fn discards_outstanding(&self) -> bool {
         let mut steps = self.items.iter().flat_map(|item| &item.steps);
-        steps.any(|(_, step)| matches!(step, Step::Unblock(_)))
+        steps.any(|(_, step)| matches!(step, Step::DiscardOutstanding | Step::DiscardRow))
     }
 
     /// Returns `true` if the plan discards an outstanding delivery to a key-ordered sink.
@@ -241,7 +239,8 @@ impl<'a> Plan<'a> {
         let mut steps = self.items.iter().flat_map(|item| &item.steps);
         steps.any(|(route, step)| {
             let mut sinks = self.registry.sinks_named(&route.sink);
-            matches!(step, Step::Unblock(_)) && sinks.any(|sink| sink.order == Order::Key)
+            matches!(step, Step::DiscardOutstanding | Step::DiscardRow)
+                && sinks.any(|sink| sink.order == Order::Key)
         })
     }
 
@@ -274,6 +273,14 @@ impl<'a> Plan<'a> {
             {
                 break;
             }
+            // The server refuses to route a row by a stale snapshot.
+            if self.operation == Operation::Discard && !self.registry.is_fresh() {
+                self.registry = Registry::new(self.database).load().await?;
+            }
+            let registry = &self
+                .registry
+                .registered_routes(item.store.collection(), &Routes::default());
+            let routes = Vec::from_iter(item.steps.iter().map(|(route, _)| route.clone()));
             for (route, step) in &item.steps {
                 let transition = match step {
                     Step::Skip(_) => None,
@@ -283,18 +290,32 @@ impl<'a> Plan<'a> {
                     Step::Dead(dead) => Some(Transition::Discard(dead)),
                     Step::Resend | Step::Unskip => Some(Transition::Reopen(route)),
                     Step::ClearBackoff => Some(Transition::ClearBackoff(route)),
-                    Step::Unblock(registry) => {
+                    Step::DiscardOutstanding => {
                         Some(Transition::DiscardOutstanding { registry, route })
                     }
+                    Step::DiscardUnroutable => Some(Transition::DiscardUnroutable(route)),
+                    Step::DiscardRow => Some(Transition::DiscardRow(&routes)),
                 };
                 let ids = std::slice::from_ref(&item.stored_id);
                 let is_applied = match transition {
-                    Some(transition) => dry_run || item.store.apply(ids, &transition).await? > 0,
+                    Some(_) if dry_run => true,
+                    // The row's first step has covered this one.
+                    Some(Transition::DiscardRow(_)) if *route != routes[0] => {
+                        !item.changed.is_empty()
+                    }
+                    Some(transition) => match item.store.apply(ids, &transition).await {
+                        Err(error) if error.is_too_large() && item.is_unreadable => false,
+                        result => result? > 0,
+                    },
                     None => false,
                 };
                 let skipped = match step {
                     Step::Skip(reason) => Some(reason),
-                    _ => (!is_applied).then_some(&SkipReason::Conflict),
+                    _ if is_applied => None,
+                    Step::DiscardOutstanding if item.is_unreadable => {
+                        Some(&SkipReason::NeedsWholeRow)
+                    }
+                    _ => Some(&SkipReason::Conflict),
                 };
                 summary.remaining -= 1;
                 if skipped.is_some() {
@@ -344,7 +365,7 @@ impl<'a> Plan<'a> {
         let mismatch = match self.operation {
             Operation::Replay => "none of its deliveries matches",
             Operation::Discard => {
-                "it is not a dead letter that matches the filter, nor waiting for an ordered sink given with --sink"
+                "it is not a dead letter that matches the filter; an outstanding delivery needs --sink or --state"
             }
         };
         let message = |text: &String| {
@@ -457,20 +478,122 @@ fn is_explicit(filter: &Filter) -> bool {
     filter.state.is_some() || filter.sink.is_some() || !filter.labels.is_empty()
 }
 
-/// Returns `true` if the delivery is outstanding and its sink is ordered.
-fn is_outstanding_in_order(
-    stored: &RowMatch,
-    route: &RouteId,
-    registry: &RegistrySnapshot,
-) -> bool {
-    let state = stored.row.state(route);
-    let is_outstanding = matches!(state, RouteState::Unattempted | RouteState::Outstanding(_));
-    let mut sinks = registry.sinks_for(&stored.collection);
-    is_outstanding && sinks.any(|sink| *sink.sink == *route.sink && sink.order != Order::None)
+/// Returns the routes that the row lists, and the registered ones that carry its event.
+fn row_routes<'a>(stored: &'a RowMatch, registry: &'a RegistrySnapshot) -> BTreeSet<&'a RouteId> {
+    registered_routes(stored, registry)
+        .chain(stored.row.skipped.iter().map(|skipped| &skipped.route))
+        .filter(|route| stored.is_carried_by(route))
+        .chain(stored.row.unfinished().map(|(_, route, _)| route))
+        .collect()
 }
 
-fn plan_steps(
-    operation: Operation,
+fn registered_routes<'a>(
+    stored: &'a RowMatch,
+    registry: &'a RegistrySnapshot,
+) -> impl Iterator<Item = &'a RouteId> {
+    let registrations = registry
+        .sinks_for(&stored.collection)
+        .flat_map(|sink| &sink.routes);
+    registrations.map(|registration| &registration.route)
+}
+
+fn discard_steps(
+    filter: &Filter,
+    collection: &OutboxHandle,
+    stored: &RowMatch,
+    registry: &RegistrySnapshot,
+) -> Vec<(RouteId, Step)> {
+    let (row, routes) = (&stored.row, row_routes(stored, registry));
+    let is_unreadable =
+        stored.problem.is_some() && !(row.is_published && row.published_at.is_some());
+    let is_scheduled = row.scheduled_for().is_some();
+    let selects = |candidate| match (filter.state, candidate) {
+        (Some(StateFilter::Unreadable), _) => candidate != StateFilter::Skipped,
+        (Some(state), _) => state == candidate || state == StateFilter::All,
+        // An id alone never takes a message from a sink that may still deliver it.
+        (None, StateFilter::Outstanding) => filter.sink.is_some() || is_unreadable,
+        // Nor does it discard more when the command is repeated.
+        (None, StateFilter::Skipped) => {
+            let has_discarded = row
+                .skipped
+                .iter()
+                .any(|it| it.cause == SkipCause::Discarded);
+            row.unfinished().next().is_none() && !has_discarded
+        }
+        (None, _) => true,
+    };
+    let step = |route: &RouteId| match row.state(route) {
+        RouteState::Dead(dead) => {
+            let is_selected = selects(StateFilter::Dead)
+                && filter.dead_deliveries(stored).any(|other| other == dead);
+            is_selected.then(|| Step::Dead(dead.clone()))
+        }
+        RouteState::Outstanding(entry) => {
+            let is_retrying = filter.state == Some(StateFilter::Retrying) && entry.error.is_some();
+            let is_selected = (selects(StateFilter::Outstanding) || is_retrying)
+                && filter.matches(row, route, entry.error.as_deref());
+            is_selected.then_some(Step::DiscardOutstanding)
+        }
+        RouteState::Unattempted if is_scheduled => {
+            let is_selected = selects(StateFilter::Scheduled) && filter.matches(row, route, None);
+            is_selected.then_some(Step::Skip(SkipReason::Scheduled))
+        }
+        RouteState::Unattempted => {
+            let is_selected = selects(StateFilter::Outstanding) && filter.matches(row, route, None);
+            is_selected.then_some(Step::DiscardOutstanding)
+        }
+        RouteState::Skipped(skipped) => {
+            let is_selected = selects(StateFilter::Skipped)
+                && skipped.cause == SkipCause::Unroutable
+                && filter.matches_skipped(row, skipped);
+            is_selected.then_some(Step::DiscardUnroutable)
+        }
+        RouteState::Delivered => None,
+    };
+    let steps = routes
+        .iter()
+        .filter_map(|&route| Some((route.clone(), step(route)?)));
+    let mut steps: Vec<_> = steps.collect();
+    if let Some(problem) = stored.problem.as_ref().filter(|_| stored.is_toa_managed) {
+        let unreadable = || Step::Skip(SkipReason::Unreadable(problem.clone()));
+        steps.iter_mut().for_each(|(_, step)| *step = unreadable());
+        return steps;
+    }
+    if !(is_unreadable || is_scheduled && filter.sink.is_none()) {
+        return steps;
+    }
+    // Such a row may accept no update of a single route, so finish it at once if nothing is left.
+    let is_unfinished = |route: &&RouteId| {
+        !matches!(
+            row.state(route),
+            RouteState::Delivered | RouteState::Skipped(_)
+        )
+    };
+    let mut unfinished = Vec::from_iter(routes.iter().copied().filter(is_unfinished));
+    let is_selected = if unfinished.is_empty() {
+        // The row does not tell which routes it is outstanding on, or none is registered yet.
+        unfinished.extend(registered_routes(stored, registry));
+        if unfinished.is_empty() {
+            unfinished.extend(collection.routes.list.iter().map(|route| &route.id));
+        }
+        selects(StateFilter::Outstanding)
+            && unfinished.iter().all(|it| filter.matches(row, it, None))
+    } else {
+        unfinished
+            .iter()
+            .all(|route| steps.iter().any(|(it, _)| it == *route))
+    };
+    if is_selected {
+        steps = Vec::from_iter(
+            unfinished
+                .into_iter()
+                .map(|it| (it.clone(), Step::DiscardRow)),
+        );
+    }
+    steps
+}
+
+fn replay_steps(
     filter: &Filter,
     stored: &RowMatch,
     registry: &RegistrySnapshot,
@@ -478,22 +601,13 @@ fn plan_steps(
     let (row, state) = (&stored.row, filter.state());
     let selects =
         |candidate| [candidate, StateFilter::All, StateFilter::Unreadable].contains(&state);
-    let routes: BTreeSet<&RouteId> = registry
-        .sinks_for(&stored.collection)
-        .flat_map(|sink| &sink.routes)
-        .map(|registration| &registration.route)
-        .chain(row.skipped.iter().map(|skipped| &skipped.route))
-        .filter(|route| stored.is_carried_by(route))
-        .chain(row.unfinished().map(|(_, route, _)| route))
-        .collect();
     // An id alone replays only unfinished deliveries, so other sinks get no duplicates.
     let may_reopen = is_explicit(filter) || row.unfinished().next().is_none();
     let step = |route: &RouteId| match row.state(route) {
         RouteState::Dead(dead) => {
             let is_selected = selects(StateFilter::Dead)
                 && filter.dead_deliveries(stored).any(|other| other == dead);
-            let is_orphaned = operation == Operation::Replay
-                && registry.registration(&stored.collection, route).is_none()
+            let is_orphaned = registry.registration(&stored.collection, route).is_none()
                 && registry.sinks_named(&route.sink).next().is_some();
             let step = if is_orphaned {
                 Step::Skip(SkipReason::Orphaned)
@@ -526,8 +640,7 @@ fn plan_steps(
                 Some(_) => Step::Unskip,
                 None => Step::Skip(SkipReason::Orphaned),
             };
-            let reason = Some(skipped.cause.as_str());
-            (is_selected && filter.matches(row, route, reason)).then_some(step)
+            (is_selected && filter.matches_skipped(row, skipped)).then_some(step)
         }
         RouteState::Delivered => {
             let is_selected = selects(StateFilter::Delivered) && may_reopen;
@@ -536,14 +649,15 @@ fn plan_steps(
     };
     let plan_route = |route: &RouteId| {
         let mut step = step(route)?;
-        if operation == Operation::Replay
-            && let Some(problem) = &stored.problem
-        {
+        if let Some(problem) = &stored.problem {
             step = Step::Skip(SkipReason::Unreadable(problem.clone()));
         }
         Some((route.clone(), step))
     };
-    routes.into_iter().filter_map(plan_route).collect()
+    row_routes(stored, registry)
+        .into_iter()
+        .filter_map(plan_route)
+        .collect()
 }
 
 /// Removes the resends whose label condition the event does not meet. The relay would complete

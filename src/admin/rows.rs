@@ -523,10 +523,9 @@ pub(crate) fn message_properties(delivery: &Delivery, message: &Message) -> Valu
         "priority": address.priority,
         "expiration": address.expiration.map(|ttl| ttl.as_millis()),
         "headers": headers,
-        "mandatory": message_type.mandatory,
     });
     if let (None, Some(fields)) = (amqp_exchange(delivery, message), properties.as_object_mut()) {
-        let amqp_only = ["delivery_mode", "exchange_type", "routing_key", "mandatory"];
+        let amqp_only = ["delivery_mode", "exchange_type", "routing_key"];
         fields.retain(|name, _| !amqp_only.contains(&name.as_str()));
     }
     properties

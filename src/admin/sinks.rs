@@ -1,4 +1,4 @@
-//! Sink status, and the pause, resume and remove actions.
+//! Sink status, and the pause, resume, forget and remove actions.
 //!
 //! Actions are stored in the registry. Each instance applies them when it next reloads it.
 
@@ -339,6 +339,27 @@ pub(crate) async fn pause(
     };
     let is_new = pause.circuit == requested.circuit;
     Ok((pause, is_new))
+}
+
+/// Records that the consumers of some of a sink's partitions are gone for good.
+pub(crate) async fn forget(
+    database: &DatabaseRef,
+    name: &str,
+    partitions: &[String],
+) -> Result<()> {
+    let registry = Registry::new(database);
+    let snapshot = registry.load().await?;
+    require_sink(name, &snapshot, database)?;
+    let history = snapshot.consumers(name);
+    let is_known = |it: &&String| history.consumed.contains(*it) || history.forgotten.contains(*it);
+    if let Some(unknown) = partitions.iter().find(|it| !is_known(it)) {
+        let expected = match Vec::from_iter(history.consumed.iter().cloned()).join(", ") {
+            known if known.is_empty() => format!("no exchange of {name} has had a consumer"),
+            known => format!("it has never had a consumer; expected one of {known}"),
+        };
+        return Err(invalid_arg("EXCHANGE", unknown, expected));
+    }
+    registry.forget_consumers(name, partitions).await
 }
 
 /// Resumes a sink that was paused with the id `circuit`. Returns `false` if it was not paused.

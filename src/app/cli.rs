@@ -119,10 +119,11 @@ enum Command {
         #[command(flatten)]
         limits: Limits,
     },
-    /// Discard dead letters, marking them as skipped.
+    /// Discard deliveries, marking them as skipped.
     ///
-    /// With row ids and --sink, also skips rows that an ordered sink has yet to receive, and
-    /// records that in the audit log.
+    /// Selects dead letters by default. A row id also selects a row that is unreadable, scheduled or
+    /// unroutable and, with --sink, its outstanding deliveries. --state selects those in bulk.
+    /// Discarding an outstanding delivery is recorded in the audit log.
     ///
     /// A row with no outstanding or dead deliveries left expires after the retention period.
     /// Exits with 1 if a row given by id was not changed.

@@ -285,7 +285,7 @@ fn parse_name(name: RawBsonRef<'_>) -> Result<&str, String> {
 }
 
 /// Fails if decoding `value` would fail. The server limits the depth of the recursion.
-fn validate(value: RawBsonRef<'_>) -> Result<(), BsonError> {
+pub(crate) fn validate(value: RawBsonRef<'_>) -> Result<(), BsonError> {
     let document = match value {
         RawBsonRef::Array(values) => return values.into_iter().try_for_each(|it| validate(it?)),
         RawBsonRef::Document(document) => document,

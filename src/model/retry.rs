@@ -180,6 +180,7 @@ pub struct SinkOptions {
     pub(crate) starts_now: bool,
     pub(crate) rate_limit: Option<RateLimit>,
     pub(crate) after_outage: AfterOutage,
+    pub(crate) mandatory: Option<bool>,
 }
 
 /// What a sink does with its backlog after an outage. See [`SinkOptions::after_outage`].
@@ -314,6 +315,18 @@ impl SinkOptions {
     /// Sets whether the backlog waits for an operator after an outage. By default it does not.
     pub fn after_outage(mut self, after_outage: AfterOutage) -> Self {
         self.after_outage = after_outage;
+        self
+    }
+
+    /// Sets what happens to an [unroutable](crate::Outcome::Unroutable) message, such as one that
+    /// no RabbitMQ queue is bound for. Overrides [`Settings::mandatory`](crate::Settings::mandatory).
+    ///
+    /// - `true` retries it until it has a consumer.
+    /// - `false` records it as skipped.
+    /// - By default it is recorded as skipped, and is a health issue if its partition has ever had
+    ///   a consumer.
+    pub fn mandatory(mut self, mandatory: bool) -> Self {
+        self.mandatory = Some(mandatory);
         self
     }
 

@@ -59,6 +59,9 @@ pub struct Settings {
     pub amqp_cert: Option<PathBuf>,
     /// PEM file with the client private key. Set by `TOA_OUTBOX_AMQP_KEY`.
     pub amqp_key: Option<PathBuf>,
+    /// Whether a message that no queue is bound for stays in the outbox, for the sinks that do not
+    /// set [`SinkOptions::mandatory`](crate::SinkOptions::mandatory). Set by `TOA_OUTBOX_MANDATORY`.
+    pub mandatory: Option<bool>,
     /// Poll interval of the pump, from 10 ms to 1 hour. Defaults to 5 s and determines
     /// [`gap`](Self::gap). Set by `TOA_OUTBOX_INTERVAL`.
     #[serde(deserialize_with = "de::duration")]
@@ -139,6 +142,7 @@ impl Default for Settings {
             amqp_ca: None,
             amqp_cert: None,
             amqp_key: None,
+            mandatory: None,
             interval: Duration::from_secs(5),
             batch: 200,
             retention: None,
@@ -169,6 +173,7 @@ impl fmt::Debug for Settings {
             .field("amqp_ca", &self.amqp_ca)
             .field("amqp_cert", &self.amqp_cert)
             .field("amqp_key", &self.amqp_key)
+            .field("mandatory", &self.mandatory)
             .field("interval", &self.interval)
             .field("batch", &self.batch)
             .field("retention", &self.retention)

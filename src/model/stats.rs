@@ -11,7 +11,7 @@ pub(crate) const WINDOW_MINUTES: i64 = 60;
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Counts {
-    /// Messages that the sink accepted.
+    /// Messages that reached a consumer. An unroutable one is neither delivered nor failed.
     pub(crate) delivered: i64,
     /// Messages that were sent and not accepted. Each attempt counts.
     pub(crate) failed: i64,

@@ -88,7 +88,14 @@ pub(crate) enum Transition<'a> {
     /// Skips a dead letter, unless it has changed since it was read.
     #[cfg(feature = "sidecar")]
     Discard(&'a DeadDelivery),
-    /// Skips an outstanding delivery, so that it no longer blocks an ordered sink.
+    /// Changes the cause of a delivery that was skipped as unroutable to discarded.
+    #[cfg(feature = "sidecar")]
+    DiscardUnroutable(&'a RouteId),
+    /// Finishes a row, whatever its delivery state is, and lists these routes as discarded. If the
+    /// row has no room for that, the store removes its event.
+    #[cfg(feature = "sidecar")]
+    DiscardRow(&'a [RouteId]),
+    /// Skips an outstanding delivery.
     #[cfg(feature = "sidecar")]
     DiscardOutstanding {
         registry: &'a RegisteredRoutes,
@@ -154,19 +161,22 @@ pub(crate) struct SkippedDelivery {
     pub(crate) replays: u32,
     #[serde(rename = "reason")]
     pub(crate) cause: SkipCause,
+    /// The partition, such as an exchange, that had no consumer for an unroutable message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) partition: Option<String>,
     #[serde(rename = "skippedAt")]
     pub(crate) at: Date,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SkipCause {
-    /// An operator discarded the dead letter, or the outstanding delivery to an ordered sink.
+    /// An operator discarded the delivery.
     Discarded,
     /// The dead letter outlived the sink's dead-letter retention.
     Expired,
     /// An operator removed the route while the delivery was outstanding.
     Cancelled,
-    /// The broker returned the message, and `mandatory` is off.
+    /// The message had no consumer, and `mandatory` is off.
     Unroutable,
     /// The row predates the route.
     BeforeStart,
@@ -215,6 +225,7 @@ pub(crate) enum DeliveryUpdate {
     /// The broker confirmed the message, but no queue received it.
     Unroutable {
         attempt: Attempt,
+        partition: Arc<str>,
     },
     /// Retry after `delay`, without counting a failed attempt.
     Postponed {

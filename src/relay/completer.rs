@@ -433,7 +433,7 @@ impl Completer {
                 (Err(error), [row]) if error.is_rejected_write() => {
                     tracing::error!(
                         %row, %error,
-                        "row update rejected, the row will be redelivered after a restart; delete the row"
+                        "row update rejected, the row will be redelivered after a restart; run `toa-outbox discard {row}`"
                     );
                     refused.push(row.clone());
                 }

@@ -10,6 +10,7 @@
 
 mod breaker;
 mod call;
+mod consumers;
 mod partition;
 
 use std::{
@@ -18,7 +19,10 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 
 use super::stats::StatsCollector;
 use crate::{
@@ -33,15 +37,19 @@ use crate::{
     },
     routing::message::Message,
     sink::{BatchError, DynSink, Limits, Outcome},
+    store::registry::ConsumerHistory,
     telemetry::{log::LogThrottle, metrics},
 };
 use breaker::CircuitState;
+use consumers::Consumers;
 use partition::{Partition, Signal};
 
 pub(super) use partition::requested_delay;
 
 /// The partition of a sink that has no others. While its breaker is open, no rows are read.
 const WHOLE_SINK: &str = "";
+
+const NO_CONSUMER: &str = "the destination has no consumer for the message";
 
 const PAUSED_AFTER_OUTAGE: &str = "the backlog needs operator approval after an outage";
 const PAUSED_AFTER_CANARY: &str =
@@ -59,6 +67,7 @@ pub(crate) struct Driver {
     /// The poll interval, which is also the longest backoff.
     interval: Duration,
     after_outage: AfterOutage,
+    mandatory: Option<bool>,
     readiness: Option<watch::Receiver<bool>>,
     state: Mutex<State>,
     /// Signalled whenever a blocked caller may be able to proceed.
@@ -67,11 +76,14 @@ pub(crate) struct Driver {
     pause_state: watch::Sender<PauseState>,
     /// Signalled by each abort.
     aborts: watch::Sender<()>,
+    /// Signalled by the first delivery to a partition.
+    pub(super) consumer_found: Notify,
     stats: StatsCollector,
 }
 
 struct State {
     partitions: HashMap<String, Partition>,
+    consumers: Consumers,
     rate_limit: Option<SlidingWindow>,
     log_throttle: LogThrottle,
 }
@@ -136,10 +148,12 @@ impl Driver {
             partition_bytes: settings.max_in_flight_bytes / 2,
             interval: settings.interval,
             after_outage: options.after_outage,
+            mandatory: options.mandatory,
             readiness: sink.readiness(),
             sink,
             state: Mutex::new(State {
                 partitions: HashMap::new(),
+                consumers: Consumers::default(),
                 rate_limit: options.rate_limit.map(SlidingWindow::new),
                 log_throttle: LogThrottle::default(),
             }),
@@ -147,6 +161,7 @@ impl Driver {
             availability: watch::Sender::default(),
             pause_state: watch::Sender::new(PauseState::Running),
             aborts: watch::Sender::default(),
+            consumer_found: Notify::new(),
             stats,
         };
         driver.notify();
@@ -424,6 +439,20 @@ impl Driver {
         self.sink.reload();
     }
 
+    /// Applies what the registry knows about the consumers of the sink's partitions.
+    pub(super) fn set_consumers(&self, history: &ConsumerHistory) {
+        lock(&self.state).consumers.sync(history);
+    }
+
+    /// Returns the partitions that have had a consumer, but are not yet stored in the registry.
+    pub(super) fn unstored_consumers(&self) -> Vec<String> {
+        lock(&self.state).consumers.unstored()
+    }
+
+    pub(super) fn mark_consumers_stored(&self, partitions: Vec<String>) {
+        lock(&self.state).consumers.mark_stored(partitions);
+    }
+
     /// Returns a pause that was requested locally but is not yet stored in the registry.
     pub(super) fn requested_pause(&self) -> Option<Pause> {
         match &*self.pause_state.borrow() {
@@ -480,8 +509,12 @@ impl Slot<'_> {
     /// Sends `batch`, which must be the first [`size`](Self::size) of the offered messages.
     ///
     /// If the future is dropped, the messages count as undelivered.
-    pub(super) async fn send(mut self, batch: &[Message]) -> BatchResult {
+    pub(super) async fn send(mut self, batch: &mut [Message]) -> BatchResult {
         let (driver, started_at) = (self.driver, Instant::now());
+        let had_consumer = lock(&driver.state).consumers.contains(&self.partition);
+        for message in &mut *batch {
+            (message.mandatory, message.had_consumer) = (driver.mandatory, had_consumer);
+        }
         let result = tokio::select! {
             biased;
             _ = self.aborts.changed() => return BatchResult::Aborted,
@@ -489,6 +522,11 @@ impl Slot<'_> {
         };
         let result = match result {
             Err(BatchError::Failed(reason)) if batch.len() == 1 => Ok(vec![Outcome::Retry(reason)]),
+            Ok(mut outcomes) if driver.mandatory == Some(true) => {
+                let unroutable = outcomes.iter_mut().filter(|it| **it == Outcome::Unroutable);
+                unroutable.for_each(|outcome| *outcome = Outcome::Retry(NO_CONSUMER.into()));
+                Ok(outcomes)
+            }
             result => result,
         };
         self.record(batch, &result, started_at.elapsed());
@@ -541,6 +579,12 @@ impl Slot<'_> {
             });
         } else if outcomes.iter().any(|outcome| outcome.error().is_none()) {
             partition.grow(batch.len(), elapsed.div_duration_f64(driver.timeout));
+        }
+        if name != WHOLE_SINK
+            && outcomes.contains(&Outcome::Delivered)
+            && state.consumers.insert(name)
+        {
+            driver.consumer_found.notify_one();
         }
         for outcome in outcomes {
             if let Outcome::Pause {

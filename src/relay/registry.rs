@@ -49,7 +49,7 @@ const OMIT_MARGIN: Duration = Duration::from_secs(2);
 /// How often to check for new health issues. Short, so that operators see failures promptly.
 const ISSUE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time allowed for deleting this instance's health issues at shutdown.
+/// Time allowed for each of the final registry writes at shutdown.
 const CLEANUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Time per refresh for expiring routes, so a large backlog cannot delay pauses and renewals.
@@ -214,6 +214,13 @@ impl RegistryMaintainer {
             tokio::select! {
                 () = stop.cancelled() => {}
                 _ = tick.tick() => {}
+                // Store it at once, so that a crash is unlikely to lose it.
+                () = consumer_found(&self.dispatchers.workers) => {
+                    if let Some(Err(error)) = stop.run_until_cancelled(self.store_consumers()).await {
+                        tracing::debug!(%error, "cannot store consumers, retrying at the next refresh");
+                    }
+                    continue;
+                }
                 () = pause_due => {
                     let _ = stop.run_until_cancelled(self.store_pauses()).await;
                     continue;
@@ -243,6 +250,8 @@ impl RegistryMaintainer {
                 });
             }
         }
+        // Best effort: the next delivery records a consumer again.
+        let _ = timeout(CLEANUP_TIMEOUT, self.store_consumers()).await;
         // Best effort: readers ignore health issues older than `ISSUE_TTL`.
         let _ = timeout(CLEANUP_TIMEOUT, self.clear_issues()).await;
     }
@@ -260,12 +269,13 @@ impl RegistryMaintainer {
     async fn run_once(&mut self) -> Result<()> {
         let snapshot = self.cache.refresh().await?;
         self.expiry.observe(&snapshot, Instant::now());
-        apply_pauses(&self.dispatchers.workers, &snapshot);
+        update_drivers(&self.dispatchers.workers, &snapshot);
         for request in &self.requests {
             if snapshot.needs_renewal(request) {
                 self.cache.registry.register(request, &snapshot).await?;
             }
         }
+        self.store_consumers().await?;
         let deadline = Instant::now() + CLEANUP_BUDGET;
         let dispatchers = self.usable_outboxes(&snapshot);
         for dispatcher in &dispatchers {
@@ -325,6 +335,20 @@ impl RegistryMaintainer {
                 self.reported.insert(sink.clone(), (issues, Instant::now()));
             }
         }
+    }
+
+    async fn store_consumers(&self) -> Result<()> {
+        for worker in self.dispatchers.workers.iter() {
+            let partitions = worker.driver.unstored_consumers();
+            if !partitions.is_empty() {
+                self.cache
+                    .registry
+                    .add_consumers(&worker.name, &partitions)
+                    .await?;
+                worker.driver.mark_consumers_stored(partitions);
+            }
+        }
+        Ok(())
     }
 
     /// Stores the pauses that sinks have requested. They send nothing in the meantime.
@@ -460,21 +484,42 @@ pub(crate) fn omit_window(interval: Duration) -> Duration {
     refresh_interval(interval) + OMIT_MARGIN
 }
 
-pub(super) fn apply_pauses(workers: &[Arc<Worker>], snapshot: &RegistrySnapshot) {
+/// Applies the pauses and consumer histories of `snapshot`.
+pub(super) fn update_drivers(workers: &[Arc<Worker>], snapshot: &RegistrySnapshot) {
     for worker in workers {
         let is_paused = snapshot.paused.contains_key(&*worker.name);
         worker.driver.set_paused(is_paused);
+        worker
+            .driver
+            .set_consumers(snapshot.consumers(&worker.name));
     }
 }
 
 async fn pause_requested(workers: &[Arc<Worker>]) {
-    let requests: Vec<_> = workers
-        .iter()
-        .map(|worker| Box::pin(worker.driver.pause_requested()))
-        .collect();
-    if requests.is_empty() {
+    first_of(
+        workers
+            .iter()
+            .map(|it| it.driver.pause_requested())
+            .collect(),
+    )
+    .await;
+}
+
+async fn consumer_found(workers: &[Arc<Worker>]) {
+    first_of(
+        workers
+            .iter()
+            .map(|it| it.driver.consumer_found.notified())
+            .collect(),
+    )
+    .await;
+}
+
+/// Waits for one of `events`, or forever if there are none.
+async fn first_of(events: Vec<impl Future<Output = ()>>) {
+    if events.is_empty() {
         std::future::pending().await
     } else {
-        drop(select_all(requests).await)
+        drop(select_all(events.into_iter().map(Box::pin)).await)
     }
 }

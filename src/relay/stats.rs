@@ -54,12 +54,13 @@ impl StatsCollector {
     pub(super) fn record_batch(&self, sink: &Arc<str>, batch: &[Message], outcomes: &[Outcome]) {
         let (now, mut counts) = (now_millis(), Counts::default());
         for (message, outcome) in batch.iter().zip(outcomes) {
-            if outcome.error().is_none() {
+            if *outcome == Outcome::Delivered {
                 counts.delivered += 1;
                 counts.lag_millis = counts.lag_millis.max(lag_millis(message, now));
             }
         }
-        counts.failed = batch.len() as i64 - counts.delivered;
+        let accepted = outcomes.iter().filter(|it| it.error().is_none()).count();
+        counts.failed = (batch.len() - accepted) as i64;
         self.record(sink, now, counts);
     }
 

@@ -83,9 +83,10 @@ impl Workers {
         &mut self,
         name: &str,
         sink: Arc<dyn DynSink>,
-        options: SinkOptions,
+        mut options: SinkOptions,
         settings: &Settings,
     ) {
+        options.mandatory = options.mandatory.or(settings.mandatory);
         let (jobs, receiver) = mpsc::unbounded_channel();
         let worker = Arc::new(Worker {
             name: name.into(),
@@ -198,7 +199,8 @@ struct Progress {
 
 impl ActiveJob {
     /// Records the outcome of the message for `routes`.
-    fn record(&self, routes: RouteSet, outcome: &Outcome) {
+    fn record(&self, routes: RouteSet, message: &Message, outcome: &Outcome) {
+        let partition = self.sink.worker.driver.partition(message);
         let progress = &mut *lock(&self.progress);
         for (index, route) in routes.iter().enumerate() {
             let attempt = progress.completion.attempts.get(route);
@@ -209,7 +211,9 @@ impl ActiveJob {
                 self.sink
                     .record_metrics(&self.row, name, route, attempt, outcome);
             }
-            let update = self.sink.resolve(&self.row, name, route, attempt, outcome);
+            let update = self
+                .sink
+                .resolve(&self.row, name, route, partition, attempt, outcome);
             progress.completion.record(route, update);
         }
         progress.unacked = progress.unacked.difference(routes);
@@ -249,7 +253,10 @@ impl Job {
                     sink.metrics.record_failed(route, name, FailureKind::Render);
                     let (attempt, outcome) =
                         (self.attempts.get(route), Outcome::Retry(error.to_string()));
-                    completion.record(route, sink.resolve(&row.id, name, route, attempt, &outcome));
+                    completion.record(
+                        route,
+                        sink.resolve(&row.id, name, route, "", attempt, &outcome),
+                    );
                 }
             }
         }
@@ -296,11 +303,13 @@ impl Job {
 
 impl SinkHandle {
     /// Converts an outcome into a row update, and logs failures. `name` is that of a named event.
+    /// `partition` matters only for an unroutable message.
     pub(super) fn resolve(
         &self,
         row: &RowId,
         name: Option<&str>,
         route: usize,
+        partition: &str,
         attempt: Attempt,
         outcome: &Outcome,
     ) -> Option<DeliveryUpdate> {
@@ -324,7 +333,7 @@ impl SinkHandle {
                 });
             }
         }
-        let update = to_update(outcome, attempt, &worker.options.retry);
+        let update = to_update(outcome, partition, attempt, &worker.options.retry);
         if let Some(DeliveryUpdate::Dead { error, .. }) = &update {
             self.metrics.dead_lettered.increment(1);
             tracing::error!(
@@ -353,7 +362,8 @@ impl SinkHandle {
             metrics.retried.increment(1);
         }
         match outcome {
-            Outcome::Delivered | Outcome::Unroutable => metrics.record_published(
+            Outcome::Unroutable => metrics.unroutable.increment(1),
+            Outcome::Delivered => metrics.record_published(
                 route,
                 name,
                 row.timestamp_millis()
@@ -386,10 +396,18 @@ pub(super) fn add_message(messages: &mut Vec<(RouteSet, Message)>, route: usize,
 ///
 /// Throttling never counts as an attempt. Without a `retry_after` it returns `None`: the row is
 /// left unchanged and is retried when the sink is available again.
-fn to_update(outcome: &Outcome, attempt: Attempt, policy: &RetryPolicy) -> Option<DeliveryUpdate> {
+fn to_update(
+    outcome: &Outcome,
+    partition: &str,
+    attempt: Attempt,
+    policy: &RetryPolicy,
+) -> Option<DeliveryUpdate> {
     let (reason, decision) = match outcome {
         Outcome::Delivered => return Some(DeliveryUpdate::Delivered),
-        Outcome::Unroutable => return Some(DeliveryUpdate::Unroutable { attempt }),
+        Outcome::Unroutable => {
+            let partition = sanitize_error(partition);
+            return Some(DeliveryUpdate::Unroutable { attempt, partition });
+        }
         Outcome::Pause { .. } => return None,
         Outcome::Throttled {
             reason,

@@ -152,13 +152,6 @@ impl Component {
         self
     }
 
-    /// Keeps a message outstanding if RabbitMQ cannot route it to a queue. Defaults to `false`,
-    /// which lets the broker drop it.
-    pub fn mandatory(mut self, mandatory: bool) -> Self {
-        self.message_defaults.mandatory = mandatory;
-        self
-    }
-
     /// Adds a header to every RabbitMQ message, overriding an [event header](crate::Event::header).
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.message_defaults
@@ -272,7 +265,6 @@ impl Component {
             "encoding": self.message_defaults.encoding.name(),
             "exchange": self.message_defaults.exchange,
             "exchange_type": self.message_defaults.exchange_type.name(),
-            "mandatory": self.message_defaults.mandatory,
             "headers": self.message_defaults.headers,
             "cloud_events": self.message_defaults.cloud_events,
             "integrity": self.integrity,

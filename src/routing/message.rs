@@ -39,6 +39,10 @@ pub struct Message {
     pub(crate) entity_id: OnceLock<Box<Bson>>,
     pub(crate) attempt: u32,
     pub(crate) is_replay: bool,
+    /// The sink's [`mandatory`](crate::SinkOptions::mandatory) setting. Set by the driver.
+    pub(crate) mandatory: Option<bool>,
+    /// Whether the message's partition has had a consumer. Set by the driver.
+    pub(crate) had_consumer: bool,
     pub(crate) position: Option<Arc<str>>,
     /// The lease deadline. Check it immediately before sending, after any wait.
     pub(crate) deadline: LeaseDeadline,
@@ -224,8 +228,6 @@ pub(crate) struct MessageType {
     pub(crate) exchange: String,
     pub(crate) exchange_type: ExchangeType,
     pub(crate) encoding: Encoding,
-    /// AMQP only. Treats an unroutable message as undelivered.
-    pub(crate) mandatory: bool,
     /// AMQP only. Evaluated when the message is published.
     pub(crate) address: Option<AddressRule>,
     pub(crate) headers: BTreeMap<String, String>,

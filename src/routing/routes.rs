@@ -153,6 +153,8 @@ impl Route {
             entity_id: OnceLock::new(),
             attempt: 1,
             is_replay: false,
+            mandatory: None,
+            had_consumer: false,
             position: None,
             deadline: deadline.clone(),
         }))

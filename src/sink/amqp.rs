@@ -3,6 +3,9 @@
 //! Each exchange is a partition. A batch has a channel to itself, so every confirm, return and
 //! channel error on it belongs to that batch. See [`isolation`] for connection errors.
 //!
+//! An exchange that has had a consumer is never created again: it would come back without bindings
+//! and drop every message. Its messages wait until someone else declares it and binds a queue.
+//!
 //! lapin's automatic recovery is not used. When a connection ends, its unconfirmed messages count
 //! as undelivered and a new [`Session`](session::Session) starts.
 
@@ -71,9 +74,10 @@ struct Shared {
     retry_delay: Duration,
     /// The session that all exchanges share, or `None` while disconnected.
     session: watch::Sender<Option<Arc<Session>>>,
-    /// The exchanges declared so far, on any connection. Declaring a deleted exchange again would
-    /// bring it back without bindings, and it would drop every message.
+    /// The exchanges that were declared, on any connection, and not found missing since.
     declared: Mutex<HashSet<String>>,
+    /// The exchanges that were found missing, and have delivered no message since.
+    lost: Mutex<HashSet<String>>,
     isolation: Isolation,
     unrouted: Unrouted,
     monitor: ConnectionMonitor,
@@ -96,6 +100,7 @@ impl Amqp {
             retry_delay: settings.interval / 2,
             session: watch::Sender::new(None),
             declared: Mutex::default(),
+            lost: Mutex::default(),
             isolation: Isolation::default(),
             unrouted: Unrouted::default(),
             monitor: ConnectionMonitor::new(),

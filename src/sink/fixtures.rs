@@ -52,6 +52,8 @@ pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encodin
         entity_id: std::sync::OnceLock::new(),
         attempt: 1,
         is_replay: false,
+        mandatory: None,
+        had_consumer: false,
         position: None,
         deadline: LeaseDeadline::Never,
     }

@@ -10,7 +10,7 @@ use crate::{
     model::{
         canonical, extended_json,
         lane::LANES,
-        raw_event::RawEvent,
+        raw_event::{RawEvent, validate},
         row::{MAX_KEY_LEN, Row, RowId, Sequence},
     },
 };
@@ -44,6 +44,15 @@ pub(super) fn exclude_toa_managed(mut filter: Document) -> Document {
 }
 
 pub(super) const DIGEST_FIELD: &str = "digest";
+
+/// The digest of a row that was discarded without room to keep its event.
+pub(super) const EVENT_REMOVED: &str = "removed";
+
+/// Marks the stand-in for an id that is not UTF-8, which [`Bson`] cannot represent. Only the store
+/// that returned it knows what its bytes mean.
+const OPAQUE: BinarySubtype = BinarySubtype::UserDefined(0x80);
+
+pub(super) const NOT_UTF8: &str = "it contains text that is not UTF-8";
 
 pub(super) const REQUIRED_FIELDS: [&str; 4] = ["lane", "published", "pending", "event"];
 
@@ -97,8 +106,11 @@ pub(crate) fn decode(raw: &RawDocument) -> Result<Row, Malformed> {
     let id = raw.get("_id").ok().flatten();
     let is_toa_managed = is_toa_managed(raw);
     let malformed = |problem: &str| Malformed {
-        id: id.map_or_else(|| "without _id".into(), display_value),
-        problem: problem.into(),
+        id: display_field(raw, "_id").unwrap_or_else(|| "without _id".into()),
+        // The server validates everything else, and a field that cannot be read looks missing.
+        problem: validate(RawBsonRef::Document(raw))
+            .map_or(NOT_UTF8, |()| problem)
+            .into(),
         is_toa_managed,
         #[cfg(feature = "sidecar")]
         is_altered: false,
@@ -122,10 +134,14 @@ pub(crate) fn decode(raw: &RawDocument) -> Result<Row, Malformed> {
         event: decode_event(raw).map_err(|problem| malformed(&problem))?,
     };
     if is_altered(raw, &row.event) {
+        let problem = match raw.get_str(DIGEST_FIELD) {
+            Ok(EVENT_REMOVED) => "its event was removed to make room when it was discarded",
+            _ => DIGEST_MISMATCH,
+        };
         Err(Malformed {
             #[cfg(feature = "sidecar")]
             is_altered: true,
-            ..malformed(DIGEST_MISMATCH)
+            ..malformed(problem)
         })
     } else {
         Ok(row)
@@ -148,6 +164,46 @@ fn is_altered(raw: &RawDocument, event: &RawEvent) -> bool {
 
 pub(super) fn raw_id(raw: &RawDocument) -> Option<Bson> {
     Bson::try_from(raw.get("_id").ok()??).ok()
+}
+
+pub(super) fn opaque_id(bytes: Vec<u8>) -> bson::Binary {
+    bson::Binary {
+        subtype: OPAQUE,
+        bytes,
+    }
+}
+
+/// Returns the bytes that were passed to [`opaque_id`].
+#[cfg(any(feature = "sidecar", feature = "sql"))]
+pub(super) fn opaque_bytes(id: &Bson) -> Option<&[u8]> {
+    match id {
+        Bson::Binary(binary) if binary.subtype == OPAQUE => Some(&binary.bytes),
+        _ => None,
+    }
+}
+
+/// Reads a field that holds an id. If that is not UTF-8, returns an [opaque](opaque_id) one that
+/// consists of its BSON type and its encoded value.
+pub(super) fn read_id(raw: &RawDocument, field: &str) -> Option<Bson> {
+    // A document starts with its length, and an element with its type and NUL-terminated key.
+    let mut start = size_of::<i32>();
+    for element in raw.iter_elements() {
+        let element = element.ok()?;
+        start += element.key().len() + 2;
+        let value = raw.as_bytes().get(start..start + element.size())?;
+        if element.key().as_str() == field {
+            let opaque = [&[element.element_type() as u8], value].concat();
+            return Some(Bson::try_from(element).unwrap_or_else(|_| opaque_id(opaque).into()));
+        }
+        start += value.len();
+    }
+    None
+}
+
+/// Formats a field that holds an id, like [`display_value`].
+pub(super) fn display_field(raw: &RawDocument, field: &str) -> Option<String> {
+    let id = RawBson::try_from(read_id(raw, field)?).ok()?;
+    Some(display_value(id.as_raw_bson_ref()))
 }
 
 /// Returns `None` if `_id` is missing or has an unsupported type.

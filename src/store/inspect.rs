@@ -210,6 +210,7 @@ impl RowSummary {
                 route: route.clone(),
                 replays: 0,
                 cause: SkipCause::BeforeStart,
+                partition: None,
                 at: since,
             });
         }

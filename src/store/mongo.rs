@@ -15,6 +15,8 @@ mod inspect;
 pub(crate) mod keys;
 mod metadata;
 mod migrate;
+#[cfg(feature = "sidecar")]
+mod opaque;
 mod ordered_feed;
 mod retention;
 mod rows;
@@ -157,7 +159,9 @@ impl MongoStore {
     }
 
     async fn find_ids(&self, filter: Document) -> Result<Vec<Bson>> {
-        let query = self.rows.find(codec::exclude_toa_managed(filter));
+        let query = self
+            .rows
+            .find(update::exclude_full(codec::exclude_toa_managed(filter)));
         let query = query.limit(BATCH_SIZE).projection(doc! { "_id": 1 });
         let rows = fetch_all(&self.rows, "querying row ids", query).await?;
         Ok(rows.iter().filter_map(|row| codec::raw_id(row)).collect())

@@ -5,6 +5,7 @@
 //! - `{ collection, sink }` and `{ outbox }`: [registrations and outboxes](records), the latter
 //!   with their [manifests](manifest)
 //! - `{ sink }`: a pause, which applies to all outboxes
+//! - `{ consumers }`: the partitions of a sink that have had [consumers]
 //! - `{ health, instance }`: the [health issues](health) of a sink on one instance
 //! - `{ cursor }` and `{ watermark }`: the positions of an ordered sink
 //! - `{ approval, .. }`: an operator's approval
@@ -13,6 +14,7 @@
 
 #[cfg(feature = "sidecar")]
 mod admin;
+mod consumers;
 mod edit;
 mod health;
 mod manifest;
@@ -43,6 +45,7 @@ use crate::{
 };
 use edit::{EditResult, array, entries_for, remove_entries, set_default};
 
+pub(crate) use consumers::ConsumerHistory;
 pub(crate) use health::{HealthIssue, ISSUE_TTL};
 pub(crate) use manifest::Author;
 pub(crate) use records::RegistrationId;
@@ -76,6 +79,9 @@ pub(super) const FIELDS: &[&str] = &[
     "embedded",
     "discoveredBy",
     "omitWindow",
+    "mandatory",
+    "consumed",
+    "forgotten",
     "paused",
     "health",
     "failure",
@@ -98,6 +104,7 @@ pub(crate) struct RegistrationRequest {
     /// The declared routes, or one [selector](crate::routing::selector::Selector).
     pub(crate) routes: Vec<RouteId>,
     pub(crate) starts_now: bool,
+    pub(crate) mandatory: Option<bool>,
 }
 
 impl RegistrationRequest {
@@ -139,6 +146,10 @@ impl RegistrationRequest {
         };
         sink.insert("kind", self.kind.name());
         sink.insert("order", self.order.name());
+        match self.mandatory {
+            Some(mandatory) => sink.insert("mandatory", mandatory),
+            None => sink.remove("mandatory"),
+        };
         let mut entries = Vec::new();
         if array(sink, "routes")?.is_empty() {
             sink.insert("since", now);
@@ -166,6 +177,10 @@ impl RegistrySnapshot {
             let name = name.to_owned();
             let outbox = records::OutboxRecord::parse(document)?;
             self.outboxes.insert(name, outbox);
+        } else if let Some(sink) = id.and_then(|id| id.get_str("consumers").ok()) {
+            let sink = sink.to_owned();
+            let history = bson::deserialize_from_document(document)?;
+            self.consumers.insert(sink, history);
         } else if id.is_some_and(|id| id.contains_key("collection")) {
             let unknown = records::take_unknown::<Order>(&mut document, "order")
                 .or(records::take_unknown::<SinkKind>(&mut document, "kind"));

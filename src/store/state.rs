@@ -5,7 +5,7 @@
 //!   published: false,  // without `deliveries`: outstanding on every registered route
 //!   deliveries: [{ sink, label, nextAttemptAt, replays, attempts, error }],  // still outstanding
 //!   dead: [{ sink, label, replays, attempts, error, at }],                   // dead letters
-//!   skipped: [{ sink, label, replays, reason, at }],  // ended without being delivered
+//!   skipped: [{ sink, label, replays, reason, partition, at }],  // ended without being delivered
 //!   reopened: [{ sink, label, replays }],             // ever replayed or backfilled
 //!   routed,            // fingerprints of the routes that were registered when it was routed
 //!   publishedAt }      // set once nothing is outstanding or dead; the TTL index uses it
@@ -124,6 +124,7 @@ pub(super) fn parse_skipped(raw: &RawDocument) -> Vec<SkippedDelivery> {
             cause: *SkipCause::ALL
                 .iter()
                 .find(|cause| cause.as_str() == reason)?,
+            partition: entry.get_str("partition").ok().map(str::to_owned),
             at: entry.get_datetime("at").ok()?.into(),
         })
     };

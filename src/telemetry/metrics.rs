@@ -61,6 +61,7 @@ pub(crate) struct SinkMetrics {
     lanes: Gauge,
     pub(crate) retried: Counter,
     pub(crate) dead_lettered: Counter,
+    pub(crate) unroutable: Counter,
 }
 
 struct LabelMetrics {
@@ -99,6 +100,7 @@ impl SinkMetrics {
             lanes: gauge!(LANES, &tags),
             retried: counter!(RETRIED, &tags),
             dead_lettered: counter!(DEAD_LETTERED, &tags),
+            unroutable: counter!(UNROUTABLE, &tags),
             names: NameMetrics::new(tags),
         }
     }

@@ -144,7 +144,7 @@ fn rejects_invalid_components() {
 encodng = "json" => `component[0].encodng` (toa-outbox.toml line 4) | unknown setting | `encoding`
 encoding = "jsn" => component[0].encoding | `json` | `msgpack`
 encoding = 1 => encoding | expected one of
-mandatory = "maybe" => mandatory | a boolean
+cloud_events = "maybe" => cloud_events | a boolean
 integrity = 2 => integrity | a boolean
 headers = "hunter2" => headers | a map
 labels = "created" => labels | a sequence
@@ -463,7 +463,6 @@ namespace = "tea"
 name = "pots"
 encoding = "msgpack"
 exchange = "{label}.of.{name}"
-mandatory = true
 headers = { tenant = "hunter2" }
 labels = ["created", "sync"]
 [[component.label]]
@@ -506,6 +505,7 @@ url = "amqp://me:hunter2@c"
 order = "commit"
 rate_limit = { requests = 5 }
 after_outage = "hold"
+mandatory = true
 "#;
 
 const EXPECTED_SINKS: &str = r#"

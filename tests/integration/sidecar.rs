@@ -1,6 +1,7 @@
 //! End-to-end tests of the sidecar binary against real servers. Rows are inserted directly, as a
 //! service in another language would insert them.
 
+mod any_store;
 mod brokers;
 mod cluster;
 mod collections;
@@ -16,6 +17,7 @@ pub mod fixture;
 mod fleet;
 mod health;
 mod integrity;
+mod malformed;
 mod membership;
 mod memory;
 mod monitoring;
@@ -34,4 +36,5 @@ mod shutdown;
 mod sinks;
 mod start;
 mod toa;
+mod unroutable;
 mod webhook;

@@ -17,7 +17,6 @@ pub struct ComponentSpec {
     /// Once set, the payload functions that were scripted to fail succeed instead.
     fixed: Arc<AtomicBool>,
     encoding: Encoding,
-    mandatory: bool,
     header: Option<(String, String)>,
     redact: Vec<Redact>,
     /// Exchange name template.
@@ -30,7 +29,6 @@ impl Default for ComponentSpec {
             labels: Vec::new(),
             fixed: Arc::default(),
             encoding: Encoding::Json,
-            mandatory: false,
             header: None,
             redact: Vec::new(),
             exchange: "{namespace}.{name}.{label}".into(),
@@ -43,7 +41,6 @@ impl ComponentSpec {
         let component = Component::new(namespace, "pots")
             .labels(self.labels.clone())
             .encoding(self.encoding)
-            .mandatory(self.mandatory)
             .redact(self.redact.clone())
             .exchange(&self.exchange);
         match &self.header {
@@ -157,11 +154,6 @@ fn set_exchange(w: &mut TestWorld, template: String) {
 #[given(regex = r#"^a header "(\w+)" set to "(.+)"$"#)]
 fn set_header(w: &mut TestWorld, name: String, value: String) {
     w.spec.header = Some((name, value));
-}
-
-#[given("messages are mandatory")]
-fn set_mandatory(w: &mut TestWorld) {
-    w.spec.mandatory = true;
 }
 
 #[given(regex = r"^bodies are encoded as (.+)$")]

@@ -60,6 +60,11 @@ fn use_manual_pump(w: &mut TestWorld) {
     w.manual_pump = true;
 }
 
+#[given("messages are mandatory")]
+fn set_mandatory(w: &mut TestWorld) {
+    w.settings.mandatory = Some(true);
+}
+
 #[given("delivery is deferred to the pump")]
 fn set_defer(w: &mut TestWorld) {
     w.settings.defer = true;

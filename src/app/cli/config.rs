@@ -66,6 +66,7 @@ fn summarize(config: &Config) -> Value {
         ("amqp_ca", json!(settings.amqp_ca)),
         ("amqp_cert", json!(settings.amqp_cert)),
         ("amqp_key", json!(settings.amqp_key)),
+        ("mandatory", json!(settings.mandatory)),
         ("interval", duration(settings.interval)),
         ("batch", json!(settings.batch)),
         ("retention", json!(retention)),

@@ -55,6 +55,11 @@ pub(super) struct Options {
     #[arg(long, global = true, value_name = "PATH", help_heading = CONNECTION, hide_short_help = true)]
     amqp_key: Option<String>,
 
+    /// Keep messages that no queue is bound for; by default they are dropped and reported, and
+    /// false only drops them [TOA_OUTBOX_MANDATORY]
+    #[arg(long, global = true, value_name = "BOOL", help_heading = RELAY, hide_short_help = true,
+        num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    mandatory: Option<String>,
     /// How often to poll for due rows; default 5s [TOA_OUTBOX_INTERVAL]
     #[arg(long, global = true, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
     interval: Option<String>,

@@ -21,7 +21,7 @@ use crate::{
     model::route::RouteId,
     store::{
         audit_log::{AuditEntry, AuditLog, AuditResult},
-        inspect::StateFilter,
+        inspect::{Filter, StateFilter},
     },
 };
 
@@ -55,9 +55,12 @@ impl ReplayArgs {
             return Err(invalid_arg("ID", "", expected).into());
         }
         if operation == Operation::Discard
-            && filter.state.is_some_and(|state| state != StateFilter::Dead)
+            && matches!(
+                filter.state,
+                Some(StateFilter::Delivered | StateFilter::All)
+            )
         {
-            let expected = "only dead letters can be discarded by state; to unblock an ordered sink, pass the row id and --sink";
+            let expected = "expected dead, outstanding, retrying, scheduled, skipped or unreadable";
             return Err(invalid_arg("--state", "", expected).into());
         }
         let verb = match (operation, self.dry_run) {
@@ -67,7 +70,8 @@ impl ReplayArgs {
             (Operation::Discard, true) => "would discard",
         };
         let (_, outboxes) = target.open(options).await?;
-        let (ids, sink) = (filter.ids.clone(), filter.sink.clone());
+        let ids = filter.ids.clone();
+        let subject = describe_subject(&filter);
         let mut plan =
             Plan::new(operation, &outboxes.database, &outboxes.collections, filter).await?;
         if is_by_key && plan.summary.remaining == 0 {
@@ -83,11 +87,7 @@ impl ReplayArgs {
             id: Uuid::now_v7().simple().to_string(),
             actor: std::env::var("USER").map_or("CLI".into(), |user| format!("{user} (CLI)")),
             action: "discard".into(),
-            subject: format!(
-                "rows {} for ordered sink {}",
-                ids.join(", "),
-                sink.unwrap_or_default()
-            ),
+            subject,
             at: DateTime::now(),
             result: None,
         });
@@ -147,5 +147,17 @@ impl ReplayArgs {
             return Ok(());
         }
         Err(CliError::Failed(unchanged.join("\n")))
+    }
+}
+
+/// Describes what a filter selects, for the audit log.
+fn describe_subject(filter: &Filter) -> String {
+    let rows = match filter.ids.join(", ") {
+        ids if ids.is_empty() => format!("{:?} rows", filter.state()).to_lowercase(),
+        ids => format!("rows {ids}"),
+    };
+    match &filter.sink {
+        Some(sink) => format!("{rows} for sink {sink}"),
+        None => rows,
     }
 }

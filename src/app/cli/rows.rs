@@ -35,7 +35,10 @@ const ROW_COLUMNS: [Column<RowMatch>; 7] = [
     ("ID", |item| item.row.id.clone()),
     ("COMPONENT", |item| item.component.clone()),
     ("LANE", |item| or_dash(item.row.lane)),
-    ("STATE", |item| format_state(&item.row)),
+    ("STATE", |item| match item.problem {
+        Some(_) if !item.row.is_published => "unreadable".into(),
+        _ => format_state(&item.row),
+    }),
     ("EVENT", |item| or_dash(item.row.name.as_ref())),
     ("KEY", |item| or_dash(item.row.key.as_ref())),
     ("UNDELIVERED", |item| {

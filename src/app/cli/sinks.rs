@@ -1,4 +1,4 @@
-//! The `sinks pause`, `sinks resume` and `sinks remove` commands.
+//! The `sinks pause`, `sinks resume`, `sinks forget` and `sinks remove` commands.
 
 use clap::Subcommand;
 use serde_json::json;
@@ -16,7 +16,7 @@ use crate::admin::{
     sinks::{self, RemovalReport, RemoveArgs, SinkStatus},
 };
 
-/// Pause, resume or remove a sink.
+/// Pause, resume or remove a sink, or forget its consumers.
 ///
 /// Changes are stored in the database. Every instance applies them within TOA_OUTBOX_INTERVAL.
 #[derive(Subcommand)]
@@ -56,6 +56,20 @@ pub(super) enum SinksCommand {
         #[command(flatten)]
         limits: Limits,
     },
+    /// Declare that the consumers of an exchange are gone for good.
+    ///
+    /// An exchange that has had a consumer is never created again, and its messages are kept while
+    /// it is missing. After this command, instances create it again, and RabbitMQ drops its
+    /// messages unless the sink is mandatory. The next message that reaches a queue undoes this.
+    #[command(after_help = "Example:
+  toa-outbox sinks forget amqp shop.orders.placed")]
+    Forget {
+        /// The sink name, as printed by `status`
+        name: String,
+        /// The exchanges, or the partitions of a custom sink
+        #[arg(value_name = "EXCHANGE", required = true)]
+        partitions: Vec<String>,
+    },
     /// Remove an unused sink or label, and drop its outstanding deliveries.
     ///
     /// Rows with no other outstanding delivery are marked as published. Dead letters are kept. A
@@ -74,6 +88,7 @@ impl SinksCommand {
                 circuit,
                 limits,
             } => resume(&name, &circuit, &limits, options).await,
+            Self::Forget { name, partitions } => forget(&name, &partitions, options).await,
             Self::Remove(args) => remove(&args, options).await,
         }
     }
@@ -160,6 +175,16 @@ async fn resume(name: &str, circuit: &str, limits: &Limits, options: &Options) -
     let document = json!({ "sink": name, "done": is_resumed });
     let mut output = Output::best_effort(options.json);
     Ok(output.print(&document, format_args!("{name}: {status}"))?)
+}
+
+async fn forget(name: &str, partitions: &[String], options: &Options) -> CliResult {
+    sinks::forget(&options.load_config()?.connect().await?, name, partitions).await?;
+    let document = json!({ "sink": name, "forgotten": partitions, "done": true });
+    let text = format!(
+        "{name}: forgot the consumers of {}; instances apply this within TOA_OUTBOX_INTERVAL",
+        partitions.join(", ")
+    );
+    Ok(Output::best_effort(options.json).print(&document, text)?)
 }
 
 async fn remove(args: &RemoveArgs, options: &Options) -> CliResult {

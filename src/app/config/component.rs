@@ -38,7 +38,6 @@ pub(super) struct ComponentTable {
     entity_fields: Option<EntityFields>,
     #[serde(deserialize_with = "variant")]
     encoding: Option<Encoding>,
-    mandatory: bool,
     cloud_events: bool,
     integrity: bool,
     labels: Option<Vec<String>>,
@@ -129,7 +128,6 @@ impl ComponentTable {
         let mut component = Component::new(self.namespace.clone(), self.name.clone())
             .entity_fields(fields.clone())
             .encoding(self.encoding.unwrap_or_default())
-            .mandatory(self.mandatory)
             .cloud_events(self.cloud_events)
             .integrity(self.integrity);
         if let Some(name) = self.collection.clone() {

@@ -108,6 +108,7 @@ pub(super) struct SinkTable {
     timeout: Option<Duration>,
     #[serde(deserialize_with = "de::positive")]
     batch_size: Option<u32>,
+    mandatory: Option<bool>,
     cloud_events: bool,
     path: PathBuf,
     #[serde(deserialize_with = "de::size")]
@@ -291,12 +292,13 @@ impl SinkTable {
         let (rate_limit, rate_summary) = rate_limit.transpose()?.unzip();
         options.rate_limit = rate_limit;
         options.after_outage = self.after_outage.unwrap_or_default();
+        options.mandatory = self.mandatory.or(settings.mandatory).filter(|_| is_broker);
         let summary = json!({
             "name": self.name, "kind": self.kind, "to": address, "events": patterns,
             "order": order, "start": start, "retry": retry,
             "max_attempts": options.retry.attempt_limit(), "rate_limit": rate_summary,
             "after_outage": options.after_outage, "concurrency": self.concurrency,
-            "batch_size": self.batch_size,
+            "batch_size": self.batch_size, "mandatory": options.mandatory,
             "timeout": self.timeout.map(|timeout| format_duration(timeout).to_string()),
             "origin": section.location("name"),
         });

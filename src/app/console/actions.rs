@@ -129,7 +129,8 @@ fn parse_search(
     let states: &[&str] = match kind {
         ActionKind::Replay => &["dead", "skipped"],
         ActionKind::Retry => &["retrying"],
-        ActionKind::Discard | ActionKind::Pause | ActionKind::Resume => &["dead"],
+        ActionKind::Discard => &["dead", "outstanding", "retrying", "skipped", "unreadable"],
+        ActionKind::Pause | ActionKind::Resume => &["dead"],
     };
     let search = Search::parse(fields, states[0], console.config.process.console_payloads)?;
     if !kind.targets_rows() {
@@ -155,6 +156,8 @@ fn deliveries_name(search: &Search) -> &'static str {
     match search.filter().state() {
         StateFilter::Skipped => "skipped deliveries",
         StateFilter::Retrying => "retrying deliveries",
+        StateFilter::Outstanding => "outstanding deliveries",
+        StateFilter::Unreadable => "deliveries of unreadable rows",
         _ => "dead letters",
     }
 }
@@ -394,7 +397,9 @@ impl View for Review {
     async fn load(console: &Console, fields: &Fields) -> Result<Self, AdminError> {
         let kind = ActionKind::from_fields(fields)?;
         let mut search = parse_search(console, kind, fields)?;
-        if matches!(kind, ActionKind::Replay | ActionKind::Discard) {
+        // An unreadable row may have no valid time.
+        let has_time = search.filter().state() != StateFilter::Unreadable;
+        if matches!(kind, ActionKind::Replay | ActionKind::Discard) && has_time {
             // Exclude deliveries that are dead-lettered after this preview.
             let now = Registry::new(&console.database).load().await?.now();
             search = search.before(DateTime::from_millis(now + 1))?;
@@ -438,7 +443,7 @@ impl View for Review {
     fn title(&self) -> String {
         match self.kind {
             ActionKind::Replay => return format!("Replay {}?", deliveries_name(&self.search)),
-            ActionKind::Discard => "Discard dead letters?",
+            ActionKind::Discard => return format!("Discard {}?", deliveries_name(&self.search)),
             ActionKind::Pause => "Pause sink?",
             ActionKind::Resume => "Resume sink?",
             ActionKind::Retry => "Retry now?",
@@ -460,7 +465,7 @@ impl View for Review {
             }
             ActionKind::Discard => {
                 format!(
-                    "{number} dead letters will be discarded ({subject}). They can be replayed only until their rows expire."
+                    "{number} {deliveries} will be discarded ({subject}). They can be replayed only until their rows expire."
                 )
             }
             ActionKind::Pause => format!(

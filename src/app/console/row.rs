@@ -19,6 +19,7 @@ use crate::admin::{
         message_properties, row_details,
     },
 };
+use crate::model::transition::SkipCause;
 
 /// The rows that match an id. There is usually one.
 pub(super) struct Row {
@@ -58,6 +59,10 @@ impl View for Row {
             }
             @for row in &self.rows {
                 (render_summary(row))
+                @if row.problem.is_some() && session.can_write {
+                    @let fields = [("action", "discard"), ("state", "unreadable"), ("id", &self.id), ("collection", &row.collection)];
+                    div.actions { a.button href=(url("/review", fields)) { "Discard row …" } }
+                }
                 h2 { "Deliveries" }
                 (table(&["Sink", "Label", "State", "Time", "Details", ""], row.routes.iter().map(|(delivery, _)| delivery_cells(delivery, self.actions(row, delivery, session)))))
                 @if self.show_payloads {
@@ -71,7 +76,7 @@ impl View for Row {
 }
 
 impl Row {
-    /// Renders the buttons for a dead or skipped delivery. Only discard asks for confirmation.
+    /// Renders the buttons for a delivery. Only discard asks for confirmation.
     fn actions(&self, row: &RowDetails, delivery: &Delivery, session: &Session) -> Markup {
         let fields = [
             ("id", self.id.as_str()),
@@ -79,20 +84,29 @@ impl Row {
             ("sink", &delivery.route.sink),
             ("label", &delivery.route.label),
         ];
+        let discard = |state| {
+            let fields = fields
+                .into_iter()
+                .chain([("action", "discard"), ("state", state)]);
+            html! { a.button href=(url("/review", fields)) { "Discard …" } }
+        };
         html! {
             @if delivery.state == DeliveryState::Dead && session.can_write {
                 form.inline-form method="post" action="/actions" {
                     (session.csrf_input())
                     (hidden_inputs(fields))
                     button name="action" value="replay" { "Replay" }
-                    a.button href=(url("/review", fields.into_iter().chain([("action", "discard")]))) { "Discard …" }
+                    (discard("dead"))
                 }
             } @else if delivery.skipped_at.is_some() && session.can_write {
                 form.inline-form method="post" action="/actions" {
                     (session.csrf_input())
                     (hidden_inputs(fields.into_iter().chain([("state", "skipped")])))
                     button name="action" value="replay" { "Replay" }
+                    @if delivery.skip_reason == Some(SkipCause::Unroutable.as_str()) { (discard("skipped")) }
                 }
+            } @else if delivery.state == DeliveryState::Outstanding && session.can_write {
+                (discard("outstanding"))
             }
         }
     }

@@ -149,6 +149,9 @@ impl Rows {
                 @if let Some(reason) = param("reason") {
                     label.wide { "Reason" input name="reason" value=(reason); }
                 }
+                @if let Some(partition) = param("partition") {
+                    label { "Exchange" input name="partition" value=(partition); }
+                }
                 button.primary { "Search" }
             }
         }
@@ -178,6 +181,7 @@ impl Rows {
     fn bulk_link(&self) -> Markup {
         let (action, text) = match self.state() {
             StateFilter::Skipped => ("replay", "Replay all matching …"),
+            StateFilter::Unreadable => ("discard", "Discard all matching …"),
             StateFilter::Retrying => ("retry", "Retry all matching …"),
             _ => return html! {},
         };
@@ -297,6 +301,7 @@ fn cells(item: &RowMatch) -> Vec<Markup> {
             html! { (badge("plain", "skipped")) " " (relative_time(at)) }
         }
         (Some(at), _) => html! { (badge("good", "delivered")) " " (relative_time(at)) },
+        (None, _) if item.problem.is_some() && row.dead.is_empty() => badge("bad", "unreadable"),
         (None, _) if row.is_published => badge("bad", "dead"),
         (None, Some(due)) if row.scheduled_for().is_some() => {
             html! { (badge("plain", "scheduled")) " " (relative_time(due)) }
@@ -311,6 +316,7 @@ fn cells(item: &RowMatch) -> Vec<Markup> {
         html! { (item.component) },
         state,
         html! {
+            @if let Some(problem) = &item.problem { p.error { (problem) } }
             @if row.outstanding.is_none() { "all sinks" }
             @for (is_dead, route, error) in row.unfinished() {
                 p {

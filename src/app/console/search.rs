@@ -18,18 +18,19 @@ use crate::{
 };
 
 /// The `state` parameter value, display name and filter of each state. The first is the default.
-pub(super) const STATES: [(&str, &str, StateFilter); 7] = [
+pub(super) const STATES: [(&str, &str, StateFilter); 8] = [
     ("outstanding", "Outstanding", StateFilter::Outstanding),
     ("scheduled", "Scheduled", StateFilter::Scheduled),
     ("retrying", "Retrying", StateFilter::Retrying),
     ("dead", "Dead", StateFilter::Dead),
     ("delivered", "Delivered", StateFilter::Delivered),
     ("skipped", "Skipped", StateFilter::Skipped),
+    ("unreadable", "Unreadable", StateFilter::Unreadable),
     ("all", "All", StateFilter::All),
 ];
 
 /// The parameters of a search. `older_than` is an input only, and is resolved into `until`.
-const PARAMS: [&str; 11] = [
+const PARAMS: [&str; 12] = [
     "id",
     "dead_letter",
     "state",
@@ -37,6 +38,7 @@ const PARAMS: [&str; 11] = [
     "label",
     "collection",
     "reason",
+    "partition",
     "key",
     "field",
     "value",
@@ -116,6 +118,7 @@ impl Search {
             sink: params.get_owned("sink"),
             labels: params.get_all("label").map(str::to_owned).collect(),
             reason: params.get_owned("reason"),
+            partition: params.get_owned("partition"),
             key: params.get_owned("key"),
             condition,
             until: params.parse_field("until", parse::timestamp)?,

@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 const PREFIX: &str = "TOA_OUTBOX_";
 
 /// Every top-level key. Includes the sidecar's, because a service may share its environment.
-pub(crate) const KEYS: [&str; 25] = [
+pub(crate) const KEYS: [&str; 26] = [
     "store",
     "store_file",
     "database",
@@ -20,6 +20,7 @@ pub(crate) const KEYS: [&str; 25] = [
     "amqp_ca",
     "amqp_cert",
     "amqp_key",
+    "mandatory",
     "interval",
     "batch",
     "retention",

@@ -97,6 +97,18 @@ impl Transition<'_> {
                 row.skip_dead(|dead| dead.route == letter.route, SkipCause::Discarded, now);
             }
             #[cfg(feature = "sidecar")]
+            Self::DiscardUnroutable(route) => {
+                let replays = row.unroutable(route).map_or(0, |entry| entry.replays);
+                row.skip(route.clone(), replays, SkipCause::Discarded, now);
+            }
+            #[cfg(feature = "sidecar")]
+            Self::DiscardRow(routes) => {
+                (row.deliveries, row.dead) = (None, Vec::new());
+                for route in routes {
+                    row.skip(route.clone(), 0, SkipCause::Discarded, now);
+                }
+            }
+            #[cfg(feature = "sidecar")]
             Self::DiscardOutstanding { route, .. } => {
                 row.skip_delivery(route, SkipCause::Discarded, now);
             }
@@ -138,6 +150,8 @@ impl Transition<'_> {
             Self::DeadLetterScheduled(route) => {
                 !row.is_routed() && row.not_before.is_some() && !row.is_unfinished(route)
             }
+            #[cfg(feature = "sidecar")]
+            Self::DiscardRow(_) => !row.is_published || row.published_at.is_none(),
             _ if is_early => false,
             Self::Publish { .. } => !row.is_routed() && !has_ended_any && !row.has_malformed_dead,
             Self::Complete { .. } | Self::DeadLetterOrphans { .. } => {
@@ -169,6 +183,8 @@ impl Transition<'_> {
                 !row.is_published && (!row.is_routed() || row.delivery(route).is_some())
             }
             #[cfg(feature = "sidecar")]
+            Self::DiscardUnroutable(route) => row.is_routed() && row.unroutable(route).is_some(),
+            #[cfg(feature = "sidecar")]
             Self::Reopen(route) => row.is_routed() && !row.is_unfinished(route),
             #[cfg(feature = "sidecar")]
             Self::ClearBackoff(route) => {
@@ -186,8 +202,14 @@ impl RowState {
         self.is_published || self.deliveries.is_some()
     }
 
-    fn is_unfinished(&self, route: &RouteId) -> bool {
+    pub(crate) fn is_unfinished(&self, route: &RouteId) -> bool {
         self.delivery(route).is_some() || self.dead.iter().any(|dead| dead.route == *route)
+    }
+
+    #[cfg(feature = "sidecar")]
+    fn unroutable(&self, route: &RouteId) -> Option<&SkippedDelivery> {
+        let mut skipped = self.skipped.iter();
+        skipped.find(|entry| entry.route == *route && entry.cause == SkipCause::Unroutable)
     }
 
     fn delivery(&self, route: &RouteId) -> Option<&PendingDelivery> {
@@ -257,7 +279,7 @@ impl RowState {
             DeliveryUpdate::Parked => return self.park(route),
             DeliveryUpdate::Failed { attempt, .. }
             | DeliveryUpdate::Dead { attempt, .. }
-            | DeliveryUpdate::Unroutable { attempt }
+            | DeliveryUpdate::Unroutable { attempt, .. }
             | DeliveryUpdate::Postponed { attempt, .. } => attempt,
         };
         // The stored count may be lower, because an ordered sink counts attempts in its cursor.
@@ -284,8 +306,11 @@ impl RowState {
                 self.take_delivery(route);
                 self.dead_letter(route, next, error, now);
             }
-            DeliveryUpdate::Unroutable { .. } => {
-                self.skip_delivery(route, SkipCause::Unroutable, now)
+            DeliveryUpdate::Unroutable { partition, .. } => {
+                self.skip_delivery(route, SkipCause::Unroutable, now);
+                if let Some(entry) = self.skipped.last_mut() {
+                    entry.partition = Some(partition.to_string());
+                }
             }
             DeliveryUpdate::Delivered | DeliveryUpdate::Parked => {}
         }
@@ -317,6 +342,7 @@ impl RowState {
             route,
             replays,
             cause,
+            partition: None,
             at,
         });
     }

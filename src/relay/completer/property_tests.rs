@@ -163,6 +163,7 @@ async fn register(registry: &Registry, sink: &str, routes: Vec<RouteId>) {
         grace: DEFAULT_GRACE,
         routes,
         starts_now: false,
+        mandatory: None,
     };
     registry
         .register(&request, &Default::default())

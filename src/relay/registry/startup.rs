@@ -67,6 +67,7 @@ pub(crate) fn request(
         grace,
         routes,
         starts_now: worker.options.starts_now,
+        mandatory: worker.options.mandatory,
     }
 }
 

@@ -420,7 +420,7 @@ impl Sent {
             Written::Outstanding => keys.reload(self.key),
             Written::Refused => {
                 let reason = format!(
-                    "row {}: the database rejects its update; delete the row",
+                    "row {}: the database rejects its update; discard the row",
                     self.row
                 );
                 // Blocks on the previous number, or every poll of the row would send it again.

@@ -39,8 +39,8 @@ pub(super) struct Reply {
 }
 
 impl Reply {
-    fn send(self, outcome: &Outcome) {
-        self.job.record(self.routes, outcome);
+    fn send(self, message: &Message, outcome: &Outcome) {
+        self.job.record(self.routes, message, outcome);
     }
 }
 
@@ -63,9 +63,9 @@ pub(super) struct FinishedBatch {
 }
 
 impl Batch<'_> {
-    pub(super) async fn send(self) -> FinishedBatch {
+    pub(super) async fn send(mut self) -> FinishedBatch {
         FinishedBatch {
-            result: self.slot.send(&self.messages).await,
+            result: self.slot.send(&mut self.messages).await,
             messages: self.messages,
             replies: self.replies,
         }
@@ -148,7 +148,7 @@ impl<'a> Queues<'a> {
                         let needs_update = deferral.is_some() || !is_batch_delayed;
                         *retry_after = retry_after.or(deferral).filter(|_| needs_update);
                     }
-                    reply.send(&outcome);
+                    reply.send(&message, &outcome);
                 }
             }
             BatchResult::Bisect => {
@@ -159,7 +159,7 @@ impl<'a> Queues<'a> {
             }
             BatchResult::Aborted => {
                 let outcome = Outcome::throttled(LEASE_EXPIRED, None);
-                entries.for_each(|(_, reply)| reply.send(&outcome));
+                entries.for_each(|(message, reply)| reply.send(&message, &outcome));
             }
         }
     }
@@ -255,7 +255,9 @@ impl Queue {
 
     fn defer(&mut self, reason: &str, delay: Option<Duration>) {
         let outcome = Outcome::throttled(reason, delay);
-        self.0.drain(..).for_each(|it| it.reply.send(&outcome));
+        self.0
+            .drain(..)
+            .for_each(|it| it.reply.send(&it.message, &outcome));
     }
 
     /// Releases the messages whose lease has ended, since another instance may now deliver them.

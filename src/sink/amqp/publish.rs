@@ -31,16 +31,15 @@ use super::{
 };
 use crate::{
     model::lock::lock,
-    routing::{
-        label::address::ExchangeType,
-        message::{Message, MessageType},
-    },
+    routing::{label::address::ExchangeType, message::Message},
     sink::{BatchError, Outcome},
 };
 
 const CONFIRM_TIMED_OUT: &str = "publisher confirm timed out";
 const NO_BINDING: &str =
     "no queue is bound for its routing key or headers (returned by the broker)";
+const MISSING_HINT: &str = "; declare it and bind its queues, or run `toa-outbox sinks forget` if \
+                            its consumers are gone for good";
 
 /// How long a batch waits for the connector to record the error that ended the session.
 const CLOSE_REASON_TIMEOUT: Duration = Duration::from_millis(250);
@@ -55,6 +54,8 @@ const OPTIONS: BasicPublishOptions = BasicPublishOptions {
 enum PublishError {
     /// The exchange cannot be used, whatever the messages are.
     Unavailable(String),
+    /// The exchange does not exist.
+    Missing(String),
     /// One of several messages cannot be encoded. Publishing the others would reorder them.
     Invalid(String),
     /// One of the messages made the broker close the channel.
@@ -88,8 +89,21 @@ impl Shared {
         };
         let reason = match result {
             Ok(outcomes) => {
-                self.unrouted.observe(route, &outcomes);
+                if outcomes.contains(&Outcome::Delivered) {
+                    lock(&self.lost).remove(&route.exchange);
+                }
+                if batch[0].mandatory != Some(false) {
+                    self.unrouted.observe(route, &outcomes);
+                }
                 return Ok(outcomes);
+            }
+            Err(PublishError::Missing(mut reason)) => {
+                lock(&self.declared).remove(&route.exchange);
+                lock(&self.lost).insert(route.exchange.clone());
+                if batch[0].had_consumer {
+                    reason += MISSING_HINT;
+                }
+                return Err(BatchError::Unavailable(reason));
             }
             Err(PublishError::Unavailable(reason)) => return Err(BatchError::Unavailable(reason)),
             Err(PublishError::Invalid(reason)) => return Err(BatchError::Failed(reason)),
@@ -150,7 +164,8 @@ impl Shared {
             .await
             .ok_or(PublishError::ConnectionLost)?;
         let channel = self.open_channel(session).await?;
-        self.declare(session, &channel, &exchange, route).await?;
+        self.declare(session, &channel, &exchange, &batch[0])
+            .await?;
 
         let sent_at = Instant::now();
         let mut publishes = Vec::with_capacity(batch.len());
@@ -227,13 +242,17 @@ impl Shared {
         session: &Session,
         channel: &Channel,
         exchange: &ShortString,
-        route: &MessageType,
+        message: &Message,
     ) -> Result<(), PublishError> {
+        let route = &*message.message_type;
         if lock(&self.declared).contains(&route.exchange) {
             return Ok(());
         }
         let kind = route.exchange_type;
         let declared = async {
+            if message.had_consumer {
+                declare(channel, exchange.clone(), kind, true).await?;
+            }
             declare(channel, exchange.clone(), kind, false).await?;
             // RabbitMQ confirms but ignores a declaration while the exchange is being deleted.
             declare(channel, exchange.clone(), kind, true).await
@@ -310,12 +329,18 @@ impl Shared {
         });
         let returns: Vec<_> = returns.collect();
         let retry_later = |reason: &str| Outcome::throttled(reason, Some(self.retry_delay));
+        // An exchange that has come back may not have its bindings yet.
+        let first = &batch[0];
+        let is_lost = || lock(&self.lost).contains(&first.message_type.exchange);
+        let is_kept = first
+            .mandatory
+            .unwrap_or_else(|| first.had_consumer && is_lost());
         let mut outcomes = vec![None; batch.len()];
         for (index, response) in responses {
             let (message, route) = (&batch[*index], &batch[*index].message_type);
             let is_returned = returns.iter().any(|it| is_return_of(it, message));
             outcomes[*index] = Some(match response {
-                _ if is_returned && !route.mandatory => Outcome::Unroutable,
+                _ if is_returned && !is_kept => Outcome::Unroutable,
                 // A fanout that returns one message returns all of them.
                 _ if is_returned && route.exchange_type == ExchangeType::Fanout => {
                     retry_later("it has no queue (returned by the broker)")
@@ -365,7 +390,7 @@ async fn classify(session: &Session, error: Option<&lapin::Error>) -> PublishErr
     });
     let failure = match reply.map(|reply| (reply.kind(), reply.get_message().to_string())) {
         Some((AMQPErrorKind::Soft(NOTFOUND), text)) if is_exchange_error(&text) => {
-            return PublishError::Unavailable(format!("{text}; declare it and bind its queues"));
+            return PublishError::Missing(text);
         }
         Some((AMQPErrorKind::Soft(_), text)) if is_exchange_error(&text) => {
             return PublishError::Unavailable(text);

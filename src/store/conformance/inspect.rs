@@ -31,17 +31,19 @@ const QUERIES: &str = "
     --state dead --label poured                    | dead
     --state dead --since MIDDLE                    | dead
     --state dead --until MIDDLE                    | half
-    --state delivered                              | done old skip
+    --state delivered                              | done old
     --state delivered --sink a                     | done old
     --state delivered --sink b                     | done retry skip
     --state delivered --label poured               | done
     --state delivered --reason 503                 |
-    --state delivered --since MIDDLE               | skip
+    --state delivered --since MIDDLE               |
     --state delivered --until MIDDLE               | done old
     --state skipped                                | old skip
     --state skipped --sink a                       | skip
     --state skipped --sink b                       | old
     --state skipped --reason unroutable            | skip
+    --state skipped --partition unbound            | skip
+    --state skipped --partition other              |
     --state unreadable                             | altered
     --state all                                    | altered dead done half later new old retry skip
     --state all --sink b                           | altered dead done half later new old retry skip
@@ -112,6 +114,7 @@ async fn populate() -> (Fixture, Date) {
             &["skip"],
             "a",
             DeliveryUpdate::Unroutable {
+                partition: "unbound".into(),
                 attempt: Attempt::default(),
             },
         )

@@ -17,7 +17,7 @@ use crate::{
 const SEEDS: u64 = 3;
 const STEPS: usize = 40;
 const ROWS: usize = 14;
-const VARIANTS: usize = 15;
+const VARIANTS: usize = 17;
 
 /// Allows for the resolution of the server's clock, in milliseconds.
 const CLOCK_MARGIN: i64 = 20;
@@ -64,7 +64,10 @@ fn random_update(rng: &mut StdRng) -> DeliveryUpdate {
             error,
         },
         3 | 4 => DeliveryUpdate::Dead { attempt, error },
-        5 => DeliveryUpdate::Unroutable { attempt },
+        5 => DeliveryUpdate::Unroutable {
+            attempt,
+            partition: error,
+        },
         6 => DeliveryUpdate::Parked,
         _ => DeliveryUpdate::Delivered,
     }
@@ -148,6 +151,8 @@ impl Arguments {
             Transition::Replay(dead),
             Transition::Discard(dead),
             Transition::DiscardOutstanding { registry, route },
+            Transition::DiscardUnroutable(route),
+            Transition::DiscardRow(std::slice::from_ref(route)),
             Transition::Reopen(route),
             Transition::ClearBackoff(route),
         ]

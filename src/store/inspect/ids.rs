@@ -1,13 +1,12 @@
 //! Converts between a row's `_id` and its text form.
 
-use bson::{Bson, RawBsonRef, RawDocument};
+use bson::{Bson, RawDocument};
 use serde_json::Value;
 
 use crate::store::codec;
 
 pub(crate) fn display_id(raw: &RawDocument) -> String {
-    let id = raw.get("_id").ok().flatten();
-    codec::display_value(id.unwrap_or(RawBsonRef::Null))
+    codec::display_field(raw, "_id").unwrap_or_else(|| "null".into())
 }
 
 /// Returns every BSON value that `text` may denote as an `_id` or a key.

@@ -5,12 +5,15 @@ use std::time::Duration;
 use bson::RawDocument;
 
 use super::display_id;
-use crate::store::{Store, codec};
+use crate::store::{Store, codec, state};
 
 pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The scan stops after this many rows, so the counts are then lower bounds.
 pub(crate) const MAX_UNREADABLE: u64 = 1000;
 const MAX_EXAMPLES: usize = 3;
+
+const NO_ROOM: &str =
+    "it is too large: within 16 MiB, there may be no room to record the result of a delivery";
 
 #[derive(Debug, Default)]
 pub(crate) struct InvalidRows {
@@ -62,20 +65,25 @@ impl dyn Store + '_ {
     /// Returns why the row cannot be delivered, if it cannot.
     pub(crate) fn diagnose(&self, raw: &RawDocument) -> Option<String> {
         state_problem(raw).or_else(|| {
-            let malformed = self.decode(raw).err()?;
-            Some(format!("row {}: {}", display_id(raw), malformed.problem))
+            let is_stuck = self.is_full(raw) && !raw.get_bool("published").unwrap_or(false);
+            let problem = match self.decode(raw) {
+                Err(malformed) => malformed.problem,
+                Ok(_) => is_stuck.then_some(NO_ROOM)?.into(),
+            };
+            Some(format!("row {}: {problem}", display_id(raw)))
         })
     }
 }
 
 /// Returns the problem that hides a row from polling, if there is one.
 fn state_problem(raw: &RawDocument) -> Option<String> {
-    let has_dead = raw.get_array("dead").is_ok();
+    let has_dead = !state::parse_dead(raw).is_empty();
     let deliveries = raw.get_array("deliveries");
     let problem = match (raw.get_bool("published"), raw.get_datetime("publishedAt")) {
         (Err(_), _) => "published is not a boolean, so the row is never polled",
         (Ok(true), Err(_)) if !has_dead => {
-            "published is true but publishedAt is not a date, so the row is never delivered or deleted"
+            "published is true but it has neither a publishedAt date nor readable dead letters, so \
+             the row is never delivered or deleted"
         }
         _ if deliveries.is_ok_and(|deliveries| deliveries.is_empty()) => {
             "deliveries is an empty array, so the row is never polled"

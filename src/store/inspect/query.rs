@@ -11,6 +11,7 @@ use crate::{
     model::{
         route::RouteId,
         row::{Date, EventKind},
+        transition::SkippedDelivery,
     },
     routing::routes::matches_name,
     store::{DeadDelivery, Store, codec, inspect::parse},
@@ -30,11 +31,11 @@ pub(crate) enum StateFilter {
     Retrying,
     /// Dead-lettered
     Dead,
-    /// Finished on every sink, or delivered to the one given with --sink
+    /// Finished on every sink and not unroutable, or delivered to the one given with --sink
     Delivered,
     /// Discarded, expired, cancelled, unroutable, or from before the sink's start
     Skipped,
-    /// Malformed or altered, so it cannot be delivered
+    /// Malformed, altered or too large, so it cannot be delivered
     Unreadable,
     /// Outstanding, scheduled, dead-lettered, delivered or skipped
     All,
@@ -58,6 +59,9 @@ pub(crate) struct Filter {
     /// Only deliveries whose last error or skip reason is exactly this text
     #[arg(long, value_name = "TEXT")]
     pub(crate) reason: Option<String>,
+    /// Only rows with a message that was unroutable on this exchange
+    #[arg(long, visible_alias = "exchange", value_name = "NAME")]
+    pub(crate) partition: Option<String>,
     /// Only rows that became due, dead or delivered at or after this time (RFC 3339, or an age such
     /// as 2h)
     #[arg(long, value_name = "TIME", value_parser = parse::timestamp)]
@@ -100,11 +104,13 @@ pub(crate) struct RowMatch {
     pub(crate) collection: String,
     #[serde(flatten, serialize_with = "RowSummary::serialize_with_name")]
     pub(crate) row: RowSummary,
-    /// Why the row is unreadable. Checked only for named ids and [`StateFilter::Unreadable`].
+    /// Why the row is unreadable. Checked only if the filter [asks for it](Filter::needs_validation).
     pub(crate) problem: Option<String>,
     pub(crate) bytes: u64,
     #[serde(skip)]
     pub(crate) stored_id: Bson,
+    #[serde(skip)]
+    pub(crate) is_toa_managed: bool,
     #[serde(skip)]
     kind: EventKind,
 }
@@ -131,7 +137,8 @@ impl RowMatch {
             problem: needs_validation.then(|| store.diagnose(raw)).flatten(),
             bytes: codec::get_i64(raw, "_bytes")
                 .map_or(raw.as_bytes().len() as u64, i64::unsigned_abs),
-            stored_id: codec::raw_id(raw).unwrap_or(Bson::Null),
+            stored_id: codec::read_id(raw, "_id").unwrap_or(Bson::Null),
+            is_toa_managed: codec::is_toa_managed(raw),
             kind: if is_named {
                 EventKind::Named
             } else {
@@ -180,6 +187,11 @@ impl Filter {
             && (self.reason.is_none() || self.reason.as_deref() == error)
     }
 
+    pub(crate) fn matches_skipped(&self, row: &RowSummary, skipped: &SkippedDelivery) -> bool {
+        self.matches(row, &skipped.route, Some(skipped.cause.as_str()))
+            && (self.partition.is_none() || self.partition == skipped.partition)
+    }
+
     pub(crate) fn dead_deliveries<'a>(
         &'a self,
         matched: &'a RowMatch,
@@ -207,6 +219,9 @@ impl Filter {
 
     /// Returns `true` if rows are read with their events, so that they can be validated.
     pub(crate) fn needs_validation(&self) -> bool {
-        self.state() == StateFilter::Unreadable || !self.ids.is_empty()
+        matches!(
+            self.state(),
+            StateFilter::Outstanding | StateFilter::Unreadable
+        ) || !self.ids.is_empty()
     }
 }

@@ -33,6 +33,9 @@ const BATCH_SIZE: usize = 1000;
 /// The timeout of a backlog read, which may have to pass over millions of published rows.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// How many of the highest ids may be unusable, because they are not UTF-8.
+const MAX_INVALID_IDS: i64 = 100;
+
 const READ_OPERATION: &str = "scanning rows for an ordered sink";
 const SNAPSHOT_OPERATION: &str = "snapshotting rows for an ordered sink";
 
@@ -171,12 +174,13 @@ impl MongoCursor {
         let query = self
             .outbox
             .rows
-            .find_one(doc! {})
+            .find(doc! {})
             .sort(doc! { "_id": -1 })
+            .limit(MAX_INVALID_IDS)
             .projection(doc! { "_id": 1 })
             .read_concern(ReadConcern::majority());
-        let row = timed(&self.cursors, "reading the highest row id", query).await?;
-        Ok(row.as_deref().and_then(codec::raw_id))
+        let rows = fetch_all(&self.cursors, "reading the highest row id", query).await?;
+        Ok(rows.iter().find_map(|row| codec::raw_id(row)))
     }
 
     /// Returns the sink's outstanding rows without `nextAttemptAt` in `_id` order, from the last

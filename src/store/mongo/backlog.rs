@@ -17,7 +17,7 @@ use mongodb::{
 
 #[cfg(feature = "sidecar")]
 use super::with_hint;
-use super::{BAD_HINT, MongoStore, migrate, server_now, timed};
+use super::{BAD_HINT, MongoStore, fetch_all, migrate, server_now, timed};
 #[cfg(feature = "sidecar")]
 use crate::store::backlog::LaneBacklog;
 use crate::{
@@ -27,6 +27,7 @@ use crate::{
         clock::millis,
         lane::LANES,
         row::{Date, now_millis},
+        transition::SkipCause,
     },
     store::{
         backlog::{BacklogStats, OldestRow, RowFilter},
@@ -77,7 +78,7 @@ impl OldestRow {
     fn from_row(row: &RawDocument, id_field: &str, now: i64) -> Option<Self> {
         let since = codec::get_i64(row, "pending").filter(|&since| since < NEVER)?;
         Some(Self {
-            row: codec::display_value(row.get(id_field).ok()??),
+            row: codec::display_field(row, id_field)?,
             since: Date(since),
             age: now - since,
         })
@@ -189,6 +190,33 @@ impl MongoStore {
         let query = self.aggregate_totals(RowFilter::DeadFor(sink), max, group, None);
         let totals = timed(&self.rows, "counting dead letters", query).await?;
         Ok(get_u64(&totals, "dead"))
+    }
+
+    pub(crate) async fn count_unroutable(
+        &self,
+        sink: &str,
+        partitions: &[&str],
+        max: u64,
+    ) -> Result<Vec<(String, u64)>> {
+        let entry = doc! { "sink": sink, "partition": { "$in": partitions } };
+        let reason = SkipCause::Unroutable.as_str();
+        let own = doc! { "$filter": {
+            "input": "$skipped",
+            "cond": { "$eq": ["$$this.sink", { "$literal": sink }] },
+        } };
+        let names = doc! { "$map": { "input": own, "in": "$$this.partition" } };
+        let stages = [
+            doc! { "$match": { "skipped.reason": reason, "skipped": { "$elemMatch": entry } } },
+            limit_stage(max),
+            doc! { "$project": { "names": { "$setIntersection": [names, { "$literal": partitions }] } } },
+            doc! { "$unwind": "$names" },
+            doc! { "$group": { "_id": "$names", "rows": { "$sum": 1_i64 } } },
+        ];
+        let query = self.aggregate(&stages, migrate::UNROUTABLE_INDEX, Default::default());
+        let groups = fetch_all(&self.rows, "counting unroutable messages", query).await?;
+        let count =
+            |it: &RawDocumentBuf| Some((it.get_str("_id").ok()?.into(), get_u64(it, "rows")));
+        Ok(groups.iter().filter_map(count).collect())
     }
 
     #[cfg(feature = "sidecar")]

@@ -11,7 +11,7 @@ use mongodb::{
     options::{FindOptions, ReadConcern},
 };
 
-use super::{MongoStore, fetch_all, timed, with_hint};
+use super::{MongoStore, fetch_all, opaque, timed, with_hint};
 use crate::{
     error::Result,
     store::inspect::{EVENT_KEY_PATHS, RowSummary},
@@ -50,7 +50,12 @@ impl MongoStore {
     pub(crate) async fn find_by_ids(&self, ids: &[Bson]) -> Result<Vec<RawDocumentBuf>> {
         let query = self.rows.find(doc! { "_id": { "$in": ids.to_vec() } });
         let query = query.read_concern(ReadConcern::majority());
-        fetch_all(&self.rows, "reading rows by id", query).await
+        let mut rows = fetch_all(&self.rows, "reading rows by id", query).await?;
+        for filter in ids.iter().filter_map(opaque::id_filter) {
+            let query = self.aggregate_opaque(filter, &[]);
+            rows.extend(fetch_all(&self.rows, "reading rows by id", query).await?);
+        }
+        Ok(rows)
     }
 
     pub(crate) async fn summaries(&self, ids: &[Bson]) -> Result<Vec<RowSummary>> {

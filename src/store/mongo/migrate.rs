@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     error::{Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
-    model::{lane::LANES, retention::Retention, row::MAX_KEY_LEN},
+    model::{lane::LANES, retention::Retention, row::MAX_KEY_LEN, transition::SkipCause},
     store::{
         Store,
         codec::REQUIRED_FIELDS,
@@ -36,6 +36,7 @@ pub(super) const DUE_INDEX: &str = "toa_outbox_due";
 pub(super) const DELIVERIES_INDEX: &str = "toa_outbox_deliveries";
 pub(super) const KEYS_INDEX: &str = "toa_outbox_keys";
 pub(super) const DEAD_INDEX: &str = "toa_outbox_dead";
+pub(super) const UNROUTABLE_INDEX: &str = "toa_outbox_unroutable";
 pub(super) const TTL_INDEX: &str = "toa_outbox_ttl";
 #[cfg(feature = "sidecar")]
 pub(super) const ID_INDEX: &str = "_id_";
@@ -175,7 +176,7 @@ impl MongoStore {
 }
 
 /// Returns the indexes for polling. They are partial, so they are nearly empty without a backlog.
-pub(super) fn query_indexes() -> [IndexModel; 4] {
+pub(super) fn query_indexes() -> [IndexModel; 5] {
     let partial = |name: &str, keys, filter| {
         let options = IndexOptions::builder()
             .name(name.to_owned())
@@ -200,6 +201,11 @@ pub(super) fn query_indexes() -> [IndexModel; 4] {
             DEAD_INDEX,
             doc! { "dead.sink": 1, "dead.at": 1 },
             doc! { "dead": { "$exists": true } },
+        ),
+        partial(
+            UNROUTABLE_INDEX,
+            doc! { "skipped.sink": 1, "skipped.partition": 1 },
+            doc! { "skipped.reason": SkipCause::Unroutable.as_str() },
         ),
     ]
 }

@@ -15,6 +15,8 @@ use mongodb::{
     raw_batch_cursor::{RawBatch, RawBatchCursor},
 };
 
+#[cfg(feature = "sidecar")]
+use super::opaque;
 use super::{
     MongoStore,
     access::{self, WriteKind},
@@ -85,6 +87,11 @@ impl Store for MongoStore {
             #[cfg(feature = "sidecar")]
             is_altered: false,
         })
+    }
+
+    #[cfg(feature = "sidecar")]
+    fn is_full(&self, raw: &RawDocument) -> bool {
+        raw.as_bytes().len() > update::MAX_ROW_BYTES
     }
 
     async fn has_rows(&self) -> Result<bool> {
@@ -176,7 +183,7 @@ impl Store for MongoStore {
         let (mut matches, mut has_more) = (Vec::new(), false);
         for filter in [Some(explicit), is_registered.then_some(implicit)] {
             let Some(filter) = filter else { continue };
-            let filter = codec::exclude_toa_managed(filter);
+            let filter = update::exclude_full(codec::exclude_toa_managed(filter));
             let query = self.rows.find(filter).limit(BATCH_SIZE);
             let to_entry = |row: RawDocumentBuf| Some((codec::read_row_id(&row)?, test(&row)));
             let query = async { query.await?.map_ok(to_entry).try_collect::<Vec<_>>().await };
@@ -207,13 +214,22 @@ impl Store for MongoStore {
             Some(interceptor) => interceptor(update).await,
             None => update,
         };
-        let request = self
-            .rows
-            .update_many(update.filter, update.update)
-            .hint(Hint::Keys(doc! { "_id": 1 }))
-            .write_concern(WriteConcern::majority());
-        let result = timed(&self.rows, "updating delivery state", request).await?;
-        Ok(result.matched_count)
+        #[cfg(feature = "sidecar")]
+        if let [id] = ids
+            && let Some(filter) = opaque::id_filter(id)
+            && let matched @ 1.. = self.update_opaque(filter, update.clone()).await?
+        {
+            return Ok(matched);
+        }
+        match (self.update_rows(update).await, transition) {
+            #[cfg(feature = "sidecar")]
+            (Err(error), Transition::DiscardRow(routes)) if error.is_too_large() => {
+                let mut update = RowUpdate::new(ids, transition);
+                update.update = update::discard_full_row(routes);
+                self.update_rows(update).await
+            }
+            (result, _) => result,
+        }
     }
 
     async fn watch(&self) -> Result<Box<dyn InsertFeed>> {
@@ -293,6 +309,15 @@ impl Store for MongoStore {
 
     async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
         Self::count_dead(self, sink, max).await
+    }
+
+    async fn count_unroutable(
+        &self,
+        sink: &str,
+        partitions: &[&str],
+        max: u64,
+    ) -> Result<Vec<(String, u64)>> {
+        Self::count_unroutable(self, sink, partitions, max).await
     }
 
     async fn backlog_size(&self, limit: BacklogLimit) -> Result<u64> {
@@ -382,6 +407,16 @@ impl Store for MongoStore {
 }
 
 impl MongoStore {
+    async fn update_rows(&self, update: RowUpdate) -> Result<u64> {
+        let request = self
+            .rows
+            .update_many(update.filter, update.update)
+            .hint(Hint::Keys(doc! { "_id": 1 }))
+            .write_concern(WriteConcern::majority());
+        let result = timed(&self.rows, "updating delivery state", request).await?;
+        Ok(result.matched_count)
+    }
+
     async fn find(
         &self,
         filter: Document,

@@ -24,6 +24,9 @@ use crate::{
     store::codec,
 };
 
+/// A larger row may have no room for its delivery state within MongoDB's limit of 16 MiB.
+pub(super) const MAX_ROW_BYTES: usize = (16 << 20) - (4 << 10);
+
 const LISTS: [&str; 4] = ["deliveries", "dead", "skipped", "reopened"];
 
 /// A [`Transition`] of some rows, as a MongoDB filter and update.
@@ -37,14 +40,71 @@ impl RowUpdate {
     pub(super) fn new(ids: &[Bson], transition: &Transition<'_>) -> Self {
         let mut filter = doc! { "_id": { "$in": ids.to_vec() } };
         filter.extend(to_filter(transition));
-        if !matches!(transition, Transition::DeadLetterScheduled(_)) {
-            filter = exclude_early(filter);
+        filter = match transition {
+            Transition::DeadLetterScheduled(_) => filter,
+            #[cfg(feature = "sidecar")]
+            Transition::DiscardRow(_) => filter,
+            _ => exclude_early(filter),
+        };
+        // The callers of these do not bisect, so one full row would fail the others every time.
+        if let Transition::Complete { updates: [], .. }
+        | Transition::DeadLetterOrphans { .. }
+        | Transition::DeadLetterScheduled(_)
+        | Transition::SkipBacklog { .. }
+        | Transition::AddRoutes { .. }
+        | Transition::Cancel { .. }
+        | Transition::PruneDead { .. }
+        | Transition::Schedule(_) = transition
+        {
+            filter = exclude_full(filter);
         }
         Self {
             filter: codec::exclude_toa_managed(filter),
             update: to_update(transition),
         }
     }
+}
+
+/// Excludes the rows that may have no room for more delivery state.
+pub(super) fn exclude_full(mut filter: Document) -> Document {
+    let has_room = doc! { "$lte": [{ "$bsonSize": "$$ROOT" }, MAX_ROW_BYTES as i64] };
+    let mut conditions = filter.get_array("$and").cloned().unwrap_or_default();
+    conditions.push(doc! { "$expr": has_room }.into());
+    filter.insert("$and", conditions);
+    filter
+}
+
+/// Returns the update of [`Transition::DiscardRow`] for a row that has no room for it. It keeps
+/// only a stub of the event, which the validator accepts and the digest makes undeliverable.
+#[cfg(feature = "sidecar")]
+pub(super) fn discard_full_row(routes: &[RouteId]) -> UpdateModifications {
+    let stub =
+        doc! { "$cond": [is_named(), { "name": "$event.name" }, { "$literal": { "state": {} } }] };
+    let mut fields = doc! { "event": stub, codec::DIGEST_FIELD: codec::EVENT_REMOVED };
+    for field in ["lane", "pending", "skipped", "reopened", "routed"] {
+        fields.insert(field, 1);
+    }
+    vec![doc! { "$project": fields }, discard_row(routes)].into()
+}
+
+/// Unlike the other transitions, this relies on no field being valid.
+#[cfg(feature = "sidecar")]
+fn discard_row(routes: &[RouteId]) -> Document {
+    let entries = routes.iter().map(|route| {
+        doc! {
+            "sink": literal(&route.sink), "label": literal(&route.label),
+            "reason": SkipCause::Discarded.as_str(), "at": "$$NOW",
+        }
+    });
+    let others = without("$skipped", &matches_any(routes));
+    let others = doc! { "$cond": [{ "$isArray": "$skipped" }, others, []] };
+    doc! { "$set": {
+        "published": true,
+        "publishedAt": "$$NOW",
+        "deliveries": "$$REMOVE",
+        "dead": "$$REMOVE",
+        "skipped": { "$concatArrays": [others, Vec::from_iter(entries)] },
+    } }
 }
 
 /// Excludes the new rows that are scheduled for later, which must not be routed yet.
@@ -126,6 +186,16 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             "$expr": is_fresh(registry.read_at),
         },
         #[cfg(feature = "sidecar")]
+        Transition::DiscardUnroutable(route) => {
+            let reason = SkipCause::Unroutable.as_str();
+            let entry = doc! { "sink": &*route.sink, "label": &*route.label, "reason": reason };
+            doc! { "skipped": { "$elemMatch": entry }, "$or": is_routed() }
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::DiscardRow(_) => {
+            doc! { "$nor": [{ "published": true, "publishedAt": { "$type": "date" } }] }
+        }
+        #[cfg(feature = "sidecar")]
         Transition::Reopen(route) => {
             let absent = doc! { "$not": has_entry(route) };
             doc! { "$or": is_routed(), "deliveries": &absent, "dead": &absent }
@@ -204,6 +274,13 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             (None, vec![change])
         }
         #[cfg(feature = "sidecar")]
+        Transition::DiscardUnroutable(route) => {
+            let change = skip("skipped", &matches_route(route), SkipCause::Discarded);
+            (None, vec![change])
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::DiscardRow(routes) => return vec![discard_row(routes)].into(),
+        #[cfg(feature = "sidecar")]
         Transition::DiscardOutstanding { registry, route } => {
             let change = skip("deliveries", &matches_route(route), SkipCause::Discarded);
             (Some(registry), vec![change])
@@ -271,11 +348,14 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
                     fields,
                 ));
             }
-            DeliveryUpdate::Unroutable { attempt } => {
-                changes.push(skip(
+            DeliveryUpdate::Unroutable { attempt, partition } => {
+                let reason = SkipCause::Unroutable.as_str();
+                let fields = doc! { "reason": reason, "partition": literal(partition) };
+                changes.push(move_entries(
                     "deliveries",
+                    "skipped",
                     &is_current(attempt),
-                    SkipCause::Unroutable,
+                    fields,
                 ));
             }
         }
@@ -342,7 +422,7 @@ fn skip(from: &str, condition: &Document, cause: SkipCause) -> Document {
     )
 }
 
-/// Moves the matching entries to another list, where they replace those of the same route.
+/// Moves the matching entries to the end of a list, where they replace those of the same route.
 fn move_entries(from: &str, to: &str, condition: &Document, fields: Document) -> Document {
     let mut entry = doc! {
         "sink": "$$this.sink", "label": "$$this.label", "replays": "$$this.replays", "at": "$$NOW",

@@ -61,6 +61,7 @@ impl RegistrySnapshot {
                 sink: route.sink.to_string(),
                 kind: Default::default(),
                 order: Default::default(),
+                mandatory: None,
                 routes: vec![orphan],
                 removed: Vec::new(),
                 since: DateTime::MIN,

@@ -2,7 +2,7 @@
 //!
 //! ```js
 //! { _id: { collection, sink },  // `collection` is null for a sink of all discovered outboxes
-//!   kind, order, since, activeAt, creator,
+//!   kind, order, mandatory, since, activeAt, creator,
 //!   routes: [{ route, at, grace, since, outboxes }],
 //!   removed: [{ route, at, byOperator, masks, cleaned }] }
 //!
@@ -64,6 +64,7 @@ pub(super) struct StoredSink {
     pub(super) kind: SinkKind,
     #[serde(default)]
     pub(super) order: Order,
+    pub(super) mandatory: Option<bool>,
     #[serde(default = "earliest")]
     pub(super) since: DateTime,
     /// From this time on, every instance writes and keeps rows for the sink.

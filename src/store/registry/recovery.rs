@@ -92,6 +92,9 @@ impl Registry {
         self.upsert(operation, &sink.id.encode(), |stored, _| {
             set_default(stored, "kind", sink.kind.name());
             set_default(stored, "order", sink.order.name());
+            if let Some(mandatory) = sink.mandatory {
+                set_default(stored, "mandatory", mandatory);
+            }
             set_default(stored, "since", sink.since);
             set_default(stored, "activeAt", sink.active_at);
             for (route, entry) in routes.iter().zip(&entries) {

@@ -3,7 +3,7 @@
 use bson::{Bson, DateTime, Document, doc};
 
 use super::{
-    DEFAULT_GRACE, RegistrationId, Registry, RemovedRegistration, SinkRecord,
+    DEFAULT_GRACE, RegistrationId, Registry, RemovedRegistration, SinkRecord, consumers,
     edit::{array, entries_for, get_number, is_listed, remove_entries},
     get_datetime, millis, pause_id,
 };
@@ -104,7 +104,7 @@ impl Registry {
     }
 
     /// Deletes the cursors of a sink that an operator removed, so that it starts over if registered
-    /// again. Also deletes its pause once it is registered nowhere.
+    /// again. Also deletes its pause and consumer history once it is registered nowhere.
     pub(crate) async fn reset_sink(&self, sink: &str) -> Result<()> {
         let snapshot = self.load().await?;
         let is_removed = |sink: &&SinkRecord| {
@@ -117,8 +117,9 @@ impl Registry {
         if discovered.is_none_or(|discovered| discovered.routes.is_empty())
             && snapshot.sinks_named(sink).all(|sink| is_removed(&sink))
         {
-            let pause = pause_id(sink);
-            self.database.delete_record(OPERATION, &pause).await?;
+            for id in [pause_id(sink), consumers::id(sink)] {
+                self.database.delete_record(OPERATION, &id).await?;
+            }
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use std::{
 use bson::DateTime;
 
 use super::{
-    HealthIssue, RENEW_INTERVAL, RegistrationRequest, millis,
+    ConsumerHistory, HealthIssue, RENEW_INTERVAL, RegistrationRequest, millis,
     records::{OutboxRecord, RegistrationId, StoredRoute, StoredSink, duration},
 };
 use crate::{
@@ -47,6 +47,7 @@ pub(crate) struct SinkRecord {
     pub(crate) sink: String,
     pub(crate) kind: SinkKind,
     pub(crate) order: Order,
+    pub(crate) mandatory: Option<bool>,
     pub(crate) routes: Vec<Registration>,
     /// Removed routes that rows may still list in `deliveries`.
     pub(crate) removed: Vec<RemovedRegistration>,
@@ -129,6 +130,7 @@ pub(crate) struct RegistrySnapshot {
     pub(super) outboxes: BTreeMap<String, OutboxRecord>,
     /// The result of [`resolve`](Self::resolve) for each [included](Self::include) outbox.
     pub(super) resolved: BTreeMap<String, Vec<SinkRecord>>,
+    pub(super) consumers: BTreeMap<String, ConsumerHistory>,
     pub(crate) paused: BTreeMap<String, Pause>,
     pub(crate) issues: Vec<HealthIssue>,
     /// The server's time at the read, in Unix milliseconds.
@@ -401,6 +403,7 @@ impl RegistrySnapshot {
             sink: sink.to_owned(),
             kind: source.kind,
             order: source.order,
+            mandatory: source.mandatory,
             routes,
             removed,
             since: source.since,

@@ -23,6 +23,7 @@ fn request(label: &str) -> RegistrationRequest {
         grace: DEFAULT_GRACE,
         routes: vec![RouteId::new("hook", label)],
         starts_now: false,
+        mandatory: None,
     }
 }
 

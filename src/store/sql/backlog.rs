@@ -10,7 +10,10 @@ use super::{
 use crate::{
     error::Result,
     model::row::Date,
-    store::backlog::{BacklogStats, OldestRow, RowFilter},
+    store::{
+        backlog::{BacklogStats, OldestRow, RowFilter},
+        codec,
+    },
 };
 
 const OPERATION: &str = "reading backlog statistics";
@@ -78,6 +81,30 @@ impl Table {
         Ok((rows, bytes))
     }
 
+    pub(super) async fn group_unroutable(
+        &self,
+        sink: &str,
+        partitions: &[&str],
+        max: u64,
+    ) -> Result<Vec<(String, u64)>> {
+        let mut params = Params::default();
+        let sql = format!(
+            "SELECT unroutable, count(DISTINCT row_id) FROM (SELECT unroutable, row_id FROM {} \
+             WHERE unroutable IS NOT NULL AND sink = {} AND unroutable IN ({}) \
+             ORDER BY unroutable, row_id LIMIT {max}) entries GROUP BY unroutable",
+            self.dialect().indexed(&self.deliveries(), "unroutable"),
+            params.bind(sink),
+            params.bind_all(partitions),
+        );
+        let groups = self
+            .fetch("counting unroutable messages", &sql, &params)
+            .await?;
+        let groups = groups.iter();
+        Ok(groups
+            .filter_map(|it| Some((it.text(0)?.to_owned(), it.count(1))))
+            .collect())
+    }
+
     pub(super) async fn stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats> {
         let (scans, mut stats) = (self.scans(kind).await?, BacklogStats::default());
         // The due times and ids of the rows that may be the oldest.
@@ -117,8 +144,8 @@ impl Table {
                 self.quoted()
             );
             let record = self.fetch_one(OPERATION, &sql, NO_PARAMS).await?;
-            stats.oldest = record.text(0).map(|row| OldestRow {
-                row: row.to_owned(),
+            stats.oldest = record.event_id(0).map(|id| OldestRow {
+                row: codec::display_value(id.as_raw_bson_ref()),
                 since: Date(since),
                 age: record.int(1).saturating_sub(since),
             });

@@ -53,6 +53,16 @@ impl Dialect {
         }
     }
 
+    /// Returns a literal for text that is not UTF-8.
+    pub(super) fn invalid_text(self, bytes: &[u8]) -> String {
+        let hex = hex::encode(bytes);
+        match self {
+            Self::Postgres => format!("convert_from(decode('{hex}', 'hex'), 'SQL_ASCII')"),
+            Self::MySql => format!("x'{hex}'"),
+            Self::Sqlite => format!("CAST(x'{hex}' AS text)"),
+        }
+    }
+
     /// Compares `column` with a [binary](super::Params::binary) parameter.
     pub(super) fn equals(self, column: &str, placeholder: &str) -> String {
         match self {

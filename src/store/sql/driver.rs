@@ -5,12 +5,14 @@
 use std::{borrow::Cow, fmt::Write, path::PathBuf, time::Duration};
 
 use async_trait::async_trait;
+use bson::RawBson;
 use sqlx::{
     AssertSqlSafe, ConnectOptions, Executor, Row, TypeInfo, ValueRef,
     pool::{PoolConnection, PoolOptions},
 };
 
 use super::Dialect;
+use crate::store::codec;
 
 const MAX_CONNECTIONS: u32 = 8;
 
@@ -98,7 +100,7 @@ enum Value {
     Integer(i64),
     Text(String),
     /// Not UTF-8, which SQLite does not enforce.
-    Invalid,
+    Invalid(Vec<u8>),
 }
 
 /// One row of a result.
@@ -129,8 +131,19 @@ impl Record {
         }
     }
 
+    /// Reads an `event_id`, which is [opaque](codec::opaque_id) if it is not UTF-8.
+    pub(super) fn event_id(&self, column: usize) -> Option<RawBson> {
+        match self.0.get(column)? {
+            Value::Text(text) => Some(text.as_str().into()),
+            Value::Invalid(bytes) => Some(codec::opaque_id(bytes.clone()).into()),
+            Value::Null | Value::Integer(_) => None,
+        }
+    }
+
     pub(super) fn has_invalid_text(&self) -> bool {
-        self.0.iter().any(|value| matches!(value, Value::Invalid))
+        self.0
+            .iter()
+            .any(|value| matches!(value, Value::Invalid(_)))
     }
 }
 
@@ -258,7 +271,8 @@ where
         } else if is_integer(raw.type_info().name()) {
             Value::Integer(row.try_get_unchecked(column)?)
         } else {
-            String::from_utf8(row.try_get_unchecked(column)?).map_or(Value::Invalid, Value::Text)
+            let text = String::from_utf8(row.try_get_unchecked(column)?);
+            text.map_or_else(|error| Value::Invalid(error.into_bytes()), Value::Text)
         })
     };
     (0..row.len())

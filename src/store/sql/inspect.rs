@@ -25,12 +25,13 @@ use crate::{
     model::{
         route::RouteId,
         row::{Date, now_millis},
+        transition::SkipCause,
     },
     store::{
         backlog::{LaneBacklog, RowFilter},
         inspect::{
             FailureStats, Filter, MAX_LABELS, MAX_REASONS, MAX_UNREADABLE, RouteState, RowMatch,
-            SCAN_TIMEOUT, SCAN_WINDOW, StateFilter, UnreadableReport, id_candidates,
+            RowSummary, SCAN_TIMEOUT, SCAN_WINDOW, StateFilter, UnreadableReport, id_candidates,
         },
     },
 };
@@ -138,7 +139,7 @@ impl Table {
     pub(super) async fn find_unreadable(&self) -> Result<UnreadableReport> {
         let (started, mut report) = (Instant::now(), UnreadableReport::default());
         let mut rows = self.read(
-            [NEW, PARTIAL].map(|state| self.scan_state(state)),
+            [NEW, PARTIAL, DEAD].map(|state| self.scan_state(state)),
             Projection::Full,
         );
         while !report.is_complete
@@ -150,6 +151,7 @@ impl Table {
             batch
                 .iter()
                 .flatten()
+                .filter(|(_, raw)| is_stuck(&RowSummary::from_raw(raw)))
                 .for_each(|(_, raw)| report.add(self, raw));
         }
         Ok(report)
@@ -158,7 +160,8 @@ impl Table {
     fn search_scans(&self, filter: &Filter) -> Vec<Scan> {
         let states = |states: &[i64]| Vec::from_iter(states.iter().map(|&it| self.scan_state(it)));
         let scans = match (filter.state(), &filter.sink) {
-            (StateFilter::Outstanding | StateFilter::Unreadable, _) => states(&[NEW, PARTIAL]),
+            (StateFilter::Outstanding, _) => states(&[NEW, PARTIAL]),
+            (StateFilter::Unreadable, _) => states(&[NEW, PARTIAL, DEAD]),
             (StateFilter::Scheduled, _) => vec![self.scan_state(NEW).and_time(">", now_millis())],
             (StateFilter::Retrying, _) => states(&[PARTIAL]),
             (StateFilter::Dead, None) => vec![self.scan_dead("TRUE")],
@@ -257,6 +260,11 @@ fn window(filter: &Filter) -> Option<usize> {
     is_windowed.then_some(SCAN_WINDOW + 1)
 }
 
+/// Returns `true` if a problem with the row matters: it is neither finished nor only dead letters.
+fn is_stuck(row: &RowSummary) -> bool {
+    !row.is_published || row.published_at.is_none() && row.dead.is_empty()
+}
+
 fn is_selected(filter: &Filter, matched: &RowMatch, routes: &[(RouteId, Date)]) -> bool {
     let (row, state) = (&matched.row, filter.state());
     let is_unrestricted =
@@ -269,10 +277,7 @@ fn is_selected(filter: &Filter, matched: &RowMatch, routes: &[(RouteId, Date)]) 
     let mut unfinished = row
         .unfinished()
         .filter(|(_, route, error)| filter.matches(row, route, *error));
-    let is_skipped = row
-        .skipped
-        .iter()
-        .any(|it| filter.matches(row, &it.route, Some(it.cause.as_str())));
+    let is_skipped = row.skipped.iter().any(|it| filter.matches_skipped(row, it));
     let has_state = match state {
         StateFilter::Outstanding if row.outstanding.is_none() => {
             is_implied && row.scheduled_for().is_none()
@@ -281,14 +286,20 @@ fn is_selected(filter: &Filter, matched: &RowMatch, routes: &[(RouteId, Date)]) 
         StateFilter::Scheduled => is_implied && row.scheduled_for().is_some(),
         StateFilter::Retrying => unfinished.any(|(is_dead, _, error)| !is_dead && error.is_some()),
         StateFilter::Dead => filter.dead_deliveries(matched).next().is_some(),
-        StateFilter::Delivered if is_unrestricted => row.published_at.is_some(),
+        StateFilter::Delivered if is_unrestricted => {
+            let is_lost = row
+                .skipped
+                .iter()
+                .any(|it| it.cause == SkipCause::Unroutable);
+            row.published_at.is_some() && (filter.allows_skipped || !is_lost)
+        }
         StateFilter::Delivered => {
             implied.any(|route| matches!(row.state(route), RouteState::Delivered))
                 && unfinished.next().is_none()
                 && (filter.allows_skipped || !is_skipped)
         }
         StateFilter::Skipped => is_skipped,
-        StateFilter::Unreadable => !row.is_published && matched.problem.is_some(),
+        StateFilter::Unreadable => is_stuck(row) && matched.problem.is_some(),
         StateFilter::All => is_implied || is_skipped || unfinished.next().is_some(),
     };
     let time = row.published_at.or(row.pending);
@@ -297,5 +308,10 @@ fn is_selected(filter: &Filter, matched: &RowMatch, routes: &[(RouteId, Date)]) 
     has_state
         && (is_in_range || state == StateFilter::Dead)
         && filter.lane.is_none_or(|lane| row.lane == Some(lane.into()))
+        && (filter.partition.is_none()
+            || row
+                .skipped
+                .iter()
+                .any(|it| it.partition == filter.partition))
         && (filter.key.is_none() || filter.key == row.key)
 }

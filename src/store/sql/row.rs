@@ -103,7 +103,10 @@ pub(super) fn digest(
 pub(super) fn to_document(record: &Record, require_digest: bool) -> RawDocumentBuf {
     let text = |column| record.text(column).map_or(RawBson::Null, RawBson::from);
     let (mut row, mut event) = (RawDocumentBuf::new(), RawDocumentBuf::new());
-    row.append(cstr!("_id"), text(column::EVENT_ID));
+    row.append(
+        cstr!("_id"),
+        record.event_id(column::EVENT_ID).unwrap_or(RawBson::Null),
+    );
     row.append(cstr!("lane"), record.int(column::LANE));
     row.append(cstr!("published"), record.int(column::STATE) >= DEAD);
     row.append(cstr!("pending"), record.int(column::PENDING));
@@ -144,7 +147,7 @@ fn add_content(
     event: &mut RawDocumentBuf,
 ) -> Result<(), String> {
     if record.has_invalid_text() {
-        return Err("it contains text that is not UTF-8".into());
+        return Err(codec::NOT_UTF8.into());
     }
     if record.count(column::SIZE) > MAX_BYTES as u64 {
         return Err("payload and headers are larger than 16 MiB".into());
@@ -177,7 +180,14 @@ fn add_content(
 }
 
 pub(super) fn decode(raw: &RawDocument) -> Result<(Row, RemainingRoutes), Malformed> {
-    let mut row = codec::decode(raw)?;
+    // A column that could not be read looks missing to the codec.
+    let mut row = codec::decode(raw).map_err(|malformed| match raw.get_str("_problem") {
+        Ok(problem) => Malformed {
+            problem: problem.into(),
+            ..malformed
+        },
+        Err(_) => malformed,
+    })?;
     let problem = match (raw.get_str("_problem"), state::parse_remaining(raw)) {
         (Ok(problem), _) | (_, Err(problem)) => problem,
         (_, Ok(remaining)) => {
@@ -198,22 +208,25 @@ pub(super) fn decode(raw: &RawDocument) -> Result<(Row, RemainingRoutes), Malfor
 
 pub(super) fn parse_state(raw: &RawDocument) -> RowState {
     let date = |field| raw.get_datetime(field).ok().map(Date::from);
+    let (dead, published_at) = (state::parse_dead(raw), date("publishedAt"));
     RowState {
         kind: Some(EventKind::Named),
         pending: raw.get_i64("pending").ok(),
         not_before: date("notBefore"),
         is_toa_managed: false,
         has_malformed_dead: false,
-        is_published: raw.get_bool("published").unwrap_or(false),
+        // A row whose dead letters are unreadable is routed again, rather than finished.
+        is_published: raw.get_bool("published").unwrap_or(false)
+            && (published_at.is_some() || !dead.is_empty()),
         deliveries: match state::parse_remaining(raw) {
             Ok(RemainingRoutes::Only(deliveries)) => Some(deliveries),
             Ok(RemainingRoutes::All) | Err(_) => None,
         },
-        dead: state::parse_dead(raw),
+        dead,
         skipped: state::parse_skipped(raw),
         reopened: state::parse_reopened(raw),
         routed: state::parse_routed(raw),
-        published_at: date("publishedAt"),
+        published_at,
     }
 }
 
@@ -251,7 +264,7 @@ pub(super) fn encode_state(row: &RowState) -> (i64, String) {
         entry(
             &it.route,
             it.replays,
-            doc! { "reason": it.cause.as_str(), "at": it.at },
+            doc! { "reason": it.cause.as_str(), "partition": &it.partition, "at": it.at },
         )
     });
     let reopened = row

@@ -15,7 +15,7 @@ pub(super) const META: &str = "outbox_meta";
 pub(super) const OUTBOX_COLUMNS: &str = "id, event_id, name, payload, headers, msg_key, \
     not_before, digest, seq, lane, created_at, pending, size, state, delivery, done_at";
 pub(super) const DELIVERY_COLUMNS: &str =
-    "row_id, sink, label, due, dead_at, replays, attempts, error, msg_key, seq";
+    "row_id, sink, label, due, dead_at, replays, attempts, error, msg_key, seq, unroutable";
 
 /// PostgreSQL's limit for identifiers.
 const MAX_NAME_LEN: usize = 63;
@@ -160,6 +160,7 @@ impl Section {
                 "deliveries_due",
                 "deliveries_by_key",
                 "deliveries_dead",
+                "deliveries_unroutable",
             ],
             Self::Meta | Self::Keys | Self::Inbox => &[],
         }

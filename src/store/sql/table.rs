@@ -472,6 +472,15 @@ impl Store for Table {
             .0)
     }
 
+    async fn count_unroutable(
+        &self,
+        sink: &str,
+        partitions: &[&str],
+        max: u64,
+    ) -> Result<Vec<(String, u64)>> {
+        self.group_unroutable(sink, partitions, max).await
+    }
+
     async fn backlog_size(&self, limit: BacklogLimit) -> Result<u64> {
         let mut scans = Vec::new();
         for kind in [RowFilter::New, RowFilter::Partial, RowFilter::Dead] {

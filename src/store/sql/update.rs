@@ -184,7 +184,8 @@ impl Table {
                            attempt: Attempt,
                            error,
                            due: Option<i64>,
-                           dead_at: Option<i64>| {
+                           dead_at: Option<i64>,
+                           unroutable: Option<&str>| {
                 let is_in_sequence =
                     due.is_some() && attempt.replays == 0 && row.not_before.is_none();
                 let sequence = record.text(column::KEY).zip(record.int_opt(column::SEQ));
@@ -200,6 +201,7 @@ impl Table {
                     params.bind_opt(error),
                     params.bind_opt(key),
                     or_null(seq),
+                    params.bind_opt(unroutable),
                 ];
                 values.push(format!("({})", columns.join(", ")));
             };
@@ -214,6 +216,7 @@ impl Table {
                     entry.error.as_deref(),
                     Some(due),
                     dead.map(|it| it.at.0),
+                    None,
                 );
             }
             for dead in &row.dead {
@@ -224,6 +227,23 @@ impl Table {
                         Some(&dead.error),
                         None,
                         Some(dead.at.0),
+                        None,
+                    );
+                }
+            }
+            for entry in row
+                .skipped
+                .iter()
+                .filter(|it| !row.is_unfinished(&it.route))
+            {
+                if let Some(partition) = &entry.partition {
+                    add(
+                        &entry.route,
+                        Attempt::default(),
+                        None,
+                        None,
+                        None,
+                        Some(partition),
                     );
                 }
             }

@@ -18,7 +18,9 @@ macro_rules! catalog {
 
 catalog! {
     describe_counter PUBLISHED = "toa_outbox_published_total",
-        "Messages acknowledged by the sink";
+        "Messages delivered to the sink";
+    describe_counter UNROUTABLE = "toa_outbox_unroutable_total",
+        "Messages dropped because they had no consumer";
     describe_counter FAILED = "toa_outbox_failed_total",
         "Failed delivery attempts, by kind";
     describe_counter DEDUPLICATED = "toa_outbox_duplicates_avoided_total",

@@ -358,7 +358,7 @@ async fn rejected_frame_size_is_reported() {
 async fn batches_wait_at_the_channel_limit() {
     let mut fixture = Fixture::shared().await.with_long_lease();
     // Keep the last message outstanding until a queue is bound again.
-    fixture.component = fixture.component.clone().mandatory(true);
+    fixture.settings.mandatory = Some(true);
     let consumer = fixture.consume("created").await;
     let admin = BrokerAdmin::connect(&fixture.settings.amqp[0]).await;
     fixture.settings.amqp[0] += "?channel_max=2";

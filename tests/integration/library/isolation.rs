@@ -66,7 +66,8 @@ async fn deleted_exchange_does_not_block_others() {
     let proxy = Proxy::start(servers().await.rabbit.port()).await;
     fixture.settings.amqp = vec![format!("amqp://guest:guest@127.0.0.1:{}/%2f", proxy.port())];
     // Keep messages outstanding until a queue is bound again.
-    fixture.component = routed_component(&fixture).mandatory(true);
+    fixture.component = routed_component(&fixture);
+    fixture.settings.mandatory = Some(true);
     let admin = BrokerAdmin::connect(&direct_uri).await;
     let (good, bad) = (fixture.consume("good").await, fixture.consume("bad").await);
     let outbox = fixture.open().await;
@@ -349,7 +350,8 @@ async fn confirm_timeout_keeps_the_other_outcomes() {
     let rabbit = &servers().await.rabbit;
     let mut fixture = Fixture::shared().await;
     fixture.settings.confirm_timeout = Duration::from_secs(3);
-    fixture.component = topic_component(&fixture).mandatory(true);
+    fixture.component = topic_component(&fixture);
+    fixture.settings.mandatory = Some(true);
     let admin = BrokerAdmin::connect(&rabbit.uri()).await;
     let exchange = fixture.exchange("created");
     let good = admin
@@ -383,7 +385,8 @@ async fn confirm_timeout_keeps_the_other_outcomes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unbound_routing_key_does_not_block_others() {
     let mut fixture = Fixture::shared().await;
-    fixture.component = topic_component(&fixture).mandatory(true);
+    fixture.component = topic_component(&fixture);
+    fixture.settings.mandatory = Some(true);
     let admin = BrokerAdmin::connect(&fixture.settings.amqp[0]).await;
     let exchange = fixture.exchange("created");
     let good = admin

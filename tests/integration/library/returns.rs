@@ -33,7 +33,7 @@ fn state_for(label: &str) -> Document {
 async fn returned_message_stays_outstanding_after_redeclaration() {
     let mut fixture = Fixture::shared().await;
     route_labels(&mut fixture, &["home"]);
-    fixture.component = fixture.component.clone().mandatory(true);
+    fixture.settings.mandatory = Some(true);
     let admin = BrokerAdmin::connect(&fixture.settings.amqp[0]).await;
     let exchange = fixture.exchange("home");
     let log = LogCapture::start();
@@ -120,7 +120,7 @@ async fn only_returned_messages_stay_outstanding() {
     for _ in 0..soak_or(2, 20) {
         let mut fixture = Fixture::shared().await.with_long_lease();
         route_labels(&mut fixture, &["home", "nowhere"]);
-        fixture.component = fixture.component.clone().mandatory(true);
+        fixture.settings.mandatory = Some(true);
         let consumer = fixture.consume("home").await;
         let interleaved = |index: usize| state_for(["home", "nowhere"][index % 2]);
         seed(&fixture, seeded, interleaved).await;

@@ -59,8 +59,8 @@ impl Exchanges {
 }
 
 fn declaration(fixture: &WebhookFixture, exchange: &str) -> String {
-    let routing = format!("exchange = {exchange:?}\nmandatory = true");
-    fixture.component("\"created\"", &routing)
+    let component = fixture.component("\"created\"", &format!("exchange = {exchange:?}"));
+    format!("mandatory = true\n{component}")
 }
 
 fn count_received(consumer: &TestConsumer, ids: &[String]) -> usize {

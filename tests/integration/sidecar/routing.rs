@@ -163,8 +163,8 @@ async fn nacked_and_returned_messages_do_not_starve_their_exchange() {
         };
         place_order(&fixture, doc! { "_id": id, "country": country, "total": 1 }).await;
     }
-    let routing = format!("mandatory = true{}", orders_config(&exchange));
-    let sidecar = fixture.start_with_broker(&fixture.component("", &routing));
+    let component = fixture.component("", &orders_config(&exchange));
+    let sidecar = fixture.start_with_broker(&format!("mandatory = true\n{component}"));
     sidecar.wait_for_log("(nack)").await;
     let rows = fixture.base.rows();
     eventually(TIMEOUT, "the routable rows are published", async || {

@@ -23,6 +23,7 @@ pub(super) const KEYS: &[&str] = &[
     "concurrency",
     "batch_size",
     "timeout",
+    "mandatory",
 ];
 
 /// A RabbitMQ sink that has not connected yet.

@@ -261,7 +261,7 @@ impl<'a> DeliveryLoop<'a> {
         let guard = in_flight.track_ordered(stream.sink.routes, rows);
         self.owner.check_lease()?;
         let started_at = Instant::now();
-        let outcomes = match slot.send(&batch).await {
+        let outcomes = match slot.send(&mut batch).await {
             BatchResult::Outcomes(outcomes) => outcomes,
             BatchResult::Bisect => return Ok(false),
             BatchResult::Aborted => return Err(StopReason::Cancelled),
@@ -309,7 +309,7 @@ impl<'a> DeliveryLoop<'a> {
             }
             let is_dead = matches!(outcome, Outcome::Reject(_)) && stream.policy().dead_letters();
             if is_dead || outcome.error().is_none() {
-                item.finish(offset, attempt, outcome);
+                item.finish(offset, attempt, outcome, stream.driver());
             } else {
                 failed = Some(position);
             }
@@ -354,7 +354,7 @@ impl<'a> DeliveryLoop<'a> {
                     replays: 0,
                     attempts,
                 };
-                self.queue[0].finish(0, attempt, outcome);
+                self.queue[0].finish(0, attempt, outcome, driver);
                 self.end_stall();
                 self.collect();
             }

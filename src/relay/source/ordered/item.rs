@@ -7,6 +7,7 @@ use crate::{
     model::row::RowId,
     relay::{
         completer::{Completion, EventKey},
+        driver::Driver,
         in_flight::Attempts,
         worker::SinkHandle,
     },
@@ -26,6 +27,8 @@ pub(super) struct Item {
     pub(super) unsent: Vec<(RouteSet, Message)>,
     /// Final results for the other routes, from the sink or from rendering.
     pub(super) results: Vec<(usize, Attempt, Outcome)>,
+    /// The partition of each route whose message was unroutable.
+    pub(super) partitions: Vec<(RouteSet, String)>,
     /// Why the row can be neither delivered nor dead-lettered.
     pub(super) blocked: Option<String>,
     /// In Unix milliseconds.
@@ -50,6 +53,7 @@ impl Item {
             token,
             unsent: Vec::new(),
             results: Vec::new(),
+            partitions: Vec::new(),
             blocked: None,
             event: None,
             passed_rows: Vec::new(),
@@ -66,8 +70,18 @@ impl Item {
     }
 
     /// Records the final outcome of the unsent message at `index`.
-    pub(super) fn finish(&mut self, index: usize, attempt: Attempt, outcome: &Outcome) {
-        let (routes, _) = self.unsent.remove(index);
+    pub(super) fn finish(
+        &mut self,
+        index: usize,
+        attempt: Attempt,
+        outcome: &Outcome,
+        driver: &Driver,
+    ) {
+        let (routes, message) = self.unsent.remove(index);
+        if *outcome == Outcome::Unroutable {
+            self.partitions
+                .push((routes, driver.partition(&message).to_owned()));
+        }
         let results = routes.iter().map(|route| (route, attempt, outcome.clone()));
         self.results.extend(results);
     }
@@ -110,7 +124,9 @@ impl Item {
         completion.outcome.event = self.event.clone();
         for (route, attempt, result) in &self.results {
             completion.attempts.add(*route, *attempt);
-            let update = sink.resolve(row, self.event_name(), *route, *attempt, result);
+            let partition = self.partitions.iter().find(|it| it.0.contains(*route));
+            let partition = partition.map_or("", |(_, name)| name);
+            let update = sink.resolve(row, self.event_name(), *route, partition, *attempt, result);
             completion.record(*route, update);
         }
         Some(completion)

@@ -81,7 +81,7 @@ impl FailureStats {
             labels: labels.collect(),
             since: get_date("first"),
             last: get_date("last"),
-            row: Some(codec::display_value(group.get("row").ok()??)),
+            row: codec::display_field(group, "row"),
         })
     }
 }

@@ -19,31 +19,14 @@ use crate::{
 impl MongoStore {
     /// Returns filters for possibly undeliverable rows, each with its index. No index covers rows
     /// whose `published` is not a boolean, so they are included only with `full_scan`.
-    pub(super) fn suspect_filters(&self, full_scan: bool) -> Vec<(Document, Option<&'static str>)> {
-        let uuid = |byte: u8| bson::Uuid::from_bytes([byte; 16]);
-        // Binary values sort by length, then subtype, so this range contains only UUIDs.
-        let is_uuid = doc! { "_id": { "$gte": uuid(0), "$lte": uuid(255) } };
-        let mut conditions = vec![
-            doc! { "$nor": [migrate::validator()] },
-            doc! { "$and": [{ "_id": { "$type": "binData" } }, { "$nor": [is_uuid] }] },
-            doc! { "pending": { "$in": [f64::NAN, f64::INFINITY, f64::NEG_INFINITY] } },
-            doc! { codec::OUTSTANDING_FIELD: { "$type": "array" } },
-            // Only the client can verify a digest.
-            doc! { codec::DIGEST_FIELD: { "$ne": null } },
-        ];
-        if self.require_digest {
-            conditions.push(doc! { codec::DIGEST_FIELD: null });
-        }
-        let unpublished = [RowFilter::New, RowFilter::Partial].map(|kind| {
-            let mut filter = kind.filter();
-            filter.insert("$or", conditions.clone());
-            (filter, Some(kind.index()))
-        });
+    pub(super) fn suspect_filters(full_scan: bool) -> Vec<(Document, Option<&'static str>)> {
         // "Not a date" as a negated range, which can use the index, unlike a negated `$type`.
         let undated = doc! { "$not": { "$gte": bson::DateTime::MIN } };
         let incomplete = doc! { "published": true, "publishedAt": undated, "dead": null };
-        let mut filters = unpublished.to_vec();
-        filters.push((incomplete, Some(migrate::TTL_INDEX)));
+        let mut filters = vec![(incomplete, Some(migrate::TTL_INDEX))];
+        // Only the client can verify a digest, or tell whether text is UTF-8.
+        let unpublished = [RowFilter::New, RowFilter::Partial];
+        filters.extend(unpublished.map(|kind| (kind.filter(), Some(kind.index()))));
         if full_scan {
             filters.push((doc! { "published": { "$nin": [true, false] } }, None));
         }
@@ -56,7 +39,7 @@ impl MongoStore {
         let started = Instant::now();
         let mut report = UnreadableReport::default();
         let scan = async {
-            for (filter, index) in self.suspect_filters(!has_validator) {
+            for (filter, index) in Self::suspect_filters(!has_validator) {
                 let options = FindOptions::builder().max_time(SCAN_TIMEOUT).build();
                 let mut rows = self.open_cursor(filter, index, options).await?;
                 let operation = "scanning for unreadable rows";

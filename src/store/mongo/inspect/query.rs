@@ -24,7 +24,7 @@ use crate::{
         mongo::{
             MongoStore,
             migrate::{ID_INDEX, TTL_INDEX},
-            timed,
+            opaque, timed,
             update::has_entry,
         },
     },
@@ -103,7 +103,7 @@ impl Filter {
 
     /// Returns the scans that answer this filter, given the collection's routes and when each was
     /// registered.
-    fn scans(&self, store: &MongoStore, routes: &[(RouteId, Date)]) -> Vec<Scan> {
+    fn scans(&self, routes: &[(RouteId, Date)]) -> Vec<Scan> {
         let state = self.state();
         let mut entry = Document::new();
         if let Some(sink) = &self.sink {
@@ -221,9 +221,12 @@ impl Filter {
                     is_sorted: false,
                 });
             }
-            // Without a sink or label, this selects every finished row.
+            // Without a sink or label, this selects every finished row that lost no message.
             StateFilter::Delivered if is_implied && implied.is_empty() => {
-                scans.push(finished(doc! {}))
+                let lost = Vec::from_iter(
+                    (!self.allows_skipped).then_some(SkipCause::Unroutable.as_str()),
+                );
+                scans.push(finished(doc! { "skipped.reason": { "$nin": lost } }))
             }
             StateFilter::Delivered if is_implied => {
                 let routed = selected
@@ -251,7 +254,7 @@ impl Filter {
                 scans.extend(unfinished(doc! { "$or": clauses }));
             }
             StateFilter::Unreadable => {
-                let suspects = store.suspect_filters(true).into_iter();
+                let suspects = MongoStore::suspect_filters(true).into_iter();
                 scans.extend(
                     suspects.map(|(base, index)| scan(base, index, "pending", false, doc! {})),
                 );
@@ -318,6 +321,9 @@ impl Filter {
         if let Some(lane) = self.lane {
             stages.push(doc! { "$match": { "lane": i32::from(lane) } });
         }
+        if let Some(partition) = &self.partition {
+            stages.push(doc! { "$match": { "skipped.partition": partition } });
+        }
         if let Some(key) = &self.key {
             let values = id_candidates(key);
             let by_event = |path| doc! { format!("event.{path}"): { "$in": &values } };
@@ -328,12 +334,12 @@ impl Filter {
         if let Some(condition) = &self.condition {
             stages.push(doc! { "$match": condition });
         }
-        stages.push(doc! { "$set": {
-            "_bytes": { "$bsonSize": "$$ROOT" },
-            "_hasState": { "$eq": [{ "$type": "$event.state" }, "object"] },
-            "_eventKey": event_key_expr("$event"),
-        } });
         if !self.needs_validation() {
+            stages.push(doc! { "$set": {
+                "_bytes": { "$bsonSize": "$$ROOT" },
+                "_hasState": { "$eq": [{ "$type": "$event.state" }, "object"] },
+                "_eventKey": event_key_expr("$event"),
+            } });
             stages.push(doc! { "$project": summary_projection() });
         }
         stages.extend(sort.filter(|_| !scan.is_sorted));
@@ -371,10 +377,18 @@ impl MongoStore {
         let open = |scan: Scan| async {
             let (index, stages) = (scan.index.unwrap_or(ID_INDEX), filter.pipeline(scan));
             let cursor = self.aggregate(&stages, index, options.clone());
-            timed(&self.rows, "querying rows", cursor).await
+            let mut cursors = vec![timed(&self.rows, "querying rows", cursor).await?];
+            let ids = Vec::from_iter(filter.ids.iter().flat_map(|id| id_candidates(id)));
+            for id_filter in ids.iter().filter_map(opaque::id_filter) {
+                // The first stage selects the ids.
+                let cursor = self.aggregate_opaque(id_filter, &stages[1..]);
+                cursors.push(timed(&self.rows, "querying rows", cursor).await?);
+            }
+            Result::<_>::Ok(cursors)
         };
         let mut streams = Vec::new();
-        for cursor in try_join_all(filter.scans(self, routes).into_iter().map(open)).await? {
+        let cursors = try_join_all(filter.scans(routes).into_iter().map(open)).await?;
+        for cursor in cursors.into_iter().flatten() {
             let (component, routes) = (component.to_owned(), routes.to_vec());
             let rows = try_unfold(cursor, move |mut cursor| async move {
                 let next = timed(&self.rows, "reading rows", cursor.try_next()).await?;
@@ -396,7 +410,7 @@ impl MongoStore {
         routes: &[(RouteId, Date)],
     ) -> Result<bool> {
         let options = AggregateOptions::builder().max_time(filter.timeout).build();
-        for scan in filter.scans(self, routes) {
+        for scan in filter.scans(routes) {
             if !filter.is_windowed(&scan) {
                 continue;
             }

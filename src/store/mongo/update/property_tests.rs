@@ -181,7 +181,10 @@ impl Generator {
                 error,
             },
             2 => DeliveryUpdate::Dead { attempt, error },
-            3 => DeliveryUpdate::Unroutable { attempt },
+            3 => DeliveryUpdate::Unroutable {
+                attempt,
+                partition: error,
+            },
             4 => DeliveryUpdate::Parked,
             _ => DeliveryUpdate::Delivered,
         }

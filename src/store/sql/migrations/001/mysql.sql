@@ -37,7 +37,7 @@ CREATE TABLE IF NOT EXISTS {schema}`{table}` (
     KEY {table}_done (done_at, id)
 ) ENGINE InnoDB /*!80017 COLLATE utf8mb4_0900_bin */ /*M! COLLATE utf8mb4_nopad_bin */;
 
--- Indexes the outstanding and dead entries of the delivery column.
+-- Indexes the outstanding, dead and unroutable entries of the delivery column.
 CREATE TABLE IF NOT EXISTS {schema}{table}_deliveries (
     row_id   bigint NOT NULL,
     sink     varchar(128) NOT NULL,
@@ -49,11 +49,14 @@ CREATE TABLE IF NOT EXISTS {schema}{table}_deliveries (
     error    text,
     msg_key  varchar(255),
     seq      bigint,
+    -- The partition that dropped the message.
+    unroutable varchar(256),
     PRIMARY KEY (row_id, sink, label),
     FOREIGN KEY (row_id) REFERENCES {schema}`{table}` (id) ON DELETE CASCADE,
     KEY {table}_deliveries_due (sink, label, due, row_id),
     KEY {table}_deliveries_by_key (sink, msg_key, seq),
-    KEY {table}_deliveries_dead (dead_at, row_id)
+    KEY {table}_deliveries_dead (dead_at, row_id),
+    KEY {table}_deliveries_unroutable (sink, unroutable, row_id)
 ) ENGINE InnoDB /*!80017 COLLATE utf8mb4_0900_bin */ /*M! COLLATE utf8mb4_nopad_bin */;
 
 -- section: keys

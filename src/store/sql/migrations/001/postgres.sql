@@ -48,7 +48,7 @@ CREATE INDEX IF NOT EXISTS {table}_by_key ON {schema}"{table}" (msg_key, seq)
     WHERE state = 0 AND seq > 0;
 CREATE INDEX IF NOT EXISTS {table}_done ON {schema}"{table}" (done_at, id) WHERE state = 3;
 
--- Indexes the outstanding and dead entries of the delivery column.
+-- Indexes the outstanding, dead and unroutable entries of the delivery column.
 CREATE TABLE IF NOT EXISTS {schema}{table}_deliveries (
     row_id   bigint NOT NULL REFERENCES {schema}"{table}" ON DELETE CASCADE,
     sink     text COLLATE "C" NOT NULL,
@@ -60,6 +60,8 @@ CREATE TABLE IF NOT EXISTS {schema}{table}_deliveries (
     error    text,
     msg_key  text COLLATE "C",
     seq      bigint,
+    -- The partition that dropped the message.
+    unroutable text COLLATE "C",
     PRIMARY KEY (row_id, sink, label)
 ) WITH (
     autovacuum_vacuum_scale_factor = 0,
@@ -72,6 +74,8 @@ CREATE INDEX IF NOT EXISTS {table}_deliveries_by_key
     ON {schema}{table}_deliveries (sink, msg_key, seq) WHERE seq IS NOT NULL;
 CREATE INDEX IF NOT EXISTS {table}_deliveries_dead
     ON {schema}{table}_deliveries (dead_at, row_id) WHERE dead_at IS NOT NULL;
+CREATE INDEX IF NOT EXISTS {table}_deliveries_unroutable
+    ON {schema}{table}_deliveries (sink, unroutable, row_id) WHERE unroutable IS NOT NULL;
 
 -- section: keys
 CREATE TABLE IF NOT EXISTS {schema}{table}_keys (

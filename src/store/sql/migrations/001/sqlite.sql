@@ -42,7 +42,7 @@ CREATE INDEX IF NOT EXISTS {table}_new ON "{table}" (not_before, id) WHERE state
 CREATE INDEX IF NOT EXISTS {table}_by_key ON "{table}" (msg_key, seq) WHERE state = 0 AND seq > 0;
 CREATE INDEX IF NOT EXISTS {table}_done ON "{table}" (done_at, id) WHERE state = 3;
 
--- Indexes the outstanding and dead entries of the delivery column.
+-- Indexes the outstanding, dead and unroutable entries of the delivery column.
 CREATE TABLE IF NOT EXISTS {table}_deliveries (
     row_id   integer NOT NULL,
     sink     text NOT NULL,
@@ -54,6 +54,8 @@ CREATE TABLE IF NOT EXISTS {table}_deliveries (
     error    text,
     msg_key  text,
     seq      integer,
+    -- The partition that dropped the message.
+    unroutable text,
     PRIMARY KEY (row_id, sink, label)
 ) STRICT, WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS {table}_deliveries_due
@@ -62,6 +64,8 @@ CREATE INDEX IF NOT EXISTS {table}_deliveries_by_key
     ON {table}_deliveries (sink, msg_key, seq) WHERE seq IS NOT NULL;
 CREATE INDEX IF NOT EXISTS {table}_deliveries_dead
     ON {table}_deliveries (dead_at, row_id) WHERE dead_at IS NOT NULL;
+CREATE INDEX IF NOT EXISTS {table}_deliveries_unroutable
+    ON {table}_deliveries (sink, unroutable, row_id) WHERE unroutable IS NOT NULL;
 
 -- One row: the total size of the unfinished rows, and its limit.
 CREATE TABLE IF NOT EXISTS {table}_usage (bytes integer NOT NULL, max_bytes integer) STRICT;
@@ -76,8 +80,8 @@ CREATE TRIGGER IF NOT EXISTS {table}_updated AFTER UPDATE ON "{table}" BEGIN
     SET bytes = bytes + NEW.size * (NEW.state < 3) - OLD.size * (OLD.state < 3);
 END;
 -- Unlike a foreign key, this also works for connections with default settings.
-CREATE TRIGGER IF NOT EXISTS {table}_deleted AFTER DELETE ON "{table}" WHEN OLD.state < 3 BEGIN
-    UPDATE {table}_usage SET bytes = bytes - OLD.size;
+CREATE TRIGGER IF NOT EXISTS {table}_deleted AFTER DELETE ON "{table}" BEGIN
+    UPDATE {table}_usage SET bytes = bytes - OLD.size WHERE OLD.state < 3;
     DELETE FROM {table}_deliveries WHERE row_id = OLD.id;
 END;
 
