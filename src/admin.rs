@@ -31,7 +31,10 @@ use crate::{
     },
 };
 
-pub(crate) use crate::model::row::Date;
+pub(crate) use crate::model::{
+    clock::{format_millis, format_secs},
+    row::Date,
+};
 
 /// The part of the configuration that determines outboxes, their routes and the destinations.
 pub(crate) struct Topology<'a> {
@@ -105,6 +108,8 @@ pub(crate) struct Outboxes {
     /// Outbox-like collections that the sidecar skips. Empty outboxes and those that a service
     /// relays itself also appear in `collections`.
     pub(crate) skipped: Vec<(String, SkipReason)>,
+    /// Whether the command named some components, so that there may be other outboxes.
+    pub(crate) is_filtered: bool,
 }
 
 impl Outboxes {
@@ -150,6 +155,7 @@ impl Outboxes {
             database: database.clone(),
             collections: collections?,
             skipped,
+            is_filtered: !only.is_empty(),
         })
     }
 }
@@ -260,22 +266,6 @@ pub(crate) fn open_store(database: &DatabaseRef, component: &Component) -> Store
     database.store(&component.outbox_collection(), options)
 }
 
-/// Formats a duration with at most two units, such as `2h 1m`.
-pub(crate) fn format_millis(millis: i64) -> String {
-    let seconds = millis / 1000;
-    match seconds.abs() {
-        0..60 => format!("{seconds}s"),
-        60..3600 => format!("{}m {}s", seconds / 60, (seconds % 60).abs()),
-        3600..86_400 => format!("{}h {}m", seconds / 3600, (seconds / 60 % 60).abs()),
-        _ => format!("{}d {}h", seconds / 86_400, (seconds / 3600 % 24).abs()),
-    }
-}
-
-pub(crate) fn format_secs(seconds: impl TryInto<i64>) -> String {
-    let seconds = seconds.try_into().unwrap_or(i64::MAX);
-    format_millis(seconds.saturating_mul(1000))
-}
-
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AdminError {
     #[error(transparent)]
@@ -287,18 +277,4 @@ pub(crate) enum AdminError {
 /// Builds an invalid-argument error. Masks `value`, which may be a misplaced connection string.
 pub(crate) fn invalid_arg(name: &str, value: &str, expected: impl Into<String>) -> Error {
     Error::setting(name, "argument", mask_uris(value), expected)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn durations_show_at_most_two_units() {
-        assert_eq!(format_millis(999), "0s");
-        assert_eq!(format_millis(61_000), "1m 1s");
-        assert_eq!(format_millis(7_260_000), "2h 1m");
-        assert_eq!(format_millis(90_000_000), "1d 1h");
-        assert_eq!(format_secs(61_u64), "1m 1s");
-    }
 }

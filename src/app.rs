@@ -4,6 +4,7 @@ mod cli;
 mod config;
 mod console;
 mod health;
+mod preflight;
 mod privacy;
 mod sidecar;
 

@@ -212,7 +212,8 @@ impl Error {
         Self::Unsupported {
             database: database.name().to_owned(),
             problem: format!(
-                "a standalone server {reason}; run MongoDB as a replica set (one member is enough)"
+                "a standalone server {reason}; run MongoDB as a replica set (one member is enough): \
+                 mongod --replSet rs0, then rs.initiate()"
             ),
         }
     }

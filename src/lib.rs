@@ -72,6 +72,7 @@ mod admin;
 pub mod app;
 mod client;
 mod error;
+mod health;
 mod membership;
 #[cfg(feature = "micro")]
 #[doc(hidden)]

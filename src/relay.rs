@@ -22,18 +22,20 @@ pub(crate) mod completer;
 pub(crate) mod dispatcher;
 pub(crate) mod driver;
 mod gauges;
-mod health;
 pub(crate) mod in_flight;
 pub(crate) mod lease;
 mod limit;
+pub(crate) mod operations;
 mod rebalance;
 pub(crate) mod registry;
+mod reporter;
 mod retention;
 mod sharding;
 mod source;
 pub(crate) mod standalone;
 pub(crate) mod stats;
 mod supervisor;
+mod watchdog;
 pub(crate) mod worker;
 
 use std::{
@@ -53,18 +55,24 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     error::Result,
-    model::{lock::lock, settings::Settings, sink::Order},
+    model::{
+        lock::lock,
+        settings::Settings,
+        sink::{IssueScope, Order},
+    },
     routing::routes::Routes,
     store::{DatabaseRef, NewRows, RelayGuard, StoreRef, registry::RegistrationRequest},
-    telemetry::log::{LogThrottle, TaskErrors},
+    telemetry::log::LogThrottle,
 };
 use completer::{Completer, PumpTimer};
 use dispatcher::{Dispatcher, routes_to};
 use gauges::Gauges;
 use in_flight::InFlight;
 use lease::{Leases, Membership};
+use operations::Operations;
 use rebalance::Rebalance;
 use registry::{RegistryCache, RegistryMaintainer};
+use reporter::Reporter;
 use source::{
     keyed::{KeyedDelivery, Sequencer},
     listener::{ChangeListener, StreamProgress},
@@ -93,8 +101,7 @@ pub(crate) struct Relay {
     pub(crate) leases: Leases,
     pub(crate) dispatchers: Dispatchers,
     pub(crate) registry: Arc<RegistryCache>,
-    /// Any entry fails readiness.
-    pub(crate) errors: TaskErrors,
+    pub(crate) operations: Operations,
     stats: StatsCollector,
     tasks: mpsc::UnboundedSender<Task>,
     flush_rx: watch::Receiver<bool>,
@@ -153,13 +160,14 @@ impl Relay {
         let (drained, crashed) = (CancellationToken::new(), CancellationToken::new());
         let (flush_tx, flush_rx) = watch::channel(false);
         let (tasks, task_rx) = mpsc::unbounded_channel();
-        let health_check = health::run(
+        let watchdog = watchdog::run(
             dispatchers.clone(),
+            membership.operations.clone(),
             settings.clone(),
             membership.unhealthy,
             stop.clone(),
         );
-        delivery_tasks.spawn(health_check);
+        delivery_tasks.spawn(watchdog);
         let rebalance = Rebalance {
             dispatchers: dispatchers.clone(),
             registry: registry.clone(),
@@ -191,7 +199,7 @@ impl Relay {
             leases: membership.leases,
             dispatchers,
             registry,
-            errors: membership.errors,
+            operations: membership.operations,
             stats,
             tasks,
             flush_rx,
@@ -238,8 +246,8 @@ impl Relay {
                 linger = linger.min(max / 2);
             }
             if self.database.is_sharded() && !sinks.is_empty() {
-                let errors = self.errors.clone();
-                self.spawn_cancellable(sharding::monitor(store.clone(), sinks.clone(), errors));
+                let operations = self.operations.clone();
+                self.spawn_cancellable(sharding::monitor(store.clone(), sinks.clone(), operations));
             }
             let cleaner = retention::Cleaner {
                 store: store.clone(),
@@ -256,7 +264,11 @@ impl Relay {
                 flush_rx: self.flush_rx.clone(),
                 timer: timer.clone(),
                 sinks: sinks.clone(),
-                errors: self.errors.clone(),
+                operation: self.operations.add_for(
+                    format!("recording results in {}", store.name()),
+                    &sinks,
+                    IssueScope::Results(store.collection().to_owned()),
+                ),
             };
             self.spawn(Task::Completion(
                 completer.run(receiver, self.drained.clone()).boxed(),
@@ -307,7 +319,13 @@ impl Relay {
         ordered: Arc<Dispatcher>,
     ) -> AttachedOutbox {
         let new_pump = |dispatcher: &Arc<Dispatcher>, sink: Option<&Arc<SinkHandle>>| {
+            let store = &dispatcher.store;
             Arc::new(tokio::sync::Mutex::new(Pump {
+                operation: self.operations.add_for(
+                    format!("polling {}", store.name()),
+                    sink.map_or(&dispatcher.sinks[..], std::slice::from_ref),
+                    IssueScope::Outbox(store.collection().to_owned()),
+                ),
                 dispatcher: dispatcher.clone(),
                 sink: sink.map(|sink| sink.worker.name.clone()),
                 batch_size: self.settings.batch,
@@ -322,25 +340,35 @@ impl Relay {
             .flat_map(|source| source.sinks.iter().map(|sink| new_pump(source, Some(sink))));
         let pumps: Vec<_> = shared_pump.into_iter().chain(sink_pumps).collect();
         for pump in &pumps {
-            self.spawn_cancellable(pump::run(pump.clone(), self.errors.clone()));
+            self.spawn_cancellable(pump::run(pump.clone()));
         }
         for sequencer in &dispatcher.sequencers {
-            let delivery = KeyedDelivery::new(&dispatcher, sequencer, &self.errors);
+            let delivery = KeyedDelivery::new(&dispatcher, sequencer, &self.operations);
             self.spawn(Task::Delivery(delivery.run(self.stop.clone()).boxed()));
         }
         let streams = ordered.sinks.iter();
-        for stream in streams.filter_map(|sink| OrderedStream::new(&ordered, sink, &self.errors)) {
+        for stream in
+            streams.filter_map(|sink| OrderedStream::new(&ordered, sink, &self.operations))
+        {
             self.spawn(Task::Delivery(stream.run(self.stop.clone()).boxed()));
         }
         AttachedOutbox { dispatcher, pumps }
     }
 
-    /// Starts refreshing the registry and renewing `requests`, which must be registered already.
+    /// Starts refreshing the registry, storing health reports, and renewing `requests`, which must
+    /// be registered already.
     pub(crate) fn start_registry(&self, requests: Vec<RegistrationRequest>) {
         let maintainer = RegistryMaintainer::new(self, requests);
         self.spawn(Task::Completion(
             maintainer.run(self.drained.clone()).boxed(),
         ));
+        let reporter = Reporter {
+            registry: self.registry.registry.clone(),
+            instance: self.leases.instance.clone(),
+            workers: self.dispatchers.workers.clone(),
+            operations: self.operations.clone(),
+        };
+        self.spawn(Task::Completion(reporter.run(self.drained.clone()).boxed()));
     }
 
     /// Starts one change listener for all outboxes, including those attached later.
@@ -466,6 +494,11 @@ impl Dispatchers {
 
     pub(crate) fn list(&self) -> Vec<Arc<Dispatcher>> {
         lock(&self.inner).dispatchers.clone()
+    }
+
+    /// Returns `true` if the lease of `sink` is valid in every outbox that needs it.
+    pub(crate) fn has_lease(&self, sink: &str) -> bool {
+        self.list().iter().all(|it| it.lanes.has_lease(sink))
     }
 
     /// Starts or stops tracking rows for the change listener, also in outboxes attached later.

@@ -259,6 +259,10 @@ pub(crate) trait Store: Send + Sync {
     /// to run concurrently. Missing privileges are logged as a warning rather than returned.
     async fn ensure_schema(&self, may_migrate: bool) -> Result<()>;
 
+    /// Fails if [`ensure_schema`](Self::ensure_schema) would, or might. Changes nothing.
+    #[cfg(feature = "sidecar")]
+    async fn check_schema(&self) -> Result<()>;
+
     /// Prepares the key counters for the writer of an ordered outbox. Runs before
     /// [`ensure_schema`](Self::ensure_schema), so the outbox may not exist yet.
     async fn ensure_keys(&self, settings: &Settings) -> Result<()>;

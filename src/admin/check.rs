@@ -1,186 +1,221 @@
-//! Diagnoses problems and suggests remedies, without changing the database or the broker.
+//! The slow observations of `check`. They change neither the database nor the broker.
 
-mod broker;
-mod collections;
-mod file;
-mod server;
+use std::{
+    fs::{self, OpenOptions},
+    io,
+    path::Path,
+};
 
-pub(crate) use crate::store::check::{Finding, Level};
-pub(crate) use collections::quick_check;
-
-use super::{OutboxHandle, Outboxes, Topology, load_registry, sinks::sink_statuses};
+use super::{
+    OutboxHandle, Outboxes, Topology, load_registry,
+    status::{observe, observe_brokers},
+};
 use crate::{
     error::{Error, Result},
+    health::{
+        Observations,
+        probe::{OutboxProbe, Probe},
+    },
+    model::{route::RouteId, settings::Settings, sink::AMQP},
+    routing::message::LABEL_PLACEHOLDER,
+    sink::{amqp::probe, file::directory},
     store::{
-        DatabaseRef, SkipReason,
-        members::{COLLECTION, snapshot::MembershipSnapshot},
-        registry::RegistrySnapshot,
+        DatabaseRef,
+        check::DriftKind,
+        members::{self, snapshot::MembershipSnapshot},
+        registry::{self, RegistrySnapshot},
     },
 };
 
-#[derive(Debug, Default)]
-pub(crate) struct Findings(pub(crate) Vec<Finding>);
-
-/// The inputs of the checks. Parts that could not be loaded are empty.
-struct CheckContext<'a> {
-    database: &'a DatabaseRef,
-    topology: &'a Topology<'a>,
-    collections: Vec<OutboxHandle>,
-    membership: Option<MembershipSnapshot>,
-    registry: RegistrySnapshot,
+/// The result of [`inspect`]. Parts that could not be loaded are empty.
+#[derive(Default)]
+pub(crate) struct Inspection {
+    pub(crate) observed: Observations,
+    pub(crate) is_reachable: bool,
+    pub(crate) outboxes: Vec<OutboxHandle>,
+    pub(crate) registry: RegistrySnapshot,
 }
 
-/// Runs all checks. A non-empty `only` restricts them to the named components.
-pub(crate) async fn check(
+/// Observes what `status` does, and probes the server, the outboxes and the destinations. A
+/// non-empty `only` restricts this to the named components.
+///
+/// # Errors
+///
+/// [`Error::Setting`] for an invalid setting or component name. Other failures are observations.
+pub(crate) async fn inspect(
     database: &DatabaseRef,
     topology: &Topology<'_>,
     only: &[String],
-) -> Result<Findings> {
-    let mut findings = Findings::default();
-    let mut ctx = CheckContext {
-        database,
-        topology,
-        collections: Vec::new(),
-        membership: None,
-        registry: RegistrySnapshot::default(),
+) -> Result<Inspection> {
+    let result = database.check_server().await;
+    let mut inspection = Inspection {
+        is_reachable: result.is_ok(),
+        ..Inspection::default()
     };
-    if findings.check_server(database).await {
-        let outboxes = Outboxes::find(database, topology, only).await;
-        let is_complete = outboxes.is_ok() && only.is_empty();
-        ctx.collections = findings.check_discovery(database, outboxes)?;
-        if is_complete {
-            findings.check_patterns(&ctx);
-        }
-        let membership = MembershipSnapshot::load(database).await;
-        ctx.membership = findings.ok_or_report(database, COLLECTION, membership);
-        let registry = load_registry(database, &ctx.collections).await;
-        let registry = findings.ok_or_report(database, "outbox_sinks", registry);
-        ctx.registry = registry.unwrap_or_default();
-        findings.check_privileges(&ctx).await;
-        findings.check_outboxes(&ctx).await;
-        if let Some(membership) = &ctx.membership {
-            match sink_statuses(&ctx.collections, membership, &ctx.registry).await {
-                Ok(sinks) => findings.check_sinks(&sinks),
-                Err(error) => findings.error("sinks", error.to_string(), RETRY_HINT),
-            }
-        }
+    let mut probes = vec![Probe::Server {
+        kind: database.kind(),
+        wording: database.wording(),
+        result,
+    }];
+    if inspection.is_reachable {
+        inspection
+            .load(database, topology, only, &mut probes)
+            .await?;
     }
-    findings.check_brokers(&ctx).await?;
-    findings.check_files(topology);
-    Ok(findings)
+    for outbox in &inspection.outboxes {
+        let probe = inspection.probe_outbox(database, topology, outbox).await;
+        probes.push(Probe::Outbox(Box::new(probe)));
+    }
+    probes.extend(observe_brokers(topology).await?);
+    for &(sink, settings) in &topology.brokers {
+        probes.extend(inspection.probe_exchanges(sink, settings, &probes).await?);
+    }
+    if topology.brokers.is_empty() {
+        let is_needed = !inspection.is_broker_unused(topology);
+        probes.push(Probe::NoBroker { is_needed });
+        probes.extend((!is_needed && topology.sinks.is_empty()).then_some(Probe::NoLocalSink));
+    }
+    for &(sink, path) in &topology.files {
+        probes.extend(probe_file(path).err().map(|error| Probe::File {
+            sink: sink.to_owned(),
+            path: path.to_owned(),
+            error,
+        }));
+    }
+    inspection.observed.probes.append(&mut probes);
+    Ok(inspection)
 }
 
-impl Findings {
-    fn ok(&mut self, subject: &str, message: impl Into<String>) {
-        self.add(Level::Ok, subject, message.into(), None);
-    }
-
-    fn warn(&mut self, subject: &str, message: impl Into<String>, remedy: impl Into<String>) {
-        self.add(Level::Warning, subject, message.into(), Some(remedy.into()));
-    }
-
-    fn error(&mut self, subject: &str, message: impl Into<String>, remedy: impl Into<String>) {
-        self.add(Level::Error, subject, message.into(), Some(remedy.into()));
-    }
-
-    fn add(&mut self, level: Level, subject: &str, message: String, remedy: Option<String>) {
-        self.0.push(Finding {
-            level,
-            subject: subject.to_owned(),
-            message,
-            remedy,
-        });
-    }
-
-    /// Reports skipped collections and discovery errors, and returns the outboxes to check.
-    fn check_discovery(
+impl Inspection {
+    async fn load(
         &mut self,
         database: &DatabaseRef,
-        result: Result<Outboxes>,
-    ) -> Result<Vec<OutboxHandle>> {
-        let outboxes = match result {
+        topology: &Topology<'_>,
+        only: &[String],
+        probes: &mut Vec<Probe>,
+    ) -> Result<()> {
+        let mut fail = |subject: String, error| probes.push(Probe::Failed { subject, error });
+        let outboxes = match Outboxes::find(database, topology, only).await {
             Ok(outboxes) => outboxes,
             Err(error @ Error::Setting { .. }) => return Err(error),
             Err(error) => {
-                let remedy = match error {
-                    Error::Store { .. } => RETRY_HINT,
-                    _ => "fix the component declarations",
-                };
-                self.error("components", error.to_string(), remedy);
-                return Ok(Vec::new());
+                fail("components".into(), error);
+                return Ok(());
             }
         };
-        if outboxes.collections.is_empty() && outboxes.skipped.is_empty() {
-            self.warn(
-                database.name(),
-                "no component is configured and no outbox collection exists",
-                "start your service to create one, or run `toa-outbox init <collection>_outbox`",
-            );
+        let membership = MembershipSnapshot::load(database).await;
+        let membership =
+            membership.map_err(|error| fail(database.metadata_name(members::COLLECTION), error));
+        match load_registry(database, &outboxes.collections).await {
+            Ok(registry) => {
+                if let Ok(membership) = membership {
+                    self.observed = observe(&outboxes, topology, membership, &registry).await;
+                }
+                self.registry = registry;
+            }
+            Err(error) => fail(database.metadata_name(registry::COLLECTION), error),
         }
-        for (collection, reason) in outboxes.skipped {
-            let level = match reason {
-                SkipReason::NewerFormat { .. } => Level::Error,
-                SkipReason::Undeclared | SkipReason::Incomplete { .. } => Level::Warning,
-                _ => Level::Ok,
-            };
-            let subject = format!("{}.{collection}", database.name());
-            self.add(level, &subject, format!("skipped: {reason}"), None);
-        }
-        Ok(outboxes.collections)
+        self.outboxes = outboxes.collections;
+        Ok(())
     }
 
-    fn ok_or_report<T>(
-        &mut self,
+    async fn probe_outbox(
+        &self,
         database: &DatabaseRef,
-        collection: &str,
-        result: Result<T>,
-    ) -> Option<T> {
-        let name = format!("{}.{collection}", database.name());
-        if let Err(error) = &result {
-            let remedy = database.wording().grant_read;
-            self.error(&name, error.to_string(), remedy);
-        }
-        result.ok()
+        topology: &Topology<'_>,
+        outbox: &OutboxHandle,
+    ) -> OutboxProbe {
+        let store = &outbox.store;
+        let mut probe = OutboxProbe {
+            name: store.name(),
+            collection: outbox.name().to_owned(),
+            component: outbox.component.id(),
+            wording: database.wording(),
+            ordered_across_shards: None,
+            drift: Vec::new(),
+            postdated: None,
+            unreadable: None,
+            unknown_routes: Vec::new(),
+            error: None,
+        };
+        let scan = async {
+            if database.is_sharded() {
+                probe.ordered_across_shards =
+                    topology.ordered_sink(&outbox.component, &self.registry)?;
+            }
+            probe.drift = store.drift(topology.settings.retention).await?;
+            let has_drift = |kind| probe.drift.iter().any(|drift| drift.kind == kind);
+            if has_drift(DriftKind::Missing) {
+                return Ok(());
+            }
+            let has_validator = !has_drift(DriftKind::Validator);
+            probe.postdated = store.find_postdated().await?;
+            probe.unreadable = Some(store.scan_unreadable(has_validator).await?);
+            probe.unknown_routes = store.unknown_routes(&self.known_routes(outbox)).await?;
+            Ok(())
+        };
+        probe.error = scan.await.err();
+        probe
     }
 
-    /// Warns about event variables and patterns that match nothing. Typos are otherwise silent.
-    fn check_patterns(&mut self, ctx: &CheckContext<'_>) {
-        let collections = &ctx.collections;
-        for name in ctx.topology.settings.events.keys() {
-            let is_for_variable =
-                |outbox: &OutboxHandle| outbox.component.events_env_var() == *name;
-            if !collections.iter().any(is_for_variable) {
-                self.warn(
-                    name,
-                    "the variable matches no component and is ignored",
-                    "rename it to TOA_EVENTS_<NAMESPACE>_<NAME>, or unset it",
-                );
-            }
+    /// Returns the routes of `outbox` that are configured, served or registered.
+    fn known_routes(&self, outbox: &OutboxHandle) -> Vec<RouteId> {
+        let configured = outbox.routes.list.iter().map(|route| route.id.clone());
+        let served = self.observed.membership.routes(outbox.name());
+        let registered = self.registry.sinks_for(outbox.name());
+        let registered = registered.flat_map(|sink| sink.all_routes().cloned());
+        configured.chain(served).chain(registered).collect()
+    }
+
+    /// Returns `None` if none of the `earlier` probes has reached a node of the sink.
+    async fn probe_exchanges(
+        &self,
+        sink: &str,
+        settings: &Settings,
+        earlier: &[Probe],
+    ) -> Result<Option<Probe>> {
+        if settings.amqp.is_empty() {
+            return Ok(Some(Probe::NoBroker { is_needed: true }));
         }
-        for &(sink, patterns) in &ctx.topology.sinks {
-            for pattern in patterns {
-                let matches =
-                    |outbox: &OutboxHandle| outbox.component.pattern_error(pattern).is_none();
-                let suggestion = collections.iter().find_map(|outbox| {
-                    let suggestion = outbox.component.suggest_prefix(pattern);
-                    suggestion.or_else(|| outbox.component.suggest_label(pattern))
-                });
-                let remedy = match suggestion {
-                    Some(suggestion) => format!("did you mean {suggestion}?"),
-                    None if collections.iter().any(matches) => continue,
-                    None => {
-                        "use the form <namespace>.<name>.<label>, or ignore this if the outbox does not exist yet"
-                            .into()
-                    }
-                };
-                self.warn(
-                    &format!("sink {sink}"),
-                    format!("pattern {pattern:?} matches no label of any component"),
-                    remedy,
-                );
-            }
-        }
+        let nodes = earlier.iter().filter_map(|probe| match probe {
+            Probe::Broker { sink: own, nodes } if own == sink => Some(nodes),
+            _ => None,
+        });
+        let mut states = nodes.flatten().map(|(_, state)| state);
+        let Some(node) = states.position(probe::NodeState::is_reachable) else {
+            return Ok(None);
+        };
+        let routes = self.outboxes.iter().flat_map(|outbox| &outbox.routes.list);
+        let types = routes.filter(|route| *route.id.sink == *sink);
+        let types = types.map(|route| &route.message_type);
+        // Each named event has its own exchange, whose name is not known in advance.
+        let types = types.filter(|it| !it.exchange.contains(LABEL_PLACEHOLDER));
+        let exchanges = types.map(|it| (it.exchange.to_string(), it.exchange_type));
+        Ok(Some(Probe::Exchanges {
+            sink: sink.to_owned(),
+            exchanges: probe::check_exchanges(settings, node, exchanges.collect()).await?,
+        }))
+    }
+
+    /// Returns `true` if every outbox has a configured or registered sink and none uses the
+    /// default one.
+    fn is_broker_unused(&self, topology: &Topology<'_>) -> bool {
+        let has_sinks = !topology.sinks.is_empty();
+        let is_brokerless = |outbox: &OutboxHandle| {
+            let registered = self.registry.sinks_for(outbox.name());
+            let mut registered = registered.filter(|sink| !sink.is_removed()).peekable();
+            (has_sinks || registered.peek().is_some()) && registered.all(|sink| sink.sink != AMQP)
+        };
+        (has_sinks || !self.outboxes.is_empty()) && self.outboxes.iter().all(is_brokerless)
     }
 }
 
-const RETRY_HINT: &str = "fix the cause, such as a missing privilege, then run the check again";
+/// Neither creates nor locks the file. A running relay reports those failures as health issues.
+fn probe_file(path: &Path) -> io::Result<()> {
+    match OpenOptions::new().append(true).open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            fs::read_dir(directory(path)).map(drop)
+        }
+        result => result.map(drop),
+    }
+}

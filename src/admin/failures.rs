@@ -5,11 +5,16 @@ use std::collections::BTreeSet;
 use bson::DateTime;
 use serde::Serialize;
 
-use super::{
-    OutboxHandle,
-    sinks::{MAX_COUNT, SinkStatus, is_truncated},
+use super::OutboxHandle;
+use crate::{
+    error::Result,
+    health::{
+        SinkHealth,
+        sink::{MAX_COUNT, SinkStatus, is_truncated},
+    },
+    model::row::now_millis,
+    store::inspect::FailureStats,
 };
-use crate::{error::Result, model::row::now_millis, store::inspect::FailureStats};
 
 /// A destination counts as healthy if a row was published after a failure or this long before it.
 const RECENT_WINDOW_MS: i64 = 60_000;
@@ -48,7 +53,7 @@ pub(crate) enum LikelyCause {
 /// `display` maps the error of a row to the form that the errors in `sinks` have.
 pub(crate) async fn failure_groups(
     collections: &[OutboxHandle],
-    sinks: &[SinkStatus],
+    sinks: &[SinkHealth],
     display: impl Fn(String) -> String,
 ) -> Result<Vec<FailureSummary>> {
     let mut groups = Vec::new();
@@ -71,7 +76,7 @@ pub(crate) async fn failure_groups(
         };
         let start = groups.len();
         let in_outbox = |sink: &&SinkStatus| sink.collection == collection.name();
-        for sink in sinks.iter().filter(in_outbox) {
+        for sink in sinks.iter().map(|it| &it.status).filter(in_outbox) {
             let blockers = blocking_reasons(sink).into_iter();
             groups.extend(blockers.map(|(likely_cause, reason)| FailureSummary {
                 likely_cause,
@@ -101,7 +106,7 @@ fn blocking_reasons(sink: &SinkStatus) -> Vec<(LikelyCause, FailureStats)> {
         let reason = format!("sink is paused: {}", pause.reason);
         (reason, Some(pause.since))
     });
-    let issues = sink.issues.iter().filter(|issue| !issue.is_partial());
+    let issues = sink.reported.iter().filter(|issue| !issue.is_partial());
     let issues = issues.map(|issue| (issue.reason.clone(), issue.since));
     let reason = |(error, since)| FailureStats {
         sink: sink.sink.clone(),

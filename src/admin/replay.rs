@@ -16,10 +16,11 @@ use super::{
     limits::{Limits, POLL_INTERVAL},
     load_registry,
     rows::{Rendered, render, search},
-    sinks::{OrphanedLabel, require_sink},
+    sinks::require_sink,
 };
 use crate::{
     error::Result,
+    health::sink::OrphanedLabel,
     model::{
         route::RouteId,
         settings::mask_uris,

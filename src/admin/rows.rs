@@ -12,10 +12,10 @@ use super::{
     Date, OutboxHandle, Outboxes,
     diff::{FieldChange, diff},
     load_registry,
-    sinks::OrphanedLabel,
 };
 use crate::{
     error::Result,
+    health::sink::OrphanedLabel,
     model::{
         clock::LeaseDeadline,
         extended_json,
@@ -373,7 +373,7 @@ fn find_issue(
     };
     let mut issues = registry.issues(collection, &delivery.route.sink);
     let issue = issues.find(|issue| match &issue.scope {
-        IssueScope::Sink | IssueScope::Outbox(_) => is_outstanding,
+        IssueScope::Sink | IssueScope::Outbox(_) | IssueScope::Results(_) => is_outstanding,
         IssueScope::Sharding(_) | IssueScope::Order | IssueScope::Key | IssueScope::Unnumbered => {
             false
         }

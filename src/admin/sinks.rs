@@ -1,147 +1,37 @@
-//! Sink status, and the pause, resume, forget and remove actions.
+//! The pause, resume, forget and remove actions.
 //!
 //! Actions are stored in the registry. Each instance applies them when it next reloads it.
 
-use std::{collections::BTreeSet, sync::Arc, time::Instant};
+use std::{sync::Arc, time::Instant};
 
 use bson::{Bson, DateTime};
 use clap::Args;
-use futures::{StreamExt, TryStreamExt, stream, try_join};
 use serde::Serialize;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    AdminError, Date, OutboxHandle, Outboxes, format_millis, format_secs, invalid_arg,
+    AdminError, OutboxHandle, Outboxes, invalid_arg,
     limits::{Limits, POLL_INTERVAL},
     load_registry,
     rows::{Rendered, render},
 };
 use crate::{
     error::Result,
-    model::{
-        pause::Pause, route::RouteId, sink::Order, sink_state::SinkState, transition::SkipCause,
-    },
+    health::sink::{MAX_COUNT, SinkCounts, SinkStatus, is_truncated},
+    model::{pause::Pause, route::RouteId, transition::SkipCause},
     relay::completer,
     store::{
         DatabaseRef, StoreOptions, StoreRef,
-        backlog::{BacklogStats, OldestRow, RowFilter},
+        backlog::{BacklogStats, RowFilter},
         inspect::RouteState,
         members::snapshot::MembershipSnapshot,
-        registry::{
-            HealthIssue, Registration, RegistrationId, Registry, RegistrySnapshot, SinkRecord,
-        },
+        registry::{RegistrationId, Registry, RegistrySnapshot, SinkRecord},
     },
 };
 
-/// The number of collections queried concurrently.
-const CONCURRENCY: usize = 4;
-
-/// Caps every row count, so that status queries stay cheap with a large backlog.
-pub(crate) const MAX_COUNT: u64 = 10_000;
-
-pub(crate) fn is_truncated(count: u64) -> bool {
-    count >= MAX_COUNT
-}
-
 /// The maximum length of a pause reason, in characters.
 const MAX_REASON_LEN: usize = 256;
-
-/// The status of a sink for one collection. A `*_more` flag means that its count was truncated.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct SinkStatus {
-    pub(crate) sink: String,
-    pub(crate) collection: String,
-    pub(crate) state: SinkState,
-    pub(crate) kind: &'static str,
-    pub(crate) order: Order,
-    pub(crate) scope: Scope,
-    pub(crate) labels: Vec<String>,
-    pub(crate) since: Date,
-    pub(crate) active_at: Date,
-    /// Whether at least one of the sink's labels is served.
-    pub(crate) is_served: bool,
-    /// The ids of the live instances that serve the sink.
-    pub(crate) served_by: Vec<String>,
-    /// The number of distinct declarations among them. Above 1 during a rolling deploy.
-    pub(crate) declarations: usize,
-    /// Time since the registration was last renewed.
-    pub(crate) last_served_seconds: u64,
-    pub(crate) orphaned: Vec<OrphanedLabel>,
-    pub(crate) paused: Option<Pause>,
-    /// Outstanding rows. New and partially delivered rows are each counted up to [`MAX_COUNT`].
-    pub(crate) outstanding: u64,
-    pub(crate) outstanding_more: bool,
-    pub(crate) oldest: Option<OldestRow>,
-    pub(crate) retrying: u64,
-    pub(crate) retrying_more: bool,
-    /// The error of one of the retrying deliveries.
-    pub(crate) error: Option<String>,
-    pub(crate) issues: Vec<HealthIssue>,
-    pub(crate) dead: u64,
-    pub(crate) dead_more: bool,
-}
-
-/// Whether a sink is registered for the outbox by name, or for all discovered outboxes.
-#[derive(Clone, Copy, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Scope {
-    Declared,
-    Discovered,
-}
-
-/// A registered label that no instance serves.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct OrphanedLabel {
-    pub(crate) label: String,
-    pub(crate) last_seen_seconds: u64,
-    /// Time until the label's outstanding deliveries are dead-lettered.
-    pub(crate) dead_in_seconds: u64,
-}
-
-/// Returns the status of every sink registered for `collections`.
-pub(crate) async fn sink_statuses(
-    collections: &[OutboxHandle],
-    membership: &MembershipSnapshot,
-    snapshot: &RegistrySnapshot,
-) -> Result<Vec<SinkStatus>> {
-    let queries: Vec<_> = collections
-        .iter()
-        .map(|outbox| outbox_sinks(outbox, membership, snapshot))
-        .collect();
-    stream::iter(queries)
-        .buffered(CONCURRENCY)
-        .try_concat()
-        .await
-}
-
-async fn outbox_sinks(
-    collection: &OutboxHandle,
-    membership: &MembershipSnapshot,
-    snapshot: &RegistrySnapshot,
-) -> Result<Vec<SinkStatus>> {
-    let registered = snapshot.sinks_for(collection.name());
-    let registered: Vec<_> = registered.filter(|sink| !sink.is_removed()).collect();
-    let mut sinks = Vec::new();
-    if registered.is_empty() {
-        return Ok(sinks);
-    }
-    let store = &collection.store;
-    // New rows are outstanding for every sink.
-    let unattempted = store.backlog_stats(RowFilter::New, MAX_COUNT).await?;
-    for sink in registered {
-        let (mut outstanding, dead) = try_join!(
-            store.backlog_stats(RowFilter::OutstandingFor(&sink.sink), MAX_COUNT),
-            store.count_dead(&sink.sink, MAX_COUNT)
-        )?;
-        outstanding.merge(unattempted.clone());
-        let status = SinkStatus::new(sink, membership, snapshot, outstanding, dead);
-        sinks.push(status);
-    }
-    Ok(sinks)
-}
 
 /// Counts the rows outstanding for `sink`, including new rows unless the sink was removed.
 async fn sink_backlog(store: &StoreRef, sink: &SinkRecord) -> Result<BacklogStats> {
@@ -152,146 +42,6 @@ async fn sink_backlog(store: &StoreRef, sink: &SinkRecord) -> Result<BacklogStat
         outstanding.merge(store.backlog_stats(RowFilter::New, MAX_COUNT).await?);
     }
     Ok(outstanding)
-}
-
-impl SinkStatus {
-    fn new(
-        sink: &SinkRecord,
-        membership: &MembershipSnapshot,
-        snapshot: &RegistrySnapshot,
-        outstanding: BacklogStats,
-        dead: u64,
-    ) -> Self {
-        let mut routes = sink.routes.clone();
-        routes.sort_by(|a, b| a.route.cmp(&b.route));
-        let orphaned =
-            |registration| OrphanedLabel::detect(registration, &sink.collection, membership);
-        let mut orphaned: Vec<OrphanedLabel> = routes.iter().filter_map(orphaned).collect();
-        let serving = routes
-            .iter()
-            .flat_map(|registration| membership.served_by(&sink.collection, &registration.route));
-        let mut serving: BTreeSet<&str> = serving.collect();
-        let last_seen = routes.iter().map(|registration| registration.age).min();
-        let mut counts = sink.counts(membership, &outstanding, dead);
-        // A discovering sidecar claims the routes of a new outbox only once it has a row.
-        let is_unused = outstanding.rows == 0 && snapshot.outbox(&sink.collection).is_none();
-        let group = membership.groups.get(&sink.sink);
-        if let Some(group) = group.filter(|group| group.live_count() > 0)
-            && is_unused
-            && !sink.is_declared()
-        {
-            serving.extend(group.live().map(|member| &*member.id));
-            orphaned.clear();
-            counts.orphaned = 0;
-        }
-        Self {
-            sink: sink.sink.clone(),
-            collection: sink.collection.clone(),
-            state: snapshot.sink_state(sink, Some(counts)),
-            kind: sink.kind.name(),
-            order: sink.order,
-            scope: if sink.is_declared() {
-                Scope::Declared
-            } else {
-                Scope::Discovered
-            },
-            labels: routes
-                .iter()
-                .map(|registration| registration.route.label.to_string())
-                .collect(),
-            since: sink.since.into(),
-            active_at: sink.active_at.into(),
-            is_served: orphaned.len() < sink.routes.len(),
-            served_by: serving.into_iter().map(str::to_owned).collect(),
-            declarations: membership.declarations(&sink.collection, &sink.sink),
-            last_served_seconds: last_seen.unwrap_or_default().as_secs(),
-            orphaned,
-            paused: snapshot.paused.get(&sink.sink).cloned(),
-            outstanding: outstanding.rows,
-            outstanding_more: is_truncated(outstanding.rows),
-            oldest: outstanding.oldest,
-            retrying: outstanding.failed,
-            retrying_more: outstanding.failed_truncated,
-            error: outstanding.error,
-            issues: snapshot
-                .issues(&sink.collection, &sink.sink)
-                .cloned()
-                .collect(),
-            dead,
-            dead_more: is_truncated(dead),
-        }
-    }
-
-    pub(crate) fn orphaned_labels(&self) -> Vec<&str> {
-        self.orphaned.iter().map(|orphan| &*orphan.label).collect()
-    }
-
-    /// Returns the known reasons for the state, each with its start time if recorded.
-    pub(crate) fn reasons(&self) -> impl Iterator<Item = (String, Option<Date>)> {
-        let paused = self.paused.iter();
-        let paused = paused.map(|pause| (pause.reason.clone(), Some(pause.since)));
-        let issues = self.issues.iter();
-        let issues = issues.map(|issue| (issue.reason.clone(), issue.since));
-        let orphaned = self.dead_in_seconds().map(|remaining| {
-            let (labels, remaining) = (self.orphaned_labels().join(", "), format_secs(remaining));
-            let reason = format!(
-                "no instance serves {labels}; deliveries will be dead-lettered in {remaining}"
-            );
-            (reason, None)
-        });
-        let failed = self.error.iter().map(|error| (error.clone(), None));
-        let dead = (self.dead > 0).then(|| ("has dead letters".to_owned(), None));
-        let lag = self.lag().map(|lag| (lag, None));
-        let reasons = paused.chain(issues).chain(failed).chain(orphaned);
-        reasons.chain(dead).chain(lag)
-    }
-
-    /// Describes the backlog, if the sink is lagging.
-    pub(crate) fn lag(&self) -> Option<String> {
-        (self.state == SinkState::Lagging).then(|| {
-            let suffix = if self.outstanding_more { "+" } else { "" };
-            let age = format_millis(self.oldest.as_ref().map_or(0, |oldest| oldest.age.max(0)));
-            format!("{}{suffix} rows and {age} behind", self.outstanding)
-        })
-    }
-
-    /// Returns a warning if the instances that serve the sink disagree about its outbox.
-    pub(crate) fn declaration_conflict(&self) -> Option<String> {
-        let count = self.declarations;
-        let effect = if self.order.is_ordered() {
-            "; only one of them delivers to an ordered sink, so labels that it lacks arrive out of order"
-        } else {
-            ""
-        };
-        (count > 1).then(|| {
-            format!("running instances have {count} different declarations or `events`{effect}")
-        })
-    }
-
-    /// Returns the time until the first orphaned label expires.
-    pub(crate) fn dead_in_seconds(&self) -> Option<u64> {
-        let orphaned = self.orphaned.iter();
-        orphaned.map(|orphan| orphan.dead_in_seconds).min()
-    }
-}
-
-impl OrphanedLabel {
-    /// Returns `None` if a live member serves the route.
-    pub(super) fn detect(
-        registration: &Registration,
-        collection: &str,
-        membership: &MembershipSnapshot,
-    ) -> Option<Self> {
-        let served_by = membership.served_by(collection, &registration.route);
-        served_by.is_empty().then(|| Self {
-            label: registration.route.label.to_string(),
-            last_seen_seconds: registration.age.as_secs(),
-            dead_in_seconds: registration
-                .grace
-                .saturating_sub(registration.age)
-                .as_secs(),
-        })
-    }
 }
 
 /// Returns a hint that lists the registered sinks, or `None` if `name` is one of them.
@@ -671,7 +421,12 @@ pub(crate) async fn remove(
         if !args.dry_run {
             args.check_orphaned(
                 &routes,
-                &SinkStatus::new(sink, &membership, &snapshot, outstanding, dead),
+                &SinkStatus::new(
+                    sink,
+                    &membership,
+                    &snapshot,
+                    SinkCounts { outstanding, dead },
+                ),
             )?;
         }
         targets.push((sink, routes));

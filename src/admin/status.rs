@@ -1,17 +1,22 @@
-//! The backlog of each collection, and the instances that own its lanes.
+//! The backlog of each collection, the instances that own its lanes, and the observations that are
+//! cheap enough for every health report.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, slice};
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use serde::Serialize;
 
-use super::{
-    OutboxHandle, Outboxes, Topology, format_secs, load_registry,
-    sinks::{SinkStatus, sink_statuses},
-};
+use super::{OutboxHandle, Outboxes, Topology, format_secs, load_registry};
 use crate::{
     error::Result,
-    model::lane::LANES,
+    health::{
+        Observations, Report,
+        outbox::ObservedOutbox,
+        probe::Probe,
+        sink::{ConfiguredSink, MAX_COUNT, OutboxCounts, Pattern, SinkCounts, SinkStatus},
+    },
+    model::{lane::LANES, route::RouteId},
+    routing::selector::Selector,
     sink::amqp::probe,
     store::{
         backlog::LaneBacklog,
@@ -27,9 +32,9 @@ use crate::{
 const CONCURRENCY: usize = 8;
 
 pub(crate) struct Status {
+    /// Omits the outboxes that cannot be read, which `health` reports.
     pub(crate) collections: Vec<CollectionStatus>,
-    pub(crate) sinks: Vec<SinkStatus>,
-    pub(crate) membership: MembershipSnapshot,
+    pub(crate) health: Report,
 }
 
 #[derive(Serialize)]
@@ -74,18 +79,18 @@ pub(crate) struct LaneOwner {
     pub(crate) unpublished: u64,
 }
 
-#[derive(Serialize)]
-pub(crate) struct BrokerNode {
-    /// The sink's name.
-    pub(crate) broker: String,
-    pub(crate) address: String,
-    pub(crate) state: String,
-}
-
 /// Counting scans the unpublished rows, up to `max_count` per collection and row state.
-pub(crate) async fn load_status(outboxes: &Outboxes, max_count: Option<u64>) -> Result<Status> {
+///
+/// # Errors
+///
+/// Fails if the registry or the groups cannot be read. An unreadable outbox is an observation.
+pub(crate) async fn load_status(
+    outboxes: &Outboxes,
+    topology: &Topology<'_>,
+    max_count: Option<u64>,
+) -> Result<(Vec<CollectionStatus>, Observations)> {
     let (database, collections) = (&outboxes.database, &outboxes.collections);
-    let (membership, snapshot) = tokio::try_join!(
+    let (membership, registry) = tokio::try_join!(
         MembershipSnapshot::load(database),
         load_registry(database, collections)
     )?;
@@ -93,45 +98,163 @@ pub(crate) async fn load_status(outboxes: &Outboxes, max_count: Option<u64>) -> 
         .iter()
         .map(|outbox| outbox.store.lane_backlog(max_count));
     let backlogs = stream::iter(backlogs.collect::<Vec<_>>());
-    let (backlogs, sinks) = tokio::try_join!(
-        backlogs.buffered(CONCURRENCY).try_collect::<Vec<_>>(),
-        sink_statuses(collections, &membership, &snapshot),
-    )?;
-    let pairs = collections.iter().zip(backlogs);
-    Ok(Status {
-        sinks,
-        collections: pairs
-            .map(|(outbox, backlog)| {
-                CollectionStatus::new(outbox, &backlog, &membership, &snapshot)
-            })
-            .collect(),
-        membership,
-    })
-}
-
-/// Connects to each node of each RabbitMQ sink and returns its state.
-pub(crate) async fn probe_brokers(topology: &Topology<'_>) -> Result<Vec<BrokerNode>> {
-    let mut nodes = Vec::new();
-    let brokers = topology.brokers.iter();
-    for &(sink, settings) in brokers.filter(|(_, settings)| !settings.amqp.is_empty()) {
-        for (address, connection) in probe::connect_all(settings).await? {
-            let state = match connection {
-                Err(reason) => format!("unreachable: {reason}"),
-                Ok(connection) => {
-                    let is_blocked = connection.connection().status().blocked();
-                    connection.close().await;
-                    if is_blocked { "blocked" } else { "up" }.into()
-                }
-            };
-            let broker = sink.to_owned();
-            nodes.push(BrokerNode {
-                broker,
-                address,
-                state,
-            });
+    let (backlogs, mut observed) = tokio::join!(
+        backlogs.buffered(CONCURRENCY).collect::<Vec<_>>(),
+        observe(outboxes, topology, membership, &registry),
+    );
+    let (mut statuses, membership) = (Vec::new(), &observed.membership);
+    for ((outbox, backlog), seen) in collections.iter().zip(backlogs).zip(&mut observed.outboxes) {
+        match backlog {
+            Ok(backlog) => statuses.push(CollectionStatus::new(
+                outbox, &backlog, membership, &registry,
+            )),
+            Err(error) => seen.error = Some(error.to_string()),
         }
     }
-    Ok(nodes)
+    Ok((statuses, observed))
+}
+
+/// Counts the rows of each outbox and sink, and compares the configuration with the outboxes.
+pub(super) async fn observe(
+    outboxes: &Outboxes,
+    topology: &Topology<'_>,
+    membership: MembershipSnapshot,
+    registry: &RegistrySnapshot,
+) -> Observations {
+    let (database, collections) = (outboxes.database.name(), &outboxes.collections);
+    let mut observed = Observations::default();
+    let queries = collections
+        .iter()
+        .map(|outbox| observe_outbox(outbox, topology, &membership, registry));
+    let results = stream::iter(queries.collect::<Vec<_>>()).buffered(CONCURRENCY);
+    for (outbox, sinks) in results.collect::<Vec<_>>().await {
+        observed.outboxes.push(outbox);
+        observed.sinks.extend(sinks);
+    }
+    observed.membership = membership;
+    for (collection, reason) in &outboxes.skipped {
+        observed.probes.push(Probe::Skipped {
+            name: format!("{database}.{collection}"),
+            reason: reason.clone(),
+        });
+    }
+    // What matches none of the selected outboxes may match another.
+    if outboxes.is_filtered {
+        return observed;
+    }
+    observed.is_new_database = collections.is_empty();
+    if collections.is_empty() && outboxes.skipped.is_empty() {
+        let database = database.to_owned();
+        observed.probes.push(Probe::NoOutbox { database });
+    }
+    for name in topology.settings.events.keys() {
+        let mut components = collections.iter().map(|outbox| &outbox.component);
+        if components.all(|component| component.events_env_var() != *name) {
+            observed.probes.push(Probe::UnusedVariable(name.clone()));
+        }
+    }
+    observed.configured = configured_sinks(collections, topology, registry);
+    observed
+}
+
+async fn observe_outbox(
+    outbox: &OutboxHandle,
+    topology: &Topology<'_>,
+    membership: &MembershipSnapshot,
+    registry: &RegistrySnapshot,
+) -> (ObservedOutbox, Vec<SinkStatus>) {
+    let name = outbox.name();
+    let mut observed = ObservedOutbox {
+        collection: name.to_owned(),
+        ..ObservedOutbox::default()
+    };
+    let registered = registry.sinks_for(name).flat_map(|sink| sink.all_routes());
+    let registered: Vec<&RouteId> = registered.collect();
+    // Without a configuration, the default routes are only an assumption.
+    if !topology.components.is_empty() || !topology.sinks.is_empty() || registered.is_empty() {
+        let served = membership.routes(name);
+        let routes = outbox.routes.list.iter().map(|route| &route.id);
+        let routes = routes.filter(|id| !registered.contains(id) && !served.contains(*id));
+        observed.unregistered = routes.cloned().collect();
+    }
+    let records = Vec::from_iter(registry.sinks_for(name).filter(|sink| !sink.is_removed()));
+    let counts = match OutboxCounts::load(&outbox.store, &records, MAX_COUNT).await {
+        Ok(counts) => {
+            observed.unpublished = counts.total.rows;
+            counts.sinks
+        }
+        Err(error) => {
+            observed.error = Some(error.to_string());
+            records.iter().map(|_| SinkCounts::default()).collect()
+        }
+    };
+    let sinks = records.into_iter().zip(counts);
+    let sinks = sinks.map(|(sink, counts)| SinkStatus::new(sink, membership, registry, counts));
+    (observed, sinks.collect())
+}
+
+/// Returns the sinks of the local configuration, and those of discovering sidecars.
+fn configured_sinks(
+    outboxes: &[OutboxHandle],
+    topology: &Topology<'_>,
+    registry: &RegistrySnapshot,
+) -> Vec<ConfiguredSink> {
+    let mut sinks: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    // With declared components, `outboxes` lacks some that a discovering sink may match.
+    if topology.components.is_empty() {
+        let mut selectors = Vec::from_iter(registry.open_selectors());
+        // The selector that was renewed last replaces those of earlier configurations.
+        selectors.sort_by_key(|selector| std::cmp::Reverse(selector.age));
+        for selector in selectors {
+            let patterns = match Selector::from_route(&selector.route) {
+                Selector::Patterns(patterns) => patterns,
+                Selector::Broker(_) => Vec::new(),
+            };
+            sinks.insert(selector.route.sink.to_string(), patterns);
+        }
+    }
+    let brokers = topology.brokers.iter().map(|&(name, _)| (name, &[][..]));
+    for (name, patterns) in brokers.chain(topology.sinks.iter().copied()) {
+        sinks.insert(name.to_owned(), patterns.to_vec());
+    }
+    let compare = |sink: &str, text: String| {
+        let matches = |outbox: &OutboxHandle| {
+            let (patterns, aliases) = (slice::from_ref(&text), registry.aliases(outbox.name()));
+            let routes = outbox
+                .component
+                .aliased_routes(&sink.into(), patterns, aliases);
+            !routes.is_empty()
+        };
+        let suggestion = outboxes.iter().find_map(|outbox| {
+            let suggestion = outbox.component.suggest_prefix(&text);
+            suggestion.or_else(|| outbox.component.suggest_label(&text))
+        });
+        Pattern {
+            has_match: outboxes.iter().any(matches),
+            suggestion,
+            text,
+        }
+    };
+    let registered = registry.sink_names();
+    let sinks = sinks.into_iter().map(|(name, patterns)| ConfiguredSink {
+        is_registered: registered.contains(&*name),
+        patterns: patterns.into_iter().map(|it| compare(&name, it)).collect(),
+        name,
+    });
+    sinks.collect()
+}
+
+/// Connects to each node of each RabbitMQ sink that has a URI.
+pub(crate) async fn observe_brokers(topology: &Topology<'_>) -> Result<Vec<Probe>> {
+    let mut probes = Vec::new();
+    let brokers = topology.brokers.iter();
+    for &(sink, settings) in brokers.filter(|(_, settings)| !settings.amqp.is_empty()) {
+        probes.push(Probe::Broker {
+            sink: sink.to_owned(),
+            nodes: probe::check_nodes(settings).await?,
+        });
+    }
+    Ok(probes)
 }
 
 impl CollectionStatus {

@@ -29,12 +29,12 @@ use crate::{
     admin::{
         Outboxes,
         failures::{FailureSummary, failure_groups},
-        sinks::MAX_COUNT,
         stats::LastHour,
         status::{Status, load_status},
     },
     app::{config::Config, privacy::Privacy},
     error::Result,
+    health::{assess, sink::MAX_COUNT},
     store::{DatabaseRef, audit_log::AuditLog},
 };
 use actions::RunningActions;
@@ -115,8 +115,14 @@ impl Console {
     async fn status(&self) -> Result<Arc<Status>> {
         let load = async {
             let outboxes = self.outboxes().await?;
-            let status = load_status(&outboxes, Some(MAX_COUNT)).await;
-            status.map(|status| self.privacy.apply(status))
+            let topology = self.config.topology();
+            let (collections, observed) =
+                load_status(&outboxes, &topology, Some(MAX_COUNT)).await?;
+            let health = assess(self.privacy.apply(observed));
+            Ok(Status {
+                collections,
+                health,
+            })
         };
         self.status.get(load).await
     }
@@ -125,7 +131,7 @@ impl Console {
         let load = async {
             let (outboxes, status) = (self.outboxes().await?, self.status().await?);
             let mask = |error: String| self.privacy.apply(error);
-            failure_groups(&outboxes.collections, &status.sinks, mask).await
+            failure_groups(&outboxes.collections, &status.health.sinks, mask).await
         };
         self.failures.get(load).await
     }

@@ -21,13 +21,21 @@ use axum::{
 };
 use metrics_exporter_prometheus::PrometheusHandle;
 use serde_json::{Map, Value, json};
-use tokio::{net::TcpListener, time::timeout};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    time::timeout,
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     app::privacy::Privacy,
-    model::{clock::ticker, lane::LANES, lock::lock, sink::IssueScope},
-    relay::worker::Worker,
+    health::{
+        Observations, Report, assess,
+        instance::{Instance, LocalSink},
+    },
+    model::{clock::ticker, issue::Severity, lock::lock, sink::IssueScope},
+    relay::{operations::Operations, worker::Worker},
     store::DatabaseRef,
     telemetry::metrics::process,
 };
@@ -51,7 +59,7 @@ const NOT_FOUND_BODY: &str = "\
 toa-outbox
 /         operator console
 /livez    200 unless a background task died and a restart is required
-/readyz   200 if the relay can deliver: the database and the brokers are up, and the sinks are active
+/readyz   200 if the relay is connected, holds its leases, polls and records results
 /metrics  Prometheus metrics
 ";
 
@@ -62,31 +70,27 @@ pub(crate) struct Health(Arc<HealthState>);
 struct HealthState {
     sinks: Vec<Arc<Worker>>,
     privacy: Privacy,
-    /// The name of the database's check.
-    database_kind: &'static str,
     /// The last ping result. An error holds the start of the outage and the latest cause.
     database: Mutex<Result<(), (Instant, String)>>,
-    /// Readiness checks that the sidecar reports through the `set_*` methods.
-    checks: Mutex<Vec<Check>>,
+    /// What the sidecar reports through the `set_*` methods.
+    instance: Mutex<Instance>,
+    operations: OnceLock<Operations>,
     dead_task: OnceLock<String>,
 }
 
 impl Health {
-    /// Starts live, but not ready until the server responds and the sinks are ready and active.
-    pub(crate) fn new(
-        sinks: Vec<Arc<Worker>>,
-        privacy: Privacy,
-        database_kind: &'static str,
-    ) -> Self {
+    /// Starts live, but not ready until the server responds and the sinks are connected, active
+    /// and leased.
+    pub(crate) fn new(sinks: Vec<Arc<Worker>>, privacy: Privacy, database: &'static str) -> Self {
         Self(Arc::new(HealthState {
             sinks,
             privacy,
-            database_kind,
             database: Mutex::new(Err((Instant::now(), "not checked yet".into()))),
-            checks: Mutex::new(vec![
-                Check::new(Status::Failed, "sinks", "not active yet"),
-                Check::new(Status::Ok, "lanes", "not assigned yet"),
-            ]),
+            instance: Mutex::new(Instance {
+                database,
+                ..Instance::default()
+            }),
+            operations: OnceLock::new(),
             dead_task: OnceLock::new(),
         }))
     }
@@ -103,48 +107,29 @@ impl Health {
 
     /// Records that every instance now keeps rows for this process's sinks.
     pub(crate) fn set_active(&self) {
-        self.set_check("sinks", None);
+        lock(&self.0.instance).is_active = true;
     }
 
-    /// Records the number of owned lanes, or why there are none. This never fails readiness, since
-    /// an instance without lanes still publishes the rows that are handed to it.
-    pub(crate) fn set_lanes(&self, owned: Result<usize, &str>) {
-        let message = match owned {
-            Ok(lanes) => format!("{lanes} of {LANES}"),
-            Err(reason) => format!("none: {reason}"),
-        };
-        self.set_check("lanes", Some(Check::new(Status::Ok, "lanes", message)));
+    /// Records the number of owned lanes, and whether every lease is valid.
+    pub(crate) fn set_lanes(&self, lanes: Option<usize>, has_leases: bool) {
+        let mut instance = lock(&self.0.instance);
+        instance.lanes = lanes;
+        instance.has_leased |= has_leases;
     }
 
-    /// Records errors from attaching outboxes. They fail readiness only if none is attached.
+    /// Records the number of attached outboxes, and why others are not.
     pub(crate) fn set_collections(&self, attached: usize, problems: &[String]) {
-        let status = if attached > 0 {
-            Status::Warning
-        } else {
-            Status::Failed
-        };
-        let check = || Check::new(status, "collections", problems.join("; "));
-        self.set_check("collections", (!problems.is_empty()).then(check));
+        let mut instance = lock(&self.0.instance);
+        (instance.attached, instance.attach_errors) = (attached, problems.to_vec());
     }
 
-    /// Fails readiness while a relay task reports an error.
-    pub(crate) fn set_relay_error(&self, error: Option<String>) {
-        let error = error.map(|error| self.0.privacy.message(error));
-        let check = error.map(|error| Check::new(Status::Failed, "relay", error));
-        self.set_check("relay", check);
-    }
-
-    /// Replaces the check called `name`, or removes it if `check` is `None`.
-    fn set_check(&self, name: &str, check: Option<Check>) {
-        let mut checks = lock(&self.0.checks);
-        checks.retain(|check| check.name != name);
-        checks.extend(check);
+    pub(crate) fn set_operations(&self, operations: Operations) {
+        self.0.operations.get_or_init(|| operations);
     }
 
     /// Fails readiness for the rest of the shutdown.
     pub(crate) fn set_draining(&self) {
-        let check = Check::new(Status::Failed, "draining", "shutting down");
-        self.set_check("draining", Some(check));
+        lock(&self.0.instance).is_draining = true;
     }
 
     /// Fails liveness permanently, naming the task that exited unexpectedly.
@@ -163,42 +148,53 @@ impl Health {
         }
     }
 
-    fn readiness(&self) -> Vec<Check> {
+    fn readiness(&self) -> Report {
+        let privacy = self.0.privacy;
+        let mut instance = lock(&self.0.instance).clone();
+        let outage = lock(&self.0.database).clone().err();
+        instance.outage = outage.map(|(since, reason)| (since.elapsed(), reason));
         let sinks = self.0.sinks.iter();
-        let mut checks: Vec<Check> = sinks.map(|it| sink_check(it, self.0.privacy)).collect();
-        checks.push(self.database_check());
-        checks.extend(lock(&self.0.checks).iter().cloned());
-        checks
-    }
-
-    fn database_check(&self) -> Check {
-        match &*lock(&self.0.database) {
-            Ok(()) => Check::new(Status::Ok, self.0.database_kind, "reachable"),
-            Err((since, reason)) => {
-                let message = format!("unreachable for {} s: {reason}", since.elapsed().as_secs());
-                Check::new(Status::Failed, self.0.database_kind, message)
-            }
-        }
+        instance.sinks = sinks.map(|it| observe_sink(it, privacy)).collect();
+        let failures = self.0.operations.get().into_iter();
+        let failures = failures.flat_map(Operations::failures);
+        instance.failures = failures.map(|it| privacy.message(it)).collect();
+        assess(Observations {
+            instance: Some(instance),
+            ..Observations::default()
+        })
     }
 }
 
-/// Fails only while the sink has no usable connection. Other issues, such as a failing exchange or
-/// webhook, are warnings, because the relay still delivers everything else.
-fn sink_check(worker: &Worker, privacy: Privacy) -> Check {
+fn observe_sink(worker: &Worker, privacy: Privacy) -> LocalSink {
     let describe = |(scope, reason): (IssueScope, Arc<str>)| match scope {
         // Keys are event data, and this endpoint needs no token.
-        IssueScope::Key => "keys are blocked, see `toa-outbox status`".to_owned(),
-        _ => privacy.apply(reason.to_string()),
+        IssueScope::Key => (scope, "keys are blocked, see `toa-outbox status`".into()),
+        _ => (scope, privacy.apply(reason.to_string())),
     };
-    let mut reasons = Vec::from_iter(worker.health_issues().into_iter().map(describe));
-    reasons.dedup();
-    let (status, message) = match (worker.driver.is_ready(), reasons.join("; ")) {
-        (true, reasons) if reasons.is_empty() => (Status::Ok, "ready".into()),
-        (true, reasons) => (Status::Warning, reasons),
-        (false, reasons) if reasons.is_empty() => (Status::Failed, "not connected".into()),
-        (false, reasons) => (Status::Failed, reasons),
-    };
-    Check::new(status, &format!("sink {}", worker.name), message)
+    LocalSink {
+        name: worker.name.to_string(),
+        is_connected: worker.driver.is_ready(),
+        problems: worker.health_issues().into_iter().map(describe).collect(),
+    }
+}
+
+/// Returns one check per subject, with the status of its most severe issue.
+fn to_checks(report: &Report) -> Vec<Check> {
+    let passed = report.passed.iter();
+    let mut checks =
+        Vec::from_iter(passed.map(|it| Check::new(Status::Ok, &it.subject, &it.message)));
+    for issue in &report.issues {
+        let status = match issue.severity {
+            Severity::Note => Status::Ok,
+            Severity::Warning => Status::Warning,
+            Severity::Error => Status::Failed,
+        };
+        match checks.iter_mut().find(|check| check.name == issue.subject) {
+            Some(check) => check.message += &format!("; {}", issue.cause),
+            None => checks.push(Check::new(status, &issue.subject, &issue.cause)),
+        }
+    }
+    checks
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -248,6 +244,17 @@ pub(crate) async fn ping_loop(database: &DatabaseRef, health: &Health) {
             Err(_) => Err(format!("ping timed out after {} s", PING_TIMEOUT.as_secs())),
         });
     }
+}
+
+/// Returns `true` if a sidecar serves its endpoints at `address`.
+pub(crate) async fn is_served_at(address: SocketAddr) -> bool {
+    let request = async {
+        let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
+        stream.write_all(b"GET /livez/ HTTP/1.0\r\n\r\n").await?;
+        stream.read_to_string(&mut response).await.map(|_| response)
+    };
+    let response = timeout(PING_TIMEOUT, request).await;
+    matches!(response, Ok(Ok(response)) if response.ends_with(NOT_FOUND_BODY))
 }
 
 /// Serves the health endpoints and `console` until `stop` is cancelled, which should happen only
@@ -303,7 +310,7 @@ async fn livez(State(health): State<Health>, headers: HeaderMap) -> Response {
 }
 
 async fn readyz(State(health): State<Health>, headers: HeaderMap) -> Response {
-    let checks = health.readiness();
+    let checks = to_checks(&health.readiness());
     respond(&checks, &headers, StatusCode::SERVICE_UNAVAILABLE)
 }
 

@@ -14,10 +14,9 @@ use crate::{
         AdminError, OutboxHandle,
         replay::SelectedDeadLetter,
         rows::{Page, Rendered, RowDetails},
-        sinks::MAX_COUNT,
-        status::Status,
         tail::CommittedRow,
     },
+    health::{Observations, sink::MAX_COUNT},
     store::{
         audit_log::AuditEntry,
         inspect::{Filter, StateFilter},
@@ -177,11 +176,14 @@ impl Conceal for CommittedRow {
     }
 }
 
-impl Conceal for Status {
+impl Conceal for Observations {
     fn conceal(&mut self) {
+        for outbox in &mut self.outboxes {
+            outbox.error.conceal();
+        }
         for sink in &mut self.sinks {
             sink.error.conceal();
-            for issue in &mut sink.issues {
+            for issue in &mut sink.reported {
                 issue.reason.conceal();
             }
             if let Some(pause) = &mut sink.paused {

@@ -18,7 +18,7 @@ use tokio::{
 
 use crate::{
     admin::{locate_all, open_store},
-    app::{config::Config, health::Health},
+    app::{config::Config, health::Health, preflight},
     error::{Error, Result},
     model::lock::lock,
     relay::{
@@ -59,7 +59,6 @@ pub(crate) struct Connections {
 
 pub(crate) struct Sidecar {
     database: DatabaseRef,
-    role: RelayRole,
     config: Arc<Config>,
     registry: Registry,
     watermarks: Option<Box<dyn Watermarks>>,
@@ -90,12 +89,8 @@ impl Sidecar {
         let database = &connections.rows;
         let settings = &config.settings;
         settings.validate("settings")?;
-        let is_discovering = config.components.is_empty();
-        let role = if is_discovering {
-            RelayRole::Discovering
-        } else {
-            RelayRole::Declaring
-        };
+        let role = config.role();
+        let is_discovering = role == RelayRole::Discovering;
         let guard = database.prepare_relay(settings, role).await?;
         let membership = Membership::new(settings, &connections.membership);
         let registry = Registry::new(database);
@@ -105,7 +100,6 @@ impl Sidecar {
             activation: Activation::default(),
             unmatched: Mutex::default(),
             database: database.clone(),
-            role,
             relay: Relay::start(database, settings, membership, workers, cache, guard),
             registry,
             new_outbox: Arc::default(),
@@ -119,7 +113,8 @@ impl Sidecar {
         } else {
             sidecar.start_declared().await
         };
-        sidecar.activation = activation.map_err(|error| sidecar.locate_error(error))?;
+        sidecar.activation =
+            activation.map_err(|error| preflight::locate_error(&sidecar.config, error))?;
         if sidecar.config.settings.defer {
             tracing::info!("change stream disabled by TOA_OUTBOX_DEFER, relying on polling")
         } else {
@@ -182,13 +177,11 @@ impl Sidecar {
         }
     }
 
-    /// Keeps the lane count and task errors in [`Health`] up to date. Returns if a relay task dies.
+    /// Keeps the leases in [`Health`] up to date. Returns if a relay task dies.
     pub(crate) async fn report_health(&self) {
+        self.health.set_operations(self.relay.operations.clone());
         let mut assigned = self.relay.leases.assigned();
-        let mut errors = self.relay.errors.subscribe();
         loop {
-            let first_error = errors.borrow_and_update().values().next().cloned();
-            self.health.set_relay_error(first_error);
             assigned.mark_unchanged();
             let dispatchers = self.relay.dispatchers.list();
             let lanes = dispatchers
@@ -197,14 +190,11 @@ impl Sidecar {
                 .map(|dispatcher| dispatcher.lanes.restrict(RouteSet::all()))
                 .map(|ownership| ownership.lanes().list().len())
                 .max();
-            self.health.set_lanes(match lanes {
-                Some(0) => Err("not delivering: this instance holds no lease; see the log"),
-                Some(lanes) => Ok(lanes),
-                None => Err("no outbox is attached yet"),
-            });
+            let mut workers = self.workers().iter();
+            let has_leases = workers.all(|it| self.relay.dispatchers.has_lease(&it.name));
+            self.health.set_lanes(lanes, has_leases);
             tokio::select! {
                 Ok(()) = assigned.changed() => {}
-                Ok(()) = errors.changed() => {}
                 () = self.relay.crashed.cancelled() => return self.health.set_dead_task("a relay task"),
             }
         }
@@ -252,7 +242,7 @@ impl Sidecar {
         if formats.iter().all(Result::is_err) {
             formats.into_iter().collect::<Result<()>>()?;
         }
-        startup::check_orders(&requests, &snapshot)?;
+        preflight::check_orders(&self.config, &[], &snapshot)?;
         let ordered = self
             .workers()
             .iter()
@@ -273,10 +263,12 @@ impl Sidecar {
         self.relay.start_registry(requests.clone());
         if components.is_empty() {
             tracing::info!("no outbox collections found, watching for new ones");
-            self.relay.attach(Vec::new());
         }
         let starting = startup::starting_now(&requests, None, &snapshot);
         let problems = self.try_attach(components, &starting).await;
+        if self.relay.dispatchers.list().is_empty() {
+            self.relay.attach(Vec::new());
+        }
         self.report_discovery(&problems);
         for problem in problems {
             tracing::error!(error = %problem, "outbox discovery failed, retrying");
@@ -292,7 +284,8 @@ impl Sidecar {
             None => Selector::Broker(settings.events.clone().into_iter().collect()),
         };
         startup::request(
-            worker,
+            &worker.name,
+            &worker.options,
             None,
             vec![selector.to_route(&worker.name)],
             settings,
@@ -317,7 +310,10 @@ impl Sidecar {
                 outboxes.push((open_store(&self.database, component), Arc::new(routes)));
             }
         }
-        startup::check_orders(&requests, &snapshot)?;
+        let routed = outboxes
+            .iter()
+            .map(|(store, routes)| (store.collection(), &**routes));
+        preflight::check_orders(&self.config, &Vec::from_iter(routed), &snapshot)?;
         for (store, routes) in &outboxes {
             self.prepare(store, routes).await?;
             let author = Author::Declaration(routes.component());
@@ -414,27 +410,6 @@ impl Sidecar {
         }
     }
 
-    /// Points a registration error at the sink's `order` key in the configuration file.
-    fn locate_error(&self, error: Error) -> Error {
-        let (value, expected) = match &error {
-            Error::Setting {
-                name,
-                value,
-                expected,
-                ..
-            } if name == "sink" => (value, expected),
-            _ => return error,
-        };
-        let mut sinks = self.config.sinks.iter();
-        match sinks.find(|sink| sink.name == *value) {
-            Some(sink) => {
-                let (name, origin) = (format!("sink {value}, order"), sink.order_origin.clone());
-                Error::setting(name, origin, value, expected)
-            }
-            None => error,
-        }
-    }
-
     /// Returns `None` if no local sink matches the outbox.
     async fn prepare_discovered(
         &self,
@@ -478,10 +453,10 @@ impl Sidecar {
 
     /// Checks access and sharding, and migrates the schema.
     async fn prepare(&self, store: &StoreRef, routes: &Routes) -> Result<()> {
-        store.check_access(self.role).await?;
-        if self.database.is_sharded() {
-            let ordered = ordered_sinks(routes, self.workers());
-            store.check_sharding(ordered.first().copied()).await?;
+        let ordered = ordered_sinks(routes, self.workers()).first().copied();
+        let failures = preflight::check_outbox(&self.config, &self.database, store, ordered).await;
+        if let Some((_, error)) = failures.into_iter().next() {
+            return Err(error);
         }
         store.ensure_schema(self.config.settings.auto_migrate).await
     }
@@ -492,8 +467,8 @@ impl Sidecar {
 
     /// Returns `None`, with a warning, if no local sink matches the component.
     fn routes(&self, component: &Component, snapshot: &RegistrySnapshot) -> Result<Option<Routes>> {
-        let routes = self.config.topology().routes(component, snapshot)?;
-        let mut routes = routes.check_limit(component.id())?;
+        let mut routes = self.config.topology().routes(component, snapshot)?;
+        routes.check_limit(component.id())?;
         if routes.list.is_empty() {
             tracing::warn!(
                 component = component.id(),

@@ -138,6 +138,22 @@ impl SharedDeadline {
     }
 }
 
+/// Formats a duration with at most two units, such as `2h 1m`.
+pub(crate) fn format_millis(millis: i64) -> String {
+    let seconds = millis / 1000;
+    match seconds.abs() {
+        0..60 => format!("{seconds}s"),
+        60..3600 => format!("{}m {}s", seconds / 60, (seconds % 60).abs()),
+        3600..86_400 => format!("{}h {}m", seconds / 3600, (seconds / 60 % 60).abs()),
+        _ => format!("{}d {}h", seconds / 86_400, (seconds / 3600 % 24).abs()),
+    }
+}
+
+pub(crate) fn format_secs(seconds: impl TryInto<i64>) -> String {
+    let seconds = seconds.try_into().unwrap_or(i64::MAX);
+    format_millis(seconds.saturating_mul(1000))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -179,5 +195,14 @@ mod tests {
             LeaseDeadline::At(before + HEARTBEAT).is_valid()
                 && !LeaseDeadline::At(before).is_valid()
         );
+    }
+
+    #[test]
+    fn durations_show_at_most_two_units() {
+        assert_eq!(format_millis(999), "0s");
+        assert_eq!(format_millis(61_000), "1m 1s");
+        assert_eq!(format_millis(7_260_000), "2h 1m");
+        assert_eq!(format_millis(90_000_000), "1d 1h");
+        assert_eq!(format_secs(61_u64), "1m 1s");
     }
 }

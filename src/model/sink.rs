@@ -90,6 +90,8 @@ pub(crate) enum IssueScope {
     Sink,
     /// The rows of one outbox, which cannot be read for the sink.
     Outbox(String),
+    /// The results of the sink, which cannot be recorded in one outbox.
+    Results(String),
     /// The sharding of one outbox, which is not supported.
     Sharding(String),
     /// One partition, such as an exchange, whose messages stay outstanding.
@@ -102,4 +104,14 @@ pub(crate) enum IssueScope {
     Key,
     /// The rows that a key-ordered sink delivers in no order, because they lack a sequence number.
     Unnumbered,
+}
+
+impl IssueScope {
+    /// Returns the outbox that the scope is limited to.
+    pub(crate) fn collection(&self) -> Option<&str> {
+        match self {
+            Self::Outbox(name) | Self::Results(name) | Self::Sharding(name) => Some(name),
+            _ => None,
+        }
+    }
 }

@@ -29,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     in_flight::{Attempts, InFlight},
+    operations::Operation,
     registry::RegistryCache,
     source::pump::PollRange,
     worker::SinkHandle,
@@ -48,7 +49,6 @@ use crate::{
         registry::{Registry, RegistrySnapshot},
         retry_delays, row_id,
     },
-    telemetry::log::TaskErrors,
 };
 
 /// Maximum rows per update. Larger batches gain little and hold document locks longer.
@@ -250,7 +250,7 @@ pub(crate) struct Completer {
     pub(super) flush_rx: watch::Receiver<bool>,
     pub(super) timer: Arc<PumpTimer>,
     pub(super) sinks: Vec<Arc<SinkHandle>>,
-    pub(super) errors: TaskErrors,
+    pub(super) operation: Operation,
 }
 
 /// Wakes an outbox's pumps before their next interval.
@@ -379,20 +379,24 @@ impl Completer {
                 None => groups.push((outcome, vec![row.clone()])),
             }
         }
+        self.operation.expect_within(Duration::ZERO);
         let mut backoff = retry_delays();
         while let Err(error) = self.registry.sync_routes(self.store.collection()).await {
             tracing::warn!(%error, rows = completions.len(), "cannot record deliveries, retrying");
+            self.operation.set_error(Some(&error));
             tokio::time::sleep(backoff.next().unwrap_or_default()).await;
         }
-        let (mut refused, task) = (HashSet::new(), format!("complete {}", self.store.name()));
+        let mut refused = HashSet::new();
         // Groups run in sequence, because a row can be in several of them.
         for (outcome, ids) in groups {
             let chunks = ids.chunks(BATCH_SIZE);
-            let updates = chunks.map(|chunk| self.complete(chunk, outcome, &task));
+            let updates = chunks.map(|chunk| self.complete(chunk, outcome));
             refused.extend(join_all(updates).await.into_iter().flatten());
-            self.errors.set(&task, None);
+            self.operation.set_error(None);
+            self.operation.expect_within(Duration::ZERO);
             tracing::debug!(rows = ids.len(), "completed");
         }
+        self.operation.set_idle();
         for sink in &self.sinks {
             let is_done = |completion: &&Completion| completion.finishes(sink.routes);
             sink.metrics
@@ -423,8 +427,8 @@ impl Completer {
     /// Writes one outcome to all `ids`. If the server rejects the update permanently, bisects the
     /// batch and returns the rows that cause the rejection.
     ///
-    /// Transient errors are reported under `task`, which the caller must clear.
-    async fn complete(&self, ids: &[RowId], outcome: &RowOutcome, task: &str) -> Vec<RowId> {
+    /// Sets the operation's error on a transient failure. The caller must clear it.
+    async fn complete(&self, ids: &[RowId], outcome: &RowOutcome) -> Vec<RowId> {
         let (mut chunks, mut refused, mut backoff) = (vec![ids], Vec::new(), retry_delays());
         while let Some(chunk) = chunks.pop() {
             match (self.try_complete(chunk, outcome).await, chunk) {
@@ -443,7 +447,7 @@ impl Completer {
                 }
                 (Err(error), _) => {
                     tracing::warn!(%error, rows = chunk.len(), "row update failed, retrying");
-                    self.errors.set(task, Some(&error));
+                    self.operation.set_error(Some(&error));
                     chunks.push(chunk);
                     tokio::time::sleep(backoff.next().unwrap_or_default()).await;
                 }

@@ -1,9 +1,14 @@
-//! Updates the backlog and sink state gauges of all outboxes from one task.
+//! Updates the backlog and health gauges of all outboxes from one task.
 //!
 //! Counts are indexed, capped and spaced out to keep database load low. While counting fails, the
 //! age gauges keep growing from their last values, so an outage never looks like an empty backlog.
 
-use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -12,22 +17,21 @@ use super::{
     Dispatchers, Relay, dispatcher::Dispatcher, registry::RegistryCache, stats::StatsCollector,
 };
 use crate::{
-    error::Result,
-    model::sink_state::SinkState,
-    store::{
-        backlog::{BacklogStats, RowFilter},
-        members::snapshot::MembershipSnapshot,
-        registry::{RegistrySnapshot, SinkRecord},
+    health::{
+        Observations, Report, assess,
+        outbox::ObservedOutbox,
+        sink::{ConfiguredSink, OutboxCounts, SinkCounts, SinkStatus},
     },
+    model::issue::{IssueKind, Severity, SinkState},
+    store::{members::snapshot::MembershipSnapshot, registry::RegistrySnapshot},
     telemetry::{
         log::LogThrottle,
-        metrics::{BacklogMetrics, SinkBacklogMetrics},
+        metrics::{self, BacklogMetrics, SinkBacklogMetrics},
     },
 };
 
-/// Counting stops at these limits, per outbox and per sink.
+/// Counting stops at this limit per outbox.
 const MAX_ROWS: u64 = 100_000;
-const MAX_SINK_ROWS: u64 = 10_000;
 
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_INTERVAL: Duration = Duration::from_secs(30);
@@ -48,6 +52,10 @@ pub(super) struct Gauges {
     with_backlog: bool,
     min_interval: Duration,
     outboxes: HashMap<String, OutboxGauges>,
+    /// The latest that could be read.
+    membership: MembershipSnapshot,
+    /// Keeps the series of resolved issues, which must return to zero.
+    issues: BTreeMap<(IssueKind, Severity), u32>,
     log_throttle: LogThrottle,
 }
 
@@ -61,7 +69,7 @@ struct OutboxGauges {
 
 impl OutboxGauges {
     fn sink(&mut self, name: &str) -> &mut (SinkBacklogMetrics, Duration) {
-        let states = SinkState::ALL.map(SinkState::name);
+        let states = SinkState::OF_OUTBOX.map(|state| state.to_string());
         let metrics = || {
             (
                 SinkBacklogMetrics::new(&self.component, name, &states),
@@ -81,6 +89,8 @@ impl Gauges {
             with_backlog,
             min_interval: relay.settings.interval.max(MIN_INTERVAL),
             outboxes: HashMap::new(),
+            membership: MembershipSnapshot::default(),
+            issues: BTreeMap::new(),
             log_throttle: LogThrottle::default(),
         }
     }
@@ -114,15 +124,26 @@ impl Gauges {
                 updated_at: Instant::now(),
             });
         }
-        self.count(dispatchers, &snapshot, started + COUNT_TIMEOUT)
+        let mut observed = Observations {
+            is_new_database: dispatchers.is_empty() && !snapshot.has_outboxes(),
+            ..Observations::default()
+        };
+        let deadline = started + COUNT_TIMEOUT;
+        self.count(dispatchers, &snapshot, deadline, &mut observed)
             .await;
         let mut is_complete = true;
         let outboxes = self.outboxes.iter_mut();
         for (collection, gauges) in outboxes.filter(|(_, gauges)| gauges.updated_at < started) {
             is_complete = false;
+            observed.outboxes.push(ObservedOutbox {
+                collection: collection.clone(),
+                error: Some("its rows were not counted in time".into()),
+                ..ObservedOutbox::default()
+            });
             for sink in snapshot.sinks_for(collection).filter(|it| !it.is_removed()) {
-                let (metrics, _) = gauges.sink(&sink.sink);
-                metrics.set_state(Some(snapshot.sink_state(sink, None).name()));
+                let status =
+                    SinkStatus::new(sink, &self.membership, &snapshot, SinkCounts::default());
+                observed.sinks.push(status);
             }
             // Assume that the oldest row is still there, or that new rows have arrived.
             let elapsed = gauges.updated_at.elapsed();
@@ -136,33 +157,61 @@ impl Gauges {
         if !is_complete {
             self.warn("some outboxes were not counted in time");
         }
+        observed.membership = self.membership.clone();
+        let workers = self.dispatchers.workers.iter();
+        observed
+            .configured
+            .extend(workers.map(|worker| ConfiguredSink {
+                name: worker.name.to_string(),
+                is_registered: true,
+                patterns: Vec::new(),
+            }));
+        self.publish(&assess(observed));
         is_complete
     }
 
-    /// Updates the gauges of the outboxes that can be counted before `deadline`.
+    fn publish(&mut self, report: &Report) {
+        for sink in &report.sinks {
+            if let Some(gauges) = self.outboxes.get_mut(&sink.status.collection) {
+                let (metrics, _) = gauges.sink(&sink.status.sink);
+                metrics.set_state(Some(&sink.state.to_string()));
+            }
+        }
+        self.issues.values_mut().for_each(|count| *count = 0);
+        for issue in &report.issues {
+            *self.issues.entry((issue.kind, issue.severity)).or_default() += 1;
+        }
+        for ((kind, severity), count) in &self.issues {
+            metrics::set_issues(kind.to_string(), severity.to_string(), *count);
+        }
+    }
+
+    /// Observes the outboxes that can be counted before `deadline`, and updates their gauges.
     async fn count(
         &mut self,
         dispatchers: Vec<Arc<Dispatcher>>,
         snapshot: &RegistrySnapshot,
         deadline: Instant,
+        observed: &mut Observations,
     ) {
         let load = MembershipSnapshot::load(self.cache.registry.database());
         let result = timeout_at(deadline, load).await;
-        let membership = match result {
+        self.membership = match result {
             Ok(Ok(membership)) => membership,
             Ok(Err(error)) => return self.warn(&error.to_string()),
             Err(_) => return,
         };
         let counts = stream::iter(dispatchers).map(|dispatcher| async {
-            let result = count_backlog(&dispatcher, snapshot).await;
+            let sinks = Vec::from_iter(snapshot.sinks_for(dispatcher.store.collection()));
+            let result = OutboxCounts::load(&dispatcher.store, &sinks, MAX_ROWS).await;
             (dispatcher, result)
         });
         let counts = counts.buffer_unordered(CONCURRENCY);
         let mut counts = pin!(counts.take_until(sleep_until(deadline)));
         while let Some((dispatcher, result)) = counts.next().await {
             match result {
-                Ok((total, sinks)) => {
-                    self.record(&dispatcher, &total, sinks, snapshot, &membership)
+                Ok(counts) => {
+                    self.record(dispatcher.store.collection(), counts, snapshot, observed)
                 }
                 Err(error) => self.warn(&error.to_string()),
             }
@@ -171,22 +220,27 @@ impl Gauges {
 
     fn record(
         &mut self,
-        dispatcher: &Dispatcher,
-        total: &BacklogStats,
-        sinks: Vec<SinkBacklog<'_>>,
+        collection: &str,
+        counts: OutboxCounts,
         snapshot: &RegistrySnapshot,
-        membership: &MembershipSnapshot,
+        observed: &mut Observations,
     ) {
-        let collection = dispatcher.store.collection();
         let Some(gauges) = self.outboxes.get_mut(collection) else {
             return;
         };
         gauges.updated_at = Instant::now();
         if let Some((metrics, age)) = &mut gauges.backlog {
-            *age = total.age();
-            metrics.unpublished.set(MAX_ROWS.min(total.rows) as f64);
+            *age = counts.total.age();
+            metrics
+                .unpublished
+                .set(MAX_ROWS.min(counts.total.rows) as f64);
             metrics.oldest.set(*age);
         }
+        observed.outboxes.push(ObservedOutbox {
+            collection: collection.to_owned(),
+            unpublished: counts.total.rows,
+            ..ObservedOutbox::default()
+        });
         gauges.sinks.retain(|name, (metrics, _)| {
             let is_registered = snapshot
                 .sinks_for(collection)
@@ -196,20 +250,21 @@ impl Gauges {
             }
             is_registered
         });
-        for backlog in sinks {
-            let (sink, outstanding) = (backlog.sink, backlog.outstanding);
+        for (sink, counts) in snapshot.sinks_for(collection).zip(counts.sinks) {
             let (metrics, age) = gauges.sink(&sink.sink);
-            *age = outstanding.age();
+            *age = counts.outstanding.age();
             self.stats.record_lag(&sink.sink, *age);
-            metrics.outstanding.set(outstanding.rows as f64);
+            let status = SinkStatus::new(sink, &self.membership, snapshot, counts);
+            metrics.outstanding.set(status.outstanding as f64);
             metrics.oldest.set(*age);
-            metrics.retrying.set(outstanding.failed as f64);
-            metrics.dead.set(backlog.dead as f64);
-            let counts = sink.counts(membership, &outstanding, backlog.dead);
-            let state = snapshot.sink_state(sink, Some(counts));
-            metrics.set_state((!sink.is_removed()).then_some(state.name()));
-            let orphans = sink.orphans(membership).into_iter();
-            metrics.set_orphaned(orphans.map(|it| it.grace.saturating_sub(it.age)).min());
+            metrics.retrying.set(status.retrying as f64);
+            metrics.dead.set(status.dead as f64);
+            metrics.set_orphaned(status.dead_in_seconds().map(Duration::from_secs));
+            if sink.is_removed() {
+                metrics.set_state(None);
+            } else {
+                observed.sinks.push(status);
+            }
         }
     }
 
@@ -222,41 +277,4 @@ impl Gauges {
             );
         });
     }
-}
-
-struct SinkBacklog<'a> {
-    sink: &'a SinkRecord,
-    outstanding: BacklogStats,
-    dead: u64,
-}
-
-async fn count_backlog<'a>(
-    dispatcher: &Dispatcher,
-    snapshot: &'a RegistrySnapshot,
-) -> Result<(BacklogStats, Vec<SinkBacklog<'a>>)> {
-    let store = &dispatcher.store;
-    let mut total = store.backlog_stats(RowFilter::New, MAX_ROWS).await?;
-    let partial = store.backlog_stats(RowFilter::Partial, MAX_ROWS).await?;
-    let mut sinks = Vec::new();
-    for sink in snapshot.sinks_for(store.collection()) {
-        let name = &sink.sink;
-        let mut outstanding = if partial.rows == 0 {
-            BacklogStats::default()
-        } else {
-            let filter = RowFilter::OutstandingFor(name);
-            store.backlog_stats(filter, MAX_SINK_ROWS).await?
-        };
-        // A row without `deliveries` is outstanding for every registered sink.
-        if !sink.is_removed() {
-            outstanding.merge(total.clone());
-        }
-        let dead = store.count_dead(name, MAX_SINK_ROWS).await?;
-        sinks.push(SinkBacklog {
-            sink,
-            outstanding,
-            dead,
-        });
-    }
-    total.merge(partial);
-    Ok((total, sinks))
 }

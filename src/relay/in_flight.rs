@@ -137,8 +137,6 @@ pub(crate) struct Counts {
     /// Rows whose outcome is known but not yet written.
     pub(crate) unwritten: usize,
     unwritten_polled: usize,
-    /// A running total, used to detect stalled writes.
-    pub(crate) written: u64,
 }
 
 /// Row counts for some routes. The `_leased` counts cover only rows claimed under a lane lease.
@@ -270,7 +268,6 @@ impl InFlight {
         state.clock += 1;
         let now = state.clock;
         for (id, routes, attempts) in rows {
-            state.counts.written += 1;
             state.update(id, |entry| {
                 entry.unwritten = entry.unwritten.difference(routes);
                 entry.written_at = now;

@@ -19,6 +19,7 @@ use rand::seq::IndexedRandom;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::operations::Operations;
 use crate::{
     model::{
         clock::LeaseDeadline,
@@ -30,7 +31,6 @@ use crate::{
     },
     routing::routes::{RouteSet, Routes},
     store::DatabaseRef,
-    telemetry::log::TaskErrors,
 };
 use member::{GroupMember, Shared};
 
@@ -41,8 +41,8 @@ pub(crate) struct Membership {
     pub(crate) groups: mpsc::UnboundedReceiver<(Arc<str>, Revocations)>,
     /// Sinks that this instance cannot deliver to. It yields their lanes if a peer serves them.
     pub(crate) unhealthy: watch::Sender<UnhealthySinks>,
-    /// Has an entry for each group whose requests have been failing for longer than a lease.
-    pub(crate) errors: TaskErrors,
+    /// Starts with one operation for each group.
+    pub(crate) operations: Operations,
     /// Starts a graceful leave.
     pub(crate) leave: CancellationToken,
     /// Maintains the membership. Spawn it as its own task; it ends after `leave` is cancelled.
@@ -57,6 +57,8 @@ pub(crate) type Revocations = mpsc::UnboundedReceiver<Revocation>;
 /// A handle for subscribing outboxes to lane assignments. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Leases {
+    /// The prefix of this instance's member ids.
+    pub(super) instance: String,
     /// Also notified when an outbox changes the routes that it serves.
     subscriptions: watch::Sender<Subscriptions>,
     assigned: watch::Receiver<()>,
@@ -107,7 +109,7 @@ impl Membership {
         let (assigned, assigned_rx) = watch::channel(());
         let (groups, group_rx) = mpsc::unbounded_channel();
         let (unhealthy, unhealthy_rx) = watch::channel(UnhealthySinks::default());
-        let (leave, errors) = (CancellationToken::new(), TaskErrors::default());
+        let (leave, operations) = (CancellationToken::new(), Operations::default());
         let shared = Shared {
             instance: format!("{}-{:016x}", process_name(), rand::random::<u64>()),
             database: database.clone(),
@@ -115,17 +117,18 @@ impl Membership {
             subscriptions: subscription_rx,
             assigned,
             unhealthy: unhealthy_rx,
-            errors: errors.clone(),
+            operations: operations.clone(),
             leave: leave.clone(),
         };
         Self {
             leases: Leases {
+                instance: shared.instance.clone(),
                 subscriptions,
                 assigned: assigned_rx,
             },
             groups: group_rx,
             unhealthy,
-            errors,
+            operations,
             leave,
             task: Box::pin(run_members(shared, groups)),
         }
@@ -262,6 +265,14 @@ impl Ownership {
             filter: self.served(),
             sinks: self.lanes.borrow().values().cloned().collect(),
         }
+    }
+
+    /// Returns `true` if the lease of `sink` is valid, or no route of the outbox needs it.
+    pub(super) fn has_lease(&self, sink: &str) -> bool {
+        let mut served = self.subscriber.served().iter();
+        let is_valid = |lanes: &Arc<SinkLanes>| lanes.deadline.is_valid();
+        served.all(|route| *self.subscriber.routes[route].sink != *sink)
+            || self.lanes.borrow().get(sink).is_some_and(is_valid)
     }
 
     /// Returns a view limited to `routes`.

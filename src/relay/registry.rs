@@ -4,7 +4,7 @@ mod expiry;
 mod spool;
 pub(crate) mod startup;
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bson::DateTime;
 use futures::future::select_all;
@@ -13,30 +13,29 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
 
 use super::{
     Dispatchers, Relay,
     completer::{expire_route, prune_dead, release_route},
     dispatcher::Dispatcher,
+    operations::Operation,
     worker::Worker,
 };
 use crate::{
     error::Result,
     model::{
-        clock::ticker, pause::Pause, route::RouteId, settings::Settings, sink::IssueScope,
-        transition::SkipCause,
+        clock::ticker, pause::Pause, route::RouteId, settings::Settings, transition::SkipCause,
     },
     routing::routes::Routes,
     store::{
         StoreRef,
         registry::{
-            ISSUE_TTL, PROPAGATION_DELAY, Registration, RegistrationRequest, Registry,
-            RegistrySnapshot, SinkRecord,
+            PROPAGATION_DELAY, Registration, RegistrationRequest, Registry, RegistrySnapshot,
+            SinkRecord,
         },
         retry_delays,
     },
-    telemetry::log::{LogThrottle, TaskErrors},
+    telemetry::log::LogThrottle,
 };
 use expiry::ExpiryTracker;
 
@@ -46,10 +45,7 @@ const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(4);
 /// How late a refresh may be before a writer without sinks stops omitting rows.
 const OMIT_MARGIN: Duration = Duration::from_secs(2);
 
-/// How often to check for new health issues. Short, so that operators see failures promptly.
-const ISSUE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Time allowed for each of the final registry writes at shutdown.
+/// Time allowed for the final registry write at shutdown.
 const CLEANUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Time per refresh for expiring routes, so a large backlog cannot delay pauses and renewals.
@@ -164,8 +160,6 @@ impl RegistryCache {
     }
 }
 
-type HealthIssues = Vec<(IssueScope, Arc<str>)>;
-
 pub(super) struct RegistryMaintainer {
     cache: Arc<RegistryCache>,
     dispatchers: Dispatchers,
@@ -175,11 +169,10 @@ pub(super) struct RegistryMaintainer {
     /// After a failure to store a pause: the number of failures, and when to try again.
     pause_backoff: Option<(usize, Instant)>,
     log_throttle: LogThrottle,
-    errors: TaskErrors,
+    refreshes: Operation,
+    pauses: Operation,
+    formats: Operation,
     pruned_at: Instant,
-    instance_id: String,
-    /// The health issues last stored for each sink, and when.
-    reported: HashMap<Arc<str>, (HealthIssues, Instant)>,
     expiry: ExpiryTracker,
 }
 
@@ -192,17 +185,16 @@ impl RegistryMaintainer {
             dispatchers: relay.dispatchers.clone(),
             settings: relay.settings.clone(),
             log_throttle: LogThrottle::default(),
-            errors: relay.errors.clone(),
+            refreshes: relay.operations.add("refreshing the registry".into()),
+            formats: relay.operations.add("checking formats".into()),
+            pauses: relay.operations.add("storing a pause".into()),
             pruned_at: Instant::now(),
-            instance_id: Uuid::now_v7().to_string(),
-            reported: HashMap::new(),
             expiry: ExpiryTracker::default(),
         }
     }
 
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut tick = ticker(refresh_interval(self.settings.interval));
-        let mut issue_tick = ticker(ISSUE_INTERVAL);
         let mut snapshots = self.cache.snapshot.subscribe();
         while !stop.is_cancelled() {
             let pause_due = async {
@@ -230,15 +222,13 @@ impl RegistryMaintainer {
                     self.dispatchers.list().iter().for_each(|it| it.follow(&snapshot));
                     continue;
                 }
-                _ = issue_tick.tick() => {
-                    let _ = stop.run_until_cancelled(self.report_issues()).await;
-                    continue;
-                }
             }
+            self.refreshes.expect_within(Duration::ZERO);
             let Some(result) = stop.run_until_cancelled(self.run_once()).await else {
                 break;
             };
-            self.errors.set("registry", result.as_ref().err());
+            self.refreshes.set_idle();
+            self.refreshes.set_error(result.as_ref().err());
             if let Err(error) = result {
                 let message = error.to_string();
                 self.log_throttle.log_similar(&message, |count| {
@@ -252,18 +242,6 @@ impl RegistryMaintainer {
         }
         // Best effort: the next delivery records a consumer again.
         let _ = timeout(CLEANUP_TIMEOUT, self.store_consumers()).await;
-        // Best effort: readers ignore health issues older than `ISSUE_TTL`.
-        let _ = timeout(CLEANUP_TIMEOUT, self.clear_issues()).await;
-    }
-
-    async fn clear_issues(&self) -> Result<()> {
-        for sink in self.reported.keys() {
-            self.cache
-                .registry
-                .report_issues(sink, &self.instance_id, &[])
-                .await?;
-        }
-        Ok(())
     }
 
     async fn run_once(&mut self) -> Result<()> {
@@ -300,41 +278,15 @@ impl RegistryMaintainer {
 
     /// Returns the attached outboxes whose format this release supports, and reports the others.
     fn usable_outboxes(&self, snapshot: &RegistrySnapshot) -> Vec<Arc<Dispatcher>> {
-        let mut dispatchers = self.dispatchers.list();
-        dispatchers.retain(|dispatcher| {
-            let collection = dispatcher.store.collection();
-            let error = snapshot.check_format(collection).err();
-            self.errors
-                .set(&format!("format {collection}"), error.as_ref());
-            error.is_none()
-        });
-        dispatchers
-    }
-
-    /// Stores each sink's health issues when they change, and renews them before they expire.
-    async fn report_issues(&mut self) {
-        for worker in self.dispatchers.workers.iter() {
-            let (sink, issues) = (&worker.name, worker.health_issues());
-            let is_current = match self.reported.get(sink) {
-                None => issues.is_empty(),
-                Some((previous, reported_at)) => {
-                    *previous == issues && reported_at.elapsed() < ISSUE_TTL / 3
-                }
-            };
-            if is_current {
-                continue;
-            }
-            let (registry, instance) = (&self.cache.registry, &self.instance_id);
-            if let Err(error) = registry.report_issues(sink, instance, &issues).await {
-                tracing::debug!(%error, "cannot store sink health issues");
-                continue;
-            }
-            if issues.is_empty() {
-                self.reported.remove(sink);
-            } else {
-                self.reported.insert(sink.clone(), (issues, Instant::now()));
+        let (mut usable, mut error) = (Vec::new(), None);
+        for dispatcher in self.dispatchers.list() {
+            match snapshot.check_format(dispatcher.store.collection()) {
+                Ok(()) => usable.push(dispatcher),
+                Err(newer) => error = Some(newer),
             }
         }
+        self.formats.set_error(error.as_ref());
+        usable
     }
 
     async fn store_consumers(&self) -> Result<()> {
@@ -354,7 +306,7 @@ impl RegistryMaintainer {
     /// Stores the pauses that sinks have requested. They send nothing in the meantime.
     async fn store_pauses(&mut self) {
         let result = self.try_store_pauses().await;
-        self.errors.set("pause", result.as_ref().err());
+        self.pauses.set_error(result.as_ref().err());
         self.pause_backoff = result.err().map(|error| {
             let failures = self.pause_backoff.map_or(0, |(failures, _)| failures);
             // The delay reaches its maximum long before the tenth failure.

@@ -2,21 +2,23 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::worker::SinkHandle;
+use super::{operations::Operations, worker::SinkHandle};
 use crate::{
     error::Error,
     model::{clock::ticker, sink::IssueScope},
     store::StoreRef,
-    telemetry::log::{LogThrottle, TaskErrors},
+    telemetry::log::LogThrottle,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Repeats the startup check of an outbox's sharding, which can change while the relay runs.
-pub(super) async fn monitor(store: StoreRef, sinks: Vec<Arc<SinkHandle>>, errors: TaskErrors) {
+pub(super) async fn monitor(store: StoreRef, sinks: Vec<Arc<SinkHandle>>, operations: Operations) {
     let ordered = sinks.iter().find(|it| it.worker.options.order.is_ordered());
     let ordered = ordered.map(|sink| &*sink.worker.name);
-    let task = format!("check sharding of {}", store.name());
+    let scope = IssueScope::Sharding(store.collection().to_owned());
+    let name = format!("checking the sharding of {}", store.name());
+    let operation = operations.add_for(name, &sinks, scope);
     let (mut tick, mut log_throttle) = (ticker(CHECK_INTERVAL), LogThrottle::default());
     loop {
         tick.tick().await;
@@ -30,10 +32,6 @@ pub(super) async fn monitor(store: StoreRef, sinks: Vec<Arc<SinkHandle>>, errors
                 continue;
             }
         }
-        errors.set(&task, problem.as_ref());
-        for sink in &sinks {
-            let scope = IssueScope::Sharding(store.collection().to_owned());
-            sink.worker.set_source_issue(&task, scope, problem.as_ref());
-        }
+        operation.set_error(problem.as_ref());
     }
 }

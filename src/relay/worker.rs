@@ -10,7 +10,6 @@ mod simulation;
 mod tests;
 
 use std::{
-    collections::BTreeMap,
     pin::pin,
     sync::{Arc, Mutex, Weak},
 };
@@ -31,14 +30,14 @@ use super::{
     stats::StatsCollector,
 };
 use crate::{
-    error::{BoxError, Error},
+    error::BoxError,
     model::{
         clock::sleep_until_opt,
         lock::lock,
         retry::{RetryDecision, RetryPolicy, SinkOptions},
         row::{EventKind, Row, RowId, now_millis},
         settings::Settings,
-        sink::{HealthIssue, IssueScope},
+        sink::IssueScope,
     },
     relay::lease::Lease,
     routing::{
@@ -65,8 +64,6 @@ pub(crate) struct Worker {
     pub(super) jobs: mpsc::UnboundedSender<Job>,
     /// One per outbox if the sink has key order. They report its blocked keys.
     pub(super) sequencers: Mutex<Vec<Weak<Sequencer>>>,
-    /// The issue of each failing task that reads rows for this sink.
-    source_issues: Mutex<BTreeMap<String, HealthIssue>>,
     log_throttle: Mutex<LogThrottle>,
 }
 
@@ -95,7 +92,6 @@ impl Workers {
             limit: InFlightLimit::new(settings),
             jobs,
             sequencers: Mutex::default(),
-            source_issues: Mutex::default(),
             log_throttle: Mutex::default(),
         });
         self.workers.push(worker.clone());
@@ -133,22 +129,10 @@ impl Worker {
     pub(crate) fn health_issues(&self) -> Vec<(IssueScope, Arc<str>)> {
         let sequencers = lock(&self.sequencers).clone().into_iter();
         let of_keys = sequencers.filter_map(|it| Some(it.upgrade()?.health_issues()));
-        let mut of_sources = Vec::from_iter(lock(&self.source_issues).values().cloned());
-        // The polls of one outbox usually fail together.
-        of_sources.dedup_by(|a, b| a.scope == b.scope);
         let issues = self.driver.health_issues().into_iter();
-        let issues = issues.chain(of_keys.flatten()).chain(of_sources);
+        let issues = issues.chain(of_keys.flatten());
         let issues = issues.map(|issue| (issue.scope, sanitize_error(&issue.reason)));
         issues.collect()
-    }
-
-    /// Reports `error` as a health issue until `task` reports `None`.
-    pub(super) fn set_source_issue(&self, task: &str, scope: IssueScope, error: Option<&Error>) {
-        let mut issues = lock(&self.source_issues);
-        match error.map(Error::to_string) {
-            Some(reason) => issues.insert(task.to_owned(), HealthIssue { scope, reason }),
-            None => issues.remove(task),
-        };
     }
 
     /// Processes jobs until `stop` is cancelled, then drains the queued and in-flight ones.

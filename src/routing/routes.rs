@@ -219,9 +219,9 @@ impl FromIterator<usize> for RouteSet {
 }
 
 impl Routes {
-    pub(crate) fn check_limit(self, component: String) -> Result<Self> {
+    pub(crate) fn check_limit(&self, component: String) -> Result<()> {
         match self.list.len() {
-            0..=RouteSet::CAPACITY => Ok(self),
+            0..=RouteSet::CAPACITY => Ok(()),
             count => Err(Error::Component {
                 component,
                 problem: format!(

@@ -1,25 +1,16 @@
 //! What a store reports to the `check` command.
 
-use serde::Serialize;
-
 /// Above this skew, rows become due noticeably early or late.
 const MAX_SKEW_MS: i64 = 1000;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Level {
-    Ok,
-    Warning,
-    Error,
-}
-
-#[derive(Debug, Serialize)]
-pub(crate) struct Finding {
-    pub(crate) level: Level,
-    pub(crate) subject: String,
-    pub(crate) message: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) remedy: Option<String>,
+/// What a server that responds says about itself.
+#[derive(Debug)]
+pub(crate) struct ServerReport {
+    /// Such as `connected to a replica set`.
+    pub(crate) description: &'static str,
+    pub(crate) skew: ClockSkew,
+    /// The process id and the age in seconds of each transaction that holds back vacuum.
+    pub(crate) old_snapshots: Vec<(i64, i64)>,
 }
 
 /// A difference between an outbox and its expected schema.
@@ -44,20 +35,10 @@ pub(crate) enum DriftKind {
     Unmanaged,
 }
 
-/// What relays do with a database, which determines the privileges that they need.
-pub(crate) struct Usage<'a> {
-    /// The name of each outbox, and `true` if it has a sink with commit or audit order.
-    pub(crate) outboxes: Vec<(&'a str, bool)>,
-    /// Whether a sidecar watches the whole database for new rows.
-    pub(crate) is_watched: bool,
-}
-
 /// The texts of `check` that depend on the database.
 pub(crate) struct Wording {
     /// The remedy for an unreachable server.
     pub(crate) check_connection: &'static str,
-    /// The remedy for unreadable metadata.
-    pub(crate) grant_read: &'static str,
     /// The message for an outbox without findings.
     pub(crate) valid_outbox: &'static str,
     /// Returns the remedy for malformed rows in an outbox. It continues "list them with ..., ".

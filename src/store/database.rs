@@ -7,15 +7,13 @@ use async_trait::async_trait;
 use super::{StoreRef, change_stream::ChangeSource, discover::Contents, metadata::Metadata};
 #[cfg(feature = "sidecar")]
 use super::{
-    check::{ClockSkew, Finding, Usage, Wording},
+    check::{ServerReport, Wording},
     cursors::Watermarks,
     feed::{Collections, InsertFeed},
 };
-#[cfg(feature = "sidecar")]
-use crate::error::Error;
 use crate::{
-    error::Result,
-    model::{file_lock::FileLock, settings::Settings},
+    error::{Error, Result},
+    model::{file_lock::FileLock, issue::IssueKind, settings::Settings},
     routing::naming::Naming,
 };
 
@@ -39,9 +37,22 @@ pub(crate) trait Database: Metadata + Send + Sync {
     /// Returns the names of all collections that are named like an outbox.
     async fn outbox_names(&self) -> Result<Vec<String>>;
 
+    /// Returns every reason why a relay could not run here. Changes nothing.
+    async fn check_relay(&self, settings: &Settings, role: RelayRole) -> Vec<(IssueKind, Error)>;
+
+    /// Creates what relays share, and excludes other relays if the database supports only one.
+    async fn claim(&self, _settings: &Settings) -> Result<RelayGuard> {
+        Ok(None)
+    }
+
     /// Fails if a relay could not run here. Call this before reading the registry, and hold the
     /// guard until the relay has finished.
-    async fn prepare_relay(&self, settings: &Settings, role: RelayRole) -> Result<RelayGuard>;
+    async fn prepare_relay(&self, settings: &Settings, role: RelayRole) -> Result<RelayGuard> {
+        match self.check_relay(settings, role).await.into_iter().next() {
+            Some((_, error)) => Err(error),
+            None => self.claim(settings).await,
+        }
+    }
 
     /// Returns how a relay learns of new rows. Valid after [`prepare_relay`](Self::prepare_relay).
     fn new_rows(&self) -> NewRows;
@@ -107,13 +118,9 @@ pub(crate) trait Database: Metadata + Send + Sync {
         Ok(())
     }
 
-    /// Checks that the server is suitable, and measures its clock. Fails if it is unreachable.
+    /// Describes the server, and measures its clock. Fails if it is unreachable.
     #[cfg(feature = "sidecar")]
-    async fn check_server(&self) -> Result<(Vec<Finding>, ClockSkew)>;
-
-    /// Returns an error for each missing privilege of a relay. Changes nothing.
-    #[cfg(feature = "sidecar")]
-    async fn check_privileges(&self, usage: &Usage<'_>) -> Vec<Error>;
+    async fn check_server(&self) -> Result<ServerReport>;
 
     #[cfg(feature = "sidecar")]
     fn wording(&self) -> Wording;

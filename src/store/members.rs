@@ -23,3 +23,8 @@ pub(crate) fn route_name(collection: &str, route: impl Display) -> String {
 pub(crate) fn declaration_name(collection: &str, digest: &str) -> String {
     format!("${collection}/{digest}")
 }
+
+/// Returns the instance of a member. The member ids of one instance differ only in their suffix.
+pub(crate) fn instance_of(member: &str) -> &str {
+    member.rsplit_once('.').map_or(member, |id| id.0)
+}

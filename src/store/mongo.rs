@@ -39,8 +39,8 @@ use mongodb::{
     ClientSession, Collection, Cursor, Database,
     error::Error as DriverError,
     options::{
-        AggregateOptions, CollectionOptions, Hint, ReadPreference, ReturnDocument,
-        SelectionCriteria, UpdateModifications, WriteConcern,
+        AggregateOptions, CollectionOptions, DatabaseOptions, Hint, ReadConcern, ReadPreference,
+        ReturnDocument, SelectionCriteria, UpdateModifications, WriteConcern,
     },
 };
 use serde::de::DeserializeOwned;
@@ -95,11 +95,10 @@ pub(crate) type Interceptor =
 
 impl MongoStore {
     pub(crate) fn new(database: &Database, collection: &str) -> Self {
-        // Override the connection string's read preference: a secondary may lack recent writes.
-        let options = CollectionOptions::builder().selection_criteria(primary());
+        let database = &with_own_options(database);
         Self {
             database: database.clone(),
-            rows: database.collection_with_options(collection, options.build()),
+            rows: database.collection(collection),
             stream_rows: database.collection(collection),
             require_digest: false,
             horizon: backlog::MIN_HORIZON,
@@ -179,6 +178,29 @@ fn server_now() -> Document {
 
 pub(crate) fn primary() -> SelectionCriteria {
     SelectionCriteria::ReadPreference(ReadPreference::Primary)
+}
+
+/// Replaces the defaults that `database` inherits from the connection string or the application.
+///
+/// A secondary may lack recent writes, and a write that no majority has can be rolled back. Most
+/// read concerns are refused by some command, so a query that needs more than `local` says so.
+fn with_own_options(database: &Database) -> Database {
+    let options = DatabaseOptions::builder()
+        .selection_criteria(primary())
+        .read_concern(ReadConcern::local())
+        .write_concern(WriteConcern::majority());
+    let client = database.client();
+    client.database_with_options(database.name(), options.build())
+}
+
+/// Starts a transaction, which would otherwise inherit its options from the client.
+async fn start_transaction(session: &mut ClientSession) -> Result<(), DriverError> {
+    session
+        .start_transaction()
+        .selection_criteria(primary())
+        .read_concern(ReadConcern::local())
+        .write_concern(WriteConcern::majority())
+        .await
 }
 
 fn majority_collection(database: &Database, name: &str) -> Collection<Document> {

@@ -6,7 +6,7 @@
 //!   with their [manifests](manifest)
 //! - `{ sink }`: a pause, which applies to all outboxes
 //! - `{ consumers }`: the partitions of a sink that have had [consumers]
-//! - `{ health, instance }`: the [health issues](health) of a sink on one instance
+//! - `{ health, instance }`: the [health report](health) of a sink on one instance
 //! - `{ cursor }` and `{ watermark }`: the positions of an ordered sink
 //! - `{ approval, .. }`: an operator's approval
 //!
@@ -22,7 +22,6 @@ mod outboxes;
 mod records;
 mod recovery;
 mod removal;
-mod sink_state;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -191,7 +190,7 @@ impl RegistrySnapshot {
             self.stored.insert(sink.id.clone(), sink);
         } else {
             self.paused.extend(parse_pause(&document));
-            self.merge_issues(health::parse_issues(&document).unwrap_or_default());
+            self.add_report(&document);
             let issues = cursors::parse_issues(&document).unwrap_or_default();
             self.issues.extend(issues);
         }

@@ -1,10 +1,6 @@
-//! Throttling of repeated log messages, and tracking of failing tasks.
+//! Throttling of repeated log messages.
 
-use std::collections::{BTreeMap, HashMap};
-
-use tokio::sync::watch;
-
-use crate::error::Error;
+use std::collections::HashMap;
 
 /// All counts are reset when this many distinct keys are exceeded.
 const MAX_KEYS: usize = 1000;
@@ -30,28 +26,6 @@ impl LogThrottle {
         if *count == 10_u64.pow(count.ilog10()) {
             emit(*count);
         }
-    }
-}
-
-/// The latest error of each relay task that is currently failing.
-#[derive(Clone, Default)]
-pub(crate) struct TaskErrors(watch::Sender<BTreeMap<String, String>>);
-
-impl TaskErrors {
-    /// Sets the error of `task`, or clears it if `error` is `None`.
-    pub(crate) fn set(&self, task: &str, error: Option<&Error>) {
-        self.0.send_if_modified(|errors| match error {
-            Some(error) => {
-                errors.insert(task.to_owned(), error.to_string());
-                true
-            }
-            None => errors.remove(task).is_some(),
-        });
-    }
-
-    #[cfg(feature = "sidecar")]
-    pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeMap<String, String>> {
-        self.0.subscribe()
     }
 }
 

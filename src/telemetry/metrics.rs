@@ -237,6 +237,10 @@ pub(crate) fn set_failed_collections(collections: usize) {
     gauge!(FAILED_COLLECTIONS).set(collections as f64);
 }
 
+pub(crate) fn set_issues(kind: String, severity: String, count: u32) {
+    gauge!(ISSUES, &[("kind", kind), ("severity", severity)]).set(count);
+}
+
 pub(crate) fn set_circuit_open(sink: &str, partition: &str, is_open: bool) {
     let tags = [
         ("sink", sink.to_owned()),
@@ -291,17 +295,17 @@ pub(crate) struct SinkBacklogMetrics {
     pub(crate) oldest: Gauge,
     pub(crate) retrying: Gauge,
     pub(crate) dead: Gauge,
-    states: Vec<(&'static str, Gauge)>,
+    states: Vec<(String, Gauge)>,
     orphaned: Gauge,
     expires_in: Gauge,
 }
 
 impl SinkBacklogMetrics {
     /// `states` names every state that a sink can have.
-    pub(crate) fn new(component: &str, sink: &str, states: &[&'static str]) -> Self {
+    pub(crate) fn new(component: &str, sink: &str, states: &[String]) -> Self {
         let tags = sink_tags(component, sink);
-        let state_gauge = |state: &'static str| {
-            let tags = [&tags[..], &[("state", state.to_owned())]].concat();
+        let state_gauge = |state: String| {
+            let tags = [&tags[..], &[("state", state.clone())]].concat();
             (state, gauge!(SINK_STATE, &tags))
         };
         Self {
@@ -309,7 +313,7 @@ impl SinkBacklogMetrics {
             oldest: gauge!(SINK_OLDEST, &tags),
             retrying: gauge!(RETRYING, &tags),
             dead: gauge!(DEAD, &tags),
-            states: states.iter().copied().map(state_gauge).collect(),
+            states: states.iter().cloned().map(state_gauge).collect(),
             orphaned: gauge!(ORPHANED, &tags),
             expires_in: gauge!(EXPIRES_IN, &tags),
         }
@@ -318,7 +322,7 @@ impl SinkBacklogMetrics {
     /// Sets the series of `current` to 1 and all others to 0. A removed sink has no state.
     pub(crate) fn set_state(&self, current: Option<&str>) {
         for (state, gauge) in &self.states {
-            gauge.set(u8::from(current == Some(*state)));
+            gauge.set(u8::from(current == Some(state)));
         }
     }
 

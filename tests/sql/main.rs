@@ -8,6 +8,7 @@ mod demo;
 mod edge_cases;
 mod errors;
 mod fixture;
+mod health;
 mod library;
 mod locks;
 mod operate;

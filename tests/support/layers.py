@@ -12,6 +12,7 @@ LAYERS = [
     {"app", "micro"},
     {"admin", "client"},
     {"relay"},
+    {"health"},
     {"sink", "store"},
     {"membership", "routing"},
     {"model"},

@@ -3,34 +3,61 @@
 use std::process::ExitCode;
 
 use clap::builder::styling::AnsiColor;
+use serde_json::json;
 
 use super::{
     failure::{CliError, CliResult},
     options::Options,
     output::{Output, colored},
+    run::listen,
+    status::format_issue,
     target::Target,
 };
-use crate::admin::check::{Level, check};
+use crate::{
+    admin::check::inspect,
+    app::{config::Config, health::is_served_at, preflight},
+    health::{
+        Passed, assess,
+        probe::{Obstacle, Probe},
+    },
+    model::issue::IssueKind,
+};
 
 pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let config = options.load_relay_config()?;
     let database = config.connect_fail_fast().await?;
-    let findings = check(&database, &config.topology(), &target.names).await?.0;
-    let mut output = Output::best_effort(options.json);
-    for finding in &findings {
-        let level = match finding.level {
-            Level::Ok => colored(AnsiColor::Green, "ok"),
-            Level::Warning => colored(AnsiColor::Yellow, "warning"),
-            Level::Error => colored(AnsiColor::Red, "error"),
-        };
-        let remedy = finding.remedy.as_ref();
-        let remedy = remedy.map_or_else(String::new, |remedy| format!("; {remedy}"));
-        // Server errors may contain newlines.
-        let text = format!("{}: {}{remedy}", finding.subject, finding.message).replace('\n', " ");
-        output.print(finding, format_args!("{level}: {text}"))?;
+    let mut inspection = inspect(&database, &config.topology(), &target.names).await?;
+    let mut obstacles = Vec::from_iter(check_listener(&config).await);
+    if inspection.is_reachable {
+        obstacles.extend(preflight::obstacles(&config, &database, &inspection).await);
     }
-    if findings.iter().any(|finding| finding.level == Level::Error) {
+    inspection.observed.probes.push(Probe::Startup {
+        outboxes: inspection.outboxes.len(),
+        obstacles,
+    });
+    let report = assess(inspection.observed);
+    let mut output = Output::best_effort(options.json);
+    for Passed { subject, message } in &report.passed {
+        let document = json!({ "severity": "ok", "subject": subject, "message": message });
+        let ok = colored(AnsiColor::Green, "ok");
+        output.print(&document, format_args!("{ok}: {subject}: {message}"))?;
+    }
+    for issue in &report.issues {
+        output.print(issue, format_issue(issue))?;
+    }
+    if report.has_errors() {
         return Err(CliError::Reported(ExitCode::FAILURE));
     }
     Ok(())
+}
+
+/// Binds the `listen` address as `run` does. Passes if a relay already listens there, because
+/// `check` usually runs beside the relay whose configuration it reads.
+async fn check_listener(config: &Config) -> Option<Obstacle> {
+    let error = listen(config).await.err()?;
+    (!is_served_at(config.process.listen?).await).then(|| Obstacle {
+        kind: IssueKind::Listener,
+        collection: None,
+        cause: error.to_string(),
+    })
 }

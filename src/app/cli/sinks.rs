@@ -4,16 +4,11 @@ use clap::Subcommand;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    failure::CliResult,
-    options::Options,
-    output::{Column, Output, or_dash},
-    target::Target,
-};
+use super::{failure::CliResult, options::Options, output::Output, target::Target};
 use crate::admin::{
-    Date, Outboxes, format_millis, format_secs,
+    Outboxes,
     limits::Limits,
-    sinks::{self, RemovalReport, RemoveArgs, SinkStatus},
+    sinks::{self, RemovalReport, RemoveArgs},
 };
 
 /// Pause, resume or remove a sink, or forget its consumers.
@@ -94,57 +89,9 @@ impl SinksCommand {
     }
 }
 
-/// The columns of the sink table in `status`.
-pub(super) const COLUMNS: [Column<SinkStatus>; 10] = [
-    ("SINK", |sink| sink.sink.clone()),
-    ("COLLECTION", |sink| sink.collection.clone()),
-    ("KIND", |sink| sink.kind.into()),
-    ("ORDER", |sink| sink.order.name().into()),
-    ("STATE", |sink| sink.state.name().into()),
-    ("OUTSTANDING", |sink| {
-        format_count(sink.outstanding, sink.outstanding_more)
-    }),
-    ("OLDEST", |sink| {
-        let oldest = sink.oldest.as_ref();
-        or_dash(oldest.map(|oldest| format!("{} {}", format_millis(oldest.age.max(0)), oldest.row)))
-    }),
-    ("RETRYING", |sink| {
-        format_count(sink.retrying, sink.retrying_more)
-    }),
-    ("DEAD", |sink| format_count(sink.dead, sink.dead_more)),
-    ("REASON", format_reasons),
-];
-
-fn format_reasons(sink: &SinkStatus) -> String {
-    let reason = |(reason, since): (String, Option<Date>)| match since {
-        Some(since) => format!("{reason} (since {since})"),
-        None => reason,
-    };
-    let reasons = sink
-        .reasons()
-        .map(reason)
-        .chain(sink.declaration_conflict());
-    reasons.collect::<Vec<_>>().join("; ")
-}
-
 pub(super) fn format_count(count: u64, truncated: bool) -> String {
     let suffix = if truncated { "+" } else { "" };
     format!("{count}{suffix}")
-}
-
-/// Describes the sink's pause, if any, with the command that resumes it.
-pub(super) fn format_pause(sink: &SinkStatus) -> Option<String> {
-    let (name, pause) = (&sink.sink, sink.paused.as_ref()?);
-    let retry_after = pause.retry_after_seconds.map(format_secs);
-    let retry_after =
-        retry_after.map(|duration| format!("; the destination asked to retry after {duration}"));
-    Some(format!(
-        "{name} has been paused since {}: {}{}; to resume it: toa-outbox sinks resume {name} --circuit {}",
-        pause.since,
-        pause.reason,
-        retry_after.unwrap_or_default(),
-        pause.circuit
-    ))
 }
 
 async fn pause(name: &str, reason: &str, options: &Options) -> CliResult {

@@ -1,58 +1,149 @@
 //! The `status` command.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, process::ExitCode};
 
+use clap::builder::styling::AnsiColor;
 use futures::try_join;
+use serde::Serialize;
 use serde_json::json;
 
 use super::{
-    failure::CliResult,
+    failure::{CliError, CliResult},
     options::Options,
-    output::{Column, Output, or_dash},
-    sinks,
+    output::{Column, Output, colored, or_dash},
+    sinks::format_count,
     target::Target,
 };
 use crate::{
     admin::{
         failures::{FailureSummary, LikelyCause, failure_groups},
+        format_millis,
         status::{
-            BrokerNode, CollectionStatus, InstanceStatus, Status, instance_statuses, load_status,
-            probe_brokers,
+            CollectionStatus, InstanceStatus, instance_statuses, load_status, observe_brokers,
         },
     },
-    model::sink::AMQP,
+    health::{Report, SinkHealth, UnboundSink, assess, probe::Probe},
+    model::{
+        issue::{Issue, Severity},
+        sink::AMQP,
+    },
+    sink::amqp::probe::NodeState,
 };
 
+#[derive(Serialize)]
+struct BrokerNode {
+    /// The sink's name.
+    broker: String,
+    address: String,
+    state: &'static str,
+}
+
+/// Fails after printing the rest if an outbox cannot be read. Other issues do not fail it.
 pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
-    let (config, outboxes) = target.open(options).await?;
+    let (config, mut outboxes) = target.open(options).await?;
     let topology = config.topology();
-    let broker = probe_brokers(&topology);
-    let (report, broker) = try_join!(load_status(&outboxes, None), broker)?;
-    let failures = failure_groups(&outboxes.collections, &report.sinks, |error| error).await?;
+    let status = load_status(&outboxes, &topology, None);
+    let ((collections, mut observed), probes) = try_join!(status, observe_brokers(&topology))?;
+    let broker = broker_nodes(&probes);
+    observed.probes.extend(probes);
+    let mut readable = observed.outboxes.iter().map(|it| it.error.is_none());
+    outboxes
+        .collections
+        .retain(|_| readable.next() == Some(true));
+    let is_complete = outboxes.collections.len() == observed.outboxes.len();
+    let health = assess(observed);
+    let failures = failure_groups(&outboxes.collections, &health.sinks, |error| error).await?;
     let mut output = Output::new(options.json);
     if output.is_json {
-        output.json_lines(&report.collections)?;
-        output.json_lines(&report.sinks)?;
+        output.json_lines(&collections)?;
+        output.json_lines(&health.sinks)?;
+        output.json_lines(&health.unbound)?;
         output.json_lines(&broker)?;
         for failure in &failures {
             output.json(&json!({ "failure": failure }))?;
         }
+        for (collection, reason) in &outboxes.skipped {
+            output.json(&json!({ "collection": collection, "skipReason": reason.to_string() }))?;
+        }
     } else {
-        print_tables(&mut output, &report, &failures, &broker)?;
-        let uses_default_sink = if report.sinks.is_empty() {
+        print_tables(&mut output, &collections, &health, &failures, &broker)?;
+        let uses_default_sink = if health.sinks.is_empty() {
             topology.has_default_routes
         } else {
-            report.sinks.iter().any(|status| status.sink == AMQP)
+            health.sinks.iter().any(|it| it.status.sink == AMQP)
         };
         if broker.is_empty() && uses_default_sink {
             output.line("broker: not checked; set --amqp or TOA_OUTBOX_AMQP to check it")?;
         }
     }
-    for (collection, reason) in &outboxes.skipped {
-        let document = json!({ "collection": collection, "skipReason": reason.to_string() });
-        output.print(&document, format_args!("{collection} is skipped: {reason}"))?;
+    for issue in &health.issues {
+        output.print(&json!({ "issue": issue }), format_issue(issue))?;
+    }
+    if !is_complete {
+        return Err(CliError::Reported(ExitCode::FAILURE));
     }
     Ok(())
+}
+
+pub(super) fn format_issue(issue: &Issue) -> String {
+    let color = match issue.severity {
+        Severity::Note => AnsiColor::Cyan,
+        Severity::Warning => AnsiColor::Yellow,
+        Severity::Error => AnsiColor::Red,
+    };
+    format!("{}: {issue}", colored(color, &issue.severity.to_string()))
+}
+
+fn broker_nodes(probes: &[Probe]) -> Vec<BrokerNode> {
+    let mut list = Vec::new();
+    for probe in probes {
+        let Probe::Broker { sink, nodes } = probe else {
+            continue;
+        };
+        list.extend(nodes.iter().map(|(address, state)| BrokerNode {
+            broker: sink.clone(),
+            address: address.clone(),
+            state: match state {
+                NodeState::Up => "up",
+                NodeState::Blocked => "blocked",
+                NodeState::Unreachable(_) => "unreachable",
+            },
+        }));
+    }
+    list
+}
+
+const SINK_COLUMNS: [Column<SinkHealth>; 10] = [
+    ("SINK", |sink| sink.status.sink.clone()),
+    ("COLLECTION", |sink| sink.status.collection.clone()),
+    ("KIND", |sink| sink.status.kind.into()),
+    ("ORDER", |sink| sink.status.order.name().into()),
+    ("STATE", |sink| sink.state.to_string()),
+    ("OUTSTANDING", |sink| {
+        format_count(sink.status.outstanding, sink.status.outstanding_more)
+    }),
+    ("OLDEST", |sink| {
+        let oldest = sink.status.oldest.as_ref();
+        or_dash(oldest.map(|oldest| format!("{} {}", format_millis(oldest.age.max(0)), oldest.row)))
+    }),
+    ("RETRYING", |sink| {
+        format_count(sink.status.retrying, sink.status.retrying_more)
+    }),
+    ("DEAD", |sink| {
+        format_count(sink.status.dead, sink.status.dead_more)
+    }),
+    ("ISSUES", |sink| format_kinds(&sink.issues)),
+];
+
+const UNBOUND_COLUMNS: [Column<UnboundSink>; 3] = [
+    ("SINK WITHOUT OUTBOX", |sink| sink.sink.clone()),
+    ("STATE", |sink| sink.state.to_string()),
+    ("ISSUES", |sink| format_kinds(&sink.issues)),
+];
+
+fn format_kinds(issues: &[Issue]) -> String {
+    let kinds = BTreeSet::from_iter(issues.iter().map(|issue| issue.kind.to_string()));
+    Vec::from_iter(kinds).join(",")
 }
 
 const COMPONENT_COLUMNS: [Column<CollectionStatus>; 7] = [
@@ -87,7 +178,7 @@ const INSTANCE_COLUMNS: [Column<InstanceStatus>; 5] = [
 
 const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [
     ("DELIVERIES", |failure| {
-        sinks::format_count(failure.reason.deliveries, failure.truncated)
+        format_count(failure.reason.deliveries, failure.truncated)
     }),
     ("STATE", |failure| {
         let is_dead = failure.reason.is_dead;
@@ -109,33 +200,34 @@ const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [
 
 fn print_tables(
     output: &mut Output,
-    report: &Status,
+    collections: &[CollectionStatus],
+    health: &Report,
     failures: &[FailureSummary],
     broker: &[BrokerNode],
 ) -> std::io::Result<()> {
-    if report.collections.is_empty() {
+    if collections.is_empty() {
         output.line("no outbox to report on yet")?;
     } else {
-        output.table(&COMPONENT_COLUMNS, &report.collections)?;
+        output.table(&COMPONENT_COLUMNS, collections)?;
     }
-    let instances = instance_statuses(&report.collections);
+    let instances = instance_statuses(collections);
     if !instances.is_empty() {
         output.line("")?;
         output.table(&INSTANCE_COLUMNS, &instances)?;
     }
-    if !report.sinks.is_empty() {
+    if !health.sinks.is_empty() {
         output.line("")?;
-        output.table(&sinks::COLUMNS, &report.sinks)?;
+        output.table(&SINK_COLUMNS, &health.sinks)?;
+    }
+    if !health.unbound.is_empty() {
+        output.line("")?;
+        output.table(&UNBOUND_COLUMNS, &health.unbound)?;
     }
     if !failures.is_empty() {
         output.line("")?;
         output.table(&FAILURE_COLUMNS, failures)?;
     }
     output.line("")?;
-    // A sink is listed once per collection, but paused as a whole.
-    for line in BTreeSet::from_iter(report.sinks.iter().filter_map(sinks::format_pause)) {
-        output.line(line)?;
-    }
     for node in broker {
         let (address, sink, state) = (&node.address, &node.broker, &node.state);
         output.line(format_args!("broker {address} (sink {sink}): {state}"))?;

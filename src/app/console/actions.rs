@@ -36,8 +36,9 @@ use crate::{
         AdminError, Date, invalid_arg,
         limits::{APPROVAL_THRESHOLD, Limits, parse_approval},
         replay::{Operation, Plan, SelectedDeadLetter, SkipReason},
-        sinks::{MAX_COUNT, pause, resume},
+        sinks::{pause, resume},
     },
+    health::sink::MAX_COUNT,
     model::{lock::lock, route::RouteId},
     store::{
         audit_log::{AuditEntry, AuditResult},
@@ -415,7 +416,7 @@ impl View for Review {
         };
         if !kind.targets_rows() {
             let (status, name) = (console.status().await?, fields.get("sink"));
-            let sinks = status.sinks.iter();
+            let sinks = status.health.sinks.iter().map(|sink| &sink.status);
             for sink in sinks.filter(|sink| Some(sink.sink.as_str()) == name) {
                 review.count += sink.outstanding;
                 review.truncated |= sink.outstanding_more;

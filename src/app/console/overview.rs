@@ -1,4 +1,4 @@
-//! The Overview page: health findings, backlog and recent throughput.
+//! The Overview page: issues, backlog and recent throughput.
 
 use std::sync::Arc;
 
@@ -13,13 +13,14 @@ use super::{
     sinks,
     view::{View, badge, empty_state, format_count, table},
 };
-use crate::admin::{
-    AdminError,
-    check::{Findings, Level, quick_check},
-    format_secs,
-    status::{CollectionStatus, InstanceStatus, Status, instance_statuses},
+use crate::{
+    admin::{
+        AdminError, format_secs,
+        status::{CollectionStatus, InstanceStatus, Status, instance_statuses},
+    },
+    health::Report,
+    model::issue::{IssueKind, Severity, SinkState},
 };
-use crate::model::sink_state::SinkState;
 
 pub(super) struct Overview {
     status: Arc<Status>,
@@ -41,23 +42,24 @@ impl View for Overview {
 
     fn to_json(&self) -> Value {
         json!({
-            "findings": quick_check(&self.status).0,
+            "issues": self.status.health.issues,
             "collections": self.status.collections,
-            "sinks": self.status.sinks,
+            "sinks": self.status.health.sinks,
+            "unboundSinks": self.status.health.unbound,
             "lastHour": self.charts.to_json(),
         })
     }
 
     fn render(&self, _: &Session) -> Markup {
-        let (collections, sinks) = (&self.status.collections, &self.status.sinks);
+        let (collections, health) = (&self.status.collections, &self.status.health);
         html! {
-            (render_findings(&quick_check(&self.status), &self.status))
+            (render_issues(health))
             (stat_tiles(&self.status))
             h2 { "Sinks" }
-            @if sinks.is_empty() {
+            @if health.sinks.is_empty() && health.unbound.is_empty() {
                 (empty_state("No sinks are registered. Each instance registers its sinks at startup."))
             } @else {
-                (table(&sinks::COLUMNS, sinks.iter().map(sinks::cells)))
+                (table(&sinks::COLUMNS, health.sinks.iter().map(sinks::cells).chain(health.unbound.iter().map(sinks::unbound_cells))))
             }
             (self.charts.render())
             h2 { "Collections" }
@@ -75,13 +77,14 @@ impl View for Overview {
     }
 }
 
-fn render_findings(findings: &Findings, status: &Status) -> Markup {
-    let states = sinks::worst_states(&status.sinks);
+fn render_issues(health: &Report) -> Markup {
+    let states = sinks::worst_states(health);
     let is_down = states.values().any(|state| *state == SinkState::Down);
-    let has_level = |level| findings.0.iter().any(|finding| finding.level == level);
+    let issues = health.issues.iter();
+    let count = issues.filter(|it| it.severity > Severity::Note).count();
     html! {
-        section.findings.good[findings.0.is_empty()].bad[is_down || has_level(Level::Error)] aria-live="polite" {
-            @match findings.0.len() {
+        section.findings.good[count == 0].bad[is_down || health.has_errors()] aria-live="polite" {
+            @match count {
                 0 => strong { "No issues found." },
                 1 => strong { "1 issue needs attention." },
                 number => strong { (number) " issues need attention." },
@@ -89,17 +92,18 @@ fn render_findings(findings: &Findings, status: &Status) -> Markup {
             @for (name, state) in &states {
                 @if *state != SinkState::Healthy { " " (name) " " (sinks::state_badge(*state)) }
             }
-            @if !findings.0.is_empty() {
+            @if !health.issues.is_empty() {
                 ul {
-                    @for finding in &findings.0 {
+                    @for issue in &health.issues {
                         li {
-                            strong { (finding.subject) } ": " (finding.message)
-                            @if let Some(remedy) = &finding.remedy { p.remedy { (render_code_spans(remedy)) } }
+                            @if issue.severity == Severity::Note { "Note: " }
+                            strong { (issue.subject) } ": " (issue.cause)
+                            p.remedy { (render_code_spans(&issue.remedy)) }
                         }
                     }
                 }
-                a href="/failures" { "View failures" }
             }
+            @if count > 0 { a href="/failures" { "View failures" } }
         }
     }
 }
@@ -114,7 +118,9 @@ fn render_code_spans(text: &str) -> Markup {
 }
 
 fn stat_tiles(status: &Status) -> Markup {
-    let (collections, sinks) = (&status.collections, &status.sinks);
+    let (collections, health) = (&status.collections, &status.health);
+    let sinks = Vec::from_iter(health.sinks.iter().map(|sink| &sink.status));
+    let has_issue = |kind| health.issues.iter().any(|issue| issue.kind == kind);
     let unpublished: u64 = collections.iter().map(|outbox| outbox.unpublished).sum();
     let truncated = collections.iter().any(|outbox| outbox.unpublished_more);
     let oldest = collections
@@ -133,9 +139,9 @@ fn stat_tiles(status: &Status) -> Markup {
     html! {
         div.stat-tiles {
             (tile("/rows", "Unpublished rows", format_count(unpublished, truncated), false))
-            (tile("/rows", "Oldest unpublished row", oldest.map_or_else(|| "-".into(), format_secs), oldest > Some(60)))
-            (tile("/failures", "Retrying", format_count(retrying, retrying_more), retrying > 0))
-            (tile("/rows?state=dead", "Dead letters", format_count(dead, dead_more), dead > 0))
+            (tile("/rows", "Oldest unpublished row", oldest.map_or_else(|| "-".into(), format_secs), has_issue(IssueKind::Lagging)))
+            (tile("/failures", "Retrying", format_count(retrying, retrying_more), has_issue(IssueKind::Retrying)))
+            (tile("/rows?state=dead", "Dead letters", format_count(dead, dead_more), has_issue(IssueKind::DeadLetters)))
         }
     }
 }

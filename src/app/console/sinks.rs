@@ -13,8 +13,12 @@ use super::{
     view::{View, badge, empty_state, format_count, relative_time, table},
 };
 use crate::{
-    admin::{AdminError, format_millis, sinks::SinkStatus, status::Status},
-    model::{pause::Pause, sink_state::SinkState},
+    admin::{AdminError, format_millis, status::Status},
+    health::{Report, SinkHealth, UnboundSink},
+    model::{
+        issue::{Issue, SinkState},
+        pause::Pause,
+    },
 };
 
 pub(super) struct Sinks(Arc<Status>);
@@ -31,26 +35,33 @@ impl View for Sinks {
     }
 
     fn to_json(&self) -> Value {
-        json!(self.0.sinks)
+        json!(self.0.health.sinks)
     }
 
     fn render(&self, session: &Session) -> Markup {
-        let mut by_name: BTreeMap<&str, Vec<&SinkStatus>> = BTreeMap::new();
-        for sink in &self.0.sinks {
-            by_name.entry(&sink.sink).or_default().push(sink);
+        let mut by_name: BTreeMap<&str, Vec<&SinkHealth>> = BTreeMap::new();
+        let health = &self.0.health;
+        for sink in &health.sinks {
+            by_name.entry(&sink.status.sink).or_default().push(sink);
         }
         html! {
-            @if by_name.is_empty() {
+            @if by_name.is_empty() && health.unbound.is_empty() {
                 (empty_state("No sinks are registered. Each instance registers its sinks at startup."))
             }
             @for (name, sinks) in by_name {
                 section.card id={ "sink-" (name) } {
                     h2 { (name) }
-                    @match &sinks[0].paused {
+                    @match &sinks[0].status.paused {
                         Some(pause) => (resume_form(name, pause, session)),
                         None => (pause_form(name, session)),
                     }
                     (table(&COLUMNS, sinks.into_iter().map(cells)))
+                }
+            }
+            @for sink in &health.unbound {
+                section.card id={ "sink-" (sink.sink) } {
+                    h2 { (sink.sink) }
+                    (table(&COLUMNS, [sink].into_iter().map(unbound_cells)))
                 }
             }
         }
@@ -98,7 +109,8 @@ pub(super) const COLUMNS: [&str; 9] = [
 ];
 
 /// Renders the status of one sink in one collection, in the order of [`COLUMNS`].
-pub(super) fn cells(sink: &SinkStatus) -> Vec<Markup> {
+pub(super) fn cells(health: &SinkHealth) -> Vec<Markup> {
+    let sink = &health.status;
     let rows_url = |state: &str| {
         let fields = [
             ("sink", sink.sink.as_str()),
@@ -111,7 +123,7 @@ pub(super) fn cells(sink: &SinkStatus) -> Vec<Markup> {
         html! { a href={ "/sinks#sink-" (sink.sink) } { (sink.sink) } },
         html! { (sink.collection) },
         html! { (sink.labels.join(", ")) },
-        state_badge(sink.state),
+        state_badge(health.state),
         html! { a href=(rows_url("outstanding")) { (format_count(sink.outstanding, sink.outstanding_more)) } },
         html! {
             @match &sink.oldest {
@@ -121,15 +133,27 @@ pub(super) fn cells(sink: &SinkStatus) -> Vec<Markup> {
         },
         html! { a href=(rows_url("retrying")) { (format_count(sink.retrying, sink.retrying_more)) } },
         html! { a href=(rows_url("dead")) { (format_count(sink.dead, sink.dead_more)) } },
-        render_reasons(sink),
+        render_causes(&health.issues),
     ]
 }
 
+/// Like [`cells`], for a sink that has no outbox.
+pub(super) fn unbound_cells(sink: &UnboundSink) -> Vec<Markup> {
+    let cell = |column: &str| match column {
+        "Sink" => html! { a href={ "/sinks#sink-" (sink.sink) } { (sink.sink) } },
+        "State" => state_badge(sink.state),
+        "Issues" => render_causes(&sink.issues),
+        _ => html! { "-" },
+    };
+    COLUMNS.map(cell).into()
+}
+
 /// Returns the state of each sink in the collection where it is worst.
-pub(super) fn worst_states(sinks: &[SinkStatus]) -> BTreeMap<&str, SinkState> {
-    let mut states = BTreeMap::new();
-    for sink in sinks {
-        let state = states.entry(sink.sink.as_str()).or_insert(sink.state);
+pub(super) fn worst_states(health: &Report) -> BTreeMap<&str, SinkState> {
+    let unbound = health.unbound.iter().map(|it| (&*it.sink, it.state));
+    let mut states = BTreeMap::from_iter(unbound);
+    for sink in &health.sinks {
+        let state = states.entry(&*sink.status.sink).or_insert(sink.state);
         *state = sink.state.max(*state);
     }
     states
@@ -138,16 +162,16 @@ pub(super) fn worst_states(sinks: &[SinkStatus]) -> BTreeMap<&str, SinkState> {
 pub(super) fn state_badge(state: SinkState) -> Markup {
     let kind = match state {
         SinkState::Healthy => "good",
-        SinkState::Lagging | SinkState::Degraded | SinkState::Paused => "warn",
+        SinkState::Idle | SinkState::Lagging | SinkState::Degraded | SinkState::Paused => "warn",
         SinkState::Down => "bad",
     };
-    badge(kind, state.name())
+    badge(kind, &state.to_string())
 }
 
-fn render_reasons(sink: &SinkStatus) -> Markup {
+fn render_causes(issues: &[Issue]) -> Markup {
     html! {
-        @for (reason, since) in sink.reasons() {
-            p { (reason) @if let Some(since) = since { " (started " (relative_time(since)) ")" } }
+        @for issue in issues {
+            p { (issue.cause) @if let Some(since) = issue.since { " (started " (relative_time(since)) ")" } }
         }
     }
 }

@@ -1,8 +1,4 @@
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    sync::watch,
-};
+use tokio::sync::watch;
 
 use super::*;
 use crate::{
@@ -86,6 +82,7 @@ impl TestServer {
         server.brokers.iter().for_each(|it| it.set(true, None));
         server.health.set_database(Ok(()));
         server.health.set_active();
+        server.health.set_lanes(Some(128), true);
         server
     }
 
@@ -124,7 +121,7 @@ async fn live_but_not_ready_at_startup() {
 }
 
 #[tokio::test]
-async fn not_ready_until_sinks_are_active() {
+async fn not_ready_until_sinks_are_active_and_leased() {
     let server = TestServer::start().await;
     server.brokers.iter().for_each(|it| it.set(true, None));
     server.health.set_database(Ok(()));
@@ -132,23 +129,27 @@ async fn not_ready_until_sinks_are_active() {
     assert_eq!(status, 503);
     assert!(response.contains("sinks: failed: "), "{response}");
     server.health.set_active();
+    server.health.set_lanes(Some(0), false);
+    let (status, response) = server.get("/readyz").await;
+    assert!(
+        status == 503 && response.contains("lanes: failed: "),
+        "{response}"
+    );
+    server.health.set_lanes(Some(128), true);
     assert_eq!(server.get("/readyz").await.0, 200);
 }
 
 #[tokio::test]
 async fn ready_without_owning_lanes() {
     let server = TestServer::healthy().await;
-    server.health.set_lanes(Err("standby"));
+    server.health.set_lanes(Some(0), true);
     let (status, response) = server.get("/readyz").await;
     assert_eq!(status, 200);
     assert!(
         response.contains("sink second: ok: ready\nmongodb: ok: reachable\n"),
         "{response}"
     );
-    assert!(
-        response.ends_with("lanes: ok: none: standby\n"),
-        "{response}"
-    );
+    assert!(response.ends_with("lanes: ok: 0 of 128\n"), "{response}");
     assert!(
         response.contains("no-store") && response.contains("text/plain"),
         "{response}"
@@ -223,7 +224,7 @@ async fn liveness_fails_and_names_dead_task() {
 #[tokio::test]
 async fn checks_are_json_when_accepted() {
     let server = TestServer::healthy().await;
-    server.health.set_lanes(Ok(64));
+    server.health.set_lanes(Some(64), true);
     let (_, response) = server
         .request("GET /readyz HTTP/1.1\r\nAccept: application/json\r\n")
         .await;

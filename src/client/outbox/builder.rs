@@ -325,7 +325,8 @@ impl<D> Builder<D> {
             let sink_routes = self.component.sink_routes(&sink.name, &sink.patterns);
             routes.list.extend(sink_routes);
         }
-        routes.check_limit(self.component.id())
+        routes.check_limit(self.component.id())?;
+        Ok(routes)
     }
 
     fn validate(&self) -> Result<()> {

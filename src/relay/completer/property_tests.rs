@@ -211,7 +211,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
         flush_rx: watch::channel(false).1,
         timer: Arc::default(),
         sinks: Vec::new(),
-        errors: Default::default(),
+        operation: Default::default(),
     };
     let drained = CancellationToken::new();
     let task = tokio::spawn(completer.run(receiver, drained.clone()));

@@ -44,7 +44,7 @@ async fn completer(
         flush_rx: watch::channel(false).1,
         timer: Arc::default(),
         sinks: Vec::new(),
-        errors: Default::default(),
+        operation: Default::default(),
     };
     (completer, in_flight)
 }
@@ -96,7 +96,7 @@ async fn full_batches_are_written_concurrently() {
     let completions = batch.take_due(Duration::ZERO, Duration::ZERO).unwrap();
     let write = tokio::time::timeout(Duration::from_secs(60), completer.write(completions));
     write.await.expect("the updates should overlap");
-    assert_eq!(in_flight.counts().written, rows as u64);
+    assert_eq!(in_flight.counts(), Default::default());
 }
 
 #[tokio::test]

@@ -224,13 +224,7 @@ fn leased_rows_are_counted_separately() {
         &HashSet::new(),
     );
     in_flight.mark_sent(&id("b"), first.routes, first.routes);
-    assert_eq!(
-        in_flight.counts(),
-        Counts {
-            written: 1,
-            ..Counts::default()
-        }
-    );
+    assert_eq!(in_flight.counts(), Counts::default());
 }
 
 #[test]

@@ -16,12 +16,12 @@ use super::{LaneSubscriber, Revocation, SinkLanes, Subscriptions, UnhealthySinks
 use crate::{
     membership::{self, Epoch, Input, Output, Ownership, Protocol, Route, Routes, Timing},
     model::clock::{BootInstant, ClockSample, LeaseDeadline, SharedDeadline},
+    relay::operations::Operations,
     routing::routes::RouteSet,
     store::{
         DatabaseRef,
         members::{self, Owners, declaration_name, route_name},
     },
-    telemetry::log::TaskErrors,
 };
 use log::MembershipLog;
 use requests::RequestRunner;
@@ -41,7 +41,7 @@ pub(super) struct Shared {
     /// Notified when lane ownership changes.
     pub(super) assigned: watch::Sender<()>,
     pub(super) unhealthy: watch::Receiver<UnhealthySinks>,
-    pub(super) errors: TaskErrors,
+    pub(super) operations: Operations,
     pub(super) leave: CancellationToken,
 }
 
@@ -74,14 +74,17 @@ impl GroupMember {
     ) -> Self {
         let timing = Timing::new(shared.heartbeat);
         let sample = ClockSample::now();
-        let (database, errors) = (shared.database.clone(), shared.errors.clone());
+        let database = shared.database.clone();
+        let operation = shared
+            .operations
+            .add(format!("maintaining the lease of sink {sink}"));
         Self {
             protocol: Protocol::new(&shared.instance, Routes::default(), timing, sample.now),
             timing,
             is_yielding: false,
             held: None,
             acks: mpsc::unbounded_channel(),
-            requests: RequestRunner::new(database, &sink, timing, errors),
+            requests: RequestRunner::new(database, &sink, timing, operation),
             last_sample: sample,
             log: MembershipLog::new(&sink, timing.lease),
             sink,

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     error::{BoxError, Error, Result},
-    model::{route::RouteId, row::Date, settings::Settings},
+    model::{retry::SinkOptions, route::RouteId, row::Date, settings::Settings},
     relay::{
         completer::{BATCH_SIZE, skip_backlog},
         worker::Worker,
@@ -47,27 +47,25 @@ pub(crate) fn complete_routes(
     }
 }
 
-/// Returns the registration of `worker` for one declared outbox, or for all discovered ones.
+/// Returns the registration of a sink for one declared outbox, or for all discovered ones.
 pub(crate) fn request(
-    worker: &Worker,
+    sink: &str,
+    options: &SinkOptions,
     collection: Option<&str>,
     routes: Vec<RouteId>,
     settings: &Settings,
 ) -> RegistrationRequest {
     // Leave time for several renewals.
     let min_grace = refresh_interval(settings.interval) * 4;
-    let grace = worker
-        .options
-        .grace
-        .map_or(DEFAULT_GRACE, |it| it.max(min_grace));
+    let grace = options.grace.map_or(DEFAULT_GRACE, |it| it.max(min_grace));
     RegistrationRequest {
-        id: RegistrationId::new(collection, &worker.name),
-        kind: worker.options.kind,
-        order: worker.options.order,
+        id: RegistrationId::new(collection, sink),
+        kind: options.kind,
+        order: options.order,
         grace,
         routes,
-        starts_now: worker.options.starts_now,
-        mandatory: worker.options.mandatory,
+        starts_now: options.starts_now,
+        mandatory: options.mandatory,
     }
 }
 
@@ -80,7 +78,13 @@ pub(crate) fn declared_requests(
 ) -> Vec<RegistrationRequest> {
     let requests = workers.iter().map(|worker| {
         let ids = routes.ids(routes.for_sink(&worker.name));
-        request(worker, Some(collection), ids, settings)
+        request(
+            &worker.name,
+            &worker.options,
+            Some(collection),
+            ids,
+            settings,
+        )
     });
     requests.filter(|it| !it.routes.is_empty()).collect()
 }

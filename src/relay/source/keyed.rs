@@ -42,6 +42,7 @@ use crate::{
         row::{Row, RowId, Sequence},
         sink::{HealthIssue, IssueScope},
     },
+    relay::operations::{Operation, Operations},
     relay::{
         completer::{Completion, Written},
         dispatcher::Dispatcher,
@@ -50,7 +51,6 @@ use crate::{
         worker::{Job, SinkHandle},
     },
     store::{DeliveryUpdate, retry_delays},
-    telemetry::log::TaskErrors,
 };
 use keys::{Found, Keys};
 use lookup::{Lookup, Sendable};
@@ -162,7 +162,8 @@ pub(in crate::relay) struct KeyedDelivery {
     sequencer: Arc<Sequencer>,
     dispatcher: Arc<Dispatcher>,
     lanes: Ownership,
-    errors: TaskErrors,
+    lookups: Operation,
+    scans: Operation,
 }
 
 /// The stored result of a row that was handed to the worker.
@@ -186,13 +187,23 @@ impl KeyedDelivery {
     pub(in crate::relay) fn new(
         dispatcher: &Arc<Dispatcher>,
         sequencer: &Arc<Sequencer>,
-        errors: &TaskErrors,
+        operations: &Operations,
     ) -> Self {
+        let operation = |action: &str| {
+            let store = &dispatcher.store;
+            let scope = IssueScope::Outbox(store.collection().to_owned());
+            operations.add_for(
+                format!("{action} in {}", store.name()),
+                [&sequencer.sink],
+                scope,
+            )
+        };
         Self {
             lanes: dispatcher.lanes.restrict(sequencer.sink.routes),
             sequencer: sequencer.clone(),
             dispatcher: dispatcher.clone(),
-            errors: errors.clone(),
+            lookups: operation("looking up keys"),
+            scans: operation("scanning for waiting keys"),
         }
     }
 
@@ -321,14 +332,14 @@ impl KeyedDelivery {
 
     /// Runs the lookup until it succeeds, and returns the limit for the next one.
     async fn load(&self, lookup: Lookup) -> u32 {
-        let (task, mut backoff) = (self.task_name("lookup"), retry_delays());
+        let mut backoff = retry_delays();
         let worker = &*self.sequencer.sink.worker;
         let sink = &*worker.name;
         let (found, limit): (Vec<Found<Sendable>>, _) = loop {
             let turn = worker.limit.lock_lookup().await;
             let result = lookup.run(&self.dispatcher, sink).await;
             drop(turn);
-            self.errors.set(&task, result.as_ref().err());
+            self.lookups.set_error(result.as_ref().err());
             match result {
                 Ok(result) => break result,
                 Err(error) => tracing::warn!(sink, %error, "looking up keys failed, retrying"),
@@ -357,13 +368,13 @@ impl KeyedDelivery {
 
     /// Scans whenever lanes are assigned, and periodically because a former owner can park late.
     async fn scan_periodically(&self) {
-        let (mut lanes, task) = (self.lanes.clone(), self.task_name("scan"));
+        let mut lanes = self.lanes.clone();
         let interval = self.dispatcher.interval;
         loop {
             lanes.mark_unchanged();
             let scan = async {
                 let result = self.scan().await;
-                self.errors.set(&task, result.as_ref().err());
+                self.scans.set_error(result.as_ref().err());
                 if let Err(error) = &result {
                     tracing::warn!(%error, "scanning for waiting keys failed, retrying");
                 }
@@ -404,11 +415,6 @@ impl KeyedDelivery {
                 }
             }
         }
-    }
-
-    fn task_name(&self, action: &str) -> String {
-        let sink = &self.sequencer.sink.worker.name;
-        format!("{action} {} {sink}", self.dispatcher.store.name())
     }
 }
 

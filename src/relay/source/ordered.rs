@@ -39,13 +39,11 @@ use crate::{
         row::now_millis,
         sink::IssueScope,
     },
+    relay::operations::{Operation, Operations},
     relay::{dispatcher::Dispatcher, driver::Driver, worker::SinkHandle},
     routing::routes::Routes,
     store::cursors::{Cursor, CursorStore, FeedError, Phase, Start},
-    telemetry::{
-        log::{LogThrottle, TaskErrors},
-        metrics,
-    },
+    telemetry::{log::LogThrottle, metrics},
 };
 use delivery::DeliveryLoop;
 
@@ -62,7 +60,7 @@ pub(in crate::relay) struct OrderedStream {
     sink: Arc<SinkHandle>,
     order: OrderOptions,
     cursors: Arc<dyn CursorStore>,
-    errors: TaskErrors,
+    operation: Operation,
 }
 
 #[derive(Debug)]
@@ -95,14 +93,18 @@ impl OrderedStream {
     pub(in crate::relay) fn new(
         dispatcher: &Arc<Dispatcher>,
         sink: &Arc<SinkHandle>,
-        errors: &TaskErrors,
+        operations: &Operations,
     ) -> Option<Self> {
         Some(Self {
             dispatcher: dispatcher.clone(),
             sink: sink.clone(),
             order: sink.worker.options.cursor()?,
             cursors: dispatcher.store.cursor(&sink.worker.name),
-            errors: errors.clone(),
+            operation: operations.add_for(
+                format!("following {}", dispatcher.store.name()),
+                [sink],
+                IssueScope::Outbox(dispatcher.store.collection().to_owned()),
+            ),
         })
     }
 
@@ -125,13 +127,13 @@ impl OrderedStream {
                     if let Err(reason) = owner.run(&mut log_throttle).await {
                         self.log_stop(&reason, &mut log_throttle);
                         if let StopReason::Failed(error) = reason {
-                            self.set_error(Some(&error));
+                            self.operation.set_error(Some(&error));
                         }
                     }
                 }
                 None => {
                     self.record_lag(None);
-                    self.set_error(None);
+                    self.operation.set_error(None);
                 }
             }
             tokio::select! {
@@ -179,17 +181,6 @@ impl OrderedStream {
         registered
             .filter(|route| route.sink == self.sink.worker.name && routes.index_of(route).is_none())
             .collect()
-    }
-
-    /// Reports why the stream is interrupted, or clears that report. Only a missing privilege fails
-    /// readiness, because other sinks may still be delivering.
-    fn set_error(&self, error: Option<&Error>) {
-        let (collection, sink) = (self.dispatcher.store.name(), self.driver().name());
-        let task = format!("stream {collection} to {sink}");
-        let scope = IssueScope::Outbox(self.dispatcher.store.collection().to_owned());
-        self.sink.worker.set_source_issue(&task, scope, error);
-        let unauthorized = error.filter(|error| error.is_unauthorized());
-        self.errors.set(&task, unauthorized);
     }
 
     /// Records the age of the next undelivered row, or zero if there is none.

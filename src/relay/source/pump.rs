@@ -19,18 +19,15 @@ use tokio::{
 use super::super::{
     dispatcher::{Dispatcher, routes_to},
     in_flight::Source,
+    operations::Operation,
     worker::{SinkHandle, Worker},
 };
 use crate::{
     error::Result,
-    model::{
-        clock::{sleep_until_opt, ticker},
-        sink::IssueScope,
-    },
+    model::clock::{sleep_until_opt, ticker},
     relay::lease::{Lanes, leased_routes},
     routing::routes::RouteSet,
     store::{RemainingRoutes, RowCursor, encode_id},
-    telemetry::log::TaskErrors,
 };
 
 /// Limits an instance with many outboxes to 100 fast polls per second.
@@ -50,6 +47,7 @@ pub(in crate::relay) struct Pump {
     pub(in crate::relay) dispatcher: Arc<Dispatcher>,
     /// The sink whose partially delivered or failed rows to poll. `None` polls new rows.
     pub(in crate::relay) sink: Option<Arc<str>>,
+    pub(in crate::relay) operation: Operation,
     pub(in crate::relay) batch_size: u32,
     /// The lane at which the last poll was interrupted. Resuming there prevents starvation.
     pub(in crate::relay) start_lane: u8,
@@ -84,9 +82,10 @@ enum PollKind {
 }
 
 /// Polls every interval, and earlier when woken, until cancelled. Polls never overlap.
-pub(in crate::relay) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
+pub(in crate::relay) async fn run(pump: Arc<Mutex<Pump>>) {
     let (dispatcher, workers, reads_new_rows): (_, Vec<Arc<Worker>>, _) = {
         let pump = pump.lock().await;
+        pump.operation.expect_within(pump.dispatcher.interval);
         let workers = pump.sinks().map(|sink| sink.worker.clone());
         (
             pump.dispatcher.clone(),
@@ -147,7 +146,7 @@ pub(in crate::relay) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
         }
         polled_at = Instant::now();
         tokio::select! {
-            rows = pump.poll(kind, &errors) => {
+            rows = pump.poll(kind) => {
                 has_failed = rows.is_none();
                 delay = if rows == Some(0) { delay * 2 } else { Duration::ZERO };
             }
@@ -160,7 +159,7 @@ pub(in crate::relay) async fn run(pump: Arc<Mutex<Pump>>, errors: TaskErrors) {
 
 impl Pump {
     /// Returns the number of rows, or `None` if the poll failed.
-    async fn poll(&mut self, kind: PollKind, errors: &TaskErrors) -> Option<u64> {
+    async fn poll(&mut self, kind: PollKind) -> Option<u64> {
         let started = Instant::now();
         let result = self.try_poll(kind).await;
         match &result {
@@ -172,13 +171,8 @@ impl Pump {
                 tracing::warn!(%error, "polling the outbox failed, retrying at the next interval");
             }
         }
-        let task = format!("poll {} {:?}", self.dispatcher.store.name(), self.sink);
-        errors.set(&task, result.as_ref().err());
-        for sink in self.sinks() {
-            let scope = IssueScope::Outbox(self.dispatcher.store.collection().to_owned());
-            sink.worker
-                .set_source_issue(&task, scope, result.as_ref().err());
-        }
+        self.operation.set_error(result.as_ref().err());
+        self.operation.expect_within(self.dispatcher.interval);
         result.ok()
     }
 
@@ -261,6 +255,8 @@ impl Pump {
         };
         let mut turn = None;
         while let Some(batch) = batches.next_batch().await? {
+            // A slow sink may keep the poll waiting for any length of time.
+            let _waiting = self.operation.suspend();
             if turn.is_none() && batch.size() > LARGE_BATCH_BYTES {
                 turn = self.lock_large_read().now_or_never();
                 if turn.is_none() {

@@ -181,18 +181,33 @@ fn address(uri: &AMQPUri) -> String {
     format!("{}://{host}:{}/{}", uri.scheme, authority.port, uri.vhost)
 }
 
-/// Describes a connection error and suggests a fix.
-fn describe_error(error: &lapin::Error, node: &Node) -> String {
+/// Why a connection to a broker could not be opened, and what to do.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{cause}; {remedy}")]
+pub(crate) struct ConnectFailure {
+    pub(crate) cause: String,
+    pub(crate) remedy: &'static str,
+}
+
+impl ConnectFailure {
+    pub(super) fn new(cause: impl ToString, remedy: &'static str) -> Self {
+        let cause = cause.to_string();
+        Self { cause, remedy }
+    }
+}
+
+fn describe_error(error: &lapin::Error, node: &Node) -> ConnectFailure {
+    const UNKNOWN: &str = "check the broker URI and the broker's log";
     let wrong_protocol = || {
-        format!(
-            "the server does not speak AMQP (or TLS, for amqps): {error}; check the port in the broker URI: \
-             the default is 5672 for amqp and 5671 for amqps"
+        ConnectFailure::new(
+            format!("the server does not speak AMQP (or TLS, for amqps): {error}"),
+            "check the port in the broker URI: the default is 5672 for amqp and 5671 for amqps",
         )
     };
     let hint = match error.kind() {
         ErrorKind::ParsingError(_) => return wrong_protocol(),
         ErrorKind::IOError(cause) => match tls::describe_error(cause) {
-            Some(reason) => return format!("TLS: {reason}"),
+            Some(failure) => return failure,
             None if cause.kind() == io::ErrorKind::InvalidData => return wrong_protocol(),
             // The broker disconnects without an error if frame size negotiation fails.
             None if node.uri.query.frame_max < Some(MIN_FRAME_MAX)
@@ -215,11 +230,11 @@ fn describe_error(error: &lapin::Error, node: &Node) -> String {
             AMQPErrorKind::Hard(AMQPHardError::NOTALLOWED) => {
                 "check the virtual host in the broker URI, and this user's permissions on it"
             }
-            _ => return error.to_string(),
+            _ => UNKNOWN,
         },
-        _ => return error.to_string(),
+        _ => UNKNOWN,
     };
-    format!("{error}; {hint}")
+    ConnectFailure::new(error, hint)
 }
 
 fn is_disconnect(kind: io::ErrorKind) -> bool {
@@ -246,13 +261,14 @@ pub(crate) struct BrokerConnection {
 pub(super) struct Socket(Mutex<Option<TcpStream>>);
 
 impl BrokerConnection {
-    /// Connects to a node. The error includes a suggested fix.
-    pub(super) async fn open(node: &Node) -> Result<Self, String> {
+    pub(super) async fn open(node: &Node) -> Result<Self, ConnectFailure> {
         // If this future is cancelled, dropping the socket aborts the half-open connection.
         let socket = Arc::<Socket>::default();
         let tls = is_secure(&node.uri).then(|| node.certificates.load());
         // The files were valid at startup but may have changed since.
-        let tls = tls.transpose().map_err(|error| error.to_string())?;
+        let tls = tls
+            .transpose()
+            .map_err(|error| ConnectFailure::new(error, "restore the file"))?;
         let connecting = connect(node.uri.clone(), tls, Arc::downgrade(&socket));
         match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(Ok(connection)) => Ok(Self {
@@ -261,9 +277,9 @@ impl BrokerConnection {
                 address: node.address(),
             }),
             Ok(Err(error)) => Err(describe_error(&error, node)),
-            Err(_) => Err(format!(
-                "timed out after {}s; check that the port in the broker URI serves AMQP (over TLS, for amqps)",
-                CONNECT_TIMEOUT.as_secs()
+            Err(_) => Err(ConnectFailure::new(
+                format!("timed out after {}s", CONNECT_TIMEOUT.as_secs()),
+                "check that the port in the broker URI serves AMQP (over TLS, for amqps)",
             )),
         }
     }

@@ -9,7 +9,7 @@ use lapin::{
     types::ShortString,
 };
 
-use super::{BrokerConnection, Node, exchange::declare};
+use super::{BrokerConnection, Node, connection::ConnectFailure, exchange::declare};
 use crate::{error::Result, model::settings::Settings, routing::label::address::ExchangeType};
 
 const DECLARE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -23,17 +23,68 @@ pub(crate) enum ExchangeStatus {
     Refused(String),
 }
 
-/// Connects once to each node and returns its address and result. Fails on invalid settings.
-pub(crate) async fn connect_all(
-    settings: &Settings,
-) -> Result<Vec<(String, Result<BrokerConnection, String>)>> {
+#[derive(Clone, Debug)]
+pub(crate) enum NodeState {
+    Up,
+    /// The node is blocking publishers.
+    Blocked,
+    Unreachable(ConnectFailure),
+}
+
+impl NodeState {
+    pub(crate) fn is_reachable(&self) -> bool {
+        !matches!(self, Self::Unreachable(_))
+    }
+}
+
+/// Connects once to each node and returns its address and state. Fails on invalid settings.
+pub(crate) async fn check_nodes(settings: &Settings) -> Result<Vec<(String, NodeState)>> {
+    let check = async |node: &Node| {
+        let broker = match BrokerConnection::open(node).await {
+            Ok(broker) => broker,
+            Err(failure) => return NodeState::Unreachable(failure),
+        };
+        let is_blocked = broker.connection().status().blocked();
+        broker.close().await;
+        if is_blocked {
+            NodeState::Blocked
+        } else {
+            NodeState::Up
+        }
+    };
     let nodes = Node::from_settings(settings)?;
-    let brokers = join_all(nodes.iter().map(BrokerConnection::open)).await;
-    Ok(nodes.iter().map(Node::address).zip(brokers).collect())
+    let states = join_all(nodes.iter().map(check)).await;
+    Ok(nodes.iter().map(Node::address).zip(states).collect())
+}
+
+/// Checks `exchanges` on the node with the index `node`, up to the first connection error. Fails on
+/// invalid settings.
+pub(crate) async fn check_exchanges(
+    settings: &Settings,
+    node: usize,
+    exchanges: Vec<(String, ExchangeType)>,
+) -> Result<Vec<(String, ExchangeType, Result<ExchangeStatus, String>)>> {
+    let broker = BrokerConnection::open(&Node::from_settings(settings)?[node]).await;
+    let mut results = Vec::new();
+    for (name, exchange_type) in exchanges {
+        let status = match &broker {
+            Ok(broker) => check_exchange(broker, &name, exchange_type).await,
+            Err(failure) => Err(failure.to_string()),
+        };
+        let has_failed = status.is_err();
+        results.push((name, exchange_type, status));
+        if has_failed {
+            break;
+        }
+    }
+    if let Ok(broker) = broker {
+        broker.close().await;
+    }
+    Ok(results)
 }
 
 /// Checks an exchange without creating it. Fails on a connection error or timeout.
-pub(crate) async fn check_exchange(
+async fn check_exchange(
     broker: &BrokerConnection,
     name: &str,
     exchange_type: ExchangeType,

@@ -36,7 +36,8 @@ pub(super) struct Session {
 impl Session {
     /// Connects to a node. The error includes a suggested fix.
     pub(super) async fn open(node: &Node) -> Result<Self, String> {
-        let broker = BrokerConnection::open(node).await?;
+        let broker = BrokerConnection::open(node).await;
+        let broker = broker.map_err(|failure| failure.to_string())?;
         let channel_max = broker.connection().configuration().channel_max();
         Ok(Self {
             node: node.clone(),

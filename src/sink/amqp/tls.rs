@@ -7,6 +7,7 @@ use std::{io, path::PathBuf, sync::Arc};
 
 use rustls::{AlertDescription as Alert, CertificateError, ClientConfig};
 
+use super::connection::ConnectFailure;
 use crate::{
     error::Result,
     model::settings::Settings,
@@ -73,32 +74,38 @@ impl Certificates {
 
 /// Describes a TLS error and suggests a fix. Returns `None` for other errors, or if the peer does
 /// not speak TLS.
-pub(super) fn describe_error(error: &io::Error) -> Option<String> {
+pub(super) fn describe_error(error: &io::Error) -> Option<ConnectFailure> {
     let error: &rustls::Error = error.get_ref()?.downcast_ref()?;
-    Some(match error {
+    let text = error.to_string();
+    let (cause, remedy): (&str, _) = match error {
         rustls::Error::InvalidMessage(_) => return None,
         rustls::Error::InvalidCertificate(problem) => match problem {
             // `BadSignature` occurs if a different CA with the same name is trusted.
-            CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                format!("{error}; configure the CA that issued the broker's certificate")
-            }
+            CertificateError::UnknownIssuer | CertificateError::BadSignature => (
+                &text,
+                "configure the CA that issued the broker's certificate",
+            ),
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-                format!("{error}; use a host name listed in the broker's certificate")
+                (&text, "use a host name listed in the broker's certificate")
             }
             // Omit rustls's text, whose timestamp would defeat log throttling.
-            CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                "the broker's certificate has expired; renew it or check the system clock".into()
-            }
-            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-                "the broker's certificate is not valid yet; check the system clock".into()
-            }
-            _ => format!("{error}; fix the broker's certificate"),
+            CertificateError::Expired | CertificateError::ExpiredContext { .. } => (
+                "the broker's certificate has expired",
+                "renew it or check the system clock",
+            ),
+            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => (
+                "the broker's certificate is not valid yet",
+                "check the system clock",
+            ),
+            _ => (&text, "fix the broker's certificate"),
         },
-        rustls::Error::AlertReceived(alert) if is_client_cert_alert(*alert) => format!(
-            "{error}: the broker rejected the client certificate; check the certificate and key settings"
+        rustls::Error::AlertReceived(alert) if is_client_cert_alert(*alert) => (
+            &format!("{error}: the broker rejected the client certificate"),
+            "check the certificate and key settings",
         ),
-        _ => error.to_string(),
-    })
+        _ => (&text, "check the TLS settings and the broker's log"),
+    };
+    Some(ConnectFailure::new(format!("TLS: {cause}"), remedy))
 }
 
 /// Returns `true` if the alert can indicate a missing or rejected client certificate.

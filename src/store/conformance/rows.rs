@@ -5,7 +5,7 @@ use crate::{
     model::{retention::Retention, settings::Settings},
     store::{
         RelayRole, RemainingRoutes,
-        check::{DriftKind, Level, Usage},
+        check::DriftKind,
         discover::Contents,
         feed::{Collections, Insert, InsertFeed},
     },
@@ -76,17 +76,12 @@ async fn schema_is_created_concurrently_and_discovered() {
 
     database.probe().await.unwrap();
     database.ping().await.unwrap();
-    let (findings, skew) = database.check_server().await.unwrap();
-    assert!(
-        findings.iter().all(|it| it.level == Level::Ok),
-        "{findings:?}"
-    );
-    assert!(!skew.is_large() && !database.is_sharded());
-    let usage = Usage {
-        outboxes: vec![(OUTBOX, true)],
-        is_watched: true,
-    };
-    assert!(database.check_privileges(&usage).await.is_empty());
+    let server = database.check_server().await.unwrap();
+    assert!(server.old_snapshots.is_empty(), "{server:?}");
+    assert!(!server.skew.is_large() && !database.is_sharded());
+    let failures = database.check_relay(&settings, RelayRole::Declaring).await;
+    assert!(failures.is_empty(), "{failures:?}");
+    store.check_schema().await.unwrap();
 }
 
 #[store_test(mongodb, sql)]

@@ -7,7 +7,7 @@ use std::{
 
 use bson::{Bson, DateTime, Document};
 
-use super::{Owners, codec, declaration_name, route_name};
+use super::{Owners, codec, declaration_name, instance_of, route_name};
 use crate::{
     error::Result,
     membership::{GroupState, Member},
@@ -18,7 +18,7 @@ use crate::{
     store::DatabaseRef,
 };
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct MembershipSnapshot {
     /// Keyed by sink.
     pub(crate) groups: BTreeMap<String, Group>,
@@ -26,7 +26,7 @@ pub(crate) struct MembershipSnapshot {
     pub(crate) parse_errors: BTreeMap<String, String>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Group {
     pub(crate) state: GroupState,
     /// The ids of the members whose last heartbeat is within their lease.
@@ -71,8 +71,7 @@ impl MembershipSnapshot {
         let mut instances = BTreeMap::new();
         for (_, group) in self.groups_for(collection) {
             for member in group.serving(collection) {
-                // The member ids of one instance differ only in their suffix.
-                let instance = member.id.rsplit_once('.').map_or(&*member.id, |id| id.0);
+                let instance = instance_of(&member.id);
                 *instances.entry(instance).or_insert(false) |= group.is_alive(member);
             }
         }

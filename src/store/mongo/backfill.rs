@@ -7,7 +7,7 @@ use bson::{Bson, Document, RawDocumentBuf, doc};
 use futures::{StreamExt, TryStreamExt, future::ready};
 use mongodb::{
     Cursor as Rows,
-    options::{Hint, ReadConcern, WriteConcern},
+    options::{Hint, ReadConcern},
 };
 
 use super::{MongoDatabase, cursors::MongoCursor, fetch_all, timed, timed_with, update::RowUpdate};
@@ -130,8 +130,7 @@ impl MongoCursor {
         let request = client.start_session();
         let mut session = timed(&self.cursors, SNAPSHOT_OPERATION, request).await?;
         let transaction = async {
-            let request = session.start_transaction();
-            request.write_concern(WriteConcern::majority()).await?;
+            super::start_transaction(&mut session).await?;
             // Writing to the cursor makes this transaction conflict with a concurrent phase change.
             let update = doc! { "$inc": { "snapshotBatches": 1_i64 } };
             let lock = self.cursors.update_one(self.snapshot_filter(), update);

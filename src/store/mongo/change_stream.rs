@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use bson::{Bson, Document, RawDocumentBuf, Timestamp, doc};
 use mongodb::{
     Database, action::Watch, change_stream::event::ResumeToken, error::Error as DriverError,
+    options::ReadConcern,
 };
 
 use super::{MongoStore, OUTBOX_PATTERN, primary, server::Hello};
@@ -103,6 +104,8 @@ impl InsertStream {
             .pipeline([doc! { "$match": filter }].into_iter().chain(stage))
             .max_await_time(MAX_AWAIT)
             .batch_size(BATCH_SIZE)
+            // The server refuses every other level.
+            .read_concern(ReadConcern::majority())
             .selection_criteria(primary());
         let result = tokio::time::timeout(READ_TIMEOUT, request).await;
         let operation = "opening the change stream (privileges find, changeStream)";

@@ -49,7 +49,7 @@ pub(crate) async fn connect(
     if options.purpose == Purpose::OrderedRelay {
         // An unbounded pool, because each change stream holds a connection.
         client_options.max_pool_size = Some(u32::MAX);
-        database.streams = open(client_options, options.database)?;
+        database.streams = super::with_own_options(&open(client_options, options.database)?);
     }
     Ok(Arc::new(database))
 }

@@ -2,10 +2,7 @@
 
 use async_trait::async_trait;
 use bson::{Bson, Document, Timestamp, doc};
-use mongodb::{
-    Collection,
-    options::{ReturnDocument, WriteConcern},
-};
+use mongodb::{Collection, options::ReturnDocument};
 
 use super::{
     MongoStore, access,
@@ -147,8 +144,7 @@ impl CursorStore for MongoCursor {
         loop {
             let transaction = async {
                 let mut session = self.cursors.client().start_session().await?;
-                let request = session.start_transaction();
-                request.write_concern(WriteConcern::majority()).await?;
+                super::start_transaction(&mut session).await?;
                 let request = self.cursors.update_one(filter.clone(), update.clone());
                 if request.session(&mut session).await?.matched_count == 0 {
                     session.abort_transaction().await?;

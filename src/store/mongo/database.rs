@@ -7,26 +7,26 @@ use async_trait::async_trait;
 use bson::doc;
 use tokio::sync::OnceCell;
 
-use super::{MongoStore, access, change_stream::InsertStream, discover, server::Hello, sharding};
 #[cfg(feature = "sidecar")]
+use super::watermark::{SinkWatermarks, Watermark};
 use super::{
-    access::WriteKind,
-    watermark::{SinkWatermarks, Watermark},
+    MongoStore, access, change_stream::InsertStream, discover, server::Hello, sharding,
+    with_own_options,
 };
 use crate::{
     error::{Error, Result},
-    model::settings::Settings,
+    model::{issue::IssueKind, settings::Settings},
     routing::naming::Naming,
     store::{
-        Database, DatabaseRef, NewRows, RelayGuard, RelayRole, StoreOptions, StoreRef,
-        discover::Contents, feed::Collections,
+        Database, DatabaseRef, NewRows, RelayRole, StoreOptions, StoreRef, discover::Contents,
+        feed::Collections,
     },
 };
 #[cfg(feature = "sidecar")]
 use crate::{
     model::row::now_millis,
     store::{
-        check::{ClockSkew, Finding, Level, Usage, Wording},
+        check::{ClockSkew, ServerReport, Wording},
         cursors::Watermarks,
         feed::InsertFeed,
     },
@@ -44,9 +44,10 @@ pub(crate) struct MongoDatabase {
 
 impl MongoDatabase {
     pub(crate) fn new(database: &mongodb::Database) -> Self {
+        let database = with_own_options(database);
         Self {
-            database: database.clone(),
             streams: database.clone(),
+            database,
             topology: OnceCell::new(),
         }
     }
@@ -93,27 +94,42 @@ impl Database for MongoDatabase {
         discover::outbox_names(&self.database).await
     }
 
-    async fn prepare_relay(&self, settings: &Settings, role: RelayRole) -> Result<RelayGuard> {
-        if !self.topology().await?.supports_transactions() {
+    async fn check_relay(&self, settings: &Settings, role: RelayRole) -> Vec<(IssueKind, Error)> {
+        let hello = match self.topology().await {
+            Ok(hello) => hello,
+            Err(error) => return vec![(IssueKind::Database, error)],
+        };
+        let mut failures = Vec::new();
+        if !hello.supports_transactions() {
             let reason = "supports neither transactions nor change streams";
-            return Err(Error::standalone(&self.database, reason));
+            failures.push((
+                IssueKind::Database,
+                Error::standalone(&self.database, reason),
+            ));
+        } else if hello.is_secondary() {
+            let problem = "the server is a secondary, which accepts no writes; replace \
+                           directConnection with replicaSet in the connection string";
+            failures.push((
+                IssueKind::Database,
+                Error::unsupported(self.name(), problem),
+            ));
         }
-        access::check_shared(&self.database).await?;
-        if role == RelayRole::Embedded {
-            return Ok(None);
-        }
-        if self.is_sharded() {
-            sharding::check_access(&self.database).await?;
-        } else if !settings.defer {
+        let mut privileges = vec![access::check_shared(&self.database).await];
+        if role != RelayRole::Embedded && self.is_sharded() {
+            privileges.push(sharding::check_access(&self.database).await);
+        } else if role != RelayRole::Embedded && !settings.defer {
             match self.try_watch().await {
                 Err(error) if error.is_unauthorized() => {
                     let problem = format!("{error}, or set TOA_OUTBOX_DEFER=1 to rely on polling");
-                    return Err(Error::unsupported(self.name(), problem));
+                    privileges.push(Err(Error::unsupported(self.name(), problem)));
                 }
-                result => result?,
+                Err(error) if failures.is_empty() => failures.push((IssueKind::Database, error)),
+                _ => {}
             }
         }
-        Ok(None)
+        let denied = privileges.into_iter().filter_map(Result::err);
+        failures.extend(denied.map(|error| (IssueKind::Privileges, error)));
+        failures
     }
 
     /// `mongos` returns a change only once every shard has reported a later cluster time. A quiet
@@ -191,49 +207,24 @@ impl Database for MongoDatabase {
     }
 
     #[cfg(feature = "sidecar")]
-    async fn check_server(&self) -> Result<(Vec<Finding>, ClockSkew)> {
+    async fn check_server(&self) -> Result<ServerReport> {
         // Time the second request, since the first may wait for a connection.
         self.topology().await?;
         let sent = now_millis();
         let hello = Hello::fetch(&self.database).await?;
         let skew = ClockSkew::estimate(sent, hello.local_time().unwrap_or(sent), now_millis());
-        let (level, message, remedy) = if hello.is_mongos() {
-            (Level::Ok, "connected to a sharded cluster", None)
+        let description = if hello.is_mongos() {
+            "connected to a sharded cluster"
         } else if hello.supports_transactions() {
-            (Level::Ok, "connected to a replica set", None)
+            "connected to a replica set"
         } else {
-            let message = "a standalone server supports neither transactions nor change streams";
-            let remedy = "run it as a replica set (one member is enough): mongod --replSet rs0, \
-                          then rs.initiate()";
-            (Level::Error, message, Some(remedy.to_owned()))
+            "connected"
         };
-        let finding = Finding {
-            level,
-            subject: self.kind().to_owned(),
-            message: message.to_owned(),
-            remedy,
-        };
-        Ok((vec![finding], skew))
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn check_privileges(&self, usage: &Usage<'_>) -> Vec<Error> {
-        let database = &self.database;
-        let mut results = vec![access::check_shared(database).await];
-        if self.is_sharded() {
-            results.push(sharding::check_access(database).await);
-        }
-        for &(name, is_ordered) in &usage.outboxes {
-            results.push(access::check(database, name, WriteKind::Update).await);
-            if is_ordered {
-                let stream = InsertStream::open_outbox(&MongoStore::new(database, name)).await;
-                results.push(access::ensure_authorized(stream));
-            }
-        }
-        if usage.is_watched && !self.is_sharded() {
-            results.push(access::ensure_authorized(self.try_watch().await));
-        }
-        results.into_iter().filter_map(Result::err).collect()
+        Ok(ServerReport {
+            description,
+            skew,
+            old_snapshots: Vec::new(),
+        })
     }
 
     #[cfg(feature = "sidecar")]
@@ -241,7 +232,6 @@ impl Database for MongoDatabase {
         Wording {
             check_connection: "check the connection string: hosts, replicaSet, user and password, \
                                tls options",
-            grant_read: "grant the `find` privilege on this collection",
             valid_outbox: "indexes, validator and rows are valid",
             fix_malformed: |outbox| {
                 format!(

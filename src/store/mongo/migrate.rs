@@ -118,7 +118,7 @@ impl MongoStore {
 
     /// Fails if one of our index names is taken by a different index. Passes if the user may not
     /// list indexes.
-    async fn check_index_conflicts(&self) -> Result<()> {
+    pub(super) async fn check_index_conflicts(&self) -> Result<()> {
         let indexes = match self.indexes().await {
             Err(error) if code(&error) == Some(UNAUTHORIZED) => return Ok(()),
             result => result.map_err(|error| self.error("listing indexes", error))?,

@@ -341,6 +341,11 @@ impl Store for MongoStore {
     }
 
     #[cfg(feature = "sidecar")]
+    async fn check_schema(&self) -> Result<()> {
+        self.check_index_conflicts().await
+    }
+
+    #[cfg(feature = "sidecar")]
     async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<Bson>> {
         Self::first_by_lane(self, kind).await
     }

@@ -27,6 +27,11 @@ impl Hello {
         self.is_mongos() || self.0.contains_key("setName")
     }
 
+    /// Returns `true` for a replica set member that accepts no writes.
+    pub(super) fn is_secondary(&self) -> bool {
+        self.0.get_bool("secondary").unwrap_or(false)
+    }
+
     /// Returns `true` for the router of a sharded cluster.
     pub(crate) fn is_mongos(&self) -> bool {
         self.0.get_str("msg").is_ok_and(|msg| msg == "isdbgrid")

@@ -1,9 +1,10 @@
 //! Health reports. Each instance has its own per sink, because instances see different problems.
+//!
+//! An instance renews its report even while it has no issue, so a missing report is itself one.
 
 use std::{sync::Arc, time::Duration};
 
 use bson::{Bson, DateTime, Document, doc};
-use serde::Serialize;
 
 use super::{Registry, RegistrySnapshot, get_date, get_datetime};
 use crate::{
@@ -15,13 +16,11 @@ use crate::{
 pub(crate) const ISSUE_TTL: Duration = Duration::from_secs(45);
 
 /// A problem, other than a pause, that keeps a sink from delivering.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HealthIssue {
-    #[serde(skip)]
-    pub(in crate::store) sink: String,
+    pub(crate) sink: String,
     /// The affected outbox, or `None` for all.
-    #[serde(skip)]
-    pub(in crate::store) collection: Option<String>,
+    pub(crate) collection: Option<String>,
     pub(crate) scope: IssueScope,
     pub(crate) reason: String,
     pub(crate) since: Option<Date>,
@@ -29,14 +28,38 @@ pub(crate) struct HealthIssue {
 
 impl HealthIssue {
     /// Returns `true` if the issue does not block the whole sink in the outboxes it affects.
+    #[cfg(feature = "sidecar")]
     pub(crate) fn is_partial(&self) -> bool {
-        !matches!(self.scope, IssueScope::Sink | IssueScope::Outbox(_))
+        use IssueScope::{Outbox, Results, Sink};
+        !matches!(self.scope, Sink | Outbox(_) | Results(_))
     }
 }
 
 impl RegistrySnapshot {
-    /// Adds the issues of one report. An issue that several instances report is listed once.
-    pub(super) fn merge_issues(&mut self, issues: Vec<HealthIssue>) {
+    /// Returns the issues of a sink in one outbox.
+    pub(crate) fn issues(
+        &self,
+        collection: &str,
+        sink: &str,
+    ) -> impl Iterator<Item = &HealthIssue> {
+        self.issues.iter().filter(move |issue| {
+            let scope = issue.collection.as_deref();
+            issue.sink == sink && scope.is_none_or(|scope| scope == collection)
+        })
+    }
+
+    /// Returns `true` if `instance` has reported on `sink` within [`ISSUE_TTL`].
+    pub(crate) fn has_report(&self, sink: &str, instance: &str) -> bool {
+        self.reports.contains(&(sink.into(), instance.into()))
+    }
+
+    /// Adds `document` if it is a current report. An issue that several instances report is listed
+    /// once.
+    pub(super) fn add_report(&mut self, document: &Document) {
+        let Some((author, issues)) = parse_report(document) else {
+            return;
+        };
+        self.reports.insert(author);
         for new in issues {
             let same = self.issues.iter_mut().find(|known| {
                 known.sink == new.sink && known.scope == new.scope && known.reason == new.reason
@@ -50,18 +73,14 @@ impl RegistrySnapshot {
 }
 
 impl Registry {
-    /// Stores the health issues that `instance` observes, or clears them if `reasons` is empty.
+    /// Stores the health issues that `instance` observes, which may be none.
     pub(crate) async fn report_issues(
         &self,
         sink: &str,
         instance: &str,
         reasons: &[(IssueScope, Arc<str>)],
     ) -> Result<()> {
-        let id = doc! { "health": sink, "instance": instance };
-        let operation = "recording sink health";
-        if reasons.is_empty() {
-            return self.database.delete_record(operation, &id).await;
-        }
+        let (operation, id) = ("recording sink health", report_id(sink, instance));
         let encode = |(scope, reason): &(IssueScope, Arc<str>)| {
             bson::serialize_to_bson(&(scope, &**reason)).ok()
         };
@@ -76,6 +95,11 @@ impl Registry {
         })
         .await?;
         self.delete_expired_reports(sink).await
+    }
+
+    pub(crate) async fn delete_report(&self, sink: &str, instance: &str) -> Result<()> {
+        let (operation, id) = ("deleting a health report", report_id(sink, instance));
+        self.database.delete_record(operation, &id).await
     }
 
     /// Deletes the reports that crashed instances left behind.
@@ -94,30 +118,33 @@ impl Registry {
     }
 }
 
+fn report_id(sink: &str, instance: &str) -> Document {
+    doc! { "health": sink, "instance": instance }
+}
+
 fn is_expired(report: &Document, now: DateTime) -> bool {
     let health = report.get_document("health").ok();
     let at = health.and_then(|health| get_datetime(health, "at"));
     at.is_none_or(|at| now.saturating_duration_since(at) >= ISSUE_TTL)
 }
 
-/// Returns `None` unless the document is a health report younger than [`ISSUE_TTL`].
-pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
-    let sink = document.get_document("_id").ok()?.get_str("health").ok()?;
+/// Returns the sink, the instance and the issues of a health report younger than [`ISSUE_TTL`].
+fn parse_report(document: &Document) -> Option<((String, String), Vec<HealthIssue>)> {
+    let id = document.get_document("_id").ok()?;
+    let (sink, instance) = (id.get_str("health").ok()?, id.get_str("instance").ok()?);
     let health = document.get_document("health").ok()?;
     let now = get_datetime(document, "now")?;
     let reasons = health.get_array("reasons").ok()?.iter();
     let reasons = reasons.filter_map(|reason| bson::deserialize_from_bson(reason.clone()).ok());
-    let to_issue = |(scope, reason)| HealthIssue {
+    let to_issue = |(scope, reason): (IssueScope, String)| HealthIssue {
         sink: sink.to_owned(),
-        collection: match &scope {
-            IssueScope::Outbox(name) | IssueScope::Sharding(name) => Some(name.clone()),
-            _ => None,
-        },
+        collection: scope.collection().map(str::to_owned),
         scope,
         reason,
         since: get_date(health, "since"),
     };
-    (!is_expired(document, now)).then(|| reasons.map(to_issue).collect())
+    let author = (sink.to_owned(), instance.to_owned());
+    (!is_expired(document, now)).then(|| (author, reasons.map(to_issue).collect()))
 }
 
 #[cfg(test)]

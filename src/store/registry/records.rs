@@ -148,7 +148,6 @@ impl OutboxRecord {
     }
 
     /// Returns `true` if a relay or a writer has used the outbox, rather than only `init`.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn is_used(&self) -> bool {
         self.embedded || !self.components.is_empty() || !self.discovered_by.is_empty()
     }

@@ -133,6 +133,8 @@ pub(crate) struct RegistrySnapshot {
     pub(super) consumers: BTreeMap<String, ConsumerHistory>,
     pub(crate) paused: BTreeMap<String, Pause>,
     pub(crate) issues: Vec<HealthIssue>,
+    /// The sink and the instance of each current health report.
+    pub(super) reports: BTreeSet<(String, String)>,
     /// The server's time at the read, in Unix milliseconds.
     pub(crate) read_at: i64,
     /// The local time at which the read began.
@@ -210,6 +212,11 @@ impl RegistrySnapshot {
         let selectors = self.stored_in(None).flat_map(|sink| &sink.routes);
         let open = selectors.filter(|entry| entry.outboxes.is_none());
         open.map(|entry| self.to_registration(&entry.route, entry))
+    }
+
+    /// Returns `true` if any outbox is recorded.
+    pub(crate) fn has_outboxes(&self) -> bool {
+        !self.outboxes.is_empty()
     }
 
     pub(crate) fn has_sinks(&self, collection: &str) -> bool {

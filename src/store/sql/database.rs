@@ -1,7 +1,7 @@
 //! The outboxes of one schema.
 
 use std::{
-    fs::TryLockError,
+    fs::{OpenOptions, TryLockError},
     io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     error::{Error, Result, SqlFailure},
-    model::{file_lock::FileLock, settings::Settings},
+    model::{file_lock::FileLock, issue::IssueKind, settings::Settings},
     routing::naming::Naming,
     store::{Database, NewRows, RelayGuard, RelayRole, StoreRef, discover::Contents},
 };
@@ -29,7 +29,7 @@ use crate::{
 use crate::{
     model::row::now_millis,
     store::{
-        check::{ClockSkew, Finding, Level, Usage, Wording},
+        check::{ClockSkew, ServerReport, Wording},
         feed::{Collections, InsertFeed},
     },
 };
@@ -191,14 +191,45 @@ impl SqlDatabase {
         Err(error)
     }
 
+    /// Fails on a replica, and in any other database that is read-only.
+    async fn require_writable(&self) -> Result<()> {
+        let sql = format!("UPDATE {META} SET body = body WHERE 1 = 0");
+        let operation = "checking that the database accepts writes";
+        match self.update(operation, META, &sql, NO_PARAMS).await {
+            Err(error)
+                if !error.is_sql(SqlFailure::MissingTable)
+                    && !error.is_sql(SqlFailure::Conflict) =>
+            {
+                Err(error)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn lock_path(&self, database: &Path) -> Result<PathBuf> {
+        let not_a_file = |_| self.unsupported("an outbox needs a file, not an in-memory database");
+        let mut path = database.canonicalize().map_err(not_a_file)?;
+        path.as_mut_os_string().push("-relay.lock");
+        Ok(path)
+    }
+
+    /// Fails if the lock file of a SQLite database exists but cannot be opened.
+    fn check_lock(&self, database: &Path) -> Result<()> {
+        let path = self.lock_path(database)?;
+        match OpenOptions::new().write(true).open(&path) {
+            Err(source) if source.kind() != io::ErrorKind::NotFound => {
+                Err(Error::File { path, source })
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Excludes other relays from a SQLite database. Locks a separate file, because closing any
     /// descriptor of the database would release the locks of SQLite itself.
     ///
     /// Waits up to `timeout`, because the previous relay may still be shutting down.
     async fn lock(&self, database: &Path, timeout: Duration) -> Result<FileLock> {
-        let not_a_file = |_| self.unsupported("an outbox needs a file, not an in-memory database");
-        let mut path = database.canonicalize().map_err(not_a_file)?;
-        path.as_mut_os_string().push("-relay.lock");
+        let path = self.lock_path(database)?;
         let (started, mut result) = (Instant::now(), FileLock::try_acquire(&path));
         if matches!(result, Err(TryLockError::WouldBlock)) {
             tracing::info!(lock = %path.display(), ?timeout, "waiting for another relay to stop");
@@ -299,13 +330,27 @@ impl Database for SqlDatabase {
         Ok(names)
     }
 
-    async fn prepare_relay(&self, settings: &Settings, role: RelayRole) -> Result<RelayGuard> {
-        if role == RelayRole::Discovering {
-            self.require_outbox().await?;
+    async fn check_relay(&self, _: &Settings, role: RelayRole) -> Vec<(IssueKind, Error)> {
+        let mut failures = Vec::new();
+        if role == RelayRole::Discovering
+            && let Err(error) = self.require_outbox().await
+        {
+            failures.push((IssueKind::NoOutbox, error));
         }
+        if let Err(error) = self.check_writes(META, "body", true).await {
+            failures.push((IssueKind::Privileges, error));
+        } else if let Err(error) = self.require_writable().await {
+            failures.push((IssueKind::Database, error));
+        }
+        if let Some(Err(error)) = self.path.as_ref().map(|path| self.check_lock(path)) {
+            failures.push((IssueKind::File, error));
+        }
+        failures
+    }
+
+    async fn claim(&self, settings: &Settings) -> Result<RelayGuard> {
         self.ensure(Section::Meta, META, settings.auto_migrate)
             .await?;
-        self.check_writes(META, "body", true).await?;
         let Some(path) = &self.path else {
             return Ok(None);
         };
@@ -391,17 +436,11 @@ impl Database for SqlDatabase {
     }
 
     #[cfg(feature = "sidecar")]
-    async fn check_server(&self) -> Result<(Vec<Finding>, ClockSkew)> {
+    async fn check_server(&self) -> Result<ServerReport> {
         // Every other check needs this table. This also connects before the clock is timed.
         self.ensure(Section::Meta, META, false).await?;
         let skew = ClockSkew::estimate(now_millis(), self.now().await?, now_millis());
-        let finding = |level, message, remedy: Option<&str>| Finding {
-            level,
-            subject: self.kind().to_owned(),
-            message,
-            remedy: remedy.map(str::to_owned),
-        };
-        let mut findings = vec![finding(Level::Ok, "connected".into(), None)];
+        let mut old_snapshots = Vec::new();
         if self.dialect == Dialect::Postgres {
             let sql = format!(
                 "SELECT pid, extract(epoch FROM now() - xact_start)::bigint FROM pg_stat_activity \
@@ -409,39 +448,20 @@ impl Database for SqlDatabase {
                  AND coalesce(backend_xmin, backend_xid) IS NOT NULL \
                  AND xact_start < now() - interval '{OLD_SNAPSHOT_SECONDS} s'"
             );
-            for old in self
-                .query("listing snapshots", "pg_stat_activity", &sql, NO_PARAMS)
-                .await?
-            {
-                let message = format!(
-                    "process {} has held a snapshot for {}s",
-                    old.int(0),
-                    old.int(1)
-                );
-                let remedy =
-                    "end its transaction; until then, vacuum cannot clean up and polls get slower";
-                findings.push(finding(Level::Warning, message, Some(remedy)));
-            }
+            let old = self.query("listing snapshots", "pg_stat_activity", &sql, NO_PARAMS);
+            old_snapshots.extend(old.await?.iter().map(|old| (old.int(0), old.int(1))));
         }
-        Ok((findings, skew))
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn check_privileges(&self, usage: &Usage<'_>) -> Vec<Error> {
-        let mut errors = Vec::from_iter(self.check_writes(META, "body", true).await.err());
-        for (name, _) in &usage.outboxes {
-            let store = self.store(name, StoreOptions::default());
-            errors.extend(store.check_access(RelayRole::Declaring).await.err());
-        }
-        errors.retain(Error::is_unauthorized);
-        errors
+        Ok(ServerReport {
+            description: "connected",
+            skew,
+            old_snapshots,
+        })
     }
 
     #[cfg(feature = "sidecar")]
     fn wording(&self) -> Wording {
         Wording {
             check_connection: "`toa-outbox config` shows which URL is used",
-            grant_read: "then run the check again",
             valid_outbox: "columns, indexes and rows are valid",
             fix_malformed: |_| "and fix or delete them".to_owned(),
         }

@@ -520,6 +520,14 @@ impl Store for Table {
             .await
     }
 
+    /// A missing table fails even with `auto_migrate`, because the user may be unable to create it.
+    #[cfg(feature = "sidecar")]
+    async fn check_schema(&self) -> Result<()> {
+        self.database
+            .ensure(Section::Outbox, &self.name, false)
+            .await
+    }
+
     async fn ensure_keys(&self, settings: &Settings) -> Result<()> {
         self.database
             .ensure(Section::Outbox, &self.name, settings.auto_migrate)

@@ -59,6 +59,8 @@ catalog! {
         "Dead letters stored for the sink";
     describe_gauge SINK_STATE = "toa_outbox_sink_state",
         "1 for the current state of the sink, 0 for the other states";
+    describe_gauge ISSUES = "toa_outbox_issues",
+        "Issues in the health report";
     describe_gauge ORPHANED = "toa_outbox_sink_orphaned",
         "1 if the sink has a route that no instance serves";
     describe_gauge EXPIRES_IN = "toa_outbox_sink_orphan_expiry_seconds",

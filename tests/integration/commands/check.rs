@@ -89,7 +89,9 @@ async fn healthy_setup_passes() {
         .assert_code(0)
         .json();
     assert!(
-        findings.iter().all(|finding| finding["level"] != "error"),
+        findings
+            .iter()
+            .all(|finding| finding["severity"] != "error"),
         "{findings:?}"
     );
     // The earlier runs must not have declared any exchange.

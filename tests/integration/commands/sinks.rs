@@ -47,7 +47,9 @@ async fn resume_requires_matching_circuit() {
     let oldest = sink["oldest"]["row"].as_str().unwrap().to_owned();
     let table = fixture.run_fast(&["status"]).await.assert_code(0);
     assert!(
-        table.line("till has been paused").contains("stocktaking"),
+        table
+            .line("sink till: paused: stocktaking")
+            .contains(circuit),
         "{table:?}"
     );
     assert!(table.stdout.contains(&oldest), "{table:?}");
@@ -291,10 +293,8 @@ async fn orphaned_label_can_be_removed_alone() {
     // The previous instance may still count as alive for a moment.
     eventually(TIMEOUT, "two labels are orphaned", async || {
         let status = fixture.run_fast(&["status"]).await.assert_code(0);
-        let mut lines = status.stdout.lines();
-        lines.any(|line| {
-            line.contains("degraded") && line.contains("no instance serves deleted, updated")
-        })
+        let text = status.stdout;
+        text.contains("degraded") && text.contains("no instance serves labels deleted, updated")
     })
     .await;
     let check = fixture.run_fast(&["check"]).await;

@@ -656,7 +656,7 @@ async fn blocking_row_is_reported_once() {
         let status = fixture.cli_json(&["status", "--json"]).await;
         let sink = status.iter().find(|line| line["issues"].is_array())?;
         let issue = &sink["issues"][0];
-        let is_named = issue["reason"].to_string().contains(&id);
+        let is_named = issue["cause"].to_string().contains(&id);
         is_named.then(|| issue["since"].as_str().expect("a time").to_owned())
     };
     // The sidecar logs the row first and saves the failure to the registry afterwards.

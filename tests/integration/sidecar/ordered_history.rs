@@ -68,8 +68,9 @@ async fn resume(fixture: &WebhookFixture, pause: &Value) {
 /// Asserts that `status` and `check` report the loss with its time.
 async fn assert_loss_is_reported(fixture: &WebhookFixture) {
     let status = sink_status(fixture).await;
-    let issue = &status["issues"][0];
-    assert_eq!(issue["scope"], "order", "{status}");
+    let mut issues = status["issues"].as_array().unwrap().iter();
+    let issue = issues.find(|issue| issue["kind"] == "order_lost");
+    let issue = issue.unwrap_or_else(|| panic!("{status}"));
     let since = issue["since"].as_str().unwrap();
     let expected = format!("{LOST} in {}", fixture.base.rows().name());
     for command in ["status", "check"] {

@@ -11,11 +11,11 @@ use crate::{
     error::Error,
     membership::{Request, Response, Timing},
     model::clock::BootInstant,
+    relay::operations::Operation,
     store::{
         DatabaseRef,
         members::{COLLECTION, codec::RequestError},
     },
-    telemetry::log::TaskErrors,
 };
 
 pub(super) struct RequestRunner {
@@ -28,7 +28,7 @@ pub(super) struct RequestRunner {
     last_reply: BootInstant,
     /// Until this time, requests fail without being sent.
     muted_until: BootInstant,
-    errors: TaskErrors,
+    operation: Operation,
 }
 
 struct FinishedRequest {
@@ -42,7 +42,7 @@ impl RequestRunner {
         database: DatabaseRef,
         group: &str,
         timing: Timing,
-        errors: TaskErrors,
+        operation: Operation,
     ) -> Self {
         let now = BootInstant::now();
         Self {
@@ -52,7 +52,7 @@ impl RequestRunner {
             in_flight: FuturesUnordered::new(),
             last_reply: now,
             muted_until: now,
-            errors,
+            operation,
         }
     }
 
@@ -90,17 +90,16 @@ impl RequestRunner {
         let finished = self.in_flight.next().await?;
         log.on_response(&finished.request, &finished.outcome);
         let now = BootInstant::now();
-        let task = format!("membership {}", self.group);
         match &finished.outcome {
             Ok(_) => {
                 self.last_reply = now;
-                self.errors.set(&task, None);
+                self.operation.set_error(None);
             }
             Err(RequestError::NotSent) => {}
             Err(error) if now.duration_since(self.last_reply) > self.timing.lease => {
                 let name = self.database.metadata_name(COLLECTION);
                 let failure = Error::store("maintaining the lease", name, error.to_string());
-                self.errors.set(&task, Some(&failure));
+                self.operation.set_error(Some(&failure));
                 if matches!(error, RequestError::Unacknowledged(_)) {
                     self.muted_until = now + self.timing.lease + self.timing.heartbeat;
                     log.on_muted();

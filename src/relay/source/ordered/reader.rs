@@ -46,7 +46,7 @@ impl OrderedStream {
         loop {
             let entry = feed.next().await?;
             if std::mem::take(&mut is_first) {
-                self.set_error(None);
+                self.operation.set_error(None);
             }
             if !entry.passed_rows.is_empty() {
                 let item = Item {

@@ -73,7 +73,7 @@ impl Owner<'_> {
             self.stream.driver().name(),
         );
         registry.refresh().await?;
-        self.stream.set_error(None);
+        self.stream.operation.set_error(None);
         let resumed = async {
             while registry.snapshot().paused.contains_key(sink) {
                 sleep(LEASE_CHECK_INTERVAL).await;

@@ -1,0 +1,169 @@
+//! The health report. [`assess`] is the only place that decides what is an issue.
+//!
+//! `status`, `check`, the console, the metrics and `/readyz` each collect the [`Observations`] that
+//! they can afford, and render the resulting [`Report`].
+//!
+//! To add an issue, add its [`IssueKind`], a field for what was observed, and a rule in the module
+//! of its subject. Unless it is a note, it degrades the sinks that it affects.
+
+#[cfg(feature = "sidecar")]
+pub(crate) mod instance;
+mod members;
+pub(crate) mod outbox;
+#[cfg(feature = "sidecar")]
+pub(crate) mod probe;
+pub(crate) mod sink;
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+
+use serde::Serialize;
+
+use crate::{
+    model::issue::{Issue, IssueKind, Severity, SinkState},
+    store::members::snapshot::MembershipSnapshot,
+};
+use outbox::ObservedOutbox;
+use sink::{ConfiguredSink, SinkStatus};
+
+/// Facts, without any judgement. What was not observed is empty.
+#[derive(Default)]
+pub(crate) struct Observations {
+    /// Whether the database is known to have no outbox yet.
+    pub(crate) is_new_database: bool,
+    pub(crate) membership: MembershipSnapshot,
+    pub(crate) outboxes: Vec<ObservedOutbox>,
+    /// Each registered sink of each outbox.
+    pub(crate) sinks: Vec<SinkStatus>,
+    /// Every known sink, whether or not it has an outbox.
+    pub(crate) configured: Vec<ConfiguredSink>,
+    #[cfg(feature = "sidecar")]
+    pub(crate) probes: Vec<probe::Probe>,
+    #[cfg(feature = "sidecar")]
+    pub(crate) instance: Option<instance::Instance>,
+}
+
+#[derive(Default)]
+pub(crate) struct Report {
+    /// Most severe first.
+    pub(crate) issues: Vec<Issue>,
+    pub(crate) passed: Vec<Passed>,
+    pub(crate) sinks: Vec<SinkHealth>,
+    pub(crate) unbound: Vec<UnboundSink>,
+}
+
+/// Something that was examined and is in order.
+#[derive(Serialize)]
+pub(crate) struct Passed {
+    pub(crate) subject: String,
+    pub(crate) message: String,
+}
+
+/// A sink of one outbox, with the issues that affect it.
+#[derive(Serialize)]
+pub(crate) struct SinkHealth {
+    #[serde(flatten)]
+    pub(crate) status: SinkStatus,
+    pub(crate) state: SinkState,
+    pub(crate) issues: Vec<Issue>,
+}
+
+/// A sink that is registered for no outbox.
+#[derive(Serialize)]
+pub(crate) struct UnboundSink {
+    pub(crate) sink: String,
+    pub(crate) state: SinkState,
+    pub(crate) issues: Vec<Issue>,
+}
+
+/// Turns observations into issues, and derives the state of each sink from those.
+pub(crate) fn assess(observed: Observations) -> Report {
+    let mut report = Report::default();
+    #[cfg(feature = "sidecar")]
+    {
+        probe::assess(&observed.probes, &mut report);
+        if let Some(instance) = &observed.instance {
+            instance.assess(&mut report);
+        }
+    }
+    members::assess(&observed, &mut report);
+    outbox::assess(&observed, &mut report);
+    for status in &observed.sinks {
+        status.assess(&mut report);
+    }
+    let mut unbound = Vec::new();
+    for sink in &observed.configured {
+        let is_bound = observed.sinks.iter().any(|it| it.sink == sink.name);
+        sink.assess(is_bound, observed.is_new_database, &mut report);
+        unbound.extend((!is_bound).then(|| sink.name.clone()));
+    }
+    let rank = |issue: &Issue| Reverse((issue.severity, issue.state()));
+    report.issues.sort_by_key(rank);
+    for status in observed.sinks {
+        let (state, issues) = report.of_sink(&status.sink, Some(&status.collection));
+        report.sinks.push(SinkHealth {
+            status,
+            state,
+            issues,
+        });
+    }
+    for sink in unbound {
+        let (state, issues) = report.of_sink(&sink, None);
+        report.unbound.push(UnboundSink {
+            sink,
+            state: state.max(SinkState::Idle),
+            issues,
+        });
+    }
+    report
+}
+
+impl Report {
+    /// Returns `true` if any issue is an error.
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn has_errors(&self) -> bool {
+        self.issues.iter().any(|it| it.severity == Severity::Error)
+    }
+
+    fn of_sink(&self, sink: &str, collection: Option<&str>) -> (SinkState, Vec<Issue>) {
+        let issues = self.issues.iter().filter(|it| it.affects(sink, collection));
+        let state = issues.clone().map(Issue::state).max();
+        (
+            state.unwrap_or(SinkState::Healthy),
+            issues.cloned().collect(),
+        )
+    }
+
+    /// Adds `issue`, unless another outbox or sink has already led to it.
+    fn add(&mut self, issue: Issue) {
+        if !self.issues.contains(&issue) {
+            self.issues.push(issue);
+        }
+    }
+
+    fn pass(&mut self, subject: impl Into<String>, message: impl Into<String>) {
+        self.passed.push(Passed {
+            subject: subject.into(),
+            message: message.into(),
+        });
+    }
+}
+
+fn warning(
+    kind: IssueKind,
+    subject: impl Into<String>,
+    cause: impl Into<String>,
+    remedy: impl Into<String>,
+) -> Issue {
+    Issue::new(kind, Severity::Warning, subject, cause, remedy)
+}
+
+fn error(
+    kind: IssueKind,
+    subject: impl Into<String>,
+    cause: impl Into<String>,
+    remedy: impl Into<String>,
+) -> Issue {
+    Issue::new(kind, Severity::Error, subject, cause, remedy)
+}

@@ -1,0 +1,101 @@
+//! Issues of the running instance itself. An error means that it is not ready.
+
+use std::time::Duration;
+
+use super::{Report, error, sink::reported};
+use crate::model::{
+    issue::{Issue, IssueKind, Severity},
+    lane::LANES,
+    sink::IssueScope,
+};
+
+const WAIT: &str = "wait; if it lasts, read the log";
+const RESUMES: &str = "fix the cause; delivery then resumes automatically";
+
+#[derive(Clone, Default)]
+pub(crate) struct Instance {
+    /// The product's name, such as `mongodb`.
+    pub(crate) database: &'static str,
+    /// For how long pings have failed, and the latest cause.
+    pub(crate) outage: Option<(Duration, String)>,
+    pub(crate) sinks: Vec<LocalSink>,
+    /// Whether every instance keeps rows for the sinks.
+    pub(crate) is_active: bool,
+    /// Whether it has held all of its leases at some point. A later loss is in `failures`.
+    pub(crate) has_leased: bool,
+    /// The most lanes that it owns in any outbox, or `None` if it has attached none.
+    pub(crate) lanes: Option<usize>,
+    pub(crate) attached: usize,
+    pub(crate) attach_errors: Vec<String>,
+    /// Why each operation that is failing or stalled does not succeed.
+    pub(crate) failures: Vec<String>,
+    pub(crate) is_draining: bool,
+}
+
+#[derive(Clone)]
+pub(crate) struct LocalSink {
+    pub(crate) name: String,
+    pub(crate) is_connected: bool,
+    pub(crate) problems: Vec<(IssueScope, String)>,
+}
+
+impl Instance {
+    pub(super) fn assess(&self, report: &mut Report) {
+        self.sinks.iter().for_each(|sink| sink.assess(report));
+        if let Some((duration, reason)) = &self.outage {
+            let cause = format!("unreachable for {} s: {reason}", duration.as_secs());
+            report.add(error(IssueKind::Database, self.database, cause, RESUMES));
+        } else {
+            report.pass(self.database, "reachable");
+        }
+        if !self.is_active {
+            report.add(error(IssueKind::Starting, "sinks", "not active yet", WAIT));
+        }
+        match self.lanes {
+            _ if !self.has_leased => {
+                report.add(error(IssueKind::Starting, "lanes", "no lease yet", WAIT));
+            }
+            Some(lanes) => report.pass("lanes", format!("{lanes} of {LANES}")),
+            None => report.pass("lanes", "none: no outbox is attached yet"),
+        }
+        let severity = match self.attached {
+            0 => Severity::Error,
+            _ => Severity::Warning,
+        };
+        for cause in &self.attach_errors {
+            let (kind, remedy) = (IssueKind::Unattached, "run `toa-outbox check`");
+            report.add(Issue::new(kind, severity, "collections", cause, remedy));
+        }
+        for cause in &self.failures {
+            report.add(error(IssueKind::OperationFailing, "relay", cause, RESUMES));
+        }
+        if self.is_draining {
+            let (cause, remedy) = ("shutting down", "other instances take over its lanes");
+            report.add(error(IssueKind::Draining, "draining", cause, remedy));
+        }
+    }
+}
+
+impl LocalSink {
+    /// Only a missing connection is an error. With a failing exchange or webhook, the instance
+    /// still delivers everything else.
+    fn assess(&self, report: &mut Report) {
+        let mut problems = self.problems.clone();
+        let severity = if self.is_connected {
+            Severity::Warning
+        } else {
+            Severity::Error
+        };
+        match (problems.is_empty(), self.is_connected) {
+            (true, true) => report.pass(format!("sink {}", self.name), "ready"),
+            (true, false) => problems.push((IssueScope::Sink, "not connected".into())),
+            (false, _) => {}
+        }
+        for (scope, reason) in &problems {
+            report.add(Issue {
+                severity,
+                ..reported(&self.name, scope, reason)
+            });
+        }
+    }
+}

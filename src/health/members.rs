@@ -1,0 +1,92 @@
+//! Issues of the instances and their groups.
+
+use super::{Observations, Report, error, warning};
+use crate::{
+    model::issue::{Issue, IssueKind},
+    store::members::snapshot::Group,
+};
+
+pub(super) fn assess(observed: &Observations, report: &mut Report) {
+    let membership = &observed.membership;
+    for (sink, parse_error) in &membership.parse_errors {
+        report.add(warning(
+            IssueKind::IncompatibleGroup,
+            format!("group {sink}"),
+            parse_error,
+            "use the same toa-outbox version as the running instances",
+        ));
+    }
+    let is_running = membership.live_members().next().is_some();
+    // A member without routes may be about to serve any outbox.
+    let has_idle_member = membership.live_members().any(|it| it.routes.is_empty());
+    for outbox in &observed.outboxes {
+        let subject = if is_running {
+            &outbox.collection
+        } else {
+            "instances"
+        };
+        match membership.instance_counts(&outbox.collection) {
+            (0, 0) if has_idle_member || !membership.parse_errors.is_empty() => {}
+            (0, 0) => report.add(warning(
+                IssueKind::NoRelay,
+                subject,
+                "no relay is running, so no rows are delivered",
+                "run `toa-outbox run`, or start a service that embeds the relay",
+            )),
+            (0, instances) => report.add(error(
+                IssueKind::NoRelay,
+                subject,
+                format!("none of the {instances} instances is alive, so no rows are delivered"),
+                "start a relay, or read its log if one is already running",
+            )),
+            _ => {}
+        }
+    }
+    let is_unserved = |name: &str| {
+        let mut sinks = observed.sinks.iter();
+        sinks.any(|sink| sink.sink == name && !sink.is_served)
+    };
+    // A registered sink without a live member is reported as unserved.
+    let groups = membership.groups.iter();
+    for (sink, group) in groups.filter(|(_, group)| group.live_count() > 0) {
+        if is_unserved(sink) && membership.live_members().all(|it| it.routes.is_empty()) {
+            report.add(error(
+                IssueKind::NoRelay,
+                "instances",
+                "instances are alive but none is able to deliver, so no lane is owned",
+                "read their logs for a prolonged broker outage or failing row updates",
+            ));
+        }
+        assess_group(sink, group, report);
+    }
+}
+
+fn assess_group(sink: &str, group: &Group, report: &mut Report) {
+    let subject = format!("group {sink}");
+    for member in &group.state.members {
+        let id = &member.id;
+        let issue = if !group.is_alive(member) {
+            warning(
+                IssueKind::Unresponsive,
+                &subject,
+                format!("{id} has stopped sending heartbeats, so its lanes are not polled"),
+                "other instances take over within three heartbeats; if they do not, read their logs",
+            )
+        } else if member.acked_epoch.as_ref() != Some(&group.state.epoch) {
+            warning(
+                IssueKind::Rebalancing,
+                &subject,
+                format!("starting or rebalancing: no lane is owned until {id} is ready"),
+                "this takes about ten seconds; if it lasts, read that instance's log",
+            )
+        } else {
+            continue;
+        };
+        report.add(Issue {
+            sink: Some(sink.to_owned()),
+            ..issue
+        });
+    }
+    let (members, alive) = (group.state.members.len(), group.live_count());
+    report.pass(subject, format!("{alive} of {members} instances are alive"));
+}

@@ -1,0 +1,67 @@
+//! Issues of an outbox as a whole.
+
+use super::{Observations, Report, error, warning};
+use crate::model::{
+    issue::{Issue, IssueKind, Severity},
+    route::RouteId,
+};
+
+#[derive(Default)]
+pub(crate) struct ObservedOutbox {
+    pub(crate) collection: String,
+    pub(crate) unpublished: u64,
+    /// Why the rows could not be counted. The counts of the outbox and its sinks are then zero.
+    pub(crate) error: Option<String>,
+    /// The routes in the local configuration that are neither registered nor served.
+    pub(crate) unregistered: Vec<RouteId>,
+}
+
+pub(super) fn assess(observed: &Observations, report: &mut Report) {
+    let membership = &observed.membership;
+    let is_running = membership.live_members().next().is_some();
+    let is_serving = membership.live_members().any(|it| !it.routes.is_empty());
+    for outbox in &observed.outboxes {
+        let name = &outbox.collection;
+        // A known defect, such as a missing table, explains why the rows cannot be counted.
+        if let Some(cause) = &outbox.error
+            && !report.has_error_in(name)
+        {
+            let remedy = "fix the cause; until then, the backlog of this outbox is unknown";
+            report.add(Issue {
+                collection: Some(name.clone()),
+                ..error(IssueKind::Unobservable, name, cause, remedy)
+            });
+        }
+        let has_sink = observed.sinks.iter().any(|it| it.collection == *name);
+        if is_serving && !outbox.unregistered.is_empty() {
+            let routes = Vec::from_iter(outbox.unregistered.iter().map(RouteId::to_string));
+            report.add(warning(
+                IssueKind::Unregistered,
+                name,
+                format!("no instance serves {}", routes.join(", ")),
+                "start a relay with this configuration",
+            ));
+        } else if is_running && !has_sink {
+            let severity = match outbox.unpublished {
+                0 => Severity::Note,
+                _ => Severity::Warning,
+            };
+            report.add(Issue::new(
+                IssueKind::NoSink,
+                severity,
+                name,
+                "no sink gets its events, so its rows are not delivered",
+                "add a sink, or a pattern to the `events` of one",
+            ));
+        }
+    }
+}
+
+impl Report {
+    pub(super) fn has_error_in(&self, collection: &str) -> bool {
+        let mut errors = self.issues.iter();
+        errors.any(|it| {
+            it.severity == Severity::Error && it.collection.as_deref() == Some(collection)
+        })
+    }
+}

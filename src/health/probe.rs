@@ -1,0 +1,414 @@
+//! Observations that only operator commands make, because they are slow or need a configuration.
+
+use std::{io, path::PathBuf};
+
+use super::{Report, error, warning};
+use crate::{
+    error::Error,
+    model::{
+        issue::{Issue, IssueKind, Severity},
+        route::RouteId,
+    },
+    routing::label::address::ExchangeType,
+    sink::amqp::{
+        declare_hint,
+        probe::{ExchangeStatus, NodeState},
+    },
+    store::{
+        SkipReason,
+        check::{Drift, DriftKind, ServerReport, Wording},
+        inspect::{InvalidRows, MAX_UNREADABLE, UnreadableReport},
+    },
+};
+
+const WAITING: &str = "until then, its rows are not delivered from here";
+const RETRY: &str = "fix the cause, such as a missing privilege, then run the check again";
+
+pub(crate) enum Probe {
+    /// `kind` is the product's name.
+    Server {
+        kind: &'static str,
+        wording: Wording,
+        result: Result<ServerReport, Error>,
+    },
+    /// A query about `subject` failed.
+    Failed {
+        subject: String,
+        error: Error,
+    },
+    /// The database has no collection that is named like an outbox.
+    NoOutbox {
+        database: String,
+    },
+    Skipped {
+        name: String,
+        reason: SkipReason,
+    },
+    /// A `TOA_EVENTS_*` variable that names no component.
+    UnusedVariable(String),
+    Outbox(Box<OutboxProbe>),
+    /// What would keep `run` from starting, given this many outboxes.
+    Startup {
+        outboxes: usize,
+        obstacles: Vec<Obstacle>,
+    },
+    /// No RabbitMQ URI is configured.
+    NoBroker {
+        is_needed: bool,
+    },
+    /// No sink at all is configured, although the outboxes have some.
+    NoLocalSink,
+    Broker {
+        sink: String,
+        nodes: Vec<(String, NodeState)>,
+    },
+    Exchanges {
+        sink: String,
+        exchanges: Vec<(String, ExchangeType, Result<ExchangeStatus, String>)>,
+    },
+    /// The file of a sink cannot be opened.
+    File {
+        sink: String,
+        path: PathBuf,
+        error: io::Error,
+    },
+}
+
+/// A step of the relay's startup that fails.
+pub(crate) struct Obstacle {
+    pub(crate) kind: IssueKind,
+    pub(crate) collection: Option<String>,
+    pub(crate) cause: String,
+}
+
+/// The schema and the rows of one outbox.
+pub(crate) struct OutboxProbe {
+    /// `<database>.<collection>`.
+    pub(crate) name: String,
+    pub(crate) collection: String,
+    pub(crate) component: String,
+    pub(crate) wording: Wording,
+    /// A sink with commit or audit order, if the database is a sharded cluster.
+    pub(crate) ordered_across_shards: Option<String>,
+    pub(crate) drift: Vec<Drift>,
+    /// The id of a row that is due later, although it is not scheduled.
+    pub(crate) postdated: Option<String>,
+    pub(crate) unreadable: Option<UnreadableReport>,
+    /// The routes that rows list but nothing knows, each with its number of rows.
+    pub(crate) unknown_routes: Vec<(RouteId, u64)>,
+    /// Why the inspection ended early.
+    pub(crate) error: Option<Error>,
+}
+
+pub(super) fn assess(probes: &[Probe], report: &mut Report) {
+    for probe in probes {
+        probe.assess(report);
+    }
+}
+
+impl Probe {
+    fn assess(&self, report: &mut Report) {
+        match self {
+            Self::Server {
+                kind,
+                wording,
+                result,
+            } => match result {
+                Ok(server) => assess_server(kind, server, report),
+                Err(cause) => {
+                    let (cause, remedy) = (cause.to_string(), wording.check_connection);
+                    report.add(error(IssueKind::Database, *kind, cause, remedy));
+                }
+            },
+            Self::Failed {
+                subject,
+                error: cause,
+            } => report.add(error(
+                IssueKind::Unobservable,
+                subject,
+                cause.to_string(),
+                RETRY,
+            )),
+            Self::NoOutbox { database } => report.add(warning(
+                IssueKind::NoOutbox,
+                database,
+                "no component is configured and no outbox collection exists",
+                "start your service to create one, or run `toa-outbox init <collection>_outbox`",
+            )),
+            Self::Skipped { name, reason } => {
+                let (severity, remedy) = match reason {
+                    SkipReason::NewerFormat { .. } => (Severity::Error, WAITING),
+                    SkipReason::Undeclared | SkipReason::Incomplete { .. } => {
+                        (Severity::Warning, WAITING)
+                    }
+                    _ => (Severity::Note, "no action is needed if that is intended"),
+                };
+                let cause = format!("skipped: {reason}");
+                report.add(Issue::new(
+                    IssueKind::Skipped,
+                    severity,
+                    name,
+                    cause,
+                    remedy,
+                ));
+            }
+            Self::UnusedVariable(name) => report.add(warning(
+                IssueKind::Unmatched,
+                name,
+                "the variable matches no component and is ignored",
+                "rename it to TOA_EVENTS_<NAMESPACE>_<NAME>, or unset it",
+            )),
+            Self::Outbox(outbox) => outbox.assess(report),
+            Self::Startup {
+                outboxes,
+                obstacles,
+            } => assess_startup(*outboxes, obstacles, report),
+            Self::NoBroker { is_needed: true } => report.add(error(
+                IssueKind::Broker,
+                "broker",
+                "no broker is configured",
+                "set TOA_OUTBOX_AMQP, or pass --amqp",
+            )),
+            Self::NoBroker { is_needed: false } => {
+                report.pass("broker", "not configured; messages go only to other sinks");
+            }
+            Self::NoLocalSink => report.add(Issue::new(
+                IssueKind::NoSink,
+                Severity::Note,
+                "configuration",
+                "it has no sink, so only the database and the registered sinks were checked",
+                "to check whether `run` can start, pass its configuration",
+            )),
+            Self::Broker { sink, nodes } => assess_broker(sink, nodes, report),
+            Self::Exchanges { sink, exchanges } => assess_exchanges(sink, exchanges, report),
+            Self::File {
+                sink,
+                path,
+                error: cause,
+            } => report.add(error(
+                IssueKind::File,
+                format!("sink {sink}"),
+                format!("cannot open {}: {cause}", path.display()),
+                "create the directory and make it writable for the relay's user",
+            )),
+        }
+    }
+}
+
+fn assess_server(kind: &str, server: &ServerReport, report: &mut Report) {
+    report.pass(kind, server.description);
+    for (process, seconds) in &server.old_snapshots {
+        report.add(warning(
+            IssueKind::OldSnapshot,
+            kind,
+            format!("process {process} has held a snapshot for {seconds}s"),
+            "end its transaction; until then, vacuum cannot clean up and polls get slower",
+        ));
+    }
+    let (offset, margin) = (server.skew.offset_ms, server.skew.margin_ms);
+    if !server.skew.is_large() {
+        let millis = offset.abs().max(1);
+        return report.pass("clock", format!("within {millis}ms of the server clock"));
+    }
+    let seconds = offset.abs() as f64 / 1000.0;
+    let direction = if offset > 0 { "ahead of" } else { "behind" };
+    report.add(warning(
+        IssueKind::ClockSkew,
+        "clock",
+        format!("the server clock is {seconds:.1}s {direction} the local clock (±{margin}ms)"),
+        "synchronize both clocks, for example with NTP; the server clock decides when rows are due",
+    ));
+}
+
+fn assess_startup(outboxes: usize, obstacles: &[Obstacle], report: &mut Report) {
+    for obstacle in obstacles {
+        let (kind, collection) = (obstacle.kind, obstacle.collection.as_deref());
+        // The outbox's own probe describes a defect of its schema in more detail.
+        if kind == IssueKind::Schema && collection.is_some_and(|it| report.has_error_in(it)) {
+            continue;
+        }
+        let subject = match kind {
+            IssueKind::Privileges => "privileges",
+            _ => "startup",
+        };
+        let remedy = "the relay needs this fixed before it starts";
+        report.add(Issue {
+            collection: obstacle.collection.clone(),
+            ..error(kind, subject, &obstacle.cause, remedy)
+        });
+    }
+    // Without an outbox, as after a failed discovery, most privileges were not checked.
+    if outboxes > 0 && obstacles.iter().all(|it| it.kind != IssueKind::Privileges) {
+        report.pass("privileges", "no required privilege is missing");
+    }
+}
+
+fn assess_broker(sink: &str, nodes: &[(String, NodeState)], report: &mut Report) {
+    let is_unreachable = |(_, state): &(_, _)| matches!(state, NodeState::Unreachable(_));
+    let severity = if nodes.iter().all(is_unreachable) {
+        Severity::Error
+    } else {
+        Severity::Warning
+    };
+    for (address, state) in nodes {
+        match state {
+            NodeState::Up => report.pass(address, format!("connected (sink {sink})")),
+            NodeState::Blocked => report.add(warning(
+                IssueKind::Broker,
+                address,
+                "the broker is blocking publishers",
+                "free memory or disk space on the broker; delivery then resumes automatically",
+            )),
+            NodeState::Unreachable(failure) => report.add(Issue::new(
+                IssueKind::Broker,
+                severity,
+                address,
+                format!("{} (sink {sink})", failure.cause),
+                failure.remedy,
+            )),
+        }
+    }
+}
+
+fn assess_exchanges(
+    sink: &str,
+    exchanges: &[(String, ExchangeType, Result<ExchangeStatus, String>)],
+    report: &mut Report,
+) {
+    let (mut valid, mut missing) = (0, 0);
+    for (name, exchange_type, status) in exchanges {
+        let subject = format!("exchange {name}");
+        match status {
+            Ok(ExchangeStatus::Compatible) => valid += 1,
+            Ok(ExchangeStatus::Missing) => missing += 1,
+            Ok(ExchangeStatus::Refused(reason)) => report.add(error(
+                IssueKind::Exchange,
+                subject,
+                format!("{reason} (sink {sink})"),
+                declare_hint(*exchange_type, reason),
+            )),
+            Err(reason) => report.add(error(
+                IssueKind::Unobservable,
+                subject,
+                format!("failed to inspect it: {reason} (sink {sink})"),
+                "run the check again",
+            )),
+        }
+    }
+    if valid + missing > 0 {
+        let message = format!(
+            "{valid} exist and are compatible, {missing} will be declared on first publish (sink {sink})"
+        );
+        report.pass("exchanges", message);
+    }
+}
+
+impl OutboxProbe {
+    fn assess(&self, report: &mut Report) {
+        let (name, outbox) = (&self.name, &self.collection);
+        let mut issues = Vec::new();
+        if let Some(sink) = &self.ordered_across_shards {
+            issues.push(warning(
+                IssueKind::Sharding,
+                name,
+                format!("transactions that span shards can reach sink {sink} out of order"),
+                "keep the entities on the outbox's shard, or open the outbox as ordered in every writer; see docs/sharding.md",
+            ));
+        }
+        for drift in &self.drift {
+            let severity = match drift.kind {
+                DriftKind::Broken => Severity::Error,
+                _ => Severity::Warning,
+            };
+            let (cause, remedy) = (&drift.message, &drift.remedy);
+            issues.push(Issue::new(IssueKind::Schema, severity, name, cause, remedy));
+        }
+        if let Some(id) = &self.postdated {
+            issues.push(warning(
+                IssueKind::PostdatedRows,
+                name,
+                format!("row {id} is not scheduled, but its `pending` time is in the future"),
+                "such rows may wait until then; check the writer's clock, and that it writes Unix milliseconds",
+            ));
+        }
+        if let Some(unreadable) = &self.unreadable {
+            issues.extend(self.unreadable_issues(unreadable));
+        }
+        for (route, count) in &self.unknown_routes {
+            let RouteId { sink, label } = route;
+            issues.push(error(
+                IssueKind::UnknownRoute,
+                name,
+                format!("{count} rows are outstanding for unknown route {route}"),
+                format!(
+                    "run a relay that declares this label, or drop the deliveries with `toa-outbox sinks remove {sink} --collection {outbox} --label '{label}'`"
+                ),
+            ));
+        }
+        if let Some(cause) = &self.error {
+            issues.push(error(
+                IssueKind::Unobservable,
+                name,
+                cause.to_string(),
+                RETRY,
+            ));
+        }
+        if issues.is_empty() {
+            report.pass(name, self.wording.valid_outbox);
+        }
+        for issue in issues {
+            report.add(Issue {
+                collection: Some(outbox.clone()),
+                ..issue
+            });
+        }
+    }
+
+    fn unreadable_issues(&self, unreadable: &UnreadableReport) -> Vec<Issue> {
+        let (name, component) = (&self.name, &self.component);
+        let issue = |invalid: &InvalidRows, problem: &str, remedy: &str| {
+            let count = match invalid.rows {
+                0 => return None,
+                MAX_UNREADABLE.. => format!("at least {MAX_UNREADABLE}"),
+                rows => rows.to_string(),
+            };
+            let examples = invalid.examples.join("; ");
+            Some(error(
+                IssueKind::UnreadableRows,
+                name,
+                format!("{count} rows {problem}, such as {examples}"),
+                format!(
+                    "list them with `toa-outbox list --state unreadable --component {component}`{remedy}"
+                ),
+            ))
+        };
+        let fix_malformed = (self.wording.fix_malformed)(&self.collection);
+        let is_inconclusive = !unreadable.is_complete && unreadable.count() == 0;
+        let issues = [
+            issue(
+                &unreadable.malformed,
+                "are malformed",
+                &format!(", {fix_malformed}"),
+            ),
+            issue(
+                &unreadable.altered,
+                "were modified after they were written",
+                "; they will not be sent, so restore or delete them",
+            ),
+            issue(
+                &unreadable.toa_managed,
+                "can only be delivered by Toa",
+                "; let Toa publish them, or take them over as docs/toa.md describes",
+            ),
+            is_inconclusive.then(|| {
+                warning(
+                    IssueKind::Unobservable,
+                    name,
+                    "the scan for unreadable rows timed out after 10s without finding any",
+                    "run the check again when the backlog is smaller",
+                )
+            }),
+        ];
+        issues.into_iter().flatten().collect()
+    }
+}

@@ -1,0 +1,479 @@
+//! What is observed about a sink, and its issues.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use serde::Serialize;
+
+use super::{Report, warning};
+use crate::{
+    error::Result,
+    model::{
+        clock::{format_millis, format_secs},
+        issue::{Issue, IssueKind, Severity, SinkState},
+        pause::Pause,
+        row::Date,
+        sink::{IssueScope, Order},
+    },
+    store::{
+        StoreRef,
+        backlog::{BacklogStats, OldestRow, RowFilter},
+        members::{instance_of, snapshot::MembershipSnapshot},
+        registry::{HealthIssue, ISSUE_TTL, Registration, RegistrySnapshot, SinkRecord},
+    },
+};
+
+/// Caps every row count, so that status queries stay cheap with a large backlog. A sink lags once
+/// this many rows are outstanding.
+pub(crate) const MAX_COUNT: u64 = 10_000;
+
+/// A sink lags once its oldest row has been due for longer. Well above the default gap, for which
+/// a row may wait in normal operation.
+const LAG_AGE: Duration = Duration::from_secs(60);
+
+pub(crate) fn is_truncated(count: u64) -> bool {
+    count >= MAX_COUNT
+}
+
+/// The status of a sink for one collection. A `*_more` flag means that its count was truncated.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct SinkStatus {
+    pub(crate) sink: String,
+    pub(crate) collection: String,
+    pub(crate) kind: &'static str,
+    pub(crate) order: Order,
+    pub(crate) scope: Scope,
+    pub(crate) labels: Vec<String>,
+    pub(crate) since: Date,
+    pub(crate) active_at: Date,
+    /// Whether at least one of the sink's labels is served.
+    pub(crate) is_served: bool,
+    /// The ids of the live instances that serve the sink.
+    pub(crate) served_by: Vec<String>,
+    /// Those of them that have no current health report.
+    #[serde(skip)]
+    pub(crate) silent: Vec<String>,
+    /// The number of distinct declarations among them. Above 1 during a rolling deploy.
+    pub(crate) declarations: usize,
+    /// Time since the registration was last renewed.
+    pub(crate) last_served_seconds: u64,
+    pub(crate) orphaned: Vec<OrphanedLabel>,
+    pub(crate) paused: Option<Pause>,
+    /// Outstanding rows. New and partially delivered rows are each counted up to [`MAX_COUNT`].
+    pub(crate) outstanding: u64,
+    pub(crate) outstanding_more: bool,
+    pub(crate) oldest: Option<OldestRow>,
+    pub(crate) retrying: u64,
+    pub(crate) retrying_more: bool,
+    /// The error of one of the retrying deliveries.
+    pub(crate) error: Option<String>,
+    /// What the instances and the sink's cursor report.
+    #[serde(skip)]
+    pub(crate) reported: Vec<HealthIssue>,
+    pub(crate) dead: u64,
+    pub(crate) dead_more: bool,
+}
+
+/// Whether a sink is registered for the outbox by name, or for all discovered outboxes.
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Scope {
+    Declared,
+    Discovered,
+}
+
+/// A registered label that no instance serves.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct OrphanedLabel {
+    pub(crate) label: String,
+    pub(crate) last_seen_seconds: u64,
+    /// Time until the label's outstanding deliveries are dead-lettered.
+    pub(crate) dead_in_seconds: u64,
+}
+
+/// The rows of one outbox that concern one sink.
+#[derive(Default)]
+pub(crate) struct SinkCounts {
+    pub(crate) outstanding: BacklogStats,
+    pub(crate) dead: u64,
+}
+
+/// The rows of one outbox.
+pub(crate) struct OutboxCounts {
+    /// All unpublished rows that are not scheduled for later.
+    pub(crate) total: BacklogStats,
+    /// In the order of the sinks that were counted.
+    pub(crate) sinks: Vec<SinkCounts>,
+}
+
+impl OutboxCounts {
+    /// Counts up to `max` unpublished rows of each class, and up to [`MAX_COUNT`] for each sink.
+    pub(crate) async fn load(store: &StoreRef, sinks: &[&SinkRecord], max: u64) -> Result<Self> {
+        let mut total = store.backlog_stats(RowFilter::New, max).await?;
+        let partial = store.backlog_stats(RowFilter::Partial, max).await?;
+        let mut counts = Vec::new();
+        for sink in sinks {
+            let mut outstanding = if partial.rows == 0 {
+                BacklogStats::default()
+            } else {
+                let filter = RowFilter::OutstandingFor(&sink.sink);
+                store.backlog_stats(filter, MAX_COUNT).await?
+            };
+            // A row without `deliveries` is outstanding for every registered sink.
+            if !sink.is_removed() {
+                outstanding.merge(total.clone());
+            }
+            let dead = store.count_dead(&sink.sink, MAX_COUNT).await?;
+            counts.push(SinkCounts { outstanding, dead });
+        }
+        total.merge(partial);
+        Ok(Self {
+            total,
+            sinks: counts,
+        })
+    }
+}
+
+impl SinkStatus {
+    pub(crate) fn new(
+        sink: &SinkRecord,
+        membership: &MembershipSnapshot,
+        snapshot: &RegistrySnapshot,
+        counts: SinkCounts,
+    ) -> Self {
+        let SinkCounts { outstanding, dead } = counts;
+        let mut routes = sink.routes.clone();
+        routes.sort_by(|a, b| a.route.cmp(&b.route));
+        let orphaned =
+            |registration| OrphanedLabel::detect(registration, &sink.collection, membership);
+        let mut orphaned: Vec<OrphanedLabel> = routes.iter().filter_map(orphaned).collect();
+        let serving = routes
+            .iter()
+            .flat_map(|registration| membership.served_by(&sink.collection, &registration.route));
+        let mut serving: BTreeSet<&str> = serving.collect();
+        let last_seen = routes.iter().map(|registration| registration.age).min();
+        // A discovering sidecar claims the routes of a new outbox only once it has a row.
+        let record = snapshot.outbox(&sink.collection);
+        let is_unused = outstanding.rows == 0 && record.is_none_or(|it| !it.is_used());
+        let group = membership.groups.get(&sink.sink);
+        if let Some(group) = group.filter(|group| group.live_count() > 0)
+            && is_unused
+            && !sink.is_declared()
+        {
+            serving.extend(group.live().map(|member| &*member.id));
+            orphaned.clear();
+        }
+        let instances = serving.iter().map(|member| instance_of(member));
+        let silent = instances.filter(|instance| !snapshot.has_report(&sink.sink, instance));
+        Self {
+            sink: sink.sink.clone(),
+            collection: sink.collection.clone(),
+            kind: sink.kind.name(),
+            order: sink.order,
+            scope: if sink.is_declared() {
+                Scope::Declared
+            } else {
+                Scope::Discovered
+            },
+            labels: routes
+                .iter()
+                .map(|registration| registration.route.label.to_string())
+                .collect(),
+            since: sink.since.into(),
+            active_at: sink.active_at.into(),
+            is_served: orphaned.len() < sink.routes.len(),
+            silent: silent.map(str::to_owned).collect(),
+            served_by: serving.into_iter().map(str::to_owned).collect(),
+            declarations: membership.declarations(&sink.collection, &sink.sink),
+            last_served_seconds: last_seen.unwrap_or_default().as_secs(),
+            orphaned,
+            paused: snapshot.paused.get(&sink.sink).cloned(),
+            outstanding: outstanding.rows,
+            outstanding_more: is_truncated(outstanding.rows),
+            oldest: outstanding.oldest,
+            retrying: outstanding.failed,
+            retrying_more: outstanding.failed_truncated,
+            error: outstanding.error,
+            reported: snapshot
+                .issues(&sink.collection, &sink.sink)
+                .cloned()
+                .collect(),
+            dead,
+            dead_more: is_truncated(dead),
+        }
+    }
+
+    pub(crate) fn orphaned_labels(&self) -> Vec<&str> {
+        self.orphaned.iter().map(|orphan| &*orphan.label).collect()
+    }
+
+    /// Returns the time until the first orphaned label expires.
+    pub(crate) fn dead_in_seconds(&self) -> Option<u64> {
+        let orphaned = self.orphaned.iter();
+        orphaned.map(|orphan| orphan.dead_in_seconds).min()
+    }
+
+    pub(super) fn assess(&self, report: &mut Report) {
+        let name = &self.sink;
+        if let Some(pause) = &self.paused {
+            report.add(paused(name, pause));
+        }
+        for issue in &self.reported {
+            report.add(Issue {
+                collection: issue.collection.clone(),
+                since: issue.since,
+                ..reported(name, &issue.scope, &issue.reason)
+            });
+        }
+        for instance in &self.silent {
+            let ttl = ISSUE_TTL.as_secs();
+            report.add(of_sink(
+                name,
+                IssueKind::Unverified,
+                format!("{instance} holds a lease, but has stored no health report for {ttl}s"),
+                "read its log; its database requests may be hanging or denied",
+            ));
+        }
+        if let Some(remaining) = self.dead_in_seconds() {
+            report.add(self.orphan_issue(remaining));
+        }
+        if self.declarations > 1 {
+            let effect = if self.order.is_ordered() {
+                "; only one of them delivers to an ordered sink, so labels that it lacks arrive out of order"
+            } else {
+                ""
+            };
+            let count = self.declarations;
+            report.add(self.issue(
+                IssueKind::DeclarationConflict,
+                format!("running instances have {count} different declarations or `events`{effect}"),
+                "this is normal during a rolling deploy; otherwise give all instances the same component and events",
+            ));
+        }
+        if self.retrying > 0 {
+            let error = self.error.as_deref().unwrap_or("no error was recorded");
+            let count = at_least(self.retrying, self.retrying_more);
+            report.add(self.issue(
+                IssueKind::Retrying,
+                format!("{count} deliveries failed and are being retried: {error}"),
+                "fix the cause; retries continue automatically",
+            ));
+        }
+        if self.dead > 0 {
+            let count = at_least(self.dead, self.dead_more);
+            report.add(self.issue(
+                IssueKind::DeadLetters,
+                format!("{count} deliveries are dead-lettered"),
+                format!(
+                    "list them with `toa-outbox list --state dead --sink {name}`, fix the cause, then replay or discard them"
+                ),
+            ));
+        }
+        let age = self.oldest.as_ref().map_or(0, |oldest| oldest.age.max(0));
+        let is_old = Duration::from_millis(age.unsigned_abs()) > LAG_AGE;
+        // The backlog of a sink that cannot send needs no further explanation.
+        if (is_old || self.outstanding_more)
+            && report.of_sink(name, Some(&self.collection)).0 < SinkState::Down
+        {
+            let count = at_least(self.outstanding, self.outstanding_more);
+            report.add(self.issue(
+                IssueKind::Lagging,
+                format!("lagging: {count} rows and {} behind", format_millis(age)),
+                "inspect the oldest row with `toa-outbox show ID`; if rows move but too slowly, raise the sink's `concurrency` or add instances",
+            ));
+        }
+    }
+
+    /// Creates a warning about this sink in this outbox.
+    fn issue(&self, kind: IssueKind, cause: String, remedy: impl Into<String>) -> Issue {
+        Issue {
+            subject: format!("sink {} of {}", self.sink, self.collection),
+            collection: Some(self.collection.clone()),
+            ..of_sink(&self.sink, kind, cause, remedy)
+        }
+    }
+
+    fn orphan_issue(&self, remaining: u64) -> Issue {
+        let (name, labels) = (&self.sink, self.orphaned_labels());
+        // Limit the command to this collection. Others may still use a sink with this name.
+        let remove = format!(
+            "toa-outbox sinks remove {name} --collection {}",
+            self.collection
+        );
+        let (kind, target, remove) = if self.is_served {
+            let command = |label| format!("{remove} --label '{label}' --yes");
+            let commands = Vec::from_iter(labels.iter().map(command));
+            let target = format!("labels {}", labels.join(", "));
+            (IssueKind::Orphaned, target, commands.join(" && "))
+        } else {
+            let target = "this sink".to_owned();
+            (IssueKind::Unserved, target, format!("{remove} --yes"))
+        };
+        let alternative = match self.scope {
+            Scope::Declared if self.is_served => String::new(),
+            Scope::Declared => {
+                "; a discovering sidecar with this sink then takes over its deliveries".into()
+            }
+            Scope::Discovered => format!(
+                "; after a change of `events`, run `toa-outbox sinks remove {name} --events 'OLD' --yes` instead"
+            ),
+        };
+        let count = at_least(self.outstanding, self.outstanding_more);
+        self.issue(
+            kind,
+            format!(
+                "no instance serves {target}; {count} outstanding rows will be dead-lettered in {}",
+                format_secs(remaining)
+            ),
+            format!(
+                "start a relay that serves {target} or, if no longer needed, run `{remove}`{alternative}"
+            ),
+        )
+    }
+}
+
+impl OrphanedLabel {
+    /// Returns `None` if a live member serves the route.
+    pub(crate) fn detect(
+        registration: &Registration,
+        collection: &str,
+        membership: &MembershipSnapshot,
+    ) -> Option<Self> {
+        let served_by = membership.served_by(collection, &registration.route);
+        served_by.is_empty().then(|| Self {
+            label: registration.route.label.to_string(),
+            last_seen_seconds: registration.age.as_secs(),
+            dead_in_seconds: registration
+                .grace
+                .saturating_sub(registration.age)
+                .as_secs(),
+        })
+    }
+}
+
+/// A sink that the local configuration or the registry knows.
+pub(crate) struct ConfiguredSink {
+    pub(crate) name: String,
+    pub(crate) is_registered: bool,
+    pub(crate) patterns: Vec<Pattern>,
+}
+
+/// One of a sink's `events`, compared with all outboxes.
+pub(crate) struct Pattern {
+    pub(crate) text: String,
+    pub(crate) has_match: bool,
+    /// What the pattern may be a misspelling of.
+    pub(crate) suggestion: Option<String>,
+}
+
+impl ConfiguredSink {
+    /// `is_bound` tells whether the sink is registered for any outbox.
+    pub(super) fn assess(&self, is_bound: bool, is_new_database: bool, report: &mut Report) {
+        let mut add = |kind, severity, cause: String, remedy: &str| {
+            report.add(Issue {
+                severity,
+                ..of_sink(&self.name, kind, cause, remedy)
+            });
+        };
+        if is_new_database {
+            let cause = "there is no outbox to get events from yet".to_owned();
+            let remedy = "start your service, or run `toa-outbox init`";
+            return add(IssueKind::Unmatched, Severity::Note, cause, remedy);
+        }
+        for pattern in &self.patterns {
+            let text = &pattern.text;
+            let (severity, cause) = match (pattern.has_match, &pattern.suggestion) {
+                (true, None) => continue,
+                (true, Some(_)) => (Severity::Note, "matches only named events"),
+                (false, _) => (Severity::Warning, "matches no label of any outbox"),
+            };
+            let remedy = match &pattern.suggestion {
+                Some(suggestion) => &format!("did you mean {suggestion}?"),
+                None => {
+                    "use the form <namespace>.<name>.<label> with a component that `toa-outbox status` lists, or create the outbox"
+                }
+            };
+            let cause = format!("pattern {text:?} {cause}");
+            add(IssueKind::Unmatched, severity, cause, remedy);
+        }
+        let is_unmatched =
+            !self.patterns.is_empty() && self.patterns.iter().all(|it| !it.has_match);
+        if is_bound || is_unmatched {
+            return;
+        }
+        let (kind, cause, remedy) = if self.is_registered {
+            let remedy = "compare its `events` with the outboxes that `toa-outbox status` lists";
+            (
+                IssueKind::Unmatched,
+                "it gets the events of no outbox",
+                remedy,
+            )
+        } else {
+            let cause = "it is configured but not registered, so no rows are kept for it";
+            let remedy = "start a relay with this configuration";
+            (IssueKind::Unregistered, cause, remedy)
+        };
+        add(kind, Severity::Warning, cause.to_owned(), remedy);
+    }
+}
+
+/// Creates a warning about a sink in all outboxes.
+fn of_sink(sink: &str, kind: IssueKind, cause: String, remedy: impl Into<String>) -> Issue {
+    Issue {
+        sink: Some(sink.to_owned()),
+        ..warning(kind, format!("sink {sink}"), cause, remedy)
+    }
+}
+
+fn paused(sink: &str, pause: &Pause) -> Issue {
+    let mut cause = format!("paused: {}", pause.reason);
+    if let Some(seconds) = pause.retry_after_seconds {
+        let delay = format_secs(seconds);
+        cause += &format!("; the destination asked to retry after {delay}");
+    }
+    let circuit = &pause.circuit;
+    let remedy = format!("resume it with `toa-outbox sinks resume {sink} --circuit {circuit}`");
+    Issue {
+        since: Some(pause.since),
+        ..of_sink(sink, IssueKind::Paused, cause, remedy)
+    }
+}
+
+/// Classifies a problem that an instance or a cursor reports.
+pub(super) fn reported(sink: &str, scope: &IssueScope, reason: &str) -> Issue {
+    const RESUMES: &str = "fix the cause; delivery then resumes automatically";
+    let (kind, remedy): (_, &str) = match scope {
+        IssueScope::Sink => (IssueKind::SinkFailing, RESUMES),
+        IssueScope::Outbox(_) => (IssueKind::PollFailing, RESUMES),
+        IssueScope::Results(_) => (IssueKind::RecordingFailing, RESUMES),
+        IssueScope::Partition(_) => (IssueKind::PartitionFailing, RESUMES),
+        IssueScope::Sharding(_) => (IssueKind::Sharding, "see docs/sharding.md"),
+        IssueScope::Dropping(_) => (
+            IssueKind::Dropping,
+            &format!(
+                "bind a queue, then resend the dropped messages: `toa-outbox replay --sink {sink} --state skipped --reason unroutable`"
+            ),
+        ),
+        IssueScope::Order => (
+            IssueKind::OrderLost,
+            "check whether the destination needs repair, and size the oplog for the longest outage; this warning ends 24 hours after commit order is restored",
+        ),
+        IssueScope::Unnumbered => (
+            IssueKind::Unnumbered,
+            "this warning ends ten minutes after the last such row",
+        ),
+        IssueScope::Key => (
+            IssueKind::KeyBlocked,
+            &format!(
+                "other keys are not affected; fix the cause, or skip a blocking row: `toa-outbox discard ID --sink {sink}`"
+            ),
+        ),
+    };
+    of_sink(sink, kind, reason.to_owned(), remedy)
+}
+
+fn at_least(count: u64, is_truncated: bool) -> String {
+    let suffix = if is_truncated { " or more" } else { "" };
+    format!("{count}{suffix}")
+}

@@ -1,0 +1,160 @@
+use super::{
+    sink::{OrphanedLabel, Pattern, Scope},
+    *,
+};
+use crate::{
+    model::{
+        issue::SinkState::*,
+        pause::Pause,
+        row::Date,
+        sink::{IssueScope, Order},
+    },
+    store::{backlog::OldestRow, registry::HealthIssue},
+};
+
+/// Returns a sink that is served and has nothing to deliver.
+fn idle_sink(collection: &str) -> SinkStatus {
+    SinkStatus {
+        sink: "hook".into(),
+        collection: collection.into(),
+        kind: "sink",
+        order: Order::None,
+        scope: Scope::Declared,
+        labels: vec!["created".into(), "deleted".into()],
+        since: Date(0),
+        active_at: Date(0),
+        is_served: true,
+        served_by: vec!["a.1".into()],
+        silent: Vec::new(),
+        declarations: 1,
+        last_served_seconds: 0,
+        orphaned: Vec::new(),
+        paused: None,
+        outstanding: 0,
+        outstanding_more: false,
+        oldest: None,
+        retrying: 0,
+        retrying_more: false,
+        error: None,
+        reported: Vec::new(),
+        dead: 0,
+        dead_more: false,
+    }
+}
+
+fn set_age(sink: &mut SinkStatus, seconds: i64) {
+    sink.oldest = Some(OldestRow {
+        row: "x".into(),
+        since: Date(0),
+        age: seconds * 1000,
+    });
+}
+
+fn orphan(sink: &mut SinkStatus, is_served: bool) {
+    sink.is_served = is_served;
+    sink.orphaned.push(OrphanedLabel {
+        label: "created".into(),
+        last_seen_seconds: 0,
+        dead_in_seconds: 60,
+    });
+}
+
+fn report(sink: &mut SinkStatus, scope: IssueScope) {
+    sink.reported.push(HealthIssue {
+        sink: sink.sink.clone(),
+        collection: scope.collection().map(str::to_owned),
+        scope,
+        reason: "denied".into(),
+        since: None,
+    });
+}
+
+type Change = fn(&mut SinkStatus);
+
+/// Each change to an idle sink of `pots`, and the state that it causes, in ascending order.
+const CASES: [(Change, SinkState); 15] = [
+    (|_| {}, Healthy),
+    (|sink| set_age(sink, 30), Healthy),
+    (|sink| sink.declarations = 2, Healthy),
+    (|sink| set_age(sink, 61), Lagging),
+    (|sink| sink.outstanding_more = true, Lagging),
+    (|sink| sink.retrying = 1, Degraded),
+    (|sink| sink.dead = 1, Degraded),
+    (|sink| sink.silent.push("a".into()), Degraded),
+    (|sink| orphan(sink, true), Degraded),
+    (|sink| report(sink, IssueScope::Key), Degraded),
+    (|sink| orphan(sink, false), Down),
+    (|sink| report(sink, IssueScope::Sink), Down),
+    (|sink| report(sink, IssueScope::Outbox("pots".into())), Down),
+    (
+        |sink| report(sink, IssueScope::Results("pots".into())),
+        Down,
+    ),
+    (
+        |sink| sink.paused = Some(Pause::new(None, "test".into(), None)),
+        Paused,
+    ),
+];
+
+fn states(sinks: Vec<SinkStatus>) -> Vec<SinkState> {
+    let report = assess(Observations {
+        sinks,
+        ..Observations::default()
+    });
+    report.sinks.iter().map(|sink| sink.state).collect()
+}
+
+#[test]
+fn greatest_applicable_state_wins() {
+    for (i, (first, _)) in CASES.iter().enumerate() {
+        for (j, (second, expected)) in CASES.iter().enumerate().skip(i) {
+            let mut sink = idle_sink("pots");
+            first(&mut sink);
+            second(&mut sink);
+            assert_eq!(states(vec![sink]), [*expected], "{i}, {j}");
+        }
+    }
+}
+
+#[test]
+fn failure_in_one_outbox_leaves_the_other_healthy() {
+    let mut pots = idle_sink("pots");
+    report(&mut pots, IssueScope::Results("pots".into()));
+    assert_eq!(states(vec![pots, idle_sink("cups")]), [Down, Healthy]);
+}
+
+#[test]
+fn uncounted_backlog_degrades_its_sinks() {
+    let report = assess(Observations {
+        outboxes: vec![ObservedOutbox {
+            collection: "pots".into(),
+            error: Some("timed out".into()),
+            ..ObservedOutbox::default()
+        }],
+        sinks: vec![idle_sink("pots")],
+        ..Observations::default()
+    });
+    assert_eq!(report.sinks[0].state, Degraded);
+}
+
+#[test]
+fn unmatched_pattern_is_only_a_note_in_a_new_database() {
+    for (is_new_database, severity) in [(true, Severity::Note), (false, Severity::Warning)] {
+        let report = assess(Observations {
+            is_new_database,
+            configured: vec![ConfiguredSink {
+                name: "hook".into(),
+                is_registered: true,
+                patterns: vec![Pattern {
+                    text: "shop.orders.*".into(),
+                    has_match: false,
+                    suggestion: None,
+                }],
+            }],
+            ..Observations::default()
+        });
+        let issues = Vec::from_iter(report.issues.iter().map(|it| (it.kind, it.severity)));
+        assert_eq!(issues, [(IssueKind::Unmatched, severity)]);
+        assert_eq!(report.unbound[0].state, Idle);
+    }
+}

@@ -1,0 +1,201 @@
+//! The entries of the health report.
+
+use std::fmt;
+
+use serde::Serialize;
+
+use super::row::Date;
+
+/// Something that an operator should know, and what to do about it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Issue {
+    pub(crate) kind: IssueKind,
+    pub(crate) severity: Severity,
+    /// What the issue is about, as shown to the operator.
+    pub(crate) subject: String,
+    /// The affected sink. Without a `collection`, it is affected in every outbox.
+    pub(crate) sink: Option<String>,
+    /// The affected outbox. Without a `sink`, all of its sinks are affected.
+    pub(crate) collection: Option<String>,
+    pub(crate) cause: String,
+    pub(crate) remedy: String,
+    pub(crate) since: Option<Date>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Severity {
+    /// Needs no action, and leaves every sink's state unchanged.
+    Note,
+    Warning,
+    /// Fails `check` and `/readyz`.
+    Error,
+}
+
+/// The class of an [`Issue`]. Its name is stable, and appears in JSON and in metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
+pub(crate) enum IssueKind {
+    // Sinks.
+    Paused,
+    /// The whole sink cannot send.
+    SinkFailing,
+    PartitionFailing,
+    Dropping,
+    KeyBlocked,
+    Unnumbered,
+    OrderLost,
+    Retrying,
+    DeadLetters,
+    Lagging,
+    /// No instance serves any route of a registered sink.
+    Unserved,
+    /// No instance serves some routes of a registered sink.
+    Orphaned,
+    /// A configured sink or route that no instance has registered.
+    Unregistered,
+    /// A sink, pattern or variable that selects no event.
+    Unmatched,
+    DeclarationConflict,
+
+    // Instances.
+    NoRelay,
+    Unresponsive,
+    Rebalancing,
+    /// An instance holds a lease, but does not report that its operations succeed.
+    Unverified,
+    PollFailing,
+    RecordingFailing,
+    /// One of this instance's own operations fails or makes no progress.
+    OperationFailing,
+    IncompatibleGroup,
+    Starting,
+    Draining,
+
+    // Outboxes.
+    NoOutbox,
+    NoSink,
+    Skipped,
+    Unattached,
+    /// A query that the report depends on failed.
+    Unobservable,
+    Schema,
+    Sharding,
+    UnreadableRows,
+    PostdatedRows,
+    UnknownRoute,
+
+    // Servers and the host.
+    Database,
+    Privileges,
+    ClockSkew,
+    OldSnapshot,
+    Broker,
+    Exchange,
+    File,
+    Listener,
+    OrderConflict,
+}
+
+/// The state of a sink in one outbox: the greatest that any of its issues causes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum SinkState {
+    Healthy,
+    /// The sink gets the events of no outbox.
+    Idle,
+    /// Nothing fails, but the backlog is large or old.
+    Lagging,
+    /// Some deliveries fail or are not attempted, or there is no evidence that they succeed.
+    Degraded,
+    /// Nothing is delivered.
+    Down,
+    Paused,
+}
+
+impl SinkState {
+    /// The states of a sink that has an outbox.
+    pub(crate) const OF_OUTBOX: [Self; 5] = [
+        Self::Healthy,
+        Self::Lagging,
+        Self::Degraded,
+        Self::Down,
+        Self::Paused,
+    ];
+}
+
+impl Issue {
+    /// Creates an issue that affects no sink.
+    pub(crate) fn new(
+        kind: IssueKind,
+        severity: Severity,
+        subject: impl Into<String>,
+        cause: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
+        Self {
+            kind,
+            severity,
+            subject: subject.into(),
+            sink: None,
+            collection: None,
+            cause: cause.into(),
+            remedy: remedy.into(),
+            since: None,
+        }
+    }
+
+    /// Returns `true` if the issue affects `sink` in `collection`.
+    pub(crate) fn affects(&self, sink: &str, collection: Option<&str>) -> bool {
+        let (own_sink, own_collection) = (self.sink.as_deref(), self.collection.as_deref());
+        (own_sink.is_some() || own_collection.is_some())
+            && own_sink.is_none_or(|own| own == sink)
+            && own_collection.is_none_or(|own| Some(own) == collection)
+    }
+
+    /// Returns the state that this issue causes in the sinks that it affects.
+    pub(crate) fn state(&self) -> SinkState {
+        use IssueKind::*;
+        match self.kind {
+            _ if self.severity == Severity::Note => SinkState::Healthy,
+            Unmatched | DeclarationConflict => SinkState::Healthy,
+            Lagging => SinkState::Lagging,
+            SinkFailing | Unserved | Unregistered | PollFailing | RecordingFailing => {
+                SinkState::Down
+            }
+            Paused => SinkState::Paused,
+            _ => SinkState::Degraded,
+        }
+    }
+}
+
+/// Formats the issue as one line, without its severity.
+impl fmt::Display for Issue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Server errors may contain newlines.
+        write!(f, "{}: {}", self.subject, self.cause.replace('\n', " "))?;
+        if let Some(since) = self.since {
+            write!(f, " (since {since})")?;
+        }
+        write!(f, "; {}", self.remedy)
+    }
+}
+
+impl fmt::Display for Severity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+impl fmt::Display for IssueKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+impl fmt::Display for SinkState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
