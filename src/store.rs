@@ -60,7 +60,7 @@ use check::Drift;
 use cursors::CursorStore;
 use feed::{InsertFeed, Position};
 #[cfg(feature = "sidecar")]
-use inspect::{FailureStats, Filter, RowMatch, RowSummary, UnreadableReport};
+use inspect::{FailureStats, Filter, RowMatch, RowSummary, ScanDepth, UnreadableReport};
 
 #[cfg(test)]
 pub(crate) use crate::model::transition::REGISTRY_MAX_AGE;
@@ -321,10 +321,9 @@ pub(crate) trait Store: Send + Sync {
     #[cfg(feature = "sidecar")]
     async fn last_published_at(&self) -> Result<Option<DateTime>>;
 
-    /// Counts undeliverable rows and collects examples. With `has_validator`, it need not look for
-    /// rows that the schema rejects.
+    /// Counts undeliverable rows and collects examples.
     #[cfg(feature = "sidecar")]
-    async fn scan_unreadable(&self, has_validator: bool) -> Result<UnreadableReport>;
+    async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport>;
 
     /// Returns the id of a row that has no `notBefore`, but is due too late to count as backlog.
     /// Such rows exist only where writers set `pending`.

@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     OutboxHandle, Outboxes, Topology, load_registry,
-    status::{observe, observe_brokers},
+    status::{observe, observe_brokers, unreadable_probe},
 };
 use crate::{
     error::{Error, Result},
@@ -22,6 +22,7 @@ use crate::{
     store::{
         DatabaseRef,
         check::DriftKind,
+        inspect::ScanDepth,
         members::{self, snapshot::MembershipSnapshot},
         registry::{self, RegistrySnapshot},
     },
@@ -129,7 +130,6 @@ impl Inspection {
         let mut probe = OutboxProbe {
             name: store.name(),
             collection: outbox.name().to_owned(),
-            component: outbox.component.id(),
             wording: database.wording(),
             ordered_across_shards: None,
             drift: Vec::new(),
@@ -150,7 +150,10 @@ impl Inspection {
             }
             let has_validator = !has_drift(DriftKind::Validator);
             probe.postdated = store.find_postdated().await?;
-            probe.unreadable = Some(store.scan_unreadable(has_validator).await?);
+            let report = store
+                .scan_unreadable(ScanDepth::Full { has_validator })
+                .await?;
+            probe.unreadable = Some(unreadable_probe(database, outbox, report));
             probe.unknown_routes = store.unknown_routes(&self.known_routes(outbox)).await?;
             Ok(())
         };

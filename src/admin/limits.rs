@@ -4,10 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::{error::Error, store::inspect::parse};
-
-/// The maximum number of rows that can be sent without an approval. Equals the default `--limit`.
-pub(crate) const APPROVAL_THRESHOLD: u64 = 100;
+use crate::{error::Error, model::retry::APPROVAL_THRESHOLD, store::inspect::parse};
 
 const MAX_APPROVAL_LEN: usize = 128;
 

@@ -425,7 +425,11 @@ pub(crate) async fn remove(
                     sink,
                     &membership,
                     &snapshot,
-                    SinkCounts { outstanding, dead },
+                    SinkCounts {
+                        outstanding,
+                        dead,
+                        ..SinkCounts::default()
+                    },
                 ),
             )?;
         }

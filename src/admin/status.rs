@@ -12,14 +12,16 @@ use crate::{
     health::{
         Observations, Report,
         outbox::ObservedOutbox,
-        probe::Probe,
+        probe::{Probe, UnreadableProbe},
         sink::{ConfiguredSink, MAX_COUNT, OutboxCounts, Pattern, SinkCounts, SinkStatus},
     },
     model::{lane::LANES, route::RouteId},
     routing::selector::Selector,
     sink::amqp::probe,
     store::{
+        DatabaseRef,
         backlog::LaneBacklog,
+        inspect::{ScanDepth, UnreadableReport},
         members::{
             Owners,
             snapshot::{Group, MembershipSnapshot},
@@ -96,7 +98,7 @@ pub(crate) async fn load_status(
     )?;
     let backlogs = collections
         .iter()
-        .map(|outbox| outbox.store.lane_backlog(max_count));
+        .map(|outbox| load_backlog(outbox, max_count));
     let backlogs = stream::iter(backlogs.collect::<Vec<_>>());
     let (backlogs, mut observed) = tokio::join!(
         backlogs.buffered(CONCURRENCY).collect::<Vec<_>>(),
@@ -105,13 +107,47 @@ pub(crate) async fn load_status(
     let (mut statuses, membership) = (Vec::new(), &observed.membership);
     for ((outbox, backlog), seen) in collections.iter().zip(backlogs).zip(&mut observed.outboxes) {
         match backlog {
-            Ok(backlog) => statuses.push(CollectionStatus::new(
-                outbox, &backlog, membership, &registry,
-            )),
+            Ok((backlog, report)) => {
+                statuses.push(CollectionStatus::new(
+                    outbox, &backlog, membership, &registry,
+                ));
+                observed
+                    .probes
+                    .push(Probe::Unreadable(Box::new(unreadable_probe(
+                        database, outbox, report,
+                    ))));
+            }
             Err(error) => seen.error = Some(error.to_string()),
         }
     }
     Ok((statuses, observed))
+}
+
+/// Counts the unpublished rows, and looks for unreadable ones among the first of them.
+async fn load_backlog(
+    outbox: &OutboxHandle,
+    max_count: Option<u64>,
+) -> Result<(LaneBacklog, UnreadableReport)> {
+    let backlog = outbox.store.lane_backlog(max_count).await?;
+    let unreadable = match backlog.unpublished {
+        0 => UnreadableReport::default(),
+        _ => outbox.store.scan_unreadable(ScanDepth::Sample).await?,
+    };
+    Ok((backlog, unreadable))
+}
+
+pub(super) fn unreadable_probe(
+    database: &DatabaseRef,
+    outbox: &OutboxHandle,
+    report: UnreadableReport,
+) -> UnreadableProbe {
+    UnreadableProbe {
+        name: outbox.store.name(),
+        collection: outbox.name().to_owned(),
+        component: outbox.component.id(),
+        wording: database.wording(),
+        report,
+    }
 }
 
 /// Counts the rows of each outbox and sink, and compares the configuration with the outboxes.
@@ -178,7 +214,7 @@ async fn observe_outbox(
         observed.unregistered = routes.cloned().collect();
     }
     let records = Vec::from_iter(registry.sinks_for(name).filter(|sink| !sink.is_removed()));
-    let counts = match OutboxCounts::load(&outbox.store, &records, MAX_COUNT).await {
+    let counts = match OutboxCounts::load(&outbox.store, registry, &records, MAX_COUNT).await {
         Ok(counts) => {
             observed.unpublished = counts.total.rows;
             counts.sinks

@@ -16,7 +16,7 @@ use crate::{
         rows::{Page, Rendered, RowDetails},
         tail::CommittedRow,
     },
-    health::{Observations, sink::MAX_COUNT},
+    health::{Observations, probe::Probe, sink::MAX_COUNT},
     store::{
         audit_log::AuditEntry,
         inspect::{Filter, StateFilter},
@@ -180,6 +180,11 @@ impl Conceal for Observations {
     fn conceal(&mut self) {
         for outbox in &mut self.outboxes {
             outbox.error.conceal();
+        }
+        for probe in &mut self.probes {
+            if let Probe::Unreadable(probe) = probe {
+                probe.report.examples_mut().for_each(Conceal::conceal);
+            }
         }
         for sink in &mut self.sinks {
             sink.error.conceal();

@@ -47,6 +47,8 @@ pub(crate) enum Probe {
     /// A `TOA_EVENTS_*` variable that names no component.
     UnusedVariable(String),
     Outbox(Box<OutboxProbe>),
+    /// A sample of an outbox, for commands that cannot afford an [`OutboxProbe`].
+    Unreadable(Box<UnreadableProbe>),
     /// What would keep `run` from starting, given this many outboxes.
     Startup {
         outboxes: usize,
@@ -86,18 +88,27 @@ pub(crate) struct OutboxProbe {
     /// `<database>.<collection>`.
     pub(crate) name: String,
     pub(crate) collection: String,
-    pub(crate) component: String,
     pub(crate) wording: Wording,
     /// A sink with commit or audit order, if the database is a sharded cluster.
     pub(crate) ordered_across_shards: Option<String>,
     pub(crate) drift: Vec<Drift>,
     /// The id of a row that is due later, although it is not scheduled.
     pub(crate) postdated: Option<String>,
-    pub(crate) unreadable: Option<UnreadableReport>,
+    pub(crate) unreadable: Option<UnreadableProbe>,
     /// The routes that rows list but nothing knows, each with its number of rows.
     pub(crate) unknown_routes: Vec<(RouteId, u64)>,
     /// Why the inspection ended early.
     pub(crate) error: Option<Error>,
+}
+
+/// The undeliverable rows that a scan of one outbox has found.
+pub(crate) struct UnreadableProbe {
+    /// `<database>.<collection>`.
+    pub(crate) name: String,
+    pub(crate) collection: String,
+    pub(crate) component: String,
+    pub(crate) wording: Wording,
+    pub(crate) report: UnreadableReport,
 }
 
 pub(super) fn assess(probes: &[Probe], report: &mut Report) {
@@ -129,6 +140,7 @@ impl Probe {
                 cause.to_string(),
                 RETRY,
             )),
+            Self::Unreadable(probe) => probe.issues().for_each(|issue| report.add(issue)),
             Self::NoOutbox { database } => report.add(warning(
                 IssueKind::NoOutbox,
                 database,
@@ -332,7 +344,15 @@ impl OutboxProbe {
             ));
         }
         if let Some(unreadable) = &self.unreadable {
-            issues.extend(self.unreadable_issues(unreadable));
+            issues.extend(unreadable.issues());
+            if !unreadable.report.is_complete && unreadable.report.count() == 0 {
+                issues.push(warning(
+                    IssueKind::Unobservable,
+                    name,
+                    "the scan for unreadable rows timed out after 10s without finding any",
+                    "run the check again when the backlog is smaller",
+                ));
+            }
         }
         for (route, count) in &self.unknown_routes {
             let RouteId { sink, label } = route;
@@ -363,14 +383,16 @@ impl OutboxProbe {
             });
         }
     }
+}
 
-    fn unreadable_issues(&self, unreadable: &UnreadableReport) -> Vec<Issue> {
-        let (name, component) = (&self.name, &self.component);
+impl UnreadableProbe {
+    fn issues(&self) -> impl Iterator<Item = Issue> {
+        let (name, component, unreadable) = (&self.name, &self.component, &self.report);
         let issue = |invalid: &InvalidRows, problem: &str, remedy: &str| {
             let count = match invalid.rows {
                 0 => return None,
-                MAX_UNREADABLE.. => format!("at least {MAX_UNREADABLE}"),
-                rows => rows.to_string(),
+                rows if unreadable.is_complete => rows.to_string(),
+                rows => format!("at least {}", rows.min(MAX_UNREADABLE)),
             };
             let examples = invalid.examples.join("; ");
             Some(error(
@@ -383,12 +405,11 @@ impl OutboxProbe {
             ))
         };
         let fix_malformed = (self.wording.fix_malformed)(&self.collection);
-        let is_inconclusive = !unreadable.is_complete && unreadable.count() == 0;
         let issues = [
             issue(
                 &unreadable.malformed,
                 "are malformed",
-                &format!(", {fix_malformed}"),
+                &format!(", {fix_malformed}; `discard` takes the same filter"),
             ),
             issue(
                 &unreadable.altered,
@@ -400,15 +421,10 @@ impl OutboxProbe {
                 "can only be delivered by Toa",
                 "; let Toa publish them, or take them over as docs/toa.md describes",
             ),
-            is_inconclusive.then(|| {
-                warning(
-                    IssueKind::Unobservable,
-                    name,
-                    "the scan for unreadable rows timed out after 10s without finding any",
-                    "run the check again when the backlog is smaller",
-                )
-            }),
         ];
-        issues.into_iter().flatten().collect()
+        issues.into_iter().flatten().map(|issue| Issue {
+            collection: Some(self.collection.clone()),
+            ..issue
+        })
     }
 }

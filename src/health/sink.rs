@@ -1,6 +1,9 @@
 //! What is observed about a sink, and its issues.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use serde::Serialize;
 
@@ -11,6 +14,7 @@ use crate::{
         clock::{format_millis, format_secs},
         issue::{Issue, IssueKind, Severity, SinkState},
         pause::Pause,
+        retry::APPROVAL_THRESHOLD,
         row::Date,
         sink::{IssueScope, Order},
     },
@@ -19,6 +23,7 @@ use crate::{
         backlog::{BacklogStats, OldestRow, RowFilter},
         members::{instance_of, snapshot::MembershipSnapshot},
         registry::{HealthIssue, ISSUE_TTL, Registration, RegistrySnapshot, SinkRecord},
+        sanitize_error,
     },
 };
 
@@ -72,6 +77,8 @@ pub(crate) struct SinkStatus {
     pub(crate) reported: Vec<HealthIssue>,
     pub(crate) dead: u64,
     pub(crate) dead_more: bool,
+    /// The rows with a dropped message, for each partition that has had a consumer.
+    pub(crate) unroutable: BTreeMap<String, u64>,
 }
 
 /// Whether a sink is registered for the outbox by name, or for all discovered outboxes.
@@ -97,6 +104,7 @@ pub(crate) struct OrphanedLabel {
 pub(crate) struct SinkCounts {
     pub(crate) outstanding: BacklogStats,
     pub(crate) dead: u64,
+    pub(crate) unroutable: BTreeMap<String, u64>,
 }
 
 /// The rows of one outbox.
@@ -109,7 +117,12 @@ pub(crate) struct OutboxCounts {
 
 impl OutboxCounts {
     /// Counts up to `max` unpublished rows of each class, and up to [`MAX_COUNT`] for each sink.
-    pub(crate) async fn load(store: &StoreRef, sinks: &[&SinkRecord], max: u64) -> Result<Self> {
+    pub(crate) async fn load(
+        store: &StoreRef,
+        registry: &RegistrySnapshot,
+        sinks: &[&SinkRecord],
+        max: u64,
+    ) -> Result<Self> {
         let mut total = store.backlog_stats(RowFilter::New, max).await?;
         let partial = store.backlog_stats(RowFilter::Partial, max).await?;
         let mut counts = Vec::new();
@@ -125,7 +138,12 @@ impl OutboxCounts {
                 outstanding.merge(total.clone());
             }
             let dead = store.count_dead(&sink.sink, MAX_COUNT).await?;
-            counts.push(SinkCounts { outstanding, dead });
+            let unroutable = count_unroutable(store, registry, sink).await?;
+            counts.push(SinkCounts {
+                outstanding,
+                dead,
+                unroutable,
+            });
         }
         total.merge(partial);
         Ok(Self {
@@ -135,6 +153,23 @@ impl OutboxCounts {
     }
 }
 
+/// Counts the dropped messages that someone may be missing.
+async fn count_unroutable(
+    store: &StoreRef,
+    registry: &RegistrySnapshot,
+    sink: &SinkRecord,
+) -> Result<BTreeMap<String, u64>> {
+    if sink.mandatory == Some(false) {
+        return Ok(BTreeMap::new());
+    }
+    // Rows store the name in this form. A sink without partitions has no history, so it counts.
+    let consumed = registry.consumers(&sink.sink).consumed.iter();
+    let consumed = Vec::from_iter(consumed.map(|name| sanitize_error(name)));
+    let partitions = Vec::from_iter(consumed.iter().map(|name| &**name).chain([""]));
+    let counts = store.count_unroutable(&sink.sink, &partitions, MAX_COUNT);
+    Ok(BTreeMap::from_iter(counts.await?))
+}
+
 impl SinkStatus {
     pub(crate) fn new(
         sink: &SinkRecord,
@@ -142,7 +177,11 @@ impl SinkStatus {
         snapshot: &RegistrySnapshot,
         counts: SinkCounts,
     ) -> Self {
-        let SinkCounts { outstanding, dead } = counts;
+        let SinkCounts {
+            outstanding,
+            dead,
+            unroutable,
+        } = counts;
         let mut routes = sink.routes.clone();
         routes.sort_by(|a, b| a.route.cmp(&b.route));
         let orphaned =
@@ -201,6 +240,7 @@ impl SinkStatus {
                 .collect(),
             dead,
             dead_more: is_truncated(dead),
+            unroutable,
         }
     }
 
@@ -270,6 +310,9 @@ impl SinkStatus {
                 ),
             ));
         }
+        for (partition, &rows) in &self.unroutable {
+            report.add(self.unroutable_issue(partition, rows));
+        }
         let age = self.oldest.as_ref().map_or(0, |oldest| oldest.age.max(0));
         let is_old = Duration::from_millis(age.unsigned_abs()) > LAG_AGE;
         // The backlog of a sink that cannot send needs no further explanation.
@@ -291,6 +334,39 @@ impl SinkStatus {
             subject: format!("sink {} of {}", self.sink, self.collection),
             collection: Some(self.collection.clone()),
             ..of_sink(&self.sink, kind, cause, remedy)
+        }
+    }
+
+    fn unroutable_issue(&self, partition: &str, rows: u64) -> Issue {
+        let count = at_least(rows, is_truncated(self.unroutable.values().sum()));
+        let partition = Some(partition).filter(|name| !name.is_empty());
+        let (mut filter, mut target) = (
+            format!(
+                "--sink {} --state skipped --reason unroutable --limit 0",
+                self.sink
+            ),
+            String::new(),
+        );
+        if let Some(name) = partition {
+            filter += &format!(" --exchange '{name}'");
+            target = format!(" to {name}");
+        }
+        let approval = if rows > APPROVAL_THRESHOLD {
+            " --approval TICKET"
+        } else {
+            ""
+        };
+        let issue = self.issue(
+            IssueKind::Unroutable,
+            format!("{count} messages{target} were unroutable and have reached no consumer"),
+            format!(
+                "once a queue is bound, and before their rows expire, run `toa-outbox replay {filter}{approval}`; \
+                 or `discard` them with that filter; `mandatory = false` silences this issue"
+            ),
+        );
+        Issue {
+            partition: partition.map(str::to_owned),
+            ..issue
         }
     }
 
@@ -470,7 +546,12 @@ pub(super) fn reported(sink: &str, scope: &IssueScope, reason: &str) -> Issue {
             ),
         ),
     };
-    of_sink(sink, kind, reason.to_owned(), remedy)
+    let mut issue = of_sink(sink, kind, reason.to_owned(), remedy);
+    // Many labels have no consumer on purpose. If one is expected, `Unroutable` counts its losses.
+    if kind == IssueKind::Dropping {
+        issue.severity = Severity::Note;
+    }
+    issue
 }
 
 fn at_least(count: u64, is_truncated: bool) -> String {

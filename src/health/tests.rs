@@ -39,6 +39,7 @@ fn idle_sink(collection: &str) -> SinkStatus {
         reported: Vec::new(),
         dead: 0,
         dead_more: false,
+        unroutable: [].into(),
     }
 }
 
@@ -72,14 +73,22 @@ fn report(sink: &mut SinkStatus, scope: IssueScope) {
 type Change = fn(&mut SinkStatus);
 
 /// Each change to an idle sink of `pots`, and the state that it causes, in ascending order.
-const CASES: [(Change, SinkState); 15] = [
+const CASES: [(Change, SinkState); 17] = [
     (|_| {}, Healthy),
     (|sink| set_age(sink, 30), Healthy),
     (|sink| sink.declarations = 2, Healthy),
+    (
+        |sink| report(sink, IssueScope::Dropping("unused".into())),
+        Healthy,
+    ),
     (|sink| set_age(sink, 61), Lagging),
     (|sink| sink.outstanding_more = true, Lagging),
     (|sink| sink.retrying = 1, Degraded),
     (|sink| sink.dead = 1, Degraded),
+    (
+        |sink| sink.unroutable = [("orders".into(), 2)].into(),
+        Degraded,
+    ),
     (|sink| sink.silent.push("a".into()), Degraded),
     (|sink| orphan(sink, true), Degraded),
     (|sink| report(sink, IssueScope::Key), Degraded),

@@ -17,6 +17,9 @@ pub(crate) struct Issue {
     pub(crate) sink: Option<String>,
     /// The affected outbox. Without a `sink`, all of its sinks are affected.
     pub(crate) collection: Option<String>,
+    /// The affected part of the sink, such as an exchange, if the remedy applies only to that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) partition: Option<String>,
     pub(crate) cause: String,
     pub(crate) remedy: String,
     pub(crate) since: Option<Date>,
@@ -42,7 +45,10 @@ pub(crate) enum IssueKind {
     /// The whole sink cannot send.
     SinkFailing,
     PartitionFailing,
+    /// A partition has no consumer right now.
     Dropping,
+    /// Messages were dropped by a partition that has had a consumer, and can still be replayed.
+    Unroutable,
     KeyBlocked,
     Unnumbered,
     OrderLost,
@@ -140,6 +146,7 @@ impl Issue {
             subject: subject.into(),
             sink: None,
             collection: None,
+            partition: None,
             cause: cause.into(),
             remedy: remedy.into(),
             since: None,

@@ -9,6 +9,9 @@ use super::{
     sink::{Order, SinkKind},
 };
 
+/// The most rows that an operator can send again without an approval. Equals the default `--limit`.
+pub(crate) const APPROVAL_THRESHOLD: u64 = 100;
+
 const MIN_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(300);
 const DEFAULT_MAX_ATTEMPTS: u32 = 300;

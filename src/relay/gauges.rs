@@ -203,7 +203,7 @@ impl Gauges {
         };
         let counts = stream::iter(dispatchers).map(|dispatcher| async {
             let sinks = Vec::from_iter(snapshot.sinks_for(dispatcher.store.collection()));
-            let result = OutboxCounts::load(&dispatcher.store, &sinks, MAX_ROWS).await;
+            let result = OutboxCounts::load(&dispatcher.store, snapshot, &sinks, MAX_ROWS).await;
             (dispatcher, result)
         });
         let counts = counts.buffer_unordered(CONCURRENCY);

@@ -25,8 +25,8 @@ pub(crate) use failures::FailureStats;
 pub(super) use failures::{MAX_LABELS, MAX_REASONS};
 pub(super) use ids::display_id;
 pub(crate) use ids::id_candidates;
-pub(super) use malformed::SCAN_TIMEOUT;
-pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, UnreadableReport};
+pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, ScanDepth, UnreadableReport};
+pub(super) use malformed::{SAMPLE_ROWS, SCAN_TIMEOUT};
 pub(crate) use merge::MergedStream;
 pub(crate) use query::{Filter, RowMatch, SCAN_WINDOW, StateFilter};
 

@@ -6,7 +6,7 @@ mod chart;
 mod consistency;
 mod dead_letters;
 mod fixture;
-mod http;
+pub mod http;
 mod live;
 mod logins;
 mod pause;

@@ -34,12 +34,12 @@ use super::{
 use crate::{
     admin::{
         AdminError, Date, invalid_arg,
-        limits::{APPROVAL_THRESHOLD, Limits, parse_approval},
+        limits::{Limits, parse_approval},
         replay::{Operation, Plan, SelectedDeadLetter, SkipReason},
         sinks::{pause, resume},
     },
     health::sink::MAX_COUNT,
-    model::{lock::lock, route::RouteId},
+    model::{lock::lock, retry::APPROVAL_THRESHOLD, route::RouteId},
     store::{
         audit_log::{AuditEntry, AuditResult},
         inspect::{Filter, StateFilter},

@@ -19,7 +19,7 @@ use crate::{
         status::{CollectionStatus, InstanceStatus, Status, instance_statuses},
     },
     health::Report,
-    model::issue::{IssueKind, Severity, SinkState},
+    model::issue::{Issue, IssueKind, Severity, SinkState},
 };
 
 pub(super) struct Overview {
@@ -50,10 +50,10 @@ impl View for Overview {
         })
     }
 
-    fn render(&self, _: &Session) -> Markup {
+    fn render(&self, session: &Session) -> Markup {
         let (collections, health) = (&self.status.collections, &self.status.health);
         html! {
-            (render_issues(health))
+            (render_issues(health, session))
             (stat_tiles(&self.status))
             h2 { "Sinks" }
             @if health.sinks.is_empty() && health.unbound.is_empty() {
@@ -77,7 +77,34 @@ impl View for Overview {
     }
 }
 
-fn render_issues(health: &Report) -> Markup {
+/// Returns the page on which an operator can resolve `issue`, with the text of the button.
+fn issue_action(issue: &Issue, session: &Session) -> Option<(String, &'static str)> {
+    let scope = [
+        ("collection", &issue.collection),
+        ("sink", &issue.sink),
+        ("partition", &issue.partition),
+    ];
+    let scope = scope
+        .into_iter()
+        .filter_map(|(name, value)| Some((name, value.as_deref()?)));
+    match issue.kind {
+        IssueKind::Unroutable if session.can_write => {
+            let replay = [
+                ("action", "replay"),
+                ("state", "skipped"),
+                ("reason", "unroutable"),
+            ];
+            Some((url("/review", scope.chain(replay)), "Replay …"))
+        }
+        IssueKind::UnreadableRows => Some((
+            url("/rows", scope.chain([("state", "unreadable")])),
+            "View rows",
+        )),
+        _ => None,
+    }
+}
+
+fn render_issues(health: &Report, session: &Session) -> Markup {
     let states = sinks::worst_states(health);
     let is_down = states.values().any(|state| *state == SinkState::Down);
     let issues = health.issues.iter();
@@ -99,6 +126,7 @@ fn render_issues(health: &Report) -> Markup {
                             @if issue.severity == Severity::Note { "Note: " }
                             strong { (issue.subject) } ": " (issue.cause)
                             p.remedy { (render_code_spans(&issue.remedy)) }
+                            @if let Some((href, text)) = issue_action(issue, session) { a.button href=(href) { (text) } }
                         }
                     }
                 }

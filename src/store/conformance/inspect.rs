@@ -213,7 +213,9 @@ async fn reports_summarize_the_rows() {
         let report = fixture
             .database
             .store(OUTBOX, options)
-            .scan_unreadable(true)
+            .scan_unreadable(crate::store::inspect::ScanDepth::Full {
+                has_validator: true,
+            })
             .await
             .unwrap();
         assert_eq!(

@@ -15,6 +15,27 @@ const MAX_EXAMPLES: usize = 3;
 const NO_ROOM: &str =
     "it is too large: within 16 MiB, there may be no room to record the result of a delivery";
 
+/// How many rows of each class a [sample](ScanDepth::Sample) consists of.
+pub(crate) const SAMPLE_ROWS: u32 = 200;
+
+/// How thoroughly to look for undeliverable rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ScanDepth {
+    /// The first unpublished rows. Unreadable ones remain while the rest of a backlog drains.
+    Sample,
+    /// All rows. With `has_validator`, there is no need to look for those that the schema rejects.
+    Full { has_validator: bool },
+}
+
+impl ScanDepth {
+    pub(crate) fn timeout(self) -> Duration {
+        match self {
+            Self::Sample => Duration::from_secs(2),
+            Self::Full { .. } => SCAN_TIMEOUT,
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct InvalidRows {
     pub(crate) rows: u64,
@@ -37,13 +58,22 @@ pub(crate) struct UnreadableReport {
     pub(crate) altered: InvalidRows,
     /// Rows that only Toa can deliver.
     pub(crate) toa_managed: InvalidRows,
-    /// `false` if the scan timed out or reached [`MAX_UNREADABLE`].
+    /// `false` if the scan timed out, or reached [`MAX_UNREADABLE`] or the end of its sample.
     pub(crate) is_complete: bool,
 }
 
 impl UnreadableReport {
     pub(crate) fn count(&self) -> u64 {
         self.malformed.rows + self.altered.rows + self.toa_managed.rows
+    }
+
+    pub(crate) fn examples_mut(&mut self) -> impl Iterator<Item = &mut String> {
+        let classes = [
+            &mut self.malformed,
+            &mut self.altered,
+            &mut self.toa_managed,
+        ];
+        classes.into_iter().flat_map(|class| &mut class.examples)
     }
 
     /// Counts `raw` if it is undeliverable.

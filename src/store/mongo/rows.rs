@@ -57,7 +57,7 @@ use crate::{
         InitOptions,
         backlog::LaneBacklog,
         check::Drift,
-        inspect::{FailureStats, Filter, RowMatch, RowSummary, UnreadableReport},
+        inspect::{FailureStats, Filter, RowMatch, RowSummary, ScanDepth, UnreadableReport},
     },
 };
 
@@ -381,8 +381,8 @@ impl Store for MongoStore {
     }
 
     #[cfg(feature = "sidecar")]
-    async fn scan_unreadable(&self, has_validator: bool) -> Result<UnreadableReport> {
-        Self::scan_unreadable(self, has_validator).await
+    async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
+        Self::scan_unreadable(self, depth).await
     }
 
     #[cfg(feature = "sidecar")]

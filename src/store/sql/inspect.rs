@@ -31,7 +31,8 @@ use crate::{
         backlog::{LaneBacklog, RowFilter},
         inspect::{
             FailureStats, Filter, MAX_LABELS, MAX_REASONS, MAX_UNREADABLE, RouteState, RowMatch,
-            RowSummary, SCAN_TIMEOUT, SCAN_WINDOW, StateFilter, UnreadableReport, id_candidates,
+            RowSummary, SAMPLE_ROWS, SCAN_WINDOW, ScanDepth, StateFilter, UnreadableReport,
+            id_candidates,
         },
     },
 };
@@ -136,24 +137,31 @@ impl Table {
             .collect())
     }
 
-    pub(super) async fn find_unreadable(&self) -> Result<UnreadableReport> {
+    pub(super) async fn find_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
         let (started, mut report) = (Instant::now(), UnreadableReport::default());
-        let mut rows = self.read(
-            [NEW, PARTIAL, DEAD].map(|state| self.scan_state(state)),
-            Projection::Full,
-        );
-        while !report.is_complete
-            && started.elapsed() < SCAN_TIMEOUT
-            && report.count() < MAX_UNREADABLE
-        {
-            let batch = rows.next().await?;
-            report.is_complete = batch.is_none();
-            batch
-                .iter()
-                .flatten()
-                .filter(|(_, raw)| is_stuck(&RowSummary::from_raw(raw)))
-                .for_each(|(_, raw)| report.add(self, raw));
+        let (states, limit): (&[_], _) = match depth {
+            ScanDepth::Sample => (&[NEW, PARTIAL], SAMPLE_ROWS as usize),
+            ScanDepth::Full { .. } => (&[NEW, PARTIAL, DEAD], usize::MAX),
+        };
+        let mut is_complete = true;
+        for &state in states {
+            let rows = self.read([self.scan_state(state)], Projection::Full);
+            let (mut rows, mut scanned) = (rows.batch_size(SAMPLE_ROWS), 0);
+            while scanned < limit
+                && let Some(batch) = rows.next().await?
+            {
+                let stuck = batch
+                    .iter()
+                    .filter(|(_, raw)| is_stuck(&RowSummary::from_raw(raw)));
+                stuck.for_each(|(_, raw)| report.add(self, raw));
+                scanned += batch.len();
+                if started.elapsed() > depth.timeout() || report.count() >= MAX_UNREADABLE {
+                    return Ok(report);
+                }
+            }
+            is_complete &= scanned < limit;
         }
+        report.is_complete = is_complete;
         Ok(report)
     }
 

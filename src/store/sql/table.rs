@@ -45,7 +45,7 @@ use {
             InitOptions,
             backlog::LaneBacklog,
             check::{Drift, DriftKind},
-            inspect::{FailureStats, Filter, RowMatch, RowSummary, UnreadableReport},
+            inspect::{FailureStats, Filter, RowMatch, RowSummary, ScanDepth, UnreadableReport},
         },
     },
     futures::stream::BoxStream,
@@ -665,8 +665,8 @@ impl Store for Table {
     }
 
     #[cfg(feature = "sidecar")]
-    async fn scan_unreadable(&self, _: bool) -> Result<UnreadableReport> {
-        self.find_unreadable().await
+    async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
+        self.find_unreadable(depth).await
     }
 
     #[cfg(feature = "sidecar")]

@@ -86,14 +86,14 @@ async fn named_event_is_reported_by_name() {
 
 /// RabbitMQ drops messages for an exchange without a bound queue. Other exchanges are unaffected.
 #[tokio::test]
-async fn unbound_exchange_marks_sink_degraded() {
+async fn exchange_that_never_had_a_consumer_is_a_note() {
     let amqp = servers().await.rabbit.uri();
     let fixture = ConsoleFixture::with_settings(&[("AMQP", amqp.as_str())]).await;
     fixture.publish_row().await;
     let browser = fixture.sign_in(WRITE_TOKEN).await;
     browser.open(&fixture.page("/sinks")).await;
     browser.wait_for("it has no queue").await;
-    browser.wait_for("degraded").await;
+    browser.wait_for("healthy").await;
     browser.open(&fixture.page("/failures")).await;
     browser.wait_for("No failed deliveries").await;
 }

@@ -51,9 +51,14 @@ impl Client {
     }
 
     pub fn bearer(fixture: &ConsoleFixture, token: &str) -> Self {
+        Self::at(&fixture.url.replace("http://", ""), token)
+    }
+
+    /// Returns a client that sends a bearer token to the console at `address`.
+    pub fn at(address: &str, token: &str) -> Self {
         Self {
+            address: address.to_owned(),
             credentials: format!("Authorization: Bearer {token}\r\n"),
-            ..Self::anonymous(fixture)
         }
     }
 

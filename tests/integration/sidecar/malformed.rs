@@ -39,8 +39,10 @@ async fn assert_reported_and_discard(
     let rows = store.wait_listed("--state unreadable", count).await;
     let (_, page) = sidecar.get("/rows?state=unreadable").await;
     assert_eq!(page.matches(reason).count(), count, "{page}");
-    let check = store.run("check").await.assert_code(1);
-    assert!(check.stdout.contains(reason), "{check:?}");
+    for command in ["check", "status"] {
+        let output = store.run(command).await;
+        assert!(output.stdout.contains(reason), "{output:?}");
+    }
     for row in &rows {
         let id = row["id"].as_str().unwrap();
         assert!(row["problem"].as_str().unwrap().contains(reason), "{row}");

@@ -2,7 +2,7 @@
 
 use test_support::{BrokerAdmin, Sidecar, TIMEOUT, eventually, servers, sql::Engine, store_test};
 
-use crate::sidecar::any_store::AnyStore;
+use crate::{console::http::Client, sidecar::any_store::AnyStore};
 
 const UNROUTABLE: &str = "--state skipped --reason unroutable";
 
@@ -69,6 +69,22 @@ async fn forgotten_consumer_releases_the_messages_of_a_lost_exchange() {
     store.wait_listed(UNROUTABLE, 3).await;
 }
 
+/// Waits until `status` reports `count` unroutable messages as an issue, and returns that line.
+async fn wait_issue(store: &AnyStore, count: usize) -> String {
+    let text = format!("{count} messages to {} were unroutable", store.exchange);
+    eventually(TIMEOUT, &text, async || {
+        let stdout = store.run("status").await.stdout;
+        let line = stdout.lines().rfind(|line| line.contains(&text));
+        line.map(str::to_owned).ok_or(stdout)
+    })
+    .await
+}
+
+async fn assert_no_issue(store: &AnyStore) {
+    let status = store.run("status").await;
+    assert!(!status.stdout.contains("were unroutable"), "{status:?}");
+}
+
 #[store_test(mongodb, sql)]
 #[tokio::test]
 async fn unroutable_messages_are_an_issue_until_replayed_or_discarded() {
@@ -76,29 +92,56 @@ async fn unroutable_messages_are_an_issue_until_replayed_or_discarded() {
     let sidecar = store.start();
     store.write("lost", 3).await;
     store.wait_listed(UNROUTABLE, 3).await;
+    assert_no_issue(&store).await;
 
     let queue = admin.queue(&store.exchange).await;
     store.write("later", 1).await;
     store.wait_listed("--state delivered", 1).await;
     assert_eq!(metric(&sidecar, "toa_outbox_published_total").await, 1.0);
     assert_eq!(metric(&sidecar, "toa_outbox_unroutable_total").await, 3.0);
+    wait_issue(&store, 3).await;
 
     store.run("discard lost0").await.assert_code(0);
-    store
-        .run(&format!("replay {UNROUTABLE} --exchange other"))
-        .await
-        .line("replayed 0 rows");
-    store
-        .run(&format!(
-            "replay {UNROUTABLE} --exchange {}",
-            store.exchange
-        ))
-        .await
-        .line("replayed 2 rows");
+    let issue = wait_issue(&store, 2).await.replace('\'', "");
+    let (_, command) = issue.split_once("`toa-outbox ").unwrap();
+    let replay = store.run(command.split('`').next().unwrap()).await;
+    replay.line("replayed 2 rows");
     wait_depth(&admin, &queue, 3).await;
+    assert_no_issue(&store).await;
+}
+
+#[tokio::test]
+async fn unroutable_issue_has_a_replay_button_and_is_silenced_by_mandatory_false() {
+    let (mut store, admin) = with_broker(None).await;
+    let (tokens, token) = (
+        tempfile::NamedTempFile::new().unwrap(),
+        "anna-0123456789abcdefghij",
+    );
+    std::fs::write(&tokens, format!("anna write {token}")).unwrap();
     store
-        .wait_listed("--state skipped --reason discarded", 1)
-        .await;
+        .settings
+        .push(("CONSOLE_TOKENS", tokens.path().display().to_string()));
+    let queue = admin.queue(&store.exchange).await;
+    let sidecar = store.start();
+    store.write("first", 1).await;
+    wait_depth(&admin, &queue, 1).await;
+    admin.delete_queue(&queue).await;
+    store.write("lost", 2).await;
+    wait_issue(&store, 2).await;
+
+    let line = sidecar.wait_for_log("serving /livez").await;
+    let client = Client::at(line.split_once("address=").unwrap().1.trim(), token);
+    let overview = client.get("/").await.body;
+    let (_, link) = overview.split_once("href=\"/review").expect(&overview);
+    let link = link.split('"').next().unwrap().replace("&amp;", "&");
+    let review = client.get(&format!("/review{link}")).await.body;
+    assert!(review.contains("Replay 2"), "{review}");
+
+    assert!(sidecar.stop().await.success());
+    store.settings.push(("MANDATORY", "false".into()));
+    let sidecar = store.start();
+    sidecar.wait_for_log("sink is active").await;
+    assert_no_issue(&store).await;
 }
 
 #[tokio::test]

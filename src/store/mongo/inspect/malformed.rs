@@ -11,10 +11,17 @@ use crate::{
     store::{
         backlog::RowFilter,
         codec,
-        inspect::{MAX_UNREADABLE, SCAN_TIMEOUT, UnreadableReport, display_id},
+        inspect::{
+            MAX_UNREADABLE, SAMPLE_ROWS, SCAN_TIMEOUT, ScanDepth, UnreadableReport, display_id,
+        },
         mongo::{MongoStore, migrate, timed},
     },
 };
+
+/// Selects all unpublished rows. Only the client can verify a digest, or tell whether text is UTF-8.
+fn unpublished_filters() -> [(Document, Option<&'static str>); 2] {
+    [RowFilter::New, RowFilter::Partial].map(|kind| (kind.filter(), Some(kind.index())))
+}
 
 impl MongoStore {
     /// Returns filters for possibly undeliverable rows, each with its index. No index covers rows
@@ -24,33 +31,40 @@ impl MongoStore {
         let undated = doc! { "$not": { "$gte": bson::DateTime::MIN } };
         let incomplete = doc! { "published": true, "publishedAt": undated, "dead": null };
         let mut filters = vec![(incomplete, Some(migrate::TTL_INDEX))];
-        // Only the client can verify a digest, or tell whether text is UTF-8.
-        let unpublished = [RowFilter::New, RowFilter::Partial];
-        filters.extend(unpublished.map(|kind| (kind.filter(), Some(kind.index()))));
+        filters.extend(unpublished_filters());
         if full_scan {
             filters.push((doc! { "published": { "$nin": [true, false] } }, None));
         }
         filters
     }
 
-    /// Counts undeliverable rows and collects examples. `has_validator` avoids a collection scan,
-    /// because the validator rejects a non-boolean `published`.
-    pub(crate) async fn scan_unreadable(&self, has_validator: bool) -> Result<UnreadableReport> {
+    /// A validator avoids a collection scan, because it rejects a non-boolean `published`.
+    pub(crate) async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
         let started = Instant::now();
         let mut report = UnreadableReport::default();
+        let (filters, limit) = match depth {
+            ScanDepth::Sample => (unpublished_filters().to_vec(), Some(SAMPLE_ROWS.into())),
+            ScanDepth::Full { has_validator } => (Self::suspect_filters(!has_validator), None),
+        };
         let scan = async {
-            for (filter, index) in Self::suspect_filters(!has_validator) {
-                let options = FindOptions::builder().max_time(SCAN_TIMEOUT).build();
-                let mut rows = self.open_cursor(filter, index, options).await?;
+            let mut is_complete = true;
+            for (filter, index) in filters {
+                let options = FindOptions::builder()
+                    .max_time(depth.timeout())
+                    .limit(limit);
+                let (mut rows, mut scanned) =
+                    (self.open_cursor(filter, index, options.build()).await?, 0);
                 let operation = "scanning for unreadable rows";
                 while timed(&self.rows, operation, rows.advance()).await? {
-                    if started.elapsed() > SCAN_TIMEOUT || report.count() >= MAX_UNREADABLE {
+                    if started.elapsed() > depth.timeout() || report.count() >= MAX_UNREADABLE {
                         return Ok(false);
                     }
                     report.add(self, rows.current());
+                    scanned += 1;
                 }
+                is_complete &= Some(scanned) != limit;
             }
-            Ok(true)
+            Ok(is_complete)
         };
         let result: Result<bool> = scan.await;
         report.is_complete = match result {
