@@ -80,6 +80,8 @@ impl Message {
     /// Returns the row's number among the rows of its [key](Self::key), from 1 in commit order.
     ///
     /// All labels of a row share its number, and a sink sees gaps where rows are not routed to it.
+    /// Numbers can repeat after a restore or failover, so do not deduplicate on them.
+    ///
     /// Returns `None` for scheduled events, events without a key, and outboxes that are not
     /// [ordered](crate::Component::ordered).
     pub fn sequence(&self) -> Option<u64> {
