@@ -7,7 +7,7 @@ use bson::doc;
 use crate::{
     model::{
         raw_event::RawEvent,
-        row::{Change, Row, RowId},
+        row::{Change, Row, RowId, RowRef},
     },
     relay::in_flight::{Attempts, InFlight, Source},
     routing::{label::Encoding, routes::RouteSet},
@@ -54,7 +54,7 @@ fn in_flight_step() -> Step {
     let routes = RouteSet::single(0);
     let attempts = Attempts::first(routes);
     Box::new(move || {
-        let id = RowId::new();
+        let id = RowRef::any(RowId::new());
         let read = in_flight.begin_read();
         in_flight.claim(&id, &attempts, Source::Pump(&read), true, |free| free);
         drop(read);
@@ -70,6 +70,7 @@ fn row() -> Row {
         pending: 1_700_000_000_000,
         sequence: None,
         not_before: None,
+        stamp: None,
         event: RawEvent::encode(&change().into()).expect("the sample is valid BSON"),
     }
 }

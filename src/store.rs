@@ -46,7 +46,7 @@ use crate::{
         backlog_limit::BacklogLimit,
         retention::Retention,
         route::RouteId,
-        row::{Row, RowId, Sequence},
+        row::{Row, RowRef, Sequence},
         settings::Settings,
         sink::Order,
         transition::Transition,
@@ -69,8 +69,8 @@ pub(crate) use crate::model::transition::{DeadDelivery, PendingDelivery};
 #[cfg(feature = "micro")]
 pub(crate) use codec::decode;
 pub(crate) use codec::{
-    Malformed, encode, encode_with_digest, id as encode_id, ids as encode_ids,
-    read_row_id as row_id, read_sequence,
+    Malformed, any_rows, encode, encode_with_digest, read_ref, read_sequence, ref_document,
+    refs as encode_refs,
 };
 #[cfg(feature = "sidecar")]
 pub(crate) use connect::{
@@ -154,8 +154,8 @@ pub(crate) trait Store: Send + Sync {
     /// Returns the scheduled rows that are not routed yet and have no dead letter on `route`.
     async fn find_scheduled(&self, route: &RouteId) -> Result<Box<dyn RowCursor>>;
 
-    /// Passes the ids of the rows that are due and have no `deliveries` to `each`.
-    async fn list_due(&self, each: &mut (dyn FnMut(RowId) -> Result<()> + Send)) -> Result<()>;
+    /// Passes the rows that are due and have no `deliveries` to `each`.
+    async fn list_due(&self, each: &mut (dyn FnMut(RowRef) -> Result<()> + Send)) -> Result<()>;
 
     /// Returns a batch of rows that are outstanding on `route`, each with the result of `test`, and
     /// `true` if there may be more. Rows without `deliveries` are included only if the route
@@ -165,7 +165,7 @@ pub(crate) trait Store: Send + Sync {
         route: &RouteId,
         is_registered: bool,
         test: &RowPredicate<'_>,
-    ) -> Result<(Vec<(RowId, bool)>, bool)>;
+    ) -> Result<(Vec<(RowRef, bool)>, bool)>;
 
     /// Returns a batch of ids of rows with a dead letter for `sink` that is older than `before`.
     /// An id may appear once per dead letter.
@@ -197,8 +197,8 @@ pub(crate) trait Store: Send + Sync {
     ) -> Result<Vec<(Sequence, Option<u8>)>>;
 
     /// Applies a transition atomically to each row, and returns the number of rows that met its
-    /// precondition. `ids` may be empty.
-    async fn apply(&self, ids: &[Bson], transition: &Transition<'_>) -> Result<u64>;
+    /// precondition. `rows` may be empty. Another row with the same id is left unchanged.
+    async fn apply(&self, rows: &[RowRef<Bson>], transition: &Transition<'_>) -> Result<u64>;
 
     /// Looks for what an outbox without a manifest has retained.
     async fn history(&self) -> Result<History>;
@@ -221,6 +221,12 @@ pub(crate) trait Store: Send + Sync {
 
     /// Summarizes up to `max` rows of one class.
     async fn backlog_stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats>;
+
+    /// Compares the index of deliveries with the rows, unless the server maintains it. Returns the
+    /// number of rows that it repaired, and waits for `pause` after each page that needed no repair.
+    async fn repair_index(&self, _pause: Duration) -> Result<usize> {
+        Ok(0)
+    }
 
     /// Counts the dead letters of `sink` in up to `max` rows.
     async fn count_dead(&self, sink: &str, max: u64) -> Result<u64>;
@@ -353,9 +359,9 @@ pub(crate) trait Store: Send + Sync {
 
 impl dyn Store {
     /// Makes `route` due now in those of `rows` where it is outstanding without `nextAttemptAt`.
-    pub(crate) async fn schedule(&self, rows: &[RowId], route: &RouteId) -> Result<()> {
+    pub(crate) async fn schedule(&self, rows: &[RowRef], route: &RouteId) -> Result<()> {
         let transition = Transition::Schedule(route);
-        self.apply(&encode_ids(rows), &transition).await.map(drop)
+        self.apply(&encode_refs(rows), &transition).await.map(drop)
     }
 }
 

@@ -23,6 +23,7 @@ use crate::{
     health::sink::OrphanedLabel,
     model::{
         route::RouteId,
+        row::RowRef,
         settings::mask_uris,
         sink::Order,
         transition::{SkipCause, Transition},
@@ -90,7 +91,7 @@ struct PlanItem<'a> {
     /// The name of a named event.
     name: Option<String>,
     key: Option<String>,
-    stored_id: Bson,
+    stored: RowRef<Bson>,
     bytes: u64,
     is_unreadable: bool,
     steps: Vec<(RouteId, Step)>,
@@ -188,7 +189,7 @@ impl<'a> Plan<'a> {
                     id: row.row.id,
                     name: row.row.name,
                     key: row.row.key,
-                    stored_id: row.stored_id,
+                    stored: row.stored,
                     bytes: row.bytes,
                     is_unreadable: row.problem.is_some(),
                     steps,
@@ -297,14 +298,14 @@ impl<'a> Plan<'a> {
                     Step::DiscardUnroutable => Some(Transition::DiscardUnroutable(route)),
                     Step::DiscardRow => Some(Transition::DiscardRow(&routes)),
                 };
-                let ids = std::slice::from_ref(&item.stored_id);
+                let rows = std::slice::from_ref(&item.stored);
                 let is_applied = match transition {
                     Some(_) if dry_run => true,
                     // The row's first step has covered this one.
                     Some(Transition::DiscardRow(_)) if *route != routes[0] => {
                         !item.changed.is_empty()
                     }
-                    Some(transition) => match item.store.apply(ids, &transition).await {
+                    Some(transition) => match item.store.apply(rows, &transition).await {
                         Err(error) if error.is_too_large() && item.is_unreadable => false,
                         result => result? > 0,
                     },
@@ -372,7 +373,7 @@ impl<'a> Plan<'a> {
         let message = |text: &String| {
             let (candidates, display_id) = (id_candidates(text), mask_uris(text));
             let is_named =
-                |item: &&PlanItem<'_>| item.id == *text || candidates.contains(&item.stored_id);
+                |item: &&PlanItem<'_>| item.id == *text || candidates.contains(&item.stored.id);
             let items: Vec<_> = self.items.iter().filter(is_named).collect();
             if items.is_empty() {
                 return Some(format!(
@@ -435,7 +436,7 @@ impl<'a> Plan<'a> {
                 .take_while(|item| item.store.collection() == store.collection())
                 .count();
             let batch: Vec<_> = pending.drain(..size).collect();
-            let ids: Vec<Bson> = batch.iter().map(|item| item.stored_id.clone()).collect();
+            let ids: Vec<Bson> = batch.iter().map(|item| item.stored.id.clone()).collect();
             let rows = store.summaries(&ids).await?;
             for item in batch {
                 let row = rows.iter().find(|row| row.id == item.id);
@@ -672,7 +673,7 @@ async fn drop_empty_resends(
     if !steps.iter().any(|(_, step)| is_resend(step)) {
         return Ok(());
     }
-    let (store, id) = (&collection.store, std::slice::from_ref(&stored.stored_id));
+    let (store, id) = (&collection.store, std::slice::from_ref(&stored.stored.id));
     if let Some(raw) = store.find_by_ids(id).await?.first()
         && let Ok((row, _)) = store.decode(raw)
     {
@@ -691,7 +692,7 @@ async fn await_canary(
     stop: &CancellationToken,
 ) -> Result<(), AdminError> {
     let started = Instant::now();
-    let ids = std::slice::from_ref(&item.stored_id);
+    let ids = std::slice::from_ref(&item.stored.id);
     while !stop.is_cancelled() {
         let rows = item.store.summaries(ids).await?;
         let outcomes = Outcomes::default().add(item, rows.first());

@@ -382,6 +382,7 @@ impl Outbox {
             pending,
             sequence: None,
             not_before,
+            stamp: None,
             event,
         })
     }

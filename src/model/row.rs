@@ -136,6 +136,8 @@ pub(crate) struct Row {
     pub(crate) sequence: Option<Sequence>,
     /// When a scheduled row is due, in Unix milliseconds. Never later than `pending`.
     pub(crate) not_before: Option<i64>,
+    /// Set by a store that does not [derive](Stamp::derive) the stamp from `pending` and `lane`.
+    pub(crate) stamp: Option<Stamp>,
     pub(crate) event: RawEvent,
 }
 
@@ -154,6 +156,58 @@ impl Row {
     /// Returns the id's timestamp in Unix milliseconds, or `pending` if the id has none.
     pub(crate) fn created_at(&self) -> i64 {
         self.id.timestamp_millis().unwrap_or(self.pending)
+    }
+
+    pub(crate) fn to_ref(&self) -> RowRef {
+        RowRef {
+            id: self.id.clone(),
+            stamp: self.stamp.or(Stamp::derive(self.pending, self.lane)),
+        }
+    }
+}
+
+/// Tells a row from other rows that had or will have its id, as after a failover or truncation.
+///
+/// It is computed from fields that are set when the row is inserted, and that we never update.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Stamp(pub(crate) i64);
+
+impl Stamp {
+    /// Returns `None` if `pending` is millions of years away.
+    pub(crate) fn derive(pending: i64, lane: u8) -> Option<Self> {
+        Some(Self(pending.checked_mul(LANES.into())? + i64::from(lane)))
+    }
+
+    /// Returns the `pending` and `lane` of a derived stamp.
+    pub(crate) fn parts(self) -> (i64, i64) {
+        let lanes = LANES.into();
+        (self.0.div_euclid(lanes), self.0.rem_euclid(lanes))
+    }
+}
+
+/// Refers to a row that was read. Ids can repeat, so remember this rather than the id.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct RowRef<Id = RowId> {
+    pub(crate) id: Id,
+    /// `None` refers to any row with the id. A row that can be delivered has a stamp.
+    pub(crate) stamp: Option<Stamp>,
+}
+
+impl<Id: PartialEq> RowRef<Id> {
+    /// Refers to whichever row has `id`, for an update that depends only on the row's own state.
+    pub(crate) fn any(id: Id) -> Self {
+        Self { id, stamp: None }
+    }
+
+    /// Returns `true` if this refers to the row that `current` was read from.
+    pub(crate) fn matches(&self, current: &Self) -> bool {
+        self.id == current.id && (self.stamp.is_none() || self.stamp == current.stamp)
+    }
+}
+
+impl fmt::Display for RowRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.id.fmt(f)
     }
 }
 

@@ -19,7 +19,7 @@ use std::{
     time::Duration,
 };
 
-use bson::{Bson, DateTime, RawDocument};
+use bson::{DateTime, RawDocument};
 use futures::future::join_all;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -40,14 +40,14 @@ use crate::{
         clock::sleep_until_opt,
         raw_event::RawEvent,
         route::RouteId,
-        row::{EventKind, RowId},
+        row::{EventKind, RowRef},
         transition::{RegisteredRoute, SkipCause, Transition},
     },
     routing::routes::{RouteSet, Routes, matches_name},
     store::{
-        DeliveryUpdate, RegisteredRoutes, StoreRef, encode_id, encode_ids,
+        DeliveryUpdate, RegisteredRoutes, StoreRef, any_rows, encode_refs, read_ref,
         registry::{Registry, RegistrySnapshot},
-        retry_delays, row_id,
+        retry_delays,
     },
 };
 
@@ -88,7 +88,7 @@ impl EventKey {
 
 /// The outcomes of some routes of one row.
 pub(crate) struct Completion {
-    row: RowId,
+    row: RowRef,
     pub(super) attempts: Attempts,
     pub(super) outcome: RowOutcome,
     /// The row's other outstanding routes to this sink, which separate completions report.
@@ -146,7 +146,7 @@ impl Completion {
         self.attempts.routes.difference(self.outcome.routes())
     }
 
-    pub(super) fn new(row: &RowId, attempts: Attempts) -> Self {
+    pub(super) fn new(row: &RowRef, attempts: Attempts) -> Self {
         Self {
             row: row.clone(),
             attempts,
@@ -292,7 +292,7 @@ struct Batch {
     /// Whether a sender is waiting for one of the `ready` completions.
     is_awaited: bool,
     /// Rows that await more outcomes, with the arrival time of the latest one.
-    partial: HashMap<RowId, (Instant, Completion)>,
+    partial: HashMap<RowRef, (Instant, Completion)>,
     /// No later than the earliest time in `partial`, which therefore needs no scan per completion.
     partial_since: Option<Instant>,
 }
@@ -371,7 +371,7 @@ impl Completer {
 
     /// Writes the completions, retrying transient errors indefinitely.
     async fn write(&self, completions: Vec<Completion>) {
-        let mut groups: Vec<(&RowOutcome, Vec<RowId>)> = Vec::new();
+        let mut groups: Vec<(&RowOutcome, Vec<RowRef>)> = Vec::new();
         // Preserve the read order, which is the server's order.
         for Completion { row, outcome, .. } in &completions {
             match groups.iter_mut().rev().find(|(key, _)| *key == outcome) {
@@ -428,7 +428,7 @@ impl Completer {
     /// batch and returns the rows that cause the rejection.
     ///
     /// Sets the operation's error on a transient failure. The caller must clear it.
-    async fn complete(&self, ids: &[RowId], outcome: &RowOutcome) -> Vec<RowId> {
+    async fn complete(&self, ids: &[RowRef], outcome: &RowOutcome) -> Vec<RowRef> {
         let (mut chunks, mut refused, mut backoff) = (vec![ids], Vec::new(), retry_delays());
         while let Some(chunk) = chunks.pop() {
             match (self.try_complete(chunk, outcome).await, chunk) {
@@ -464,7 +464,7 @@ impl Completer {
     }
 
     /// Runs the update. Returns `false` if the server may have refused it for a stale snapshot.
-    async fn try_complete(&self, ids: &[RowId], outcome: &RowOutcome) -> Result<bool> {
+    async fn try_complete(&self, ids: &[RowRef], outcome: &RowOutcome) -> Result<bool> {
         let snapshot = self.registry.fresh_snapshot().await?;
         // If a declaration has taken over a route, this instance may have sent its messages to the
         // wrong place. They stay outstanding for the instances that follow the declaration.
@@ -472,7 +472,7 @@ impl Completer {
         if outcome.routes().is_empty() {
             return Ok(true);
         }
-        let ids = &encode_ids(ids);
+        let ids = &encode_refs(ids);
         let mut registrations = snapshot.registered_routes(self.store.collection(), &self.routes);
         if outcome.by_writer {
             registrations = registrations.for_writer(|route| self.routes.index_of(route).is_some());
@@ -637,7 +637,7 @@ pub(crate) async fn expire_route(
         .into_iter()
         .partition(|(_, is_skippable)| *is_skippable);
     let ids =
-        |rows: Vec<(RowId, bool)>| rows.iter().map(|(id, _)| encode_id(id)).collect::<Vec<_>>();
+        |rows: Vec<(RowRef, bool)>| encode_refs(&Vec::from_iter(rows.into_iter().map(|it| it.0)));
     if !skippable.is_empty() {
         let transition = Transition::Complete {
             registry: registrations,
@@ -658,7 +658,7 @@ pub(crate) async fn expire_route(
         let mut batches = store.find_scheduled(route).await?;
         while let Some(batch) = batches.next_batch().await? {
             let rows = batch.documents().filter(|raw| !is_skippable(raw));
-            let rows: Vec<Bson> = rows.filter_map(row_id).map(|id| encode_id(&id)).collect();
+            let rows = encode_refs(&Vec::from_iter(rows.filter_map(read_ref)));
             store
                 .apply(&rows, &Transition::DeadLetterScheduled(route))
                 .await?;
@@ -670,25 +670,25 @@ pub(crate) async fn expire_route(
 /// Marks `routes` as skipped in those of `rows` that name no sink yet, and returns their number.
 pub(super) async fn skip_backlog(
     store: &StoreRef,
-    rows: &[RowId],
+    rows: &[RowRef],
     routes: &[RouteId],
     registry: &RegisteredRoutes,
 ) -> Result<u64> {
     let transition = Transition::SkipBacklog { routes, registry };
-    store.apply(&encode_ids(rows), &transition).await
+    store.apply(&encode_refs(rows), &transition).await
 }
 
 /// Lists the registered routes as outstanding in those of `rows` that are not routed yet.
 pub(super) async fn route_rows(
     store: &StoreRef,
-    rows: &[Bson],
+    rows: &[RowRef],
     registry: &RegisteredRoutes,
 ) -> Result<()> {
     let transition = Transition::Complete {
         registry,
         updates: &[],
     };
-    store.apply(rows, &transition).await.map(drop)
+    store.apply(&encode_refs(rows), &transition).await.map(drop)
 }
 
 /// Deletes a removed route from one batch of rows and returns their number. Returns `None` if no
@@ -708,7 +708,7 @@ pub(crate) async fn release_route(
         route,
         read_at: snapshot.read_at,
     };
-    store.apply(&rows, &transition).await.map(Some)
+    store.apply(&any_rows(&rows), &transition).await.map(Some)
 }
 
 /// Marks the sink's dead letters that are older than `cutoff` as skipped.
@@ -725,7 +725,7 @@ pub(crate) async fn prune_dead(
     };
     loop {
         let rows = store.dead_ids_before(sink, cutoff).await?;
-        if rows.is_empty() || store.apply(&rows, &transition).await? == 0 {
+        if rows.is_empty() || store.apply(&any_rows(&rows), &transition).await? == 0 {
             return Ok(());
         }
     }

@@ -10,7 +10,7 @@
 
 use std::{cell::LazyCell, collections::BTreeSet, sync::Arc, time::Duration};
 
-use bson::{Bson, RawDocument};
+use bson::RawDocument;
 use futures::{FutureExt, future::select_all};
 
 use super::{
@@ -26,7 +26,7 @@ use crate::{
         clock::{BootInstant, LeaseDeadline},
         lock::lock,
         raw_event::RawEvent,
-        row::{Row, now_millis},
+        row::{Row, RowRef, now_millis},
         sink::Order,
     },
     relay::lease::{Lease, Ownership, leased_routes},
@@ -207,7 +207,7 @@ impl Dispatcher {
         };
         let leased = leases.iter().any(|lease| !lease.by_writer);
         self.in_flight
-            .claim(&row.id, &attempts, source, leased, acquire);
+            .claim(&row.to_ref(), &attempts, source, leased, acquire);
         if is_duplicate {
             let sinks = self.sinks_for(attempts.routes);
             sinks.for_each(|sink| sink.metrics.deduplicated.increment(1));
@@ -223,7 +223,7 @@ impl Dispatcher {
             });
             if result.is_err() {
                 // The worker has stopped. Release the claim and leave the row outstanding.
-                self.in_flight.mark_sent(&row.id, routes, routes);
+                self.in_flight.mark_sent(&row.to_ref(), routes, routes);
             }
         }
     }
@@ -300,9 +300,8 @@ impl Dispatcher {
     /// server refuses the update for a stale snapshot, the next poll lists them again.
     ///
     /// A scheduled row is never sent before this update, which waits for a transaction that has
-    /// cancelled it. That transaction may reuse the id, and completing the old row would then mark
-    /// the new one as delivered.
-    pub(super) async fn route_scheduled(&self, rows: &[Bson]) -> Result<()> {
+    /// cancelled it.
+    pub(super) async fn route_scheduled(&self, rows: &[RowRef]) -> Result<()> {
         if rows.is_empty() {
             return Ok(());
         }

@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 use crate::{
     model::{
         lock::lock,
-        row::{Row, RowId},
+        row::{Row, RowRef},
     },
     routing::routes::RouteSet,
     store::Attempt,
@@ -96,7 +96,7 @@ pub(crate) struct InFlight {
 
 #[derive(Default)]
 struct State {
-    rows: HashMap<RowId, InFlightEntry>,
+    rows: HashMap<RowRef, InFlightEntry>,
     counts: Counts,
     /// The rows in flight to each ordered sink, keyed by the sink's routes.
     ordered: HashMap<RouteSet, usize>,
@@ -107,14 +107,14 @@ struct State {
     /// Rows from reads that started before this time are refused.
     min_valid_read: u64,
     /// Written rows that an active read may still yield, in acknowledgement order.
-    written: VecDeque<(u64, RowId)>,
+    written: VecDeque<(u64, RowRef)>,
     listener: Option<ListenerState>,
 }
 
 #[derive(Default)]
 struct ListenerState {
     /// Written rows that the listener may still yield, in acknowledgement order.
-    written: VecDeque<(u64, RowId)>,
+    written: VecDeque<(u64, RowRef)>,
     /// How many of `written` precede the active fence.
     fenced: usize,
     lag: Lag,
@@ -180,21 +180,21 @@ impl InFlight {
         })
     }
 
-    /// Blocks claims on a row while its transaction is open. Returns `None` if the id is already
-    /// tracked, for example because another task is inserting it.
+    /// Blocks claims on a row while its transaction is open. Returns `None` if the row is already
+    /// tracked.
     pub(crate) fn hold(self: &Arc<Self>, row: &Row) -> Option<HoldGuard> {
-        let mut state = lock(&self.state);
-        if state.rows.contains_key(&row.id) {
+        let (id, mut state) = (row.to_ref(), lock(&self.state));
+        if state.rows.contains_key(&id) {
             return None;
         }
         let entry = InFlightEntry {
             is_held: true,
             ..InFlightEntry::default()
         };
-        state.rows.insert(row.id.clone(), entry);
+        state.rows.insert(id.clone(), entry);
         Some(HoldGuard {
             in_flight: self.clone(),
-            id: row.id.clone(),
+            id,
         })
     }
 
@@ -204,7 +204,7 @@ impl InFlight {
     /// those for which it obtained a permit.
     pub(crate) fn claim(
         &self,
-        id: &RowId,
+        id: &RowRef,
         attempts: &Attempts,
         source: Source<'_>,
         leased: bool,
@@ -245,7 +245,7 @@ impl InFlight {
 
     /// Marks `routes` as unwritten, except the `unattempted` ones, which are released. Returns
     /// `true` if no route of the row is still being sent.
-    pub(crate) fn mark_sent(&self, id: &RowId, routes: RouteSet, unattempted: RouteSet) -> bool {
+    pub(crate) fn mark_sent(&self, id: &RowRef, routes: RouteSet, unattempted: RouteSet) -> bool {
         let mut state = lock(&self.state);
         let is_last = state.update(id, |entry| {
             entry.sending = entry.sending.difference(routes);
@@ -261,8 +261,8 @@ impl InFlight {
     /// Rows in `refused` could not be updated. They are never evicted, to prevent redelivery.
     pub(crate) fn mark_written<'a>(
         &self,
-        rows: impl Iterator<Item = (&'a RowId, RouteSet, &'a Attempts)>,
-        refused: &HashSet<RowId>,
+        rows: impl Iterator<Item = (&'a RowRef, RouteSet, &'a Attempts)>,
+        refused: &HashSet<RowRef>,
     ) {
         let mut state = lock(&self.state);
         state.clock += 1;
@@ -373,7 +373,7 @@ impl InFlight {
     ///
     /// Rows that are claimed later are not awaited, so this also completes under constant load.
     pub(crate) async fn flush(&self) {
-        let ids: Vec<RowId> = lock(&self.state).rows.keys().cloned().collect();
+        let ids: Vec<RowRef> = lock(&self.state).rows.keys().cloned().collect();
         for id in &ids {
             let is_claimed = || {
                 lock(&self.state)
@@ -437,7 +437,7 @@ impl Counts {
 
 impl State {
     /// Updates an entry and removes it if it is empty. Returns `true` if no route is being sent.
-    fn update(&mut self, id: &RowId, update: impl FnOnce(&mut InFlightEntry)) -> bool {
+    fn update(&mut self, id: &RowRef, update: impl FnOnce(&mut InFlightEntry)) -> bool {
         let Some(entry) = self.rows.get_mut(id) else {
             return true;
         };
@@ -452,7 +452,7 @@ impl State {
     }
 
     /// Returns `true` if a streamed row may be claimed. Marks an already tracked row as streamed.
-    fn accept_streamed(&mut self, id: &RowId) -> bool {
+    fn accept_streamed(&mut self, id: &RowRef) -> bool {
         if let Some(entry) = self.rows.get_mut(id) {
             entry.is_streamed = true;
             return false;
@@ -470,7 +470,7 @@ impl State {
         }
         let oldest = self.reads.range(self.min_valid_read..).next().copied();
         let is_expired =
-            |(written_at, _): &(u64, RowId)| oldest.is_none_or(|oldest| *written_at < oldest);
+            |(written_at, _): &(u64, RowRef)| oldest.is_none_or(|oldest| *written_at < oldest);
         while self.written.front().is_some_and(is_expired)
             && let Some((written_at, id)) = self.written.pop_front()
         {
@@ -491,7 +491,7 @@ impl State {
     }
 
     /// Forgets a row's written attempts, unless it was written again after `written_at`.
-    fn remove(&mut self, written_at: u64, id: &RowId) {
+    fn remove(&mut self, written_at: u64, id: &RowRef) {
         self.update(id, |entry| {
             if entry.written_at == written_at {
                 entry.written = Attempts::default();
@@ -502,7 +502,7 @@ impl State {
 
 pub(crate) struct HoldGuard {
     in_flight: Arc<InFlight>,
-    id: RowId,
+    id: RowRef,
 }
 
 impl Drop for HoldGuard {

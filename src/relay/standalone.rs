@@ -103,7 +103,7 @@ async fn send_once(
     row: &Arc<Row>,
     attempts: &Attempts,
 ) -> Completion {
-    let mut completion = Completion::new(&row.id, attempts.clone());
+    let mut completion = Completion::new(&row.to_ref(), attempts.clone());
     let mut availability = worker.driver.availability();
     tokio::select! {
         _ = availability.wait_for(|is_available| *is_available) => {}

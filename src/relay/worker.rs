@@ -220,7 +220,7 @@ impl ActiveJob {
 impl Job {
     /// Renders the row and queues its messages.
     fn start(mut self, queues: &mut Queues<'_>) {
-        let mut completion = Completion::new(&self.row.id, self.attempts.clone());
+        let mut completion = Completion::new(&self.row.to_ref(), self.attempts.clone());
         completion.ack = self.ack.take();
         let (row, sink) = (&self.row, &*self.sink);
         completion.outcome.by_writer = self.lease.by_writer;

@@ -41,6 +41,7 @@ pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encodin
         pending: 1_767_323_045_000,
         sequence: None,
         not_before: None,
+        stamp: None,
         event: Change::created(doc! { "_id": 7 }).into(),
     };
     Message {

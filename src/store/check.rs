@@ -31,6 +31,8 @@ pub(crate) enum DriftKind {
     Validator,
     /// The retention differs from the configured one.
     Retention,
+    /// Derived data is outdated without affecting delivery. `init` rebuilds it.
+    Stale,
     /// Something that `init` warns about but leaves unchanged.
     Unmanaged,
 }

@@ -1,7 +1,8 @@
 //! Converts rows to and from BSON. Decoding also accepts the variations that other writers produce.
 
 use bson::{
-    Bson, Document, RawBson, RawBsonRef, RawDocument, RawDocumentBuf, raw::cstr,
+    Bson, Document, RawBson, RawBsonRef, RawDocument, RawDocumentBuf,
+    raw::{CStr, cstr},
     spec::BinarySubtype,
 };
 
@@ -11,7 +12,7 @@ use crate::{
         canonical, extended_json,
         lane::LANES,
         raw_event::{RawEvent, validate},
-        row::{MAX_KEY_LEN, Row, RowId, Sequence},
+        row::{MAX_KEY_LEN, Row, RowId, RowRef, Sequence, Stamp},
     },
 };
 
@@ -53,6 +54,9 @@ pub(super) const EVENT_REMOVED: &str = "removed";
 const OPAQUE: BinarySubtype = BinarySubtype::UserDefined(0x80);
 
 pub(super) const NOT_UTF8: &str = "it contains text that is not UTF-8";
+
+/// The field that a store adds to a row to set its [`Stamp`]. It is never stored.
+pub(super) const STAMP_FIELD: &CStr = cstr!("_toaStamp");
 
 pub(super) const REQUIRED_FIELDS: [&str; 4] = ["lane", "published", "pending", "event"];
 
@@ -97,8 +101,22 @@ pub(crate) fn id(id: &RowId) -> Bson {
     }
 }
 
-pub(crate) fn ids(ids: &[RowId]) -> Vec<Bson> {
-    ids.iter().map(id).collect()
+pub(crate) fn refs(rows: &[RowRef]) -> Vec<RowRef<Bson>> {
+    let encode = |row: &RowRef| RowRef {
+        id: id(&row.id),
+        stamp: row.stamp,
+    };
+    rows.iter().map(encode).collect()
+}
+
+/// Refers to whichever rows have these ids; see [`RowRef::any`].
+pub(crate) fn any_rows(ids: &[Bson]) -> Vec<RowRef<Bson>> {
+    ids.iter().cloned().map(RowRef::any).collect()
+}
+
+/// Encodes a reference as a document that [`read_ref`] accepts.
+pub(crate) fn ref_document(row: &RowRef) -> Document {
+    bson::doc! { "_id": id(&row.id), STAMP_FIELD.as_str(): row.stamp.map(|it| it.0) }
 }
 
 /// Decodes a row, and verifies its digest if it has one.
@@ -131,6 +149,7 @@ pub(crate) fn decode(raw: &RawDocument) -> Result<Row, Malformed> {
         pending,
         sequence: sequence.filter(|_| not_before.is_none()),
         not_before,
+        stamp: raw.get_i64(STAMP_FIELD).ok().map(Stamp),
         event: decode_event(raw).map_err(|problem| malformed(&problem))?,
     };
     if is_altered(raw, &row.event) {
@@ -207,8 +226,18 @@ pub(super) fn display_field(raw: &RawDocument, field: &str) -> Option<String> {
 }
 
 /// Returns `None` if `_id` is missing or has an unsupported type.
-pub(crate) fn read_row_id(raw: &RawDocument) -> Option<RowId> {
-    parse_row_id(raw.get("_id").ok()??)
+pub(crate) fn read_ref(raw: &RawDocument) -> Option<RowRef> {
+    Some(RowRef {
+        id: parse_row_id(raw.get("_id").ok()??)?,
+        stamp: read_stamp(raw),
+    })
+}
+
+pub(super) fn read_stamp(raw: &RawDocument) -> Option<Stamp> {
+    match raw.get_i64(STAMP_FIELD) {
+        Ok(stamp) => Some(Stamp(stamp)),
+        Err(_) => Stamp::derive(get_i64(raw, "pending")?, decode_lane(raw)?),
+    }
 }
 
 fn parse_row_id(id: RawBsonRef<'_>) -> Option<RowId> {
@@ -246,7 +275,7 @@ fn decode_not_before(raw: &RawDocument, pending: i64) -> Result<Option<i64>, &'s
     }
 }
 
-fn decode_sequence(raw: &RawDocument) -> Result<Option<Sequence>, &'static str> {
+pub(super) fn decode_sequence(raw: &RawDocument) -> Result<Option<Sequence>, &'static str> {
     if matches!(raw.get("seq"), Ok(None | Some(RawBsonRef::Null))) {
         return Ok(None);
     }
@@ -333,6 +362,7 @@ mod tests {
             pending: 1_700_000_000_000,
             sequence: None,
             not_before: None,
+            stamp: None,
             event: RawEvent::from(Change {
                 input: "in".into(),
                 trailers: doc! { "t": [1] }.into(),
@@ -468,6 +498,7 @@ mod tests {
             pending: 5,
             sequence: None,
             not_before: None,
+            stamp: None,
             event: RawEvent::from(Change {
                 input: "in".into(),
                 ..Change::changed(doc! { "a": 1, "b": 1 }, doc! { "a": 2 })

@@ -32,7 +32,7 @@ use crate::{
         clock::millis,
         lane::LANES,
         route::RouteId,
-        row::{Date, RowId, now_millis},
+        row::{Date, RowId, RowRef, now_millis},
         sink::Order,
         transition::{
             Attempt, DeliveryUpdate, REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes,
@@ -132,7 +132,7 @@ async fn drain(cursor: Result<Box<dyn RowCursor>>) -> Vec<String> {
 
 async fn list_due(store: &dyn Store) -> Vec<String> {
     let mut ids = Vec::new();
-    let mut collect = |id: RowId| {
+    let mut collect = |id: RowRef| {
         ids.push(id);
         Ok(())
     };

@@ -9,7 +9,7 @@
 //!   maxId,     // the highest id of the backlog
 //!   row,       // the id of the last delivered row
 //!   token,     // the resume token; if absent, the stream opens at `start`
-//!   failure,   // { row, count, error, since } of the row that blocks the sink
+//!   failure,   // { row, stamp, count, error, since } of the row that blocks the sink
 //!   orderLoss, // { at, reason, recoveredAt } of the last fallback to id order
 //!   at }       // the time of the last save
 //! ```
@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
-    model::{pause::Pause, route::RouteId, row::RowId, sink::IssueScope},
+    model::{pause::Pause, route::RouteId, row::RowRef, sink::IssueScope},
     routing::routes::Routes,
 };
 
@@ -65,16 +65,16 @@ pub(crate) trait CursorStore: Send + Sync {
 
     /// Returns those of `rows` that are still outstanding on `routes` without `nextAttemptAt`,
     /// except for new rows that are scheduled.
-    async fn filter_outstanding(&self, rows: &[RowId], routes: &[RouteId]) -> Result<Vec<RowId>>;
+    async fn filter_outstanding(&self, rows: &[RowRef], routes: &[RouteId]) -> Result<Vec<RowRef>>;
 
-    /// Returns the ids of those of `rows` that are scheduled and not routed yet.
-    async fn filter_scheduled(&self, rows: &[RowId]) -> Result<Vec<Bson>>;
+    /// Returns those of `rows` that are scheduled and not routed yet.
+    async fn filter_scheduled(&self, rows: &[RowRef]) -> Result<Vec<RowRef>>;
 
     /// Reads the latest version of a row that the feed has returned; see [`StoredRow::new`].
-    async fn reload(&self, row: &RowId, routes: &[RouteId]) -> Result<StoredRow>;
+    async fn reload(&self, row: &RowRef, routes: &[RouteId]) -> Result<StoredRow>;
 
     /// Returns those of `rows` that an operator has discarded for this sink, with the routes.
-    async fn find_discarded(&self, rows: &[RowId]) -> Result<Vec<(RowId, Vec<RouteId>)>>;
+    async fn find_discarded(&self, rows: &[RowRef]) -> Result<Vec<(RowRef, Vec<RouteId>)>>;
 
     /// Resets `cursor` to deliver what is outstanding on `routes` in id order, and then stream from
     /// now. The caller saves it. Returns whether anything is outstanding, or `None` if ownership
@@ -96,11 +96,11 @@ pub(crate) trait CursorStore: Send + Sync {
     async fn save(
         &self,
         cursor: &mut Cursor,
-        row: Option<&RowId>,
+        row: Option<&RowRef>,
         token: Option<&Bson>,
     ) -> Result<bool> {
         if let Some(row) = row {
-            (cursor.row, cursor.failure) = (Some(codec::id(row)), None);
+            (cursor.row, cursor.failure) = (Some(codec::id(&row.id)), None);
         }
         if let Some(token) = token {
             cursor.token = Some(token.clone());
@@ -113,17 +113,22 @@ pub(crate) trait CursorStore: Send + Sync {
     async fn record_failure(
         &self,
         cursor: &mut Cursor,
-        row: &RowId,
+        row: &RowRef,
         count: u32,
         reason: &str,
     ) -> Result<bool> {
-        let (row, error) = (codec::id(row), sanitize_error(reason));
+        let error = sanitize_error(reason);
         let previous = cursor.failure.as_ref();
-        let previous = previous.filter(|failure| failure.get("row") == Some(&row));
+        let previous = previous.filter(|failure| is_failure_of(failure, row));
         let since = previous.and_then(|failure| failure.get_datetime("since").copied().ok());
         let since = since.unwrap_or_else(DateTime::now);
-        let failure =
-            doc! { "row": row, "count": i64::from(count), "error": &*error, "since": since };
+        let failure = doc! {
+            "row": codec::id(&row.id),
+            "stamp": row.stamp.map(|it| it.0),
+            "count": i64::from(count),
+            "error": &*error,
+            "since": since,
+        };
         if cursor.failure.as_ref() == Some(&failure) {
             return Ok(true);
         }
@@ -191,7 +196,7 @@ pub(crate) struct FeedEntry<'a> {
     /// Due rows that may be outstanding, but that neither this entry nor a later one returns:
     /// scheduled rows, malformed rows, and rows for remote routes. The relay hands them to the
     /// pumps, unless they are finished or still queued.
-    pub(crate) passed_rows: Vec<RowId>,
+    pub(crate) passed_rows: Vec<RowRef>,
 }
 
 #[derive(Debug)]
@@ -271,12 +276,17 @@ impl Cursor {
     }
 
     /// Returns how often `row` has failed when sent on its own, including under earlier owners.
-    pub(crate) fn failures(&self, row: &RowId) -> u32 {
+    pub(crate) fn failures(&self, row: &RowRef) -> u32 {
         let failure = self.failure.as_ref();
-        let current = failure.filter(|failure| failure.get("row") == Some(&codec::id(row)));
+        let current = failure.filter(|failure| is_failure_of(failure, row));
         let count = current.and_then(|failure| u32::try_from(failure.get_i64("count").ok()?).ok());
         count.unwrap_or(0)
     }
+}
+
+fn is_failure_of(failure: &Document, row: &RowRef) -> bool {
+    failure.get("row") == Some(&codec::id(&row.id))
+        && failure.get_i64("stamp").ok() == row.stamp.map(|it| it.0)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,6 +18,8 @@ mod migrate;
 #[cfg(feature = "sidecar")]
 mod opaque;
 mod ordered_feed;
+#[cfg(feature = "sidecar")]
+mod rebuild;
 mod retention;
 mod rows;
 mod schema_check;
@@ -29,6 +31,7 @@ pub(crate) mod update;
 mod watermark;
 
 use std::{
+    collections::HashMap,
     sync::{Arc, Mutex, atomic::AtomicBool},
     time::Duration,
 };
@@ -83,6 +86,8 @@ pub(crate) struct MongoStore {
     is_mongos: Arc<OnceCell<bool>>,
     /// Set for good once the outbox is seen with an unsupported shard key.
     has_ambiguous_ids: Arc<AtomicBool>,
+    /// The real names of the polls' indexes, where they are not the default ones.
+    index_names: Arc<Mutex<HashMap<String, String>>>,
     log_throttle: Arc<Mutex<LogThrottle>>,
     /// Lets tests delay or duplicate updates.
     #[cfg(test)]
@@ -104,6 +109,7 @@ impl MongoStore {
             horizon: backlog::MIN_HORIZON,
             is_mongos: Arc::default(),
             has_ambiguous_ids: Arc::default(),
+            index_names: Arc::default(),
             log_throttle: Arc::default(),
             #[cfg(test)]
             interceptor: None,
@@ -169,6 +175,11 @@ impl MongoStore {
     fn error(&self, operation: &'static str, error: DriverError) -> Error {
         Error::store(operation, self.name(), error)
     }
+}
+
+/// Returns the projection of the fields that [`codec::read_ref`] needs.
+fn ref_projection() -> Document {
+    doc! { "_id": 1, "lane": 1, "pending": 1 }
 }
 
 /// Returns an expression for the server's time in Unix milliseconds.

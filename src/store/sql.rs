@@ -12,15 +12,21 @@
 mod backlog;
 #[cfg(feature = "sidecar")]
 pub(super) mod connect;
+mod counters;
 mod database;
+mod deliveries;
 mod dialect;
 mod driver;
+mod indexes;
 #[cfg(feature = "sidecar")]
 mod inspect;
 mod json;
 mod metadata;
 mod numbering;
 mod ordered;
+#[cfg(feature = "sidecar")]
+mod rebuild;
+mod renamed;
 mod row;
 mod scan;
 mod schema;

@@ -29,6 +29,7 @@ mod ownership;
 mod privileges;
 mod quickstart;
 mod registry;
+mod restored;
 mod rolling;
 mod routing;
 mod scale;

@@ -154,6 +154,25 @@ impl Fixture {
         self.database.execute(&insert_into("outbox", id)).await;
     }
 
+    /// Empties the outbox and restarts its ids. Leaves its deliveries where the database allows it.
+    pub async fn truncate(&self) {
+        let statement = match engine() {
+            Engine::Postgres => {
+                "ALTER TABLE outbox_deliveries DROP CONSTRAINT outbox_deliveries_row_id_fkey;
+                                 TRUNCATE outbox RESTART IDENTITY"
+            }
+            Engine::MySql | Engine::MariaDb => {
+                "SET foreign_key_checks = 0; TRUNCATE outbox; SET foreign_key_checks = 1"
+            }
+            Engine::Sqlite => {
+                "CREATE TEMP TABLE kept AS SELECT * FROM outbox_deliveries;
+                               DELETE FROM outbox; DELETE FROM sqlite_sequence;
+                               INSERT INTO outbox_deliveries SELECT * FROM kept"
+            }
+        };
+        self.database.execute(statement).await;
+    }
+
     /// Inserts an event that is due at `time`, in Unix milliseconds.
     pub async fn schedule(&self, id: &str, time: i64) {
         let insert = "INSERT INTO outbox (event_id, name, payload, not_before)";

@@ -256,8 +256,14 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
             Defect::NoTimeCheck => 0.6,
             Defect::None | Defect::NoAttempts => 0.4,
         });
-        let claimed = in_flight.claim(&row.id, &attempts, Source::Pump(&read), true, |free| free);
-        let mut completion = Completion::new(&row.id, attempts.restrict(claimed));
+        let claimed = in_flight.claim(
+            &row.to_ref(),
+            &attempts,
+            Source::Pump(&read),
+            true,
+            |free| free,
+        );
+        let mut completion = Completion::new(&row.to_ref(), attempts.restrict(claimed));
         completion.outcome.event = Some(EventKey::new(&row.event));
         for route in claimed.iter() {
             let update = sim.send(
@@ -357,7 +363,7 @@ impl Simulation {
                 let letter: &DeadDelivery = letters.choose(&mut rng).unwrap();
                 let key = (id.clone(), letter.route.clone());
                 self.check_replay(&key, letter);
-                let (requested_at, id) = (Instant::now(), [Bson::from(id)]);
+                let (requested_at, id) = (Instant::now(), [RowRef::any(id.into())]);
                 let apply = async |transition| store.apply(&id, &transition).await.unwrap() > 0;
                 if rng.random_bool(0.6) {
                     if apply(Transition::Replay(letter)).await {

@@ -6,6 +6,7 @@ use mongodb::Collection;
 use test_support::{row, shared_mongo, unique};
 
 use super::*;
+use crate::RowId;
 use crate::{
     relay::in_flight::Source,
     routing::{component::Component, label::Label},
@@ -53,7 +54,7 @@ async fn completer(
 fn deliver(rows: usize, in_flight: &Arc<InFlight>, sender: &mpsc::UnboundedSender<Completion>) {
     let attempts = Attempts::first(RouteSet::single(0));
     for _ in 0..rows {
-        let (row, read) = (RowId::new(), in_flight.begin_read());
+        let (row, read) = (RowRef::any(RowId::new()), in_flight.begin_read());
         in_flight.claim(&row, &attempts, Source::Pump(&read), true, |free| free);
         let mut completion = Completion::new(&row, attempts.clone());
         completion.record(0, Some(DeliveryUpdate::Delivered));
@@ -127,7 +128,10 @@ async fn stream_update_keeps_pump_claim() {
     let (completer, in_flight) = completer(|store| store.with_interceptor(Arc::new(gated))).await;
     let (sender, receiver) = mpsc::unbounded_channel();
     let task = tokio::spawn(completer.run(receiver, CancellationToken::new()));
-    let (row, attempts) = (RowId::new(), Attempts::first(RouteSet::single(0)));
+    let (row, attempts) = (
+        RowRef::any(RowId::new()),
+        Attempts::first(RouteSet::single(0)),
+    );
     let claim = || {
         let read = in_flight.begin_read();
         in_flight.claim(&row, &attempts, Source::Pump(&read), true, |free| free)
@@ -195,7 +199,7 @@ async fn complete(completer: &Completer) {
         done: RouteSet::single(0),
         ..RowOutcome::default()
     };
-    let row = [RowId::Text("x".into())];
+    let row = [RowRef::any(RowId::Text("x".into()))];
     let result = completer.complete(&row, &outcome, "complete");
     let result = tokio::time::timeout(Duration::from_secs(10), result).await;
     assert!(result.is_ok(), "update was retried indefinitely");

@@ -1,22 +1,23 @@
 use futures::FutureExt;
 
 use super::*;
-use crate::model::row::Change;
+use crate::model::row::{Change, RowId};
 
 const FIRST: usize = 0;
 const SECOND: usize = 1;
 
-fn id(name: &str) -> RowId {
-    RowId::Text(name.into())
+fn id(name: &str) -> RowRef {
+    row(name).to_ref()
 }
 
 fn row(name: &str) -> Row {
     Row {
-        id: id(name),
+        id: RowId::Text(name.into()),
         lane: 3,
         pending: 0,
         sequence: None,
         not_before: None,
+        stamp: None,
         event: Change::created(bson::Document::new()).into(),
     }
 }

@@ -1,16 +1,16 @@
-//! A list of row ids with bounded memory use.
+//! A list of rows with bounded memory use.
 
 use std::io::{self, BufRead, BufReader, BufWriter, Seek, Write};
 
-use bson::{RawDocumentBuf, doc};
+use bson::RawDocumentBuf;
 use tempfile::SpooledTempFile;
 
 use crate::{
-    model::row::RowId,
-    store::{encode_id, row_id},
+    model::row::RowRef,
+    store::{read_ref, ref_document},
 };
 
-/// Holds about 130,000 UUIDs. Longer lists move to a temporary file.
+/// Holds about 80,000 UUIDs. Longer lists move to a temporary file.
 const MAX_MEMORY: usize = 4 << 20;
 
 pub(super) struct SpoolWriter(BufWriter<SpooledTempFile>);
@@ -22,8 +22,8 @@ impl SpoolWriter {
         Self(BufWriter::new(SpooledTempFile::new(MAX_MEMORY)))
     }
 
-    pub(super) fn push(&mut self, id: &RowId) -> io::Result<()> {
-        let bytes = doc! { "_id": encode_id(id) }.to_vec();
+    pub(super) fn push(&mut self, row: &RowRef) -> io::Result<()> {
+        let bytes = ref_document(row).to_vec();
         self.0.write_all(&bytes.map_err(io::Error::other)?)
     }
 
@@ -36,11 +36,11 @@ impl SpoolWriter {
 
 impl SpoolReader {
     /// Removes and returns up to `max` ids.
-    pub(super) fn take(&mut self, max: usize) -> io::Result<Vec<RowId>> {
+    pub(super) fn take(&mut self, max: usize) -> io::Result<Vec<RowRef>> {
         let mut ids = Vec::new();
         while ids.len() < max && !self.0.fill_buf()?.is_empty() {
             let document = RawDocumentBuf::from_reader(&mut self.0).map_err(io::Error::other)?;
-            ids.extend(row_id(&document));
+            ids.extend(read_ref(&document));
         }
         Ok(ids)
     }
@@ -49,11 +49,14 @@ impl SpoolReader {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::row::{RowId, Stamp};
 
     #[test]
     fn ids_survive_the_move_to_a_file() {
         let long = RowId::Text("x".repeat(MAX_MEMORY));
         let ids = [RowId::new(), long, RowId::ObjectId(Default::default())];
+        let mut ids = ids.map(RowRef::any);
+        ids[0].stamp = Some(Stamp(7));
         let mut spool = SpoolWriter::new();
         ids.iter().for_each(|id| spool.push(id).unwrap());
         let mut spool = spool.finish().unwrap();

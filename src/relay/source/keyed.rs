@@ -39,7 +39,7 @@ use crate::{
     model::{
         entity_fields::EntityFields,
         lock::lock,
-        row::{Row, RowId, Sequence},
+        row::{Row, RowRef, Sequence},
         sink::{HealthIssue, IssueScope},
     },
     relay::operations::{Operation, Operations},
@@ -102,7 +102,7 @@ impl Sequencer {
     pub(in crate::relay) fn offer(&self, row: &Row, fields: &EntityFields, is_polled: bool) {
         match &row.sequence {
             Some(sequence) if self.has_capacity() => {
-                self.activate(sequence, row.lane, is_polled.then_some(&row.id));
+                self.activate(sequence, row.lane, is_polled.then(|| row.to_ref()).as_ref());
             }
             None if row.not_before.is_none() && row.event.entity_id(fields).as_null().is_none() => {
                 *lock(&self.unnumbered_at) = Some(Instant::now());
@@ -111,7 +111,7 @@ impl Sequencer {
         }
     }
 
-    fn activate(&self, sequence: &Sequence, lane: u8, polled: Option<&RowId>) {
+    fn activate(&self, sequence: &Sequence, lane: u8, polled: Option<&RowRef>) {
         let mut keys = lock(&self.keys);
         keys.offer(sequence, lane, polled);
         if keys.len() >= MAX_KEYS {
@@ -170,7 +170,7 @@ pub(in crate::relay) struct KeyedDelivery {
 struct Sent {
     key: Arc<str>,
     number: i64,
-    row: RowId,
+    row: RowRef,
     written: Written,
 }
 
@@ -283,7 +283,7 @@ impl KeyedDelivery {
                 keys.reload(key);
                 continue;
             };
-            let (number, row) = (next.number, next.row.row.id.clone());
+            let (number, row) = (next.number, next.row.row.to_ref());
             // Makes a rebalance wait for the row. The worker checks the lease again.
             let guard = self.dispatcher.in_flight.track_ordered(sink.routes, 1);
             let (ack, written) = oneshot::channel();
@@ -353,7 +353,7 @@ impl KeyedDelivery {
         limit
     }
 
-    fn park(&self, lanes: &Lanes, lane: u8, row: &RowId) -> Option<oneshot::Receiver<Written>> {
+    fn park(&self, lanes: &Lanes, lane: u8, row: &RowRef) -> Option<oneshot::Receiver<Written>> {
         let routes = lanes.leases(lane).pop()?.routes;
         let mut completion = Completion::new(row, Attempts::first(routes));
         for route in routes.iter() {

@@ -8,7 +8,6 @@
 
 use std::{mem, panic::resume_unwind, sync::Arc, time::Duration};
 
-use bson::Bson;
 use futures::{FutureExt, future::select_all};
 use tokio::{
     sync::{Mutex, MutexGuard, watch},
@@ -24,10 +23,13 @@ use super::super::{
 };
 use crate::{
     error::Result,
-    model::clock::{sleep_until_opt, ticker},
+    model::{
+        clock::{sleep_until_opt, ticker},
+        row::RowRef,
+    },
     relay::lease::{Lanes, leased_routes},
     routing::routes::RouteSet,
-    store::{RemainingRoutes, RowCursor, encode_id},
+    store::{RemainingRoutes, RowCursor},
 };
 
 /// Limits an instance with many outboxes to 100 fast polls per second.
@@ -277,7 +279,7 @@ impl Pump {
                     continue;
                 };
                 if row.not_before.is_some() && remaining == RemainingRoutes::All {
-                    scheduled.push(encode_id(&row.id));
+                    scheduled.push(row.to_ref());
                     continue;
                 }
                 let leases = owned.leases(row.lane);
@@ -309,7 +311,7 @@ impl Pump {
 
     /// Routes scheduled rows in the background, so that an open cancellation delays only scheduled
     /// rows. Leaves them to a later poll while an earlier update is still waiting.
-    async fn route_scheduled(&self, rows: Vec<Bson>) -> Result<()> {
+    async fn route_scheduled(&self, rows: Vec<RowRef>) -> Result<()> {
         let join = |result: Result<_, JoinError>| {
             result.unwrap_or_else(|error| {
                 error

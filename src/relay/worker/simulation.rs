@@ -77,6 +77,7 @@ fn new_row(index: usize) -> Arc<Row> {
         pending: index as i64,
         sequence: None,
         not_before: None,
+        stamp: None,
         event: Change::created(doc! {}).into(),
     })
 }

@@ -7,8 +7,8 @@ use crate::{
     store::cursors::{Phase, StoredRow},
 };
 
-fn row_id(id: &str) -> RowId {
-    RowId::Text(id.into())
+fn row_id(id: &str) -> RowRef {
+    RowRef::any(RowId::Text(id.into()))
 }
 
 #[store_test(mongodb, sql)]
@@ -178,9 +178,10 @@ async fn lookups_see_the_latest_state() {
         StoredRow::Unrouted
     ));
     let rows = ids.map(row_id);
+    let discarded = store.find_discarded(&rows).await.unwrap().into_iter();
     assert_eq!(
-        store.find_discarded(&rows).await.unwrap(),
-        [(row_id("discarded"), vec![route("a")])]
+        Vec::from_iter(discarded.map(|(row, routes)| (row.to_string(), routes))),
+        [("discarded".to_owned(), vec![route("a")])]
     );
     assert_eq!(
         fixture

@@ -11,7 +11,7 @@ use test_support::{
 };
 
 use super::*;
-use crate::store::{ConnectOptions, DatabaseRef, Purpose, StoreRef, connect};
+use crate::store::{ConnectOptions, DatabaseRef, Purpose, StoreRef, any_rows, connect};
 
 #[derive(Clone)]
 pub(super) struct NewRow {
@@ -211,7 +211,10 @@ impl Fixture {
     }
 
     pub(super) async fn apply(&self, ids: &[impl AsRef<str>], transition: Transition<'_>) -> u64 {
-        self.store.apply(&to_bson(ids), &transition).await.unwrap()
+        self.store
+            .apply(&any_rows(&to_bson(ids)), &transition)
+            .await
+            .unwrap()
     }
 
     /// Routes rows to `a/*` and `b/*` if they are new, and records one result.

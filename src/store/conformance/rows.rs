@@ -101,7 +101,7 @@ async fn similar_ids_and_keys_stay_distinct() {
     assert_eq!(
         store
             .apply(
-                &[1.into()],
+                &[RowRef::any(1.into())],
                 &Transition::Publish {
                     registry: &registry(&[])
                 }

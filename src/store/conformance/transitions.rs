@@ -421,7 +421,7 @@ impl Model {
 
     async fn check_cursor(&self, store: &dyn Store, sink: &str, position: Cursor) {
         let (cursor, routes) = (store.cursor(sink), routes_of(sink));
-        let all = Vec::from_iter(self.0.iter().map(|(row, _)| row.id.clone()));
+        let all = Vec::from_iter(self.0.iter().map(|(row, _)| row.to_ref()));
         let queued = self.ids(|row, state| {
             is_new(state) && row.not_before.is_none()
                 || has_delivery(state, |it| {
@@ -435,7 +435,10 @@ impl Model {
             queued
         );
         let scheduled = self.ids(|row, state| is_new(state) && row.not_before.is_some());
-        assert_eq!(from_bson(cursor.filter_scheduled(&all).await), scheduled);
+        assert_eq!(
+            sorted(cursor.filter_scheduled(&all).await.unwrap()),
+            scheduled
+        );
     }
 }
 

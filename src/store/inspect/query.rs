@@ -10,7 +10,7 @@ use super::RowSummary;
 use crate::{
     model::{
         route::RouteId,
-        row::{Date, EventKind},
+        row::{Date, EventKind, RowRef},
         transition::SkippedDelivery,
     },
     routing::routes::matches_name,
@@ -108,7 +108,7 @@ pub(crate) struct RowMatch {
     pub(crate) problem: Option<String>,
     pub(crate) bytes: u64,
     #[serde(skip)]
-    pub(crate) stored_id: Bson,
+    pub(crate) stored: RowRef<Bson>,
     #[serde(skip)]
     pub(crate) is_toa_managed: bool,
     #[serde(skip)]
@@ -137,7 +137,10 @@ impl RowMatch {
             problem: needs_validation.then(|| store.diagnose(raw)).flatten(),
             bytes: codec::get_i64(raw, "_bytes")
                 .map_or(raw.as_bytes().len() as u64, i64::unsigned_abs),
-            stored_id: codec::read_id(raw, "_id").unwrap_or(Bson::Null),
+            stored: RowRef {
+                id: codec::read_id(raw, "_id").unwrap_or(Bson::Null),
+                stamp: codec::read_stamp(raw),
+            },
             is_toa_managed: codec::is_toa_managed(raw),
             kind: if is_named {
                 EventKind::Named

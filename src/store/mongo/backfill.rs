@@ -3,19 +3,24 @@
 
 use std::time::Duration;
 
-use bson::{Bson, Document, RawDocumentBuf, doc};
+use bson::{Bson, Document, RawDocument, RawDocumentBuf, doc};
 use futures::{StreamExt, TryStreamExt, future::ready};
 use mongodb::{
     Cursor as Rows,
     options::{Hint, ReadConcern},
 };
 
-use super::{MongoDatabase, cursors::MongoCursor, fetch_all, timed, timed_with, update::RowUpdate};
+use super::{
+    MongoDatabase,
+    cursors::MongoCursor,
+    fetch_all, ref_projection, timed, timed_with,
+    update::{RowUpdate, is_one_of},
+};
 use crate::{
     error::Result,
     model::{
         route::RouteId,
-        row::RowId,
+        row::RowRef,
         transition::{RegisteredRoutes, SkipCause, Transition},
     },
     routing::routes::Routes,
@@ -55,7 +60,7 @@ impl MongoCursor {
         let remaining = (doc! { "$nor": [{ "$and": conditions }] }, doc! { "_id": 1 });
         self.renew_ttl().await?;
         let mut scan = self.scan_ids(vec![published, remaining]);
-        while let Some(ids) = scan.next_batch().await? {
+        while let Some(ids) = scan.next_batch(codec::raw_id).await? {
             if !self.snapshot_batch(&ids, &sink_routes, routes).await? {
                 return Ok(());
             }
@@ -81,8 +86,10 @@ impl MongoCursor {
         // `$$NOW` is fixed for the cursor, so it does not return renewed rows again.
         let stale = doc! { "$and": [&expiring, { "$expr": { "$lt": ["$publishedAt", "$$NOW"] } }] };
         let mut scan = self.scan_ids(vec![(stale, doc! { "publishedAt": 1 })]);
-        while let Some(ids) = scan.next_batch().await? {
-            self.outbox.apply(&ids, &Transition::RenewTtl).await?;
+        while let Some(ids) = scan.next_batch(codec::raw_id).await? {
+            self.outbox
+                .apply(&codec::any_rows(&ids), &Transition::RenewTtl)
+                .await?;
         }
         Ok(())
     }
@@ -142,7 +149,7 @@ impl MongoCursor {
                 routes: sink_routes,
                 registry: registrations,
             };
-            let RowUpdate { filter, update } = RowUpdate::new(ids, &transition);
+            let RowUpdate { filter, update } = RowUpdate::new(&codec::any_rows(ids), &transition);
             let request = self.outbox.rows.update_many(filter, update);
             let count = request.session(&mut session).await?.matched_count;
             session.commit_transaction().await?;
@@ -236,7 +243,7 @@ impl MongoCursor {
     /// Returns `true` if the cursor has any row left to deliver on `routes`.
     pub(crate) async fn has_outstanding(&self, routes: &[RouteId]) -> Result<bool> {
         let mut scan = self.scan_outstanding(routes, i64::MAX);
-        while let Some(rows) = scan.next_row_ids().await? {
+        while let Some(rows) = scan.next_rows().await? {
             if !self.filter_outstanding(&rows, routes).await?.is_empty() {
                 return Ok(true);
             }
@@ -246,42 +253,43 @@ impl MongoCursor {
 
     pub(crate) async fn filter_outstanding(
         &self,
-        rows: &[RowId],
+        rows: &[RowRef],
         routes: &[RouteId],
-    ) -> Result<Vec<RowId>> {
+    ) -> Result<Vec<RowRef>> {
         let filter = doc! {
-            "_id": { "$in": rows.iter().map(codec::id).collect::<Vec<_>>() },
             "published": false,
             "$or": [
                 { "deliveries": null, "notBefore": { "$not": { "$type": "date" } } },
                 { "deliveries": self.unscheduled_filter(routes) },
             ],
         };
-        let query = self.outbox.rows.find(codec::exclude_toa_managed(filter));
-        let query = query.read_concern(ReadConcern::majority());
-        let query = query.projection(doc! { "_id": 1 });
-        let to_id = |row: RawDocumentBuf| codec::read_row_id(&row);
-        let query = async { query.await?.map_ok(to_id).try_collect::<Vec<_>>().await };
-        let rows = timed(&self.cursors, READ_OPERATION, query).await?;
-        Ok(rows.into_iter().flatten().collect())
+        self.filter_rows(rows, filter).await
     }
 
-    pub(crate) async fn filter_scheduled(&self, rows: &[RowId]) -> Result<Vec<Bson>> {
-        let filter = doc! {
-            "_id": { "$in": rows.iter().map(codec::id).collect::<Vec<_>>() },
-            "published": false,
-            "deliveries": null,
-            "notBefore": { "$type": "date" },
-        };
-        self.outbox.find_ids(filter).await
+    pub(crate) async fn filter_scheduled(&self, rows: &[RowRef]) -> Result<Vec<RowRef>> {
+        let filter =
+            doc! { "published": false, "deliveries": null, "notBefore": { "$type": "date" } };
+        self.filter_rows(rows, filter).await
+    }
+
+    async fn filter_rows(&self, rows: &[RowRef], mut filter: Document) -> Result<Vec<RowRef>> {
+        filter.extend(is_one_of(&codec::refs(rows)));
+        let query = self.outbox.rows.find(codec::exclude_toa_managed(filter));
+        let query = query.read_concern(ReadConcern::majority());
+        let query = query.projection(ref_projection());
+        let rows = fetch_all(&self.cursors, READ_OPERATION, query).await?;
+        Ok(rows.iter().filter_map(|row| codec::read_ref(row)).collect())
     }
 
     /// Reads the current version of a row that the stream has returned.
     ///
     /// Reads the primary's latest data, because a secondary or the majority snapshot of a new
     /// primary may lack the row, which would pass for a deletion.
-    pub(crate) async fn reload(&self, row: &RowId, routes: &[RouteId]) -> Result<StoredRow> {
-        let query = self.outbox.rows.find_one(doc! { "_id": codec::id(row) });
+    pub(crate) async fn reload(&self, row: &RowRef, routes: &[RouteId]) -> Result<StoredRow> {
+        let query = self
+            .outbox
+            .rows
+            .find_one(is_one_of(&codec::refs(std::slice::from_ref(row))));
         let query = query.read_concern(ReadConcern::local());
         let raw = timed(&self.cursors, READ_OPERATION, query).await?;
         Ok(StoredRow::new(raw, routes))
@@ -289,15 +297,15 @@ impl MongoCursor {
 
     pub(crate) async fn find_discarded(
         &self,
-        rows: &[RowId],
-    ) -> Result<Vec<(RowId, Vec<RouteId>)>> {
+        rows: &[RowRef],
+    ) -> Result<Vec<(RowRef, Vec<RouteId>)>> {
         let entry = doc! { "sink": &self.sink, "reason": SkipCause::Discarded.as_str() };
-        let ids: Vec<Bson> = rows.iter().map(codec::id).collect();
-        let filter = doc! { "_id": { "$in": ids }, "skipped": { "$elemMatch": entry } };
-        let query = self.outbox.rows.find(filter);
-        let query = query.projection(doc! { "skipped": 1 });
+        let (mut filter, mut projection) = (is_one_of(&codec::refs(rows)), ref_projection());
+        filter.insert("skipped", doc! { "$elemMatch": entry });
+        projection.insert("skipped", 1);
+        let query = self.outbox.rows.find(filter).projection(projection);
         let rows = fetch_all(&self.cursors, READ_OPERATION, query).await?;
-        let parse = |raw: &RawDocumentBuf| Some((codec::read_row_id(raw)?, state::discarded(raw)));
+        let parse = |raw: &RawDocumentBuf| Some((codec::read_ref(raw)?, state::discarded(raw)));
         Ok(rows.iter().filter_map(parse).collect())
     }
 
@@ -315,11 +323,14 @@ pub(crate) struct IdScan<'a> {
 }
 
 impl IdScan<'_> {
-    async fn next_batch(&mut self) -> Result<Option<Vec<Bson>>> {
+    async fn next_batch<T>(
+        &mut self,
+        read: fn(&RawDocument) -> Option<T>,
+    ) -> Result<Option<Vec<T>>> {
         loop {
             if let Some(cursor) = &mut self.cursor {
                 let query = cursor
-                    .try_filter_map(|row| ready(Ok(codec::raw_id(&row))))
+                    .try_filter_map(|row| ready(Ok(read(&row))))
                     .take(BATCH_SIZE)
                     .try_collect::<Vec<_>>();
                 let ids = timed(&self.store.cursors, READ_OPERATION, query).await?;
@@ -331,16 +342,15 @@ impl IdScan<'_> {
                 return Ok(None);
             };
             let rows = &self.store.outbox.rows;
-            let query = rows.find(filter).projection(doc! { "_id": 1 }).sort(sort);
+            let query = rows.find(filter).projection(ref_projection()).sort(sort);
             let query = query.read_concern(ReadConcern::majority());
             self.cursor = Some(timed(&self.store.cursors, READ_OPERATION, query).await?);
         }
     }
 
     /// Returns the next batch, omitting ids of unsupported types.
-    pub(crate) async fn next_row_ids(&mut self) -> Result<Option<Vec<RowId>>> {
-        let ids = self.next_batch().await?;
-        Ok(ids.map(|ids| ids.iter().filter_map(codec::decode_id).collect()))
+    pub(crate) async fn next_rows(&mut self) -> Result<Option<Vec<RowRef>>> {
+        self.next_batch(codec::read_ref).await
     }
 }
 

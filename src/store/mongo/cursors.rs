@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::{pause::Pause, route::RouteId, row::RowId},
+    model::{pause::Pause, route::RouteId, row::RowRef},
     routing::routes::Routes,
     store::{
         Store,
@@ -174,19 +174,19 @@ impl CursorStore for MongoCursor {
         Self::end_snapshot(self).await
     }
 
-    async fn filter_outstanding(&self, rows: &[RowId], routes: &[RouteId]) -> Result<Vec<RowId>> {
+    async fn filter_outstanding(&self, rows: &[RowRef], routes: &[RouteId]) -> Result<Vec<RowRef>> {
         Self::filter_outstanding(self, rows, routes).await
     }
 
-    async fn filter_scheduled(&self, rows: &[RowId]) -> Result<Vec<Bson>> {
+    async fn filter_scheduled(&self, rows: &[RowRef]) -> Result<Vec<RowRef>> {
         Self::filter_scheduled(self, rows).await
     }
 
-    async fn reload(&self, row: &RowId, routes: &[RouteId]) -> Result<StoredRow> {
+    async fn reload(&self, row: &RowRef, routes: &[RouteId]) -> Result<StoredRow> {
         Self::reload(self, row, routes).await
     }
 
-    async fn find_discarded(&self, rows: &[RowId]) -> Result<Vec<(RowId, Vec<RouteId>)>> {
+    async fn find_discarded(&self, rows: &[RowRef]) -> Result<Vec<(RowRef, Vec<RouteId>)>> {
         Self::find_discarded(self, rows).await
     }
 }

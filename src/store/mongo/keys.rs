@@ -30,7 +30,7 @@ const NAMESPACE_EXISTS: i32 = 48;
 
 pub(crate) struct KeyCounters {
     database: Database,
-    counters: Collection<RawDocumentBuf>,
+    pub(super) counters: Collection<RawDocumentBuf>,
 }
 
 impl KeyCounters {

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
-    model::row::RowId,
+    model::row::RowRef,
     store::{
         change_stream::{ChangeStream, InsertEvent, has_passed},
         codec,
@@ -50,7 +50,7 @@ pub(super) struct Feed<'a> {
     scan: Option<IdScan<'a>>,
     next_scan: Instant,
     /// Outstanding rows, and the fence that was read after listing them.
-    fenced: Option<(Vec<RowId>, Timestamp)>,
+    fenced: Option<(Vec<RowRef>, Timestamp)>,
     last_advance: (Option<Timestamp>, Instant),
 }
 
@@ -106,12 +106,13 @@ impl<'a> Feed<'a> {
             if state::is_scheduled(raw) {
                 continue;
             }
-            if let Some(id) = codec::read_row_id(raw) {
-                let created_at = id
+            if let Some(row) = codec::read_ref(raw) {
+                let created_at = row
+                    .id
                     .timestamp_millis()
                     .or_else(|| codec::get_i64(raw, "pending"));
                 if created_at.is_none_or(|at| at > start_ms - MAX_SKEW_MS) {
-                    self.dedup.add(&id);
+                    self.dedup.add(&row);
                 }
             }
             return Ok(true);
@@ -137,7 +138,7 @@ impl<'a> Feed<'a> {
                 let routes = [options.routes.clone(), (options.remote_routes)()].concat();
                 self.store.scan_outstanding(&routes, (options.now)())
             });
-            match scan.next_row_ids().await {
+            match scan.next_rows().await {
                 Ok(Some(rows)) => self.fenced = Some((rows, change_stream::fence(outbox).await?)),
                 result => {
                     if let Err(error) = result {
@@ -167,7 +168,7 @@ impl<'a> Feed<'a> {
         };
         let row = row.filter(|row| {
             !state::is_scheduled(row)
-                && codec::read_row_id(row).is_none_or(|id| !self.dedup.is_duplicate(&id))
+                && codec::read_ref(row).is_none_or(|id| !self.dedup.is_duplicate(&id))
         });
         Ok(FeedEntry {
             phase: self.cursor.phase,
@@ -199,13 +200,13 @@ fn classify(error: Error, is_closed: bool) -> FeedError {
 /// Backlog rows that were written around the cursor's start, which the stream may repeat.
 #[derive(Default)]
 struct BacklogDedup {
-    positions: HashMap<RowId, usize>,
+    positions: HashMap<RowRef, usize>,
     /// The backlog position of the last row that the stream repeated.
     last_position: usize,
 }
 
 impl BacklogDedup {
-    fn add(&mut self, row: &RowId) {
+    fn add(&mut self, row: &RowRef) {
         if self.positions.len() < MAX_DEDUP_ROWS {
             self.positions.insert(row.clone(), self.positions.len());
         }
@@ -215,7 +216,7 @@ impl BacklogDedup {
     ///
     /// Deduplication ends at the first row that is new or out of id order. From there the sink
     /// receives every row in commit order, so that its final state is correct.
-    fn is_duplicate(&mut self, row: &RowId) -> bool {
+    fn is_duplicate(&mut self, row: &RowRef) -> bool {
         match self.positions.remove(row) {
             Some(position) if position >= self.last_position => {
                 self.last_position = position;
@@ -235,13 +236,13 @@ mod tests {
 
     #[test]
     fn dedup_skips_rows_while_order_matches() {
-        let [a, b, c, d] = [0; 4].map(|_| RowId::new());
+        let [a, b, c, d] = [0; 4].map(|_| RowRef::any(crate::RowId::new()));
         let new_dedup = || {
             let mut dedup = BacklogDedup::default();
             [&a, &b, &c].into_iter().for_each(|row| dedup.add(row));
             dedup
         };
-        let duplicates = |rows: [&RowId; 4]| {
+        let duplicates = |rows: [&RowRef; 4]| {
             let mut dedup = new_dedup();
             rows.map(|row| dedup.is_duplicate(row))
         };

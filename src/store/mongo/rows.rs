@@ -1,6 +1,9 @@
 //! Polls and updates the rows of an outbox. The other operations have their own modules.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use async_trait::async_trait;
 #[cfg(feature = "sidecar")]
@@ -23,7 +26,7 @@ use super::{
     change_stream::{self, InsertStream},
     cursors::MongoCursor,
     keys::KeyCounters,
-    migrate, server_now, timed,
+    migrate, ref_projection, schema_check, server_now, timed,
     update::{self, RowUpdate},
     with_hint,
 };
@@ -35,7 +38,7 @@ use crate::{
         lock::lock,
         retention::Retention,
         route::RouteId,
-        row::{Row, RowId, Sequence},
+        row::{Row, RowRef, Sequence},
         settings::Settings,
         sink::Order,
         transition::{PARKED, Transition},
@@ -117,8 +120,7 @@ impl Store for MongoStore {
             "lane": lane_filter(lanes),
             "$expr": { "$lte": ["$pending", until] },
         };
-        self.find(filter, Some(migrate::DUE_INDEX), batch_size)
-            .await
+        self.find(filter, migrate::DUE_INDEX, batch_size).await
     }
 
     async fn find_due_for_sink(
@@ -142,28 +144,28 @@ impl Store for MongoStore {
             "lane": lane_filter(lanes),
             "deliveries": { "$elemMatch": delivery },
         };
-        self.find(filter, Some(migrate::DELIVERIES_INDEX), batch_size)
+        self.find(filter, migrate::DELIVERIES_INDEX, batch_size)
             .await
     }
 
     async fn find_scheduled(&self, route: &RouteId) -> Result<Box<dyn RowCursor>> {
         let filter = update::is_scheduled_for(route);
-        self.find(filter, Some(migrate::DUE_INDEX), BATCH_SIZE as u32)
+        self.find(filter, migrate::DUE_INDEX, BATCH_SIZE as u32)
             .await
     }
 
-    async fn list_due(&self, each: &mut (dyn FnMut(RowId) -> Result<()> + Send)) -> Result<()> {
+    async fn list_due(&self, each: &mut (dyn FnMut(RowRef) -> Result<()> + Send)) -> Result<()> {
         let filter = doc! {
             "published": false,
             "deliveries": null,
             "lane": { "$gte": 0 },
             "$expr": { "$lte": ["$pending", server_now()] },
         };
-        let query = self.rows.find(filter).projection(doc! { "_id": 1 });
+        let query = self.rows.find(filter).projection(ref_projection());
         let query = query.read_concern(ReadConcern::majority()).batch();
         let mut cursor = self.batches(timed(&self.rows, "listing due rows", query).await?);
         while let Some(batch) = cursor.next_batch().await? {
-            let mut ids = batch.documents().filter_map(codec::read_row_id);
+            let mut ids = batch.documents().filter_map(codec::read_ref);
             ids.try_for_each(&mut *each)?;
         }
         Ok(())
@@ -174,7 +176,7 @@ impl Store for MongoStore {
         route: &RouteId,
         is_registered: bool,
         test: &RowPredicate<'_>,
-    ) -> Result<(Vec<(RowId, bool)>, bool)> {
+    ) -> Result<(Vec<(RowRef, bool)>, bool)> {
         let delivery = doc! { "sink": &*route.sink, "label": &*route.label };
         // Two queries rather than an `$or`, because each has its own index.
         let explicit = doc! { "published": false, "deliveries": { "$elemMatch": delivery } };
@@ -185,7 +187,7 @@ impl Store for MongoStore {
             let Some(filter) = filter else { continue };
             let filter = update::exclude_full(codec::exclude_toa_managed(filter));
             let query = self.rows.find(filter).limit(BATCH_SIZE);
-            let to_entry = |row: RawDocumentBuf| Some((codec::read_row_id(&row)?, test(&row)));
+            let to_entry = |row: RawDocumentBuf| Some((codec::read_ref(&row)?, test(&row)));
             let query = async { query.await?.map_ok(to_entry).try_collect::<Vec<_>>().await };
             let rows = timed(&self.rows, "querying outstanding rows", query).await?;
             has_more |= rows.len() as i64 >= BATCH_SIZE;
@@ -206,17 +208,17 @@ impl Store for MongoStore {
             .await
     }
 
-    async fn apply(&self, ids: &[Bson], transition: &Transition<'_>) -> Result<u64> {
+    async fn apply(&self, rows: &[RowRef<Bson>], transition: &Transition<'_>) -> Result<u64> {
         self.ensure_unique_ids().await?;
-        let update = RowUpdate::new(ids, transition);
+        let update = RowUpdate::new(rows, transition);
         #[cfg(test)]
         let update = match &self.interceptor {
             Some(interceptor) => interceptor(update).await,
             None => update,
         };
         #[cfg(feature = "sidecar")]
-        if let [id] = ids
-            && let Some(filter) = opaque::id_filter(id)
+        if let [row] = rows
+            && let Some(filter) = opaque::id_filter(&row.id)
             && let matched @ 1.. = self.update_opaque(filter, update.clone()).await?
         {
             return Ok(matched);
@@ -224,7 +226,7 @@ impl Store for MongoStore {
         match (self.update_rows(update).await, transition) {
             #[cfg(feature = "sidecar")]
             (Err(error), Transition::DiscardRow(routes)) if error.is_too_large() => {
-                let mut update = RowUpdate::new(ids, transition);
+                let mut update = RowUpdate::new(rows, transition);
                 update.update = update::discard_full_row(routes);
                 self.update_rows(update).await
             }
@@ -263,7 +265,7 @@ impl Store for MongoStore {
         if options.ordered {
             KeyCounters::new(self).create().await?;
         }
-        Ok(())
+        self.raise_counters().await
     }
 
     #[cfg(feature = "sidecar")]
@@ -278,10 +280,8 @@ impl Store for MongoStore {
     #[cfg(feature = "sidecar")]
     async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>> {
         let drift = self.schema_drift(retention).await?;
-        Ok(drift
-            .iter()
-            .map(|it| it.report(self.collection()))
-            .collect())
+        let drift = drift.iter().map(|it| it.report(self.collection()));
+        Ok(drift.chain(self.counter_drift().await?).collect())
     }
 
     async fn find_sequenced(
@@ -425,27 +425,41 @@ impl MongoStore {
     async fn find(
         &self,
         filter: Document,
-        index: Option<&str>,
+        index: &str,
         batch_size: u32,
     ) -> Result<Box<dyn RowCursor>> {
-        let query = with_hint(index, |hint| {
-            if let (Some(index), None) = (index, &hint) {
-                lock(&self.log_throttle).log(index, |count| {
-                    let collection = self.name();
-                    tracing::warn!(
-                        collection,
-                        index,
-                        count,
-                        "index is missing, polling without it; run `toa-outbox init`"
-                    );
-                });
-            }
+        let name = lock(&self.index_names).get(index).cloned();
+        let is_unhinted = AtomicBool::new(false);
+        let query = with_hint(name.as_deref().or(Some(index)), |hint| {
+            is_unhinted.store(hint.is_none(), Ordering::Relaxed);
             let options = FindOptions::builder().hint(hint).build();
             let rows = self.rows.find(filter.clone()).with_options(options);
             let rows = rows.batch_size(batch_size);
             rows.read_concern(ReadConcern::majority()).batch()
         });
-        Ok(self.batches(timed(&self.rows, "querying due rows", query).await?))
+        let cursor = timed(&self.rows, "querying due rows", query).await?;
+        if is_unhinted.into_inner() {
+            self.find_index(index).await;
+        }
+        Ok(self.batches(cursor))
+    }
+
+    /// Remembers the name under which the definition of `index` exists, or reports it as missing.
+    async fn find_index(&self, index: &str) {
+        let existing = timed(&self.rows, "listing indexes", self.indexes()).await;
+        if let Some(name) = schema_check::real_name(&existing.unwrap_or_default(), index) {
+            lock(&self.index_names).insert(index.to_owned(), name);
+            return;
+        }
+        lock(&self.log_throttle).log(index, |count| {
+            let collection = self.name();
+            tracing::warn!(
+                collection,
+                index,
+                count,
+                "index is missing, polling without it; run `toa-outbox init`"
+            );
+        });
     }
 
     pub(super) fn batches(&self, cursor: RawBatchCursor) -> Box<dyn RowCursor> {

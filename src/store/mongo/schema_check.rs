@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bson::Bson;
 use futures::TryStreamExt;
 use mongodb::IndexModel;
 
@@ -96,27 +97,54 @@ impl MongoStore {
 /// Returns the query indexes that have no equivalent in `existing`. Names are not compared, because
 /// the server refuses to create an equivalent index under a second name.
 pub(super) fn missing_indexes(existing: &[IndexModel]) -> impl Iterator<Item = IndexModel> {
-    let filter = |index: &IndexModel| index.options.clone()?.partial_filter_expression;
-    migrate::query_indexes()
-        .into_iter()
-        .filter(move |expected| {
-            !existing.iter().any(|index| {
-                index.keys.keys().eq(expected.keys.keys()) && filter(index) == filter(expected)
-            })
-        })
+    let expected = migrate::query_indexes().into_iter();
+    expected.filter(move |expected| find_equivalent(existing, expected).is_none())
+}
+
+/// Returns the name of the equivalent of the query index that is called `default` by default.
+pub(super) fn real_name(existing: &[IndexModel], default: &str) -> Option<String> {
+    let mut expected = migrate::query_indexes().into_iter();
+    let expected = expected.find(|index| name(index) == Some(default))?;
+    name(find_equivalent(existing, &expected)?).map(str::to_owned)
 }
 
 /// Reports each query index that is missing, or whose name is taken by a different index.
 pub(super) fn index_drift(existing: &[IndexModel]) -> impl Iterator<Item = SchemaDrift> {
-    let name = |index: &IndexModel| index.options.clone()?.name;
-    missing_indexes(existing).filter_map(move |index| {
-        let is_taken = existing.iter().any(|other| name(other) == name(&index));
-        name(&index).map(if is_taken {
-            SchemaDrift::IndexConflict
-        } else {
-            SchemaDrift::Index
+    migrate::query_indexes()
+        .into_iter()
+        .filter_map(move |expected| {
+            let default = name(&expected)?.to_owned();
+            match existing.iter().find(|index| name(index) == Some(&default)) {
+                Some(index) if is_equivalent(index, &expected) => None,
+                // Queries would use it even if there is an equivalent.
+                Some(_) => Some(SchemaDrift::IndexConflict(default)),
+                None if find_equivalent(existing, &expected).is_some() => None,
+                None => Some(SchemaDrift::Index(default)),
+            }
         })
-    })
+}
+
+fn name(index: &IndexModel) -> Option<&str> {
+    index.options.as_ref()?.name.as_deref()
+}
+
+fn find_equivalent<'a>(
+    existing: &'a [IndexModel],
+    expected: &IndexModel,
+) -> Option<&'a IndexModel> {
+    existing.iter().find(|index| is_equivalent(index, expected))
+}
+
+fn is_equivalent(index: &IndexModel, expected: &IndexModel) -> bool {
+    let filter = |index: &IndexModel| index.options.clone()?.partial_filter_expression;
+    let is_ascending =
+        |kind: &Bson| matches!(kind, Bson::Int32(1) | Bson::Int64(1) | Bson::Double(1.0));
+    let options = index.options.clone().unwrap_or_default();
+    index.keys.keys().eq(expected.keys.keys())
+        && index.keys.values().all(is_ascending)
+        && filter(index) == filter(expected)
+        && options.hidden != Some(true)
+        && options.unique != Some(true)
 }
 
 /// Returns the name and the expiry of each TTL index on `publishedAt`.

@@ -3,7 +3,7 @@
 #[cfg(all(test, feature = "sidecar"))]
 mod property_tests;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bson::{Bson, DateTime, Document, doc};
 use mongodb::options::UpdateModifications;
@@ -15,7 +15,7 @@ use crate::{
     model::{
         clock::millis,
         route::RouteId,
-        row::EventKind,
+        row::{EventKind, RowRef},
         transition::{
             Attempt, DeliveryUpdate, ORPHANED, PARKED, REGISTRY_MAX_AGE, RegisteredRoute,
             RegisteredRoutes, SkipCause, Transition,
@@ -37,8 +37,8 @@ pub(crate) struct RowUpdate {
 }
 
 impl RowUpdate {
-    pub(super) fn new(ids: &[Bson], transition: &Transition<'_>) -> Self {
-        let mut filter = doc! { "_id": { "$in": ids.to_vec() } };
+    pub(super) fn new(rows: &[RowRef<Bson>], transition: &Transition<'_>) -> Self {
+        let mut filter = is_one_of(rows);
         filter.extend(to_filter(transition));
         filter = match transition {
             Transition::DeadLetterScheduled(_) => filter,
@@ -105,6 +105,46 @@ fn discard_row(routes: &[RouteId]) -> Document {
         "dead": "$$REMOVE",
         "skipped": { "$concatArrays": [others, Vec::from_iter(entries)] },
     } }
+}
+
+/// Matches `rows`, but no later rows with their ids. Uses the fields `_id` and `$and`.
+///
+/// Comparing each row with its own stamp makes an update half again as expensive, so that is done
+/// only for ids that may come from a counter. For the others, one of the `pending` times suffices.
+pub(super) fn is_one_of(rows: &[RowRef<Bson>]) -> Document {
+    let mut filter = doc! { "_id": { "$in": Vec::from_iter(rows.iter().map(|row| &row.id)) } };
+    let (stamped, unstamped): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.stamp.is_some());
+    if stamped.is_empty() {
+        return filter;
+    }
+    let parts = stamped
+        .iter()
+        .filter_map(|row| Some((&row.id, row.stamp?.parts())));
+    let pending = doc! { "$convert": { "input": "$pending", "to": "long", "onError": null } };
+    let is_serial = |id: &str| uuid::Uuid::try_parse(id).is_err();
+    let mut conditions = if stamped
+        .iter()
+        .any(|row| row.id.as_str().is_some_and(is_serial))
+    {
+        let stamps = Vec::from_iter(parts.map(|(id, (time, lane))| bson::bson!([id, time, lane])));
+        // The server looks a value up in a constant array by hash, whereas `$in` would scan it.
+        let index = doc! { "$indexOfArray": [{ "$literal": stamps }, ["$_id", pending, "$lane"]] };
+        vec![doc! { "$expr": { "$gte": [index, 0] } }]
+    } else {
+        let times = Vec::from_iter(BTreeSet::from_iter(parts.map(|(_, (time, _))| time)));
+        let is_fractional = doc! {
+            "pending": { "$type": ["double", "decimal"] },
+            "$expr": { "$in": [pending, { "$literal": &times }] },
+        };
+        vec![doc! { "pending": { "$in": times } }, is_fractional]
+    };
+    conditions.extend(
+        unstamped
+            .iter()
+            .map(|row| doc! { "_id": { "$eq": &row.id } }),
+    );
+    filter.insert("$and", vec![doc! { "$or": conditions }]);
+    filter
 }
 
 /// Excludes the new rows that are scheduled for later, which must not be routed yet.

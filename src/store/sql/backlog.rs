@@ -90,11 +90,12 @@ impl Table {
         let mut params = Params::default();
         let sql = format!(
             "SELECT unroutable, count(DISTINCT row_id) FROM (SELECT unroutable, row_id FROM {} \
-             WHERE unroutable IS NOT NULL AND sink = {} AND unroutable IN ({}) \
+             WHERE unroutable IS NOT NULL AND sink = {} AND unroutable IN ({}) AND {} \
              ORDER BY unroutable, row_id LIMIT {max}) entries GROUP BY unroutable",
             self.dialect().indexed(&self.deliveries(), "unroutable"),
             params.bind(sink),
             params.bind_all(partitions),
+            self.is_live(),
         );
         let groups = self
             .fetch("counting unroutable messages", &sql, &params)

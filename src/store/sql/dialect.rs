@@ -82,15 +82,21 @@ impl Dialect {
     }
 
     /// Returns a reference to `table` that must be read through the index `<table>_<index>`.
+    /// The query must pass through [`resolve_hints`](super::Table::resolve_hints).
     ///
     /// PostgreSQL has no hints. There, the [session](Self::session_setup) disables sorting, and
     /// each query asks for an order that only its index provides.
     pub(super) fn indexed(self, table: &str, index: &str) -> String {
-        let quoted = self.quote(table);
+        self.hint(table, &format!("{table}_{index}"))
+    }
+
+    /// Like [`indexed`](Self::indexed), but takes the whole name of the index.
+    pub(super) fn hint(self, table: &str, index: &str) -> String {
+        let (quoted, index) = (self.quote(table), self.quote(index));
         match self {
             Self::Postgres => quoted,
-            Self::MySql => format!("{quoted} FORCE INDEX ({table}_{index})"),
-            Self::Sqlite => format!("{quoted} INDEXED BY {table}_{index}"),
+            Self::MySql => format!("{quoted} FORCE INDEX ({index})"),
+            Self::Sqlite => format!("{quoted} INDEXED BY {index}"),
         }
     }
 

@@ -18,7 +18,6 @@ use super::{
     NO_PARAMS, Table,
     row::{DEAD, FINISHED, NEW, PARTIAL, Projection},
     scan::Scan,
-    table::text_ids,
 };
 use crate::{
     error::{Error, Result},
@@ -98,8 +97,9 @@ impl Table {
         let mut groups = BTreeMap::new();
         for (is_dead, scan) in Vec::from_iter(outstanding.chain([(true, self.scan_dead("TRUE"))])) {
             let sql = format!(
-                "SELECT sink, error, attempts, dead_at, {name}, {id} FROM ({}) entries WHERE error IS NOT NULL",
+                "SELECT sink, error, attempts, dead_at, {name}, {id} FROM ({}) {} WHERE error IS NOT NULL",
                 scan.select("sink, error, attempts, dead_at, row_id", max_rows),
+                self.deliveries(),
             );
             for record in self
                 .fetch("reading failure statistics", &sql, &scan.params)
@@ -213,7 +213,7 @@ impl Table {
         };
         if !filter.ids.is_empty() {
             let ids = Vec::from_iter(filter.ids.iter().flat_map(|id| id_candidates(id)));
-            let rows = self.read_by_ids(&text_ids(&ids), Projection::Full).await?;
+            let rows = self.read_by_ids(&ids, Projection::Full).await?;
             let mut rows = Vec::from_iter(rows.into_iter().filter_map(to_match));
             rows.sort_by_key(|matched| filter.sort_key(&matched.row));
             return Ok(vec![stream::iter(rows).map(Ok).boxed()]);

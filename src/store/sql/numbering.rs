@@ -3,7 +3,7 @@
 //! On PostgreSQL and MySQL they run with the privileges of their *definer* instead of the writer's,
 //! so the application's inserts depend on an account that it does not control.
 
-use super::{Dialect, NO_PARAMS, Params, SqlDatabase};
+use super::{Dialect, NO_PARAMS, Params, SqlDatabase, schema::Section};
 use crate::error::{Result, SqlFailure};
 
 pub(super) enum Numbering {
@@ -31,6 +31,12 @@ impl SqlDatabase {
                 )),
             };
         }
+        // Its function refuses to work for a table with another name.
+        if self.dialect == Dialect::Postgres
+            && let Some(leftover) = self.find_leftovers(Section::Keys, table).await?.pop()
+        {
+            return Ok(Numbering::Broken(leftover.problem));
+        }
         if !has_number {
             return Ok(Numbering::Absent);
         }
@@ -48,7 +54,21 @@ impl SqlDatabase {
 
     async fn has_trigger(&self, table: &str, suffix: &str) -> Result<bool> {
         let name = format!("{table}_{suffix}");
-        let is_listed = self.object_names(table).await?.contains(&name);
+        let sql = match self.dialect {
+            Dialect::Postgres => {
+                format!(
+                    "SELECT tgname::text FROM pg_trigger WHERE tgrelid = to_regclass('{table}')"
+                )
+            }
+            Dialect::MySql => format!(
+                "SELECT CAST(trigger_name AS binary) FROM information_schema.triggers \
+                 WHERE event_object_schema = database() AND event_object_table = '{table}'"
+            ),
+            Dialect::Sqlite => format!(
+                "SELECT name FROM sqlite_master WHERE type = 'trigger' AND tbl_name = '{table}'"
+            ),
+        };
+        let is_listed = self.catalog(NO_PARAMS, &sql).await?.contains(&name);
         if is_listed || self.dialect != Dialect::MySql {
             return Ok(is_listed);
         }

@@ -20,7 +20,7 @@ use super::{
     BATCH_SIZE, NO_PARAMS, Params, Table,
     database::{MAX_POLL_DELAY, MIN_POLL_DELAY},
     metadata::{REGISTRY, parse_document, record_name},
-    row::{self, Projection, UNSCHEDULED},
+    row::{self, Projection, STAMP, UNSCHEDULED},
     scan::Rows,
     schema::META,
 };
@@ -28,7 +28,7 @@ use crate::{
     error::Result,
     model::{
         route::RouteId,
-        row::{EventKind, RowId},
+        row::{EventKind, RowRef, Stamp},
         transition::Transition,
     },
     routing::routes::Routes,
@@ -94,7 +94,7 @@ impl SqlCursor {
     }
 
     /// Returns `false` if the snapshot phase has ended.
-    async fn snapshot_batch(&self, ids: &[&str], routes: &Routes) -> Result<bool> {
+    async fn snapshot_batch(&self, rows: &[RowRef<Bson>], routes: &Routes) -> Result<bool> {
         let (table, mut params) = (&self.table, Params::default());
         // The lock keeps the phase from changing until the commit.
         let sql = format!(
@@ -115,7 +115,7 @@ impl SqlCursor {
                 routes: &routes.ids(routes.for_sink(&self.sink)),
                 registry: &snapshot.registered_routes(&table.name, routes),
             };
-            let matched = table.transition_in(&mut session, ids, &transition).await?;
+            let matched = table.transition_in(&mut session, rows, &transition).await?;
             session.commit().await?;
             if matched > 0 || snapshot.is_fresh() {
                 return Ok(true);
@@ -125,10 +125,13 @@ impl SqlCursor {
 
     async fn filter_map<T>(
         &self,
-        rows: &[RowId],
+        rows: &[RowRef],
         extract: impl Fn(&RawDocument) -> Option<T>,
     ) -> Result<Vec<T>> {
-        let rows = self.table.read_by_ids(rows, Projection::Summary).await?;
+        let rows = self
+            .table
+            .read_rows(&codec::refs(rows), Projection::Summary)
+            .await?;
         Ok(rows.iter().filter_map(|raw| extract(raw)).collect())
     }
 }
@@ -176,8 +179,7 @@ impl CursorStore for SqlCursor {
             let is_owner =
                 old.is_some_and(|old| old.epoch == cursor.epoch && old.version < cursor.version);
             if is_owner {
-                *stored = Some(doc! {
-                    "_id": &self.id,
+                stored.get_or_insert_default().extend(doc! {
                     "epoch": cursor.epoch,
                     "version": cursor.version,
                     "phase": cursor.phase.as_str(),
@@ -206,9 +208,10 @@ impl CursorStore for SqlCursor {
                 return self.end_snapshot().await;
             };
             after = last.int(0);
-            let ids = Vec::from_iter(records.iter().filter_map(|record| record.text(1)));
+            let ids = records.iter().filter_map(|record| record.text(1));
+            let rows = Vec::from_iter(ids.map(|id| RowRef::any(id.into())));
             if !table
-                .write_batch(|| self.snapshot_batch(&ids, routes))
+                .write_batch(|| self.snapshot_batch(&rows, routes))
                 .await?
             {
                 return Ok(());
@@ -238,31 +241,32 @@ impl CursorStore for SqlCursor {
         })
     }
 
-    async fn filter_outstanding(&self, rows: &[RowId], routes: &[RouteId]) -> Result<Vec<RowId>> {
+    async fn filter_outstanding(&self, rows: &[RowRef], routes: &[RouteId]) -> Result<Vec<RowRef>> {
         self.filter_map(rows, |raw| {
-            codec::read_row_id(raw).filter(|_| is_queued(raw, routes))
+            codec::read_ref(raw).filter(|_| is_queued(raw, routes))
         })
         .await
     }
 
-    async fn filter_scheduled(&self, rows: &[RowId]) -> Result<Vec<Bson>> {
+    async fn filter_scheduled(&self, rows: &[RowRef]) -> Result<Vec<RowRef>> {
         self.filter_map(rows, |raw| {
             let is_new = matches!(raw.get_bool("published"), Ok(false)) && state::is_scheduled(raw);
-            codec::raw_id(raw).filter(|_| is_new)
+            codec::read_ref(raw).filter(|_| is_new)
         })
         .await
     }
 
-    async fn reload(&self, row: &RowId, routes: &[RouteId]) -> Result<StoredRow> {
-        let mut rows = self.table.read_by_ids(&[row], Projection::Full).await?;
+    async fn reload(&self, row: &RowRef, routes: &[RouteId]) -> Result<StoredRow> {
+        let rows = codec::refs(std::slice::from_ref(row));
+        let mut rows = self.table.read_rows(&rows, Projection::Full).await?;
         Ok(StoredRow::new(rows.pop(), routes))
     }
 
-    async fn find_discarded(&self, rows: &[RowId]) -> Result<Vec<(RowId, Vec<RouteId>)>> {
+    async fn find_discarded(&self, rows: &[RowRef]) -> Result<Vec<(RowRef, Vec<RouteId>)>> {
         self.filter_map(rows, |raw| {
             let routes = state::discarded(raw);
             let is_discarded = routes.iter().any(|route| *route.sink == *self.sink);
-            codec::read_row_id(raw).zip(is_discarded.then_some(routes))
+            codec::read_ref(raw).zip(is_discarded.then_some(routes))
         })
         .await
     }
@@ -275,7 +279,7 @@ struct Feed<'a> {
     unread: Option<Rows>,
     buffer: VecDeque<(i64, RawDocumentBuf)>,
     /// The rows that were returned, and that were still outstanding at the last poll.
-    returned: BTreeMap<i64, Option<RowId>>,
+    returned: BTreeMap<i64, Option<RowRef>>,
     delay: Duration,
     /// The running scan for rows that bypass the feed, and when to start the next one.
     bypassing: Option<Rows>,
@@ -289,7 +293,14 @@ impl Feed<'_> {
     async fn poll(&mut self) -> Result<Rows> {
         let (table, started) = (self.table, Instant::now());
         let limit = self.returned.len() + self.options.batch_size as usize;
-        let (mut params, mut scans) = (Params::default(), vec![table.scan_unscheduled()]);
+        let mut params = Params::default();
+        let mut queries = vec![
+            table
+                .scan_unscheduled()
+                .select(&format!("id, size, {STAMP} AS stamp"), limit),
+        ];
+        let [size, stamp] = ["size", STAMP].map(|column| table.lookup(column, "TRUE"));
+        let columns = format!("row_id, {size} AS bytes, {stamp} AS stamp");
         for route in self
             .options
             .routes
@@ -300,20 +311,26 @@ impl Feed<'_> {
             let scan = table
                 .scan_outstanding("TRUE")
                 .and(format!("sink = {sink} AND label = {label}"));
-            scans.push(scan.and_time("<=", UNSCHEDULED));
+            queries.push(scan.and_time("<=", UNSCHEDULED).select(&columns, limit));
         }
-        let parts = scans
+        let parts = queries
             .iter()
-            .map(|scan| format!("SELECT * FROM ({}) part", scan.select_entries(limit)));
+            .map(|query| format!("SELECT * FROM ({query}) part"));
         let sql = Vec::from_iter(parts).join(" UNION ALL ");
         let records = table
             .fetch("querying the rows of an ordered sink", &sql, &params)
             .await?;
-        let mut lowest = BTreeMap::from_iter(records.iter().map(|it| (it.int(0), it.int(1))));
+        let mut lowest = BTreeMap::from_iter(records.iter().map(|it| (it.int(0), it)));
         // The union is complete only up to its first `limit` ids.
         let end = lowest.keys().nth(limit - 1).copied().unwrap_or(i64::MAX);
-        self.returned
-            .retain(|id, _| lowest.remove(id).is_some() || *id > end);
+        self.returned.retain(|id, row| {
+            let Some(record) = lowest.get(id) else {
+                return *id > end;
+            };
+            // After a truncation, the id belongs to a row that was not returned.
+            let stamp = Some(Stamp(record.int(2)));
+            row.as_ref().is_none_or(|it| it.stamp == stamp) && lowest.remove(id).is_some()
+        });
         lowest.retain(|id, _| *id <= end);
         self.delay = match lowest.len() {
             // An old snapshot makes empty polls slow.
@@ -323,11 +340,12 @@ impl Feed<'_> {
             _ if end < i64::MAX => Duration::ZERO,
             _ => MIN_POLL_DELAY,
         };
-        Ok(table.read_entries(lowest, Projection::Full))
+        let entries = lowest.into_iter().map(|(id, record)| (id, record.int(1)));
+        Ok(table.read_entries(entries, Projection::Full))
     }
 
     /// Returns the next [passed rows](FeedEntry::passed_rows), if a scan is due or running.
-    async fn passed_rows(&mut self) -> Result<Vec<RowId>> {
+    async fn passed_rows(&mut self) -> Result<Vec<RowRef>> {
         let (table, mut passed) = (self.table, Vec::new());
         if self.bypassing.is_none() && self.next_scan <= Instant::now() {
             self.next_scan = Instant::now() + self.options.interval;
@@ -348,7 +366,7 @@ impl Feed<'_> {
         if let Some(mut scan) = self.bypassing.take()
             && let Some(rows) = scan.next().await?
         {
-            passed.extend(rows.iter().filter_map(|(_, raw)| codec::read_row_id(raw)));
+            passed.extend(rows.iter().filter_map(|(_, raw)| codec::read_ref(raw)));
             self.bypassing = Some(scan);
         }
         Ok(passed)
@@ -366,7 +384,7 @@ impl OrderedFeed for Feed<'_> {
         };
         loop {
             if let Some((id, raw)) = self.buffer.pop_front() {
-                self.returned.insert(id, codec::read_row_id(&raw));
+                self.returned.insert(id, codec::read_ref(&raw));
                 // An operator may have discarded the row since it was listed.
                 entry.row = is_queued(&raw, &self.options.routes).then_some(Cow::Owned(raw));
                 return Ok(entry);

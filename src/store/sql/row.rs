@@ -25,6 +25,10 @@ pub(super) const UNSCHEDULED: i64 = -1;
 /// The size limit of a payload with its headers. A larger row is malformed, and is never read.
 pub(super) const MAX_BYTES: usize = 16 << 20;
 
+/// An expression for a row's [`Stamp`](crate::model::row::Stamp): 20 bits of `id` and 42 of
+/// `created_at`. The time tells a row from a former one, and the id from one of the same statement.
+pub(super) const STAMP: &str = "(id % 1048576 * 4398046511104 + created_at % 4398046511104)";
+
 const DIGEST_MISMATCH: &str = "event does not match its digest: it was modified after insertion";
 
 /// What to read of a row.
@@ -49,11 +53,12 @@ pub(super) mod column {
     pub(super) const NOT_BEFORE: usize = 7;
     pub(super) const SIZE: usize = 8;
     pub(super) const STATE: usize = 9;
-    pub(super) const DELIVERY: usize = 10;
+    pub(crate) const DELIVERY: usize = 10;
     pub(super) const DONE_AT: usize = 11;
-    pub(super) const PAYLOAD: usize = 12;
-    pub(super) const HEADERS: usize = 13;
-    pub(super) const DIGEST: usize = 14;
+    pub(crate) const STAMP: usize = 12;
+    pub(super) const PAYLOAD: usize = 13;
+    pub(super) const HEADERS: usize = 14;
+    pub(super) const DIGEST: usize = 15;
 }
 
 impl Projection {
@@ -66,7 +71,7 @@ impl Projection {
         // `size` does not cover the name and digest, so read only enough to validate them.
         let summary = format!(
             "id, event_id, substr(name, 1, 129), msg_key, seq, lane, pending, not_before, size, \
-             {state}"
+             {state}, {STAMP}"
         );
         if self == Self::Summary {
             return summary;
@@ -98,7 +103,7 @@ pub(super) fn digest(
     hex::encode(canonical::digest(text.as_bytes()))
 }
 
-/// Adds three fields to the usual ones: `_bytes`, the payload's original `_json`, and the
+/// Adds four fields to the usual ones: the stamp, `_bytes`, the payload's original `_json`, and the
 /// `_problem` of a malformed row.
 pub(super) fn to_document(record: &Record, require_digest: bool) -> RawDocumentBuf {
     let text = |column| record.text(column).map_or(RawBson::Null, RawBson::from);
@@ -107,6 +112,7 @@ pub(super) fn to_document(record: &Record, require_digest: bool) -> RawDocumentB
         cstr!("_id"),
         record.event_id(column::EVENT_ID).unwrap_or(RawBson::Null),
     );
+    row.append(codec::STAMP_FIELD, record.int(column::STAMP));
     row.append(cstr!("lane"), record.int(column::LANE));
     row.append(cstr!("published"), record.int(column::STATE) >= DEAD);
     row.append(cstr!("pending"), record.int(column::PENDING));
@@ -242,8 +248,72 @@ pub(super) fn is_outstanding(
     }
 }
 
-/// Returns the values of the `state` and `delivery` columns.
-pub(super) fn encode_state(row: &RowState) -> (i64, String) {
+/// The lists of the `delivery` column.
+const LISTS: [&str; 4] = ["deliveries", "dead", "skipped", "reopened"];
+
+/// Returns the values of the `state` and `delivery` columns. Keeps whatever this version does not
+/// understand of the `stored` delivery state, which was parsed as `before`.
+pub(super) fn encode_state(
+    row: &RowState,
+    before: &RowState,
+    stored: Option<&str>,
+) -> (i64, String) {
+    let (mut delivery, known) = (encode_delivery(row), encode_delivery(before));
+    for (field, value) in stored.and_then(parse_document).unwrap_or_default() {
+        match value {
+            Bson::Array(entries) if LISTS.contains(&&*field) => {
+                keep_unknown(&mut delivery, &known, &field, &entries);
+            }
+            _ if LISTS.contains(&&*field) || field == "routed" => {}
+            value => drop(delivery.insert(field, value)),
+        }
+    }
+    let state = match (row.is_published, &row.deliveries, row.published_at) {
+        (false, None, _) => NEW,
+        (false, Some(_), _) => PARTIAL,
+        (true, _, None) => DEAD,
+        (true, _, Some(_)) => FINISHED,
+    };
+    (
+        state,
+        Bson::from(delivery).into_relaxed_extjson().to_string(),
+    )
+}
+
+/// Copies the unknown fields of the `stored` entries that are still in `list`, and the skipped
+/// entries that are not `known`, because their reason is new.
+fn keep_unknown(delivery: &mut Document, known: &Document, list: &str, stored: &[Bson]) {
+    const FIELDS: [&str; 9] = [
+        "sink",
+        "label",
+        "replays",
+        "nextAttemptAt",
+        "attempts",
+        "error",
+        "at",
+        "reason",
+        "partition",
+    ];
+    let mut entries = delivery.get_array(list).cloned().unwrap_or_default();
+    for old in stored.iter().filter_map(Bson::as_document) {
+        let has_route = |entry: &Bson| {
+            let is_equal =
+                |field| entry.as_document().and_then(|it| it.get(field)) == old.get(field);
+            is_equal("sink") && is_equal("label")
+        };
+        if let Some(Bson::Document(entry)) = entries.iter_mut().find(|it| has_route(it)) {
+            let fields = old.clone().into_iter();
+            entry.extend(fields.filter(|(field, _)| !FIELDS.contains(&&**field)));
+        } else if list == "skipped" && !known.get_array(list).into_iter().flatten().any(has_route) {
+            entries.push(old.into());
+        }
+    }
+    if !entries.is_empty() {
+        delivery.insert(list, entries);
+    }
+}
+
+fn encode_delivery(row: &RowState) -> Document {
     let entry = |route: &RouteId, replays: u32, fields: Document| {
         let mut entry = doc! { "sink": &*route.sink, "label": &*route.label };
         entry.extend((replays > 0).then(|| ("replays".to_owned(), replays.into())));
@@ -271,27 +341,19 @@ pub(super) fn encode_state(row: &RowState) -> (i64, String) {
         .reopened
         .iter()
         .map(|(route, replays)| entry(route, *replays, doc! {}));
-    let lists: [(_, Vec<_>); 4] = [
-        ("deliveries", deliveries.collect()),
-        ("dead", dead.collect()),
-        ("skipped", skipped.collect()),
-        ("reopened", reopened.collect()),
+    let lists: [Vec<_>; 4] = [
+        deliveries.collect(),
+        dead.collect(),
+        skipped.collect(),
+        reopened.collect(),
     ];
-    let lists = lists.into_iter().filter(|(_, entries)| !entries.is_empty());
+    let lists = LISTS.into_iter().zip(lists);
+    let lists = lists.filter(|(_, entries)| !entries.is_empty());
     let mut delivery: Document = lists
         .map(|(name, entries)| (name.to_owned(), entries.into()))
         .collect();
     if let Some(routed) = &row.routed {
         delivery.insert("routed", routed);
     }
-    let state = match (row.is_published, &row.deliveries, row.published_at) {
-        (false, None, _) => NEW,
-        (false, Some(_), _) => PARTIAL,
-        (true, _, None) => DEAD,
-        (true, _, Some(_)) => FINISHED,
-    };
-    (
-        state,
-        Bson::from(delivery).into_relaxed_extjson().to_string(),
-    )
+    delivery
 }

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bson::{RawDocument, RawDocumentBuf};
 
 use super::{
-    BATCH_SIZE, Dialect, NO_PARAMS, Params, Table, list,
+    BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, Table, list,
     row::{self, FINISHED, NEW, PARTIAL, Projection, column},
 };
 use crate::{
@@ -132,7 +132,7 @@ impl Table {
     fn scan_deliveries(&self, index: &str, time: &'static str, row_condition: &str) -> Scan {
         let source = self.dialect().indexed(&self.deliveries(), index);
         Scan {
-            source: format!("{source} WHERE {time} IS NOT NULL"),
+            source: format!("{source} WHERE {time} IS NOT NULL AND {}", self.is_live()),
             params: Params::default(),
             order: (time, "row_id"),
             size: self.lookup("size", row_condition),
@@ -163,8 +163,9 @@ impl Table {
     /// Returns an expression for a `column` of a delivery's row. Unlike a join, it has one plan.
     pub(super) fn lookup(&self, column: &str, condition: &str) -> String {
         format!(
-            "(SELECT o.{column} FROM {} o WHERE o.id = row_id AND {condition})",
-            self.quoted()
+            "(SELECT {column} FROM {} o WHERE o.id = {}.row_id AND {condition})",
+            self.quoted(),
+            self.deliveries(),
         )
     }
 
@@ -234,6 +235,18 @@ impl Rows {
 
     /// Returns the next rows with their `id` columns, or `None` at the end. May return no rows.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<(i64, RawDocumentBuf)>>> {
+        let Some(records) = self.next_records().await? else {
+            return Ok(None);
+        };
+        let rows = records.into_iter().filter_map(|record| {
+            let row = row::to_document(&record, self.table.require_digest);
+            (self.predicate)(&row).then_some((record.int(column::ID), row))
+        });
+        Ok(Some(rows.collect()))
+    }
+
+    /// Like [`next`](Self::next), but ignores the [filter](Self::filter).
+    pub(super) async fn next_records(&mut self) -> Result<Option<Vec<Record>>> {
         while self.listed.is_empty() {
             let Some(scan) = self.scans.pop_front() else {
                 return Ok(None);
@@ -264,11 +277,9 @@ impl Rows {
             .await?
             .into_iter();
         let mut records: HashMap<_, _> = records.map(|it| (it.int(column::ID), it)).collect();
-        let rows = ids.into_iter().filter_map(|id| {
-            let row = row::to_document(&records.remove(&id)?, table.require_digest);
-            (self.predicate)(&row).then_some((id, row))
-        });
-        Ok(Some(rows.collect()))
+        Ok(Some(
+            ids.iter().filter_map(|id| records.remove(id)).collect(),
+        ))
     }
 
     async fn list_page(&mut self, mut scan: Scan) -> Result<()> {

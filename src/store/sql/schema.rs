@@ -2,7 +2,10 @@
 //!
 //! A relay runs DDL only for what is missing, because even DDL without effect blocks inserts.
 
-use super::{Dialect, NO_PARAMS, Params, SqlDatabase, numbering::Numbering};
+use super::{
+    Dialect, NO_PARAMS, Params, SqlDatabase, database::Session, indexes::without_indexes,
+    numbering::Numbering,
+};
 use crate::{
     error::{Error, Result, SqlFailure},
     model::settings::mask_uris,
@@ -147,24 +150,6 @@ impl Section {
             Self::Inbox => &[("", "message_key, handled_at")],
         }
     }
-
-    /// Returns the suffixes of the indexes that delivery depends on.
-    fn indexes(self) -> &'static [&'static str] {
-        match self {
-            Self::Outbox => &[
-                "by_event",
-                "due",
-                "new",
-                "by_key",
-                "done",
-                "deliveries_due",
-                "deliveries_by_key",
-                "deliveries_dead",
-                "deliveries_unroutable",
-            ],
-            Self::Meta | Self::Keys | Self::Inbox => &[],
-        }
-    }
 }
 
 #[derive(PartialEq, Eq)]
@@ -223,12 +208,14 @@ impl SqlDatabase {
 
     /// Fails if the name of one of the section's tables is taken by a table that is not ours.
     pub(super) async fn presence(&self, section: Section, table: &str) -> Result<Presence> {
-        let mut is_missing = false;
+        let (mut is_missing, mut is_hidden) = (false, false);
         for (suffix, columns) in section.tables(self.dialect) {
             let name = format!("{table}{suffix}");
             match self.missing_columns(&name, columns).await {
                 // Only the triggers need access to the counters.
-                Err(error) if section == Section::Keys && error.is_unauthorized() => {}
+                Err(error) if section == Section::Keys && error.is_unauthorized() => {
+                    is_hidden = true
+                }
                 Err(error) => return Err(error),
                 Ok(None) => is_missing = true,
                 Ok(Some(missing)) if missing.is_empty() => {}
@@ -244,50 +231,23 @@ impl SqlDatabase {
             return Ok(Presence::Missing);
         }
         if section == Section::Keys {
-            return Ok(match self.numbering(table).await? {
-                Numbering::Absent => Presence::Broken("no trigger numbers its keys".into()),
-                Numbering::Broken(problem) => Presence::Broken(problem),
-                Numbering::Unverified | Numbering::Working => Presence::Complete,
-            });
+            match self.numbering(table).await? {
+                Numbering::Absent => {
+                    return Ok(Presence::Broken("no trigger numbers its keys".into()));
+                }
+                Numbering::Broken(problem) => return Ok(Presence::Broken(problem)),
+                _ if is_hidden => return Ok(Presence::Complete),
+                Numbering::Unverified | Numbering::Working => {}
+            }
         }
-        let existing = self.object_names(table).await?;
-        let mut expected = section
-            .indexes()
-            .iter()
-            .map(|suffix| format!("{table}_{suffix}"));
-        Ok(expected
-            .find(|name| !existing.contains(name))
-            .map_or(Presence::Complete, |name| {
-                Presence::Broken(format!("index {name} is missing"))
-            }))
-    }
-
-    /// Returns the names of an outbox's indexes and triggers. Rows are updated by `event_id`, so
-    /// its index counts only if it is unique.
-    pub(super) async fn object_names(&self, table: &str) -> Result<Vec<String>> {
-        let mut params = Params::default();
-        let [rows, deliveries, by_event] =
-            ["", "_deliveries", "_by_event"].map(|suffix| params.bind(format!("{table}{suffix}")));
-        let sql = match self.dialect {
-            Dialect::Postgres => format!(
-                "SELECT relname::text FROM pg_index JOIN pg_class ON oid = indexrelid \
-                 WHERE indrelid IN (to_regclass({rows}), to_regclass({deliveries})) \
-                 AND indisvalid AND (indisunique OR relname <> {by_event}) \
-                 UNION ALL SELECT tgname::text FROM pg_trigger WHERE tgrelid = to_regclass({rows})"
-            ),
-            Dialect::MySql => format!(
-                "SELECT CAST(index_name AS binary) FROM information_schema.statistics \
-                 WHERE table_schema = database() AND table_name IN ({rows}, {deliveries}) \
-                 AND (non_unique = 0 OR index_name <> {by_event}) \
-                 UNION ALL SELECT CAST(trigger_name AS binary) FROM information_schema.triggers \
-                 WHERE event_object_schema = database() AND event_object_table = {rows}"
-            ),
-            Dialect::Sqlite => format!(
-                "SELECT name FROM sqlite_master WHERE tbl_name IN ({rows}, {deliveries}) \
-                 AND (sql LIKE 'CREATE UNIQUE %' OR name <> {by_event})"
-            ),
-        };
-        self.catalog(&params, &sql).await
+        // SQLite's triggers may still work, and `check` compares their results with the rows.
+        if self.dialect != Dialect::Sqlite
+            && let Some(leftover) = self.find_leftovers(section, table).await?.pop()
+        {
+            return Ok(Presence::Broken(leftover.problem));
+        }
+        let missing = self.missing_index(section, table).await?;
+        Ok(missing.map_or(Presence::Complete, Presence::Broken))
     }
 
     /// Fails if the configured schema is unusable, which PostgreSQL reports only as missing tables.
@@ -326,7 +286,7 @@ impl SqlDatabase {
     ) -> Result<()> {
         let mut presence = self.presence(section, table).await?;
         // Building an index of an existing outbox blocks its writers, so that is left to `init`.
-        let is_cheap = presence == Presence::Missing || section == Section::Keys;
+        let is_cheap = presence == Presence::Missing || section != Section::Outbox;
         if presence != Presence::Complete && may_create && is_cheap {
             self.create(section, table).await?;
             presence = self.presence(section, table).await?;
@@ -394,7 +354,7 @@ impl SqlDatabase {
         // Migrations are idempotent, so this also repairs what an earlier one created.
         for migration in &MIGRATIONS {
             if let Some(ddl) = section.ddl(migration, self.dialect, None, table) {
-                session.script(&ddl).await?;
+                self.run_ddl(&mut session, section, table, &ddl).await?;
             }
         }
         // The connection is not reused, because its settings have changed.
@@ -407,6 +367,31 @@ impl SqlDatabase {
             );
         }
         Ok(())
+    }
+
+    /// Runs `ddl`, allowing for tables that were restored, copied or renamed.
+    async fn run_ddl(
+        &self,
+        session: &mut Session,
+        section: Section,
+        table: &str,
+        ddl: &str,
+    ) -> Result<()> {
+        // The counters must continue from the rows before a trigger uses them.
+        if section == Section::Keys
+            && let Some((create_table, _)) = ddl.split_once(";\n")
+            && self.has_numbered_backlog(table).await?
+        {
+            session.script(create_table).await?;
+            self.raise_counters(session, table).await?;
+        }
+        self.remove_leftovers(session, section, table).await?;
+        match section {
+            Section::Outbox => session.script(&without_indexes(ddl)).await?,
+            Section::Meta | Section::Keys | Section::Inbox => session.script(ddl).await?,
+        }
+        self.remove_leftovers(session, section, table).await?;
+        self.create_indexes(session, section, table).await
     }
 
     /// Switches SQLite to its write-ahead log, without which polls would block writers.

@@ -1,15 +1,17 @@
 //! One outbox table.
 
-use std::{collections::BTreeSet, fmt::Display, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bson::{Bson, DateTime, RawDocument, RawDocumentBuf};
 use tokio::sync::Mutex;
 
 use super::{
-    BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, SqlDatabase, StoreOptions, list,
+    BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, SqlDatabase, StoreOptions,
+    indexes::Hints,
+    list,
     ordered::SqlCursor,
-    row::{self, FINISHED, NEW, PARTIAL, Projection, UNSCHEDULED},
+    row::{self, FINISHED, NEW, PARTIAL, Projection, STAMP, UNSCHEDULED},
     schema::Section,
     tail::{self, Tail},
 };
@@ -19,7 +21,7 @@ use crate::{
         backlog_limit::BacklogLimit,
         lane::LANES,
         route::{NAMED_PREFIX, RouteId},
-        row::{Row, RowId, Sequence},
+        row::{Row, RowRef, Sequence},
         settings::Settings,
         sink::Order,
         transition::{PARKED, Transition},
@@ -65,6 +67,8 @@ pub(super) struct Table {
     pub(super) require_digest: bool,
     /// The position of `find_recent`.
     tail: Arc<Mutex<Option<Tail>>>,
+    /// `None` until the names of the indexes are looked up.
+    pub(super) hints: Arc<std::sync::Mutex<Option<Hints>>>,
 }
 
 impl Table {
@@ -74,6 +78,7 @@ impl Table {
             name: name.to_owned(),
             require_digest: options.require_digest,
             tail: Arc::default(),
+            hints: Arc::default(),
         }
     }
 
@@ -95,9 +100,12 @@ impl Table {
         sql: &str,
         params: &Params,
     ) -> Result<Vec<Record>> {
-        self.database
-            .query(operation, &self.name, sql, params)
-            .await
+        let sql = self.resolve_hints(sql).await?;
+        let result = self
+            .database
+            .query(operation, &self.name, &sql, params)
+            .await;
+        result.inspect_err(|_| self.forget_hints())
     }
 
     /// Returns the only record, or one in which every column is null.
@@ -123,41 +131,49 @@ impl Table {
             .int(0))
     }
 
-    pub(super) fn select_by_ids(
+    /// Returns a query for `rows`, which uses the index on `event_id`.
+    pub(super) fn select_rows(
         &self,
-        ids: &[impl Display],
+        rows: &[RowRef<Bson>],
         projection: Projection,
     ) -> (String, Params) {
         let (dialect, mut params) = (self.dialect(), Params::default());
-        let (columns, source) = (
+        let sql = format!(
+            "SELECT {} FROM {} WHERE {}",
             projection.columns(dialect),
             dialect.indexed(&self.name, "by_event"),
+            is_one_of(rows, &mut params),
         );
-        (
-            format!(
-                "SELECT {columns} FROM {source} WHERE event_id IN ({})",
-                params.bind_all(ids)
-            ),
-            params,
-        )
+        (sql, params)
     }
 
-    pub(super) async fn read_by_ids(
+    pub(super) async fn read_rows(
         &self,
-        ids: &[impl Display],
+        rows: &[RowRef<Bson>],
         projection: Projection,
     ) -> Result<Vec<RawDocumentBuf>> {
-        let mut rows = Vec::new();
-        for ids in ids.chunks(BATCH_SIZE as usize) {
-            let (sql, params) = self.select_by_ids(ids, projection);
+        let mut documents = Vec::new();
+        for rows in rows.chunks(BATCH_SIZE as usize) {
+            let (sql, params) = self.select_rows(rows, projection);
             let records = self.fetch("reading rows by id", &sql, &params).await?;
-            rows.extend(
+            documents.extend(
                 records
                     .iter()
                     .map(|record| row::to_document(record, self.require_digest)),
             );
         }
-        Ok(rows)
+        Ok(documents)
+    }
+
+    #[cfg(feature = "sidecar")]
+    pub(super) async fn read_by_ids(
+        &self,
+        ids: &[Bson],
+        projection: Projection,
+    ) -> Result<Vec<RawDocumentBuf>> {
+        let ids = BTreeSet::from_iter(ids.iter().filter_map(Bson::as_str));
+        let rows = Vec::from_iter(ids.into_iter().map(|id| RowRef::any(id.into())));
+        self.read_rows(&rows, projection).await
     }
 
     /// Returns a query for `columns` of the numbered deliveries whose key meets `condition`.
@@ -171,17 +187,31 @@ impl Table {
     ) -> String {
         format!(
             "SELECT msg_key, seq, {columns} FROM {} WHERE seq IS NOT NULL AND sink = {} \
-             AND msg_key {condition} AND label IN ({}) ORDER BY msg_key, seq",
+             AND msg_key {condition} AND label IN ({}) AND {} ORDER BY msg_key, seq",
             self.dialect().indexed(&self.deliveries(), "by_key"),
             params.bind(sink),
             params.bind_all(labels),
+            self.is_live(),
         )
     }
 }
 
-/// Returns the distinct ids that a table can hold, sorted.
-pub(super) fn text_ids(ids: &[Bson]) -> Vec<&str> {
-    Vec::from_iter(BTreeSet::from_iter(ids.iter().filter_map(Bson::as_str)))
+/// Returns the condition that matches `rows`, but no other rows with their ids.
+pub(super) fn is_one_of(rows: &[RowRef<Bson>], params: &mut Params) -> String {
+    let ids = BTreeSet::from_iter(rows.iter().filter_map(|row| row.id.as_str()));
+    let stamps = rows.iter().filter_map(|row| Some(row.stamp?.0));
+    let unstamped = rows.iter().filter(|row| row.stamp.is_none());
+    let unstamped = BTreeSet::from_iter(unstamped.filter_map(|row| row.id.as_str()));
+    let has_id = format!("event_id IN ({})", params.bind_all(&ids));
+    if unstamped == ids {
+        return has_id;
+    }
+    // Separate lists are as exact as a list of pairs, which not every planner can hash.
+    format!(
+        "{has_id} AND ({STAMP} IN ({}) OR event_id IN ({}))",
+        list(stamps),
+        params.bind_all(unstamped),
+    )
 }
 
 fn in_lanes(lanes: &[u8]) -> String {
@@ -228,10 +258,9 @@ impl Store for Table {
         until: Option<i64>,
         batch_size: u32,
     ) -> Result<Box<dyn RowCursor>> {
-        let (mut tail, max_id) = (self.tail.lock().await, self.max_id().await?);
-        // Ids go back after a restore or `TRUNCATE`.
-        if tail.as_ref().is_none_or(|tail| tail.max_id > max_id) {
-            *tail = Some(Tail::new(max_id));
+        let mut tail = self.tail.lock().await;
+        if tail.is_none() {
+            *tail = Some(Tail::start(self).await?);
         }
         let until = self.database.now().await?.min(until.unwrap_or(i64::MAX));
         let scan = self
@@ -304,7 +333,7 @@ impl Store for Table {
         ))
     }
 
-    async fn list_due(&self, each: &mut (dyn FnMut(RowId) -> Result<()> + Send)) -> Result<()> {
+    async fn list_due(&self, each: &mut (dyn FnMut(RowRef) -> Result<()> + Send)) -> Result<()> {
         let scan = self
             .scan_state(NEW)
             .and_time("<=", self.database.now().await?);
@@ -312,7 +341,7 @@ impl Store for Table {
         while let Some(batch) = rows.next().await? {
             batch
                 .iter()
-                .filter_map(|(_, raw)| codec::read_row_id(raw))
+                .filter_map(|(_, raw)| codec::read_ref(raw))
                 .try_for_each(&mut *each)?;
         }
         Ok(())
@@ -323,7 +352,7 @@ impl Store for Table {
         route: &RouteId,
         is_registered: bool,
         test: &RowPredicate<'_>,
-    ) -> Result<(Vec<(RowId, bool)>, bool)> {
+    ) -> Result<(Vec<(RowRef, bool)>, bool)> {
         let mut scans = vec![self.scan_route(&route.sink, &route.label, "TRUE")];
         if is_registered {
             // Not by `pending`, which is in the future for a new row if the clock was set back.
@@ -332,7 +361,7 @@ impl Store for Table {
         }
         let rows = self.read(scans, Projection::Full);
         let rows = rows
-            .first(|raw| Some((codec::read_row_id(raw)?, test(raw))))
+            .first(|raw| Some((codec::read_ref(raw)?, test(raw))))
             .await?;
         let has_more = rows.len() >= BATCH_SIZE as usize;
         Ok((rows, has_more))
@@ -431,13 +460,12 @@ impl Store for Table {
         Ok(keys)
     }
 
-    async fn apply(&self, ids: &[Bson], transition: &Transition<'_>) -> Result<u64> {
+    async fn apply(&self, rows: &[RowRef<Bson>], transition: &Transition<'_>) -> Result<u64> {
         // One transaction, because callers take any match as proof that the snapshot was fresh.
-        let ids = text_ids(ids);
-        if ids.is_empty() {
+        if rows.is_empty() {
             return Ok(0);
         }
-        self.write_batch(|| self.transition(&ids, transition)).await
+        self.write_batch(|| self.transition(rows, transition)).await
     }
 
     async fn history(&self) -> Result<History> {
@@ -463,6 +491,10 @@ impl Store for Table {
 
     async fn backlog_stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats> {
         self.stats(kind, max).await
+    }
+
+    async fn repair_index(&self, pause: Duration) -> Result<usize> {
+        self.reindex(self.indexed_rows(false), pause).await
     }
 
     async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
@@ -553,6 +585,7 @@ impl Store for Table {
             database.create(section, name).await?;
             database.ensure(section, name, false).await?;
         }
+        self.rebuild().await?;
         if let Some(bytes) = options.max_size {
             let sql = format!(
                 "UPDATE {name}_usage SET max_bytes = {}",
@@ -577,7 +610,15 @@ impl Store for Table {
             })
         };
         let init = format!("run: toa-outbox init {name}");
-        match database.presence(Section::Outbox, name).await? {
+        let presence = database.presence(Section::Outbox, name).await?;
+        let is_complete = presence == Presence::Complete;
+        match presence {
+            Presence::Missing if self.has_rows().await? => {
+                let message = format!(
+                    "a table that belongs to it, such as {name}_deliveries, does not exist"
+                );
+                add(DriftKind::Broken, message, init);
+            }
             Presence::Missing => add(DriftKind::Missing, "the table does not exist".into(), init),
             Presence::Broken(problem) => add(DriftKind::Broken, problem, init),
             Presence::Complete => {}
@@ -599,6 +640,9 @@ impl Store for Table {
                     "grant this user `INSERT (name)` on {name}, which is too little to write an event"
                 ),
             ),
+        }
+        if is_complete {
+            drift.extend(self.derived_drift().await?);
         }
         Ok(drift)
     }
@@ -634,14 +678,12 @@ impl Store for Table {
 
     #[cfg(feature = "sidecar")]
     async fn find_by_ids(&self, ids: &[Bson]) -> Result<Vec<RawDocumentBuf>> {
-        self.read_by_ids(&text_ids(ids), Projection::Full).await
+        self.read_by_ids(ids, Projection::Full).await
     }
 
     #[cfg(feature = "sidecar")]
     async fn summaries(&self, ids: &[Bson]) -> Result<Vec<RowSummary>> {
-        let rows = self
-            .read_by_ids(&text_ids(ids), Projection::Summary)
-            .await?;
+        let rows = self.read_by_ids(ids, Projection::Summary).await?;
         Ok(rows.iter().map(|row| RowSummary::from_raw(row)).collect())
     }
 
@@ -678,6 +720,8 @@ impl Store for Table {
                 unknown.push((route, self.measure(&[scan], u64::MAX).await?.0));
             }
         }
+        // A route may have only stale entries.
+        unknown.retain(|(_, rows)| *rows > 0);
         Ok(unknown)
     }
 

@@ -23,48 +23,71 @@ use crate::{
     store::feed::{Insert, InsertFeed, Position},
 };
 
+const OPERATION: &str = "polling for new rows";
+
 pub(super) const PAGE_SIZE: usize = 5000;
 
 /// How many skipped ids are checked again, and for how long.
 const MAX_GAPS: usize = 256;
 const GAP_TIMEOUT: Duration = Duration::from_secs(60);
 
+#[derive(Default)]
 pub(super) struct Tail {
-    pub(super) max_id: i64,
+    max_id: i64,
+    /// The latest `created_at` so far. A later row at or below `max_id` shows that ids went back,
+    /// as they do after a restore, failover or `TRUNCATE`.
+    created_at: i64,
     /// The skipped ids, and when each was noticed.
     gaps: BTreeMap<i64, Instant>,
 }
 
 impl Tail {
-    pub(super) fn new(max_id: i64) -> Self {
-        Self {
-            max_id,
-            gaps: BTreeMap::new(),
-        }
+    /// Starts after the last row.
+    pub(super) async fn start(table: &Table) -> Result<Self> {
+        Self::after_last(table, "TRUE").await
+    }
+
+    async fn after_last(table: &Table, condition: &str) -> Result<Self> {
+        let sql = format!(
+            "{} WHERE {condition} ORDER BY id DESC LIMIT 1",
+            select(table)
+        );
+        let last = table.fetch_one(OPERATION, &sql, NO_PARAMS).await?;
+        Ok(Self {
+            max_id: last.int(0),
+            created_at: last.int(2),
+            ..Self::default()
+        })
     }
 
     /// Returns the rows that have appeared since the last call, in id order. Cancel safe.
     pub(super) async fn poll(&mut self, table: &Table) -> Result<Vec<Entry>> {
-        let select = format!(
-            "SELECT id, size FROM {}",
-            table.dialect().by_primary_key(&table.name)
-        );
+        let (select, max_id) = (select(table), self.max_id);
         let mut sql = format!(
-            "{select} WHERE id > {} ORDER BY id LIMIT {PAGE_SIZE}",
-            self.max_id
+            "SELECT * FROM ({select} WHERE id > {max_id} ORDER BY id LIMIT {PAGE_SIZE}) later \
+             UNION ALL SELECT * FROM ({select} WHERE id <= {max_id} ORDER BY id DESC LIMIT 1) seen \
+             WHERE created_at > {}",
+            self.created_at,
         );
         self.gaps.retain(|_, since| since.elapsed() < GAP_TIMEOUT);
         if !self.gaps.is_empty() {
-            sql = format!(
-                "SELECT * FROM ({sql}) later UNION ALL {select} WHERE id IN ({})",
+            sql += &format!(
+                " UNION ALL {select} WHERE id IN ({})",
                 list(self.gaps.keys())
             );
         }
-        let records = table.fetch("polling for new rows", &sql, NO_PARAMS).await?;
-        let mut entries = Vec::from_iter(records.iter().map(|it| (it.int(0), it.int(1))));
-        entries.sort_unstable();
-        entries.iter().for_each(|&(id, _)| self.observe(id));
-        Ok(entries)
+        let records = table.fetch(OPERATION, &sql, NO_PARAMS).await?;
+        let is_reused = |id| id <= max_id && !self.gaps.contains_key(&id);
+        if records.iter().any(|it| is_reused(it.int(0))) {
+            let is_seen = format!("id <= {max_id} AND created_at <= {}", self.created_at);
+            *self = Self::after_last(table, &is_seen).await?;
+            return Ok(Vec::new());
+        }
+        let entries = BTreeMap::from_iter(records.iter().map(|it| (it.int(0), it.int(1))));
+        entries.keys().for_each(|&id| self.observe(id));
+        let times = records.iter().map(|it| it.int(2));
+        self.created_at = times.fold(self.created_at, i64::max);
+        Ok(Vec::from_iter(entries))
     }
 
     fn observe(&mut self, id: i64) {
@@ -78,11 +101,16 @@ impl Tail {
     }
 }
 
+fn select(table: &Table) -> String {
+    let source = table.dialect().by_primary_key(&table.name);
+    format!("SELECT id, size, created_at FROM {source}")
+}
+
 /// Follows the rows that are inserted into `tables` from now on.
 pub(super) async fn watch(tables: Vec<Table>) -> Result<Box<dyn InsertFeed>> {
     let mut feed = Feed::default();
     for table in tables {
-        feed.tails.push((Tail::new(table.max_id().await?), table));
+        feed.tails.push((Tail::start(&table).await?, table));
     }
     Ok(Box::new(feed))
 }
@@ -126,8 +154,8 @@ mod tests {
 
     #[test]
     fn remembers_the_latest_skipped_ids() {
-        let mut tail = Tail::new(1);
-        [2, 6, 4].into_iter().for_each(|id| tail.observe(id));
+        let mut tail = Tail::default();
+        [1, 2, 6, 4].into_iter().for_each(|id| tail.observe(id));
         assert_eq!(Vec::from_iter(tail.gaps.keys().copied()), [3, 5]);
         tail.observe(i64::MAX);
         assert!(

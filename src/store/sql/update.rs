@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use backon::Retryable;
+use bson::Bson;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -13,18 +14,15 @@ use super::{
     database::Session,
     driver::or_null,
     list,
-    row::{self, FINISHED, NEW, Projection, UNSCHEDULED, column},
-    schema::DELIVERY_COLUMNS,
+    row::{self, FINISHED, NEW, Projection, STAMP, column},
+    table::is_one_of,
 };
 use crate::{
     error::{Result, SqlFailure},
     model::{
         clock::millis,
-        route::RouteId,
-        row::Date,
-        transition::{
-            Attempt, REGISTRY_MAX_AGE, RegisteredRoutes, Transition, reference::RowState,
-        },
+        row::{Date, RowRef},
+        transition::{REGISTRY_MAX_AGE, RegisteredRoutes, Transition, reference::RowState},
     },
     store::retry_delays,
 };
@@ -33,9 +31,6 @@ const OPERATION: &str = "updating delivery state";
 
 /// Rows per `UPDATE`. The cost of its `CASE` expressions grows quadratically.
 const WRITE_SIZE: usize = 100;
-
-/// Index entries per `INSERT`, to stay within the limits on the number of parameters.
-const INSERT_SIZE: usize = 1000;
 
 /// Longer than the interval at which the busy handler of SQLite tries again.
 const MAX_PAUSE: Duration = Duration::from_millis(150);
@@ -70,26 +65,28 @@ impl Table {
 
     pub(super) async fn transition(
         &self,
-        ids: &[&str],
+        rows: &[RowRef<Bson>],
         transition: &Transition<'_>,
     ) -> Result<u64> {
         if let Transition::Publish { registry } = transition {
-            return self.publish(ids, registry).await;
+            return self.publish(rows, registry).await;
         }
         let mut session = self.begin().await?;
-        let matched = self.transition_in(&mut session, ids, transition).await?;
+        let matched = self.transition_in(&mut session, rows, transition).await?;
         session.commit().await?;
         Ok(matched)
     }
 
     pub(super) async fn begin(&self) -> Result<Session> {
+        // This takes a connection of its own, so do not wait for one in the transaction.
+        self.load_hints().await?;
         let mut session = self.database.session(OPERATION, &self.name).await?;
         session.script(self.dialect().begin()).await?;
         Ok(session)
     }
 
     /// Like every other transition, this locks rows in the order of the index on `event_id`.
-    async fn publish(&self, ids: &[&str], registry: &RegisteredRoutes) -> Result<u64> {
+    async fn publish(&self, rows: &[RowRef<Bson>], registry: &RegisteredRoutes) -> Result<u64> {
         let (mut params, now) = (Params::default(), self.dialect().now());
         // PostgreSQL 18 parses the generated columns again for each row, unless one is affected.
         let touch = match self.dialect() {
@@ -98,28 +95,42 @@ impl Table {
         };
         let sql = format!(
             "UPDATE {} SET state = {FINISHED}, done_at = {now}, delivery = {}{touch} \
-             WHERE event_id IN ({}) AND state + 0 = {NEW} AND delivery IS NULL \
+             WHERE {} AND state + 0 = {NEW} AND delivery IS NULL \
              AND coalesce(not_before, 0) <= {now} AND {now} < {}",
             self.dialect().indexed(&self.name, "by_event"),
             params.bind(serde_json::json!({ "routed": registry.fingerprints() }).to_string()),
-            params.bind_all(ids),
+            is_one_of(rows, &mut params),
             registry.read_at.saturating_add(millis(REGISTRY_MAX_AGE)),
         );
-        self.database
+        let sql = self.resolve_hints(&sql).await?;
+        let result = self
+            .database
             .update(OPERATION, &self.name, &sql, &params)
-            .await
+            .await;
+        result.inspect_err(|_| self.forget_hints())
+    }
+
+    /// Locks `rows` in the open transaction of `session`, and returns their summaries.
+    pub(super) async fn lock_rows(
+        &self,
+        session: &mut Session,
+        rows: &[RowRef<Bson>],
+    ) -> Result<Vec<Record>> {
+        let (sql, params) = self.select_rows(rows, Projection::Summary);
+        let sql = self.resolve_hints(&sql).await?;
+        let sql = format!("{sql} ORDER BY event_id {}", self.dialect().for_update());
+        let result = session.query(&sql, &params).await;
+        result.inspect_err(|_| self.forget_hints())
     }
 
     /// Applies a transition in the open transaction of `session`.
     pub(super) async fn transition_in(
         &self,
         session: &mut Session,
-        ids: &[&str],
+        rows: &[RowRef<Bson>],
         transition: &Transition<'_>,
     ) -> Result<u64> {
-        let (sql, params) = self.select_by_ids(ids, Projection::Summary);
-        let sql = format!("{sql} ORDER BY event_id {}", self.dialect().for_update());
-        let records = session.query(&sql, &params).await?;
+        let records = self.lock_rows(session, rows).await?;
         // Read after the locks are held, so that a long wait makes the registry snapshot stale.
         let now = session
             .query(&format!("SELECT {}", self.dialect().now()), NO_PARAMS)
@@ -145,117 +156,28 @@ impl Table {
     async fn write_rows(&self, session: &mut Session, rows: &[(&Record, RowState)]) -> Result<()> {
         let (mut params, mut cases) = (Params::default(), <[String; 3]>::default());
         for (record, row) in rows {
-            let (state, delivery) = row::encode_state(row);
+            let before = row::parse_state(&row::to_document(record, false));
+            let (state, delivery) = row::encode_state(row, &before, record.text(column::DELIVERY));
             let values = [
                 state.to_string(),
                 params.bind(delivery),
                 or_null(row.published_at.map(|at| at.0)),
             ];
+            // A table that is partitioned by time cannot enforce that `id` is unique.
+            let (id, stamp) = (record.int(column::ID), record.int(column::STAMP));
             for (case, value) in cases.iter_mut().zip(values) {
-                *case += &format!(" WHEN {} THEN {value}", record.int(column::ID));
+                *case += &format!(" WHEN id = {id} AND {STAMP} = {stamp} THEN {value}");
             }
         }
-        // `ELSE` gives the expression a type when every value is null.
         let [state, delivery, done_at] = cases;
         let sql = format!(
-            "UPDATE {} SET state = CASE id{state} END, delivery = CASE id{delivery} END, \
-             done_at = CASE id{done_at} ELSE done_at END WHERE id IN ({})",
+            "UPDATE {} SET state = CASE{state} ELSE state END, \
+             delivery = CASE{delivery} ELSE delivery END, \
+             done_at = CASE{done_at} ELSE done_at END WHERE id IN ({})",
             self.dialect().by_primary_key(&self.name),
             list(rows.iter().map(|(record, _)| record.int(column::ID))),
         );
         session.update(&sql, &params).await.map(drop)
-    }
-
-    /// Replaces the entries of `rows` in the table of deliveries.
-    async fn write_index(&self, session: &mut Session, rows: &[(&Record, RowState)]) -> Result<()> {
-        let (table, ids) = (
-            self.deliveries(),
-            rows.iter().map(|(record, _)| record.int(column::ID)),
-        );
-        let sql = format!(
-            "{} WHERE row_id IN ({})",
-            self.dialect().delete_from(&table),
-            list(ids)
-        );
-        session.script(&sql).await?;
-        let (mut params, mut values) = (Params::default(), Vec::new());
-        for (record, row) in rows {
-            let mut add = |route: &RouteId,
-                           attempt: Attempt,
-                           error,
-                           due: Option<i64>,
-                           dead_at: Option<i64>,
-                           unroutable: Option<&str>| {
-                let is_in_sequence =
-                    due.is_some() && attempt.replays == 0 && row.not_before.is_none();
-                let sequence = record.text(column::KEY).zip(record.int_opt(column::SEQ));
-                let (key, seq) = sequence.filter(|_| is_in_sequence).unzip();
-                let columns = [
-                    record.int(column::ID).to_string(),
-                    params.bind(&*route.sink),
-                    params.bind(&*route.label),
-                    or_null(due),
-                    or_null(dead_at),
-                    attempt.replays.to_string(),
-                    attempt.attempts.to_string(),
-                    params.bind_opt(error),
-                    params.bind_opt(key),
-                    or_null(seq),
-                    params.bind_opt(unroutable),
-                ];
-                values.push(format!("({})", columns.join(", ")));
-            };
-            let outstanding = row.deliveries.as_deref().unwrap_or_default();
-            // A route is both outstanding and dead if it was orphaned while the row was scheduled.
-            for entry in outstanding {
-                let due = entry.next_attempt_at.map_or(UNSCHEDULED, |at| at.max(0));
-                let dead = row.dead.iter().find(|dead| dead.route == entry.route);
-                add(
-                    &entry.route,
-                    entry.attempt,
-                    entry.error.as_deref(),
-                    Some(due),
-                    dead.map(|it| it.at.0),
-                    None,
-                );
-            }
-            for dead in &row.dead {
-                if outstanding.iter().all(|entry| entry.route != dead.route) {
-                    add(
-                        &dead.route,
-                        dead.attempt,
-                        Some(&dead.error),
-                        None,
-                        Some(dead.at.0),
-                        None,
-                    );
-                }
-            }
-            for entry in row
-                .skipped
-                .iter()
-                .filter(|it| !row.is_unfinished(&it.route))
-            {
-                if let Some(partition) = &entry.partition {
-                    add(
-                        &entry.route,
-                        Attempt::default(),
-                        None,
-                        None,
-                        None,
-                        Some(partition),
-                    );
-                }
-            }
-        }
-        for values in values.chunks(INSERT_SIZE) {
-            let sql = format!(
-                "INSERT INTO {table} ({DELIVERY_COLUMNS}) VALUES {}",
-                values.join(", ")
-            );
-            session.update(&sql, &params).await?;
-        }
-        Ok(())
     }
 
     /// Returns up to `limit` rows that finished more than `retention` ago, and that point in time.

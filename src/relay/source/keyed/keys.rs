@@ -12,7 +12,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::model::row::{RowId, Sequence};
+use crate::model::row::{RowRef, Sequence};
 
 /// The most blocked keys that are remembered. Others only cost more lookups, and are not reported.
 const MAX_BLOCKED: usize = 1000;
@@ -28,7 +28,7 @@ pub(super) struct Keys<T> {
     ready: VecDeque<Arc<str>>,
     blocked: BTreeMap<Arc<str>, BlockedKey>,
     /// Polled rows that have to wait, with their lanes.
-    to_park: Vec<(u8, RowId)>,
+    to_park: Vec<(u8, RowRef)>,
     /// The total length of the `polled` lists.
     polled: usize,
     /// The total size of the `queue`s.
@@ -43,7 +43,7 @@ struct ActiveKey<T> {
     /// The highest number offered since the last lookup began.
     offered: i64,
     /// The rows that were polled while it was unknown whether they have to wait.
-    polled: Vec<(i64, RowId)>,
+    polled: Vec<(i64, RowRef)>,
 }
 
 #[derive(Clone, Copy)]
@@ -94,7 +94,7 @@ impl<T> Default for Keys<T> {
 
 impl<T> Keys<T> {
     /// Notes that a row may be outstanding. Pass its id if it was polled, so that it can be parked.
-    pub(super) fn offer(&mut self, sequence: &Sequence, lane: u8, polled: Option<&RowId>) {
+    pub(super) fn offer(&mut self, sequence: &Sequence, lane: u8, polled: Option<&RowRef>) {
         let (name, number) = (&sequence.key, sequence.number);
         if !self.active.contains_key(name) {
             if self.blocked.get(name).is_some_and(|it| it.number < number) {
@@ -267,7 +267,7 @@ impl<T> Keys<T> {
         Some(key.lane)
     }
 
-    pub(super) fn take_parked(&mut self) -> Vec<(u8, RowId)> {
+    pub(super) fn take_parked(&mut self) -> Vec<(u8, RowRef)> {
         mem::take(&mut self.to_park)
     }
 

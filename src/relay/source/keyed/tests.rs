@@ -5,7 +5,7 @@ use std::{collections::VecDeque, sync::Arc};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::keys::{Found, Keys, Loaded};
-use crate::model::row::{RowId, Sequence};
+use crate::model::row::{RowId, RowRef, Sequence};
 
 const KEYS: usize = 4;
 const SEEDS: u64 = 300;
@@ -48,7 +48,7 @@ struct Simulation {
     /// Results that are not stored yet: the key, the number and the new state.
     results: VecDeque<(usize, usize, State)>,
     /// Survives a crash, like a request that is already on its way.
-    parks: Vec<RowId>,
+    parks: Vec<RowRef>,
 }
 
 fn name(key: usize) -> Arc<str> {
@@ -102,7 +102,7 @@ impl Simulation {
     }
 
     fn offer(&mut self, key: usize, number: usize, is_polled: bool) {
-        let id = RowId::Text(format!("{key} {number}"));
+        let id = RowRef::any(RowId::Text(format!("{key} {number}")));
         let (key, number) = (name(key), number as i64);
         let sequence = Sequence { key, number };
         self.keys.offer(&sequence, 0, is_polled.then_some(&id));

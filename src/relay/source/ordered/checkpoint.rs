@@ -12,7 +12,7 @@ use tokio::{
 use super::{Owner, StopReason, check_saved, item::Item};
 use crate::{
     error::Result,
-    model::row::RowId,
+    model::row::RowRef,
     relay::{
         completer::Completion,
         in_flight::{Attempts, OrderedGuard},
@@ -38,10 +38,10 @@ pub(super) struct Checkpoint {
     /// `None` if nothing was sent or finished.
     pub(super) due_at: Option<Instant>,
     completions: Vec<Completion>,
-    passed_rows: Vec<RowId>,
+    passed_rows: Vec<RowRef>,
     /// The cursor's next position.
     phase: Option<Phase>,
-    row: Option<RowId>,
+    row: Option<RowRef>,
     token: Option<Bson>,
     /// Make a rebalance wait until the outcomes of the requests are recorded.
     guards: Vec<OrderedGuard>,
@@ -91,7 +91,7 @@ impl Checkpoint {
         let mut this = take(self);
         owner.complete(take(&mut this.completions)).await?;
         // Rows that are still queued will be delivered in order.
-        let is_queued = |row: &RowId| queue.iter().any(|item| item.row.as_ref() == Some(row));
+        let is_queued = |row: &RowRef| queue.iter().any(|item| item.row.as_ref() == Some(row));
         this.passed_rows.retain(|row| !is_queued(row));
         if !this.passed_rows.is_empty() {
             let scheduled = owner
@@ -138,7 +138,7 @@ impl Owner<'_> {
     }
 
     /// Reschedules rows that the stream has passed but that are still outstanding.
-    async fn reschedule(&self, rows: &[RowId]) -> Result<(), StopReason> {
+    async fn reschedule(&self, rows: &[RowRef]) -> Result<(), StopReason> {
         let sink_routes = self.stream.sink.routes;
         let (cursors, routes) = (&self.stream.cursors, self.stream.routes().ids(sink_routes));
         let outstanding = cursors.filter_outstanding(rows, &routes).await?;

@@ -15,7 +15,7 @@ use crate::{
     error::Result,
     model::{
         clock::sleep_until_opt,
-        row::{RowId, now_millis},
+        row::{RowRef, now_millis},
     },
     relay::driver::BatchResult,
     routing::message::Message,
@@ -47,7 +47,7 @@ pub(super) struct DeliveryLoop<'a> {
 }
 
 struct Stall {
-    row: RowId,
+    row: RowRef,
     policy: HeadPolicy,
     retry_at: Instant,
     /// When to read the row again. No later than `retry_at`.
@@ -55,7 +55,7 @@ struct Stall {
 }
 
 impl Stall {
-    fn new(row: RowId, failures: u32) -> Self {
+    fn new(row: RowRef, failures: u32) -> Self {
         Self {
             row,
             policy: HeadPolicy::new(failures),
@@ -305,7 +305,7 @@ impl<'a> DeliveryLoop<'a> {
                 let name = item.event_name();
                 stream
                     .sink
-                    .record_metrics(row, name, route, attempt, outcome);
+                    .record_metrics(&row.id, name, route, attempt, outcome);
             }
             let is_dead = matches!(outcome, Outcome::Reject(_)) && stream.policy().dead_letters();
             if is_dead || outcome.error().is_none() {
@@ -411,7 +411,12 @@ impl<'a> DeliveryLoop<'a> {
         };
         let routes = stream.routes().ids(stream.sink.routes);
         let empty = Item::new(head.phase, None, None);
-        let has_changed = match stream.cursors.reload(&stall.row, &routes).await? {
+        // Nothing was sent of a blocked row, and an operator may repair it by replacing it.
+        let row = match head.blocked {
+            Some(_) => RowRef::any(stall.row.id.clone()),
+            None => stall.row.clone(),
+        };
+        let has_changed = match stream.cursors.reload(&row, &routes).await? {
             StoredRow::Unpublished(raw) => {
                 let token = head.token.clone();
                 head.update(stream.build_item(head.phase, &raw, token, &self.owner.deadline))
@@ -444,12 +449,13 @@ impl<'a> DeliveryLoop<'a> {
     /// does not show. Returns `true` if there were any.
     async fn drop_discarded(&mut self) -> Result<bool, StopReason> {
         let (stream, now) = (self.owner.stream, now_millis());
-        let rows: Vec<RowId> = self.queue.iter().filter_map(|it| it.row.clone()).collect();
+        let rows: Vec<RowRef> = self.queue.iter().filter_map(|it| it.row.clone()).collect();
         let discarded = stream.cursors.find_discarded(&rows).await?;
         let mut has_changed = false;
         for item in &mut self.queue {
             item.checked_at = Some(now);
-            if let Some((_, routes)) = discarded.iter().find(|it| item.row.as_ref() == Some(&it.0))
+            if let Some(row) = &item.row
+                && let Some((_, routes)) = discarded.iter().find(|it| row.matches(&it.0))
             {
                 let routes = routes.iter().filter_map(|it| stream.routes().index_of(it));
                 has_changed |= item.discard(routes.collect());

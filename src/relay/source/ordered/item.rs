@@ -4,7 +4,7 @@ use bson::Bson;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{
-    model::row::RowId,
+    model::row::RowRef,
     relay::{
         completer::{Completion, EventKey},
         driver::Driver,
@@ -20,7 +20,7 @@ pub(super) struct Item {
     /// The phase it was read in. The cursor enters this phase once it advances past the item.
     pub(super) phase: Phase,
     /// `None` if the item only reports stream progress.
-    pub(super) row: Option<RowId>,
+    pub(super) row: Option<RowRef>,
     /// The resume token after this item. `None` in the backlog phase.
     pub(super) token: Option<Bson>,
     /// Messages not yet delivered, each with the routes it covers.
@@ -38,16 +38,16 @@ pub(super) struct Item {
     /// `None` if the row could not be decoded.
     pub(super) event: Option<EventKey>,
     /// Rows that the stream has passed by this point and that may still be outstanding.
-    pub(super) passed_rows: Vec<RowId>,
+    pub(super) passed_rows: Vec<RowRef>,
     /// The row's share of the stream's byte budget.
     pub(super) permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Item {
-    pub(super) fn new(phase: Phase, row: Option<RowId>, token: Option<Bson>) -> Self {
+    pub(super) fn new(phase: Phase, row: Option<RowRef>, token: Option<Bson>) -> Self {
         Self {
             phase,
-            created_at: row.as_ref().and_then(RowId::timestamp_millis),
+            created_at: row.as_ref().and_then(|row| row.id.timestamp_millis()),
             checked_at: None,
             row,
             token,
@@ -110,6 +110,7 @@ impl Item {
         self.results.append(results);
         let has_changed = self.blocked != current.blocked || !self.bodies().eq(current.bodies());
         (self.unsent, self.blocked) = (current.unsent, current.blocked);
+        self.row = current.row.or(self.row.take());
         self.event = current.event.or(self.event.take());
         has_changed
     }
@@ -126,7 +127,14 @@ impl Item {
             completion.attempts.add(*route, *attempt);
             let partition = self.partitions.iter().find(|it| it.0.contains(*route));
             let partition = partition.map_or("", |(_, name)| name);
-            let update = sink.resolve(row, self.event_name(), *route, partition, *attempt, result);
+            let update = sink.resolve(
+                &row.id,
+                self.event_name(),
+                *route,
+                partition,
+                *attempt,
+                result,
+            );
             completion.record(*route, update);
         }
         Some(completion)

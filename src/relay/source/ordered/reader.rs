@@ -14,7 +14,7 @@ use crate::{
     store::{
         Attempt,
         cursors::{Cursor, FeedOptions, Phase, token_position},
-        row_id,
+        read_ref,
     },
     telemetry::metrics::FailureKind,
 };
@@ -77,7 +77,7 @@ impl OrderedStream {
         token: Option<Bson>,
         deadline: &LeaseDeadline,
     ) -> Item {
-        let mut item = Item::new(phase, row_id(raw), token);
+        let mut item = Item::new(phase, read_ref(raw), token);
         let (metrics, dead_letters) = (&self.sink.metrics, self.policy().dead_letters());
         let (row, remaining) = match self.dispatcher.store.decode(raw) {
             Ok(decoded) => decoded,

@@ -326,7 +326,10 @@ async fn transitions_match_their_definition() {
                     .map(Bson::from),
             );
 
-            let matched = store.apply(&ids, &transition).await.unwrap();
+            let matched = store
+                .apply(&codec::any_rows(&ids), &transition)
+                .await
+                .unwrap();
 
             let (stored, mut expected_matches) = (load(&store).await, 0);
             for (id, (before, after)) in (0_i64..).zip(rows.iter().zip(&stored)) {

@@ -79,7 +79,7 @@ DROP TRIGGER IF EXISTS {schema}{table}_number;
 DROP TRIGGER IF EXISTS {schema}{table}_count;
 -- Two triggers of one statement each, so that no client needs DELIMITER.
 CREATE TRIGGER {schema}{table}_count BEFORE INSERT ON {schema}`{table}` FOR EACH ROW
-    INSERT INTO {table}_keys SELECT NEW.msg_key, 1, floor(rand() * 128) FROM dual
+    INSERT INTO {table}_keys (msg_key, seq, lane) SELECT NEW.msg_key, 1, floor(rand() * 128) FROM dual
     WHERE NEW.msg_key IS NOT NULL AND NEW.not_before IS NULL
     ON DUPLICATE KEY UPDATE seq = seq + 1;
 CREATE TRIGGER {schema}{table}_number BEFORE INSERT ON {schema}`{table}` FOR EACH ROW

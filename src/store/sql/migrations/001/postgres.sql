@@ -99,7 +99,7 @@ BEGIN
             IF TG_RELID <> %L::regclass THEN
                 RAISE 'this trigger function is only for the table {table}';
             END IF;
-            INSERT INTO %s AS counter VALUES (NEW.msg_key, 1, NEW.lane)
+            INSERT INTO %s AS counter (msg_key, seq, lane) VALUES (NEW.msg_key, 1, NEW.lane)
             ON CONFLICT (msg_key) DO UPDATE SET seq = counter.seq + 1
             RETURNING seq, lane INTO NEW.seq, NEW.lane;
             RETURN NEW;

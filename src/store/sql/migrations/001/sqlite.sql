@@ -93,7 +93,7 @@ CREATE TABLE IF NOT EXISTS {table}_keys (
 ) STRICT, WITHOUT ROWID;
 CREATE TRIGGER IF NOT EXISTS {table}_number AFTER INSERT ON "{table}"
 WHEN NEW.msg_key IS NOT NULL AND NEW.not_before IS NULL BEGIN
-    INSERT INTO {table}_keys VALUES (NEW.msg_key, 1, NEW.lane)
+    INSERT INTO {table}_keys (msg_key, seq, lane) VALUES (NEW.msg_key, 1, NEW.lane)
     ON CONFLICT (msg_key) DO UPDATE SET seq = seq + 1;
     UPDATE "{table}"
     SET (seq, lane) = (SELECT seq, lane FROM {table}_keys WHERE msg_key = NEW.msg_key)

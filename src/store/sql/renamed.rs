@@ -1,0 +1,111 @@
+//! Detaches what a renamed outbox has left behind.
+//!
+//! Triggers and foreign keys follow a table when it is renamed, but the tables that belong to it
+//! keep their names. A new outbox with the old name would then share them with the renamed one.
+
+use super::{Dialect, NO_PARAMS, SqlDatabase, database::Session, schema::Section};
+use crate::error::Result;
+
+/// A trigger or foreign key of ours that connects the tables of different outboxes.
+pub(super) struct Leftover {
+    pub(super) problem: String,
+    repair: String,
+}
+
+impl SqlDatabase {
+    pub(super) async fn find_leftovers(
+        &self,
+        section: Section,
+        table: &str,
+    ) -> Result<Vec<Leftover>> {
+        let mut session = self.session("reading the catalog", table).await?;
+        let leftovers = self.leftovers(&mut session, section, table).await?;
+        session.release();
+        Ok(leftovers)
+    }
+
+    /// Call this before running the section's DDL, and again afterwards.
+    pub(super) async fn remove_leftovers(
+        &self,
+        session: &mut Session,
+        section: Section,
+        table: &str,
+    ) -> Result<()> {
+        for leftover in self.leftovers(session, section, table).await? {
+            session.script(&leftover.repair).await?;
+        }
+        Ok(())
+    }
+
+    async fn leftovers(
+        &self,
+        session: &mut Session,
+        section: Section,
+        table: &str,
+    ) -> Result<Vec<Leftover>> {
+        // Each query returns the name of the object, and that of the table it is tied to.
+        let sql = match (self.dialect, section) {
+            (Dialect::Postgres, Section::Outbox) => format!(
+                "SELECT conname::text, confrelid::regclass::text FROM pg_constraint \
+                 WHERE conrelid = to_regclass('{table}_deliveries') AND conparentid = 0 \
+                 AND pg_get_constraintdef(oid) LIKE 'FOREIGN KEY (row_id)%' \
+                 AND confrelid <> to_regclass('{table}')"
+            ),
+            (Dialect::MySql, Section::Outbox) => format!(
+                "SELECT CAST(constraint_name AS binary), CAST(referenced_table_name AS binary) \
+                 FROM information_schema.key_column_usage WHERE table_schema = database() \
+                 AND table_name = '{table}_deliveries' AND column_name = 'row_id' \
+                 AND referenced_table_name <> '{table}' AND '{table}' IN \
+                 (SELECT table_name FROM information_schema.tables WHERE table_schema = database())"
+            ),
+            (Dialect::Postgres, Section::Keys) => format!(
+                "SELECT tgname::text, substr(proname, 19) FROM pg_trigger \
+                 JOIN pg_proc ON pg_proc.oid = tgfoid WHERE tgrelid = to_regclass('{table}') \
+                 AND starts_with(proname, 'toa_outbox_number_') \
+                 AND proname <> 'toa_outbox_number_{table}'"
+            ),
+            (Dialect::Sqlite, Section::Outbox | Section::Keys) => {
+                let (body, names) = if section == Section::Keys {
+                    ("*_keys*ON CONFLICT (msg_key)*", format!("'{table}_number'"))
+                } else {
+                    let names = format!("'{table}_inserted', '{table}_updated', '{table}_deleted'");
+                    ("*_usage*SET bytes = bytes*", names)
+                };
+                format!(
+                    "SELECT name, tbl_name FROM sqlite_master WHERE type = 'trigger' \
+                     AND sql GLOB '{body}' AND (tbl_name = '{table}') <> (name IN ({names}))"
+                )
+            }
+            // MySQL's triggers keep working, and `require_trigger_names` protects their names.
+            _ => return Ok(Vec::new()),
+        };
+        let records = session.query(&sql, NO_PARAMS).await?;
+        let quoted = self.dialect.quote(table);
+        let add_key =
+            format!("ADD FOREIGN KEY (row_id) REFERENCES {quoted} (id) ON DELETE CASCADE");
+        let leftovers = records.iter().filter_map(|record| {
+            let name = record.text(0).filter(|name| !name.contains(['"', '`']))?;
+            let (object, other) = (self.dialect.quote(name), record.text(1)?);
+            let alter = format!("ALTER TABLE {table}_deliveries");
+            // The entries of the other table are not validated. Rebuilding deletes them.
+            let (kind, repair) = match (self.dialect, section) {
+                (Dialect::Sqlite, _) => ("trigger", format!("DROP TRIGGER {object}")),
+                (_, Section::Keys) => ("trigger", format!("DROP TRIGGER {object} ON {quoted}")),
+                (Dialect::Postgres, _) => (
+                    "foreign key",
+                    format!("{alter} DROP CONSTRAINT {object}, {add_key} NOT VALID"),
+                ),
+                (Dialect::MySql, _) => (
+                    "foreign key",
+                    format!(
+                        "SET SESSION foreign_key_checks = 0; {alter} DROP FOREIGN KEY {object}; \
+                         {alter} {add_key}"
+                    ),
+                ),
+            };
+            let problem = format!("{kind} {name} is left from the renaming of table {other}");
+            Some(Leftover { problem, repair })
+        });
+        Ok(leftovers.collect())
+    }
+}
