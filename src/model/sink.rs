@@ -66,6 +66,17 @@ impl Order {
     }
 }
 
+/// What is known about the consumers of a sink's partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Audience {
+    /// No message is known to have reached one.
+    Unknown,
+    /// A message has reached one.
+    Known,
+    /// An operator has declared that they are gone for good.
+    Forgotten,
+}
+
 /// A problem that `status`, the console and `/readyz` show for a sink.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthIssue {

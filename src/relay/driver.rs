@@ -511,9 +511,9 @@ impl Slot<'_> {
     /// If the future is dropped, the messages count as undelivered.
     pub(super) async fn send(mut self, batch: &mut [Message]) -> BatchResult {
         let (driver, started_at) = (self.driver, Instant::now());
-        let had_consumer = lock(&driver.state).consumers.contains(&self.partition);
+        let audience = lock(&driver.state).consumers.audience(&self.partition);
         for message in &mut *batch {
-            (message.mandatory, message.had_consumer) = (driver.mandatory, had_consumer);
+            (message.mandatory, message.audience) = (driver.mandatory, audience);
         }
         let result = tokio::select! {
             biased;

@@ -21,6 +21,7 @@ use crate::{
         clock::LeaseDeadline,
         entity_fields::EntityFields,
         row::{Change, Date, Row},
+        sink::Audience,
     },
 };
 
@@ -41,8 +42,8 @@ pub struct Message {
     pub(crate) is_replay: bool,
     /// The sink's [`mandatory`](crate::SinkOptions::mandatory) setting. Set by the driver.
     pub(crate) mandatory: Option<bool>,
-    /// Whether the message's partition has had a consumer. Set by the driver.
-    pub(crate) had_consumer: bool,
+    /// The consumers of the message's partition. Set by the driver.
+    pub(crate) audience: Audience,
     pub(crate) position: Option<Arc<str>>,
     /// The lease deadline. Check it immediately before sending, after any wait.
     pub(crate) deadline: LeaseDeadline,

@@ -16,7 +16,7 @@ use crate::{
         raw_event::{RawEvent, to_raw},
         route::{NAMED_PREFIX, RouteId},
         row::{EventKind, Row},
-        sink::Order,
+        sink::{Audience, Order},
     },
     routing::{
         label::{Encoding, Label, catch_panic, pattern},
@@ -154,7 +154,7 @@ impl Route {
             attempt: 1,
             is_replay: false,
             mandatory: None,
-            had_consumer: false,
+            audience: Audience::Unknown,
             position: None,
             deadline: deadline.clone(),
         }))

@@ -8,6 +8,7 @@ use crate::{
     model::{
         clock::LeaseDeadline,
         row::{Change, Row, RowId, Sequence},
+        sink::Audience,
     },
     routing::{
         label::Encoding,
@@ -54,7 +55,7 @@ pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encodin
         attempt: 1,
         is_replay: false,
         mandatory: None,
-        had_consumer: false,
+        audience: Audience::Unknown,
         position: None,
         deadline: LeaseDeadline::Never,
     }

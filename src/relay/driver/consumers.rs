@@ -1,39 +1,52 @@
 //! Tracks which partitions of a sink have had a consumer. Performs no I/O.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
-use crate::store::registry::ConsumerHistory;
+use crate::{model::sink::Audience, store::registry::ConsumerHistory};
 
-/// The partitions that have had a consumer, each with `true` once the registry has recorded that.
 #[derive(Default)]
-pub(super) struct Consumers(HashMap<String, bool>);
+pub(super) struct Consumers {
+    /// The partitions that have had a consumer, each with `true` once the registry has stored that.
+    consumed: HashMap<String, bool>,
+    forgotten: BTreeSet<String>,
+}
 
 impl Consumers {
-    pub(super) fn contains(&self, partition: &str) -> bool {
-        self.0.contains_key(partition)
+    pub(super) fn audience(&self, partition: &str) -> Audience {
+        if self.consumed.contains_key(partition) {
+            Audience::Known
+        } else if self.forgotten.contains(partition) {
+            Audience::Forgotten
+        } else {
+            Audience::Unknown
+        }
     }
 
     /// Records a delivery to `partition`. Returns `true` if it is the first known one.
     pub(super) fn insert(&mut self, partition: &str) -> bool {
-        !self.contains(partition) && self.0.insert(partition.to_owned(), false).is_none()
+        let is_first = !self.consumed.contains_key(partition);
+        if is_first {
+            self.consumed.insert(partition.to_owned(), false);
+        }
+        is_first
     }
 
     /// Adopts the registry's history. A partition that it has lost becomes unstored again.
     pub(super) fn sync(&mut self, history: &ConsumerHistory) {
-        self.0.retain(|name, is_stored| {
+        self.forgotten.clone_from(&history.forgotten);
+        self.consumed.retain(|name, is_stored| {
             !(std::mem::take(is_stored) && history.forgotten.contains(name))
         });
-        self.0
-            .extend(history.consumed.iter().map(|name| (name.clone(), true)));
+        self.mark_stored(history.consumed.iter().cloned());
     }
 
     pub(super) fn unstored(&self) -> Vec<String> {
-        let unstored = self.0.iter().filter(|(_, is_stored)| !**is_stored);
+        let unstored = self.consumed.iter().filter(|(_, is_stored)| !**is_stored);
         unstored.map(|(name, _)| name.clone()).collect()
     }
 
-    pub(super) fn mark_stored(&mut self, partitions: Vec<String>) {
-        self.0
+    pub(super) fn mark_stored(&mut self, partitions: impl IntoIterator<Item = String>) {
+        self.consumed
             .extend(partitions.into_iter().map(|name| (name, true)));
     }
 }
@@ -45,7 +58,7 @@ mod tests {
     #[test]
     fn lost_history_is_restored_unless_it_was_forgotten() {
         let mut consumers = Consumers::default();
-        consumers.mark_stored(vec!["lost".into(), "gone".into()]);
+        consumers.mark_stored(["lost".into(), "gone".into()]);
         assert!(consumers.insert("back") && !consumers.insert("lost"));
         consumers.sync(&ConsumerHistory {
             consumed: ["remote".into()].into(),
@@ -54,6 +67,7 @@ mod tests {
         let mut unstored = consumers.unstored();
         unstored.sort();
         assert_eq!(unstored, ["back", "lost"]);
-        assert!(consumers.contains("remote") && !consumers.contains("gone"));
+        assert_eq!(consumers.audience("remote"), Audience::Known);
+        assert_eq!(consumers.audience("gone"), Audience::Forgotten);
     }
 }

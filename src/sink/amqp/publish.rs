@@ -30,7 +30,7 @@ use super::{
     session::Session,
 };
 use crate::{
-    model::lock::lock,
+    model::{lock::lock, sink::Audience},
     routing::{label::address::ExchangeType, message::Message},
     sink::{BatchError, Outcome},
 };
@@ -38,8 +38,6 @@ use crate::{
 const CONFIRM_TIMED_OUT: &str = "publisher confirm timed out";
 const NO_BINDING: &str =
     "no queue is bound for its routing key or headers (returned by the broker)";
-const MISSING_HINT: &str = "; declare it and bind its queues, or run `toa-outbox sinks forget` if \
-                            its consumers are gone for good";
 
 /// How long a batch waits for the connector to record the error that ended the session.
 const CLOSE_REASON_TIMEOUT: Duration = Duration::from_millis(250);
@@ -100,8 +98,10 @@ impl Shared {
             Err(PublishError::Missing(mut reason)) => {
                 lock(&self.declared).remove(&route.exchange);
                 lock(&self.lost).insert(route.exchange.clone());
-                if batch[0].had_consumer {
-                    reason += MISSING_HINT;
+                reason += "; declare it and bind its queues";
+                if batch[0].audience == Audience::Known {
+                    reason +=
+                        ", or run `toa-outbox sinks forget` if its consumers are gone for good";
                 }
                 return Err(BatchError::Unavailable(reason));
             }
@@ -249,8 +249,14 @@ impl Shared {
             return Ok(());
         }
         let kind = route.exchange_type;
+        let must_exist = match message.audience {
+            Audience::Known => true,
+            // It may have had queues that no message has reached yet.
+            Audience::Unknown => lock(&self.lost).contains(&route.exchange),
+            Audience::Forgotten => false,
+        };
         let declared = async {
-            if message.had_consumer {
+            if must_exist {
                 declare(channel, exchange.clone(), kind, true).await?;
             }
             declare(channel, exchange.clone(), kind, false).await?;
@@ -334,7 +340,7 @@ impl Shared {
         let is_lost = || lock(&self.lost).contains(&first.message_type.exchange);
         let is_kept = first
             .mandatory
-            .unwrap_or_else(|| first.had_consumer && is_lost());
+            .unwrap_or_else(|| first.audience == Audience::Known && is_lost());
         let mut outcomes = vec![None; batch.len()];
         for (index, response) in responses {
             let (message, route) = (&batch[*index], &batch[*index].message_type);

@@ -103,7 +103,7 @@ async fn bulk_action_applies_every_filter_on_screen() {
     let skipped = search(&fixture, "state=skipped&reason=discarded").await;
     assert_eq!(skipped["rows"][0]["id"], ids[0].as_str());
 
-    let other_state = "/api/review?action=discard&state=skipped&all=1";
+    let other_state = "/api/review?action=discard&state=delivered&all=1";
     assert_eq!(fixture.sidecar.get(other_state).await.0, 400);
 }
 

@@ -141,8 +141,8 @@ fn sql(store: &AnyStore) -> &TestDatabase {
     database
 }
 
-/// MySQL's `utf8mb4` admits encoded surrogates. A UTF-8 database in PostgreSQL admits nothing.
-#[store_test(sqlite, mysql, mariadb)]
+/// MariaDB's `utf8mb4` admits encoded surrogates. MySQL and a UTF-8 database in PostgreSQL do not.
+#[store_test(sqlite, mariadb)]
 #[tokio::test]
 async fn invalid_utf8_in_a_column() {
     let (store, _hook) = with_webhooks(Engine::current()).await;
