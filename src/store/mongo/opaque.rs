@@ -48,7 +48,9 @@ impl MongoStore {
         RowUpdate { mut filter, update }: RowUpdate,
     ) -> Result<u64> {
         let request = async {
+            // These two select the row by its stand-in id.
             filter.remove("_id");
+            filter.remove("$and");
             let mut conditions = bson::RawArrayBuf::new();
             conditions.push(RawDocumentBuf::try_from(&filter)?);
             id_filter.append(cstr!("$and"), conditions);

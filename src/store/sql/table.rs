@@ -142,7 +142,7 @@ impl Table {
             "SELECT {} FROM {} WHERE {}",
             projection.columns(dialect),
             dialect.indexed(&self.name, "by_event"),
-            is_one_of(rows, &mut params),
+            is_one_of(rows, dialect, &mut params),
         );
         (sql, params)
     }
@@ -171,8 +171,13 @@ impl Table {
         ids: &[Bson],
         projection: Projection,
     ) -> Result<Vec<RawDocumentBuf>> {
-        let ids = BTreeSet::from_iter(ids.iter().filter_map(Bson::as_str));
-        let rows = Vec::from_iter(ids.into_iter().map(|id| RowRef::any(id.into())));
+        let opaque = ids
+            .iter()
+            .filter(|id| codec::opaque_bytes(id).is_some())
+            .cloned();
+        let texts = BTreeSet::from_iter(ids.iter().filter_map(Bson::as_str));
+        let ids = texts.into_iter().map(Bson::from).chain(opaque);
+        let rows = Vec::from_iter(ids.map(RowRef::any));
         self.read_rows(&rows, projection).await
     }
 
@@ -197,12 +202,15 @@ impl Table {
 }
 
 /// Returns the condition that matches `rows`, but no other rows with their ids.
-pub(super) fn is_one_of(rows: &[RowRef<Bson>], params: &mut Params) -> String {
+pub(super) fn is_one_of(rows: &[RowRef<Bson>], dialect: Dialect, params: &mut Params) -> String {
     let ids = BTreeSet::from_iter(rows.iter().filter_map(|row| row.id.as_str()));
     let stamps = rows.iter().filter_map(|row| Some(row.stamp?.0));
     let unstamped = rows.iter().filter(|row| row.stamp.is_none());
     let unstamped = BTreeSet::from_iter(unstamped.filter_map(|row| row.id.as_str()));
-    let has_id = format!("event_id IN ({})", params.bind_all(&ids));
+    let opaque = rows.iter().filter_map(|row| codec::opaque_bytes(&row.id));
+    let bound = ids.iter().map(|id| params.bind(*id));
+    let values = bound.chain(opaque.map(|bytes| dialect.invalid_text(bytes)));
+    let has_id = format!("event_id IN ({})", list(values));
     if unstamped == ids {
         return has_id;
     }

@@ -99,7 +99,7 @@ impl Table {
              AND coalesce(not_before, 0) <= {now} AND {now} < {}",
             self.dialect().indexed(&self.name, "by_event"),
             params.bind(serde_json::json!({ "routed": registry.fingerprints() }).to_string()),
-            is_one_of(rows, &mut params),
+            is_one_of(rows, self.dialect(), &mut params),
             registry.read_at.saturating_add(millis(REGISTRY_MAX_AGE)),
         );
         let sql = self.resolve_hints(&sql).await?;
