@@ -57,8 +57,8 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     if output.is_json {
         output.json_lines(&collections)?;
         output.json_lines(&health.sinks)?;
-        output.json_lines(&health.unbound)?;
         output.json_lines(&broker)?;
+        output.json_lines(&health.unbound)?;
         for failure in &failures {
             output.json(&json!({ "failure": failure }))?;
         }
