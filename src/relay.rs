@@ -246,7 +246,7 @@ impl Relay {
                 // A poll may read a delivered row again until it is marked.
                 linger = linger.min(max / 2);
             }
-            self.spawn_cancellable(repair::run(store.clone()));
+            self.spawn_cancellable(repair::run(store.clone(), self.registry.clone()));
             if self.database.is_sharded() && !sinks.is_empty() {
                 let operations = self.operations.clone();
                 self.spawn_cancellable(sharding::monitor(store.clone(), sinks.clone(), operations));
