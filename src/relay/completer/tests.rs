@@ -200,7 +200,7 @@ async fn complete(completer: &Completer) {
         ..RowOutcome::default()
     };
     let row = [RowRef::any(RowId::Text("x".into()))];
-    let result = completer.complete(&row, &outcome, "complete");
+    let result = completer.complete(&row, &outcome);
     let result = tokio::time::timeout(Duration::from_secs(10), result).await;
     assert!(result.is_ok(), "update was retried indefinitely");
 }
