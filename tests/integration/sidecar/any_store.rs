@@ -32,8 +32,8 @@ pub struct AnyStore {
 }
 
 /// Returns a MongoDB row with a named event.
-pub fn named_row(id: &str, payload: &str) -> Document {
-    let event = doc! { "name": "placed", "payload": payload, "key": null };
+pub fn named_row(id: &str) -> Document {
+    let event = doc! { "name": "placed", "payload": 1, "key": null };
     doc! { "_id": id, "lane": 3, "published": false, "pending": 0_i64, "event": event }
 }
 
@@ -107,7 +107,7 @@ impl AnyStore {
         let ids = (0..count).map(|number| format!("{prefix}{number}"));
         match &self.rows {
             Rows::Mongo(rows) => {
-                rows.insert_many(ids.map(|id| named_row(&id, "")))
+                rows.insert_many(ids.map(|id| named_row(&id)))
                     .await
                     .unwrap();
             }

@@ -80,7 +80,7 @@ async fn invalid_utf8_in_a_document() {
             doc! { "key": "~~~", "seq": 1 },
         ];
         Vec::from_iter(fields.into_iter().enumerate().map(|(index, fields)| {
-            let mut row = named_row(&format!("{prefix}{index}"), "");
+            let mut row = named_row(&format!("{prefix}{index}"));
             row.extend(fields);
             let mut bytes = row.to_vec().unwrap();
             let at = bytes.windows(3).position(|it| it == b"~~~").unwrap();
@@ -118,10 +118,15 @@ async fn row_without_room_for_its_result() {
     let Rows::Mongo(rows) = &store.rows else {
         unreachable!()
     };
-    let padding = (16 << 20) - 20 - named_row("rejected", "").to_vec().unwrap().len();
-    rows.insert_one(named_row("rejected", &"x".repeat(padding)))
-        .await
-        .unwrap();
+    // The padding is not sent, because a debug build would take seconds to encode it.
+    let row = |padding: usize| {
+        let mut row = named_row("rejected");
+        let event = row.get_document_mut("event").unwrap();
+        event.insert("padding", "x".repeat(padding));
+        row
+    };
+    let padding = (16 << 20) - 20 - row(0).to_vec().unwrap().len();
+    rows.insert_one(row(padding)).await.unwrap();
     let sidecar = store.start();
     sidecar.wait_for_log("toa-outbox discard rejected").await;
     let partial = store
