@@ -1,19 +1,22 @@
 //! Configuration lifecycle tests: sidecars and library services share one database while a schedule
-//! restarts and reconfigures them, fails their receivers and runs operator commands.
+//! restarts and reconfigures them, fails their receivers, runs operator commands, and restores,
+//! copies and truncates their data.
 //!
-//! The oracle checks that nothing is lost silently, that retention and foreign data are safe, and
-//! that the CLI is truthful. It uses only the writers' and receivers' logs and the CLI's output.
+//! The oracle checks that nothing is lost silently or stalls, that retention, copies and foreign
+//! data are safe, and that the CLI is truthful. It judges delivery only by the writers' and
+//! receivers' logs and the CLI's output.
 //!
 //! `random_schedules` runs five seeds on PostgreSQL and one on each other store. `SEEDS` sets another
 //! number, and `SEED` repeats one. A seed fixes the steps, but not their timing relative to the
 //! writers. With every third seed, the sidecars send batches instead of single messages.
 //!
-//! SQL schedules are shorter, unless `SOAK` is set. Each kills the database and, except on SQLite,
-//! commits transactions out of id order.
+//! A SQL schedule also kills the database and, except on SQLite, commits transactions out of id
+//! order.
 
 mod cli;
 mod config;
 mod directed;
+mod dump;
 mod fixture;
 mod instance;
 mod mongo;
@@ -23,16 +26,22 @@ mod registry;
 mod schedule;
 mod service;
 mod sql;
+mod stalls;
 mod store;
 mod writers;
 
+use std::panic::AssertUnwindSafe;
+
+use futures::{FutureExt, StreamExt, stream};
 use test_support::{is_soak, seeds, sql::Engine, store_test};
 
 use fixture::Fixture;
 
 const SHORT_SEED: u64 = 1;
 const SHORT_ACTIONS: usize = 10;
-const SQL_ACTIONS: usize = 7;
+
+/// A run spends most of its time waiting for writes and leases.
+const CONCURRENT_SEEDS: usize = 2;
 
 /// The minimum number of expected messages, below which a run proves too little to pass.
 const MIN_EXPECTED: usize = 100;
@@ -46,16 +55,18 @@ async fn short_schedule() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_schedules() {
     let engine = Engine::current();
-    let (count, max_actions) = match engine {
-        None => (if is_soak() { 20 } else { 1 }, usize::MAX),
-        Some(engine) => (
-            if engine == Engine::Postgres { 5 } else { 1 },
-            if is_soak() { usize::MAX } else { SQL_ACTIONS },
-        ),
+    let count = match engine {
+        None if is_soak() => 20,
+        Some(Engine::Postgres) => 5,
+        _ => 1,
     };
-    for seed in seeds(count) {
-        run(seed, max_actions, engine).await;
-    }
+    let runs = stream::iter(seeds(count)).map(async |seed| {
+        let run = AssertUnwindSafe(run(seed, usize::MAX, engine));
+        run.catch_unwind().await.is_err().then_some(seed)
+    });
+    let results: Vec<_> = runs.buffer_unordered(CONCURRENT_SEEDS).collect().await;
+    let failed = Vec::from_iter(results.into_iter().flatten());
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
 }
 
 async fn run(seed: u64, max_actions: usize, engine: Option<Engine>) {

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use serde_json::Value;
 use tokio::{process::Command, time::timeout};
 
-use crate::lifecycle::instance::TIMEOUT;
+use crate::lifecycle::{config::is_copy, instance::TIMEOUT};
 
 pub struct Cli {
     pub store: String,
@@ -35,11 +35,18 @@ impl Cli {
         result.unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Returns the lines of `status` that describe one sink of one outbox.
+    /// Returns the lines of `status` that describe one sink of one outbox, except for copies.
     pub async fn sinks(&self) -> Vec<Value> {
         let mut lines = self.run("status").await;
-        lines.retain(|line| line["isServed"].is_boolean());
+        lines.retain(|line| line["isServed"].is_boolean() && !is_copy(text(line, "collection")));
         lines
+    }
+
+    /// Returns the rows that match a filter of `list`, except for those of copies.
+    pub async fn rows(&self, filter: &str) -> Vec<Value> {
+        let mut rows = self.run(&format!("list {filter} --limit 0")).await;
+        rows.retain(|row| !is_copy(text(row, "collection")));
+        rows
     }
 }
 

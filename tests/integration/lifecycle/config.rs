@@ -30,8 +30,31 @@ pub const RETENTION_SECS: u64 = 2;
 pub const MAX_ATTEMPTS: u32 = 2;
 pub const SECRET: &str = "whsec_c2lnbmluZyBrZXkgb2YgdGhlIHRlc3QgcmVjZWl2ZXI=";
 
+/// The component whose outbox has no namespace in its name. Discovery takes that from the
+/// database, and a declaration has to look the outbox up.
+pub const UNQUALIFIED: Name = "cups";
+
+/// A copy of only the rows of [`UNQUALIFIED`].
+pub const ARCHIVE: &str = "archived_outbox";
+/// On SQL, a copy that also has the indexes and the related tables.
+pub const CLONE: &str = "cloned_outbox";
+
 pub fn collection(component: &str) -> String {
-    format!("tea_{component}_outbox")
+    if component == UNQUALIFIED {
+        format!("{component}_outbox")
+    } else {
+        format!("tea_{component}_outbox")
+    }
+}
+
+/// The inverse of [`collection`].
+pub fn component(collection: &str) -> &str {
+    let name = collection.trim_start_matches("tea_");
+    name.trim_end_matches("_outbox")
+}
+
+pub fn is_copy(collection: &str) -> bool {
+    [ARCHIVE, CLONE].contains(&collection)
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]

@@ -1,10 +1,13 @@
 //! Short schedules that each aim at one way to lose events.
 
+use test_support::{sql::Engine, store_test};
+
 use crate::lifecycle::{
-    config::{Config, LARGE, Name, ORDERED, STARTS_NOW},
+    config::{Config, LARGE, Name, ORDERED, STARTS_NOW, UNQUALIFIED},
     fixture::Fixture,
     receiver::Fault,
     schedule::Step::{self, *},
+    store::Loss,
 };
 
 /// The minimum number of expected messages, below which a run proves too little to pass.
@@ -119,4 +122,32 @@ async fn ordered_sink_gets_every_label() {
         Write(100),
     ])
     .await;
+}
+
+/// Fails if a name or a retention is derived again after the database has changed under the
+/// relays, or if a relay applies what it remembers about an erased row to a new one.
+#[store_test(mongodb, sql)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn operator_steps_lose_nothing() {
+    let engine = Engine::current();
+    let config = Config::discovering()
+        .sink("selective", &["tea.cups.placed"])
+        .sink(ORDERED, &["*"]);
+    let is_online = !matches!(engine, Some(Engine::MySql | Engine::MariaDb));
+    let mut steps = vec![
+        CreateOutbox(UNQUALIFIED),
+        Deploy("relay", config),
+        CopyOutbox,
+        RestoreAs("tea_restored"),
+    ];
+    for step in [
+        LoseMetadata(Loss::Emptied),
+        LoseMetadata(Loss::Dropped),
+        Truncate(UNQUALIFIED),
+        Restore { is_online },
+    ] {
+        steps.extend([Write(15), AwaitProgress, BackUp, SlowDown, Write(8)]);
+        steps.extend([step, Write(15), Recover]);
+    }
+    Fixture::new(0, engine).await.run(steps, MIN_EXPECTED).await;
 }

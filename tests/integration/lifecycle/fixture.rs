@@ -1,12 +1,15 @@
 //! Executes a schedule, heals the system, and fails with everything that the oracle found.
 
+mod data;
+
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     fs,
     path::PathBuf,
     time::{Duration, Instant},
 };
 
+use futures::future::join_all;
 use rustix::process::Signal;
 use tempfile::TempDir;
 use test_support::{eventually, sql::Engine};
@@ -16,7 +19,7 @@ use crate::lifecycle::{
     cli::{Cli, text},
     config::{Config, Name, Route, collection},
     instance::{Instance, TIMEOUT},
-    oracle::{self, Lifetime, Oracle},
+    oracle::{self, Lifetime, Missing, Oracle},
     receiver::Receiver,
     registry::Removal,
     schedule::Step,
@@ -24,10 +27,6 @@ use crate::lifecycle::{
     store::Store,
     writers::Writers,
 };
-
-/// On a slow machine, the steps after the first audit past this time are left out, unless they
-/// kill the database.
-const MAX_SCHEDULE_TIME: Duration = Duration::from_secs(75);
 
 /// How long the system may take to react to a step. Missing it is a violation.
 const REACTION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -43,8 +42,6 @@ const REPLAY_INTERVAL: Duration = Duration::from_secs(3);
 /// The number of warnings that a failure prints from each process log.
 const LOG_LINES: usize = 5;
 
-const KILLS: &str = "database kills";
-
 pub struct Fixture {
     title: String,
     is_batched: bool,
@@ -54,6 +51,10 @@ pub struct Fixture {
     configs: BTreeMap<Name, Config>,
     /// The instances whose access to the database the schedule denies at some point.
     denied: BTreeSet<Name>,
+    /// The number of events that had been written when the backup was taken.
+    backed_up: usize,
+    /// The row ids of each copy of an outbox.
+    copies: BTreeMap<&'static str, HashSet<String>>,
     history: Vec<String>,
     logs: Vec<PathBuf>,
     oracle: Oracle,
@@ -67,7 +68,7 @@ pub struct Fixture {
 impl Fixture {
     /// Starts a private database, which is MongoDB if there is no `engine`.
     pub async fn new(seed: u64, engine: Option<Engine>) -> Self {
-        let title = format!("SEED={seed}");
+        let title = format!("SEED={seed} on {}", engine.map_or("mongodb", Engine::name));
         println!("starting {title}");
         let (store, writers) = Store::start(engine, seed).await;
         let started = Instant::now();
@@ -78,6 +79,8 @@ impl Fixture {
             running: BTreeMap::new(),
             configs: BTreeMap::new(),
             denied: BTreeSet::new(),
+            backed_up: 0,
+            copies: BTreeMap::new(),
             history: Vec::new(),
             logs: Vec::new(),
             oracle: Oracle::new(&writers, started),
@@ -92,23 +95,19 @@ impl Fixture {
     pub async fn run(mut self, steps: Vec<Step>, min_expected: usize) {
         self.store.create_foreign_data().await;
         let foreign = self.store.foreign_data().await;
-        let (total, mut done) = (steps.len(), 0);
-        let mut min_steps = 0;
-        for (index, step) in steps.iter().enumerate() {
+        let mut required = vec![("expected", min_expected), ("rows expired", 1)];
+        for step in &steps {
             match step {
                 Step::DenyDatabase(name) => self.denied.extend([name]),
-                Step::KillDatabase => min_steps = index + 1,
+                Step::AwaitOvertaken => required.push((oracle::OVERTAKEN, 1)),
+                Step::Restore { .. } | Step::Truncate(_) => required.push((oracle::REUSED_IDS, 1)),
                 _ => {}
             }
         }
+        let total = steps.len();
         for step in steps {
-            let is_audit = matches!(step, Step::Audit);
             self.writers.state().budget = MAX_WRITES_PER_STEP;
             self.execute(step).await;
-            done += 1;
-            if is_audit && done >= min_steps && self.started.elapsed() > MAX_SCHEDULE_TIME {
-                break;
-            }
         }
         self.heal().await;
         let actual = self.store.foreign_data().await;
@@ -120,15 +119,8 @@ impl Fixture {
 
         let (title, elapsed) = (&self.title, self.started.elapsed());
         let (coverage, failures) = (self.oracle.coverage(), self.oracle.failures());
-        println!("{title}: {done} of {total} steps in {elapsed:.0?}; {coverage}");
+        println!("{title}: {total} steps in {elapsed:.0?}; {coverage}");
         assert!(failures.is_empty(), "{title} failed:\n{failures}");
-        let mut required = vec![("expected", min_expected), ("rows expired", 1)];
-        match self.store.engine() {
-            None => {}
-            // SQLite runs one write transaction at a time, so ids are in commit order.
-            Some(Engine::Sqlite) => required.push((KILLS, 1)),
-            Some(_) => required.extend([(KILLS, 1), (oracle::OVERTAKEN, 1)]),
-        }
         for (what, min) in required {
             let is_enough = self.oracle.count(what) >= min;
             assert!(is_enough, "{title} is vacuous: fewer than {min} {what}");
@@ -171,6 +163,13 @@ impl Fixture {
                 self.writers.state().components.push(component);
             }
             Step::SkewClock(secs) => self.writers.state().skew_secs = secs,
+            Step::BackUp => self.back_up().await,
+            Step::Restore { is_online } => self.restore(is_online).await,
+            Step::RestoreAs(name) => self.restore_as(name).await,
+            Step::CopyOutbox => self.copy().await,
+            Step::Truncate(component) => self.truncate(component).await,
+            Step::LoseMetadata(loss) => self.lose_metadata(loss).await,
+            Step::SlowDown => self.receiver.slow_down(),
             Step::Fail(sink, fault) => self.receiver.fail(sink, fault),
             Step::Recover => self.receiver.recover(),
             Step::Remove(sink, removal) => self.remove(sink, removal).await,
@@ -198,6 +197,7 @@ impl Fixture {
                 .await;
             }
             Step::Audit => self.audit().await,
+            Step::AwaitProgress => self.await_progress().await,
         }
     }
 
@@ -208,6 +208,13 @@ impl Fixture {
             self.oracle.resolve(&accepted, &store.committed().await);
         }
         self.oracle.audit(&self.cli, &self.receiver).await;
+        self.check_copies().await;
+    }
+
+    async fn await_progress(&mut self) {
+        // Finds the messages that are lost, for which waiting is futile.
+        self.audit().await;
+        self.oracle.check_progress(&self.cli, &self.receiver).await;
     }
 
     fn note(&mut self, text: &str) {
@@ -254,6 +261,23 @@ impl Fixture {
         }
     }
 
+    /// Ends all running instances at once, and returns their names.
+    async fn end_all(&mut self, signal: Signal) -> Vec<Name> {
+        let (names, instances): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.running).into_iter().unzip();
+        join_all(instances.into_iter().map(|it| it.end(signal))).await;
+        names.iter().for_each(|name| self.end_lifetime(name));
+        names
+    }
+
+    /// Starts instances at once, whose configurations must have been registered before.
+    async fn start_all(&mut self, names: Vec<Name>) {
+        names.into_iter().for_each(|name| self.spawn(name));
+        for instance in self.running.values_mut() {
+            instance.wait_ready().await;
+        }
+    }
+
     fn begin_lifetime(&mut self, name: Name) {
         self.oracle.lifetimes.push(Lifetime {
             name,
@@ -281,6 +305,15 @@ impl Fixture {
         .await;
     }
 
+    /// Waits until no transaction is open. The next step resumes the writers.
+    async fn pause_writers(&self) {
+        self.writers.state().budget = 0;
+        eventually(TIMEOUT, "the open transactions end", async || {
+            self.writers.state().log.iter().all(|it| it.is_finished)
+        })
+        .await;
+    }
+
     /// Fails a sidecar's queries until it reports that it is not ready.
     async fn deny_database(&mut self, name: Name) {
         self.store.deny(name).await;
@@ -296,14 +329,9 @@ impl Fixture {
 
     async fn kill_database(&mut self) {
         if self.store.has_single_relay() {
-            let names = Vec::from_iter(self.running.keys().copied());
+            let names = self.end_all(Signal::KILL).await;
             assert!(!names.is_empty(), "there is no process to kill");
-            for name in &names {
-                self.end(name, Signal::KILL).await;
-            }
-            for name in names {
-                self.start(name).await;
-            }
+            self.start_all(names).await;
         } else {
             let Store::Sql(store) = &self.store else {
                 panic!("only SQL schedules kill the database");
@@ -313,8 +341,6 @@ impl Fixture {
                 instance.wait_ready().await;
             }
         }
-        self.oracle
-            .cover(KILLS, format!("step {}", self.history.len()));
     }
 
     async fn remove(&mut self, sink: Name, removal: Removal) {
@@ -340,12 +366,7 @@ impl Fixture {
 
     /// Deletes a stopped sink's registration, and waits until a running instance has restored it.
     async fn delete_registration(&mut self, sink: Name, frozen: Option<Name>) {
-        let outboxes = async |cli: &Cli| -> BTreeSet<String> {
-            let lines = cli.sinks().await;
-            let lines = lines.iter().filter(|line| line["sink"] == sink);
-            lines.map(|line| text(line, "collection").into()).collect()
-        };
-        let before = outboxes(&self.cli).await;
+        let before = self.registrations().await;
         if let Some(name) = frozen {
             self.running[name].signal(Signal::STOP);
         }
@@ -354,11 +375,26 @@ impl Fixture {
         if let Some(name) = frozen {
             self.running[name].signal(Signal::CONT);
         }
-        let is_restored = async || outboxes(&self.cli).await.is_superset(&before);
-        if !holds_within(REACTION_TIMEOUT, is_restored).await {
-            let details = format!("`status` listed it for {before:?} before the deletion");
-            self.oracle
-                .report(oracle::NOT_RESTORED, sink.into(), &details);
+        self.expect_restored(&before).await;
+    }
+
+    /// Returns the sinks of each outbox that `status` lists.
+    async fn registrations(&self) -> BTreeSet<String> {
+        let lines = self.cli.sinks().await;
+        let describe = |line| format!("{} of {}", text(line, "sink"), text(line, "collection"));
+        lines.iter().map(describe).collect()
+    }
+
+    async fn expect_restored(&mut self, before: &BTreeSet<String>) {
+        let mut lost = BTreeSet::new();
+        holds_within(REACTION_TIMEOUT, async || {
+            lost = before - &self.registrations().await;
+            lost.is_empty()
+        })
+        .await;
+        for subject in lost {
+            let details = "`status` listed it before the deletion";
+            self.oracle.report(oracle::NOT_RESTORED, subject, details);
         }
     }
 
@@ -370,8 +406,7 @@ impl Fixture {
     }
 
     async fn dead_rows(&self, sink: Name) -> Vec<String> {
-        let args = format!("list --state dead --sink {sink}");
-        let rows = self.cli.run(&args).await;
+        let rows = self.cli.rows(&format!("--state dead --sink {sink}")).await;
         rows.iter().map(|row| text(row, "id").into()).collect()
     }
 
@@ -394,13 +429,7 @@ impl Fixture {
     async fn heal(&mut self) {
         self.note("healing");
         self.receiver.recover();
-        self.writers.state().budget = 0;
-        if self.store.engine().is_some() {
-            eventually(TIMEOUT, "the open transactions end", async || {
-                self.writers.state().log.iter().all(|it| it.is_finished)
-            })
-            .await;
-        }
+        self.pause_writers().await;
         self.execute(Step::Audit).await;
         let mut healers = Vec::from_iter(self.running.values().map(|it| it.config.clone()));
         while let Some(config) = self.config_for_orphan(&healers) {
@@ -415,12 +444,18 @@ impl Fixture {
             self.execute(Step::Deploy(name, config)).await;
         }
         self.drain().await;
-        let rows = self.cli.run("list --state all --limit 0").await;
-        for (id, subject, details) in self.oracle.missing(&self.receiver, |_| true) {
-            let row = rows.iter().find(|row| row["id"] == id);
+        let rows = self.cli.rows("--state all").await;
+        for Missing {
+            event,
+            key,
+            details,
+        } in self.oracle.missing(&self.receiver, |_| true)
+        {
+            let row = rows.iter().find(|row| row["id"] == event.id);
             let row = row.map_or("no row".into(), ToString::to_string);
             let details = format!("{details}; `list` shows {row}");
-            self.oracle.report(oracle::STUCK, subject, &details);
+            self.oracle
+                .report(oracle::STUCK, oracle::subject(&key), &details);
         }
         let deadline = Instant::now() + REACTION_TIMEOUT;
         while self.oracle.count("rows expired") == 0 && Instant::now() < deadline {
@@ -433,6 +468,7 @@ impl Fixture {
     /// Replays dead letters and waits for the expected messages. Relays that take turns can only
     /// deliver those of their own routes.
     async fn drain(&mut self) {
+        self.oracle.check_progress(&self.cli, &self.receiver).await;
         let deadline = Instant::now() + TIMEOUT;
         let mut is_done = false;
         while !is_done && Instant::now() < deadline {
@@ -488,9 +524,10 @@ impl Drop for Fixture {
         for path in &self.logs {
             let log = fs::read_to_string(path).unwrap_or_default();
             let is_relevant = |line: &&str| {
-                // The receiver's faults are injected, and would crowd out the rest.
-                let is_injected = ["HTTP 400", "HTTP 50"].iter().any(|it| line.contains(it));
-                !is_injected && (!line.contains(" INFO ") || line.contains("skipped"))
+                // The schedule causes these warnings, which would crowd out the rest.
+                let expected = ["HTTP 400", "HTTP 50", "no [[component]]"];
+                let is_expected = expected.iter().any(|it| line.contains(it));
+                !is_expected && (!line.contains(" INFO ") || line.contains("skipped"))
             };
             for line in log.lines().filter(is_relevant).take(LOG_LINES) {
                 report += &format!("{}: {line:.300}\n", path.file_name().unwrap().display());

@@ -138,7 +138,7 @@ async fn drive(
     loop {
         // Limits the write rate.
         sleep(WRITE_INTERVAL).await;
-        let Some((index, event)) = writers.state().next_event(name, component) else {
+        let Some(event) = writers.state().next_event(name, component) else {
             continue;
         };
         let line = serde_json::to_string(&event).unwrap() + "\n";
@@ -149,7 +149,7 @@ async fn drive(
         let response = response.await;
         writers
             .state()
-            .finish(index, response.as_deref() == Some("true"));
+            .finish(event.serial, response.as_deref() == Some("true"));
         response?;
     }
 }

@@ -1,17 +1,21 @@
 //! The MongoDB server of a run, and its external writer.
 
+use std::collections::HashSet;
+
 use bson::{Bson, DateTime, Document, doc};
 use futures::TryStreamExt;
 use mongodb::{
-    Database, IndexModel,
+    Collection, Database, IndexModel,
     error::{ErrorKind, Result},
     options::WriteConcern,
 };
 use test_support::{ReplicaSet, state};
 use toa_outbox::RowId;
+use tokio::task::JoinSet;
 
 use crate::lifecycle::{
-    config::{Name, collection},
+    config::{ARCHIVE, Name, collection},
+    store::Loss,
     writers::{Event, Row, Writers},
 };
 
@@ -19,10 +23,22 @@ const FOREIGN_COLLECTION: &str = "mail_outbox";
 const FOREIGN_INDEX: &str = "event.key_1";
 
 const NAMESPACE_EXISTS: i32 = 48;
+const DUPLICATE_KEY: i32 = 11000;
 
 pub struct MongoStore {
     database: Database,
+    /// The external writer.
+    tasks: JoinSet<()>,
+    backup: Option<Vec<Dump>>,
     mongodb: ReplicaSet,
+}
+
+/// What `mongodump` saves of a collection.
+struct Dump {
+    name: String,
+    options: Document,
+    indexes: Vec<IndexModel>,
+    documents: Vec<Document>,
 }
 
 impl MongoStore {
@@ -31,12 +47,17 @@ impl MongoStore {
         let args = ["--setParameter", "transactionLifetimeLimitSeconds=3"];
         let mongodb = ReplicaSet::start_with(1, &args).await;
         let database = mongodb.client().await.database("tea");
-        tokio::spawn(write_rows(database.clone(), writers.clone()));
-        Self { database, mongodb }
+        Self {
+            tasks: spawn_writer(&database, writers),
+            database,
+            backup: None,
+            mongodb,
+        }
     }
 
     pub fn url(&self) -> String {
-        self.mongodb.uri().replace("/?", "/tea?")
+        let path = format!("/{}?", self.database.name());
+        self.mongodb.uri().replace("/?", &path)
     }
 
     pub fn instance_url(&self, name: Name) -> String {
@@ -57,8 +78,14 @@ impl MongoStore {
     }
 
     pub async fn create_outbox(&self, component: Name) {
-        let result = self.database.create_collection(collection(component)).await;
-        if let Err(error) = result {
+        self.create(&collection(component), doc! {}).await;
+    }
+
+    /// Creates a collection if it is missing.
+    async fn create(&self, name: &str, options: Document) {
+        let mut command = doc! { "create": name };
+        command.extend(options);
+        if let Err(error) = self.database.run_command(command).await {
             let exists =
                 matches!(&*error.kind, ErrorKind::Command(it) if it.code == NAMESPACE_EXISTS);
             assert!(exists, "{error}");
@@ -67,6 +94,95 @@ impl MongoStore {
 
     pub async fn delete_registrations(&self, sink: Name) {
         state::delete_registrations(&self.database, sink).await;
+    }
+
+    fn collection(&self, name: &str) -> Collection<Document> {
+        self.database.collection(name)
+    }
+
+    async fn documents(&self, name: &str) -> Vec<Document> {
+        let cursor = self.collection(name).find(doc! {}).await.unwrap();
+        cursor.try_collect().await.unwrap()
+    }
+
+    pub async fn row_ids(&self, name: &str) -> HashSet<String> {
+        let rows = self.documents(name).await;
+        let ids = rows.iter().map(|row| match row.get("_id").unwrap() {
+            Bson::Binary(uuid) => uuid.to_uuid().unwrap().to_string(),
+            Bson::ObjectId(id) => id.to_hex(),
+            id => id.as_str().unwrap().to_owned(),
+        });
+        ids.collect()
+    }
+
+    /// Like `mongodump`, which is not installed, reads one collection after another.
+    pub async fn back_up(&mut self) {
+        let mut collections = self.database.list_collections().await.unwrap();
+        let mut backup = Vec::new();
+        while let Some(collection) = collections.try_next().await.unwrap() {
+            let name = collection.name;
+            let indexes = self.collection(&name).list_indexes().await.unwrap();
+            backup.push(Dump {
+                options: bson::serialize_to_document(&collection.options).unwrap(),
+                indexes: indexes.try_collect().await.unwrap(),
+                documents: self.documents(&name).await,
+                name,
+            });
+        }
+        self.backup = Some(backup);
+    }
+
+    /// Like `mongorestore --drop`, replaces one collection after another, builds its indexes last,
+    /// and keeps the documents that a relay has written in the meantime.
+    pub async fn restore(&mut self) {
+        for dump in self.backup.take().expect("a backup") {
+            let collection = self.collection(&dump.name);
+            collection.drop().await.unwrap();
+            self.create(&dump.name, dump.options).await;
+            if !dump.documents.is_empty()
+                && let Err(error) = collection.insert_many(dump.documents).ordered(false).await
+            {
+                let ErrorKind::InsertMany(failure) = &*error.kind else {
+                    panic!("{error}");
+                };
+                let mut errors = failure.write_errors.iter().flatten();
+                assert!(errors.all(|it| it.code == DUPLICATE_KEY), "{error}");
+            }
+            collection.create_indexes(dump.indexes).await.unwrap();
+        }
+    }
+
+    pub fn switch_database(&mut self, name: &str, writers: &Writers) {
+        self.database = self.database.client().database(name);
+        self.tasks = spawn_writer(&self.database, writers);
+    }
+
+    /// Like `$out`, fills a temporary collection and renames it.
+    pub async fn try_copy(&self, name: &str) -> Option<Vec<&'static str>> {
+        let rows = self.documents(name).await;
+        rows.iter().find(|row| state::published_at(row).is_some())?;
+        let (client, temporary) = (self.database.client(), self.collection("temporary"));
+        temporary.insert_many(rows).await.unwrap();
+        let rename = doc! {
+            "renameCollection": temporary.namespace().to_string(),
+            "to": self.collection(ARCHIVE).namespace().to_string(),
+        };
+        client.database("admin").run_command(rename).await.unwrap();
+        Some(vec![ARCHIVE])
+    }
+
+    pub async fn truncate(&self, name: &str) {
+        self.collection(name).delete_many(doc! {}).await.unwrap();
+    }
+
+    pub async fn lose_metadata(&self, loss: Loss) {
+        let names = self.database.list_collection_names().await.unwrap();
+        for name in names.iter().filter(|name| name.starts_with("outbox_")) {
+            match loss {
+                Loss::Emptied => self.truncate(name).await,
+                Loss::Dropped => self.collection(name).drop().await.unwrap(),
+            }
+        }
     }
 
     /// Creates a collection that a TTL index would empty, and an index on a real outbox.
@@ -83,16 +199,20 @@ impl MongoStore {
 
     pub async fn foreign_data(&self) -> Document {
         let foreign = self.database.collection::<Document>(FOREIGN_COLLECTION);
-        let cursor = foreign.find(doc! {}).await.unwrap();
-        let documents: Vec<Document> = cursor.try_collect().await.unwrap();
         let pots = self.database.collection::<Document>(&collection("pots"));
         let outbox_indexes = pots.list_index_names().await.unwrap();
         doc! {
-            "documents": documents,
+            "documents": self.documents(FOREIGN_COLLECTION).await,
             "indexes": foreign.list_index_names().await.unwrap(),
             FOREIGN_INDEX: outbox_indexes.iter().any(|name| name == FOREIGN_INDEX),
         }
     }
+}
+
+fn spawn_writer(database: &Database, writers: &Writers) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(write_rows(database.clone(), writers.clone()));
+    tasks
 }
 
 async fn write_rows(database: Database, writers: Writers) {
@@ -100,7 +220,7 @@ async fn write_rows(database: Database, writers: Writers) {
         let row = writers.next_row().await;
         let result = insert(&database, &row.event, to_document(&row)).await;
         let is_committed = result.is_ok() && !row.event.rolls_back;
-        writers.state().finish(row.index, is_committed);
+        writers.state().finish(row.event.serial, is_committed);
     }
 }
 

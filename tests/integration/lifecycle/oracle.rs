@@ -1,8 +1,9 @@
 //! Decides which messages are expected, and compares that with the receiver's log and the CLI.
 //!
 //! A message is expected if its transaction committed, and one of its routes has been active ever
-//! since the transaction started. An audit precedes every step that can end a route, so such a step
-//! excuses only what was visibly outstanding shortly before.
+//! since the transaction started, unless an operator has erased its row. An audit precedes every
+//! step that can end a route or erase a row, so such a step excuses only what was visibly
+//! outstanding shortly before, or written since.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -10,13 +11,15 @@ use std::{
 };
 
 use serde_json::Value;
+use tokio::time::sleep;
 
 use crate::lifecycle::{
     cli::{Cli, entries, text},
-    config::{Config, HEARTBEAT_MS, LARGE, Name, Route, collection},
+    config::{Config, HEARTBEAT_MS, LARGE, Name, Route, collection, component},
     receiver::{MessageKey, Receiver},
     registry::Registry,
-    writers::{Event, Write, Writers},
+    stalls::Stalls,
+    writers::{Erasure, Event, Write, Writers},
 };
 
 /// Three leases.
@@ -27,13 +30,19 @@ const CONFIRMATIONS: usize = 3;
 
 const MAX_EXAMPLES: usize = 3;
 
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
 const LOST: &str =
     "guarantee 1 or 3: an expected message is neither received, outstanding nor dead";
 pub const STUCK: &str = "guarantee 1: an expected message was not received after healing";
 pub const NOT_RESTORED: &str = "guarantee 1: a deleted registration was not restored";
+const RENAMED: &str = "a message does not carry the original name of its component";
 const PHANTOM: &str = "guarantee 2: a rolled-back event was received";
 const EXPIRING: &str = "guarantee 3: a row with an outstanding or dead delivery has `publishedAt`";
 pub const FOREIGN: &str = "guarantee 3: a foreign collection or index was modified";
+pub const COPY_SHRANK: &str = "guarantee 3: a row was deleted from a copy of an outbox";
+const STALLED: &str =
+    "guarantee 9: a due message stopped moving while its sink was shown as healthy";
 const FALSE_DELIVERY: &str = "guarantee 9: a message is shown as delivered, but was not received";
 const FALSE_SKIP: &str = "guarantee 9: a delivery is shown as skipped for an untrue reason";
 const FALSE_BACKLOG: &str = "guarantee 9: `status` shows no backlog, but a message is undelivered";
@@ -42,6 +51,7 @@ pub const FALSE_READY: &str = "guarantee 9: an instance that cannot query stays 
 pub const COMMAND_FAILED: &str = "an operator command failed";
 
 pub const OVERTAKEN: &str = "expected rows committed out of id order";
+pub const REUSED_IDS: &str = "expected rows with a reused id";
 
 /// The details of each violation, by rule and subject.
 type Violations = BTreeMap<(&'static str, String), String>;
@@ -61,10 +71,17 @@ struct Delivery {
     is_expected: bool,
 }
 
+/// An expected message that has not been received.
+pub struct Missing {
+    pub event: Event,
+    pub key: MessageKey,
+    pub details: String,
+}
+
 pub struct Oracle {
     pub registry: Registry,
     pub lifetimes: Vec<Lifetime>,
-    /// The sinks and row ids whose dead letters the test has discarded.
+    /// The sinks and row ids whose dead letters the test has discarded, until the row is erased.
     pub discarded: HashSet<(String, String)>,
     /// What the audits have seen, as evidence that the run was not vacuous.
     coverage: BTreeMap<&'static str, HashSet<String>>,
@@ -127,33 +144,71 @@ impl Oracle {
     }
 
     /// Returns the undelivered expected messages of the selected routes that are not yet known to
-    /// be lost, each as its row id, subject and details.
+    /// be lost.
     pub fn missing(
         &self,
         receiver: &Receiver,
         is_selected: impl Fn(&Route) -> bool,
-    ) -> Vec<(String, String, String)> {
+    ) -> Vec<Missing> {
         let accepted = receiver.accepted();
         let deliveries = self.deliveries().into_iter();
         deliveries
             .filter(|delivery| is_selected(&delivery.route) && self.is_missing(delivery, &accepted))
-            .map(|it| (it.key.1.clone(), subject(&it.key), self.describe(&it)))
-            .filter(|(_, subject, _)| !self.violations.contains_key(&(LOST, subject.clone())))
+            .filter(|delivery| {
+                !self
+                    .violations
+                    .contains_key(&(LOST, subject(&delivery.key)))
+            })
+            .map(|delivery| Missing {
+                details: self.describe(&delivery),
+                event: delivery.write.event,
+                key: delivery.key,
+            })
             .collect()
     }
 
-    /// Resolves unacknowledged commits from the ids in the business table, which must have been
+    /// Resolves unacknowledged commits from the serials in the business table, which must have been
     /// read after `accepted`.
-    pub fn resolve(&mut self, accepted: &HashSet<MessageKey>, committed: &HashSet<String>) {
+    pub fn resolve(&mut self, accepted: &HashSet<MessageKey>, committed: &HashSet<usize>) {
         let writers = self.writers.clone();
-        for write in &mut writers.state().log {
+        let log = &mut writers.state().log;
+        for write in log.iter_mut() {
             if write.is_finished && !write.is_committed && !write.event.rolls_back {
                 self.cover("unacknowledged commits", write.event.id.clone());
-                write.is_committed = committed.contains(&write.event.id);
+                write.is_committed = committed.contains(&write.event.serial);
             }
         }
-        for (_, id, _) in accepted.iter().filter(|(_, id, _)| !committed.contains(id)) {
-            self.report(PHANTOM, format!("row {id}"), "it has no business row");
+        for &(_, serial, _) in accepted {
+            if !committed.contains(&serial) && log[serial].erasure != Some(Erasure::Restore) {
+                self.report(PHANTOM, format!("event {serial}"), "it has no business row");
+            }
+        }
+    }
+
+    /// Waits until each message that is expected by now has been received, has a sink that `status`
+    /// finds fault with, or has stalled. A later restart or replay could hide a stall.
+    pub async fn check_progress(&mut self, cli: &Cli, receiver: &Receiver) {
+        let (mut stalls, mut due) = (Stalls::default(), self.missing(receiver, |_| true));
+        due.retain(|it| !self.violations.contains_key(&(STALLED, subject(&it.key))));
+        while !due.is_empty() {
+            let sinks = cli.sinks().await;
+            let (accepted, now) = (receiver.accepted(), Instant::now());
+            due.retain(|missing| !accepted.contains(&missing.key));
+            let lines = Vec::from_iter(due.iter().filter_map(|missing| {
+                let line = find_sink(&sinks, missing.event.component, &missing.key.0)?;
+                Some((missing, line))
+            }));
+            stalls.observe(lines.iter().map(|(it, line)| (&it.key, *line)), now);
+            for (missing, line) in lines {
+                if stalls.is_stalled(&missing.key, now) {
+                    let details = format!("{}; `status` shows {line}", missing.details);
+                    self.report(STALLED, subject(&missing.key), &details);
+                }
+            }
+            if !stalls.is_undecided(now) {
+                break;
+            }
+            sleep(STALL_CHECK_INTERVAL).await;
         }
     }
 
@@ -177,7 +232,7 @@ impl Oracle {
         // The order matters: a row is committed before it is listed, and a message is received
         // before the CLI stops showing it as outstanding.
         let (deliveries, began) = (self.deliveries(), Instant::now());
-        let (rows, sinks) = tokio::join!(cli.run("list --state all --limit 0"), cli.sinks());
+        let (rows, sinks) = tokio::join!(cli.rows("--state all"), cli.sinks());
         let accepted = receiver.accepted();
         let rows: HashMap<&str, &Value> = rows.iter().map(|row| (text(row, "id"), row)).collect();
 
@@ -194,6 +249,9 @@ impl Oracle {
                 if delivery.write.is_overtaken {
                     self.cover(OVERTAKEN, event.id.clone());
                 }
+                if delivery.write.reuses_id {
+                    self.cover(REUSED_IDS, event.serial.to_string());
+                }
                 if row.is_none() {
                     self.cover("rows expired", event.id.clone());
                 }
@@ -209,10 +267,7 @@ impl Oracle {
                     let details = format!("{}; `list` shows {row}", self.describe(delivery));
                     suspects.insert((LOST, subject(key)), details);
                 }
-                let outbox = collection(route.component);
-                let is_match =
-                    |line: &&Value| line["sink"] == route.sink && line["collection"] == outbox;
-                let line = sinks.iter().find(is_match);
+                let line = find_sink(&sinks, route.component, route.sink);
                 let is_empty = |line: &Value| line["outstanding"] == 0 && line["dead"] == 0;
                 if is_visible && line.is_none_or(is_empty) {
                     let line = line.map_or("no such sink".into(), Value::to_string);
@@ -236,6 +291,7 @@ impl Oracle {
         }
         self.check_served(&sinks, began);
         self.check_rollbacks(&accepted);
+        self.check_components(receiver);
         suspects
     }
 
@@ -256,7 +312,9 @@ impl Oracle {
 
     async fn check_shown(&mut self, delivery: &Delivery, cli: &Cli, receiver: &Receiver) {
         // This fails if retention has deleted the row meanwhile.
-        let shown = cli.try_run(&format!("show {}", delivery.key.1)).await;
+        let Event { id, component, .. } = &delivery.write.event;
+        let args = format!("show {id} --component {}", collection(component));
+        let shown = cli.try_run(&args).await;
         let shown = shown.unwrap_or_default();
         let mut messages = shown.iter().flat_map(|row| entries(row, "messages"));
         let route = &delivery.route;
@@ -296,7 +354,7 @@ impl Oracle {
     fn check_served(&mut self, sinks: &[Value], began: Instant) {
         for line in sinks {
             let (sink, outbox) = (text(line, "sink"), text(line, "collection"));
-            let component = outbox.split('_').nth(1).unwrap();
+            let component = component(outbox);
             let may_serve = |lifetime: &Lifetime| {
                 let is_recent = |ended| began < ended + MAX_SERVED_AFTER_EXIT;
                 lifetime.config.covers(component, sink) && lifetime.ended.is_none_or(is_recent)
@@ -312,12 +370,23 @@ impl Oracle {
     }
 
     fn check_rollbacks(&mut self, accepted: &HashSet<MessageKey>) {
-        let received: HashSet<&String> = accepted.iter().map(|(_, id, _)| id).collect();
+        let received: HashSet<usize> = accepted.iter().map(|&(_, serial, _)| serial).collect();
         let log = self.writers.state().log.clone();
         for Write { event, .. } in log.iter().filter(|write| write.event.rolls_back) {
             self.cover("rolled back", event.id.clone());
-            if received.contains(&event.id) {
-                self.report(PHANTOM, format!("row {}", event.id), &format!("{event:?}"));
+            if received.contains(&event.serial) {
+                let subject = format!("event {}", event.serial);
+                self.report(PHANTOM, subject, &format!("{event:?}"));
+            }
+        }
+    }
+
+    fn check_components(&mut self, receiver: &Receiver) {
+        for (serial, name) in receiver.take_components() {
+            let component = self.writers.state().log[serial].event.component;
+            if name != format!("tea.{component}") {
+                let details = format!("it was written to {component}, but sent as {name}");
+                self.report(RENAMED, format!("event {serial}"), &details);
             }
         }
     }
@@ -327,17 +396,20 @@ impl Oracle {
     }
 
     fn is_missing(&self, delivery: &Delivery, accepted: &HashSet<MessageKey>) -> bool {
-        let (sink, id, _) = &delivery.key;
+        let (sink, id) = (&delivery.key.0, &delivery.write.event.id);
         delivery.is_expected
             && !accepted.contains(&delivery.key)
             && !self.discarded.contains(&(sink.clone(), id.clone()))
     }
 
-    /// Returns the messages of all committed events on the routes that are active now.
+    /// Returns the messages of the committed events that were not erased, on the active routes.
     fn deliveries(&self) -> Vec<Delivery> {
         let log = self.writers.state().log.clone();
         let mut deliveries = Vec::new();
-        for write in log.iter().filter(|write| write.is_committed) {
+        for write in log
+            .iter()
+            .filter(|write| write.is_committed && write.erasure.is_none())
+        {
             let event = &write.event;
             let routes = self.registry.active().iter();
             for (route, since) in routes.filter(|(route, _)| route.component == event.component) {
@@ -347,7 +419,7 @@ impl Oracle {
                     deliveries.push(Delivery {
                         write: write.clone(),
                         route: route.clone(),
-                        key: (route.sink.into(), event.id.clone(), label.into()),
+                        key: (route.sink.into(), event.serial, label.into()),
                         is_expected: *since < write.started,
                     });
                 }
@@ -370,7 +442,8 @@ impl Oracle {
 
     fn describe(&self, Delivery { write, route, .. }: &Delivery) -> String {
         format!(
-            "`{}` of size {} written to {} by {} at {:.2?}, route {} active since {:.2?}",
+            "row {}: `{}` of size {} written to {} by {} at {:.2?}, route {} active since {:.2?}",
+            write.event.id,
             write.event.name,
             write.event.size,
             route.component,
@@ -382,8 +455,15 @@ impl Oracle {
     }
 }
 
-fn subject((sink, id, label): &MessageKey) -> String {
-    format!("{sink}/{label} of row {id}")
+pub fn subject((sink, serial, label): &MessageKey) -> String {
+    format!("{sink}/{label} of event {serial}")
+}
+
+/// Returns the line of `status` for one sink of a component.
+fn find_sink<'a>(sinks: &'a [Value], component: &str, sink: &str) -> Option<&'a Value> {
+    let outbox = collection(component);
+    let is_match = |line: &&Value| line["sink"] == sink && line["collection"] == outbox;
+    sinks.iter().find(is_match)
 }
 
 /// Returns the label of a delivery's route. For a named event, `label` is the name instead.

@@ -3,15 +3,19 @@
 use std::{
     collections::{HashMap, HashSet},
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use serde_json::Value;
 use test_support::{Reply, Request, WebhookServer};
 
-use crate::lifecycle::config::Name;
+use crate::lifecycle::config::{Name, is_copy};
 
-/// Identifies a message by sink, row id and label.
-pub type MessageKey = (String, String, String);
+/// Longer than it takes to restore a backup and write the next rows.
+const SLOW_RESPONSE: Duration = Duration::from_secs(4);
+
+/// Identifies a message by sink, event serial and label.
+pub type MessageKey = (String, usize, String);
 
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
@@ -31,7 +35,10 @@ pub struct Receiver {
 #[derive(Default)]
 struct State {
     faults: HashMap<Name, Fault>,
+    is_slow: bool,
     accepted: HashSet<MessageKey>,
+    /// The event serials and component names of the accepted messages.
+    components: HashSet<(usize, String)>,
 }
 
 impl Receiver {
@@ -39,7 +46,15 @@ impl Receiver {
         let server = WebhookServer::start().await;
         let state = Arc::<Mutex<State>>::default();
         let shared = state.clone();
-        server.respond_with(move |request| Reply::status(shared.lock().unwrap().handle(request)));
+        server.respond_with(move |request| {
+            let mut state = shared.lock().unwrap();
+            let reply = Reply::status(state.handle(request));
+            if state.is_slow {
+                Reply::Delayed(SLOW_RESPONSE, reply.into())
+            } else {
+                reply
+            }
+        });
         Self { server, state }
     }
 
@@ -51,8 +66,20 @@ impl Receiver {
         self.state.lock().unwrap().faults.insert(sink, fault);
     }
 
+    /// Delays all responses, so that relays hold rows whose results they have yet to record.
+    pub fn slow_down(&self) {
+        self.state.lock().unwrap().is_slow = true;
+    }
+
     pub fn recover(&self) {
-        self.state.lock().unwrap().faults.clear();
+        let mut state = self.state.lock().unwrap();
+        state.faults.clear();
+        state.is_slow = false;
+    }
+
+    /// Returns the event serials and component names of the messages accepted since the last call.
+    pub fn take_components(&self) -> HashSet<(usize, String)> {
+        std::mem::take(&mut self.state.lock().unwrap().components)
     }
 
     /// Returns the accepted messages. Each is recorded before its sender gets the response.
@@ -74,8 +101,14 @@ impl State {
             _ => {
                 for message in messages {
                     let text = |field: &str| message[field].as_str().unwrap().to_owned();
-                    let key = (sink.to_owned(), text("row"), text("label"));
-                    self.accepted.insert(key);
+                    let component = text("component");
+                    // The message of a copied row would hide the loss of the original.
+                    if is_copy(&format!("{}_outbox", component.rsplit('.').next().unwrap())) {
+                        continue;
+                    }
+                    let serial = message["data"]["serial"].as_u64().unwrap() as usize;
+                    self.accepted.insert((sink.into(), serial, text("label")));
+                    self.components.insert((serial, component));
                 }
                 204
             }

@@ -10,9 +10,10 @@ use rand::{
 use test_support::sql::Engine;
 
 use crate::lifecycle::{
-    config::{Config, HANDLER, LARGE, Name, ORDERED, STARTS_NOW},
+    config::{Config, HANDLER, LARGE, Name, ORDERED, STARTS_NOW, UNQUALIFIED},
     receiver::Fault,
     registry::Removal,
+    store::Loss,
 };
 
 /// Steps run one after another, while the writers keep writing.
@@ -37,6 +38,21 @@ pub enum Step {
     CreateOutbox(Name),
     /// Sets the offset of the writers' clock, in seconds.
     SkewClock(i64),
+    BackUp,
+    /// Restores the backup in place, either under the running instances or between killing and
+    /// restarting them. No step since [`Self::BackUp`] may have changed the registry or discarded.
+    Restore {
+        is_online: bool,
+    },
+    /// Stops all instances, and moves them and the writers to a restored database of this name.
+    RestoreAs(&'static str),
+    /// Copies the outbox of [`UNQUALIFIED`], whose rows must be getting finished.
+    CopyOutbox,
+    Truncate(Name),
+    /// Deletes all metadata. The running relays must have loaded the registry.
+    LoseMetadata(Loss),
+    /// Delays the responses to all sinks.
+    SlowDown,
     Fail(Name, Fault),
     /// Ends all receiver faults.
     Recover,
@@ -57,8 +73,10 @@ pub enum Step {
     AwaitDead(Name),
     /// Waits until a new transaction commits after a relay has processed a row with a higher id.
     AwaitOvertaken,
-    /// Runs the oracle. A slow run may end here, so no instance may be frozen.
+    /// Runs the oracle.
     Audit,
+    /// Runs the oracle, and waits until the healthy sinks have received their backlog.
+    AwaitProgress,
 }
 
 /// The instances: two discovering sidecars, two that declare components, and two services.
@@ -95,7 +113,7 @@ const REGISTERING: [Action; 4] = [
     Generator::remove_pattern,
 ];
 
-const OTHERS: [Action; 18] = [
+const OTHERS: [Action; 22] = [
     |it| it.interrupt(Step::Stop),
     |it| it.interrupt(Step::Kill),
     Generator::crash_loop,
@@ -111,6 +129,10 @@ const OTHERS: [Action; 18] = [
     Generator::create_outbox,
     Generator::create_unattended_outbox,
     Generator::delete_registration,
+    Generator::restore_in_place,
+    Generator::restore_elsewhere,
+    Generator::truncate,
+    Generator::lose_metadata,
     |it| it.fail(Fault::Outage),
     |it| it.fail(Fault::Errors),
     |it| it.fail(Fault::Rejects),
@@ -118,7 +140,8 @@ const OTHERS: [Action; 18] = [
 
 /// Returns a schedule that performs every action once in random order, up to `max_actions`.
 ///
-/// With a SQL `engine`, it also kills the database. On SQLite, the relays take turns.
+/// It always copies an outbox. With a SQL `engine`, it also kills the database. On SQLite, the
+/// relays take turns.
 pub fn random(seed: u64, max_actions: usize, engine: Option<Engine>) -> Vec<Step> {
     let mut generator = Generator {
         rng: StdRng::seed_from_u64(seed),
@@ -247,8 +270,15 @@ impl Generator {
         if self.engine.is_some() && !self.is_sqlite() {
             self.steps.push(Step::AwaitOvertaken);
         }
-        self.steps.push(Step::CreateOutbox("cups"));
-        let patterns = ["tea.pots.*", "tea.cups.created", "tea.jugs.*"];
+        // Later on, an orphaned route can keep all rows unfinished.
+        self.steps
+            .extend([Step::CreateOutbox(UNQUALIFIED), Step::CopyOutbox]);
+        let patterns = [
+            "tea.pots.*",
+            "tea.cups.created",
+            "tea.cups.placed",
+            "tea.jugs.*",
+        ];
         self.deploy(SECOND, Config::discovering().sink(PARTNER, &patterns));
         let mut declared = Config::declaring("pots").sink(BILLING, &["*"]);
         declared.labels.insert(LARGE);
@@ -312,8 +342,14 @@ impl Generator {
         Some(())
     }
 
+    /// Makes sure that an instance with a sink is running. The first sidecar always has one.
+    fn start_relay(&mut self) {
+        self.any_instance(|config| !config.sinks.is_empty())
+            .unwrap();
+    }
+
     fn kill_database(&mut self) -> Option<()> {
-        self.any_instance(|config| !config.sinks.is_empty())?;
+        self.start_relay();
         self.steps.extend([Step::Write(5), Step::KillDatabase]);
         Some(())
     }
@@ -491,6 +527,48 @@ impl Generator {
             Step::Write(50),
             Step::DeleteRegistration { sink, frozen },
         ]);
+        Some(())
+    }
+
+    /// Erases rows while some are in flight, and lets new rows take their ids.
+    fn erase(&mut self, step: Step) {
+        let before = [Step::Audit, Step::SlowDown, Step::Write(8)];
+        let after = [Step::Write(15), Step::Recover, Step::AwaitProgress];
+        self.steps
+            .extend(before.into_iter().chain([step]).chain(after));
+    }
+
+    fn restore_in_place(&mut self) -> Option<()> {
+        self.start_relay();
+        // MySQL's tables are restored one by one, so a relay would see them contradict each other.
+        let is_mysql = matches!(self.engine, Some(Engine::MySql | Engine::MariaDb));
+        let is_online = self.rng.random_ratio(2, 3) && !is_mysql;
+        self.steps.extend([Step::BackUp, Step::Write(8)]);
+        self.erase(Step::Restore { is_online });
+        Some(())
+    }
+
+    fn restore_elsewhere(&mut self) -> Option<()> {
+        self.any_instance(Config::is_discovering).unwrap();
+        let restore = Step::RestoreAs("tea_restored");
+        self.steps
+            .extend([restore, Step::Write(15), Step::AwaitProgress]);
+        Some(())
+    }
+
+    fn truncate(&mut self) -> Option<()> {
+        self.start_relay();
+        let component = self.choose(["pots", UNQUALIFIED])?;
+        self.erase(Step::Truncate(component));
+        Some(())
+    }
+
+    fn lose_metadata(&mut self) -> Option<()> {
+        self.start_relay();
+        let loss = Step::LoseMetadata(self.choose([Loss::Emptied, Loss::Dropped])?);
+        // The writes take several intervals, within which every instance loads the registry.
+        self.steps
+            .extend([Step::Write(50), loss, Step::AwaitProgress]);
         Some(())
     }
 

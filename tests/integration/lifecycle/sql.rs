@@ -1,6 +1,6 @@
 //! The SQL database of a run, and its external writers.
 //!
-//! Every transaction also inserts its event's id into the business table `orders`, which tells
+//! Every transaction also inserts its event's serial into the business table `orders`, which tells
 //! whether an unacknowledged commit succeeded.
 
 use std::{collections::HashSet, time::Duration};
@@ -11,12 +11,15 @@ use test_support::{
     Proxy, eventually,
     sql::{Engine, SqlServer, TestDatabase},
 };
+use tokio::task::JoinSet;
 
 use crate::lifecycle::{
     cli::Cli,
-    config::{Name, collection},
+    config::{ARCHIVE, CLONE, Name, collection},
+    dump::{Dump, run_script, strings},
     fixture::holds_within,
     instance::TIMEOUT,
+    store::Loss,
     writers::{Event, Row, Writers},
 };
 
@@ -25,6 +28,9 @@ const MAX_COMMIT_DELAY: Duration = Duration::from_secs(2);
 
 pub struct SqlStore {
     pub database: TestDatabase,
+    /// The external writers.
+    tasks: JoinSet<()>,
+    backup: Option<Dump>,
     proxy: Option<Proxy>,
     server: SqlServer,
 }
@@ -33,16 +39,16 @@ impl SqlStore {
     pub async fn start(engine: Engine, writers: &Writers) -> Self {
         let server = SqlServer::start(engine).await;
         let database = server.database("tea").await;
-        let orders = "CREATE TABLE orders (id varchar(64) PRIMARY KEY)";
+        let orders = "CREATE TABLE orders (id bigint PRIMARY KEY)";
         database.execute(orders).await;
-        tokio::spawn(write_rows(database.clone(), writers.clone(), false));
         let mut proxy = None;
         if let Some(port) = server.port() {
-            tokio::spawn(write_rows(database.clone(), writers.clone(), true));
             proxy = Some(Proxy::start(port).await);
         }
         Self {
+            tasks: spawn_writers(&database, writers),
             database,
+            backup: None,
             proxy,
             server,
         }
@@ -54,7 +60,7 @@ impl SqlStore {
 
     /// Kills the server during a transaction, whose failure proves the kill.
     pub async fn kill_and_restart(&self, writers: &Writers) {
-        let (index, event) = {
+        let event = {
             let mut state = writers.state();
             state.budget += 1;
             state.next_event("driver", "pots").unwrap()
@@ -63,13 +69,76 @@ impl SqlStore {
         self.server.kill().await;
         self.server.restart().await;
         assert!(tx.commit().await.is_err(), "a session survived the kill");
-        writers.state().finish(index, false);
+        writers.state().finish(event.serial, false);
     }
 
-    /// Returns the ids of all committed events.
-    pub async fn committed(&self) -> HashSet<String> {
-        let ids = sqlx::query_scalar("SELECT id FROM orders");
-        HashSet::from_iter(ids.fetch_all(&self.database.pool).await.unwrap())
+    /// Returns the serials of all committed events.
+    pub async fn committed(&self) -> HashSet<usize> {
+        let query = sqlx::query_scalar("SELECT id FROM orders");
+        let serials: Vec<i64> = query.fetch_all(&self.database.pool).await.unwrap();
+        serials.into_iter().map(|serial| serial as usize).collect()
+    }
+
+    pub async fn row_ids(&self, table: &str) -> HashSet<String> {
+        self.select_ids(table, "1 = 1").await
+    }
+
+    async fn select_ids(&self, table: &str, condition: &str) -> HashSet<String> {
+        let query = format!("SELECT event_id FROM {table} WHERE {condition}");
+        let mut connection = self.database.pool.acquire().await.unwrap();
+        HashSet::from_iter(strings(&mut connection, &query, 0).await)
+    }
+
+    pub async fn back_up(&mut self) {
+        self.backup = Some(Dump::take(&self.database, "").await);
+    }
+
+    pub async fn restore(&mut self) {
+        let backup = self.backup.take().expect("a backup");
+        backup.restore(&self.database).await;
+    }
+
+    pub async fn switch_database(&mut self, name: &str, writers: &Writers) {
+        self.database = self.server.database(name).await;
+        self.tasks = spawn_writers(&self.database, writers);
+    }
+
+    pub async fn try_copy(&self, table: &str) -> Option<Vec<&'static str>> {
+        let finished = self.select_ids(table, "state = 3").await;
+        finished.iter().next()?;
+        let dump = Dump::take(&self.database, table).await;
+        // A row that exists before and after the dump is in it.
+        finished.intersection(&self.row_ids(table).await).next()?;
+        dump.rename(table, CLONE).restore(&self.database).await;
+        let archive = format!("CREATE TABLE {ARCHIVE} AS SELECT * FROM {CLONE}");
+        run_script(&self.database, &archive).await;
+        Some(vec![ARCHIVE, CLONE])
+    }
+
+    /// Empties an outbox and restarts its ids at 1.
+    pub async fn truncate(&self, table: &str) {
+        let script = match self.database.engine {
+            Engine::Postgres => format!("TRUNCATE {table} RESTART IDENTITY CASCADE"),
+            // This leaves the related tables as they are.
+            Engine::MySql | Engine::MariaDb => {
+                format!("SET foreign_key_checks = 0; TRUNCATE {table}")
+            }
+            Engine::Sqlite => {
+                format!("DELETE FROM {table}; DELETE FROM sqlite_sequence WHERE name = '{table}'")
+            }
+        };
+        run_script(&self.database, &script).await;
+    }
+
+    pub async fn lose_metadata(&self, loss: Loss) {
+        match loss {
+            Loss::Emptied => run_script(&self.database, "DELETE FROM outbox_meta").await,
+            Loss::Dropped => {
+                run_script(&self.database, "DROP TABLE outbox_meta").await;
+                // A running relay creates no tables.
+                self.create_outbox("pots").await;
+            }
+        }
     }
 
     pub async fn create_outbox(&self, component: Name) {
@@ -112,7 +181,9 @@ impl SqlStore {
         let (catalog, table, index) = match self.database.engine {
             Engine::Postgres => ("pg_indexes", "tablename", "indexname"),
             Engine::MySql | Engine::MariaDb => {
-                ("information_schema.statistics", "table_name", "index_name")
+                let catalog = "(SELECT * FROM information_schema.statistics \
+                               WHERE table_schema = database()) own";
+                (catalog, "table_name", "index_name")
             }
             Engine::Sqlite => ("sqlite_schema", "tbl_name", "name"),
         };
@@ -130,26 +201,30 @@ impl SqlStore {
 
 /// Returns the statement that inserts an event's business row, in any dialect.
 pub fn insert_order(event: &Event) -> AssertSqlSafe<String> {
-    AssertSqlSafe(format!("INSERT INTO orders VALUES ('{}')", event.id))
+    AssertSqlSafe(format!("INSERT INTO orders VALUES ({})", event.serial))
+}
+
+fn spawn_writers(database: &TestDatabase, writers: &Writers) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(write_rows(database.clone(), writers.clone(), false));
+    if database.engine != Engine::Sqlite {
+        tasks.spawn(write_rows(database.clone(), writers.clone(), true));
+    }
+    tasks
 }
 
 /// Runs an external writer. A slow one commits only after a relay has processed a later row.
 async fn write_rows(database: TestDatabase, writers: Writers, is_slow: bool) {
     loop {
-        let Row {
-            index,
-            event,
-            pending,
-            ..
-        } = writers.next_row().await;
+        let Row { event, pending, .. } = writers.next_row().await;
         // Relays find scheduled rows with a different query. Future ones are not backlog.
         let due = pending.min(DateTime::now().timestamp_millis());
-        let not_before = (!is_slow && index % 4 == 0).then_some(due);
+        let not_before = (!is_slow && event.serial % 4 == 0).then_some(due);
         let write = async {
             let mut tx = insert(&database, &event, not_before).await?;
             if is_slow {
                 let is_overtaken = wait_overtaken(&database, &mut tx, &event).await?;
-                writers.state().log[index].is_overtaken = is_overtaken;
+                writers.state().log[event.serial].is_overtaken = is_overtaken;
             }
             if event.rolls_back {
                 tx.rollback().await
@@ -158,7 +233,7 @@ async fn write_rows(database: TestDatabase, writers: Writers, is_slow: bool) {
             }
         };
         let is_committed = write.await.is_ok() && !event.rolls_back;
-        writers.state().finish(index, is_committed);
+        writers.state().finish(event.serial, is_committed);
     }
 }
 

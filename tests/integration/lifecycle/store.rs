@@ -1,5 +1,7 @@
 //! The operations of a schedule that depend on the kind of database.
 
+use std::collections::HashSet;
+
 use bson::Document;
 use test_support::sql::Engine;
 
@@ -9,6 +11,13 @@ use crate::lifecycle::{
     sql::SqlStore,
     writers::Writers,
 };
+
+/// What happens to the collections or the table that hold the metadata.
+#[derive(Clone, Copy, Debug)]
+pub enum Loss {
+    Emptied,
+    Dropped,
+}
 
 pub enum Store {
     Mongo(MongoStore),
@@ -84,6 +93,61 @@ impl Store {
         match self {
             Self::Mongo(store) => store.delete_registrations(sink).await,
             Self::Sql(store) => store.delete_registrations(sink).await,
+        }
+    }
+
+    pub async fn row_ids(&self, outbox: &str) -> HashSet<String> {
+        match self {
+            Self::Mongo(store) => store.row_ids(outbox).await,
+            Self::Sql(store) => store.row_ids(outbox).await,
+        }
+    }
+
+    /// Saves the whole database for [`Self::restore`].
+    pub async fn back_up(&mut self) {
+        match self {
+            Self::Mongo(store) => store.back_up().await,
+            Self::Sql(store) => store.back_up().await,
+        }
+    }
+
+    /// Replaces the contents of the current database with the backup.
+    pub async fn restore(&mut self) {
+        match self {
+            Self::Mongo(store) => store.restore().await,
+            Self::Sql(store) => store.restore().await,
+        }
+    }
+
+    /// Continues with a new, empty database. No transaction may be open.
+    pub async fn switch_database(&mut self, name: &str, writers: &Writers) {
+        match self {
+            Self::Mongo(store) => store.switch_database(name, writers),
+            Self::Sql(store) => store.switch_database(name, writers).await,
+        }
+    }
+
+    /// Copies an outbox and returns the names of the copies, unless it has no finished row. Only
+    /// those tell a copy from a new outbox.
+    pub async fn try_copy(&self, outbox: &str) -> Option<Vec<&'static str>> {
+        match self {
+            Self::Mongo(store) => store.try_copy(outbox).await,
+            Self::Sql(store) => store.try_copy(outbox).await,
+        }
+    }
+
+    pub async fn truncate(&self, outbox: &str) {
+        match self {
+            Self::Mongo(store) => store.truncate(outbox).await,
+            Self::Sql(store) => store.truncate(outbox).await,
+        }
+    }
+
+    /// Deletes the registry, the leases, the statistics and the audit log.
+    pub async fn lose_metadata(&self, loss: Loss) {
+        match self {
+            Self::Mongo(store) => store.lose_metadata(loss).await,
+            Self::Sql(store) => store.lose_metadata(loss).await,
         }
     }
 

@@ -18,10 +18,15 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(70);
 /// A `pending` in the future delays delivery, so it is never further ahead than this.
 const MAX_AHEAD_MS: i64 = 2000;
 
+/// How many of the latest erased rows pass their id on, as a sequence that was set back would.
+const REUSED_IDS: usize = 12;
+
 /// One event, written in its own transaction.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(bound(deserialize = "'de: 'static"))]
 pub struct Event {
+    /// The index in [`State::log`]. It is part of the payload, because row ids can repeat.
+    pub serial: usize,
     pub component: Name,
     /// The row id, as messages and the CLI print it.
     pub id: String,
@@ -55,7 +60,7 @@ impl Event {
     }
 
     pub fn body(&self) -> Document {
-        doc! { "_id": &self.id, "size": self.size }
+        doc! { "_id": &self.id, "size": self.size, "serial": self.serial as i32 }
     }
 }
 
@@ -72,12 +77,21 @@ pub struct Write {
     pub is_finished: bool,
     /// Whether a relay recorded a result for a row with a higher SQL id before this one committed.
     pub is_overtaken: bool,
+    /// Whether an earlier event had the same row id.
+    pub reuses_id: bool,
+    /// Set once an operator has deleted the row.
+    pub erasure: Option<Erasure>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Erasure {
+    /// An earlier backup was restored, which undid the whole transaction.
+    Restore,
+    Truncation,
 }
 
 /// An event for the external writer, which inserts rows with the driver.
 pub struct Row {
-    /// The index in [`State::log`].
-    pub index: usize,
     pub event: Event,
     pub lane: i32,
     /// When the row is due, in Unix milliseconds.
@@ -96,6 +110,8 @@ pub struct State {
     pub skew_secs: i64,
     /// The number of events that may still be written.
     pub budget: usize,
+    /// The components and ids of erased rows that the next events take over, from the last.
+    free_ids: Vec<(Name, String)>,
     names: &'static [Name],
     rng: StdRng,
 }
@@ -108,6 +124,7 @@ impl Writers {
             components: Vec::new(),
             skew_secs: 0,
             budget: 0,
+            free_ids: Vec::new(),
             names,
             rng: StdRng::seed_from_u64(seed),
         })))
@@ -131,19 +148,35 @@ impl Writers {
 
 impl State {
     /// Records the result that a writer has reported.
-    pub fn finish(&mut self, index: usize, is_committed: bool) {
-        let write = &mut self.log[index];
+    pub fn finish(&mut self, serial: usize, is_committed: bool) {
+        let write = &mut self.log[serial];
         write.is_committed = is_committed;
         write.is_finished = true;
     }
 
-    /// Logs a new event and returns it with its index, unless the budget is spent.
-    pub fn next_event(&mut self, writer: Name, component: Name) -> Option<(usize, Event)> {
+    /// Records that an operator has deleted the rows of the selected events, and returns those
+    /// events. No transaction may be open.
+    pub fn erase(&mut self, erasure: Erasure, is_selected: impl Fn(&Event) -> bool) -> Vec<Event> {
+        let mut erased = Vec::new();
+        for write in &mut self.log {
+            if write.erasure.is_none() && is_selected(&write.event) {
+                write.erasure = Some(erasure);
+                erased.push(write.event.clone());
+            }
+        }
+        let latest = &erased[erased.len().saturating_sub(REUSED_IDS)..];
+        self.free_ids = Vec::from_iter(latest.iter().map(|it| (it.component, it.id.clone())));
+        erased
+    }
+
+    /// Logs a new event and returns it, unless the budget is spent.
+    pub fn next_event(&mut self, writer: Name, component: Name) -> Option<Event> {
         self.budget = self.budget.checked_sub(1)?;
-        let (index, rng) = (self.log.len(), &mut self.rng);
+        let free = self.free_ids.iter().rposition(|(it, _)| *it == component);
+        let (serial, rng) = (self.log.len(), &mut self.rng);
         let now = DateTime::now().timestamp_millis() + self.skew_secs * 1000;
         let id = match rng.random_range(0..5) {
-            0 => format!("row-{}-{index}", rng.random::<u16>()),
+            0 => format!("row-{}-{serial}", rng.random::<u16>()),
             1 => ObjectId::from_parts((now / 1000) as u32, rng.random(), rng.random()).to_hex(),
             2 => uuid::Builder::from_random_bytes(rng.random())
                 .into_uuid()
@@ -153,8 +186,9 @@ impl State {
                 .to_string(),
         };
         let event = Event {
+            serial,
             component,
-            id,
+            id: free.map_or(id, |index| self.free_ids.remove(index).1),
             name: self.names.choose(rng)?,
             size: rng.random_range(0..10),
             rolls_back: rng.random_ratio(1, 12),
@@ -166,23 +200,25 @@ impl State {
             is_committed: false,
             is_finished: false,
             is_overtaken: false,
+            reuses_id: free.is_some(),
+            erasure: None,
         });
-        Some((index, event))
+        Some(event)
     }
 
     fn next_row(&mut self) -> Option<Row> {
         let component = *self.components.choose(&mut self.rng)?;
-        let (index, event) = self.next_event("driver", component)?;
+        let event = self.next_event("driver", component)?;
         let now = DateTime::now().timestamp_millis();
         let pending = match self.rng.random_range(0..8) {
-            0 => 0,
+            // On MongoDB, `pending` is what tells a row from an earlier one with its id.
+            0 if !self.log[event.serial].reuses_id => 0,
             1 => now - self.rng.random_range(0..86_400_000),
             2 => now + self.rng.random_range(0..MAX_AHEAD_MS),
             _ => now + (self.skew_secs * 1000).min(MAX_AHEAD_MS),
         };
         let lane = self.rng.random_range(0..128);
         Some(Row {
-            index,
             event,
             lane,
             pending,

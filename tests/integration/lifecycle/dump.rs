@@ -1,0 +1,146 @@
+//! Backups of SQL databases, as scripts.
+//!
+//! PostgreSQL's come from `pg_dump`. The other engines are installed without such a tool, so this
+//! module writes the statements that `mysqldump` and SQLite's `.dump` would.
+
+use std::{
+    io::{Seek, Write},
+    path::Path,
+};
+
+use sqlx::{AnyConnection, AssertSqlSafe, Executor, Row};
+use test_support::{
+    eventually,
+    sql::{Engine, TestDatabase},
+};
+use tokio::process::Command;
+
+use crate::lifecycle::instance::TIMEOUT;
+
+/// Replaces the tables that it contains.
+pub struct Dump(String);
+
+impl Dump {
+    /// Dumps one snapshot of the tables whose names start with `prefix`.
+    pub async fn take(database: &TestDatabase, prefix: &str) -> Self {
+        if database.engine == Engine::Postgres {
+            let mut command = postgres_tool("pg_dump", database);
+            command.args(["--clean", "--if-exists"]);
+            if !prefix.is_empty() {
+                command.arg(format!("--table={prefix}*"));
+            }
+            return Self(output(command).await.unwrap());
+        }
+        let is_sqlite = database.engine == Engine::Sqlite;
+        let tables = if is_sqlite {
+            "SELECT name FROM sqlite_schema WHERE type = 'table' AND name <> 'sqlite_sequence'"
+        } else {
+            "SELECT table_name FROM information_schema.tables WHERE table_schema = database()"
+        };
+        let (mut tx, mut script) = (database.pool.begin().await.unwrap(), String::new());
+        for table in strings(&mut tx, tables, 0).await {
+            if table.starts_with(prefix) {
+                script += &dump_table(&mut tx, &table, is_sqlite).await;
+            }
+        }
+        Self(if is_sqlite {
+            format!("BEGIN IMMEDIATE; {script} COMMIT")
+        } else {
+            format!("SET foreign_key_checks = 0; {script}")
+        })
+    }
+
+    /// Renames a table, along with everything that is named after it.
+    pub fn rename(self, from: &str, to: &str) -> Self {
+        Self(self.0.replace(from, to))
+    }
+
+    /// Runs the script. Except on MySQL and MariaDB, it is one transaction.
+    pub async fn restore(&self, database: &TestDatabase) {
+        if database.engine != Engine::Postgres {
+            return run_script(database, &self.0).await;
+        }
+        // The script can deadlock with a relay.
+        eventually(TIMEOUT, "psql restores the dump", async || {
+            let mut input = tempfile::tempfile().unwrap();
+            input.write_all(self.0.as_bytes()).unwrap();
+            input.rewind().unwrap();
+            let mut command = postgres_tool("psql", database);
+            command.args(["--no-psqlrc", "--single-transaction", "--file=-"]);
+            command.arg("--set=ON_ERROR_STOP=1").stdin(input);
+            output(command).await
+        })
+        .await;
+    }
+}
+
+/// Runs statements on a connection of their own, again if they deadlock with a relay.
+pub async fn run_script(database: &TestDatabase, script: &str) {
+    eventually(TIMEOUT, "the script succeeds", async || {
+        let mut connection = database.pool.acquire().await.unwrap().detach();
+        let result = connection.execute(AssertSqlSafe(script.to_owned())).await;
+        result.map_err(|error| error.to_string())
+    })
+    .await;
+}
+
+/// Returns one column of a query's result.
+pub async fn strings(connection: &mut AnyConnection, query: &str, column: usize) -> Vec<String> {
+    let rows = connection.fetch_all(AssertSqlSafe(query.to_owned())).await;
+    let rows = rows.unwrap_or_else(|error| panic!("{error}: {query}"));
+    // MySQL reports long text, and text with a binary collation, as bytes.
+    let strings = rows.iter().map(|row| {
+        let from_bytes = |_| String::from_utf8(row.get(column)).unwrap();
+        row.try_get(column).unwrap_or_else(from_bytes)
+    });
+    strings.collect()
+}
+
+async fn dump_table(connection: &mut AnyConnection, table: &str, is_sqlite: bool) -> String {
+    // Both queries of columns leave out the generated ones.
+    let (mut statements, columns) = if is_sqlite {
+        let ddl = format!(
+            "SELECT sql FROM sqlite_schema WHERE tbl_name = '{table}' AND sql IS NOT NULL \
+             ORDER BY type <> 'table'"
+        );
+        let columns = format!("SELECT name FROM pragma_table_info('{table}')");
+        (strings(connection, &ddl, 0).await, columns)
+    } else {
+        let ddl = format!("SHOW CREATE TABLE {table}");
+        let columns = format!(
+            "SELECT column_name FROM information_schema.columns WHERE table_schema = database() \
+             AND table_name = '{table}' AND coalesce(generation_expression, '') = ''"
+        );
+        (strings(connection, &ddl, 1).await, columns)
+    };
+    let columns = strings(connection, &columns, 0).await;
+    let literals = Vec::from_iter(columns.iter().map(|column| format!("quote({column})")));
+    let select = format!("SELECT concat_ws(',', {}) FROM {table}", literals.join(","));
+    let rows = strings(connection, &select, 0).await;
+    if !rows.is_empty() {
+        let (columns, rows) = (columns.join(","), rows.join("),("));
+        // After the table, but before its triggers.
+        statements.insert(
+            1,
+            format!("INSERT INTO {table} ({columns}) VALUES ({rows})"),
+        );
+    }
+    format!("DROP TABLE IF EXISTS {table}; {};\n", statements.join(";"))
+}
+
+fn postgres_tool(name: &str, database: &TestDatabase) -> Command {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join(".servers/postgresql-18/bin");
+    let mut command = Command::new(dir.join(name));
+    command.args(["--dbname", &database.url]).kill_on_drop(true);
+    command
+}
+
+/// Returns the standard output, or the standard error if the command fails.
+async fn output(mut command: Command) -> Result<String, String> {
+    let output = command.output().await.unwrap();
+    if output.status.success() {
+        Ok(String::from_utf8(output.stdout).unwrap())
+    } else {
+        Err(String::from_utf8_lossy(&output.stderr).into())
+    }
+}
