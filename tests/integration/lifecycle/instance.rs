@@ -144,12 +144,15 @@ async fn drive(
         let line = serde_json::to_string(&event).unwrap() + "\n";
         let response = async {
             stdin.write_all(line.as_bytes()).await.ok()?;
-            lines.next_line().await.ok()?
+            // The test harness also prints a line, once the service has run for a minute.
+            loop {
+                if let Ok(is_committed) = lines.next_line().await.ok()??.parse() {
+                    return Some(is_committed);
+                }
+            }
         };
         let response = response.await;
-        writers
-            .state()
-            .finish(event.serial, response.as_deref() == Some("true"));
+        writers.state().finish(event.serial, response == Some(true));
         response?;
     }
 }
