@@ -17,6 +17,7 @@ use crate::{
     error::{Error, Result},
     model::{
         entity_fields::EntityFields,
+        retention::Retention,
         settings::{Settings, mask_uris},
         sink::AMQP,
     },
@@ -25,7 +26,7 @@ use crate::{
         routes::Routes,
     },
     store::{
-        DatabaseRef, SkipReason, StoreOptions, StoreRef, discover,
+        DEFAULT_RETENTION, DatabaseRef, History, SkipReason, StoreOptions, StoreRef, discover,
         registry::{Registry, RegistrySnapshot},
         undeclared_outboxes,
     },
@@ -251,6 +252,20 @@ impl OutboxHandle {
 
     pub(crate) fn name(&self) -> &str {
         self.store.collection()
+    }
+
+    /// Returns the stored retention, or the one that the first relay would store by default.
+    /// Returns `None` if no row may be deleted.
+    async fn retention(&self, registry: &RegistrySnapshot) -> Option<Retention> {
+        if let Some(manifest) = registry.manifest(self.name()) {
+            return manifest.retention();
+        }
+        match self.store.history().await {
+            Ok(History::Retained) => None,
+            Ok(History::Expiring(retention)) => Some(retention),
+            // Counting the rows fails too, which reports the error.
+            Ok(History::None) | Err(_) => Some(DEFAULT_RETENTION),
+        }
     }
 
     fn is_broker(&self, sink: &str) -> bool {

@@ -89,7 +89,7 @@ pub(crate) use state::{
 const BATCH_SIZE: i64 = 1000;
 
 /// The retention of a new outbox, unless one is configured.
-const DEFAULT_RETENTION: Retention = Retention::For(Duration::from_secs(86_400));
+pub(crate) const DEFAULT_RETENTION: Retention = Retention::For(Duration::from_secs(86_400));
 
 pub(crate) type StoreRef = Arc<dyn Store>;
 
@@ -261,9 +261,10 @@ pub(crate) trait Store: Send + Sync {
         Ok(())
     }
 
-    /// Prepares the outbox at startup. With `may_migrate`, creates it and any missing indexes. Safe
-    /// to run concurrently. Missing privileges are logged as a warning rather than returned.
-    async fn ensure_schema(&self, may_migrate: bool) -> Result<()>;
+    /// Prepares the outbox at startup. With `auto_migrate`, creates it and any missing indexes,
+    /// except that discovery runs no DDL on SQL. Safe to run concurrently. Missing privileges are
+    /// logged as a warning rather than returned.
+    async fn ensure_schema(&self, settings: &Settings, role: RelayRole) -> Result<()>;
 
     /// Fails if [`ensure_schema`](Self::ensure_schema) would, or might. Changes nothing.
     #[cfg(feature = "sidecar")]

@@ -21,7 +21,7 @@ use crate::{
     sink::{amqp::probe, file::directory},
     store::{
         DatabaseRef,
-        check::DriftKind,
+        check::{Drift, DriftKind},
         inspect::ScanDepth,
         members::{self, snapshot::MembershipSnapshot},
         registry::{self, RegistrySnapshot},
@@ -143,7 +143,21 @@ impl Inspection {
                 probe.ordered_across_shards =
                     topology.ordered_sink(&outbox.component, &self.registry)?;
             }
-            probe.drift = store.drift(topology.settings.retention).await?;
+            let stored = outbox.retention(&self.registry).await;
+            let expected = stored.map(|stored| topology.settings.retention.unwrap_or(stored));
+            probe.drift = store.drift(expected).await?;
+            // Where the relay applies the retention, only the manifest can differ from the setting.
+            if let (Some(actual), Some(expected)) = (stored, expected)
+                && actual != expected
+                && self.registry.manifest(outbox.name()).is_some()
+                && probe.drift.iter().all(|it| it.kind != DriftKind::Retention)
+            {
+                probe.drift.push(Drift {
+                    kind: DriftKind::Retention,
+                    message: format!("the stored retention is {actual}, expected {expected}"),
+                    remedy: format!("run: toa-outbox init {}", outbox.name()),
+                });
+            }
             let has_drift = |kind| probe.drift.iter().any(|drift| drift.kind == kind);
             if has_drift(DriftKind::Missing) {
                 return Ok(());

@@ -202,6 +202,7 @@ async fn observe_outbox(
     let name = outbox.name();
     let mut observed = ObservedOutbox {
         collection: name.to_owned(),
+        is_unadopted: outbox.retention(registry).await.is_none(),
         ..ObservedOutbox::default()
     };
     let registered = registry.sinks_for(name).flat_map(|sink| sink.all_routes());

@@ -211,8 +211,9 @@ impl Sidecar {
         let mut components = Vec::new();
         for outbox in outboxes {
             match outbox.sidecar_skip_reason {
+                None => components.push(outbox.component),
                 // Attaching it fails, which reports the problem.
-                None | Some(SkipReason::NewerFormat { .. }) => components.push(outbox.component),
+                Some(reason) if reason.is_error() => components.push(outbox.component),
                 Some(SkipReason::Embedded { kept_by, .. }) if kept_by.iter().any(is_local) => {
                     components.push(outbox.component);
                 }
@@ -458,7 +459,9 @@ impl Sidecar {
         if let Some((_, error)) = failures.into_iter().next() {
             return Err(error);
         }
-        store.ensure_schema(self.config.settings.auto_migrate).await
+        store
+            .ensure_schema(&self.config.settings, self.config.role())
+            .await
     }
 
     fn workers(&self) -> &[Arc<Worker>] {

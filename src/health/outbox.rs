@@ -14,6 +14,8 @@ pub(crate) struct ObservedOutbox {
     pub(crate) error: Option<String>,
     /// The routes in the local configuration that are neither registered nor served.
     pub(crate) unregistered: Vec<RouteId>,
+    /// Whether it had finished rows before it had a manifest, and `init` has not run since.
+    pub(crate) is_unadopted: bool,
 }
 
 pub(super) fn assess(observed: &Observations, report: &mut Report) {
@@ -31,6 +33,16 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
                 collection: Some(name.clone()),
                 ..error(IssueKind::Unobservable, name, cause, remedy)
             });
+        }
+        if outbox.is_unadopted {
+            report.add(warning(
+                IssueKind::Unadopted,
+                name,
+                "it had finished rows but no manifest, like a copy, so none of its rows expire",
+                format!(
+                    "choose a retention, or `forever`: `toa-outbox init {name} --retention DURATION`"
+                ),
+            ));
         }
         let has_sink = observed.sinks.iter().any(|it| it.collection == *name);
         if is_serving && !outbox.unregistered.is_empty() {

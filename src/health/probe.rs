@@ -149,7 +149,7 @@ impl Probe {
             )),
             Self::Skipped { name, reason } => {
                 let (severity, remedy) = match reason {
-                    SkipReason::NewerFormat { .. } => (Severity::Error, WAITING),
+                    _ if reason.is_error() => (Severity::Error, WAITING),
                     SkipReason::Undeclared | SkipReason::Incomplete { .. } => {
                         (Severity::Warning, WAITING)
                     }

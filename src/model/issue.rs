@@ -84,6 +84,8 @@ pub(crate) enum IssueKind {
     NoSink,
     Skipped,
     Unattached,
+    /// Finished rows do not expire, because the retention is unknown.
+    Unadopted,
     /// A query that the report depends on failed.
     Unobservable,
     Schema,

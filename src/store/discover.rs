@@ -67,10 +67,26 @@ pub(crate) enum SkipReason {
     Undeclared,
     #[cfg(feature = "sidecar")]
     #[error("{problem}; if it is not a copy, run `toa-outbox init {collection}`")]
-    Incomplete { collection: String, problem: String },
+    Incomplete {
+        collection: String,
+        problem: String,
+        /// If `true`, it is not a copy.
+        has_manifest: bool,
+    },
     #[cfg(feature = "sidecar")]
     #[error("{cause}; upgrade toa-outbox")]
     NewerFormat { cause: String },
+}
+
+#[cfg(feature = "sidecar")]
+impl SkipReason {
+    /// Returns `true` if the collection is an outbox whose rows cannot be delivered.
+    pub(crate) fn is_error(&self) -> bool {
+        match self {
+            Self::Incomplete { has_manifest, .. } => *has_manifest,
+            reason => matches!(reason, Self::NewerFormat { .. }),
+        }
+    }
 }
 
 #[cfg(feature = "sidecar")]
@@ -102,6 +118,7 @@ impl Candidate {
             (Contents::Incomplete(problem), None) => Some(SkipReason::Incomplete {
                 collection: collection.clone(),
                 problem,
+                has_manifest: registry.manifest(&collection).is_some(),
             }),
             _ if is_initialized => None,
             (Contents::Empty, None) => record.is_none().then_some(SkipReason::Empty),

@@ -4,3 +4,4 @@ mod fixture;
 mod formats;
 mod names;
 mod retention;
+mod v1;

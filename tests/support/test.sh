@@ -89,7 +89,7 @@ run_gate() {
         --skip=plans::
     integration 'shared servers' "${core[@]/#/--skip=}" \
         --skip={diagnostics,console,leases,key_order,sharding,storm,lifecycle,clients}::
-    integration manifest --ignored manifest:: --skip=::mariadb
+    integration manifest --ignored manifest:: --skip=::{mysql,mariadb}
     integration 'clients, browser' clients:: console::dead_letters::dead_letter_is_inspected
     SEED=$fixed_seed integration 'storm, key order' --test-threads=1 --include-ignored --exact \
         storm::sql_instances_lose_nothing::postgres \

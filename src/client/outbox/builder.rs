@@ -423,7 +423,7 @@ impl<D> Builder<D> {
         let id = self.component.id();
         let author = Author::Declaration(&id);
         if !requests.is_empty() || snapshot.has_sinks(collection) {
-            store.ensure_schema(settings.auto_migrate).await?;
+            store.ensure_schema(settings, RelayRole::Embedded).await?;
             registry
                 .attach(&*store, &snapshot, author, settings)
                 .await?;

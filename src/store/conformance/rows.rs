@@ -48,7 +48,10 @@ async fn schema_is_created_concurrently_and_discovered() {
         .unwrap();
     join_all((0..4).map(async |_| {
         store.ensure_keys(&settings).await.unwrap();
-        store.ensure_schema(true).await.unwrap();
+        store
+            .ensure_schema(&settings, RelayRole::Declaring)
+            .await
+            .unwrap();
     }))
     .await;
     assert!(!store.has_rows().await.unwrap());

@@ -328,8 +328,8 @@ impl Store for MongoStore {
         Self::check_sharding(self, ordered_sink).await
     }
 
-    async fn ensure_schema(&self, may_migrate: bool) -> Result<()> {
-        Self::ensure_schema(self, may_migrate).await
+    async fn ensure_schema(&self, settings: &Settings, _: RelayRole) -> Result<()> {
+        Self::ensure_schema(self, settings.auto_migrate).await
     }
 
     async fn history(&self) -> Result<History> {

@@ -274,6 +274,16 @@ impl Registry {
             let aliased = outboxes().filter(|(_, it)| it.components.contains(&id));
             found.extend(aliased.map(|(name, _)| name.as_str()));
         }
+        if found.len() > 1 {
+            // A manifest outlives an outbox that is renamed or dropped.
+            match self.database.outbox_names().await {
+                Ok(existing) => found.retain(|&name| {
+                    existing.iter().any(|it| it == name) || snapshot.derived_name(name).is_none()
+                }),
+                Err(error) if error.is_unauthorized() => {}
+                Err(error) => return Err(error),
+            }
+        }
         match found[..] {
             [] => {}
             _ if found.contains(&&*default) => return Ok(component),

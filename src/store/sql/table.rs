@@ -554,7 +554,8 @@ impl Store for Table {
             .await
     }
 
-    async fn ensure_schema(&self, may_migrate: bool) -> Result<()> {
+    async fn ensure_schema(&self, settings: &Settings, role: RelayRole) -> Result<()> {
+        let may_migrate = settings.auto_migrate && role != RelayRole::Discovering;
         self.database
             .ensure(Section::Outbox, &self.name, may_migrate)
             .await

@@ -12,7 +12,8 @@ async fn init_completes_when_stdout_is_closed() {
     let init = fixture.command(&["init", &fixture.outbox(), &cups]);
     let output = run_closed_stdout(init).await.assert_code(0);
     assert!(output.stderr.is_empty(), "{output:?}");
-    let names = fixture.database.list_collection_names().await.unwrap();
+    let mut names = fixture.database.list_collection_names().await.unwrap();
+    names.retain(|name| name.ends_with("_outbox"));
     assert_eq!(names.len(), 2, "{names:?}");
 }
 

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, process::Stdio};
 use bson::{Bson, DateTime, Document, doc};
 use futures::TryStreamExt;
 use mongodb::{Collection, Database};
+use serde_json::Value;
 use test_support::{
     CliOutput, Request, Sidecar, TIMEOUT, WebhookServer, eventually, shared_mongo,
     sql::{Engine, SqlServer, TestDatabase},
@@ -306,12 +307,23 @@ impl Fixture {
         Vec::from_iter(names)
     }
 
-    /// Returns the full name under which `sink` delivered the event `id`, if it did.
-    pub fn received_as(&self, sink: &str, id: &str) -> Option<String> {
+    fn messages(&self, sink: &str) -> Vec<Value> {
         let mut requests = self.hook.requests_with_status(204);
         requests.retain(|request| request.request_line.contains(&format!(" /{sink} ")));
-        let mut messages = requests.iter().flat_map(Request::messages);
-        let message = messages.find(|message| message["row"] == id)?;
+        requests.iter().flat_map(Request::messages).collect()
+    }
+
+    /// Returns the ids that `sink` delivered, in order of arrival.
+    pub fn received(&self, sink: &str) -> Vec<String> {
+        let messages = self.messages(sink).into_iter();
+        messages
+            .map(|it| it["row"].as_str().unwrap().to_owned())
+            .collect()
+    }
+
+    /// Returns the full name under which `sink` delivered the event `id`, if it did.
+    pub fn received_as(&self, sink: &str, id: &str) -> Option<String> {
+        let message = self.messages(sink).into_iter().find(|it| it["row"] == id)?;
         let [component, label] = ["component", "label"].map(|it| message[it].as_str().unwrap());
         Some(format!("{component}.{label}"))
     }

@@ -152,3 +152,42 @@ async fn schemas_have_different_default_names() {
         assert_eq!(fixture.wait_received("all", &ids).await, [expected]);
     }
 }
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn declared_component_follows_a_renamed_outbox() {
+    let mut fixture = Fixture::empty().await;
+    fixture.declare("shop.orders");
+    fixture.run(&["init"]).await;
+    let ids = fixture.insert("shop_orders_outbox", 2).await;
+    match &fixture.store {
+        Store::Mongo(database) => {
+            let [from, to] =
+                ["shop_orders_outbox", OUTBOX].map(|it| format!("{}.{it}", fixture.name));
+            let rename = bson::doc! { "renameCollection": from, "to": to };
+            database
+                .client()
+                .database("admin")
+                .run_command(rename)
+                .await
+                .unwrap();
+        }
+        Store::Sql(database) => {
+            database
+                .execute(&format!(
+                    "ALTER TABLE shop_orders_outbox RENAME TO {OUTBOX}"
+                ))
+                .await;
+        }
+    }
+
+    fixture
+        .run(&["init", OUTBOX, "--name", "shop.orders"])
+        .await;
+    let _sidecar = fixture.start();
+    assert_eq!(
+        fixture.wait_received("all", &ids).await,
+        ["shop.orders.placed"]
+    );
+    assert!(!fixture.collections().await.contains("shop_orders_outbox"));
+}

@@ -66,6 +66,10 @@ async fn copy_expires_only_once_adopted() {
     sidecar
         .wait_for_log("toa-outbox init archived_outbox")
         .await;
+    for command in ["status", "check"] {
+        let output = fixture.try_run(&[command]).await;
+        assert!(output.line("none of its rows expire").contains(COPY));
+    }
     if let Store::Mongo(_) = fixture.store {
         fixture.run(&["init"]).await;
         assert!(!expires(&fixture, COPY).await, "it was not selected");
@@ -74,6 +78,8 @@ async fn copy_expires_only_once_adopted() {
     fixture.run(&["init", COPY]).await;
     fixture.finish_long_ago(COPY).await;
     wait_expired(&fixture, COPY).await;
+    let status = fixture.try_run(&["status"]).await;
+    assert!(!status.stdout.contains("none of its rows expire"));
 }
 
 #[store_test(sql)]
