@@ -79,6 +79,15 @@ impl RegistryCache {
         self.snapshot.borrow().clone()
     }
 
+    /// Waits until `collection` has a format that this release must not write.
+    pub(super) async fn wait_newer_format(&self, collection: &str) {
+        let mut snapshots = self.snapshot.subscribe();
+        // Fails only without a sender, which `self` is.
+        let _ = snapshots
+            .wait_for(|it| it.newer_format(collection).is_some())
+            .await;
+    }
+
     /// Returns the estimated server time in Unix milliseconds.
     pub(crate) fn now(&self) -> i64 {
         self.snapshot.borrow().now()

@@ -1,0 +1,134 @@
+-- toa-outbox migration 1: create the outbox and its manifest
+
+CREATE TABLE IF NOT EXISTS outbox_meta (
+    kind       text NOT NULL,
+    name       text NOT NULL,
+    body       text NOT NULL,
+    expires_at integer,
+    PRIMARY KEY (kind, name)
+) STRICT;
+
+CREATE TABLE IF NOT EXISTS "orders_outbox" (
+    -- Without AUTOINCREMENT, ids are reused.
+    id         integer PRIMARY KEY AUTOINCREMENT,
+    -- The message id. Defaults to a UUIDv7.
+    event_id   text NOT NULL DEFAULT (printf('%08x-%04x-7%03x-%04x-%012x',
+                   (CAST(round((julianday('now') - 2440587.5) * 86400000) AS integer)) >> 16,
+                   (CAST(round((julianday('now') - 2440587.5) * 86400000) AS integer)) & 0xffff,
+                   random() & 0xfff, 0x8000 | (random() & 0x3fff), random() & 0xffffffffffff
+               )) CHECK (length(CAST(event_id AS blob)) BETWEEN 1 AND 255),
+    name       text NOT NULL,
+    payload    text NOT NULL CHECK (json_valid(payload)),
+    headers    text CHECK (headers IS NULL OR json_valid(headers)),
+    msg_key    text CHECK (length(CAST(msg_key AS blob)) BETWEEN 1 AND 255),
+    -- All times are Unix milliseconds.
+    not_before integer,
+    digest     text,
+    -- Writers do not set the remaining columns.
+    seq        integer,
+    lane       integer NOT NULL DEFAULT (random() & 127) CHECK (lane BETWEEN 0 AND 127),
+    created_at integer NOT NULL DEFAULT (CAST(round((julianday('now') - 2440587.5) * 86400000) AS integer)),
+    pending    integer AS (max(created_at, coalesce(not_before, created_at))) STORED,
+    size       integer AS (length(CAST(payload || coalesce(headers, '') AS blob))) STORED,
+    -- 0 new, 1 partly delivered, 2 only dead letters left, 3 finished.
+    state      integer NOT NULL DEFAULT 0 CHECK (state BETWEEN 0 AND 3),
+    delivery   text,
+    done_at    integer,
+    CHECK (state = 0 OR delivery IS NOT NULL)
+) STRICT;
+CREATE UNIQUE INDEX IF NOT EXISTS orders_outbox_by_event ON "orders_outbox" (event_id);
+CREATE INDEX IF NOT EXISTS orders_outbox_due ON "orders_outbox" (state, pending, id) WHERE state < 3;
+CREATE INDEX IF NOT EXISTS orders_outbox_new ON "orders_outbox" (not_before, id) WHERE state = 0;
+CREATE INDEX IF NOT EXISTS orders_outbox_by_key ON "orders_outbox" (msg_key, seq) WHERE state = 0 AND seq > 0;
+CREATE INDEX IF NOT EXISTS orders_outbox_done ON "orders_outbox" (done_at, id) WHERE state = 3;
+
+-- Indexes the outstanding, dead and unroutable entries of the delivery column.
+CREATE TABLE IF NOT EXISTS orders_outbox_deliveries (
+    row_id   integer NOT NULL,
+    sink     text NOT NULL,
+    label    text NOT NULL,
+    due      integer,
+    dead_at  integer,
+    replays  integer NOT NULL,
+    attempts integer NOT NULL,
+    error    text,
+    msg_key  text,
+    seq      integer,
+    -- The partition that dropped the message.
+    unroutable text,
+    PRIMARY KEY (row_id, sink, label)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS orders_outbox_deliveries_due
+    ON orders_outbox_deliveries (sink, label, due, row_id) WHERE due IS NOT NULL;
+CREATE INDEX IF NOT EXISTS orders_outbox_deliveries_by_key
+    ON orders_outbox_deliveries (sink, msg_key, seq) WHERE seq IS NOT NULL;
+CREATE INDEX IF NOT EXISTS orders_outbox_deliveries_dead
+    ON orders_outbox_deliveries (dead_at, row_id) WHERE dead_at IS NOT NULL;
+CREATE INDEX IF NOT EXISTS orders_outbox_deliveries_unroutable
+    ON orders_outbox_deliveries (sink, unroutable, row_id) WHERE unroutable IS NOT NULL;
+
+-- One row: the total size of the unfinished rows, and its limit.
+CREATE TABLE IF NOT EXISTS orders_outbox_usage (bytes integer NOT NULL, max_bytes integer) STRICT;
+INSERT INTO orders_outbox_usage (bytes) SELECT 0 WHERE NOT EXISTS (SELECT 1 FROM orders_outbox_usage);
+UPDATE orders_outbox_usage SET bytes = (SELECT coalesce(sum(size), 0) FROM "orders_outbox" WHERE state < 3);
+CREATE TRIGGER IF NOT EXISTS orders_outbox_inserted AFTER INSERT ON "orders_outbox" WHEN NEW.state < 3 BEGIN
+    UPDATE orders_outbox_usage SET bytes = bytes + NEW.size;
+    SELECT RAISE(ABORT, 'the outbox is full') FROM orders_outbox_usage WHERE bytes > max_bytes;
+END;
+CREATE TRIGGER IF NOT EXISTS orders_outbox_updated AFTER UPDATE ON "orders_outbox" BEGIN
+    UPDATE orders_outbox_usage
+    SET bytes = bytes + NEW.size * (NEW.state < 3) - OLD.size * (OLD.state < 3);
+END;
+-- Unlike a foreign key, this also works for connections with default settings.
+CREATE TRIGGER IF NOT EXISTS orders_outbox_deleted AFTER DELETE ON "orders_outbox" BEGIN
+    UPDATE orders_outbox_usage SET bytes = bytes - OLD.size WHERE OLD.state < 3;
+    DELETE FROM orders_outbox_deliveries WHERE row_id = OLD.id;
+END;
+
+INSERT INTO orders_outbox (event_id, name, payload, headers, msg_key, not_before, seq, lane, created_at, state, delivery, done_at) VALUES
+('delivered', 'placed', '{"order": "delivered"}', '{"tenant":"eu"}', 'delivered', NULL, 1, 2, 1735443756254, 3, '{"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', 1735443756935),
+('retrying', 'placed', '{"order": "retrying"}', '{"tenant":"eu"}', 'retrying', NULL, 1, 13, 1735443756270, 1, '{"deliveries":[{"attempts":4,"error":"the destination returned HTTP 500","label":"*","nextAttemptAt":1735443772139,"sink":"shipping"}],"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', NULL),
+('dead', 'placed', '{"order": "dead"}', '{"tenant":"eu"}', 'dead', NULL, 1, 29, 1735443756302, 2, '{"dead":[{"at":{"$date":"2026-12-29T03:42:36.954Z"},"attempts":1,"error":"the destination returned HTTP 400; the message was rejected, see the destination''s logs","label":"*","sink":"billing"}],"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', NULL),
+('discarded', 'placed', '{"order": "discarded"}', '{"tenant":"eu"}', 'discarded', NULL, 1, 45, 1735443756325, 2, '{"dead":[{"at":{"$date":"2026-12-29T03:42:37.941Z"},"attempts":1,"error":"the destination returned HTTP 400; the message was rejected, see the destination''s logs","label":"*","sink":"billing"}],"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', NULL),
+('replayed', 'placed', '{"order": "replayed"}', '{"tenant":"eu"}', 'replayed', NULL, 1, 19, 1735443756340, 3, '{"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', 1735443757861),
+('key-1', 'placed', '{"order": "key-1"}', '{"tenant":"eu"}', 'k', NULL, 1, 98, 1735443756349, 1, '{"deliveries":[{"attempts":4,"error":"the destination returned HTTP 500","label":"*","nextAttemptAt":1735443772139,"sink":"shipping"}],"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', NULL),
+('key-2', 'placed', '{"order": "key-2"}', '{"tenant":"eu"}', 'k', NULL, 2, 98, 1735443756359, 1, '{"deliveries":[{"label":"*","nextAttemptAt":9223372036854775807,"sink":"shipping"}],"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', NULL),
+('key-3', 'placed', '{"order": "key-3"}', '{"tenant":"eu"}', 'k', NULL, 3, 98, 1735443765715, 0, NULL, NULL),
+('new', 'placed', '{"order": "new"}', '{"tenant":"eu"}', 'new', NULL, 1, 42, 1735443765731, 0, NULL, NULL),
+('due', 'placed', '{"order": "due"}', '{"tenant":"eu"}', NULL, 1735443825743, NULL, 114, 1735443765745, 0, NULL, NULL),
+('scheduled', 'placed', '{"order": "scheduled"}', '{"tenant":"eu"}', NULL, 4102444800000, NULL, 32, 1735443765751, 0, NULL, NULL);
+
+INSERT INTO orders_outbox_deliveries (row_id, sink, label, due, dead_at, replays, attempts, error, msg_key, seq, unroutable) VALUES
+(2, 'shipping', '*', 1735443772139, NULL, 0, 4, 'the destination returned HTTP 500', 'retrying', 1, NULL),
+(3, 'billing', '*', NULL, 1735443756954, 0, 1, 'the destination returned HTTP 400; the message was rejected, see the destination''s logs', NULL, NULL, NULL),
+(4, 'billing', '*', NULL, 1735443757941, 0, 1, 'the destination returned HTTP 400; the message was rejected, see the destination''s logs', NULL, NULL, NULL),
+(6, 'shipping', '*', 1735443772139, NULL, 0, 4, 'the destination returned HTTP 500', 'k', 1, NULL),
+(7, 'shipping', '*', 9223372036854775807, NULL, 0, 0, NULL, 'k', 2, NULL);
+
+CREATE TABLE IF NOT EXISTS orders_outbox_keys (
+    msg_key text PRIMARY KEY,
+    seq     integer NOT NULL,
+    lane    integer NOT NULL
+) STRICT, WITHOUT ROWID;
+CREATE TRIGGER IF NOT EXISTS orders_outbox_number AFTER INSERT ON "orders_outbox"
+WHEN NEW.msg_key IS NOT NULL AND NEW.not_before IS NULL BEGIN
+    INSERT INTO orders_outbox_keys VALUES (NEW.msg_key, 1, NEW.lane)
+    ON CONFLICT (msg_key) DO UPDATE SET seq = seq + 1;
+    UPDATE "orders_outbox"
+    SET (seq, lane) = (SELECT seq, lane FROM orders_outbox_keys WHERE msg_key = NEW.msg_key)
+    WHERE id = NEW.id;
+END;
+
+INSERT INTO orders_outbox_keys (msg_key, seq, lane) VALUES
+('dead', 1, 29),
+('delivered', 1, 2),
+('discarded', 1, 45),
+('k', 3, 98),
+('new', 1, 42),
+('replayed', 1, 19),
+('retrying', 1, 13);
+
+INSERT INTO outbox_meta (kind, name, body) VALUES
+('registry', '{"collection":null,"sink":"billing"}', '{"_id":{"collection":null,"sink":"billing"},"activeAt":{"$date":{"$numberLong":"1735443756478"}},"creator":{"$oid":"6b332c2c602d3d2e65a0c5da"},"kind":"sink","order":"none","removed":[],"routes":[{"at":{"$date":{"$numberLong":"1735443756451"}},"grace":{"$numberLong":"604800000"},"route":"billing/[\"*\"]","since":{"$date":{"$numberLong":"1735443756451"}}}],"since":{"$date":{"$numberLong":"1735443756451"}}}'),
+('registry', '{"collection":null,"sink":"shipping"}', '{"_id":{"collection":null,"sink":"shipping"},"activeAt":{"$date":{"$numberLong":"1735443756478"}},"creator":{"$oid":"6b332c2c602d3d2e65a0c5db"},"kind":"sink","order":"key","removed":[],"routes":[{"at":{"$date":{"$numberLong":"1735443756454"}},"grace":{"$numberLong":"604800000"},"route":"shipping/[\"*\"]","since":{"$date":{"$numberLong":"1735443756454"}}}],"since":{"$date":{"$numberLong":"1735443756454"}}}'),
+('registry', '{"outbox":"orders_outbox"}', '{"_id":{"outbox":"orders_outbox"},"adopted":true,"discoveredBy":["billing","shipping"],"minVersion":{"$numberLong":"1"},"name":"shop.orders","retention":"forever","version":{"$numberLong":"1"}}');
