@@ -63,7 +63,10 @@ async fn invalid_arguments_are_reported() {
         (&["list", "--lane", "128"], "128"),
         (&["list", "--state", "gone"], "possible values"),
         (&["replay", "--where", "{}"], "--state"),
-        (&["discard", "--state", "delivered"], "only dead letters"),
+        (
+            &["discard", "--state", "delivered"],
+            "expected dead, outstanding",
+        ),
         (&["status"], "TOA_OUTBOX_STORE"),
         (&["replay"], "--state dead"),
         (&["discard"], "--state dead"),

@@ -624,6 +624,7 @@ pub async fn is_indexed(rows: &Rows) -> bool {
         doc! { "deliveries.sink": 1, "deliveries.label": 1, "lane": 1, "deliveries.nextAttemptAt": 1 },
         doc! { "deliveries.sink": 1, "key": 1, "seq": 1 },
         doc! { "dead.sink": 1, "dead.at": 1 },
+        doc! { "skipped.sink": 1, "skipped.partition": 1 },
         doc! { "publishedAt": 1 },
     ];
     // Plus the `_id` index.

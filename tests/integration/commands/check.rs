@@ -191,7 +191,7 @@ async fn reports_published_rows_that_never_expire() {
         );
         let line = output.line("rows are malformed");
         assert!(
-            line.contains("row text: published is true but publishedAt is not a date"),
+            line.contains("row text: published is true but it has neither a publishedAt date"),
             "{line}"
         );
     }
