@@ -483,8 +483,9 @@ pub async fn reregister(rows: &Rows, route: &str) {
 
 /// Flags an outbox as relayed by the service that writes it.
 pub async fn embed(database: &Database, outbox: &str) {
-    let record = doc! { "_id": { "outbox": outbox }, "embedded": true };
-    let result = sinks(database).insert_one(record).await;
+    let (sinks, id) = (sinks(database), doc! { "_id": { "outbox": outbox } });
+    let update = sinks.update_one(id, doc! { "$set": { "embedded": true } });
+    let result = update.upsert(true).await;
     result.expect("a successful query");
 }
 

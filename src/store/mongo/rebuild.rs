@@ -7,9 +7,12 @@ use std::{collections::HashMap, sync::Arc, time::Instant};
 
 use bson::{RawDocumentBuf, doc};
 use futures::{StreamExt, TryStreamExt};
-use mongodb::{Collection, Cursor};
+use mongodb::{Collection, Cursor, options::FindOneOptions};
 
-use super::{MongoStore, fetch_all, keys::KeyCounters, majority_collection, timed, upsert};
+use super::{
+    MongoStore, fetch_all, keys::KeyCounters, majority_collection, migrate::KEYS_INDEX, timed,
+    upsert, with_hint,
+};
 use crate::{
     error::Result,
     store::{
@@ -22,8 +25,9 @@ use crate::{
 
 const OPERATION: &str = "comparing the key counters with the rows";
 
-/// How many of the newest rows must be unnumbered for an outbox without counters to be unordered.
-const SAMPLE_SIZE: i64 = 100;
+/// An outbox without counters is unordered if this many of its newest rows are unnumbered, and so
+/// are all outstanding ones.
+const SAMPLE_SIZE: i64 = 20;
 
 const CONCURRENCY: usize = 8;
 
@@ -102,7 +106,16 @@ impl MongoStore {
         };
         if !has_counters {
             let newest = fetch_all(&self.rows, OPERATION, rows().limit(SAMPLE_SIZE)).await?;
-            if latest(&newest).is_empty() {
+            let outstanding = with_hint(Some(KEYS_INDEX), |hint| {
+                let filter = doc! { "published": false, "seq": { "$gt": 0 } };
+                let options = FindOneOptions::builder().hint(hint).build();
+                self.rows
+                    .find_one(filter)
+                    .with_options(options)
+                    .projection(doc! { "_id": 1 })
+            });
+            let outstanding = timed(&self.rows, OPERATION, outstanding).await?;
+            if latest(&newest).is_empty() && outstanding.is_none() {
                 return Ok(None);
             }
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bson::doc;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use test_support::{eventually, run_isolated, state};
+use test_support::{TestConsumer, eventually, run_isolated, state};
 use toa_outbox::{BatchError, Message, Outbox, Outcome, Sink};
 
 use crate::library::{
@@ -56,6 +56,8 @@ async fn row_outcomes_are_counted() {
         .await;
     };
 
+    // An unroutable message would not count as published.
+    let _queue = TestConsumer::queue(&rabbit.uri(), &fixture.exchange("created")).await;
     let outbox = fixture.open().await;
     expect_global("connected", 1.0).await;
     commit(&outbox, 50, |_| doc! {}).await;

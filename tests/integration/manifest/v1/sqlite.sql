@@ -86,23 +86,23 @@ CREATE TRIGGER IF NOT EXISTS orders_outbox_deleted AFTER DELETE ON "orders_outbo
 END;
 
 INSERT INTO orders_outbox (event_id, name, payload, headers, msg_key, not_before, seq, lane, created_at, state, delivery, done_at) VALUES
-('delivered', 'placed', '{"order": "delivered"}', '{"tenant":"eu"}', 'delivered', NULL, 1, 2, 1735443756254, 3, '{"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', 1735443756935),
-('retrying', 'placed', '{"order": "retrying"}', '{"tenant":"eu"}', 'retrying', NULL, 1, 13, 1735443756270, 1, '{"deliveries":[{"attempts":4,"error":"the destination returned HTTP 500","label":"*","nextAttemptAt":1735443772139,"sink":"shipping"}],"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', NULL),
-('dead', 'placed', '{"order": "dead"}', '{"tenant":"eu"}', 'dead', NULL, 1, 29, 1735443756302, 2, '{"dead":[{"at":{"$date":"2026-12-29T03:42:36.954Z"},"attempts":1,"error":"the destination returned HTTP 400; the message was rejected, see the destination''s logs","label":"*","sink":"billing"}],"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', NULL),
-('discarded', 'placed', '{"order": "discarded"}', '{"tenant":"eu"}', 'discarded', NULL, 1, 45, 1735443756325, 2, '{"dead":[{"at":{"$date":"2026-12-29T03:42:37.941Z"},"attempts":1,"error":"the destination returned HTTP 400; the message was rejected, see the destination''s logs","label":"*","sink":"billing"}],"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', NULL),
-('replayed', 'placed', '{"order": "replayed"}', '{"tenant":"eu"}', 'replayed', NULL, 1, 19, 1735443756340, 3, '{"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', 1735443757861),
-('key-1', 'placed', '{"order": "key-1"}', '{"tenant":"eu"}', 'k', NULL, 1, 98, 1735443756349, 1, '{"deliveries":[{"attempts":4,"error":"the destination returned HTTP 500","label":"*","nextAttemptAt":1735443772139,"sink":"shipping"}],"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', NULL),
-('key-2', 'placed', '{"order": "key-2"}', '{"tenant":"eu"}', 'k', NULL, 2, 98, 1735443756359, 1, '{"deliveries":[{"label":"*","nextAttemptAt":9223372036854775807,"sink":"shipping"}],"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', NULL),
-('key-3', 'placed', '{"order": "key-3"}', '{"tenant":"eu"}', 'k', NULL, 3, 98, 1735443765715, 0, NULL, NULL),
-('new', 'placed', '{"order": "new"}', '{"tenant":"eu"}', 'new', NULL, 1, 42, 1735443765731, 0, NULL, NULL),
-('due', 'placed', '{"order": "due"}', '{"tenant":"eu"}', NULL, 1735443825743, NULL, 114, 1735443765745, 0, NULL, NULL),
-('scheduled', 'placed', '{"order": "scheduled"}', '{"tenant":"eu"}', NULL, 4102444800000, NULL, 32, 1735443765751, 0, NULL, NULL);
+('delivered', 'placed', '{"order": "delivered"}', '{"tenant":"eu"}', 'delivered', NULL, 1, 54, 1735446578179, 3, '{"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', 1735446578392),
+('retrying', 'placed', '{"order": "retrying"}', '{"tenant":"eu"}', 'retrying', NULL, 1, 30, 1735446578183, 1, '{"deliveries":[{"attempts":3,"error":"the destination returned HTTP 500","label":"*","nextAttemptAt":1735446587557,"sink":"shipping"}],"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', NULL),
+('dead', 'placed', '{"order": "dead"}', '{"tenant":"eu"}', 'dead', NULL, 1, 102, 1735446578186, 2, '{"dead":[{"at":{"$date":"2024-12-29T04:29:38.365Z"},"attempts":1,"error":"the destination returned HTTP 400; the message was rejected, see the destination''s logs","label":"*","sink":"billing"}],"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', NULL),
+('discarded', 'placed', '{"order": "discarded"}', '{"tenant":"eu"}', 'discarded', NULL, 1, 118, 1735446578189, 3, '{"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515],"skipped":[{"at":{"$date":"2024-12-29T04:29:47.355Z"},"label":"*","reason":"discarded","sink":"billing"}]}', 1735446587355),
+('replayed', 'placed', '{"order": "replayed"}', '{"tenant":"eu"}', 'replayed', NULL, 1, 65, 1735446578193, 1, '{"deliveries":[{"label":"*","nextAttemptAt":1735446587404,"replays":1,"sink":"billing"}],"reopened":[{"label":"*","replays":1,"sink":"billing"}],"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', NULL),
+('key-1', 'placed', '{"order": "key-1"}', '{"tenant":"eu"}', 'k', NULL, 1, 0, 1735446578196, 1, '{"deliveries":[{"attempts":3,"error":"the destination returned HTTP 500","label":"*","nextAttemptAt":1735446585505,"sink":"shipping"}],"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', NULL),
+('key-2', 'placed', '{"order": "key-2"}', '{"tenant":"eu"}', 'k', NULL, 2, 0, 1735446578199, 1, '{"deliveries":[{"label":"*","nextAttemptAt":9223372036854775807,"sink":"shipping"}],"routed":[-1116040723,-557957442,-202420579,-1967821315,272579615,1060213138,1563033904,1487764515]}', NULL),
+('key-3', 'placed', '{"order": "key-3"}', '{"tenant":"eu"}', 'k', NULL, 3, 0, 1735446587413, 0, NULL, NULL),
+('new', 'placed', '{"order": "new"}', '{"tenant":"eu"}', 'new', NULL, 1, 101, 1735446587418, 0, NULL, NULL),
+('due', 'placed', '{"order": "due"}', '{"tenant":"eu"}', NULL, 1735446647421, NULL, 119, 1735446587423, 0, NULL, NULL),
+('scheduled', 'placed', '{"order": "scheduled"}', '{"tenant":"eu"}', NULL, 4102444800000, NULL, 5, 1735446587427, 0, NULL, NULL);
 
 INSERT INTO orders_outbox_deliveries (row_id, sink, label, due, dead_at, replays, attempts, error, msg_key, seq, unroutable) VALUES
-(2, 'shipping', '*', 1735443772139, NULL, 0, 4, 'the destination returned HTTP 500', 'retrying', 1, NULL),
-(3, 'billing', '*', NULL, 1735443756954, 0, 1, 'the destination returned HTTP 400; the message was rejected, see the destination''s logs', NULL, NULL, NULL),
-(4, 'billing', '*', NULL, 1735443757941, 0, 1, 'the destination returned HTTP 400; the message was rejected, see the destination''s logs', NULL, NULL, NULL),
-(6, 'shipping', '*', 1735443772139, NULL, 0, 4, 'the destination returned HTTP 500', 'k', 1, NULL),
+(2, 'shipping', '*', 1735446587557, NULL, 0, 3, 'the destination returned HTTP 500', 'retrying', 1, NULL),
+(3, 'billing', '*', NULL, 1735446578365, 0, 1, 'the destination returned HTTP 400; the message was rejected, see the destination''s logs', NULL, NULL, NULL),
+(5, 'billing', '*', 1735446587404, NULL, 1, 0, NULL, NULL, NULL, NULL),
+(6, 'shipping', '*', 1735446585505, NULL, 0, 3, 'the destination returned HTTP 500', 'k', 1, NULL),
 (7, 'shipping', '*', 9223372036854775807, NULL, 0, 0, NULL, 'k', 2, NULL);
 
 CREATE TABLE IF NOT EXISTS orders_outbox_keys (
@@ -112,7 +112,7 @@ CREATE TABLE IF NOT EXISTS orders_outbox_keys (
 ) STRICT, WITHOUT ROWID;
 CREATE TRIGGER IF NOT EXISTS orders_outbox_number AFTER INSERT ON "orders_outbox"
 WHEN NEW.msg_key IS NOT NULL AND NEW.not_before IS NULL BEGIN
-    INSERT INTO orders_outbox_keys VALUES (NEW.msg_key, 1, NEW.lane)
+    INSERT INTO orders_outbox_keys (msg_key, seq, lane) VALUES (NEW.msg_key, 1, NEW.lane)
     ON CONFLICT (msg_key) DO UPDATE SET seq = seq + 1;
     UPDATE "orders_outbox"
     SET (seq, lane) = (SELECT seq, lane FROM orders_outbox_keys WHERE msg_key = NEW.msg_key)
@@ -120,15 +120,15 @@ WHEN NEW.msg_key IS NOT NULL AND NEW.not_before IS NULL BEGIN
 END;
 
 INSERT INTO orders_outbox_keys (msg_key, seq, lane) VALUES
-('dead', 1, 29),
-('delivered', 1, 2),
-('discarded', 1, 45),
-('k', 3, 98),
-('new', 1, 42),
-('replayed', 1, 19),
-('retrying', 1, 13);
+('dead', 1, 102),
+('delivered', 1, 54),
+('discarded', 1, 118),
+('k', 3, 0),
+('new', 1, 101),
+('replayed', 1, 65),
+('retrying', 1, 30);
 
 INSERT INTO outbox_meta (kind, name, body) VALUES
-('registry', '{"collection":null,"sink":"billing"}', '{"_id":{"collection":null,"sink":"billing"},"activeAt":{"$date":{"$numberLong":"1735443756478"}},"creator":{"$oid":"6b332c2c602d3d2e65a0c5da"},"kind":"sink","order":"none","removed":[],"routes":[{"at":{"$date":{"$numberLong":"1735443756451"}},"grace":{"$numberLong":"604800000"},"route":"billing/[\"*\"]","since":{"$date":{"$numberLong":"1735443756451"}}}],"since":{"$date":{"$numberLong":"1735443756451"}}}'),
-('registry', '{"collection":null,"sink":"shipping"}', '{"_id":{"collection":null,"sink":"shipping"},"activeAt":{"$date":{"$numberLong":"1735443756478"}},"creator":{"$oid":"6b332c2c602d3d2e65a0c5db"},"kind":"sink","order":"key","removed":[],"routes":[{"at":{"$date":{"$numberLong":"1735443756454"}},"grace":{"$numberLong":"604800000"},"route":"shipping/[\"*\"]","since":{"$date":{"$numberLong":"1735443756454"}}}],"since":{"$date":{"$numberLong":"1735443756454"}}}'),
+('registry', '{"collection":null,"sink":"billing"}', '{"_id":{"collection":null,"sink":"billing"},"activeAt":{"$date":{"$numberLong":"1735446578242"}},"creator":{"$oid":"6b3337326a11c7e6caccea32"},"kind":"sink","order":"none","removed":[],"routes":[{"at":{"$date":{"$numberLong":"1735446578234"}},"grace":{"$numberLong":"604800000"},"route":"billing/[\"*\"]","since":{"$date":{"$numberLong":"1735446578234"}}}],"since":{"$date":{"$numberLong":"1735446578234"}}}'),
+('registry', '{"collection":null,"sink":"shipping"}', '{"_id":{"collection":null,"sink":"shipping"},"activeAt":{"$date":{"$numberLong":"1735446578242"}},"creator":{"$oid":"6b3337326a11c7e6caccea33"},"kind":"sink","order":"key","removed":[],"routes":[{"at":{"$date":{"$numberLong":"1735446578235"}},"grace":{"$numberLong":"604800000"},"route":"shipping/[\"*\"]","since":{"$date":{"$numberLong":"1735446578235"}}}],"since":{"$date":{"$numberLong":"1735446578235"}}}'),
 ('registry', '{"outbox":"orders_outbox"}', '{"_id":{"outbox":"orders_outbox"},"adopted":true,"discoveredBy":["billing","shipping"],"minVersion":{"$numberLong":"1"},"name":"shop.orders","retention":"forever","version":{"$numberLong":"1"}}');
