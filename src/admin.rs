@@ -257,7 +257,7 @@ impl OutboxHandle {
     /// Returns the stored retention, or the one that the first relay would store by default.
     /// Returns `None` if no row may be deleted.
     async fn retention(&self, registry: &RegistrySnapshot) -> Option<Retention> {
-        if let Some(manifest) = registry.manifest(self.name()) {
+        if let Some(manifest) = registry.manifest(self.name()).filter(|it| it.is_settled()) {
             return manifest.retention();
         }
         match self.store.history().await {

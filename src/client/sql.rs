@@ -97,17 +97,19 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
     }
 
     async fn open_with(mut self, with_relay: bool) -> Result<SqlOutbox<DB>> {
-        let mut name = TableName::parse(&self.component.outbox_collection())?;
-        // The registry is in the table's schema, and knows it by its unqualified name.
-        if name.schema.is_some() {
-            self.component = self.component.outbox(&name.table);
+        let mut schema = None;
+        if self.component.names_outbox() {
+            let name = TableName::parse(&self.component.outbox_collection())?;
+            // The registry is in the table's schema, and knows it by its unqualified name.
+            (self.component, schema) = (self.component.outbox(name.table), name.schema);
         }
         // Reject an invalid configuration before connecting.
         self.routes()?;
-        let tables = sql::SqlDatabase::beside(&self.database, name.schema.as_deref())?;
+        let tables = sql::SqlDatabase::beside(&self.database, schema.as_deref())?;
         let database: DatabaseRef = Arc::new(tables.clone());
         let snapshot = self.locate(&database).await?;
-        name.table = TableName::parse(&self.component.outbox_collection())?.table;
+        let table = self.component.outbox_collection();
+        let name = TableName { schema, table };
         let routes = self.routes()?;
         let store = database.store(&name.table, StoreOptions::default());
         let has_relay = with_relay && !routes.list.is_empty();

@@ -14,7 +14,7 @@ pub(crate) struct ObservedOutbox {
     pub(crate) error: Option<String>,
     /// The routes in the local configuration that are neither registered nor served.
     pub(crate) unregistered: Vec<RouteId>,
-    /// Whether it had finished rows before it had a manifest, and `init` has not run since.
+    /// Whether it had finished rows before it had a manifest, and no retention was chosen since.
     pub(crate) is_unadopted: bool,
 }
 

@@ -30,6 +30,11 @@ pub(crate) trait Database: Metadata + Send + Sync {
     /// Returns the discovery rule. Sends at most one request in the lifetime of this handle.
     async fn naming(&self) -> Result<Naming>;
 
+    /// Fails if an outbox cannot have this name.
+    fn check_name(&self, _name: &str) -> Result<()> {
+        Ok(())
+    }
+
     /// Returns a handle to an outbox, which need not exist. Sends no request.
     #[cfg_attr(not(any(feature = "sidecar", feature = "sql")), expect(dead_code))]
     fn store(&self, name: &str, options: StoreOptions) -> StoreRef;

@@ -8,7 +8,7 @@ use futures::{StreamExt, stream};
 
 #[cfg(feature = "sidecar")]
 use super::{
-    DatabaseRef,
+    DatabaseRef, History, StoreOptions,
     codec::REQUIRED_FIELDS,
     registry::{Registry, RegistrySnapshot},
 };
@@ -66,7 +66,10 @@ pub(crate) enum SkipReason {
     )]
     Undeclared,
     #[cfg(feature = "sidecar")]
-    #[error("{problem}; if it is not a copy, run `toa-outbox init {collection}`")]
+    #[error(
+        "{problem}; if it is not a copy, run `toa-outbox init {collection}`, with the `--name`, \
+         `--retention` and `--ordered` that it had"
+    )]
     Incomplete {
         collection: String,
         problem: String,
@@ -76,6 +79,17 @@ pub(crate) enum SkipReason {
     #[cfg(feature = "sidecar")]
     #[error("{cause}; upgrade toa-outbox")]
     NewerFormat { cause: String },
+    /// Under a derived name, its rows would be finished without the sinks of the former one.
+    #[cfg(feature = "sidecar")]
+    #[error(
+        "it was relayed before but has no name, and the outbox of {} is gone; give it that name or \
+         another with `toa-outbox init {collection} --name NAME`",
+        .vacant.join(", ")
+    )]
+    Renamed {
+        collection: String,
+        vacant: Vec<String>,
+    },
 }
 
 #[cfg(feature = "sidecar")]
@@ -139,6 +153,32 @@ impl Candidate {
             sidecar_skip_reason,
         }
     }
+
+    /// Skips the outbox if it may be a renamed one that had one of the `vacant` names.
+    async fn check_renamed(
+        mut self,
+        database: &DatabaseRef,
+        registry: &RegistrySnapshot,
+        vacant: &[String],
+    ) -> Result<Self> {
+        let collection = self.component.outbox_collection();
+        if vacant.is_empty()
+            || vacant.contains(&self.component.id())
+            || self.skip_reason.is_some()
+            || registry
+                .manifest(&collection)
+                .is_some_and(|it| it.name.is_some())
+        {
+            return Ok(self);
+        }
+        let store = database.store(&collection, StoreOptions::default());
+        if store.history().await? != History::None {
+            let vacant = vacant.to_vec();
+            self.skip_reason = Some(SkipReason::Renamed { collection, vacant });
+            self.sidecar_skip_reason = self.skip_reason.clone();
+        }
+        Ok(self)
+    }
 }
 
 /// Returns the collections that are named like an outbox and are not `is_known`, sorted by name.
@@ -153,6 +193,7 @@ pub(crate) async fn discover(
     is_known: impl Fn(&str) -> bool,
 ) -> Result<Vec<Result<Candidate>>> {
     let mut collections = database.list_outboxes().await?;
+    let listed: Vec<String> = collections.iter().map(|(name, _)| name.clone()).collect();
     collections.retain(|(name, _)| !is_known(name));
     collections.sort();
     let sampled = stream::iter(collections).map(async |(name, is_initialized)| {
@@ -177,7 +218,15 @@ pub(crate) async fn discover(
         });
         candidate.transpose()
     });
-    Ok(candidates.collect())
+    let (candidates, vacant) = (Vec::from_iter(candidates), registry.vacant_names(&listed));
+    let mut checked = Vec::new();
+    for candidate in candidates {
+        checked.push(match candidate {
+            Ok(candidate) => candidate.check_renamed(database, &registry, &vacant).await,
+            error => error,
+        });
+    }
+    Ok(checked)
 }
 
 /// Returns the names of the outboxes that discovery would relay but that are not `declared`.
@@ -191,7 +240,12 @@ pub(crate) async fn undeclared_outboxes(
     let candidates: Vec<_> = candidates.into_iter().collect::<Result<_>>()?;
     Ok(candidates
         .iter()
-        .filter(|candidate| candidate.sidecar_skip_reason.is_none())
+        .filter(|it| {
+            matches!(
+                it.sidecar_skip_reason,
+                None | Some(SkipReason::Renamed { .. })
+            )
+        })
         .map(|candidate| candidate.component.outbox_collection())
         .collect())
 }

@@ -14,7 +14,10 @@ use crate::{
     app::config::Config,
     error::Error,
     model::retention::Retention,
-    routing::{component::Component, naming::is_valid_name},
+    routing::{
+        component::{Component, Origin},
+        naming::is_valid_name,
+    },
     store::{
         self, DatabaseRef, DdlOptions, InitOptions, StoreOptions,
         check::DriftKind,
@@ -108,6 +111,7 @@ impl Init {
         self.check_single(outboxes.len())?;
         for outbox in &outboxes {
             snapshot.check_format(&outbox.component.outbox_collection())?;
+            self.check_renamed(outbox, &database, &snapshot).await?;
         }
         let mut output = Output::best_effort(options.json);
         for outbox in &outboxes {
@@ -120,7 +124,10 @@ impl Init {
     fn ddl(&self, url: &str, config: &Config) -> Result<String, Error> {
         let mut tables = self.collections.clone();
         if tables.is_empty() {
-            tables.extend(config.components.iter().map(Component::outbox_collection));
+            let mut schema = config.process.schema.clone();
+            for name in config.components.iter().map(Component::outbox_collection) {
+                tables.push(store::resolve_name(url, &name, &mut schema)?);
+            }
         }
         self.check_single(tables.len())?;
         let options = DdlOptions {
@@ -144,6 +151,35 @@ impl Init {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Refuses to derive a name for an outbox that may have had another one. Sinks whose patterns
+    /// have that name would miss its events.
+    async fn check_renamed(
+        &self,
+        outbox: &Selected,
+        database: &DatabaseRef,
+        snapshot: &RegistrySnapshot,
+    ) -> CliResult {
+        let (id, collection) = (outbox.component.id(), outbox.component.outbox_collection());
+        let is_named = self.name.is_some()
+            || !matches!(outbox.component.origin, Origin::Discovered)
+            || snapshot
+                .manifest(&collection)
+                .is_some_and(|it| it.name.is_some());
+        if is_named || !outbox.is_chosen {
+            return Ok(());
+        }
+        let vacant = snapshot.vacant_names(&database.outbox_names().await?);
+        let store = database.store(&collection, StoreOptions::default());
+        if vacant.is_empty() || vacant.contains(&id) || !store.has_rows().await? {
+            return Ok(());
+        }
+        Err(CliError::Failed(format!(
+            "{collection} has rows but no name, and the outbox of {} is gone; if it was renamed, \
+             pass that name with --name, and otherwise --name {id}",
+            vacant.join(", ")
+        )))
     }
 
     /// Returns the outboxes that the arguments name, or else the declared ones, or else the default
@@ -201,7 +237,7 @@ impl Init {
         let first_name = former_name.is_none().then(|| component.id());
         let author = Author::Init {
             name: self.name.as_deref().or(first_name.as_deref()),
-            adopts: outbox.is_chosen,
+            is_chosen: outbox.is_chosen,
         };
         let written = registry.write_manifest(&*store, snapshot, author, config.settings.retention);
         let manifest = written.await?;
@@ -213,7 +249,7 @@ impl Init {
         let kept = match retention {
             Some(Retention::For(time)) => format!("for {}", humantime::format_duration(time)),
             Some(Retention::Forever) => "forever".to_owned(),
-            None => format!("until you adopt it with `toa-outbox init {collection}`"),
+            None => format!("until you run `toa-outbox init {collection} --retention DURATION`"),
         };
         let mut lines = vec![format!("{collection}: ready")];
         let mut report = |text: String| lines.push(format!("{collection}: {text}"));

@@ -123,7 +123,8 @@ impl Options {
             store::validate_url(url, &mut config.process.schema)
                 .map_err(|error| config.connect_error(error))?;
             let mut names = HashSet::new();
-            for component in &mut config.components {
+            // The others are looked up by their names, once there is a connection.
+            for component in config.components.iter_mut().filter(|it| it.names_outbox()) {
                 let name = store::resolve_name(
                     url,
                     &component.outbox_collection(),
@@ -137,9 +138,7 @@ impl Options {
                         problem,
                     });
                 }
-                if name != component.outbox_collection() {
-                    *component = component.clone().outbox(name);
-                }
+                *component = component.clone().outbox(name);
             }
         }
         Ok(config)

@@ -18,6 +18,7 @@ use crate::{
         limits::Limits,
         replay::{Operation, Plan, SkipReason},
     },
+    error::Error,
     model::route::RouteId,
     store::{
         audit_log::{AuditEntry, AuditLog, AuditResult},
@@ -70,6 +71,11 @@ impl ReplayArgs {
             (Operation::Discard, true) => "would discard",
         };
         let (_, outboxes) = target.open(options).await?;
+        // Ignoring such an outbox would look as if none of its rows matched.
+        if let Some((name, reason)) = outboxes.skipped.iter().find(|(_, it)| it.is_error()) {
+            let problem = format!("cannot use {name}: {reason}, or select others with --component");
+            return Err(Error::unsupported(outboxes.database.name(), problem).into());
+        }
         let ids = filter.ids.clone();
         let subject = describe_subject(&filter);
         let mut plan =

@@ -47,8 +47,9 @@ pub(super) const ID_INDEX: &str = "_id_";
 /// `outbox_sinks`, where it stores the outbox's name, retention and format version.
 ///
 /// `retention` sets how long published rows are kept. `None` keeps the current retention, or uses
-/// one day for a new outbox. Indexes that other software created are never modified: if one of them
-/// is a TTL index on `publishedAt`, it decides the retention.
+/// one day for a new outbox; if the outbox has published rows but no known retention, they stay.
+/// Indexes that other software created are never modified: if one of them is a TTL index on
+/// `publishedAt`, it decides the retention.
 ///
 /// # Errors
 ///
@@ -67,8 +68,8 @@ pub async fn init(
     );
     snapshot.check_format(collection)?;
     store.create().await?;
-    let (name, adopts) = (None, true);
-    let author = Author::Init { name, adopts };
+    let (name, is_chosen) = (None, true);
+    let author = Author::Init { name, is_chosen };
     let manifest = registry.write_manifest(&store, &snapshot, author, retention);
     match manifest.await?.retention() {
         Some(retention) => store.set_retention(retention).await,

@@ -24,8 +24,9 @@ use crate::{
 pub(crate) struct Manifest {
     /// The component name. Printed DDL leaves it to the first relay, unless one was chosen.
     pub(crate) name: Option<String>,
-    /// Whether finished rows may expire. They may be someone's history until then.
-    adopted: bool,
+    /// Whether any relay may set the retention. `false` if the rows may be someone's history, and
+    /// `None` if the outbox has not been examined yet, as after printed DDL.
+    adopted: Option<bool>,
     /// `None` stands for the default, so that restoring a chosen retention can replace it.
     #[serde(deserialize_with = "parse_retention")]
     retention: Option<Retention>,
@@ -36,10 +37,16 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
-    /// Returns `None` if the outbox is not adopted, in which case no row may be deleted.
+    /// Returns `None` if no row may be deleted. An outbox that is not adopted has a retention only
+    /// if the server was applying one already.
     pub(crate) fn retention(&self) -> Option<Retention> {
-        self.adopted
-            .then(|| self.retention.unwrap_or(DEFAULT_RETENTION))
+        let default = (self.adopted == Some(true)).then_some(DEFAULT_RETENTION);
+        self.retention.or(default)
+    }
+
+    /// Returns `false` if the retention still depends on the outbox's [`History`].
+    pub(crate) fn is_settled(&self) -> bool {
+        self.adopted.is_some()
     }
 
     /// Reads only the versions of a record whose other fields may have changed their meaning.
@@ -60,7 +67,7 @@ impl Manifest {
     /// former name among the `aliases`.
     pub(super) fn is_lost_in(&self, new: &Self, aliases: &[String]) -> bool {
         self.is_name_lost(new.name.as_deref(), aliases)
-            || (self.adopted && !new.adopted)
+            || self.adopted > new.adopted
             || (self.retention.is_some() && new.retention.is_none())
             || (self.version != 0 && new.version == 0)
     }
@@ -79,8 +86,8 @@ impl Manifest {
         {
             rename(record, name)?;
         }
-        if self.adopted {
-            record.insert("adopted", true);
+        if self.adopted > record.get_bool("adopted").ok() {
+            record.insert("adopted", self.adopted);
         }
         if let Some(retention) = self.retention {
             set_default(record, "retention", retention.to_string());
@@ -124,7 +131,7 @@ pub(crate) enum Author<'a> {
         /// Replaces the stored name.
         name: Option<&'a str>,
         /// `false` if the operator did not select the outbox, so `init` merely discovered it.
-        adopts: bool,
+        is_chosen: bool,
     },
 }
 
@@ -134,7 +141,7 @@ struct Update<'a> {
     /// The author's retention setting.
     retention: Option<Retention>,
     derived_name: Option<String>,
-    /// `None` if the outbox had a manifest, so that its rows were not looked at.
+    /// `None` if the outbox had a settled manifest, so that its rows were not looked at.
     history: Option<History>,
     /// `false` if no sink can have rows outstanding under the derived name.
     is_in_use: bool,
@@ -172,16 +179,19 @@ impl Update<'_> {
     }
 
     fn apply_retention(&self, record: &mut Document) {
-        let history = self.history.filter(|_| !record.contains_key("version"));
-        if let Some(History::Expiring(retention)) = history {
-            record.insert("retention", retention.to_string());
+        if let Some(history) = self.history.filter(|_| !record.contains_key("adopted")) {
+            record.insert("adopted", history == History::None);
+            if let History::Expiring(retention) = history {
+                record.insert("retention", retention.to_string());
+            }
         }
-        let is_adopted = match self.author {
+        // Only a retention that was set for this very outbox may delete its history.
+        let is_chosen = match self.author {
             Author::Discovery => false,
-            Author::Declaration(_) => self.retention.is_some(),
-            Author::Init { adopts, .. } => adopts,
+            Author::Declaration(_) => true,
+            Author::Init { is_chosen, .. } => is_chosen,
         };
-        if is_adopted || history.is_some_and(|it| it != History::Retained) {
+        if is_chosen && self.retention.is_some() {
             record.insert("adopted", true);
         }
         if let (Some(retention), Ok(true)) = (self.retention, record.get_bool("adopted")) {
@@ -212,6 +222,28 @@ impl RegistrySnapshot {
         let derived = self.derived_name(collection)?;
         let stored = self.manifest(collection).and_then(|it| it.name.as_ref());
         Component::discovered(stored.unwrap_or(&derived), collection)
+    }
+
+    /// Returns `true` if `collection` is missing from the `listed` outbox names, although it would
+    /// be among them. A manifest outlives an outbox that is renamed or dropped.
+    fn is_gone(&self, collection: &str, listed: &[String]) -> bool {
+        self.derived_name(collection).is_some() && listed.iter().all(|name| name != collection)
+    }
+
+    /// Returns the names that only outboxes have that are missing from `listed`. An outbox without
+    /// a manifest may be one of those, renamed.
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn vacant_names(&self, listed: &[String]) -> Vec<String> {
+        let (mut vacant, mut taken) = (Vec::new(), Vec::new());
+        for (collection, record) in &self.outboxes {
+            if self.is_gone(collection, listed) {
+                vacant.extend(record.manifest.name.clone());
+            } else {
+                taken.extend(record.manifest.name.iter().chain(&record.components));
+            }
+        }
+        vacant.retain(|name| !taken.contains(&name));
+        vacant
     }
 
     /// Explains why only a newer release can use `collection`, if that is so.
@@ -267,22 +299,22 @@ impl Registry {
             return Ok(component);
         }
         let (id, default) = (component.id(), component.outbox_collection());
-        let outboxes = || snapshot.outboxes.iter();
+        let listed = match self.database.outbox_names().await {
+            Err(error) if error.is_unauthorized() => None,
+            result => Some(result?),
+        };
+        let is_present = |name: &str| listed.as_ref().is_none_or(|it| !snapshot.is_gone(name, it));
+        let outboxes = || {
+            snapshot
+                .outboxes
+                .iter()
+                .filter(|(name, _)| is_present(name))
+        };
         let named = outboxes().filter(|(_, it)| it.manifest.name.as_ref() == Some(&id));
         let mut found: Vec<&str> = named.map(|(name, _)| name.as_str()).collect();
         if found.is_empty() {
             let aliased = outboxes().filter(|(_, it)| it.components.contains(&id));
             found.extend(aliased.map(|(name, _)| name.as_str()));
-        }
-        if found.len() > 1 {
-            // A manifest outlives an outbox that is renamed or dropped.
-            match self.database.outbox_names().await {
-                Ok(existing) => found.retain(|&name| {
-                    existing.iter().any(|it| it == name) || snapshot.derived_name(name).is_none()
-                }),
-                Err(error) if error.is_unauthorized() => {}
-                Err(error) => return Err(error),
-            }
         }
         match found[..] {
             [] => {}
@@ -298,19 +330,21 @@ impl Registry {
             }
         }
         let is_unnamed = |name: &String| snapshot.manifest(name).is_none_or(|it| it.name.is_none());
+        let is_recorded = |name: &str| snapshot.outbox(name).is_some() && is_present(name);
         if let Some(other) = snapshot.naming.unprefixed_outbox(&id).filter(is_unnamed)
-            && self.exists(&other, snapshot).await?
-            && !self.exists(&default, snapshot).await?
+            && (is_recorded(&other) || self.holds_rows(&other).await?)
+            && !(is_recorded(&default) || self.holds_rows(&default).await?)
         {
             return Ok(component.outbox(other));
         }
+        self.database.check_name(&default)?;
         Ok(component)
     }
 
-    /// Returns `true` if `collection` is known to be an outbox.
-    async fn exists(&self, collection: &str, snapshot: &RegistrySnapshot) -> Result<bool> {
-        if snapshot.outbox(collection).is_some() {
-            return Ok(true);
+    /// Returns `true` if the contents of `collection` show that it is an outbox.
+    async fn holds_rows(&self, collection: &str) -> Result<bool> {
+        if self.database.check_name(collection).is_err() {
+            return Ok(false);
         }
         match self.database.sample_contents(collection).await {
             Err(error) if error.is_unauthorized() => Ok(false),
@@ -367,8 +401,8 @@ impl Registry {
     ) -> Result<Manifest> {
         let collection = store.collection();
         let history = match snapshot.manifest(collection) {
-            Some(_) => None,
-            None => Some(store.history().await?),
+            Some(manifest) if manifest.is_settled() => None,
+            _ => Some(store.history().await?),
         };
         let update = Update {
             author,
@@ -403,7 +437,7 @@ mod tests {
     const HOUR: Retention = Retention::For(Duration::from_secs(3600));
     const INIT: Author<'_> = Author::Init {
         name: None,
-        adopts: true,
+        is_chosen: true,
     };
 
     fn update(author: Author<'_>, retention: Option<Retention>, history: History) -> Update<'_> {
@@ -439,10 +473,15 @@ mod tests {
         assert_eq!(retention(&[declared(Some(HOUR))]), Some(HOUR));
         let emptied = [discovered(History::Retained), discovered(History::None)];
         assert_eq!(retention(&emptied), None);
-        let adopted = [declared(None), update(INIT, None, History::Retained)];
-        assert_eq!(retention(&adopted), Some(DEFAULT_RETENTION));
+        let init = |setting| [declared(None), update(INIT, setting, History::Retained)];
+        assert_eq!(retention(&init(None)), None);
+        assert_eq!(retention(&init(Some(HOUR))), Some(HOUR));
+        let new = update(INIT, None, History::None);
+        assert_eq!(retention(&[new]), Some(DEFAULT_RETENTION));
         let indexed = update(INIT, None, History::Expiring(HOUR));
         assert_eq!(retention(&[indexed]), Some(HOUR));
+        let copy = discovered(History::Expiring(DEFAULT_RETENTION));
+        assert_eq!(retention(&[copy]), Some(DEFAULT_RETENTION));
     }
 
     #[test]
@@ -450,8 +489,8 @@ mod tests {
         let by = |author| update(author, None, History::None);
         let record = written(&[by(Author::Discovery), by(Author::Declaration("a.b"))]);
         assert_eq!(parse(&record).name.unwrap(), "tea.pots");
-        let (name, adopts) = (Some("a.b"), true);
-        let record = written(&[by(Author::Discovery), by(Author::Init { name, adopts })]);
+        let (name, is_chosen) = (Some("a.b"), true);
+        let record = written(&[by(Author::Discovery), by(Author::Init { name, is_chosen })]);
         assert_eq!(parse(&record).name.unwrap(), "a.b");
         assert_eq!(
             record.get_array("components").unwrap(),

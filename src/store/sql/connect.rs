@@ -201,10 +201,10 @@ fn fill_manifest(
     if let Some(name) = options.name {
         defaults["name"] = name.into();
     }
-    let mut overrides = json!({ "adopted": true });
-    if let Some(retention) = options.retention {
-        overrides["retention"] = retention.to_string().into();
-    }
+    let overrides = match options.retention {
+        Some(retention) => json!({ "adopted": true, "retention": retention.to_string() }),
+        None => json!({}),
+    };
     sql.replace("{record}", &record_name(&outbox_id(table)))
         .replace("{defaults}", &defaults.to_string())
         .replace("{overrides}", &overrides.to_string())

@@ -319,6 +319,14 @@ impl Database for SqlDatabase {
         })
     }
 
+    fn check_name(&self, name: &str) -> Result<()> {
+        let parsed = TableName::parse(name)?;
+        let expected = "expected no schema; set `outbox` to choose one";
+        parsed.schema.map_or(Ok(()), |_| {
+            Err(Error::setting("table", "name", name, expected))
+        })
+    }
+
     fn store(&self, name: &str, options: StoreOptions) -> StoreRef {
         Arc::new(Table::new(self, name, options))
     }

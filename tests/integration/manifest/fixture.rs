@@ -247,6 +247,26 @@ impl Fixture {
         }
     }
 
+    pub async fn rename(&self, from: &str, to: &str) {
+        match &self.store {
+            Store::Mongo(database) => {
+                let [from, to] = [from, to].map(|name| format!("{}.{name}", self.name));
+                let rename = doc! { "renameCollection": from, "to": to };
+                database
+                    .client()
+                    .database("admin")
+                    .run_command(rename)
+                    .await
+                    .unwrap();
+            }
+            Store::Sql(database) => {
+                database
+                    .execute(&format!("ALTER TABLE {from} RENAME TO {to}"))
+                    .await
+            }
+        }
+    }
+
     /// Moves everything to a database with another name. No relay may be running.
     pub async fn restore_elsewhere(&mut self) {
         let target = Self::empty().await;

@@ -21,8 +21,17 @@ async fn assert_refused(fixture: &mut Fixture) {
             fixture.declare(&format!("{}.orders", fixture.name));
             fixture.config += &format!("outbox = '{OUTBOX}'\n");
         }
-        let discard = ["discard", &id, "--sink", "all"];
-        for args in [&["run"][..], &["check"], &["init", OUTBOX], &discard] {
+        let (discard, replay) = (
+            ["discard", &id, "--sink", "all"],
+            ["replay", "--state", "dead"],
+        );
+        for args in [
+            &["run"][..],
+            &["check"],
+            &["init", OUTBOX],
+            &discard,
+            &replay,
+        ] {
             let output = fixture.try_run(args).await;
             assert_ne!(output.code, Some(0), "{args:?}: {output:#?}");
             let text = output.stdout + &output.stderr;

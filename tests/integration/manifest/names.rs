@@ -160,26 +160,7 @@ async fn declared_component_follows_a_renamed_outbox() {
     fixture.declare("shop.orders");
     fixture.run(&["init"]).await;
     let ids = fixture.insert("shop_orders_outbox", 2).await;
-    match &fixture.store {
-        Store::Mongo(database) => {
-            let [from, to] =
-                ["shop_orders_outbox", OUTBOX].map(|it| format!("{}.{it}", fixture.name));
-            let rename = bson::doc! { "renameCollection": from, "to": to };
-            database
-                .client()
-                .database("admin")
-                .run_command(rename)
-                .await
-                .unwrap();
-        }
-        Store::Sql(database) => {
-            database
-                .execute(&format!(
-                    "ALTER TABLE shop_orders_outbox RENAME TO {OUTBOX}"
-                ))
-                .await;
-        }
-    }
+    fixture.rename("shop_orders_outbox", OUTBOX).await;
 
     fixture
         .run(&["init", OUTBOX, "--name", "shop.orders"])
@@ -190,4 +171,61 @@ async fn declared_component_follows_a_renamed_outbox() {
         ["shop.orders.placed"]
     );
     assert!(!fixture.collections().await.contains("shop_orders_outbox"));
+}
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn renamed_outbox_waits_for_its_name() {
+    const RENAMED: &str = "sales_outbox";
+    let mut fixture = Fixture::new().await;
+    let name = format!("{}.orders", fixture.name);
+    fixture.add_sink("orders", &format!("events = ['{name}.*']"));
+    fixture.run(&["init", "other_outbox"]).await;
+    let ids = fixture.insert(OUTBOX, 4).await;
+    fixture.rename(OUTBOX, RENAMED).await;
+
+    let sidecar = fixture.start();
+    sidecar
+        .wait_for_log("skipping collection sales_outbox")
+        .await;
+    let refused = fixture.try_run(&["init", RENAMED]).await.assert_code(1);
+    assert!(refused.stderr.contains(&name), "{refused:?}");
+    fixture.run(&["init", RENAMED, "--name", &name]).await;
+    for sink in ["orders", "all"] {
+        assert_eq!(
+            fixture.wait_received(sink, &ids).await,
+            [format!("{name}.placed")]
+        );
+    }
+}
+
+#[store_test(mongodb)]
+#[tokio::test]
+async fn manifest_of_a_missing_outbox_is_ignored() {
+    let mut fixture = Fixture::empty().await;
+    let name = fixture.name.clone();
+    let default = format!("{name}_orders_outbox");
+    fixture.declare(&format!("{name}.orders"));
+    fixture.run(&["init"]).await;
+    let ids = fixture.insert(&default, 3).await;
+    fixture.rename(&default, OUTBOX).await;
+
+    let _sidecar = fixture.start();
+    fixture.wait_received("all", &ids).await;
+}
+
+#[store_test(sqlite)]
+#[tokio::test]
+async fn name_need_not_be_a_valid_table_name() {
+    let mut fixture = Fixture::empty().await;
+    fixture.run(&["init", "--name", "My-Shop.orders"]).await;
+    fixture.declare("My-Shop.orders");
+    let (ids, _sidecar) = (fixture.insert("outbox", 1).await, fixture.start());
+    assert_eq!(
+        fixture.wait_received("all", &ids).await,
+        ["My-Shop.orders.placed"]
+    );
+
+    fixture.declare("My-Shop.other");
+    fixture.try_run(&["init"]).await.assert_code(2);
 }

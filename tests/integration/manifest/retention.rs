@@ -71,11 +71,13 @@ async fn copy_expires_only_once_adopted() {
         assert!(output.line("none of its rows expire").contains(COPY));
     }
     if let Store::Mongo(_) = fixture.store {
-        fixture.run(&["init"]).await;
+        fixture.run(&["init", "--retention", "1h"]).await;
         assert!(!expires(&fixture, COPY).await, "it was not selected");
     }
+    let output = fixture.run(&["init", COPY]).await;
+    output.line("kept until you run");
 
-    fixture.run(&["init", COPY]).await;
+    fixture.run(&["init", COPY, "--retention", "1h"]).await;
     fixture.finish_long_ago(COPY).await;
     wait_expired(&fixture, COPY).await;
     let status = fixture.try_run(&["status"]).await;
@@ -170,6 +172,12 @@ async fn running_relay_restores_the_manifest() {
     // Without a relay to restore it, the retention is unknown.
     assert!(sidecar.stop().await.success());
     fixture.lose_metadata().await;
+    if let Store::Sql(database) = &fixture.store {
+        database
+            .execute(&fixture.run(&["init", OUTBOX, "--print"]).await.stdout)
+            .await;
+    }
+    fixture.run(&["init", OUTBOX]).await;
     let _sidecar = fixture.start();
     assert_kept(&fixture, OUTBOX, 6).await;
 }
