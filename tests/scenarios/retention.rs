@@ -33,7 +33,8 @@ async fn retention(w: &TestWorld) -> Option<Duration> {
     let Store::Sql(sql) = &w.store else {
         return ttl(w).await;
     };
-    let records = sql.database.meta("retention").await.unwrap();
+    let mut records = sql.database.meta("registry").await.unwrap();
+    records.retain(|record| record.contains_key("retention"));
     assert_eq!(records.len(), 1, "{records:?}");
     let text = records[0].get_str("retention").unwrap();
     (text != "forever").then(|| humantime::parse_duration(text).unwrap())
