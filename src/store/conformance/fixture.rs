@@ -113,6 +113,8 @@ impl Fixture {
     pub(super) async fn new() -> Self {
         let fixture = Self::empty().await;
         fixture.store.init(INIT).await.unwrap();
+        let retention = crate::store::DEFAULT_RETENTION;
+        fixture.store.set_retention(retention).await.unwrap();
         fixture
     }
 

@@ -398,6 +398,7 @@ async fn retention_deletes_only_finished_rows() {
     let finished = fixture.fill(MANY).await;
     assert_eq!(fixture.publish(&finished).await, MANY as u64);
 
+    store.set_retention(Retention::Forever).await.unwrap();
     assert_eq!(store.history().await.unwrap(), History::Retained);
     let (hour, second) = (Duration::from_secs(3600), Duration::from_secs(1));
     assert!(!store.has_expired(hour).await.unwrap());
