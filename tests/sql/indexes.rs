@@ -82,7 +82,8 @@ async fn renamed_outbox_keeps_numbering_its_keys() {
     database
         .execute("ALTER TABLE outbox RENAME TO tea_pots_outbox")
         .await;
-    fixture.run(&["init", "--ordered", "tea_pots_outbox"]).await;
+    let init = ["init", "--ordered", "tea_pots_outbox", "--name", "tea.pots"];
+    fixture.run(&init).await;
     database
         .execute(&format!("INSERT INTO tea_pots_outbox {insert}"))
         .await;
