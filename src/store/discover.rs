@@ -39,7 +39,9 @@ pub(crate) enum Contents {
     Foreign(String),
     /// Rows, but without a table that belongs to them, as in a copy. Holds the problem.
     #[cfg_attr(not(feature = "sql"), expect(dead_code))]
-    Incomplete(#[cfg_attr(not(feature = "sidecar"), expect(dead_code))] String),
+    Incomplete(
+        #[cfg_attr(all(feature = "sql", not(feature = "sidecar")), expect(dead_code))] String,
+    ),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

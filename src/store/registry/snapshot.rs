@@ -41,7 +41,6 @@ const SKEW_MARGIN: Duration = REGISTRY_MAX_AGE
 
 /// The routes in effect from one outbox to one sink.
 #[derive(Clone, Debug)]
-#[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
 pub(crate) struct SinkRecord {
     pub(crate) collection: String,
     pub(crate) sink: String,
