@@ -2,6 +2,7 @@
 
 mod fixture;
 mod formats;
+mod ids;
 mod names;
 mod retention;
 mod v1;

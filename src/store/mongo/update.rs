@@ -109,8 +109,8 @@ fn discard_row(routes: &[RouteId]) -> Document {
 
 /// Matches `rows`, but no later rows with their ids. Uses the fields `_id` and `$and`.
 ///
-/// Comparing each row with its own stamp makes an update half again as expensive, so that is done
-/// only for ids that may come from a counter. For the others, one of the `pending` times suffices.
+/// Comparing each row with its own stamp makes an update half again as expensive. If every id
+/// contains its time of creation, no other event can get it, so any of the `pending` times suffices.
 pub(super) fn is_one_of(rows: &[RowRef<Bson>]) -> Document {
     let mut filter = doc! { "_id": { "$in": Vec::from_iter(rows.iter().map(|row| &row.id)) } };
     let (stamped, unstamped): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.stamp.is_some());
@@ -121,11 +121,8 @@ pub(super) fn is_one_of(rows: &[RowRef<Bson>]) -> Document {
         .iter()
         .filter_map(|row| Some((&row.id, row.stamp?.parts())));
     let pending = doc! { "$convert": { "input": "$pending", "to": "long", "onError": null } };
-    let is_serial = |id: &str| uuid::Uuid::try_parse(id).is_err();
-    let mut conditions = if stamped
-        .iter()
-        .any(|row| row.id.as_str().is_some_and(is_serial))
-    {
+    let can_repeat = |id| codec::decode_id(id).is_none_or(|id| id.timestamp_millis().is_none());
+    let mut conditions = if stamped.iter().any(|row| can_repeat(&row.id)) {
         let stamps = Vec::from_iter(parts.map(|(id, (time, lane))| bson::bson!([id, time, lane])));
         // The server looks a value up in a constant array by hash, whereas `$in` would scan it.
         let index = doc! { "$indexOfArray": [{ "$literal": stamps }, ["$_id", pending, "$lane"]] };
