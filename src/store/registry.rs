@@ -70,6 +70,7 @@ pub(super) const FIELDS: &[&str] = &[
     "routes",
     "removed",
     "name",
+    "namespace",
     "adopted",
     "retention",
     "version",
@@ -301,7 +302,7 @@ impl Registry {
     async fn empty_snapshot(&self) -> Result<RegistrySnapshot> {
         Ok(RegistrySnapshot {
             database: self.database.name().to_owned(),
-            naming: self.database.naming().await?,
+            url_naming: self.database.naming().await?,
             ..RegistrySnapshot::default()
         })
     }

@@ -3,7 +3,7 @@
 //! It is part of the outbox's [record](super::records). `init`, its printed DDL or the first relay
 //! writes it, and running relays [restore](super::recovery) it.
 
-use bson::Document;
+use bson::{Bson, Document};
 use serde::{Deserialize, Deserializer, de};
 
 use super::{
@@ -15,7 +15,7 @@ use super::{
 use crate::{
     error::{Error, Result},
     model::{retention::Retention, settings::Settings},
-    routing::component::Component,
+    routing::{component::Component, naming::Naming},
     store::{DEFAULT_RETENTION, History, Store, discover::Contents, migration::LATEST},
 };
 
@@ -24,6 +24,8 @@ use crate::{
 pub(crate) struct Manifest {
     /// The component name. Printed DDL leaves it to the first relay, unless one was chosen.
     pub(crate) name: Option<String>,
+    /// The database or schema for which the discovery rule gave the name, if it did.
+    namespace: Option<String>,
     /// Whether any relay may set the retention. `false` if the rows may be someone's history, and
     /// `None` if the outbox has not been examined yet, as after printed DDL.
     adopted: Option<bool>,
@@ -85,6 +87,9 @@ impl Manifest {
             && self.is_name_lost(record.get_str("name").ok(), aliases)
         {
             rename(record, name)?;
+            if let Some(namespace) = &self.namespace {
+                record.insert("namespace", namespace);
+            }
         }
         if self.adopted > record.get_bool("adopted").ok() {
             record.insert("adopted", self.adopted);
@@ -108,12 +113,11 @@ fn parse_retention<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Retenti
 
 /// Sets the name. The former one becomes an alias, so that registered patterns go on matching.
 fn rename(record: &mut Document, name: &str) -> EditResult {
-    match record
-        .insert("name", name)
-        .as_ref()
-        .and_then(|it| it.as_str())
-    {
-        Some(former) if former != name => add_names(record, "components", &[former]),
+    match record.insert("name", name) {
+        Some(Bson::String(former)) if former != name => {
+            record.remove("namespace");
+            add_names(record, "components", &[former])
+        }
         _ => Ok(()),
     }
 }
@@ -141,6 +145,7 @@ struct Update<'a> {
     /// The author's retention setting.
     retention: Option<Retention>,
     derived_name: Option<String>,
+    namespace: String,
     /// `None` if the outbox had a settled manifest, so that its rows were not looked at.
     history: Option<History>,
     /// `false` if no sink can have rows outstanding under the derived name.
@@ -175,7 +180,13 @@ impl Update<'_> {
         {
             set_default(record, "name", derived);
         }
-        chosen.map_or(Ok(()), |name| rename(record, name))
+        if let Some(name) = chosen {
+            rename(record, name)?;
+        }
+        if record.get_str("name").ok() == self.derived_name.as_deref() {
+            set_default(record, "namespace", &self.namespace);
+        }
+        Ok(())
     }
 
     fn apply_retention(&self, record: &mut Document) {
@@ -211,23 +222,38 @@ impl RegistrySnapshot {
         self.manifest(collection)?.retention()
     }
 
+    /// Returns the discovery rule. A database that was restored under another name keeps the
+    /// namespace of its outboxes, so that the patterns of its sinks also match new ones.
+    fn naming(&self) -> Naming {
+        let manifests = self.outboxes.values().map(|record| &record.manifest);
+        let mut stored = manifests.filter_map(|manifest| manifest.namespace.as_ref());
+        let common = stored.next().filter(|first| stored.all(|it| it == *first));
+        Naming {
+            namespace: common.unwrap_or(&self.url_naming.namespace).clone(),
+            ..self.url_naming
+        }
+    }
+
     /// Returns the name that the discovery rule gives `collection` in this database.
     pub(crate) fn derived_name(&self, collection: &str) -> Option<String> {
-        self.naming.derive(collection)
+        self.naming().derive(collection)
     }
 
     /// Returns the component that discovery sees in `collection`, under its stored name if it has
     /// one. Returns `None` if it is not named like an outbox.
     pub(crate) fn component(&self, collection: &str) -> Option<Component> {
-        let derived = self.derived_name(collection)?;
-        let stored = self.manifest(collection).and_then(|it| it.name.as_ref());
-        Component::discovered(stored.unwrap_or(&derived), collection)
+        self.url_naming.derive(collection)?;
+        let stored = self.manifest(collection).and_then(|it| it.name.clone());
+        Component::discovered(
+            &stored.or_else(|| self.derived_name(collection))?,
+            collection,
+        )
     }
 
     /// Returns `true` if `collection` is missing from the `listed` outbox names, although it would
     /// be among them. A manifest outlives an outbox that is renamed or dropped.
     fn is_gone(&self, collection: &str, listed: &[String]) -> bool {
-        self.derived_name(collection).is_some() && listed.iter().all(|name| name != collection)
+        self.url_naming.derive(collection).is_some() && listed.iter().all(|name| name != collection)
     }
 
     /// Returns the names that only outboxes have that are missing from `listed`. An outbox without
@@ -331,7 +357,7 @@ impl Registry {
         }
         let is_unnamed = |name: &String| snapshot.manifest(name).is_none_or(|it| it.name.is_none());
         let is_recorded = |name: &str| snapshot.outbox(name).is_some() && is_present(name);
-        if let Some(other) = snapshot.naming.unprefixed_outbox(&id).filter(is_unnamed)
+        if let Some(other) = snapshot.naming().unprefixed_outbox(&id).filter(is_unnamed)
             && (is_recorded(&other) || self.holds_rows(&other).await?)
             && !(is_recorded(&default) || self.holds_rows(&default).await?)
         {
@@ -363,7 +389,8 @@ impl Registry {
     ) -> Result<Manifest> {
         let written = self.write_manifest(store, snapshot, author, settings.retention);
         let (manifest, collection) = (written.await?, store.collection());
-        if let (Some(name), Some(derived)) = (&manifest.name, snapshot.derived_name(collection))
+        if let (Some(name), Some(derived)) =
+            (&manifest.name, snapshot.url_naming.derive(collection))
             && matches!(author, Author::Discovery)
             && *name != derived
         {
@@ -408,6 +435,7 @@ impl Registry {
             author,
             retention,
             derived_name: snapshot.derived_name(collection),
+            namespace: snapshot.naming().namespace,
             history,
             is_in_use: !matches!(author, Author::Init { .. }) || store.has_rows().await?,
         };
@@ -445,6 +473,7 @@ mod tests {
             author,
             retention,
             derived_name: Some("tea.pots".into()),
+            namespace: "tea".into(),
             history: Some(history),
             is_in_use: true,
         }

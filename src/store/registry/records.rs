@@ -7,7 +7,7 @@
 //!   removed: [{ route, at, byOperator, masks, cleaned }] }
 //!
 //! { _id: { outbox },
-//!   name, adopted, retention, version, minVersion,  // the manifest
+//!   name, namespace, adopted, retention, version, minVersion,  // the manifest
 //!   components, embedded, discoveredBy, omitWindow }
 //! ```
 //!

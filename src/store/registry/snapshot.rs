@@ -122,7 +122,8 @@ pub(crate) struct RemovedRegistration {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegistrySnapshot {
     pub(super) database: String,
-    pub(super) naming: Naming,
+    /// The discovery rule according to the connection alone.
+    pub(super) url_naming: Naming,
     pub(super) stored: BTreeMap<RegistrationId, StoredSink>,
     /// The registrations with a setting from a newer release, each with its description.
     pub(super) unknown: BTreeMap<RegistrationId, String>,

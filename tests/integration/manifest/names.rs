@@ -25,6 +25,24 @@ async fn name_survives_a_restore_under_another_name() {
 
 #[store_test(mongodb, sql)]
 #[tokio::test]
+async fn outbox_created_after_a_restore_is_named_like_the_others() {
+    const NEW: &str = "refunds_outbox";
+    let mut fixture = Fixture::new().await;
+    let name = fixture.name.clone();
+    fixture.add_sink("shop", &format!("events = ['{name}.*']"));
+
+    fixture.restore_elsewhere().await;
+    if let Store::Sql(database) = &fixture.store {
+        let ddl = fixture.run(&["init", NEW, "--print"]).await.stdout;
+        database.execute(&ddl).await;
+    }
+    let (ids, _sidecar) = (fixture.insert(NEW, 20).await, fixture.start());
+    let expected = format!("{name}.refunds.placed");
+    assert_eq!(fixture.wait_received("shop", &ids).await, [expected]);
+}
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
 async fn rename_keeps_registered_patterns_matching() {
     let mut fixture = Fixture::new().await;
     let former = format!("{}.orders.placed", fixture.name);
