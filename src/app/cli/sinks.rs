@@ -161,6 +161,8 @@ fn format_removal(report: &RemovalReport, args: &RemoveArgs) -> String {
         ""
     };
     let would = if report.done { "" } else { "would be " };
+    // A relay cancels the deliveries once the removal has taken effect everywhere.
+    let will = if report.done { "will be " } else { would };
     let part = args.label.as_ref().or(args.events.as_ref());
     let part = part.map(|part| format!("`{part}` ")).unwrap_or_default();
     let action = if args.discard_dead {
@@ -169,7 +171,7 @@ fn format_removal(report: &RemovalReport, args: &RemoveArgs) -> String {
         "kept"
     };
     format!(
-        "{} of {}: {part}{would}removed, deliveries of {qualifier}{outstanding} outstanding rows {would}dropped, {dead} dead letters {would}{action}",
+        "{} of {}: {part}{would}removed, deliveries of {qualifier}{outstanding} outstanding rows {will}dropped, {dead} dead letters {would}{action}",
         report.sink, report.collection
     )
 }

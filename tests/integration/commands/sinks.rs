@@ -308,7 +308,7 @@ async fn orphaned_label_can_be_removed_alone() {
     assert!(unknown.stderr.contains("toa-outbox status"), "{unknown:?}");
     for label in ["updated", "deleted"] {
         let removed = fixture.run_fast(&remove(label)).await.assert_code(0);
-        removed.line("5 outstanding rows dropped");
+        removed.line("5 outstanding rows will be dropped");
     }
     fixture.wait_for_rows(5, doc! { "published": true }).await;
     let sink = fixture.sink_status("amqp").await;
@@ -342,7 +342,7 @@ async fn suggested_removal_affects_only_that_collection() {
         .collect();
     remove.push("--yes");
     let removed = fixture.run_fast(&remove).await.assert_code(0);
-    removed.line("1 outstanding rows dropped");
+    removed.line("1 outstanding rows will be dropped");
     fixture.wait_for_rows(1, doc! { "published": true }).await;
     let remaining = cups.count_documents(doc! { "published": false });
     assert_eq!(remaining.await.unwrap(), 1);
@@ -387,7 +387,7 @@ async fn pause_longer_than_retention_loses_nothing() {
         .run_fast(&["sinks", "remove", "till", "--yes"])
         .await
         .assert_code(0)
-        .line("10 outstanding rows dropped");
+        .line("10 outstanding rows will be dropped");
     fixture.wait_for_rows(0, doc! { "published": false }).await;
     assert!(!state::is_registered(&fixture.database, "till").await);
     let paused = state::pause_state(&fixture.database, "till").await;
