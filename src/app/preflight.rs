@@ -6,7 +6,7 @@ use crate::{
     admin::check::Inspection,
     app::config::Config,
     error::{Error, Result},
-    health::probe::Obstacle,
+    health::probe::StartupFailure,
     model::issue::IssueKind,
     relay::registry::startup,
     routing::routes::Routes,
@@ -95,15 +95,15 @@ pub(super) async fn check_outbox(
 }
 
 /// Tests every condition that depends on the database, for the outboxes of `inspection`.
-pub(super) async fn obstacles(
+pub(super) async fn startup_failures(
     config: &Config,
     database: &DatabaseRef,
     inspection: &Inspection,
-) -> Vec<Obstacle> {
+) -> Vec<StartupFailure> {
     let (outboxes, registry) = (&inspection.outboxes, &inspection.registry);
-    let mut obstacles = Vec::new();
+    let mut failures = Vec::new();
     let mut add = |collection: Option<&str>, (kind, error): (IssueKind, Error)| {
-        obstacles.push(Obstacle {
+        failures.push(StartupFailure {
             kind,
             collection: collection.map(str::to_owned),
             cause: error.to_string(),
@@ -147,5 +147,5 @@ pub(super) async fn obstacles(
             add(name, (IssueKind::Privileges, error));
         }
     }
-    obstacles
+    failures
 }

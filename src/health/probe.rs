@@ -52,7 +52,7 @@ pub(crate) enum Probe {
     /// What would keep `run` from starting, given this many outboxes.
     Startup {
         outboxes: usize,
-        obstacles: Vec<Obstacle>,
+        failures: Vec<StartupFailure>,
     },
     /// No RabbitMQ URI is configured.
     NoBroker {
@@ -77,7 +77,7 @@ pub(crate) enum Probe {
 }
 
 /// A step of the relay's startup that fails.
-pub(crate) struct Obstacle {
+pub(crate) struct StartupFailure {
     pub(crate) kind: IssueKind,
     pub(crate) collection: Option<String>,
     pub(crate) cause: String,
@@ -171,10 +171,7 @@ impl Probe {
                 "rename it to TOA_EVENTS_<NAMESPACE>_<NAME>, or unset it",
             )),
             Self::Outbox(outbox) => outbox.assess(report),
-            Self::Startup {
-                outboxes,
-                obstacles,
-            } => assess_startup(*outboxes, obstacles, report),
+            Self::Startup { outboxes, failures } => assess_startup(*outboxes, failures, report),
             Self::NoBroker { is_needed: true } => report.add(error(
                 IssueKind::Broker,
                 "broker",
@@ -232,9 +229,9 @@ fn assess_server(kind: &str, server: &ServerReport, report: &mut Report) {
     ));
 }
 
-fn assess_startup(outboxes: usize, obstacles: &[Obstacle], report: &mut Report) {
-    for obstacle in obstacles {
-        let (kind, collection) = (obstacle.kind, obstacle.collection.as_deref());
+fn assess_startup(outboxes: usize, failures: &[StartupFailure], report: &mut Report) {
+    for failure in failures {
+        let (kind, collection) = (failure.kind, failure.collection.as_deref());
         // The outbox's own probe describes a defect of its schema in more detail.
         if kind == IssueKind::Schema && collection.is_some_and(|it| report.has_error_in(it)) {
             continue;
@@ -245,12 +242,12 @@ fn assess_startup(outboxes: usize, obstacles: &[Obstacle], report: &mut Report) 
         };
         let remedy = "the relay needs this fixed before it starts";
         report.add(Issue {
-            collection: obstacle.collection.clone(),
-            ..error(kind, subject, &obstacle.cause, remedy)
+            collection: failure.collection.clone(),
+            ..error(kind, subject, &failure.cause, remedy)
         });
     }
     // Without an outbox, as after a failed discovery, most privileges were not checked.
-    if outboxes > 0 && obstacles.iter().all(|it| it.kind != IssueKind::Privileges) {
+    if outboxes > 0 && failures.iter().all(|it| it.kind != IssueKind::Privileges) {
         report.pass("privileges", "no required privilege is missing");
     }
 }

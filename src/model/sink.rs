@@ -68,7 +68,7 @@ impl Order {
 
 /// What is known about the consumers of a sink's partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Audience {
+pub(crate) enum ConsumerState {
     /// No message is known to have reached one.
     Unknown,
     /// A message has reached one.

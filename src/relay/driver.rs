@@ -511,9 +511,9 @@ impl Slot<'_> {
     /// If the future is dropped, the messages count as undelivered.
     pub(super) async fn send(mut self, batch: &mut [Message]) -> BatchResult {
         let (driver, started_at) = (self.driver, Instant::now());
-        let audience = lock(&driver.state).consumers.audience(&self.partition);
+        let consumers = lock(&driver.state).consumers.state(&self.partition);
         for message in &mut *batch {
-            (message.mandatory, message.audience) = (driver.mandatory, audience);
+            (message.mandatory, message.consumers) = (driver.mandatory, consumers);
         }
         let result = tokio::select! {
             biased;

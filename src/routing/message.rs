@@ -21,7 +21,7 @@ use crate::{
         clock::LeaseDeadline,
         entity_fields::EntityFields,
         row::{Change, Date, Row},
-        sink::Audience,
+        sink::ConsumerState,
     },
 };
 
@@ -43,7 +43,7 @@ pub struct Message {
     /// The sink's [`mandatory`](crate::SinkOptions::mandatory) setting. Set by the driver.
     pub(crate) mandatory: Option<bool>,
     /// The consumers of the message's partition. Set by the driver.
-    pub(crate) audience: Audience,
+    pub(crate) consumers: ConsumerState,
     pub(crate) position: Option<Arc<str>>,
     /// The lease deadline. Check it immediately before sending, after any wait.
     pub(crate) deadline: LeaseDeadline,

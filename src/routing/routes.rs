@@ -16,7 +16,7 @@ use crate::{
         raw_event::{RawEvent, to_raw},
         route::{NAMED_PREFIX, RouteId},
         row::{EventKind, Row},
-        sink::{Audience, Order},
+        sink::{ConsumerState, Order},
     },
     routing::{
         label::{Encoding, Label, catch_panic, pattern},
@@ -154,7 +154,7 @@ impl Route {
             attempt: 1,
             is_replay: false,
             mandatory: None,
-            audience: Audience::Unknown,
+            consumers: ConsumerState::Unknown,
             position: None,
             deadline: deadline.clone(),
         }))

@@ -8,7 +8,7 @@ use crate::{
     model::{
         clock::LeaseDeadline,
         row::{Change, Row, RowId, Sequence},
-        sink::Audience,
+        sink::ConsumerState,
     },
     routing::{
         label::Encoding,
@@ -55,7 +55,7 @@ pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encodin
         attempt: 1,
         is_replay: false,
         mandatory: None,
-        audience: Audience::Unknown,
+        consumers: ConsumerState::Unknown,
         position: None,
         deadline: LeaseDeadline::Never,
     }

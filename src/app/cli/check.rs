@@ -18,7 +18,7 @@ use crate::{
     app::{config::Config, health::is_served_at, preflight},
     health::{
         Passed, assess,
-        probe::{Obstacle, Probe},
+        probe::{Probe, StartupFailure},
     },
     model::issue::IssueKind,
 };
@@ -27,13 +27,13 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let config = options.load_relay_config()?;
     let database = config.connect_fail_fast().await?;
     let mut inspection = inspect(&database, &config.topology(), &target.names).await?;
-    let mut obstacles = Vec::from_iter(check_listener(&config).await);
+    let mut failures = Vec::from_iter(check_listener(&config).await);
     if inspection.is_reachable {
-        obstacles.extend(preflight::obstacles(&config, &database, &inspection).await);
+        failures.extend(preflight::startup_failures(&config, &database, &inspection).await);
     }
     inspection.observed.probes.push(Probe::Startup {
         outboxes: inspection.outboxes.len(),
-        obstacles,
+        failures,
     });
     let report = assess(inspection.observed);
     let mut output = Output::best_effort(options.json);
@@ -53,9 +53,9 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
 
 /// Binds the `listen` address as `run` does. Passes if a relay already listens there, because
 /// `check` usually runs beside the relay whose configuration it reads.
-async fn check_listener(config: &Config) -> Option<Obstacle> {
+async fn check_listener(config: &Config) -> Option<StartupFailure> {
     let error = listen(config).await.err()?;
-    (!is_served_at(config.process.listen?).await).then(|| Obstacle {
+    (!is_served_at(config.process.listen?).await).then(|| StartupFailure {
         kind: IssueKind::Listener,
         collection: None,
         cause: error.to_string(),

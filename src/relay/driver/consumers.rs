@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use crate::{model::sink::Audience, store::registry::ConsumerHistory};
+use crate::{model::sink::ConsumerState, store::registry::ConsumerHistory};
 
 #[derive(Default)]
 pub(super) struct Consumers {
@@ -12,13 +12,13 @@ pub(super) struct Consumers {
 }
 
 impl Consumers {
-    pub(super) fn audience(&self, partition: &str) -> Audience {
+    pub(super) fn state(&self, partition: &str) -> ConsumerState {
         if self.consumed.contains_key(partition) {
-            Audience::Known
+            ConsumerState::Known
         } else if self.forgotten.contains(partition) {
-            Audience::Forgotten
+            ConsumerState::Forgotten
         } else {
-            Audience::Unknown
+            ConsumerState::Unknown
         }
     }
 
@@ -67,7 +67,7 @@ mod tests {
         let mut unstored = consumers.unstored();
         unstored.sort();
         assert_eq!(unstored, ["back", "lost"]);
-        assert_eq!(consumers.audience("remote"), Audience::Known);
-        assert_eq!(consumers.audience("gone"), Audience::Forgotten);
+        assert_eq!(consumers.state("remote"), ConsumerState::Known);
+        assert_eq!(consumers.state("gone"), ConsumerState::Forgotten);
     }
 }

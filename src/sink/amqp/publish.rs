@@ -30,7 +30,7 @@ use super::{
     session::Session,
 };
 use crate::{
-    model::{lock::lock, sink::Audience},
+    model::{lock::lock, sink::ConsumerState},
     routing::{label::address::ExchangeType, message::Message},
     sink::{BatchError, Outcome},
 };
@@ -99,7 +99,7 @@ impl Shared {
                 lock(&self.declared).remove(&route.exchange);
                 lock(&self.lost).insert(route.exchange.clone());
                 reason += "; declare it and bind its queues";
-                if batch[0].audience == Audience::Known {
+                if batch[0].consumers == ConsumerState::Known {
                     reason +=
                         ", or run `toa-outbox sinks forget` if its consumers are gone for good";
                 }
@@ -249,11 +249,11 @@ impl Shared {
             return Ok(());
         }
         let kind = route.exchange_type;
-        let must_exist = match message.audience {
-            Audience::Known => true,
+        let must_exist = match message.consumers {
+            ConsumerState::Known => true,
             // It may have had queues that no message has reached yet.
-            Audience::Unknown => lock(&self.lost).contains(&route.exchange),
-            Audience::Forgotten => false,
+            ConsumerState::Unknown => lock(&self.lost).contains(&route.exchange),
+            ConsumerState::Forgotten => false,
         };
         let declared = async {
             if must_exist {
@@ -340,7 +340,7 @@ impl Shared {
         let is_lost = || lock(&self.lost).contains(&first.message_type.exchange);
         let is_kept = first
             .mandatory
-            .unwrap_or_else(|| first.audience == Audience::Known && is_lost());
+            .unwrap_or_else(|| first.consumers == ConsumerState::Known && is_lost());
         let mut outcomes = vec![None; batch.len()];
         for (index, response) in responses {
             let (message, route) = (&batch[*index], &batch[*index].message_type);

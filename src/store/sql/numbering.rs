@@ -33,9 +33,9 @@ impl SqlDatabase {
         }
         // Its function refuses to work for a table with another name.
         if self.dialect == Dialect::Postgres
-            && let Some(leftover) = self.find_leftovers(Section::Keys, table).await?.pop()
+            && let Some(stale_link) = self.find_stale_links(Section::Keys, table).await?.pop()
         {
-            return Ok(Numbering::Broken(leftover.problem));
+            return Ok(Numbering::Broken(stale_link.problem));
         }
         if !has_number {
             return Ok(Numbering::Absent);

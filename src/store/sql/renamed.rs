@@ -7,42 +7,42 @@ use super::{Dialect, NO_PARAMS, SqlDatabase, database::Session, schema::Section}
 use crate::error::Result;
 
 /// A trigger or foreign key of ours that connects the tables of different outboxes.
-pub(super) struct Leftover {
+pub(super) struct StaleLink {
     pub(super) problem: String,
     repair: String,
 }
 
 impl SqlDatabase {
-    pub(super) async fn find_leftovers(
+    pub(super) async fn find_stale_links(
         &self,
         section: Section,
         table: &str,
-    ) -> Result<Vec<Leftover>> {
+    ) -> Result<Vec<StaleLink>> {
         let mut session = self.session("reading the catalog", table).await?;
-        let leftovers = self.leftovers(&mut session, section, table).await?;
+        let stale_links = self.stale_links(&mut session, section, table).await?;
         session.release();
-        Ok(leftovers)
+        Ok(stale_links)
     }
 
     /// Call this before running the section's DDL, and again afterwards.
-    pub(super) async fn remove_leftovers(
+    pub(super) async fn remove_stale_links(
         &self,
         session: &mut Session,
         section: Section,
         table: &str,
     ) -> Result<()> {
-        for leftover in self.leftovers(session, section, table).await? {
-            session.script(&leftover.repair).await?;
+        for stale_link in self.stale_links(session, section, table).await? {
+            session.script(&stale_link.repair).await?;
         }
         Ok(())
     }
 
-    async fn leftovers(
+    async fn stale_links(
         &self,
         session: &mut Session,
         section: Section,
         table: &str,
-    ) -> Result<Vec<Leftover>> {
+    ) -> Result<Vec<StaleLink>> {
         // Each query returns the name of the object, and that of the table it is tied to.
         let sql = match (self.dialect, section) {
             (Dialect::Postgres, Section::Outbox) => format!(
@@ -83,7 +83,7 @@ impl SqlDatabase {
         let quoted = self.dialect.quote(table);
         let add_key =
             format!("ADD FOREIGN KEY (row_id) REFERENCES {quoted} (id) ON DELETE CASCADE");
-        let leftovers = records.iter().filter_map(|record| {
+        let stale_links = records.iter().filter_map(|record| {
             let name = record.text(0).filter(|name| !name.contains(['"', '`']))?;
             let (object, other) = (self.dialect.quote(name), record.text(1)?);
             let alter = format!("ALTER TABLE {table}_deliveries");
@@ -104,8 +104,8 @@ impl SqlDatabase {
                 ),
             };
             let problem = format!("{kind} {name} is left from the renaming of table {other}");
-            Some(Leftover { problem, repair })
+            Some(StaleLink { problem, repair })
         });
-        Ok(leftovers.collect())
+        Ok(stale_links.collect())
     }
 }

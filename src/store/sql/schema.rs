@@ -242,9 +242,9 @@ impl SqlDatabase {
         }
         // SQLite's triggers may still work, and `check` compares their results with the rows.
         if self.dialect != Dialect::Sqlite
-            && let Some(leftover) = self.find_leftovers(section, table).await?.pop()
+            && let Some(stale_link) = self.find_stale_links(section, table).await?.pop()
         {
-            return Ok(Presence::Broken(leftover.problem));
+            return Ok(Presence::Broken(stale_link.problem));
         }
         let missing = self.missing_index(section, table).await?;
         Ok(missing.map_or(Presence::Complete, Presence::Broken))
@@ -385,12 +385,12 @@ impl SqlDatabase {
             session.script(create_table).await?;
             self.raise_counters(session, table).await?;
         }
-        self.remove_leftovers(session, section, table).await?;
+        self.remove_stale_links(session, section, table).await?;
         match section {
             Section::Outbox => session.script(&without_indexes(ddl)).await?,
             Section::Meta | Section::Keys | Section::Inbox => session.script(ddl).await?,
         }
-        self.remove_leftovers(session, section, table).await?;
+        self.remove_stale_links(session, section, table).await?;
         self.create_indexes(session, section, table).await
     }
 
