@@ -24,7 +24,10 @@ async fn replace_in_flight(ids: [Bson; 2], offset: i64) {
         panic!("expected MongoDB");
     };
     let (rows, hook) = (collection(database, OUTBOX), &fixture.hook);
-    hook.respond_with(|_| Reply::Delayed(SLOW, Box::new(Reply::status(204))));
+    hook.respond_with(|request| match request.messages()[0]["label"].as_str() {
+        Some("old") => Reply::Delayed(SLOW, Box::new(Reply::status(204))),
+        _ => Reply::Hang,
+    });
     let due = DateTime::now().timestamp_millis() - 1000;
     let old = [row(&ids[0], "old", due), row(&ids[1], "old", due + 1)];
     rows.insert_many(old).await.unwrap();
@@ -37,12 +40,18 @@ async fn replace_in_flight(ids: [Bson; 2], offset: i64) {
     let new = row(&ids[0], "new", due + offset);
     let replaced = rows.replace_one(doc! { "_id": &ids[0] }, new);
     replaced.await.unwrap();
-    eventually(TIMEOUT, "the new row arrives", async || {
-        let requests = hook.requests();
-        let mut messages = requests.iter().flat_map(|request| request.messages());
-        messages.any(|message| message["label"] == "new")
+    let is_finished = async |id: &Bson| {
+        let finished = rows.count_documents(doc! { "_id": id, "published": true });
+        finished.await.unwrap() == 1
+    };
+    eventually(TIMEOUT, "the result is recorded", async || {
+        is_finished(&ids[1]).await
     })
     .await;
+    assert!(
+        !is_finished(&ids[0]).await,
+        "no sink has acknowledged the new row"
+    );
 }
 
 #[store_test(mongodb)]
