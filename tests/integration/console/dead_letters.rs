@@ -89,7 +89,8 @@ async fn named_event_is_reported_by_name() {
 async fn exchange_that_never_had_a_consumer_is_a_note() {
     let amqp = servers().await.rabbit.uri();
     let fixture = ConsoleFixture::with_settings(&[("AMQP", amqp.as_str())]).await;
-    fixture.publish_row().await;
+    fixture.base.write(1).await;
+    fixture.base.wait_published().await;
     let browser = fixture.sign_in(WRITE_TOKEN).await;
     browser.open(&fixture.page("/sinks")).await;
     browser.wait_for("it has no queue").await;
@@ -112,7 +113,7 @@ async fn sink_with_dead_letters_is_not_healthy() {
     let browser = Browser::start().await;
     for path in ["/", "/sinks"] {
         browser.open(&fixture.page(path)).await;
-        browser.wait_for("has dead letters").await;
+        browser.wait_for("deliveries are dead-lettered").await;
         let text = browser.text().await;
         assert!(!text.contains("healthy"), "{text}");
     }
@@ -121,7 +122,7 @@ async fn sink_with_dead_letters_is_not_healthy() {
     other.write(1).await;
     other.wait_published().await;
     browser.wait_for("healthy").await;
-    browser.wait_for("has dead letters").await;
+    browser.wait_for("deliveries are dead-lettered").await;
 }
 
 #[tokio::test]
