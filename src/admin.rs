@@ -148,7 +148,7 @@ impl Outboxes {
             });
         }
         if !only.is_empty() {
-            retain_named(&mut components, &mut skipped, only, database)?;
+            retain_named(&mut components, &mut skipped, only, database, &registry)?;
         }
         let open = |component| OutboxHandle::new(component, database, topology, &registry);
         let collections: Result<_> = components.into_iter().map(open).collect();
@@ -201,13 +201,17 @@ fn retain_named(
     skipped: &mut Vec<(String, SkipReason)>,
     only: &[String],
     database: &DatabaseRef,
+    registry: &RegistrySnapshot,
 ) -> Result<()> {
     let has_name = |component: &Component, name: &String| {
         component.id() == *name || component.outbox_collection() == *name
     };
     let is_unknown = |name: &&String| !components.iter().any(|component| has_name(component, name));
     if let Some(unknown) = only.iter().find(is_unknown) {
-        let skip = skipped.iter().find(|(collection, _)| collection == unknown);
+        let skip = skipped.iter().find(|(collection, _)| {
+            let component = registry.component(collection);
+            collection == unknown || component.is_some_and(|it| it.id() == *unknown)
+        });
         let ids: Vec<String> = components.iter().map(Component::id).collect();
         let expected = match (skip, ids.as_slice()) {
             (Some((_, reason)), _) => format!("the collection is skipped: {reason}"),

@@ -202,6 +202,7 @@ async fn observe_outbox(
     let name = outbox.name();
     let mut observed = ObservedOutbox {
         collection: name.to_owned(),
+        component: outbox.component.id(),
         is_unadopted: outbox.retention(registry).await.is_none(),
         ..ObservedOutbox::default()
     };

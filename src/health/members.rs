@@ -25,8 +25,11 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
         } else {
             "instances"
         };
+        // A discovering relay counts as serving an empty outbox that it has yet to attach.
+        let mut sinks = observed.sinks.iter();
+        let is_served = sinks.any(|it| it.collection == outbox.collection && it.is_served);
         match membership.instance_counts(&outbox.collection) {
-            (0, 0) if has_idle_member || !membership.parse_errors.is_empty() => {}
+            (0, 0) if is_served || has_idle_member || !membership.parse_errors.is_empty() => {}
             (0, 0) => report.add(warning(
                 IssueKind::NoRelay,
                 subject,

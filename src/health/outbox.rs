@@ -1,5 +1,7 @@
 //! Issues of an outbox as a whole.
 
+use std::collections::HashMap;
+
 use super::{Observations, Report, error, warning};
 use crate::model::{
     issue::{Issue, IssueKind, Severity},
@@ -9,6 +11,9 @@ use crate::model::{
 #[derive(Default)]
 pub(crate) struct ObservedOutbox {
     pub(crate) collection: String,
+    pub(crate) component: String,
+    /// Why this release has stopped serving it.
+    pub(crate) newer_format: Option<String>,
     pub(crate) unpublished: u64,
     /// Why the rows could not be counted. The counts of the outbox and its sinks are then zero.
     pub(crate) error: Option<String>,
@@ -22,6 +27,7 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
     let membership = &observed.membership;
     let is_running = membership.live_members().next().is_some();
     let is_serving = membership.live_members().any(|it| !it.routes.is_empty());
+    let mut names = HashMap::new();
     for outbox in &observed.outboxes {
         let name = &outbox.collection;
         // A known defect, such as a missing table, explains why the rows cannot be counted.
@@ -33,6 +39,20 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
                 collection: Some(name.clone()),
                 ..error(IssueKind::Unobservable, name, cause, remedy)
             });
+        }
+        if let Some(cause) = &outbox.newer_format {
+            report.add(error(IssueKind::Skipped, name, cause, "upgrade toa-outbox"));
+        }
+        if let Some(other) = names.insert(&outbox.component, name) {
+            report.add(warning(
+                IssueKind::NameConflict,
+                name,
+                format!(
+                    "its name is {}, like that of {other}, so their events cannot be told apart",
+                    outbox.component
+                ),
+                "unless that is intended, rename one with `toa-outbox init OUTBOX --name NAME`",
+            ));
         }
         if outbox.is_unadopted {
             report.add(warning(

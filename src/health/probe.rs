@@ -150,9 +150,7 @@ impl Probe {
             Self::Skipped { name, reason } => {
                 let (severity, remedy) = match reason {
                     _ if reason.is_error() => (Severity::Error, WAITING),
-                    SkipReason::Undeclared
-                    | SkipReason::Incomplete { .. }
-                    | SkipReason::Renamed { .. } => (Severity::Warning, WAITING),
+                    _ if reason.needs_action() => (Severity::Warning, WAITING),
                     _ => (Severity::Note, "no action is needed if that is intended"),
                 };
                 let cause = format!("skipped: {reason}");

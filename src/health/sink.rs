@@ -22,7 +22,7 @@ use crate::{
         StoreRef,
         backlog::{BacklogStats, OldestRow, RowFilter},
         members::{instance_of, snapshot::MembershipSnapshot},
-        registry::{HealthIssue, ISSUE_TTL, Registration, RegistrySnapshot, SinkRecord},
+        registry::{HealthIssue, Registration, RegistrySnapshot, SinkRecord},
         sanitize_error,
     },
 };
@@ -267,12 +267,11 @@ impl SinkStatus {
             });
         }
         for instance in &self.silent {
-            let ttl = ISSUE_TTL.as_secs();
             report.add(of_sink(
                 name,
                 IssueKind::Unverified,
-                format!("{instance} holds a lease, but has stored no health report for {ttl}s"),
-                "read its log; its database requests may be hanging or denied",
+                format!("{instance} holds a lease, but has no current health report"),
+                "unless it has just started or stopped, read its log; its database requests may be hanging or denied",
             ));
         }
         if let Some(remaining) = self.dead_in_seconds() {
@@ -403,7 +402,7 @@ impl SinkStatus {
                 format_secs(remaining)
             ),
             format!(
-                "start a relay that serves {target} or, if no longer needed, run `{remove}`{alternative}"
+                "start a relay that serves {target} or, to cancel those deliveries, run `{remove}`{alternative}"
             ),
         )
     }
@@ -467,7 +466,7 @@ impl ConfiguredSink {
             let remedy = match &pattern.suggestion {
                 Some(suggestion) => &format!("did you mean {suggestion}?"),
                 None => {
-                    "use the form <namespace>.<name>.<label> with a component that `toa-outbox status` lists, or create the outbox"
+                    "use the form <namespace>.<name>.<label> with a component that `toa-outbox status` lists, or give an outbox that name with `toa-outbox init OUTBOX --name NAME`"
                 }
             };
             let cause = format!("pattern {text:?} {cause}");

@@ -84,6 +84,8 @@ pub(crate) enum IssueKind {
     NoSink,
     Skipped,
     Unattached,
+    /// Several outboxes have one component name.
+    NameConflict,
     /// Finished rows do not expire, because the retention is unknown.
     Unadopted,
     /// A query that the report depends on failed.

@@ -68,6 +68,16 @@ struct OutboxGauges {
 }
 
 impl OutboxGauges {
+    /// Returns what is known about the outbox without counting its rows.
+    fn observe(&self, collection: &str, snapshot: &RegistrySnapshot) -> ObservedOutbox {
+        ObservedOutbox {
+            collection: collection.to_owned(),
+            component: self.component.clone(),
+            newer_format: snapshot.newer_format(collection),
+            ..ObservedOutbox::default()
+        }
+    }
+
     fn sink(&mut self, name: &str) -> &mut (SinkBacklogMetrics, Duration) {
         let states = SinkState::OF_OUTBOX.map(|state| state.to_string());
         let metrics = || {
@@ -136,9 +146,8 @@ impl Gauges {
         for (collection, gauges) in outboxes.filter(|(_, gauges)| gauges.updated_at < started) {
             is_complete = false;
             observed.outboxes.push(ObservedOutbox {
-                collection: collection.clone(),
                 error: Some("its rows were not counted in time".into()),
-                ..ObservedOutbox::default()
+                ..gauges.observe(collection, &snapshot)
             });
             for sink in snapshot.sinks_for(collection).filter(|it| !it.is_removed()) {
                 let status =
@@ -237,9 +246,8 @@ impl Gauges {
             metrics.oldest.set(*age);
         }
         observed.outboxes.push(ObservedOutbox {
-            collection: collection.to_owned(),
             unpublished: counts.total.rows,
-            ..ObservedOutbox::default()
+            ..gauges.observe(collection, snapshot)
         });
         gauges.sinks.retain(|name, (metrics, _)| {
             let is_registered = snapshot

@@ -96,6 +96,14 @@ pub(crate) enum SkipReason {
 
 #[cfg(feature = "sidecar")]
 impl SkipReason {
+    /// Returns `true` if the collection may have rows that wait for an operator.
+    pub(crate) fn needs_action(&self) -> bool {
+        !matches!(
+            self,
+            Self::Empty | Self::Foreign { .. } | Self::Embedded { .. }
+        )
+    }
+
     /// Returns `true` if the collection is an outbox whose rows cannot be delivered.
     pub(crate) fn is_error(&self) -> bool {
         match self {

@@ -264,7 +264,7 @@ impl Init {
         ));
         if let Some(former) = former_name.filter(|former| **former != name) {
             report(format!(
-                "running relays send its events as {former} until they restart"
+                "a relay that is running sends its events as {former} until it restarts"
             ));
         }
         if self.shard {

@@ -3,14 +3,14 @@
 use clap::Args;
 
 use super::{
-    failure::{CliError, CliResult},
+    failure::{CliError, CliResult, print_stderr},
     options::Options,
     output::{Column, Output, or_dash},
     target::Target,
 };
 use crate::{
     admin::{
-        Date, format_millis, format_secs, load_registry,
+        Date, Outboxes, format_millis, format_secs, load_registry,
         rows::{
             Delivery, Rendered, RowDetails, WAITING_FOR_KEY, amqp_exchange, body_json,
             message_properties, row_details, search,
@@ -18,6 +18,7 @@ use crate::{
         sinks::require_sink,
     },
     app::config::mask_uris,
+    error::Error,
     model::{row::now_millis, transition::PARKED},
     store::inspect::{Filter, RowMatch, RowSummary},
 };
@@ -80,8 +81,17 @@ const DELIVERY_COLUMNS: [Column<Delivery>; 6] = [
     }),
 ];
 
-pub(super) async fn list(Selector { filter, target }: &Selector, options: &Options) -> CliResult {
+/// Opens the selected outboxes, and names those whose rows will be missing from the output.
+async fn open(target: &Target, options: &Options) -> Result<Outboxes, Error> {
     let (_, outboxes) = target.open(options).await?;
+    for (name, reason) in outboxes.skipped.iter().filter(|(_, it)| it.needs_action()) {
+        print_stderr(&format!("skipping {name}: {reason}"));
+    }
+    Ok(outboxes)
+}
+
+pub(super) async fn list(Selector { filter, target }: &Selector, options: &Options) -> CliResult {
+    let outboxes = open(target, options).await?;
     let registry = load_registry(&outboxes.database, &outboxes.collections).await?;
     let mut rows = search(&outboxes.collections, &registry, filter).await?;
     let mut output = Output::new(options.json);
@@ -144,7 +154,7 @@ fn format_undelivered(row: &RowSummary) -> String {
 }
 
 pub(super) async fn show(id: &str, target: &Target, options: &Options) -> CliResult {
-    let (_, outboxes) = target.open(options).await?;
+    let outboxes = open(target, options).await?;
     let rows = row_details(&outboxes, id).await?;
     if rows.is_empty() {
         return Err(CliError::Failed(format!(

@@ -306,8 +306,14 @@ impl SqlDatabase {
             Section::Outbox => format!(" {table}"),
             Section::Meta | Section::Inbox => String::new(),
         };
+        let restored = match section {
+            Section::Meta => {
+                " (for a moved outbox, with the `--name` and `--retention` that it had)"
+            }
+            _ => "",
+        };
         Err(self.unsupported(format!(
-            "{problem}; run `toa-outbox init{arguments}`, or add `--print` to see the DDL"
+            "{problem}; run `toa-outbox init{arguments}`{restored}, or add `--print` to see the DDL"
         )))
     }
 

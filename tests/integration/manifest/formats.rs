@@ -92,6 +92,13 @@ async fn running_relay_stops_serving_only_the_migrated_outbox() {
         status == 503 && body.contains(UPGRADE)
     })
     .await;
+    eventually(TIMEOUT, "the metrics report the error", async || {
+        let (_, metrics) = sidecar.get("/metrics").await;
+        metrics.contains(r#"toa_outbox_issues{kind="skipped",severity="error"} 1"#)
+    })
+    .await;
+    let listed = fixture.run(&["list"]).await;
+    assert!(listed.stderr.contains(UPGRADE), "{listed:?}");
     let held = fixture.insert(OUTBOX, 1).await.remove(0);
     let rows = fixture.rows(OUTBOX).await;
     fixture

@@ -65,6 +65,30 @@ async fn rename_keeps_registered_patterns_matching() {
     }
 }
 
+#[store_test(mongodb, sqlite)]
+#[tokio::test]
+async fn shared_name_is_an_issue() {
+    let fixture = Fixture::empty().await;
+    for outbox in [OUTBOX, "sales_outbox"] {
+        fixture.run(&["init", outbox, "--name", "shop.sales"]).await;
+    }
+    let check = fixture.run(&["check"]).await;
+    check.line("its name is shop.sales, like that of orders_outbox");
+}
+
+#[store_test(mongodb, sqlite)]
+#[tokio::test]
+async fn empty_outbox_counts_as_served_by_a_discovering_relay() {
+    let fixture = Fixture::new().await;
+    let (ids, _sidecar) = (fixture.insert(OUTBOX, 1).await, fixture.start());
+    fixture.wait_received("all", &ids).await;
+    fixture.run(&["init", "refunds_outbox"]).await;
+    eventually(TIMEOUT, "no relay is missing", async || {
+        !fixture.run(&["check"]).await.stdout.contains("no relay")
+    })
+    .await;
+}
+
 #[store_test(sqlite)]
 #[tokio::test]
 async fn invalid_name_changes_nothing() {
