@@ -369,6 +369,12 @@ impl Sidecar {
                 )),
             }
         }
+        // Only a manifest that is cached can be restored.
+        if !prepared.is_empty()
+            && let Err(error) = self.relay.registry.refresh().await
+        {
+            problems.push(error.to_string());
+        }
         self.attach(prepared);
         problems
     }

@@ -181,3 +181,18 @@ async fn running_relay_restores_the_manifest() {
     let _sidecar = fixture.start();
     assert_kept(&fixture, OUTBOX, 6).await;
 }
+
+#[store_test(mongodb, sqlite)]
+#[tokio::test]
+async fn relay_restores_the_retention_that_it_has_just_stored() {
+    let fixture = Fixture::new().await;
+    fixture.insert(OUTBOX, 1).await;
+    let sidecar = fixture.start_with(&[("RETENTION", "forever"), ("INTERVAL", "5s")]);
+    sidecar.wait_for_log("attached outboxes").await;
+
+    fixture.lose_metadata().await;
+    let record = eventually(TIMEOUT, "the manifest is restored", async || {
+        fixture.record("outbox", OUTBOX).await
+    });
+    assert_eq!(record.await.get_str("retention").ok(), Some("forever"));
+}
