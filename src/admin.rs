@@ -67,7 +67,7 @@ impl Topology<'_> {
         registry: &RegistrySnapshot,
     ) -> Result<Routes> {
         let mut component = component.clone();
-        let mut aliases: &[String] = &[];
+        let mut aliases = Vec::new();
         if matches!(component.origin, Origin::Discovered) {
             aliases = registry.aliases(&component.outbox_collection());
             component = component.entity_fields(self.entity_fields.clone());
@@ -79,7 +79,7 @@ impl Topology<'_> {
         };
         let mut routes = component.broker_routes(consumed.map(Vec::as_slice))?;
         for &(name, patterns) in &self.sinks {
-            let sink_routes = component.aliased_routes(&name.into(), patterns, aliases);
+            let sink_routes = component.aliased_routes(&name.into(), patterns, &aliases);
             routes.list.extend(sink_routes);
         }
         Ok(routes)

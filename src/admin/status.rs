@@ -260,7 +260,7 @@ fn configured_sinks(
             let (patterns, aliases) = (slice::from_ref(&text), registry.aliases(outbox.name()));
             let routes = outbox
                 .component
-                .aliased_routes(&sink.into(), patterns, aliases);
+                .aliased_routes(&sink.into(), patterns, &aliases);
             !routes.is_empty()
         };
         let suggestion = outboxes.iter().find_map(|outbox| {

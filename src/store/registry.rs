@@ -302,7 +302,7 @@ impl Registry {
     async fn empty_snapshot(&self) -> Result<RegistrySnapshot> {
         Ok(RegistrySnapshot {
             database: self.database.name().to_owned(),
-            url_naming: self.database.naming().await?,
+            naming: self.database.naming().await?,
             ..RegistrySnapshot::default()
         })
     }

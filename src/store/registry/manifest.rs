@@ -3,6 +3,8 @@
 //! It is part of the outbox's [record](super::records). `init`, its printed DDL or the first relay
 //! writes it, and running relays [restore](super::recovery) it.
 
+use std::collections::BTreeSet;
+
 use bson::{Bson, Document};
 use serde::{Deserialize, Deserializer, de};
 
@@ -24,7 +26,8 @@ use crate::{
 pub(crate) struct Manifest {
     /// The component name. Printed DDL leaves it to the first relay, unless one was chosen.
     pub(crate) name: Option<String>,
-    /// The database or schema for which the discovery rule gave the name, if it did.
+    /// The namespace that the discovery rule used when the manifest was written. It outlives a
+    /// change of the database's name.
     namespace: Option<String>,
     /// Whether any relay may set the retention. `false` if the rows may be someone's history, and
     /// `None` if the outbox has not been examined yet, as after printed DDL.
@@ -87,9 +90,9 @@ impl Manifest {
             && self.is_name_lost(record.get_str("name").ok(), aliases)
         {
             rename(record, name)?;
-            if let Some(namespace) = &self.namespace {
-                record.insert("namespace", namespace);
-            }
+        }
+        if let Some(namespace) = &self.namespace {
+            record.insert("namespace", namespace);
         }
         if self.adopted > record.get_bool("adopted").ok() {
             record.insert("adopted", self.adopted);
@@ -114,10 +117,7 @@ fn parse_retention<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Retenti
 /// Sets the name. The former one becomes an alias, so that registered patterns go on matching.
 fn rename(record: &mut Document, name: &str) -> EditResult {
     match record.insert("name", name) {
-        Some(Bson::String(former)) if former != name => {
-            record.remove("namespace");
-            add_names(record, "components", &[former])
-        }
+        Some(Bson::String(former)) if former != name => add_names(record, "components", &[former]),
         _ => Ok(()),
     }
 }
@@ -144,7 +144,8 @@ struct Update<'a> {
     author: Author<'a>,
     /// The author's retention setting.
     retention: Option<Retention>,
-    derived_name: Option<String>,
+    /// The name that the discovery rule gives, and then its aliases.
+    derived_names: Vec<String>,
     namespace: String,
     /// `None` if the outbox had a settled manifest, so that its rows were not looked at.
     history: Option<History>,
@@ -175,18 +176,17 @@ impl Update<'_> {
             }
             Author::Init { name, .. } => name,
         };
-        if let Some(derived) = &self.derived_name
-            && (chosen.is_none() || self.is_in_use)
+        if let [derived, aliases @ ..] = &self.derived_names[..]
+            && !is_named
+            && (chosen.is_none_or(|name| name == derived) || self.is_in_use)
         {
-            set_default(record, "name", derived);
+            record.insert("name", derived);
+            if !aliases.is_empty() {
+                add_names(record, "components", aliases)?;
+            }
         }
-        if let Some(name) = chosen {
-            rename(record, name)?;
-        }
-        if record.get_str("name").ok() == self.derived_name.as_deref() {
-            set_default(record, "namespace", &self.namespace);
-        }
-        Ok(())
+        set_default(record, "namespace", &self.namespace);
+        chosen.map_or(Ok(()), |name| rename(record, name))
     }
 
     fn apply_retention(&self, record: &mut Document) {
@@ -222,38 +222,62 @@ impl RegistrySnapshot {
         self.manifest(collection)?.retention()
     }
 
-    /// Returns the discovery rule. A database that was restored under another name keeps the
-    /// namespace of its outboxes, so that the patterns of its sinks also match new ones.
-    fn naming(&self) -> Naming {
+    /// Returns the names that the database has had, starting with the one for new outboxes.
+    ///
+    /// The stored ones come first, so that a database that was restored under another name goes on
+    /// naming its outboxes alike.
+    fn namespaces(&self) -> Vec<&str> {
         let manifests = self.outboxes.values().map(|record| &record.manifest);
-        let mut stored = manifests.filter_map(|manifest| manifest.namespace.as_ref());
-        let common = stored.next().filter(|first| stored.all(|it| it == *first));
-        Naming {
-            namespace: common.unwrap_or(&self.url_naming.namespace).clone(),
-            ..self.url_naming
-        }
+        let mut stored = BTreeSet::from_iter(manifests.filter_map(|it| it.namespace.as_deref()));
+        let current = &*self.naming.namespace;
+        stored.remove(current);
+        stored.into_iter().chain([current]).collect()
     }
 
-    /// Returns the name that the discovery rule gives `collection` in this database.
-    pub(crate) fn derived_name(&self, collection: &str) -> Option<String> {
-        self.naming().derive(collection)
+    /// Returns the discovery rule for each of the [namespaces](Self::namespaces).
+    fn namings(&self) -> impl Iterator<Item = Naming> {
+        self.namespaces().into_iter().map(|namespace| Naming {
+            namespace: namespace.to_owned(),
+            ..self.naming
+        })
+    }
+
+    /// Returns the name that the discovery rule gives `collection`, and then its aliases: a sink's
+    /// pattern may have been written for any name of the database.
+    fn derived_names(&self, collection: &str) -> Vec<String> {
+        let mut names = Vec::from_iter(self.namings().filter_map(|it| it.derive(collection)));
+        names.dedup();
+        names
+    }
+
+    fn stored_name(&self, collection: &str) -> Option<&String> {
+        self.manifest(collection)?.name.as_ref()
+    }
+
+    /// Returns the other names under which patterns match `collection`: the declared and the former
+    /// ones.
+    pub(crate) fn aliases(&self, collection: &str) -> Vec<String> {
+        let stored = self.outbox(collection).map(|it| it.components.clone());
+        let mut aliases = stored.unwrap_or_default();
+        if self.stored_name(collection).is_none() {
+            aliases.extend(self.derived_names(collection).into_iter().skip(1));
+        }
+        aliases
     }
 
     /// Returns the component that discovery sees in `collection`, under its stored name if it has
     /// one. Returns `None` if it is not named like an outbox.
     pub(crate) fn component(&self, collection: &str) -> Option<Component> {
-        self.url_naming.derive(collection)?;
-        let stored = self.manifest(collection).and_then(|it| it.name.clone());
-        Component::discovered(
-            &stored.or_else(|| self.derived_name(collection))?,
-            collection,
-        )
+        self.naming.derive(collection)?;
+        let derived = || self.derived_names(collection).into_iter().next();
+        let name = self.stored_name(collection).cloned().or_else(derived)?;
+        Component::discovered(&name, collection)
     }
 
     /// Returns `true` if `collection` is missing from the `listed` outbox names, although it would
     /// be among them. A manifest outlives an outbox that is renamed or dropped.
     fn is_gone(&self, collection: &str, listed: &[String]) -> bool {
-        self.url_naming.derive(collection).is_some() && listed.iter().all(|name| name != collection)
+        self.naming.derive(collection).is_some() && listed.iter().all(|name| name != collection)
     }
 
     /// Returns the names that only outboxes have that are missing from `listed`. An outbox without
@@ -355,9 +379,9 @@ impl Registry {
                 return Err(Error::Component { component, problem });
             }
         }
-        let is_unnamed = |name: &String| snapshot.manifest(name).is_none_or(|it| it.name.is_none());
         let is_recorded = |name: &str| snapshot.outbox(name).is_some() && is_present(name);
-        if let Some(other) = snapshot.naming().unprefixed_outbox(&id).filter(is_unnamed)
+        let unprefixed = snapshot.namings().find_map(|it| it.unprefixed_outbox(&id));
+        if let Some(other) = unprefixed.filter(|name| snapshot.stored_name(name).is_none())
             && (is_recorded(&other) || self.holds_rows(&other).await?)
             && !(is_recorded(&default) || self.holds_rows(&default).await?)
         {
@@ -389,8 +413,7 @@ impl Registry {
     ) -> Result<Manifest> {
         let written = self.write_manifest(store, snapshot, author, settings.retention);
         let (manifest, collection) = (written.await?, store.collection());
-        if let (Some(name), Some(derived)) =
-            (&manifest.name, snapshot.url_naming.derive(collection))
+        if let (Some(name), Some(derived)) = (&manifest.name, snapshot.naming.derive(collection))
             && matches!(author, Author::Discovery)
             && *name != derived
         {
@@ -434,8 +457,8 @@ impl Registry {
         let update = Update {
             author,
             retention,
-            derived_name: snapshot.derived_name(collection),
-            namespace: snapshot.naming().namespace,
+            derived_names: snapshot.derived_names(collection),
+            namespace: snapshot.namespaces()[0].to_owned(),
             history,
             is_in_use: !matches!(author, Author::Init { .. }) || store.has_rows().await?,
         };
@@ -472,7 +495,7 @@ mod tests {
         Update {
             author,
             retention,
-            derived_name: Some("tea.pots".into()),
+            derived_names: vec!["tea.pots".into()],
             namespace: "tea".into(),
             history: Some(history),
             is_in_use: true,

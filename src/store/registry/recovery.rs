@@ -63,7 +63,7 @@ impl Registry {
         for (name, outbox) in &outboxes {
             let operation = "restoring the record of an outbox";
             self.upsert(operation, &outbox_id(name), |stored, _| {
-                outbox.manifest.restore(stored, current.aliases(name))?;
+                outbox.manifest.restore(stored, &current.aliases(name))?;
                 add_names(stored, "components", &outbox.components)?;
                 add_names(stored, "discoveredBy", &outbox.discovered_by)?;
                 set_default(stored, "embedded", outbox.embedded);

@@ -123,7 +123,7 @@ pub(crate) struct RemovedRegistration {
 pub(crate) struct RegistrySnapshot {
     pub(super) database: String,
     /// The discovery rule according to the connection alone.
-    pub(super) url_naming: Naming,
+    pub(super) naming: Naming,
     pub(super) stored: BTreeMap<RegistrationId, StoredSink>,
     /// The registrations with a setting from a newer release, each with its description.
     pub(super) unknown: BTreeMap<RegistrationId, String>,
@@ -199,12 +199,6 @@ impl RegistrySnapshot {
 
     pub(crate) fn outbox(&self, collection: &str) -> Option<&OutboxRecord> {
         self.outboxes.get(collection)
-    }
-
-    /// Returns the component names under which `collection` was declared, and its former names.
-    pub(crate) fn aliases(&self, collection: &str) -> &[String] {
-        let outbox = self.outbox(collection);
-        outbox.map_or(&[], |outbox| &outbox.components)
     }
 
     /// Returns the selectors that still cover future outboxes.
@@ -434,10 +428,10 @@ impl RegistrySnapshot {
             let outboxes = entry.outboxes.as_ref();
             outboxes.is_none_or(|names| names.iter().any(|name| name == collection))
         };
-        let mut routes: Vec<Registration> = Vec::new();
+        let (aliases, mut routes) = (self.aliases(collection), Vec::<Registration>::new());
         for entry in sink.routes.iter().filter(covers) {
             let selector = Selector::from_route(&entry.route);
-            for route in selector.routes(&sink.id.sink, &component, self.aliases(collection)) {
+            for route in selector.routes(&sink.id.sink, &component, &aliases) {
                 let mut tombstones = own.into_iter().flat_map(|own| &own.removed);
                 if tombstones.any(|mask| mask.route == route && mask.masks.contains(&entry.at)) {
                     continue;

@@ -27,18 +27,22 @@ async fn name_survives_a_restore_under_another_name() {
 #[tokio::test]
 async fn outbox_created_after_a_restore_is_named_like_the_others() {
     const NEW: &str = "refunds_outbox";
-    let mut fixture = Fixture::new().await;
-    let name = fixture.name.clone();
-    fixture.add_sink("shop", &format!("events = ['{name}.*']"));
-
+    let mut fixture = Fixture::empty().await;
+    fixture.run(&["init", OUTBOX, "--name", "a.b"]).await;
+    let old = fixture.name.clone();
     fixture.restore_elsewhere().await;
+    let new = fixture.name.clone();
+    fixture.add_sink("old", &format!("events = ['{old}.*']"));
+    fixture.add_sink("new", &format!("events = ['{new}.*']"));
     if let Store::Sql(database) = &fixture.store {
         let ddl = fixture.run(&["init", NEW, "--print"]).await.stdout;
         database.execute(&ddl).await;
     }
     let (ids, _sidecar) = (fixture.insert(NEW, 20).await, fixture.start());
-    let expected = format!("{name}.refunds.placed");
-    assert_eq!(fixture.wait_received("shop", &ids).await, [expected]);
+    for (sink, namespace) in [("all", &old), ("old", &old), ("new", &new)] {
+        let expected = format!("{namespace}.refunds.placed");
+        assert_eq!(fixture.wait_received(sink, &ids).await, [expected]);
+    }
 }
 
 #[store_test(mongodb, sql)]
