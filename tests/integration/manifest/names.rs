@@ -1,5 +1,6 @@
 //! An outbox's name is derived once, and then stored.
 
+use serde_json::Value;
 use test_support::{TIMEOUT, eventually, store_test};
 use toa_outbox::{Component, Event, Outbox, Settings, SqlOutbox};
 
@@ -87,10 +88,13 @@ async fn empty_outbox_counts_as_served_by_a_discovering_relay() {
     let (ids, _sidecar) = (fixture.insert(OUTBOX, 1).await, fixture.start());
     fixture.wait_received("all", &ids).await;
     fixture.run(&["init", "refunds_outbox"]).await;
-    eventually(TIMEOUT, "no relay is missing", async || {
-        !fixture.run(&["check"]).await.stdout.contains("no relay")
+    let status = eventually(TIMEOUT, "the sink is healthy", async || {
+        let status = fixture.run(&["status", "--json"]).await;
+        let is_healthy = |it: &Value| it["collection"] == OUTBOX && it["state"] == "healthy";
+        status.json().iter().any(is_healthy).then_some(status)
     })
     .await;
+    assert!(!status.stdout.contains("no_relay"), "{status:?}");
 }
 
 #[store_test(sqlite)]
