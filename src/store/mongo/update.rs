@@ -120,19 +120,19 @@ pub(super) fn is_one_of(rows: &[RowRef<Bson>]) -> Document {
     let parts = stamped
         .iter()
         .filter_map(|row| Some((&row.id, row.stamp?.parts())));
-    let pending = doc! { "$convert": { "input": "$pending", "to": "long", "onError": null } };
     let can_repeat = |id| codec::decode_id(id).is_none_or(|id| id.timestamp_millis().is_none());
     let mut conditions = if stamped.iter().any(|row| can_repeat(&row.id)) {
         let stamps = Vec::from_iter(parts.map(|(id, (time, lane))| bson::bson!([id, time, lane])));
+        let pending = doc! { "$convert": { "input": "$pending", "to": "long", "onError": null } };
         // The server looks a value up in a constant array by hash, whereas `$in` would scan it.
         let index = doc! { "$indexOfArray": [{ "$literal": stamps }, ["$_id", pending, "$lane"]] };
         vec![doc! { "$expr": { "$gte": [index, 0] } }]
     } else {
         let times = Vec::from_iter(BTreeSet::from_iter(parts.map(|(_, (time, _))| time)));
-        let is_fractional = doc! {
-            "pending": { "$type": ["double", "decimal"] },
-            "$expr": { "$in": [pending, { "$literal": &times }] },
-        };
+        // A stamp drops the fraction. An `$expr` that does so too would slow down every update.
+        let (after, before) = (times[0] - 1, times[times.len() - 1] + 1);
+        let is_fractional =
+            doc! { "pending": { "$type": ["double", "decimal"], "$gt": after, "$lt": before } };
         vec![doc! { "pending": { "$in": times } }, is_fractional]
     };
     conditions.extend(

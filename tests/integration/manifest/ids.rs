@@ -1,4 +1,4 @@
-//! MongoDB rows that have the id of an earlier row. `tests/sql` covers the other stores.
+//! Which MongoDB row a result applies to. `tests/sql` covers the other stores.
 
 use std::time::Duration;
 
@@ -69,4 +69,24 @@ async fn result_does_not_apply_to_a_row_with_the_time_of_another() {
 #[tokio::test]
 async fn result_does_not_apply_to_a_later_row_with_a_generated_id() {
     replace_in_flight([ObjectId::new().into(), ObjectId::new().into()], 2).await;
+}
+
+#[store_test(mongodb)]
+#[tokio::test]
+async fn result_applies_to_a_row_with_a_fractional_time() {
+    let fixture = Fixture::new().await;
+    let Store::Mongo(database) = &fixture.store else {
+        panic!("expected MongoDB");
+    };
+    let (rows, _sidecar) = (collection(database, OUTBOX), fixture.start());
+    for id in [Bson::from(ObjectId::new()), "1".into()] {
+        let mut row = row(&id, "placed", 0);
+        row.insert("pending", DateTime::now().timestamp_millis() as f64 - 0.5);
+        rows.insert_one(row).await.unwrap();
+        eventually(TIMEOUT, "the result is recorded", async || {
+            let finished = rows.count_documents(doc! { "_id": &id, "published": true });
+            finished.await.unwrap() == 1
+        })
+        .await;
+    }
 }
