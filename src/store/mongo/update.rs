@@ -109,8 +109,9 @@ fn discard_row(routes: &[RouteId]) -> Document {
 
 /// Matches `rows`, but no later rows with their ids. Uses the fields `_id` and `$and`.
 ///
-/// Comparing each row with its own stamp makes an update half again as expensive. If every id
-/// contains its time of creation, no other event can get it, so any of the `pending` times suffices.
+/// Comparing each row with its own stamp makes an update about 50% more expensive, so that is
+/// skipped if every id contains its time of creation. Such an id repeats only if a writer reuses
+/// it, and the new row then matches only if its `pending` time is among those of `rows`.
 pub(super) fn is_one_of(rows: &[RowRef<Bson>]) -> Document {
     let mut filter = doc! { "_id": { "$in": Vec::from_iter(rows.iter().map(|row| &row.id)) } };
     let (stamped, unstamped): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.stamp.is_some());
@@ -129,7 +130,8 @@ pub(super) fn is_one_of(rows: &[RowRef<Bson>]) -> Document {
         vec![doc! { "$expr": { "$gte": [index, 0] } }]
     } else {
         let times = Vec::from_iter(BTreeSet::from_iter(parts.map(|(_, (time, _))| time)));
-        // A stamp drops the fraction. An `$expr` that does so too would slow down every update.
+        // Stamps hold whole milliseconds, so a fractional time is matched by range. Truncating it
+        // in an `$expr` would slow down every update. `times` is not empty, as `stamped` is not.
         let (after, before) = (times[0] - 1, times[times.len() - 1] + 1);
         let is_fractional =
             doc! { "pending": { "$type": ["double", "decimal"], "$gt": after, "$lt": before } };
