@@ -6,7 +6,8 @@
 #
 # The groups are those of prerequisites.sh, and are all checked before anything is downloaded.
 # `clients` also installs the Python and Node libraries, `debezium` the Debezium connector, and
-# `deny` cargo-deny. `promtool` installs .servers/promtool, and `sql` PostgreSQL, MySQL and MariaDB.
+# `deny` cargo-deny. `promtool` installs .servers/promtool, and `sql` PostgreSQL, PgBouncer,
+# MySQL and MariaDB.
 #
 # MONGODB_VERSION and RABBITMQ_VERSION select the versions. The link .servers/current points to the
 # latest selection.
@@ -70,18 +71,19 @@ apt_get() {
         -o "APT::Sandbox::User=$(id -un)" -o Debug::NoLocking=1 "$@" >&2
 }
 
-# Unpacks the distribution's MariaDB, with those of its dependencies that are not installed.
-install_mariadb() {
-    local download=$PWD/.servers/mariadb.new package
-    echo 'Installing .servers/mariadb' >&2
+# Unpacks packages of the distribution, with those of their dependencies that are not installed.
+# Usage: install_apt FOLDER PACKAGE...
+install_apt() {
+    local folder=.servers/$1 download=$PWD/.servers/$1.new package
+    [[ ! -d $folder ]] || return 0
+    echo "Installing $folder" >&2
     rm -rf "$download"
     apt_get update
-    apt_get install --download-only --reinstall --no-install-recommends \
-        mariadb-server-core mariadb-client-core
+    apt_get install --download-only --reinstall --no-install-recommends "${@:2}"
     for package in "$download"/archives/*.deb; do
         dpkg-deb --extract "$package" "$download/package"
     done
-    mv "$download/package" .servers/mariadb
+    mv "$download/package" "$folder"
     rm -rf "$download"
 }
 
@@ -147,7 +149,8 @@ fi
 if [[ " $* " == *" sql "* ]]; then
     install_conda postgresql-18 postgresql=18
     install_conda mysql-9.6 mysql-server=9.6
-    [[ -d .servers/mariadb ]] || install_mariadb
+    install_apt mariadb mariadb-server-core mariadb-client-core
+    install_apt pgbouncer pgbouncer
     create_template postgresql-18 postgres.sh
     create_template mysql-9.6 mysql.sh
     create_template mariadb mariadb.sh

@@ -3,8 +3,8 @@
 //! - [`servers`]: the MongoDB and RabbitMQ shared by all tests of one binary
 //! - [`ReplicaSet`], [`Mongo`], [`Rabbit`]: private servers, for tests that break them
 //! - [`ShardedCluster`]: a private cluster of two shards behind `mongos`
-//! - [`sql`]: private PostgreSQL, MySQL and MariaDB servers, and SQLite files
-//! - [`Proxy`]: a TCP proxy that can disconnect, blackhole or delay traffic
+//! - [`sql`]: private PostgreSQL, MySQL and MariaDB servers, PgBouncer, and SQLite files
+//! - [`Proxy`]: a TCP proxy that can disconnect, blackhole, delay or redirect traffic
 //! - [`CertAuthority`]: certificates for TLS tests
 //! - [`TestConsumer`]: an AMQP consumer that records every delivery
 //! - [`WebhookServer`]: an HTTP server with scripted faults

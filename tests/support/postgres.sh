@@ -2,27 +2,31 @@
 # Runs a private PostgreSQL server. Usage: postgres.sh DATA PORT [ARGUMENT...]
 #
 # A missing DATA is copied from the template, which install.sh creates with `postgres.sh DATA init`.
+# `postgres.sh DATA standby PRIMARY_PORT` creates the DATA of a streaming standby.
 set -euo pipefail
-prefix=$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.servers/postgresql-18" && pwd)
+support=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+prefix=$(cd "$support/../../.servers/postgresql-18" && pwd)
 data=$1 port=$2
 shift 2
+source "$support/postgres_common.sh"
 
-# PostgreSQL refuses to run as root. The user `nobody` keeps one capability, because the checkout
-# may be in a private directory such as /root. The securebit makes access(2) honour it.
-as_user=()
-[[ $EUID != 0 ]] || as_user=(
-    setpriv --reuid 65534 --regid 65534 --clear-groups --pdeathsig keep
-    --inh-caps +dac_override --ambient-caps +dac_override --securebits +no_setuid_fixup --
-)
-
-if [[ $port == init ]]; then
-    "${as_user[@]}" "$prefix/bin/initdb" --pgdata "$data" --username postgres --auth trust \
+case $port in
+init)
+    exec "${as_user[@]}" "$prefix/bin/initdb" --pgdata "$data" --username postgres --auth trust \
         --encoding UTF8 --no-locale --no-sync
-    printf 'host all %s 127.0.0.1/32 %s\n' postgres trust all scram-sha-256 >"$data/pg_hba.conf"
-    exit
-fi
+    ;;
+standby)
+    exec "${as_user[@]}" "$prefix/bin/pg_basebackup" --pgdata "$data" --username postgres \
+        --host 127.0.0.1 --port "$1" --write-recovery-conf --create-slot --slot "standby_$$" \
+        --checkpoint fast --no-sync --no-manifest
+    ;;
+esac
 
-[[ -d $data ]] || "${as_user[@]}" cp -R "$prefix/template" "$data"
+if [[ ! -d $data ]]; then
+    "${as_user[@]}" cp -R "$prefix/template" "$data"
+    print_hba >"$data/pg_hba.conf"
+    echo 'host replication postgres 127.0.0.1/32 trust' >>"$data/pg_hba.conf"
+fi
 rm -f "$data/postmaster.pid"
 
 # A killed server would leak its System V segment. Once marked for removal, the segment disappears

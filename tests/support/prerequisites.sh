@@ -69,6 +69,8 @@ for group in "$@"; do
         has ipcrm || package ipcrm util-linux
         [[ -d .servers/mariadb ]] || has apt-get ||
             missing+=('APT to download MariaDB, or a MariaDB installation in .servers/mariadb/usr')
+        [[ -d .servers/pgbouncer ]] || has apt-get ||
+            missing+=('APT to download PgBouncer, or its binary in .servers/pgbouncer/usr/sbin')
         ;;
     valgrind)
         has valgrind || package Valgrind valgrind

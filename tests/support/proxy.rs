@@ -16,9 +16,11 @@ use tokio::{runtime::Builder, sync::watch};
 
 use forward::{forward_connection, reset};
 
-/// The active faults.
+/// The target and the active faults.
 #[derive(Clone, Copy, Default)]
 struct State {
+    /// The server port for new connections.
+    target: u16,
     /// Resets new connections immediately.
     refusing: bool,
     /// Incremented by each disconnect, which ends all connections of earlier generations.
@@ -61,7 +63,10 @@ impl Proxy {
             .expect("a non-blocking listener");
         let port = listener.local_addr().expect("a local address").port();
 
-        let (state, state_rx) = watch::channel(State::default());
+        let (state, state_rx) = watch::channel(State {
+            target,
+            ..State::default()
+        });
         let active = Arc::new(AtomicUsize::new(0));
         let counter = active.clone();
         let thread = thread::spawn(move || {
@@ -69,7 +74,7 @@ impl Proxy {
                 .enable_all()
                 .build()
                 .expect("a runtime");
-            runtime.block_on(accept(listener, target, state_rx, counter));
+            runtime.block_on(accept(listener, state_rx, counter));
         });
 
         Self {
@@ -90,6 +95,11 @@ impl Proxy {
         self.active.load(Ordering::SeqCst)
     }
 
+    /// Sends new connections to `target` and keeps the existing ones, like a DNS change.
+    pub fn retarget(&self, target: u16) {
+        self.update(|state| state.target = target);
+    }
+
     /// Resets all current and new connections. No bytes are forwarded after this returns.
     pub fn disconnect(&self) {
         self.update(|state| {
@@ -106,6 +116,7 @@ impl Proxy {
     pub fn restore(&self) {
         self.update(|state| {
             *state = State {
+                target: state.target,
                 generation: state.generation,
                 ..State::default()
             }
@@ -153,7 +164,6 @@ impl Drop for Proxy {
 /// Accepts connections until the proxy is dropped.
 async fn accept(
     listener: TcpListener,
-    target: u16,
     mut state: watch::Receiver<State>,
     active: Arc<AtomicUsize>,
 ) {
@@ -171,7 +181,8 @@ async fn accept(
             continue;
         }
         active.fetch_add(1, Ordering::SeqCst);
-        let connection = forward_connection(client, target, initial.generation, state.clone());
+        let connection =
+            forward_connection(client, initial.target, initial.generation, state.clone());
         let active = active.clone();
         tokio::spawn(async move {
             connection.await;

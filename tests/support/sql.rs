@@ -1,6 +1,9 @@
 //! Private PostgreSQL, MySQL and MariaDB servers, and SQLite files behind the same interface.
 
-use std::{cell::Cell, fs, process::Command, time::Duration};
+mod pooler;
+mod standby;
+
+use std::{cell::Cell, fs, path::PathBuf, process::Command, time::Duration};
 
 use bson::{Bson, DateTime, Document, doc};
 use rustix::process::{Pid, Signal, kill_process};
@@ -14,6 +17,8 @@ use super::{
     child_process::{self, ChildProcess},
     eventually, ports, unique,
 };
+
+pub use pooler::Pooler;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_CONNECTIONS: u32 = 32;
@@ -85,6 +90,7 @@ pub struct SqlServer {
     engine: Engine,
     process: ChildProcess,
     port: Option<u16>,
+    args: Vec<String>,
 }
 
 impl SqlServer {
@@ -94,8 +100,12 @@ impl SqlServer {
 
     /// Starts a server with extra arguments, such as `--wal_level=logical`.
     pub async fn start_with(engine: Engine, args: &[&str]) -> Self {
+        let args = args.iter().map(ToString::to_string).collect();
+        Self::spawn(engine, child_process::create_dir(), args).await
+    }
+
+    async fn spawn(engine: Engine, dir: PathBuf, args: Vec<String>) -> Self {
         sqlx::any::install_default_drivers();
-        let dir = child_process::create_dir();
         let port = (engine != Engine::Sqlite).then(|| ports::allocate(1));
         let mut command;
         if let Some(port) = port {
@@ -104,7 +114,7 @@ impl SqlServer {
             command
                 .arg(dir.join("data"))
                 .arg(port.to_string())
-                .args(args);
+                .args(&args);
         } else {
             // SQLite needs the supervisor only to remove the directory.
             command = Command::new("sleep");
@@ -116,6 +126,7 @@ impl SqlServer {
             engine,
             process,
             port,
+            args,
         };
         if port.is_some() {
             server.wait_ready().await;
@@ -204,7 +215,7 @@ impl SqlServer {
         self.database(&unique("test")).await
     }
 
-    async fn run_admin(&self, statement: String) -> sqlx::Result<()> {
+    async fn run_admin(&self, statement: String) -> sqlx::Result<Vec<AnyRow>> {
         let database = match self.engine {
             Engine::Postgres => "postgres",
             _ => "mysql",
@@ -213,8 +224,9 @@ impl SqlServer {
             .engine
             .server_url(self.port.expect("a server"), database);
         let mut connection = AnyConnection::connect(&url).await?;
-        connection.execute(AssertSqlSafe(statement)).await?;
-        connection.close().await
+        let rows = connection.fetch_all(AssertSqlSafe(statement)).await?;
+        connection.close().await?;
+        Ok(rows)
     }
 
     async fn wait_ready(&self) {
