@@ -25,7 +25,7 @@ class PostgresTable {
   }
 
   async query(statement, values = []) {
-    const [sql, bound] = bindAsAscii(statement, values, "convert_from(decode(?, 'base64'), 'UTF8')")
+    const [sql, bound] = bindAsAscii(statement, values)
     let number = 0
     const text = sql.replaceAll('?', () => `$${++number}`)
     const { rows, rowCount } = await this.source.query({ text, values: bound, rowMode: 'array' })
@@ -33,19 +33,22 @@ class PostgresTable {
   }
 
   /** Returns false if the value of column `unique` is taken. The transaction stays usable. */
-  async insert(row, unique) {
-    const [columns, values] = [Object.keys(row), Object.values(row)]
+  async insert(row, unique, condition = 'true', conditionValues = []) {
+    const columns = Object.keys(row)
     const marks = columns.map((column) => (JSON_COLUMNS.includes(column) ? 'CAST(? AS json)' : '?'))
-    const insert = `INSERT INTO ${this.quoted} (${columns}) SELECT ${marks} WHERE ${POSTGRES_IN_TRANSACTION}`
-    if (!unique) return this.#write(insert, values)
-    // With ON CONFLICT alone, the trigger would use up a sequence number for a duplicate.
-    const absent = `NOT EXISTS (SELECT 1 FROM ${this.quoted} WHERE ${unique} = ?)`
-    return this.#write(`${insert} AND ${absent} ON CONFLICT (${unique}) DO NOTHING`, [...values, row[unique]])
+    const insert = `INSERT INTO ${this.quoted} (${columns}) SELECT ${marks} WHERE ${POSTGRES_IN_TRANSACTION} AND ${condition}`
+    return this.#write(unique ? `${insert} ON CONFLICT (${unique}) DO NOTHING` : insert, [...Object.values(row), ...conditionValues])
   }
 
-  /** Returns false if the event's id is taken. */
+  /** Returns null if it inserted the event, or else a column and value to find the stored one. */
   async insertEventOnce(row) {
-    return this.insert(row, 'event_id')
+    // Skip a repeated event before the trigger numbers it, and before ON CONFLICT can fail on a row
+    // that the relay updated after the snapshot. Under SERIALIZABLE, the subquery does not run: its
+    // predicate lock would abort unrelated transactions. A scheduled row may have been cancelled
+    // since the snapshot, so only ON CONFLICT can tell if it exists.
+    const absent = `NOT EXISTS (SELECT 1 FROM ${this.quoted} WHERE event_id = ? AND not_before IS NULL)`
+    const mayBeNew = `(current_setting('transaction_isolation') = 'serializable' OR ${absent})`
+    return (await this.insert(row, 'event_id', mayBeNew, [row.event_id])) ? null : ['event_id', row.event_id]
   }
 
   /** Deletes the event if it matches `condition`. Returns true if it did. */
@@ -62,14 +65,15 @@ class PostgresTable {
   }
 }
 
-const MYSQL_IN_TRANSACTION = '@toa_outbox_in_transaction'
 // Outside a transaction, the savepoint is discarded and releasing it fails, so ROW_COUNT() is -1.
-// A write cannot call that function itself, because MySQL may evaluate it only once, on prepare.
 // With autocommit off, a write after a rollback would start a transaction that the next BEGIN commits.
-const MYSQL_CHECK = ['SAVEPOINT toa_outbox', 'RELEASE SAVEPOINT toa_outbox', `SET ${MYSQL_IN_TRANSACTION} = (ROW_COUNT() = 0 AND @@autocommit)`]
+const MYSQL_CHECK = ['SAVEPOINT toa_outbox', 'RELEASE SAVEPOINT toa_outbox']
+const MYSQL_IN_TRANSACTION = 'ROW_COUNT() = 0 AND @@autocommit'
 const SERVER_STATUS_AUTOCOMMIT = 2
-// The result of a lookup stays on the server, so that the write can be queued in the same tick.
-const FOUND_ID = '@toa_outbox_found_id'
+// The result of a lookup stays on the server, so that the write can be queued in the same tick. The
+// variable is 0 if HANDLER failed, and NULL between calls.
+const FOUND = '@toa_outbox_found_id'
+const FOUND_ID = `nullif(${FOUND}, 0)`
 
 class MysqlTable {
   dialect = 'mysql'
@@ -78,13 +82,14 @@ class MysqlTable {
   constructor(source, name) {
     this.source = source
     this.quoted = name.replace(/\w+/g, '`$&`')
+    this.eventIndex = `\`${name.split('.').pop()}_by_event\``
   }
 
   async query(statement, values = []) {
-    const [sql, bound] = bindAsAscii(statement, values, 'CONVERT(from_base64(?) USING utf8mb4)')
-    // Bind values on the server, because client-side escaping is wrong with NO_BACKSLASH_ESCAPES.
-    const [result] = await this.source[bound.length ? 'execute' : 'query']({ sql, rowsAsArray: true }, bound)
-    return { rows: result, count: result.affectedRows, status: result.serverStatus }
+    let position = 0
+    const sql = statement.replaceAll('?', () => toMysqlLiteral(values[position++]))
+    const [result, fields] = await this.source.query({ sql, rowsAsArray: true })
+    return { rows: result, fields, count: result.affectedRows, status: result.serverStatus }
   }
 
   /** Returns false for a duplicate. The row's first column must be NOT NULL. */
@@ -94,22 +99,39 @@ class MysqlTable {
 
   async insertEventOnce(row) {
     // A duplicate key error keeps locks that block other inserts, so look first.
-    const [, isInserted] = await Promise.all([this.#find(row.event_id), this.#insertIf(`${MYSQL_IN_TRANSACTION} AND ${FOUND_ID} IS NULL`, row)])
-    return isInserted
+    const insert = () => this.#insertIf(`${MYSQL_IN_TRANSACTION} AND ${FOUND_ID} IS NULL`, row)
+    const { id, isWritten } = await this.#findThen(row.event_id, 'true', insert)
+    if (isWritten) return null
+    // Prefer the primary key, because MariaDB also locks the gap before a match in another index.
+    return id === undefined ? ['event_id', row.event_id] : ['id', id]
   }
 
   async deleteEvent(id, condition) {
     // Deleting a missing event id would lock the gap, and block other inserts.
     const statement = `DELETE FROM ${this.quoted} WHERE ${MYSQL_IN_TRANSACTION} AND id = ${FOUND_ID} AND ${condition}`
-    const [, isDeleted] = await Promise.all([this.#find(id, condition), this.#write(statement)])
-    return isDeleted
+    return (await this.#findThen(id, condition, () => this.#write(statement))).isWritten
   }
 
-  /** Sets `FOUND_ID` to the event's primary key without locking, or to NULL, also on failure. */
-  async #find(id, condition = 'true') {
+  /**
+   * Queues `write` with `FOUND_ID` set to the primary key of the event, if that matches `condition`.
+   *
+   * Under SERIALIZABLE, a SELECT of a missing id locks the gap and blocks other inserts, and no
+   * variable shows the level of the current transaction. HANDLER reads lock nothing at any level.
+   * The SELECT reads only if HANDLER fails, for example because the index has another name.
+   */
+  async #findThen(eventId, condition, write) {
     if (this.source.getConnection) throw noTransactionError()
-    const select = `SELECT max(id) FROM ${this.quoted} WHERE event_id = ? AND ${condition} INTO ${FOUND_ID}`
-    await Promise.all([this.query(`SET ${FOUND_ID} = CAST(NULL AS signed)`), this.query(select, [id])])
+    const attempt = (statement, values) => this.query(statement, values).catch(() => undefined)
+    const [, read, , , , isWritten] = await Promise.all([
+      attempt(`HANDLER ${this.quoted} OPEN AS toa_outbox`),
+      attempt(`HANDLER toa_outbox READ ${this.eventIndex} = (?) WHERE (${FOUND} := IF(${condition}, id, NULL)) > 0`, [eventId]),
+      this.query(`SET ${FOUND} = IF(@@error_count, 0, ${FOUND})`),
+      attempt('HANDLER toa_outbox CLOSE'),
+      this.query(`SELECT id FROM ${this.quoted} WHERE ${FOUND} = 0 AND event_id = ? AND ${condition} INTO ${FOUND}`, [eventId]),
+      write(),
+      this.query(`SET ${FOUND} = NULL`),
+    ])
+    return { id: read?.rows[0]?.[read.fields.findIndex(({ name }) => name === 'id')], isWritten }
   }
 
   async #insertIf(condition, row) {
@@ -138,10 +160,20 @@ class MysqlTable {
 }
 
 /**
- * Returns the statement and its values, with non-ASCII text in base64, which the server reverses
- * with `decode`. Otherwise the connection's character set could alter the text.
+ * Encodes text in base64, which no character set, `sql_mode` or `queryFormat` alters. Binding it on
+ * the server instead would leave prepared statements in the session.
  */
-function bindAsAscii(statement, values, decode) {
+function toMysqlLiteral(value) {
+  if (typeof value !== 'string') return String(value)
+  return `CONVERT(from_base64('${Buffer.from(value).toString('base64')}') USING utf8mb4)`
+}
+
+/**
+ * Returns the PostgreSQL statement and its values, with non-ASCII text in base64, which the server
+ * decodes. Otherwise the connection's character set could alter the text.
+ */
+function bindAsAscii(statement, values) {
+  const decode = "convert_from(decode(?, 'base64'), 'UTF8')"
   const isEncoded = values.map((value) => typeof value === 'string' && /[^\0-\x7f]/.test(value))
   let position = 0
   return [

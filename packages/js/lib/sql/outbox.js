@@ -15,8 +15,11 @@ async function emit(connection, event = {}, { table = 'outbox', integrity = fals
   rejectUnknownOptions('emit', rest)
   const outbox = openTable(connection, table)
   const row = buildRow(event, integrity)
-  if (await (event.id == null ? outbox.insert(row) : outbox.insertEventOnce(row))) return row.event_id
-  const stored = await readEvent(outbox, row.event_id)
+  let duplicate = null
+  if (event.id != null) duplicate = await outbox.insertEventOnce(row)
+  else if (!(await outbox.insert(row))) duplicate = ['event_id', row.event_id]
+  if (!duplicate) return row.event_id
+  const stored = await readEvent(outbox, ...duplicate)
   // Inserting again is not safe, because the caller may have queued a ROLLBACK in the meantime.
   if (!stored) throw new Error(`Cannot emit event: the event with id ${row.event_id} was deleted concurrently. Retry the transaction`)
   if (isDeepStrictEqual(stored, [row.name, row.msg_key, JSON.parse(row.payload)])) return row.event_id
@@ -32,15 +35,15 @@ async function cancel(connection, id, { table = 'outbox', ...rest } = {}) {
   return isDeleted ? 'cancelled' : 'may-be-delivered'
 }
 
-async function readEvent(outbox, id) {
+async function readEvent(outbox, column, value) {
   const isMysql = outbox.dialect === 'mysql'
   // Read bytes, which the connection's character set cannot alter.
-  const toBytes = (column) => (isMysql ? `CAST(${column} AS binary)` : `encode(convert_to(${column}::text, 'UTF8'), 'hex')`)
+  const toBytes = (name) => (isMysql ? `CAST(${name} AS binary)` : `encode(convert_to(${name}::text, 'UTF8'), 'hex')`)
   const toText = (bytes) => bytes && (isMysql ? bytes : Buffer.from(bytes, 'hex')).toString()
-  const select = `SELECT ${['name', 'msg_key', 'payload'].map(toBytes)}, not_before FROM ${outbox.quoted} WHERE event_id = ?`
-  let { rows } = await outbox.query(select, [id])
+  const select = `SELECT ${['name', 'msg_key', 'payload'].map(toBytes)}, not_before FROM ${outbox.quoted} WHERE ${column} = ?`
+  let { rows } = await outbox.query(select, [value])
   // On MySQL, only a locking read sees an insert or a cancellation after the transaction's snapshot.
-  if (isMysql && rows[0]?.[3] !== null) rows = (await outbox.query(`${select} LOCK IN SHARE MODE`, [id])).rows
+  if (isMysql && rows[0]?.[3] !== null) rows = (await outbox.query(`${select} LOCK IN SHARE MODE`, [value])).rows
   return rows.map(([name, key, payload]) => [toText(name), toText(key), JSON.parse(toText(payload))])[0]
 }
 

@@ -1,7 +1,7 @@
 'use strict'
 
 const assert = require('node:assert/strict')
-const { createHash } = require('node:crypto')
+const { createHash, randomUUID } = require('node:crypto')
 const { readFileSync } = require('node:fs')
 const { after, beforeEach, test } = require('node:test')
 const { inspect } = require('node:util')
@@ -16,6 +16,8 @@ const nested = (depth) => JSON.parse(`${'['.repeat(depth)}1${']'.repeat(depth)}`
 const inSeconds = (seconds) => new Date(Date.now() + seconds * 1000)
 const startWrites = (db) => [emit(db, { name: 'placed' }), emit(db, { name: 'placed', id: 'b' }), cancel(db, 'a'), inbox.claim(db, 'billing', message)]
 const scheduleEvent = () => transaction((db) => emit(db, { name: 'due', id: 'a', notBefore: inSeconds(1000) }))
+const isMariadb = async () => /MariaDB/.test(await query('SELECT version()'))
+const LEVELS = ['READ COMMITTED', 'REPEATABLE READ', 'SERIALIZABLE']
 let inbox
 
 async function assertRefused(writes, error = /TypeError: .* must be a connection in a transaction/) {
@@ -57,7 +59,7 @@ test('a repeated id writes nothing and takes no sequence number', async () => {
 test('pools and idle connections are refused', async () => {
   await transaction(async (db) => {
     await emit(db, { name: 'due', id: 'a', notBefore: inSeconds(1000) })
-    await cancel(db, 'unknown') // prepares the statements while there is a transaction
+    await cancel(db, 'unknown') // nothing may remember that there was a transaction
     await db.query('COMMIT')
     for (const source of [pool, db, db.connection, undefined]) {
       const error = /TypeError: The first argument must be a connection/
@@ -169,7 +171,7 @@ test('invalid input leaves the transaction usable', async () => {
     after: [{}],
   }
   await transaction(async (db) => {
-    await emit(db, { name: 'placed', payload: nested(100), id: 'a' })
+    await emit(db, { name: 'placed', payload: nested((await isMariadb()) ? 31 : 100), id: 'a' })
     for (const [field, values] of Object.entries(invalid)) {
       for (const value of values) await assert.rejects(emit(db, { name: 'placed', [field]: value }), new RegExp(`TypeError: .*\\b${field}`), inspect(value))
     }
@@ -198,6 +200,7 @@ test('cancel deletes only events that are not due', async () => {
   const times = { later: inSeconds(1000), soon: inSeconds(80), past: new Date(1001), plain: undefined }
   await transaction(async (db) => {
     for (const [id, notBefore] of Object.entries(times)) await emit(db, { name: 'due', id, notBefore })
+    assert.equal(await cancel(db, 'plain'), 'may-be-delivered') // sorts just before 'soon'
     for (const id of ['later', 'soon']) assert.equal(await cancel(db, id), 'cancelled')
     for (const id of Object.keys(times)) assert.equal(await cancel(db, id), 'may-be-delivered')
   })
@@ -230,6 +233,101 @@ async function assertInsertsProceedAfter(call) {
 test('a repeated id does not block other inserts', { skip: !isMysql }, () => assertInsertsProceedAfter(emit))
 
 test('cancelling an unknown id does not block other inserts', { skip: !isMysql }, () => assertInsertsProceedAfter((db) => cancel(db, 'unknown')))
+
+/** Alternates two transactions through `steps`. Neither may wait or abort. */
+async function assertBothCommit(t, steps, levels = LEVELS) {
+  const [a, b] = [await connect(t), await connect(t)]
+  for (const level of levels) {
+    // Each round has its own ids: InnoDB locks gaps when an insert reuses a deleted one.
+    const prefix = randomUUID()
+    const sides = Object.entries({ [`${prefix}-a`]: a, [`${prefix}-b`]: b })
+    await transaction(async (db) => {
+      for (const [side] of sides) {
+        await emit(db, { name: 'placed', key: side, id: `${side}-old` })
+        await emit(db, { name: 'due', id: `${side}-later`, notBefore: inSeconds(1000) })
+        await inbox.claim(db, `${side}-old`, message)
+      }
+    })
+    // This sets the level for one transaction. MySQL's variables do not show it.
+    const setLevel = `SET TRANSACTION ISOLATION LEVEL ${level}`
+    const begin = isMysql ? ['SET innodb_lock_wait_timeout = 1', setLevel, 'BEGIN'] : ['BEGIN', setLevel, "SET LOCAL lock_timeout = '1s'"]
+    for (const [, db] of sides) for (const statement of begin) await db.query(statement)
+    for (const step of [...steps, (db) => db.query('COMMIT')]) for (const [side, db] of sides) await step(db, side, prefix)
+  }
+}
+
+const emitNew = (db, side, prefix) => emit(db, { name: 'placed', key: side, id: `${prefix}-new-${randomUUID()}` })
+
+async function repeatAndCancel(db, side) {
+  const old = { name: 'placed', key: side, id: `${side}-old` }
+  await emit(db, old)
+  await assert.rejects(emit(db, { ...old, name: 'paid' }), IdTaken)
+  await emit(db, { name: 'due', id: `${side}-later`, notBefore: inSeconds(1000) })
+  for (const id of [`${side}-a`, old.id]) assert.equal(await cancel(db, id), 'may-be-delivered')
+  assert.equal(await cancel(db, `${side}-later`), 'cancelled')
+}
+
+async function insertNearby(db, side, prefix) {
+  for (const id of ['a-b', 'a-m', 'b-b', 'b-m']) await emit(db, { name: 'placed', id: `${prefix}-${id}-${side}` })
+  await emit(db, { name: 'placed', id: `!${Number.MAX_SAFE_INTEGER - Date.now()}-${side}` }) // sorts before all others
+}
+
+test('new ids do not conflict', (t) => assertBothCommit(t, [emitNew, emitNew]))
+
+test('claims of different messages do not conflict', (t) => {
+  const claim = (consumer, isNew) => async (db, side) => assert.equal(await inbox.claim(db, `${side}-${consumer}`, message), isNew)
+  return assertBothCommit(t, [claim('old', false), claim('new', true), claim('other', true)])
+})
+
+test('repeats and cancellations do not conflict with new ids', async (t) => {
+  // PostgreSQL tracks reads by index page, so there only one side may read what the other writes.
+  await assertBothCommit(t, [(db, side, prefix) => (side.endsWith('a') ? repeatAndCancel : insertNearby)(db, side, prefix)])
+  await assertBothCommit(t, [repeatAndCancel, insertNearby], isMysql ? LEVELS : LEVELS.slice(0, 2))
+})
+
+test('repeatable read with rows changed after the snapshot', { skip: isMysql }, async () => {
+  const events = [{ name: 'placed', id: 'sent' }, { name: 'due', id: 'cancelled', notBefore: inSeconds(1000) }]
+  const emitAll = async (db) => {
+    for (const event of events) await emit(db, event)
+  }
+  await transaction(emitAll)
+  await transaction(async (db) => {
+    await db.query('SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1')
+    await query("UPDATE outbox SET state = 3, delivery = '{}' WHERE event_id = 'sent'")
+    await query("DELETE FROM outbox WHERE event_id = 'cancelled'")
+    await emitAll(db)
+  })
+  assert.deepEqual(await committed(), ['sent', 'cancelled'])
+})
+
+test('the index on event_id can have another name', { skip: !isMysql }, async () => {
+  await query('ALTER TABLE outbox RENAME INDEX outbox_by_event TO renamed')
+  try {
+    await transaction(async (db) => {
+      await emit(db, { name: 'due', id: 'a', notBefore: inSeconds(1000) })
+      assert.deepEqual([await cancel(db, 'a'), await cancel(db, 'a')], ['cancelled', 'may-be-delivered'])
+    })
+    await assertInsertsProceedAfter(emit)
+  } finally {
+    await query('ALTER TABLE outbox RENAME INDEX renamed TO outbox_by_event')
+  }
+})
+
+test('the session is unchanged', async (t) => {
+  const db = await connect(t)
+  // A pooler hands out the server connection that was released last.
+  const statements = isMysql
+    ? ["SHOW SESSION STATUS LIKE 'Com_stmt_prepare'", 'SELECT @toa_outbox_found_id IS NULL']
+    : ["SELECT name, setting FROM pg_settings WHERE source = 'session' AND setting <> reset_val", 'SELECT name FROM pg_prepared_statements', "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"]
+  const read = async (statement) => (isMysql ? (await db.query(statement))[0] : (await db.query(statement)).rows)
+  await scheduleEvent()
+  const before = await Promise.all(statements.map(read))
+  await Inbox.open(db, { table: 'session_inbox' })
+  await db.query('BEGIN')
+  await Promise.all(startWrites(db))
+  await db.query('COMMIT')
+  assert.deepEqual(await Promise.all(statements.map(read)), before)
+})
 
 test('one of several starting consumers claims a message in a qualified table', async () => {
   const consume = async () => {

@@ -16,7 +16,8 @@ def connect(autocommit=False, **options):
     if DIALECT == "postgres":
         import psycopg
 
-        return psycopg.connect(URL, autocommit=autocommit, **options)
+        # The URL may be that of a transaction pooler, which rules out prepared statements.
+        return psycopg.connect(URL, autocommit=autocommit, **{"prepare_threshold": None, **options})
     if DIALECT == "mysql":
         import pymysql
 

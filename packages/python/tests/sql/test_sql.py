@@ -9,7 +9,7 @@ from contextlib import closing
 from datetime import datetime, timedelta, timezone
 from importlib import import_module
 from pathlib import Path
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from drivers import DIALECT, URL, connect
 from opentelemetry import trace
@@ -20,12 +20,29 @@ from sqlalchemy.orm import Session
 from toa_outbox.sql import Cancellation, IdTaken, Inbox, MissingId, cancel, emit
 
 MESSAGE = {"row": "r/1", "label": "placed", "component": "shop.orders"}
+TOMORROW = datetime.now(timezone.utc) + timedelta(days=1)
+LEVELS = "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"
 
 
 def run(connection, statement):
     cursor = connection.cursor()
     cursor.execute(statement)
     return list(cursor.fetchall()) if cursor.description else None
+
+
+def begin(connection, level):
+    """Sets the level for one transaction. MySQL's variables do not show it."""
+    run(connection, f"SET TRANSACTION ISOLATION LEVEL {level}")
+
+
+def asyncpg_engine():
+    """Returns an engine that works through a transaction pooler."""
+    options = {
+        "statement_cache_size": 0,
+        "prepared_statement_cache_size": 0,
+        "prepared_statement_name_func": lambda: str(uuid4()),
+    }
+    return create_async_engine(URL.replace("postgres", "postgresql+asyncpg", 1), connect_args=options)
 
 
 def nested(depth):
@@ -36,6 +53,7 @@ class Sql(unittest.TestCase):
     def setUp(self):
         self.admin, self.db = self.connect(autocommit=True), self.connect()
         self.inbox = Inbox.open(self.admin)
+        self.is_mariadb = DIALECT == "mysql" and "MariaDB" in self.admin.get_server_info()
         for table in "outbox", "outbox_keys", "inbox":
             run(self.admin, f"DELETE FROM {table}")
 
@@ -107,7 +125,7 @@ class Sql(unittest.TestCase):
     @unittest.skipUnless(DIALECT == "postgres", "uses asyncpg")
     def test_async_sqlalchemy_requires_run_sync(self):
         async def main():
-            engine = create_async_engine(URL.replace("postgres", "postgresql+asyncpg", 1))
+            engine = asyncpg_engine()
             async with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
                 self.assert_refused(TypeError, connection)
                 await connection.run_sync(lambda source: self.assert_refused(RuntimeError, source))
@@ -161,7 +179,7 @@ class Sql(unittest.TestCase):
     @unittest.skipUnless(DIALECT == "postgres", "uses asyncpg")
     def test_driver_that_missed_a_rollback_is_refused(self):
         async def main():
-            engine = create_async_engine(URL.replace("postgres", "postgresql+asyncpg", 1))
+            engine = asyncpg_engine()
             async with engine.connect() as connection:
                 await connection.exec_driver_sql("ROLLBACK")
                 await connection.run_sync(lambda source: self.assert_refused(RuntimeError, source))
@@ -218,7 +236,7 @@ class Sql(unittest.TestCase):
         self.assertEqual(self.committed(), [("a",)])
 
     def test_invalid_input_leaves_the_transaction_usable(self):
-        emit(self.db, "placed", nested(100), id="a")
+        emit(self.db, "placed", nested(31 if self.is_mariadb else 100), id="a")
         unstorable = ["a\0", "\ud800"]
         invalid = {
             "name": ["", "a b", "a/b", "a" * 129, None, *unstorable],
@@ -261,6 +279,7 @@ class Sql(unittest.TestCase):
         emit(self.db, "due", id="soon", not_before=datetime.now(timezone.utc) + timedelta(seconds=80))
         emit(self.db, "due", id="past", not_before=datetime.fromisoformat("1970-01-01T01:00:01.001999+01:00"))
         emit(self.db, "due", id="plain")
+        self.assertIs(cancel(self.db, "plain"), Cancellation.MAY_BE_DELIVERED)  # sorts just before "soon"
         self.assertIs(cancel(self.db, "soon"), Cancellation.CANCELLED)
         for event_id in "soon", "past", "plain", "unknown":
             self.assertIs(cancel(self.db, event_id), Cancellation.MAY_BE_DELIVERED)
@@ -295,6 +314,108 @@ class Sql(unittest.TestCase):
     @unittest.skipUnless(DIALECT == "mysql", "tests InnoDB's gap locks")
     def test_cancelling_an_unknown_id_does_not_block_other_inserts(self):
         self.assert_inserts_proceed_after(lambda: cancel(self.db, "unknown"))
+
+    def assert_both_commit(self, *steps, levels=LEVELS):
+        """Alternates two transactions through `steps`. Neither may wait or abort."""
+        for level in levels:
+            with self.subTest(level=level), closing(connect()) as a, closing(connect()) as b:
+                # Each round has its own ids: InnoDB locks gaps when an insert reuses a deleted one.
+                self.prefix = uuid4().hex
+                sides = (a, f"{self.prefix}-a"), (b, f"{self.prefix}-b")
+                for db, side in sides:
+                    emit(db, "placed", key=side, id=f"{side}-old")
+                    emit(db, "due", id=f"{side}-later", not_before=TOMORROW)
+                    self.inbox.claim(db, f"{side}-old", MESSAGE)
+                    db.commit()
+                for db in a, b:
+                    begin(db, level)
+                    timeout = "innodb_lock_wait_timeout = 1" if DIALECT == "mysql" else "LOCAL lock_timeout = '1s'"
+                    run(db, f"SET {timeout}")
+                for step in steps:
+                    for db, side in sides:
+                        step(db, side)
+                a.commit()
+                b.commit()
+
+    def emit_new(self, db, side):
+        emit(db, "placed", key=side, id=f"{self.prefix}-new-{uuid4()}")
+
+    @unittest.skipIf(DIALECT == "sqlite", "SQLite has one writer")
+    def test_new_ids_do_not_conflict(self):
+        self.assert_both_commit(self.emit_new, self.emit_new)
+
+    @unittest.skipIf(DIALECT == "sqlite", "SQLite has one writer")
+    def test_claims_of_different_messages_do_not_conflict(self):
+        def claim(consumer, is_new):
+            return lambda db, side: self.assertIs(self.inbox.claim(db, f"{side}-{consumer}", MESSAGE), is_new)
+
+        self.assert_both_commit(claim("old", False), claim("new", True), claim("other", True))
+
+    @unittest.skipIf(DIALECT == "sqlite", "SQLite has one writer")
+    def test_repeats_and_cancellations_do_not_conflict_with_new_ids(self):
+        def repeat(db, side):
+            emit(db, "placed", key=side, id=f"{side}-old")
+            self.assertRaises(IdTaken, emit, db, "paid", key=side, id=f"{side}-old")
+            emit(db, "due", id=f"{side}-later", not_before=TOMORROW)
+            for event_id in f"{side}-a", f"{side}-old":
+                self.assertIs(cancel(db, event_id), Cancellation.MAY_BE_DELIVERED)
+            self.assertIs(cancel(db, f"{side}-later"), Cancellation.CANCELLED)
+
+        def insert_nearby(db, side):
+            for event_id in "a-b", "a-m", "b-b", "b-m":
+                emit(db, "placed", id=f"{self.prefix}-{event_id}-{side}")
+
+        # PostgreSQL tracks reads by index page, so there only one side may read what the other writes.
+        self.assert_both_commit(lambda db, side: (repeat if side.endswith("a") else insert_nearby)(db, side))
+        self.assert_both_commit(repeat, insert_nearby, levels=LEVELS if DIALECT == "mysql" else LEVELS[:2])
+
+    @unittest.skipUnless(DIALECT == "postgres", "tests PostgreSQL's snapshots")
+    def test_repeatable_read_with_rows_changed_after_the_snapshot(self):
+        emit(self.db, "placed", id="sent")
+        emit(self.db, "due", id="cancelled", not_before=TOMORROW)
+        self.db.commit()
+        begin(self.db, "REPEATABLE READ")
+        run(self.db, "SELECT 1")
+        run(self.admin, "UPDATE outbox SET state = 3, delivery = '{}' WHERE event_id = 'sent'")
+        run(self.admin, "DELETE FROM outbox WHERE event_id = 'cancelled'")
+        emit(self.db, "placed", id="sent")
+        emit(self.db, "due", id="cancelled", not_before=TOMORROW)
+        self.db.commit()
+        self.assertEqual(self.committed(), [("sent",), ("cancelled",)])
+
+    @unittest.skipUnless(DIALECT == "mysql", "only MySQL's lookup names the index")
+    def test_index_with_another_name(self):
+        run(self.admin, "ALTER TABLE outbox RENAME INDEX outbox_by_event TO renamed")
+        try:
+            self.assert_transactional(self.db)
+            self.assert_both_commit(
+                lambda db, side: emit(db, "placed", key=side, id=f"{side}-old"), self.emit_new, levels=LEVELS[:2]
+            )
+        finally:
+            self.db.rollback()
+            run(self.admin, "ALTER TABLE outbox RENAME INDEX renamed TO outbox_by_event")
+
+    @unittest.skipUnless(DIALECT == "sqlite", "only SQLite has a size limit")
+    def test_full_outbox_accepts_a_repeated_id(self):
+        emit(self.db, "placed", key="k", id="a")
+        run(self.db, "UPDATE outbox_usage SET max_bytes = bytes")
+        emit(self.db, "placed", key="k", id="a")
+        self.assertRaises(IdTaken, emit, self.db, "paid", key="k", id="a")
+        self.assertRaisesRegex(self.db.IntegrityError, "full", emit, self.db, "placed", key="k", id="b")
+        run(self.db, "UPDATE outbox_usage SET max_bytes = NULL")
+        emit(self.db, "placed", key="k", id="c")
+        self.db.commit()
+        self.assertEqual(self.committed("event_id, seq"), [("a", 1), ("c", 2)])
+
+    @unittest.skipUnless(DIALECT == "postgres", "psycopg prepares a statement that it runs often")
+    def test_session_is_unchanged(self):
+        db = self.connect(prepare_threshold=1)
+        state = """SELECT name, setting FROM pg_settings WHERE source = 'session' AND setting <> reset_val
+            UNION ALL SELECT name, statement FROM pg_prepared_statements
+            UNION ALL SELECT locktype, mode FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"""
+        self.assert_transactional(db)
+        # A pooler hands out the server connection that was released last.
+        self.assertEqual(db.execute(state, prepare=False).fetchall(), [])
 
     def test_one_of_several_starting_consumers_claims_a_message(self):
         def consume(connection):

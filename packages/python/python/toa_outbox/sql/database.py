@@ -7,7 +7,7 @@ import inspect
 import itertools
 import re
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from typing import Any
 
 from ..arguments import describe
@@ -37,10 +37,22 @@ _DECODE = {
 _MARK_TRANSACTION = "SELECT set_config('toa_outbox.in_transaction', 'on', true)"
 _IS_MARKED = "current_setting('toa_outbox.in_transaction', true) = 'on'"
 
+# Skips a repeated event before PostgreSQL's trigger numbers it, and before ON CONFLICT can fail on a
+# row that the relay updated after the snapshot. Under SERIALIZABLE, the subquery does not run: its
+# predicate lock would abort unrelated transactions. A scheduled row may have been cancelled since
+# the snapshot, so only ON CONFLICT can tell if it exists.
+_MAY_BE_NEW = (
+    "(current_setting('transaction_isolation') = 'serializable' "
+    "OR NOT EXISTS (SELECT 1 FROM {table} WHERE event_id = ? AND not_before IS NULL))"
+)
+
 _JSON_COLUMNS = ("headers", "payload")
 
 _ER_DUP_ENTRY = 1062
 _ER_SP_DOES_NOT_EXIST = 1305
+# HANDLER is not supported (1031, 1064, 1235), or not with column privileges (1142), an index of
+# another name (1176), locked tables (1192) or a view (1347).
+_HANDLER_UNAVAILABLE = (1031, 1064, 1142, 1176, 1192, 1235, 1347)
 
 
 class Table:
@@ -58,6 +70,7 @@ class Table:
             raise ValueError(f"table must not have a schema on SQLite, but is {name!r}.")
         quote = "`" if self.dialect == "mysql" else '"'
         self.quoted = ".".join(quote + part + quote for part in name.split("."))
+        self.unqualified = name.rpartition(".")[2]
         self.now = _NOW[self.dialect]
 
     def require_transaction(self) -> None:
@@ -102,7 +115,7 @@ class Table:
         """Returns the rows as tuples, whatever the connection's row factory is."""
         with closing(self._execute(statement, values)) as result:
             rows = result.fetchall() if statement.startswith(("SELECT", "SHOW")) else []
-            return [tuple(row.values() if isinstance(row, Mapping) else row) for row in rows]
+            return [_to_tuple(row) for row in rows]
 
     def write(self, statement: str, *values: object) -> int:
         """Returns the number of affected rows."""
@@ -110,6 +123,28 @@ class Table:
             if result.rowcount < 0:
                 raise RuntimeError("The driver reported no row count. Pipeline mode is not supported.")
             return int(result.rowcount)
+
+    def find_event(self, event_id: str, condition: str = "true") -> int | None:
+        """Returns the primary key of the event if it matches `condition`. For MySQL.
+
+        Under SERIALIZABLE, a SELECT of a missing id locks the gap and blocks other inserts, and no
+        variable shows the level of the current transaction. HANDLER reads lock nothing at any level.
+        """
+        with ignore_mysql_error(*_HANDLER_UNAVAILABLE):
+            self.query(f"HANDLER {self.quoted} OPEN AS toa_outbox")
+            try:
+                read = f"HANDLER toa_outbox READ `{self.unqualified}_by_event` = (?) WHERE {condition}"
+                return self._read_id(read, event_id)
+            finally:
+                # This fails only if the connection is lost, which must not hide the first error.
+                with suppress(Exception):
+                    self.query("HANDLER toa_outbox CLOSE")
+        return self._read_id(f"SELECT id FROM {self.quoted} WHERE event_id = ? AND {condition}", event_id)
+
+    def _read_id(self, statement: str, *values: object) -> int | None:
+        with closing(self._execute(statement, values)) as result:
+            names = [*result.keys()] if self._is_sqlalchemy else [column[0] for column in result.description]
+            return next((int(_to_tuple(row)[names.index("id")]) for row in result.fetchall()), None)
 
     def insert(self, row: Mapping[str, object], unique: str | None = None) -> bool:
         """Returns False if the value of column `unique` is taken. The transaction stays usable."""
@@ -120,11 +155,13 @@ class Table:
             with ignore_mysql_error(_ER_DUP_ENTRY):
                 return self.write(f"{insert} VALUES ({marks})", *values) > 0
             return False
-        if not unique:
-            return self._write_where(f"{insert} SELECT {marks}", "true", *values)
-        # With ON CONFLICT alone, the trigger would use up a sequence number for a duplicate.
-        absent = f"NOT EXISTS (SELECT 1 FROM {self.quoted} WHERE {unique} = ?) ON CONFLICT ({unique}) DO NOTHING"
-        return self._write_where(f"{insert} SELECT {marks}", absent, *values, row[unique])
+        condition = "true"
+        if is_postgres and unique == "event_id":
+            condition = _MAY_BE_NEW.format(table=self.quoted)
+            values.append(row[unique])
+        if unique:
+            condition += f" ON CONFLICT ({unique}) DO NOTHING"
+        return self._write_where(f"{insert} SELECT {marks}", condition, *values)
 
     def delete(self, condition: str, *values: object) -> bool:
         """Returns True if a row matched."""
@@ -148,8 +185,14 @@ class Table:
             statement = re.sub(r"\?", lambda _: f":p{next(numbers)}", statement)
             return self._connection.execute(text(statement), {f"p{n}": value for n, value in enumerate(values)})
         cursor = self._connection.cursor()
-        cursor.execute(statement if self.dialect == "sqlite" else statement.replace("?", "%s"), values)
+        # psycopg would leave frequent statements prepared. A custom cursor may lack the option.
+        options = {"prepare": False} if type(cursor).__module__.partition(".")[0] == "psycopg" else {}
+        cursor.execute(statement if self.dialect == "sqlite" else statement.replace("?", "%s"), values, **options)
         return cursor
+
+
+def _to_tuple(row: Any) -> tuple[Any, ...]:
+    return tuple(row.values() if isinstance(row, Mapping) else row)
 
 
 def _bind_as_ascii(statement: str, values: tuple[object, ...], decode: str) -> tuple[str, tuple[object, ...]]:
@@ -189,13 +232,13 @@ def _resolve(source: Any) -> tuple[Any, str]:
 
 
 @contextmanager
-def ignore_mysql_error(code: int) -> Iterator[None]:
+def ignore_mysql_error(*codes: int) -> Iterator[None]:
     try:
         yield
     except Exception as error:
         # SQLAlchemy keeps the driver's error in `orig`.
         cause = getattr(error, "orig", None) or error
-        if cause.args[:1] != (code,) and getattr(cause, "errno", None) != code:
+        if not any(code in codes for code in (*cause.args[:1], getattr(cause, "errno", None))):
             raise
 
 

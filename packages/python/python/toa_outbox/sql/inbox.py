@@ -61,7 +61,7 @@ class Inbox:
             ValueError: The name is invalid, or the table exists and is not an inbox.
         """
         inbox = Table(connection, table)
-        names = {"table": inbox.quoted, "name": table.rpartition(".")[2], "now": inbox.now}
+        names = {"table": inbox.quoted, "name": inbox.unqualified, "now": inbox.now}
         columns = set()
         with ignore_mysql_error(_ER_NO_SUCH_TABLE):
             columns = {row[0] for row in inbox.query(_COLUMNS[inbox.dialect].format(**names))}

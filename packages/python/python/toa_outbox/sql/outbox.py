@@ -81,14 +81,16 @@ def emit(
     outbox = Table(connection, table)
     outbox.require_transaction()
     # On MySQL, a failed insert keeps locks that block other inserts, so look first.
-    stored = _read_event(outbox, event_id) if id is not None and outbox.dialect == "mysql" else None
+    found = outbox.find_event(event_id) if id is not None and outbox.dialect == "mysql" else None
+    # Read by primary key, because MariaDB also locks the gap before a match in another index.
+    stored = None if found is None else _read_event(outbox, "id", found)
     # Try twice, because retention can delete the conflicting row before it is read.
     for _ in range(2):
         if stored:
             break
         if outbox.insert(row, unique=None if id is None else "event_id"):
             return event_id
-        stored = _read_event(outbox, event_id, is_duplicate=True)
+        stored = _read_event(outbox, "event_id", event_id, is_latest=True)
     if stored == _canonical(name, row["msg_key"], row["payload"]):
         return event_id
     raise id_taken(event_id, table)
@@ -110,28 +112,28 @@ def cancel(connection: Any, id: str | UUID, *, table: str = "outbox") -> Cancell
     event_id, outbox = _identifier(id, "An event id"), Table(connection, table)
     outbox.require_transaction()
     is_early = f"state + 0 = 0 AND not_before > {outbox.now}"  # `+ 0` rules out the indexes on state
-    column, value = "event_id", event_id
+    column = "event_id"
+    value: str | int | None = event_id
     if outbox.dialect == "mysql":
         # Deleting a missing row would lock the gap, and block other inserts.
-        rows = outbox.query(f"SELECT id FROM {outbox.quoted} WHERE event_id = ? AND {is_early}", event_id)
-        if not rows:
+        column, value = "id", outbox.find_event(event_id, is_early)
+        if value is None:
             return Cancellation.MAY_BE_DELIVERED
-        column, value = "id", rows[0][0]
     deleted = outbox.delete(f"{column} = ? AND {is_early}", value)
     return Cancellation.CANCELLED if deleted else Cancellation.MAY_BE_DELIVERED
 
 
-def _read_event(outbox: Table, event_id: str, *, is_duplicate: bool = False) -> str | None:
+def _read_event(outbox: Table, key: str, value: str | int, *, is_latest: bool = False) -> str | None:
     # Without aliases, PostgreSQL gives these columns one name, and a dict row keeps only one.
     as_text = _SELECT_TEXT[outbox.dialect].format
     columns = ", ".join(f"{as_text(column)} AS {column}" for column in ("name", "msg_key", "payload"))
     # On MySQL, only a locking read sees a row that committed after the transaction's snapshot.
-    lock = " LOCK IN SHARE MODE" if is_duplicate and outbox.dialect == "mysql" else ""
-    select = f"SELECT {columns}, not_before FROM {outbox.quoted} WHERE event_id = ?"
-    rows = outbox.query(select + lock, event_id)
-    if rows and rows[0][3] is not None and not is_duplicate:
+    lock = " LOCK IN SHARE MODE" if is_latest and outbox.dialect == "mysql" else ""
+    select = f"SELECT {columns}, not_before FROM {outbox.quoted} WHERE {key} = ?"
+    rows = outbox.query(select + lock, value)
+    if rows and rows[0][3] is not None and not is_latest:
         # The event may have been cancelled since the snapshot.
-        return _read_event(outbox, event_id, is_duplicate=True)
+        return _read_event(outbox, key, value, is_latest=True)
     return _canonical(*map(_to_text, rows[0][:3])) if rows else None
 
 
