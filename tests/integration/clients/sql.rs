@@ -8,7 +8,7 @@ use std::{
 use serde_json::{Value, json};
 use test_support::{
     eventually,
-    sql::{Engine, SqlServer, TestDatabase},
+    sql::{Engine, Pooler, SqlServer, TestDatabase},
 };
 use tokio::process::Command;
 
@@ -50,11 +50,12 @@ const PYTHON: Package = Package {
     writer: &["python3", "tests/sql/writer.py"],
 };
 
+const INIT: &[&str] = &[BINARY, "init", "--ordered", "outbox", "tea_pots_outbox"];
+
 async fn assert_package_works(package: Package, engine: Engine) {
     let database = SqlServer::shared(engine).await.fresh_database().await;
     let env = [("TOA_OUTBOX_STORE", database.url.as_str())];
-    let init: &[&str] = &[BINARY, "init", "--ordered", "outbox", "tea_pots_outbox"];
-    for command in [init, package.suite, package.writer] {
+    for command in [INIT, package.suite, package.writer] {
         assert_succeeds_with(package.dir, command, &env).await;
     }
     database
@@ -131,4 +132,27 @@ async fn python_package_works_on_mysql() {
 #[tokio::test]
 async fn python_package_works_on_sqlite() {
     assert_package_works(PYTHON, Engine::Sqlite).await;
+}
+
+#[tokio::test]
+async fn node_package_works_on_mariadb() {
+    assert_package_works(NODE, Engine::MariaDb).await;
+}
+
+#[tokio::test]
+async fn python_package_works_on_mariadb() {
+    assert_package_works(PYTHON, Engine::MariaDb).await;
+}
+
+#[tokio::test]
+async fn packages_work_through_a_transaction_pooler() {
+    let server = SqlServer::shared(Engine::Postgres).await;
+    let pooler = Pooler::start(server).await;
+    for package in [NODE, PYTHON] {
+        let database = server.fresh_database().await;
+        let pooled = database.url_via(pooler.port());
+        for (command, url) in [(INIT, &database.url), (package.suite, &pooled)] {
+            assert_succeeds_with(package.dir, command, &[("TOA_OUTBOX_STORE", url.as_str())]).await;
+        }
+    }
 }
