@@ -1,4 +1,4 @@
-//! The contract of the storage interface, tested on every store:
+//! The contract of the storage interface, tested on every store and through PgBouncer:
 //!
 //! ```sh
 //! cargo test --lib conformance -- --include-ignored

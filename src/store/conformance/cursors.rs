@@ -11,7 +11,7 @@ fn row_id(id: &str) -> RowRef {
     RowRef::any(RowId::Text(id.into()))
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn new_owner_fences_the_previous_one() {
     let fixture = Fixture::new().await;
@@ -46,7 +46,7 @@ async fn new_owner_fences_the_previous_one() {
     assert_eq!(acquire().await.failures(row), 0);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn snapshot_makes_existing_rows_outstanding_once() {
     let fixture = Fixture::new().await;
@@ -87,7 +87,7 @@ async fn snapshot_makes_existing_rows_outstanding_once() {
     assert_eq!(read_until(&mut *feed, &ids[MANY - 1]).await, ids[1..]);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn feed_follows_commit_order_while_rows_are_routed() {
     let fixture = Fixture::new().await;
@@ -113,7 +113,7 @@ async fn feed_follows_commit_order_while_rows_are_routed() {
     assert_eq!(read, Vec::from_iter(rows.iter().map(|it| &*it.id)));
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn feed_reports_the_rows_that_bypass_it() {
     let fixture = Fixture::new().await;
@@ -150,7 +150,7 @@ async fn feed_reports_the_rows_that_bypass_it() {
     assert_eq!(sorted(passed), ["due", "remote"]);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn lookups_see_the_latest_state() {
     let (fixture, ids) = (Fixture::new().await, ["discarded", "new", "published"]);

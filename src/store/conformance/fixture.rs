@@ -6,7 +6,7 @@ use mongodb::{ClientSession, options::WriteConcern};
 use sqlx::Executor;
 use test_support::{
     shared_mongo,
-    sql::{Engine, SqlServer, TestDatabase},
+    sql::{Engine, Pooler, SqlServer, TestDatabase},
     unique,
 };
 
@@ -106,6 +106,7 @@ pub(super) struct Fixture {
     writer: Writer,
     /// The last number of each key, for a store whose writers number the rows.
     counters: RefCell<HashMap<String, i64>>,
+    _pooler: Option<Pooler>,
 }
 
 impl Fixture {
@@ -120,9 +121,19 @@ impl Fixture {
 
     pub(super) async fn empty() -> Self {
         let name = unique("conformance");
+        let mut pooler = None;
         let (url, writer) = if let Some(engine) = Engine::current() {
-            let database = SqlServer::shared(engine).await.database(&name).await;
-            (database.url.clone(), Writer::Sql(database))
+            let server = SqlServer::shared(engine).await;
+            let database = server.database(&name).await;
+            let url = if Pooler::is_selected() {
+                // A sole client would get the same server connection every time. The reset makes
+                // it lose its session state after each transaction, as it may on a busy pooler.
+                let started = Pooler::start_with(server, &["server_reset_query_always = 1"]).await;
+                database.url_via(pooler.insert(started).port())
+            } else {
+                database.url.clone()
+            };
+            (url, Writer::Sql(database))
         } else {
             let server = shared_mongo().await;
             (
@@ -144,6 +155,7 @@ impl Fixture {
             database,
             writer,
             counters: RefCell::default(),
+            _pooler: pooler,
         }
     }
 

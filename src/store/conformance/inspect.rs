@@ -122,7 +122,7 @@ async fn populate() -> (Fixture, Date) {
     (fixture, middle)
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn query_selects_by_state_and_filter() {
     let (fixture, middle) = populate().await;
@@ -145,7 +145,7 @@ async fn query_selects_by_state_and_filter() {
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn reports_summarize_the_rows() {
     let (fixture, middle) = populate().await;
@@ -245,7 +245,7 @@ async fn reports_summarize_the_rows() {
     assert_eq!(store.unknown_routes(&[]).await.unwrap().len(), 20);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn bounded_query_reports_unexamined_rows() {
     let fixture = Fixture::new().await;

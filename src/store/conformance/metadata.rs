@@ -15,7 +15,7 @@ use crate::{
 
 const OPERATION: &str = "testing";
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn swap_checks_the_whole_record_and_the_deadline() {
     let database = Fixture::new().await.database;
@@ -83,7 +83,7 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
     assert_eq!(sorted(stored), sorted(&names[1..]));
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn contended_swap_has_one_winner() {
     let (database, id) = (Fixture::new().await.database, &doc! { "sink": "a" });
@@ -111,7 +111,7 @@ fn member(id: &str) -> Member {
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn membership_requests_are_atomic() {
     let (database, ids) = (
@@ -205,7 +205,7 @@ async fn membership_requests_are_atomic() {
     assert_eq!(race(ids.map(|id| evict(id, 3, &group.epoch))).await, 1);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn repeated_or_delayed_statistics_change_nothing() {
     let (database, minute) = (Fixture::new().await.database, minute_of(now_millis()));
@@ -240,7 +240,7 @@ async fn repeated_or_delayed_statistics_change_nothing() {
     );
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn audit_log_lists_the_latest_entries() {
     let database = Fixture::new().await.database;

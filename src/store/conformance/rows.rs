@@ -18,7 +18,7 @@ async fn next_insert(feed: &mut dyn InsertFeed) -> Insert {
     .await
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn schema_is_created_concurrently_and_discovered() {
     let fixture = Fixture::empty().await;
@@ -87,7 +87,7 @@ async fn schema_is_created_concurrently_and_discovered() {
     store.check_schema().await.unwrap();
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn similar_ids_and_keys_stay_distinct() {
     let (fixture, longest) = (Fixture::new().await, "€".repeat(85));
@@ -135,7 +135,7 @@ async fn similar_ids_and_keys_stay_distinct() {
     assert_eq!(Vec::from_iter(keys.iter().map(|(it, _)| &*it.key)), names);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn scans_page_through_equal_times() {
     let fixture = Fixture::new().await;
@@ -182,7 +182,7 @@ async fn scans_page_through_equal_times() {
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn key_scan_continues_after_a_long_key() {
     let fixture = Fixture::new().await;
@@ -212,7 +212,7 @@ async fn key_scan_continues_after_a_long_key() {
     assert_eq!(keys, distinct((0..250).map(key)));
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn sequenced_rows_have_no_gap_while_they_are_routed() {
     let fixture = Fixture::new().await;
@@ -240,7 +240,7 @@ async fn sequenced_rows_have_no_gap_while_they_are_routed() {
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn batches_are_bounded_in_bytes() {
     const MIB: usize = 1 << 20;
@@ -271,7 +271,7 @@ async fn batches_are_bounded_in_bytes() {
     assert_eq!([total, capped].map(|bytes| bytes as usize / MIB), [17, 3]);
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn poll_reads_lazily_and_ends_while_rows_arrive() {
     let fixture = Fixture::new().await;
@@ -306,7 +306,7 @@ async fn poll_reads_lazily_and_ends_while_rows_arrive() {
     );
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn late_commit_is_invisible_and_then_found() {
     let fixture = Fixture::new().await;
@@ -355,7 +355,7 @@ async fn late_commit_is_invisible_and_then_found() {
     assert!(recent().await.is_empty());
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn feeds_return_rows_as_they_were_inserted() {
     let fixture = Fixture::new().await;
@@ -381,7 +381,7 @@ async fn feeds_return_rows_as_they_were_inserted() {
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn retention_deletes_only_finished_rows() {
     let fixture = Fixture::new().await;

@@ -442,7 +442,7 @@ impl Model {
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn random_transitions_match_the_model() {
     let (seeds, mut effective) = (seeds(SEEDS), HashSet::new());
@@ -510,7 +510,7 @@ async fn random_transitions_match_the_model() {
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn stale_snapshot_matches_nothing() {
     let (fixture, ids) = (Fixture::new().await, ["new", "routed"]);
@@ -545,7 +545,7 @@ async fn stale_snapshot_matches_nothing() {
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn concurrent_transitions_lose_no_update() {
     let (fixture, sinks) = (Fixture::new().await, ["a", "b", "c", "d", "e", "f"]);
@@ -579,7 +579,7 @@ async fn concurrent_transitions_lose_no_update() {
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn competing_transitions_have_one_winner_per_row() {
     let fixture = Fixture::new().await;
@@ -605,7 +605,7 @@ async fn competing_transitions_have_one_winner_per_row() {
     }
 }
 
-#[store_test(mongodb, sql)]
+#[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn dropped_transition_leaves_rows_unlocked_and_indexed() {
     let fixture = Fixture::new().await;

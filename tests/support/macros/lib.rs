@@ -11,6 +11,9 @@ const SQL_STORES: [&str; 4] = ["sqlite", "postgres", "mysql", "mariadb"];
 /// The arguments are `mongodb`, `sqlite`, `postgres`, `mysql` and `mariadb`, or `sql` for the last
 /// four. The test gets its store from `Engine::current`. Stores that need a server are ignored.
 ///
+/// The argument `pgbouncer`, which `sql` does not include, selects PostgreSQL and makes
+/// `Pooler::is_selected` return `true`. The test must then start a pooler and connect through it.
+///
 /// ```ignore
 /// #[store_test(sqlite, postgres)]
 /// #[tokio::test]
@@ -35,16 +38,19 @@ pub fn store_test(arguments: TokenStream, test: TokenStream) -> TokenStream {
             "mongodb" => (quote!(None), Some("needs MongoDB")),
             "sqlite" => (quote!(Some(Engine::Sqlite)), None),
             "postgres" => (quote!(Some(Engine::Postgres)), Some("needs PostgreSQL")),
+            "pgbouncer" => (quote!(Some(Engine::Postgres)), Some("needs PgBouncer")),
             "mysql" => (quote!(Some(Engine::MySql)), Some("needs MySQL")),
             "mariadb" => (quote!(Some(Engine::MariaDb)), Some("needs MariaDB")),
             _ => return Error::new(store.span(), "unknown store").into_compile_error(),
         };
+        let is_pooled = store == "pgbouncer";
         let ignore = reason.map(|reason| quote!(#[ignore = #reason]));
         quote! {
             #(#attributes)*
             #ignore
             async fn #store() {
                 Engine::set_current(#engine);
+                Pooler::set_selected(#is_pooled);
                 super::#name().await;
             }
         }
@@ -52,7 +58,7 @@ pub fn store_test(arguments: TokenStream, test: TokenStream) -> TokenStream {
     quote! {
         #body
         mod #name {
-            use test_support::sql::Engine;
+            use test_support::sql::{Engine, Pooler};
             #(#tests)*
         }
     }

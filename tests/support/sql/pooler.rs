@@ -1,6 +1,6 @@
 //! PgBouncer in front of a private PostgreSQL server.
 
-use std::process::Command;
+use std::{cell::Cell, process::Command};
 
 use tokio::net::TcpStream;
 
@@ -9,6 +9,10 @@ use crate::{
     child_process::{self, ChildProcess},
     eventually, ports,
 };
+
+thread_local! {
+    static IS_SELECTED: Cell<bool> = const { Cell::new(false) };
+}
 
 /// A PgBouncer in transaction mode, otherwise with its default settings.
 ///
@@ -20,6 +24,16 @@ pub struct Pooler {
 }
 
 impl Pooler {
+    /// Returns `true` if the store under test is `pgbouncer`. Call it from the test's own thread.
+    pub fn is_selected() -> bool {
+        IS_SELECTED.get()
+    }
+
+    /// Sets whether this thread's test connects through a pooler.
+    pub fn set_selected(is_selected: bool) {
+        IS_SELECTED.set(is_selected);
+    }
+
     pub async fn start(server: &SqlServer) -> Self {
         Self::start_with(server, &[]).await
     }
