@@ -2,7 +2,8 @@
 //! faults are injected one after another.
 //!
 //! Every committed row must reach every sink under every label, duplicates must have been in flight
-//! during a fault, and the files must be in commit order.
+//! during a fault, and the files must be in commit order. A [`bystander`] application on the same
+//! server must not be harmed.
 //!
 //! Each fault is injected once, or ten times with `SOAK=1`. The order depends on a seed, which is
 //! printed. Set `SEED` to repeat it. The webhook takes batches if the seed is a multiple of three,
@@ -11,6 +12,7 @@
 //! On SQL stores, `SEEDS` sets the number of runs. Each adds an audit sink, and checks
 //! the weaker [`order`] that SQL stores promise.
 
+mod bystander;
 mod faults;
 mod fixture;
 mod history;
@@ -18,11 +20,17 @@ mod instance;
 mod order;
 mod receivers;
 mod store;
+mod topology;
 mod writers;
 
 use fixture::{Fixture, Servers};
 use instance::{INSTANCES, InstanceConfig};
-use test_support::{run_sql_seeds, seed, sql::Engine, store_test};
+use test_support::{
+    Rabbit, run_sql_seeds, seed,
+    sql::{Engine, Pooler, SqlServer},
+    store_test,
+};
+use topology::{Discovery, Topology};
 
 /// An instance that serves every label and sink.
 const FULL: InstanceConfig = InstanceConfig {
@@ -64,10 +72,10 @@ async fn clustered_servers_lose_nothing() {
 }
 
 /// SQLite allows only one instance. Elsewhere, every fifth seed temporarily orphans the webhook.
-#[store_test(sql)]
+#[store_test(sql, pgbouncer)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sql_instances_lose_nothing() {
-    run_sql_seeds(async |server, broker, seed| {
+    run_limited(async |server, broker, seed| {
         let configs: &[InstanceConfig] = if server.engine() == Engine::Sqlite {
             &[FULL]
         } else if seed.is_multiple_of(5) {
@@ -75,8 +83,37 @@ async fn sql_instances_lose_nothing() {
         } else {
             &[FULL; INSTANCES]
         };
-        let servers = Servers::sql(server, broker).await;
+        let topology = if Pooler::is_selected() {
+            Topology::pooled(server).await
+        } else {
+            Topology::Direct(server)
+        };
+        let servers = Servers::sql(topology, broker).await;
         Fixture::new(servers, configs, seed).await.run().await;
     })
     .await;
+}
+
+/// One of the faults promotes a streaming standby, while the former primary stays up.
+#[store_test(postgres)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn switchover_loses_nothing() {
+    run_limited(async |server, broker, seed| {
+        let discovery = if seed.is_multiple_of(2) {
+            Discovery::HostList
+        } else {
+            Discovery::Retarget
+        };
+        println!("discovery: {discovery:?}");
+        let servers = Servers::sql(Topology::replicated(server, discovery).await, broker).await;
+        let fixture = Fixture::new(servers, &[FULL; INSTANCES], seed).await;
+        fixture.run().await;
+    })
+    .await;
+}
+
+/// Runs each seed on a SQL server that has no connections to spare.
+async fn run_limited(run: impl AsyncFn(SqlServer, Rabbit, u64)) {
+    let args = topology::server_args(Engine::current().expect("a SQL store"));
+    run_sql_seeds(&Vec::from_iter(args.iter().map(String::as_str)), run).await;
 }

@@ -6,16 +6,14 @@
 use std::{collections::HashMap, sync::Mutex, time::Duration};
 
 use serde_json::Value;
-use sqlx::{AnyConnection, AnyPool, Connection, any::AnyPoolOptions};
 use tokio::time::{Instant, sleep};
 
 use super::{
     eventually,
-    sql::{Engine, SqlServer, TestDatabase},
+    sql::{Client, Engine, SqlServer, TestDatabase},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const MAX_CONNECTIONS: u32 = 16;
 
 /// Keeps writers from spinning while the database is down.
 const ERROR_BACKOFF: Duration = Duration::from_millis(200);
@@ -66,36 +64,39 @@ struct Record {
 }
 
 pub struct Ledger {
+    /// Used only to inspect the result.
     pub database: TestDatabase,
+    /// Where the writers connect, which may be a pooler or a proxy.
+    url: String,
     outbox: String,
-    /// The writers' own connections.
-    pool: AnyPool,
+    /// The writers' idle connections.
+    idle: Mutex<Vec<Client>>,
     records: Mutex<Vec<Record>>,
     kills: Mutex<usize>,
 }
 
 impl Ledger {
-    /// Creates the business tables, with an entity for each of `keys`.
-    pub async fn create(database: TestDatabase, outbox: &str, keys: &[String]) -> Self {
+    /// Creates the business tables, with an entity for each of `keys`. Writers connect to `url`.
+    pub async fn create(database: TestDatabase, url: &str, outbox: &str, keys: &[String]) -> Self {
+        let client = Client::connect(database.engine, url).await;
+        let mut client = client.expect("a connection");
         for table in [
             "jobs (id bigint PRIMARY KEY, version bigint NOT NULL)",
             "entities (id varchar(64) PRIMARY KEY, version bigint NOT NULL)",
         ] {
-            database.execute(&format!("CREATE TABLE {table}")).await;
+            let create = format!("CREATE TABLE {table}");
+            client.execute(&create).await.expect("a new table");
         }
         if !keys.is_empty() {
             let values: Vec<String> = keys.iter().map(|key| format!("('{key}', 0)")).collect();
             let insert = format!("INSERT INTO entities VALUES {}", values.join(", "));
-            database.execute(&insert).await;
+            client.execute(&insert).await.expect("the entities");
         }
-        let options = AnyPoolOptions::new()
-            .max_connections(MAX_CONNECTIONS)
-            // The pool's reconnect backoff grows with this timeout.
-            .acquire_timeout(Duration::from_secs(3));
         Self {
-            pool: options.connect_lazy(&database.url).expect("a valid URL"),
             database,
+            url: url.to_owned(),
             outbox: outbox.to_owned(),
+            idle: Mutex::new(vec![client]),
             records: Mutex::default(),
             kills: Mutex::default(),
         }
@@ -109,16 +110,27 @@ impl Ledger {
         }
         let (job, started_at) = (rand::random(), Instant::now());
         let mut commit_sent_at = None;
+        // An error drops the connection, which ends its transaction.
         let attempt = async {
-            let mut tx = self.pool.begin().await?;
-            self.insert_events(&mut tx, &transaction).await?;
+            let idle = self.idle.lock().unwrap().pop();
+            let mut client = match idle {
+                Some(client) => client,
+                None => Client::connect(self.database.engine, &self.url).await?,
+            };
+            client.execute("BEGIN").await?;
+            self.insert_events(&mut client, &transaction).await?;
             sleep(transaction.hold).await;
-            self.insert_job(&mut tx, job, &transaction).await?;
-            if transaction.is_rollback {
-                return tx.rollback().await.map(|()| Outcome::RolledBack);
-            }
-            commit_sent_at = Some(Instant::now());
-            tx.commit().await.map(|()| Outcome::Committed)
+            Self::insert_job(&mut client, job, &transaction).await?;
+            let outcome = if transaction.is_rollback {
+                client.execute("ROLLBACK").await?;
+                Outcome::RolledBack
+            } else {
+                commit_sent_at = Some(Instant::now());
+                client.execute("COMMIT").await?;
+                Outcome::Committed
+            };
+            self.idle.lock().unwrap().push(client);
+            Ok::<_, sqlx::Error>(outcome)
         };
         let outcome = attempt.await.unwrap_or(Outcome::Unknown);
         self.records.lock().unwrap().push(Record {
@@ -137,21 +149,17 @@ impl Ledger {
 
     async fn insert_events(
         &self,
-        connection: &mut AnyConnection,
+        client: &mut Client,
         transaction: &Transaction,
     ) -> sqlx::Result<()> {
         let insert = format!(
             "INSERT INTO {} (event_id, name, msg_key, payload) VALUES (?, ?, ?, ?::json)",
             self.outbox
         );
+        let (key, payload) = (transaction.key.as_deref(), transaction.payload.to_string());
         for (id, name) in &transaction.events {
-            sqlx::query(self.database.engine.sql(&insert))
-                .bind(id.as_str())
-                .bind(*name)
-                .bind(transaction.key.clone())
-                .bind(transaction.payload.to_string())
-                .execute(&mut *connection)
-                .await?;
+            let params = [Some(id.as_str()), Some(name), key, Some(&payload)];
+            client.query(&insert, &params).await?;
         }
         Ok(())
     }
@@ -161,30 +169,30 @@ impl Ledger {
     /// This must follow the events. Otherwise, the entity's lock would serialize the writers of a
     /// key and hide a failure of the outbox to do so.
     async fn insert_job(
-        &self,
-        connection: &mut AnyConnection,
+        client: &mut Client,
         job: i64,
         transaction: &Transaction,
     ) -> sqlx::Result<()> {
-        let query = |sql| sqlx::query(self.database.engine.sql(sql));
-        let insert = if let Some(key) = transaction.key.as_deref() {
-            let update = query("UPDATE entities SET version = version + 1 WHERE id = ?");
-            update.bind(key).execute(&mut *connection).await?;
-            let insert = query("INSERT INTO jobs SELECT ?, version FROM entities WHERE id = ?");
-            insert.bind(job).bind(key)
-        } else {
-            query("INSERT INTO jobs VALUES (?, 0)").bind(job)
-        };
-        insert.execute(connection).await.map(drop)
+        let job = job.to_string();
+        let (job, key) = (Some(job.as_str()), transaction.key.as_deref());
+        if key.is_none() {
+            let insert = "INSERT INTO jobs VALUES (?::bigint, 0)";
+            return client.query(insert, &[job]).await.map(drop);
+        }
+        let update = "UPDATE entities SET version = version + 1 WHERE id = ?";
+        client.query(update, &[key]).await?;
+        let insert = "INSERT INTO jobs SELECT ?::bigint, version FROM entities WHERE id = ?";
+        client.query(insert, &[job, key]).await.map(drop)
     }
 
     /// Kills the server, asserts that this aborts an open transaction, and restarts it.
     pub async fn kill_database(&self, server: &SqlServer, downtime: Duration) {
-        let connection = AnyConnection::connect(&self.database.url).await;
-        let mut connection = connection.expect("a connection");
-        let tx = connection.begin().await.expect("a transaction");
+        let client = Client::connect(self.database.engine, &self.url).await;
+        let mut client = client.expect("a connection");
+        client.execute("BEGIN").await.expect("a transaction");
         server.kill().await;
-        assert!(tx.commit().await.is_err(), "a session survived the kill");
+        let commit = client.execute("COMMIT").await;
+        assert!(commit.is_err(), "a session survived the kill");
         sleep(downtime).await;
         server.restart().await;
         *self.kills.lock().unwrap() += 1;

@@ -1,5 +1,6 @@
 //! Private PostgreSQL, MySQL and MariaDB servers, and SQLite files behind the same interface.
 
+mod client;
 mod pooler;
 mod standby;
 
@@ -18,10 +19,14 @@ use super::{
     eventually, ports, unique,
 };
 
+pub use client::Client;
 pub use pooler::Pooler;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_CONNECTIONS: u32 = 32;
+
+/// SQLite's lock is not fair, so a writer can exceed the default of 5 s under load.
+const SQLITE_SETUP: &str = "PRAGMA busy_timeout = 60000";
 
 thread_local! {
     static CURRENT: Cell<Option<Option<Engine>>> = const { Cell::new(None) };
@@ -63,10 +68,10 @@ impl Engine {
         }
     }
 
-    /// Translates the placeholders `?` and `?::json` for this engine.
+    /// Translates the placeholders `?`, `?::json` and `?::bigint` for this engine.
     pub fn sql(self, statement: &str) -> AssertSqlSafe<String> {
         if self != Self::Postgres {
-            return AssertSqlSafe(statement.replace("?::json", "?"));
+            return AssertSqlSafe(statement.replace("?::json", "?").replace("?::bigint", "?"));
         }
         let parts = statement.split('?').enumerate();
         let numbered = parts.map(|(index, part)| match index {
@@ -193,10 +198,9 @@ impl SqlServer {
         } else {
             let path = self.process.dir().join(format!("{name}.db"));
             fs::File::create_new(&path).expect("a new database file");
-            // SQLite's lock is not fair, so a writer can exceed the default of 5 s under load.
             options = options.after_connect(|connection, _| {
                 Box::pin(async move {
-                    connection.execute("PRAGMA busy_timeout = 60000").await?;
+                    connection.execute(SQLITE_SETUP).await?;
                     Ok(())
                 })
             });
@@ -285,6 +289,17 @@ impl TestDatabase {
     /// Returns a URL that connects through a proxy. Panics on SQLite.
     pub fn url_via(&self, proxy_port: u16) -> String {
         self.engine.server_url(proxy_port, &self.name)
+    }
+
+    /// Returns the same database on another port, such as a standby's. Panics on SQLite.
+    pub fn via(&self, port: u16) -> Self {
+        let url = self.url_via(port);
+        let options = AnyPoolOptions::new().max_connections(MAX_CONNECTIONS);
+        Self {
+            pool: options.connect_lazy(&url).expect("a valid URL"),
+            url,
+            ..self.clone()
+        }
     }
 
     /// Runs one or more statements without parameters.

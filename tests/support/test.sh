@@ -77,7 +77,7 @@ run_core() {
     run build --no-run --lib --test={cli,sql,scenarios,integration}
     [[ $status == 0 ]] || return
     run 'no servers'
-    run 'unit (mongodb)' --lib -- --ignored --skip=::{postgres,mysql,mariadb}
+    run 'unit (mongodb)' --lib -- --ignored --skip=::{postgres,pgbouncer,mysql,mariadb}
     scenarios mongodb
     integration integration "${core[@]}"
     SEED=$fixed_seed integration 'storm, lifecycle' --test-threads=1 --exact \
@@ -85,14 +85,14 @@ run_core() {
 }
 
 run_gate() {
-    run 'unit, sql (sql servers)' --lib --test sql -- --ignored ::{postgres,mysql,mariadb} \
-        --skip=plans::
+    run 'unit, sql (sql servers)' --lib --test sql -- --ignored \
+        ::{postgres,pgbouncer,mysql,mariadb} --skip=plans::
     integration 'shared servers' "${core[@]/#/--skip=}" \
         --skip={diagnostics,console,leases,key_order,sharding,storm,lifecycle,clients}::
     integration manifest --ignored manifest:: --skip=::{mysql,mariadb}
     integration 'clients, browser' clients:: console::dead_letters::dead_letter_is_inspected
     SEED=$fixed_seed integration 'storm, key order' --test-threads=1 --include-ignored --exact \
-        storm::sql_instances_lose_nothing::postgres \
+        storm::sql_instances_lose_nothing::pgbouncer \
         key_order::chaos::kills_keep_order_without_late_repeats
     step 'downstream (resolve)' resolve_downstream
 }

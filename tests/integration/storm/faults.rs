@@ -2,17 +2,20 @@
 
 use std::{fmt, time::Duration};
 
-use bson::DateTime;
+use bson::{Bson, DateTime};
 use rand::{
     Rng, SeedableRng,
     rngs::StdRng,
     seq::{IndexedRandom, SliceRandom},
 };
 use rustix::process::Signal;
-use test_support::sql::Engine;
+use test_support::{
+    eventually,
+    sql::{Engine, TestDatabase},
+};
 use tokio::time::sleep;
 
-use crate::storm::{fixture::Fixture, store::Store};
+use crate::storm::{fixture::Fixture, instance::Instance, store::Store};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultKind {
@@ -27,11 +30,14 @@ pub enum FaultKind {
     /// Suspends MongoDB for longer than a lease, or kills one member if there are several. Kills a
     /// SQL server, whose downtime may be shorter or longer than a lease.
     Database,
+    /// Promotes PostgreSQL's standby, and lasts until every instance has followed.
+    Switchover,
     /// Closes the webhook's port for a while.
     Webhook,
 }
 
-const ALL: [FaultKind; 6] = [
+/// The faults that can be repeated.
+const REPEATABLE: [FaultKind; 6] = [
     FaultKind::Kill,
     FaultKind::Stop,
     FaultKind::Freeze,
@@ -63,15 +69,21 @@ impl fmt::Display for Fault {
 /// for a busy machine.
 const OUTAGE: Duration = Duration::from_secs(5);
 
+/// Every instance must work on the new primary within this time after a switchover.
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(30);
+
 impl Fixture {
-    /// Injects each kind of fault `times` times.
+    /// Injects each kind of fault `times` times, and one switchover if there is a standby.
     pub async fn inject_faults(&mut self, times: usize) -> Vec<Fault> {
         let mut rng = StdRng::seed_from_u64(self.seed);
-        let mut kinds = ALL.repeat(times);
+        let mut kinds = REPEATABLE.repeat(times);
         if self.store.engine() == Some(Engine::Sqlite) {
             // There is no server: killing the relay is what interrupts a write to the file.
             kinds.retain(|kind| *kind != FaultKind::Database);
             kinds.extend([FaultKind::Kill].repeat(times));
+        }
+        if self.store.has_standby() {
+            kinds.push(FaultKind::Switchover);
         }
         kinds.shuffle(&mut rng);
         let mut faults: Vec<Fault> = Vec::new();
@@ -83,7 +95,10 @@ impl Fixture {
             // The pause is short enough that some faults overlap the recovery from the previous
             // one.
             sleep(Duration::from_millis(rng.random_range(500..max_pause_ms))).await;
-            if kind == FaultKind::Database && self.store.engine().is_some() {
+            self.bystander.assert_unharmed();
+            if matches!(kind, FaultKind::Database | FaultKind::Switchover)
+                && self.store.engine().is_some()
+            {
                 for instance in &self.instances {
                     instance.wait_started().await;
                 }
@@ -95,7 +110,11 @@ impl Fixture {
                 FaultKind::Kill | FaultKind::Stop => self.restart(kind, &mut rng).await,
                 FaultKind::Freeze => self.freeze(&mut rng).await,
                 FaultKind::Broker => self.kill_broker(round).await,
-                FaultKind::Database => self.disrupt_database(round, &mut rng).await,
+                FaultKind::Database => {
+                    let outage = self.disrupt_database(round, &mut rng);
+                    self.bystander.excuse(outage).await
+                }
+                FaultKind::Switchover => self.switch_over().await,
                 FaultKind::Webhook => self.close_webhook().await,
             };
             let fault = Fault {
@@ -155,9 +174,12 @@ impl Fixture {
     async fn disrupt_database(&self, round: usize, rng: &mut StdRng) -> Vec<usize> {
         let mongodb = match &self.store {
             Store::Mongo { servers, .. } => servers,
-            Store::Sql { server, ledger } => {
+            Store::Sql {
+                topology, ledger, ..
+            } => {
                 let downtime = rng.random_range(Duration::ZERO..OUTAGE);
-                ledger.kill_database(server, downtime).await;
+                ledger.kill_database(topology.primary(), downtime).await;
+                topology.wait_for_pooler(&self.bystander.urls).await;
                 return vec![0];
             }
         };
@@ -174,10 +196,52 @@ impl Fixture {
         vec![index]
     }
 
+    /// Checks each instance at once, because later faults restart them, and a single instance on
+    /// the new primary would deliver everything.
+    async fn switch_over(&mut self) -> Vec<usize> {
+        let Store::Sql {
+            topology, ledger, ..
+        } = &mut self.store
+        else {
+            panic!("a switchover needs a SQL store");
+        };
+        self.bystander.excuse(topology.switch_over()).await;
+        tokio::join!(
+            wait_for_heartbeats(&ledger.database, &self.instances),
+            topology.wait_until_abandoned(&ledger.database, SWITCHOVER_TIMEOUT),
+        );
+        vec![0]
+    }
+
     async fn close_webhook(&self) -> Vec<usize> {
         self.webhook.server.stop().await;
         sleep(OUTAGE / 2).await;
         self.webhook.server.restart().await;
         vec![0]
     }
+}
+
+/// Waits until each of `instances` has written a new heartbeat to `database`.
+async fn wait_for_heartbeats(database: &TestDatabase, instances: &[Instance]) {
+    let since = DateTime::now();
+    let description = "every instance works on the new primary";
+    eventually(SWITCHOVER_TIMEOUT, description, async || {
+        let groups = database.meta("members").await.unwrap();
+        let members = groups
+            .iter()
+            .flat_map(|it| it.get_array("members").unwrap());
+        let members = members.filter_map(Bson::as_document);
+        let live = members.filter(|it| it.get_datetime("heartbeatAt").is_ok_and(|at| *at > since));
+        let ids = Vec::from_iter(live.map(|member| member.get_str("id").unwrap()));
+        let is_live = |instance: &Instance| {
+            // A member id has the form `host-pid-nonce`.
+            let pid = format!("-{}-", instance.pid());
+            ids.iter().any(|id| id.contains(&pid))
+        };
+        match instances.iter().find(|instance| !is_live(instance)) {
+            Some(instance) => Err(format!("no heartbeat from {}", instance.name)),
+            None => Ok(()),
+        }
+    })
+    .await;
 }

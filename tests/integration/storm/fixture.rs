@@ -4,14 +4,16 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde_json::Value;
 use tempfile::TempDir;
-use test_support::{Rabbit, eventually, is_soak, sql::SqlServer};
+use test_support::{Rabbit, eventually, is_soak};
 use tokio::time::{Instant, sleep};
 
 use crate::storm::{
+    bystander::Bystander,
     history::{History, LABELS, count_by_route},
     instance::{Addresses, Instance, InstanceConfig, TIMEOUT},
     receivers::{AUDIT, Arrival, Files, HOOK, LOG, MessageKey, Queue, Webhook},
     store::Store,
+    topology::Topology,
     writers::Writers,
 };
 
@@ -23,34 +25,43 @@ const MAX_EXAMPLES: usize = 3;
 
 pub struct Servers {
     store: Store,
+    bystander: Bystander,
     brokers: Vec<Rabbit>,
 }
 
 impl Servers {
     pub async fn single() -> Self {
-        let (store, broker) = tokio::join!(Store::mongo(1), Rabbit::start());
+        let ((store, bystander), broker) = tokio::join!(Store::mongo(1), Rabbit::start());
         Self {
             store,
+            bystander,
             brokers: vec![broker],
         }
     }
 
-    pub async fn sql(server: SqlServer, broker: Rabbit) -> Self {
+    pub async fn sql(topology: Topology, broker: Rabbit) -> Self {
+        let (store, bystander) = Store::sql(topology).await;
         Self {
-            store: Store::sql(server).await,
+            store,
+            bystander,
             brokers: vec![broker],
         }
     }
 
     pub async fn clustered() -> Self {
-        let (store, brokers) = tokio::join!(Store::mongo(3), Rabbit::cluster(3));
-        Self { store, brokers }
+        let ((store, bystander), brokers) = tokio::join!(Store::mongo(3), Rabbit::cluster(3));
+        Self {
+            store,
+            bystander,
+            brokers,
+        }
     }
 }
 
 /// The system under test and the receivers that record its output.
 pub struct Fixture {
     pub seed: u64,
+    pub bystander: Bystander,
     pub store: Store,
     pub brokers: Vec<Rabbit>,
     pub webhook: Webhook,
@@ -68,7 +79,11 @@ impl Fixture {
     pub async fn new(servers: Servers, configs: &[InstanceConfig], seed: u64) -> Self {
         let is_batched = seed.is_multiple_of(3);
         println!("SEED={seed}, batched webhook: {is_batched}");
-        let Servers { store, brokers } = servers;
+        let Servers {
+            store,
+            bystander,
+            brokers,
+        } = servers;
         let webhook = Webhook::start(seed).await;
         let file_sinks: &[&str] = match store {
             Store::Mongo { .. } => &[LOG],
@@ -91,6 +106,7 @@ impl Fixture {
             |config: &InstanceConfig| config.labels.len() < LABELS.len() || !config.has_hook;
         Self {
             seed,
+            bystander,
             store,
             brokers,
             webhook,
@@ -142,6 +158,7 @@ impl Fixture {
         for instance in &mut self.instances {
             instance.stop().await;
         }
+        self.bystander.stop().await;
         history.arrivals = self.arrivals().await;
         for (problem, messages) in [
             ("delivered but never committed", history.phantoms()),

@@ -286,7 +286,10 @@ impl Fault {
             FaultKind::Kill | FaultKind::Freeze => self.targets.len(),
             // A deploy rebalances the lanes, which may repeat the in-flight calls of any instance.
             FaultKind::Stop => all,
-            FaultKind::Broker | FaultKind::Database | FaultKind::Webhook => all,
+            FaultKind::Broker
+            | FaultKind::Database
+            | FaultKind::Switchover
+            | FaultKind::Webhook => all,
         };
         let rows = match sink {
             LOG => 128,

@@ -147,9 +147,12 @@ impl Instance {
         command
     }
 
+    pub fn pid(&self) -> u32 {
+        self.process.as_ref().and_then(Child::id).unwrap()
+    }
+
     pub fn signal(&self, signal: Signal) {
-        let id = self.process.as_ref().and_then(Child::id).unwrap();
-        let pid = Pid::from_raw(i32::try_from(id).unwrap()).unwrap();
+        let pid = Pid::from_raw(i32::try_from(self.pid()).unwrap()).unwrap();
         kill_process(pid, signal).unwrap();
     }
 
@@ -159,7 +162,7 @@ impl Instance {
 
     /// Sends SIGTERM and asserts a clean exit.
     pub async fn stop(&mut self) {
-        wait_sigterm_handler(self.process.as_ref().and_then(Child::id).unwrap()).await;
+        wait_sigterm_handler(self.pid()).await;
         self.signal(Signal::TERM);
         let result = timeout(TIMEOUT, self.process.take().unwrap().wait()).await;
         let status = result

@@ -4,15 +4,13 @@ use std::sync::Arc;
 
 use bson::{Document, doc};
 use mongodb::{Collection, Database};
-use test_support::{
-    CommitLog, ReplicaSet,
-    ledger::Ledger,
-    sql::{Engine, SqlServer},
-};
+use test_support::{CommitLog, ReplicaSet, ledger::Ledger, sql::Engine};
 
 use crate::storm::{
+    bystander::Bystander,
     instance::TIMEOUT,
     order::Commits,
+    topology::Topology,
     writers::{ENTITIES, ROWS, Target},
 };
 
@@ -25,47 +23,59 @@ pub enum Store {
         commits: CommitLog,
     },
     Sql {
-        server: Box<SqlServer>,
+        topology: Box<Topology>,
+        relay_url: String,
         ledger: Arc<Ledger>,
     },
 }
 
 impl Store {
-    pub async fn mongo(members: usize) -> Self {
+    pub async fn mongo(members: usize) -> (Self, Bystander) {
         let servers = ReplicaSet::start(members).await;
         let client = mongodb::Client::with_uri_str(servers.uri()).await.unwrap();
         let database = client.database(DATABASE);
         for collection in [ENTITIES, ROWS] {
             database.create_collection(collection).await.unwrap();
         }
-        Self::Mongo {
+        let bystander = Bystander::mongo(servers.uri()).await;
+        let store = Self::Mongo {
             servers,
             commits: CommitLog::start(&rows(&database)).await,
             database,
-        }
+        };
+        (store, bystander)
     }
 
     /// Leaves it to the instances to create the outbox.
-    pub async fn sql(server: SqlServer) -> Self {
-        let ledger = Ledger::create(server.database(DATABASE).await, ROWS, &[]).await;
-        Self::Sql {
-            server: Box::new(server),
+    pub async fn sql(topology: Topology) -> (Self, Bystander) {
+        let database = topology.primary().database(DATABASE).await;
+        let url = topology.application_url(&database);
+        let bystander = Bystander::sql(&database, &url).await;
+        let ledger = Ledger::create(topology.last_primary(&database), &url, ROWS, &[]).await;
+        let store = Self::Sql {
+            relay_url: topology.relay_url(&database),
+            topology: Box::new(topology),
             ledger: Arc::new(ledger),
-        }
+        };
+        (store, bystander)
     }
 
     /// Returns `None` for MongoDB.
     pub fn engine(&self) -> Option<Engine> {
         match self {
             Self::Mongo { .. } => None,
-            Self::Sql { server, .. } => Some(server.engine()),
+            Self::Sql { ledger, .. } => Some(ledger.database.engine),
         }
+    }
+
+    pub fn has_standby(&self) -> bool {
+        matches!(self, Self::Sql { topology, .. } if matches!(**topology, Topology::Replicated(_)))
     }
 
     pub fn url(&self) -> String {
         match self {
             Self::Mongo { servers, .. } => servers.uri().replace("/?", &format!("/{DATABASE}?")),
-            Self::Sql { ledger, .. } => ledger.database.url.clone(),
+            Self::Sql { relay_url, .. } => relay_url.clone(),
         }
     }
 

@@ -20,7 +20,7 @@ use crate::storm::{history::LABELS, receivers::POISON};
 pub const ENTITIES: &str = "tea_pots";
 pub const ROWS: &str = "tea_pots_outbox";
 
-const WRITERS: usize = 4;
+pub const WRITERS: usize = 4;
 
 /// Transactions stay open for up to this long, so they commit in another order than they started.
 const MAX_HOLD_MS: u64 = 400;

@@ -35,7 +35,7 @@ const FREEZE: Duration = Duration::from_secs(5);
 #[store_test(sql)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sql_faults_keep_order() {
-    run_sql_seeds(run).await;
+    run_sql_seeds(&[], run).await;
 }
 
 async fn run(server: SqlServer, rabbit: Rabbit, seed: u64) {
@@ -111,7 +111,7 @@ async fn create_tables(server: &SqlServer) -> Ledger {
     let output = init.kill_on_drop(true).output().await.unwrap();
     assert!(output.status.success(), "{output:?}");
     let keys: Vec<String> = (0..SQL_KEYS).map(key_name).collect();
-    Ledger::create(database, OUTBOX, &keys).await
+    Ledger::create(database.clone(), &database.url, OUTBOX, &keys).await
 }
 
 async fn freeze(sidecar: &Sidecar) {
