@@ -46,17 +46,26 @@ pub(crate) use handler::{Consumer, Handler};
 /// | [`Throttled`](Outcome::Throttled) | Delays the message without counting an attempt. |
 /// | [`Pause`](Outcome::Pause) | All instances stop sending until the sink is resumed. |
 /// | [`BatchError::Unavailable`] | Opens the circuit breaker without counting an attempt. |
-/// | [`BatchError::Failed`] | Bisects the batch. A single message is treated as `Retry`. |
-/// | A panic or a timeout | The same as `Failed`. |
+/// | [`BatchError::Overloaded`] | Lowers the concurrency. Is `Failed` if only this message fails. |
+/// | [`BatchError::Failed`] or a panic | Bisects the batch. A single message counts as `Retry`. |
+/// | A timeout | `Overloaded` if the call may have queued behind others, else `Failed`. |
 ///
 /// After a bisection the batch size stays low and grows back gradually.
+///
+/// # Concurrency
+///
+/// [`Limits::concurrency`] is a ceiling. The current limit starts at 4 calls, or 2 for a sink that
+/// batches, and doubles with each round trip. It stays low enough to keep the latency well below
+/// the timeout. After an overload it grows by at most one per round trip. A sink whose timeout is
+/// [`Duration::MAX`] starts at the ceiling.
 ///
 /// # Circuit breaker
 ///
 /// Each [partition](Self::partition) has a circuit breaker. It opens if the sink is `Unavailable`,
-/// if a whole batch is `Throttled` with a delay, or if at least 90% of the last 5 to 20 messages
-/// failed their first attempt with `Retry` or `Throttled`. While it is open, messages wait in the
-/// outbox and use no attempts, except for a probe that fails with `Retry`.
+/// if it is `Overloaded` with no other call in flight, if a whole batch is `Throttled` with a
+/// delay, or if at least 90% of the last 5 to 20 messages failed their first attempt with `Retry`
+/// or `Throttled`. While it is open, messages wait in the outbox and use no attempts, except for a
+/// probe that fails with `Retry`.
 ///
 /// The relay then sends one message as a probe, after the requested delay or after a backoff that
 /// doubles from 100 ms up to the poll [interval](crate::Settings::interval). The probe varies, so a
@@ -141,7 +150,8 @@ pub struct Limits {
     /// Maximum total size of the bodies in a batch, in bytes. Defaults to 4 MiB. A larger message
     /// is sent alone.
     pub batch_bytes: usize,
-    /// Maximum concurrent calls per partition. Defaults to 1.
+    /// Maximum concurrent calls per partition. Defaults to 1. The relay
+    /// [makes fewer](Sink#concurrency) if the destination cannot keep up.
     pub concurrency: usize,
     /// Timeout for one call. The default, `None`, uses
     /// [`Settings::sink_timeout`](crate::Settings::sink_timeout).
@@ -224,6 +234,12 @@ pub enum BatchError {
     /// A [handler](crate::Builder::consume) can return this too, if a dependency is down.
     #[error("{0}")]
     Unavailable(String),
+    /// The destination is overloaded or down, or claims to be because of a message, as with HTTP
+    /// 503. The relay sends fewer and smaller batches.
+    ///
+    /// No attempt is counted, unless one message keeps failing while others are delivered.
+    #[error("{0}")]
+    Overloaded(String),
     /// One of the messages may be the cause, so the batch is bisected.
     #[error("{0}")]
     Failed(String),

@@ -10,8 +10,10 @@
 
 mod breaker;
 mod call;
+mod concurrency;
 mod consumers;
 mod partition;
+mod suspects;
 
 use std::{
     collections::HashMap,
@@ -19,6 +21,7 @@ use std::{
     time::Duration,
 };
 
+use bson::DateTime;
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
@@ -42,7 +45,8 @@ use crate::{
 };
 use breaker::CircuitState;
 use consumers::Consumers;
-use partition::{Partition, Signal};
+use partition::{Partition, Signal, Ticket};
+use suspects::Cause;
 
 pub(super) use partition::requested_delay;
 
@@ -74,6 +78,8 @@ pub(crate) struct Driver {
     changes: watch::Sender<()>,
     availability: watch::Sender<bool>,
     pause_state: watch::Sender<PauseState>,
+    /// When an operator last asked to end the backoff, according to the registry.
+    retry_request: watch::Sender<Option<DateTime>>,
     /// Signalled by each abort.
     aborts: watch::Sender<()>,
     /// Signalled by the first delivery to a partition.
@@ -109,8 +115,8 @@ pub(super) struct Slot<'a> {
     pub(super) size: usize,
     /// The memory that these messages use, in bytes.
     memory: u64,
-    /// The breaker's generation. `None` once the batch has ended.
-    generation: Option<u64>,
+    ticket: Ticket,
+    has_ended: bool,
     aborts: watch::Receiver<()>,
 }
 
@@ -121,6 +127,9 @@ pub(super) enum BatchResult {
     Outcomes(Vec<Outcome>),
     /// The batch failed as a whole. Offer its messages again to send them in smaller batches.
     Bisect,
+    /// The only message was refused or timed out, for the given reason. It uses no attempt, because
+    /// the destination may be overloaded or down.
+    Overloaded(String),
     /// [`Driver::abort`] cancelled the batch. The destination may have received it.
     Aborted,
 }
@@ -160,6 +169,7 @@ impl Driver {
             changes: watch::Sender::default(),
             availability: watch::Sender::default(),
             pause_state: watch::Sender::new(PauseState::Running),
+            retry_request: watch::Sender::default(),
             aborts: watch::Sender::default(),
             consumer_found: Notify::new(),
             stats,
@@ -235,9 +245,16 @@ impl Driver {
     pub(super) fn needs_probe(&self, partition: &str) -> bool {
         let state = lock(&self.state);
         state.partitions.get(partition).is_some_and(|partition| {
-            let breaker = &partition.breaker;
-            breaker.state(Instant::now()) == CircuitState::HalfOpen && breaker.capacity() > 0
+            partition.breaker.state(Instant::now()) == CircuitState::HalfOpen
+                && partition.admits_probe()
         })
+    }
+
+    /// Returns `true` if `message` has recently failed alone, without using an attempt.
+    pub(super) fn is_suspect(&self, message: &Message) -> bool {
+        let state = lock(&self.state);
+        let partition = state.partitions.get(self.partition(message));
+        partition.is_some_and(|it| it.is_suspect(message))
     }
 
     /// Reserves a slot for as many of the leading `messages` as fit in one batch. They must belong
@@ -260,11 +277,15 @@ impl Driver {
         if let CircuitState::Open(until) = partition.breaker.state(now) {
             return Err(Blocked::Open(until));
         }
-        let mut capacity = partition.batch_size.min(partition.breaker.capacity());
+        let mut messages = messages.peekable();
+        let Some(&head) = messages.peek() else {
+            return Err(Blocked::Busy(partition.progress_at));
+        };
+        let mut capacity = partition.capacity(head);
         if name != WHOLE_SINK {
             capacity = capacity.min(self.partition_share.saturating_sub(partition.messages));
         }
-        if capacity == 0 || partition.batches >= self.limits.concurrency {
+        if capacity == 0 || partition.concurrency.in_flight() >= self.limits.concurrency {
             return Err(Blocked::Busy(partition.progress_at));
         }
         let (mut size, mut bytes, mut memory) = (0, 0, 0);
@@ -274,7 +295,8 @@ impl Driver {
             {
                 break;
             }
-            if size > 0 && bytes + message.body().len() > self.limits.batch_bytes {
+            let is_too_large = bytes + message.body().len() > self.limits.batch_bytes;
+            if size > 0 && (is_too_large || partition.is_suspect(message)) {
                 break;
             }
             (size, bytes) = (size + 1, bytes + message.body().len());
@@ -293,7 +315,8 @@ impl Driver {
             partition: name.to_owned(),
             size,
             memory,
-            generation: Some(partition.begin(size, now)),
+            ticket: partition.begin(head, size, now),
+            has_ended: false,
             aborts: self.aborts.subscribe(),
         })
     }
@@ -321,7 +344,11 @@ impl Driver {
         partitions: &'a mut HashMap<String, Partition>,
         name: &str,
     ) -> &'a mut Partition {
-        let new = || Partition::new(self.limits.batch_size, self.interval, Instant::now());
+        let new = || {
+            let new = Partition::new(&self.limits, self.timeout, self.interval, Instant::now());
+            metrics::set_concurrency_limit(&self.name, name, new.concurrency.limit());
+            new
+        };
         partitions.entry(name.to_owned()).or_insert_with(new)
     }
 
@@ -364,7 +391,7 @@ impl Driver {
         let (partition, now) = (self.entry(&mut state.partitions, name), Instant::now());
         // A single request to slow down is not an outage that an operator has to review.
         let is_outage = retry_after.is_none() || partition.breaker.opened_at().is_some();
-        let retry_in = partition.breaker.open(now, retry_after);
+        let retry_in = partition.open(now, retry_after);
         partition.set_issue(reason, now + retry_in);
         partition.is_outage |= is_outage;
         metrics::set_circuit_open(&self.name, name, true);
@@ -487,6 +514,24 @@ impl Driver {
         self.notify();
     }
 
+    /// Applies the time of the registry's latest retry request. A new one ends every backoff.
+    pub(super) fn set_retry_request(&self, requested_at: DateTime) {
+        let mut state = lock(&self.state);
+        if *self.retry_request.borrow() == Some(requested_at) {
+            return;
+        }
+        for partition in state.partitions.values_mut() {
+            partition.breaker.skip_backoff(Instant::now());
+        }
+        self.retry_request.send_replace(Some(requested_at));
+        drop(state);
+        self.notify();
+    }
+
+    pub(super) fn retry_requests(&self) -> watch::Receiver<Option<DateTime>> {
+        self.retry_request.subscribe()
+    }
+
     /// Requests a pause, unless the sink is paused already. The caller must hold the state lock.
     fn pause(&self, pause: Pause) {
         if *self.pause_state.borrow() != PauseState::Running {
@@ -510,7 +555,9 @@ impl Slot<'_> {
     ///
     /// If the future is dropped, the messages count as undelivered.
     pub(super) async fn send(mut self, batch: &mut [Message]) -> BatchResult {
-        let (driver, started_at) = (self.driver, Instant::now());
+        let driver = self.driver;
+        // The caller may have held the slot for a while.
+        self.ticket.request.sent_at = Instant::now();
         let consumers = lock(&driver.state).consumers.state(&self.partition);
         for message in &mut *batch {
             (message.mandatory, message.consumers) = (driver.mandatory, consumers);
@@ -519,6 +566,52 @@ impl Slot<'_> {
             biased;
             _ = self.aborts.changed() => return BatchResult::Aborted,
             result = call::call(&*driver.sink, batch, driver.timeout) => result,
+        };
+        let result = self.record(batch, result);
+        let outcomes = result.as_deref().unwrap_or_default();
+        driver.stats.record_batch(&driver.name, batch, outcomes);
+        match result {
+            Ok(outcomes) => BatchResult::Outcomes(outcomes),
+            Err(BatchError::Unavailable(reason)) => {
+                BatchResult::Outcomes(vec![Outcome::throttled(reason, None); batch.len()])
+            }
+            Err(BatchError::Overloaded(reason)) if batch.len() == 1 => {
+                BatchResult::Overloaded(reason)
+            }
+            Err(BatchError::Failed(_) | BatchError::Overloaded(_)) => BatchResult::Bisect,
+        }
+    }
+
+    /// Ends the batch and applies its result in one step, so that no other batch starts in between.
+    /// `result` is `None` after a timeout. Returns the result as it applies to the messages.
+    fn record(
+        &mut self,
+        batch: &[Message],
+        result: Option<Result<Vec<Outcome>, BatchError>>,
+    ) -> Result<Vec<Outcome>, BatchError> {
+        let (driver, name, now) = (self.driver, &self.partition, Instant::now());
+        let state = &mut *lock(&driver.state);
+        let partition = driver.entry(&mut state.partitions, name);
+        self.has_ended = true;
+        partition.memory -= self.memory;
+        let is_current = partition.end(&self.ticket, self.size, now);
+        let (request, limit) = (&self.ticket.request, partition.concurrency.limit());
+        let (is_timeout, timeout) = (result.is_none(), driver.timeout);
+        let timed_out = || {
+            Err(BatchError::Overloaded(format!(
+                "timed out after {timeout:?}"
+            )))
+        };
+        let result = result.unwrap_or_else(timed_out);
+        let cause = partition.adapt(request, batch, &result, is_timeout, now);
+        if partition.concurrency.limit() != limit {
+            metrics::set_concurrency_limit(&driver.name, name, partition.concurrency.limit());
+        }
+        let result = match result {
+            Err(BatchError::Overloaded(reason)) if cause == Some(Cause::Message) => {
+                Err(BatchError::Failed(reason))
+            }
+            result => result,
         };
         let result = match result {
             Err(BatchError::Failed(reason)) if batch.len() == 1 => Ok(vec![Outcome::Retry(reason)]),
@@ -529,34 +622,9 @@ impl Slot<'_> {
             }
             result => result,
         };
-        self.record(batch, &result, started_at.elapsed());
-        let outcomes = result.as_deref().unwrap_or_default();
-        driver.stats.record_batch(&driver.name, batch, outcomes);
-        match result {
-            Ok(outcomes) => BatchResult::Outcomes(outcomes),
-            Err(BatchError::Unavailable(reason)) => {
-                BatchResult::Outcomes(vec![Outcome::throttled(reason, None); batch.len()])
-            }
-            Err(BatchError::Failed(_)) => BatchResult::Bisect,
-        }
-    }
-
-    /// Ends the batch and applies its result in one step, so that no other batch starts in between.
-    fn record(
-        &mut self,
-        batch: &[Message],
-        result: &Result<Vec<Outcome>, BatchError>,
-        elapsed: Duration,
-    ) {
-        let (driver, name, now) = (self.driver, &self.partition, Instant::now());
-        let state = &mut *lock(&driver.state);
-        let partition = driver.entry(&mut state.partitions, name);
-        let generation = self.generation.take();
-        partition.memory -= self.memory;
-        let is_current = generation.is_some_and(|it| partition.end(it, self.size, now));
         let outcomes = result.as_deref().unwrap_or_default();
         let signal = if is_current {
-            partition.observe(batch, result, now)
+            partition.observe(request, batch, &result, cause, now)
         } else {
             // The breaker already knows of the outage, but must still honor a longer delay.
             if let Some((_, delay)) = requested_delay(outcomes) {
@@ -564,7 +632,9 @@ impl Slot<'_> {
             }
             Signal::None
         };
-        if let Err(BatchError::Failed(reason)) = result {
+        if let Err(BatchError::Failed(reason) | BatchError::Overloaded(reason)) = &result
+            && batch.len() > 1
+        {
             partition.shrink(batch.len());
             let (sink, messages, batch_size) = (driver.name(), batch.len(), partition.batch_size);
             state.log_throttle.log_similar(reason, |count| {
@@ -578,7 +648,10 @@ impl Slot<'_> {
                 );
             });
         } else if outcomes.iter().any(|outcome| outcome.error().is_none()) {
-            partition.grow(batch.len(), elapsed.div_duration_f64(driver.timeout));
+            partition.grow(
+                batch.len(),
+                (now - request.sent_at).div_duration_f64(timeout),
+            );
         }
         if name != WHOLE_SINK
             && outcomes.contains(&Outcome::Delivered)
@@ -600,7 +673,11 @@ impl Slot<'_> {
             Signal::None => {
                 let is_throttled =
                     |outcome: &&Outcome| matches!(outcome, Outcome::Throttled { .. });
-                if let Some(reason) = outcomes.iter().find(is_throttled).and_then(Outcome::error) {
+                let refusal = match &result {
+                    Err(BatchError::Overloaded(reason)) if batch.len() == 1 => Some(&**reason),
+                    _ => outcomes.iter().find(is_throttled).and_then(Outcome::error),
+                };
+                if let Some(reason) = refusal {
                     state.log_throttle.log_similar(reason, |count| {
                         let sink = driver.name();
                         tracing::warn!(sink, reason, count, "message refused, retrying later");
@@ -610,16 +687,17 @@ impl Slot<'_> {
             Signal::Recovered => driver.on_recovered(state, name),
             Signal::Outage(reason, retry_after) => driver.open(state, name, reason, retry_after),
         }
+        result
     }
 }
 
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
-        if let Some(generation) = self.generation {
+        if !self.has_ended {
             let mut state = lock(&self.driver.state);
             let partition = self.driver.entry(&mut state.partitions, &self.partition);
             partition.memory -= self.memory;
-            partition.end(generation, self.size, Instant::now());
+            partition.end(&self.ticket, self.size, Instant::now());
         }
         self.driver.notify();
     }

@@ -3,6 +3,8 @@
 //! A process has one worker per sink, shared by all outboxes. A row's permit is released when the
 //! sink responds, before the outcome is written.
 
+#[cfg(test)]
+mod overload_tests;
 mod queues;
 #[cfg(test)]
 mod simulation;

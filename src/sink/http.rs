@@ -41,7 +41,7 @@ pub use builder::HttpBuilder;
 /// The origin of a setting in errors.
 const ORIGIN: &str = "http sink";
 
-/// A [`Sink`] that sends HTTP/1.1 `POST` requests: by default one per message, 32 at a time.
+/// A [`Sink`] that sends HTTP/1.1 `POST` requests: by default one per message, up to 32 at a time.
 ///
 /// ```
 /// # fn example() -> toa_outbox::Result<()> {
@@ -95,7 +95,8 @@ const ORIGIN: &str = "http sink";
 /// | Status | Result |
 /// | --- | --- |
 /// | 2xx | `Delivered` |
-/// | 429, 503 | `Throttled` if `Retry-After` is positive seconds or a future date, else [`Unavailable`] |
+/// | 429, 503 | `Throttled` if `Retry-After` is positive seconds or a future date, else [`Overloaded`] |
+/// | 502, 504 | [`Overloaded`] |
 /// | 3xx, 401, 402, 405 to 407, 414, 421, 423, 425, 426, 499 | `Throttled` without a delay; redirects are never followed |
 /// | 410 | `Pause` |
 /// | Other 4xx, including 409 and 413 | `Reject` |
@@ -126,6 +127,7 @@ const ORIGIN: &str = "http sink";
 /// [health issue](Sink::health) until it is fixed.
 ///
 /// [Standard Webhooks]: https://www.standardwebhooks.com
+/// [`Overloaded`]: BatchError::Overloaded
 /// [`Unavailable`]: BatchError::Unavailable
 pub struct Http {
     /// The path and query must never be displayed, because they often contain a token.

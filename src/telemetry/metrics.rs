@@ -241,12 +241,19 @@ pub(crate) fn set_issues(kind: String, severity: String, count: u32) {
     gauge!(ISSUES, &[("kind", kind), ("severity", severity)]).set(count);
 }
 
-pub(crate) fn set_circuit_open(sink: &str, partition: &str, is_open: bool) {
-    let tags = [
+fn partition_tags(sink: &str, partition: &str) -> [(&'static str, String); 2] {
+    [
         ("sink", sink.to_owned()),
         ("partition", partition.to_owned()),
-    ];
-    gauge!(CIRCUIT_OPEN, &tags).set(u8::from(is_open));
+    ]
+}
+
+pub(crate) fn set_circuit_open(sink: &str, partition: &str, is_open: bool) {
+    gauge!(CIRCUIT_OPEN, &partition_tags(sink, partition)).set(u8::from(is_open));
+}
+
+pub(crate) fn set_concurrency_limit(sink: &str, partition: &str, limit: usize) {
+    gauge!(CONCURRENCY_LIMIT, &partition_tags(sink, partition)).set(limit as f64);
 }
 
 pub(crate) fn set_members(sink: &str, members: usize) {

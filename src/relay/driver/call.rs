@@ -18,19 +18,21 @@ use crate::{
 /// Upper bound for a delay that a sink requests.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Sends a batch. `Ok` has one outcome per message, with requested delays within their bounds.
+/// Sends a batch, and returns `None` if it times out. `Ok` has one outcome per message, with
+/// requested delays within their bounds.
 pub(super) async fn call(
     sink: &dyn DynSink,
     batch: &[Message],
     timeout: Duration,
-) -> Result<Vec<Outcome>, BatchError> {
+) -> Option<Result<Vec<Outcome>, BatchError>> {
     let mut send = PanicSafe(sink.send(batch));
     let send = AssertUnwindSafe(&mut send.0).catch_unwind();
-    let mut outcomes = match tokio::time::timeout(timeout, send).await {
-        Ok(Ok(result)) => result?,
-        Ok(Err(_)) => return Err(BatchError::failed("the sink panicked")),
-        Err(_) => return Err(BatchError::Failed(format!("timed out after {timeout:?}"))),
-    };
+    let result = tokio::time::timeout(timeout, send).await.ok()?;
+    let result = result.unwrap_or_else(|_| Err(BatchError::failed("the sink panicked")));
+    Some(result.and_then(|outcomes| validate(batch, outcomes)))
+}
+
+fn validate(batch: &[Message], mut outcomes: Vec<Outcome>) -> Result<Vec<Outcome>, BatchError> {
     if outcomes.len() != batch.len() {
         let (actual, expected) = (outcomes.len(), batch.len());
         let reason = format!("the sink returned {actual} outcomes for {expected} messages");

@@ -7,10 +7,14 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::breaker::{Breaker, CircuitState};
+use super::{
+    breaker::{Breaker, CircuitState},
+    concurrency::{Concurrency, Request},
+    suspects::{Cause, Suspects},
+};
 use crate::{
     routing::message::Message,
-    sink::{BatchError, Outcome},
+    sink::{BatchError, Limits, Outcome},
 };
 
 /// How long a failure is reported as a health issue, unless a delivery succeeds. Longer than
@@ -25,11 +29,14 @@ const GROWTH_DIVISOR: usize = 8;
 
 pub(super) struct Partition {
     pub(super) breaker: Breaker,
+    pub(super) concurrency: Concurrency,
+    suspects: Suspects,
+    /// Whether the latest request was a probe with a message that had failed before.
+    is_probe_doubtful: bool,
     /// The current limit, at most `max_batch_size`.
     pub(super) batch_size: usize,
     max_batch_size: usize,
-    /// The numbers of batches and messages in flight.
-    pub(super) batches: usize,
+    /// The number of messages in flight.
     pub(super) messages: usize,
     /// The memory that the messages in flight use, in bytes.
     pub(super) memory: u64,
@@ -39,6 +46,14 @@ pub(super) struct Partition {
     pub(super) is_outage: bool,
     /// Why messages are waiting, and when that stops being reported.
     issue: Option<(String, Instant)>,
+}
+
+/// Identifies a batch in flight.
+#[derive(Clone, Copy)]
+pub(super) struct Ticket {
+    /// The breaker's generation.
+    generation: u64,
+    pub(super) request: Request,
 }
 
 /// The change in the destination's health that a batch result indicates.
@@ -52,12 +67,19 @@ pub(super) enum Signal<'a> {
 }
 
 impl Partition {
-    pub(super) fn new(max_batch_size: usize, max_backoff: Duration, now: Instant) -> Self {
+    pub(super) fn new(
+        limits: &Limits,
+        timeout: Duration,
+        max_backoff: Duration,
+        now: Instant,
+    ) -> Self {
         Self {
             breaker: Breaker::new(max_backoff),
-            batch_size: max_batch_size,
-            max_batch_size,
-            batches: 0,
+            concurrency: Concurrency::new(limits, timeout),
+            suspects: Suspects::default(),
+            is_probe_doubtful: false,
+            batch_size: limits.batch_size,
+            max_batch_size: limits.batch_size,
             messages: 0,
             memory: 0,
             progress_at: now,
@@ -66,22 +88,124 @@ impl Partition {
         }
     }
 
-    /// Counts a batch as in flight and returns the breaker's generation.
-    pub(super) fn begin(&mut self, messages: usize, now: Instant) -> u64 {
-        if self.batches == 0 {
+    /// Returns `true` if `message` has recently failed alone, without using an attempt.
+    pub(super) fn is_suspect(&self, message: &Message) -> bool {
+        !self.suspects.is_empty() && self.suspects.contains(hash(message))
+    }
+
+    fn has_failed(&self, message: &Message) -> bool {
+        message.attempt > 1 || self.is_suspect(message)
+    }
+
+    /// Returns `true` if a half-open breaker admits a probe, at least one that has never failed.
+    pub(super) fn admits_probe(&self) -> bool {
+        self.breaker.capacity() > 0 || self.is_probe_doubtful
+    }
+
+    /// Returns the most messages that a batch starting with `head` may have now, provided that the
+    /// breaker is not open.
+    pub(super) fn capacity(&self, head: &Message) -> usize {
+        if self.breaker.opened_at().is_some() {
+            // A slow poison message that serves as the probe must not hold up a new message.
+            let may_overtake = self.is_probe_doubtful && !self.has_failed(head);
+            usize::from(may_overtake || self.breaker.capacity() > 0)
+        } else if self.concurrency.in_flight() >= self.concurrency.limit() {
+            0
+        } else if self.is_suspect(head) {
+            self.breaker.capacity().min(1)
+        } else {
+            self.breaker.capacity().min(self.batch_size)
+        }
+    }
+
+    /// Counts a batch that starts with `head` as in flight.
+    pub(super) fn begin(&mut self, head: &Message, messages: usize, now: Instant) -> Ticket {
+        if self.concurrency.in_flight() == 0 {
             self.progress_at = now;
         }
-        self.batches += 1;
+        self.is_probe_doubtful = self.breaker.opened_at().is_some() && self.has_failed(head);
         self.messages += messages;
-        self.breaker.admit(messages)
+        Ticket {
+            generation: self.breaker.admit(messages),
+            request: self.concurrency.begin(now),
+        }
     }
 
     /// Ends a batch. Returns `false` if the breaker has opened since it began.
-    pub(super) fn end(&mut self, generation: u64, messages: usize, now: Instant) -> bool {
+    pub(super) fn end(&mut self, ticket: &Ticket, messages: usize, now: Instant) -> bool {
         self.progress_at = now;
-        self.batches -= 1;
+        self.concurrency.end();
         self.messages -= messages;
-        self.breaker.release(generation, messages)
+        self.breaker.release(ticket.generation, messages)
+    }
+
+    /// Opens the breaker for `retry_after`, or else for the next backoff. Returns the delay.
+    pub(super) fn open(&mut self, now: Instant, retry_after: Option<Duration>) -> Duration {
+        self.suspects.on_outage(self.concurrency.sent());
+        self.breaker.open(now, retry_after)
+    }
+
+    /// Feeds the result of a batch that has ended to the concurrency limit and the suspects.
+    /// Returns the cause if the result is `Overloaded`, which includes a timeout.
+    pub(super) fn adapt(
+        &mut self,
+        request: &Request,
+        batch: &[Message],
+        result: &Result<Vec<Outcome>, BatchError>,
+        is_timeout: bool,
+        now: Instant,
+    ) -> Option<Cause> {
+        match result.as_deref() {
+            Err(BatchError::Overloaded(_)) => {
+                return Some(self.on_overload(request, batch, is_timeout, now));
+            }
+            // These never use an attempt, but another message makes a better probe.
+            Err(BatchError::Unavailable(_)) | Ok([Outcome::Throttled { .. }]) => {
+                self.suspect(batch, self.concurrency.sent());
+            }
+            Err(BatchError::Failed(_)) => {}
+            Ok(outcomes) => {
+                let is_final =
+                    |it: &Outcome| it.error().is_none() || matches!(it, Outcome::Reject(_));
+                if outcomes.iter().any(is_final) {
+                    self.concurrency.on_response(request, now);
+                }
+            }
+        }
+        None
+    }
+
+    fn on_overload(
+        &mut self,
+        request: &Request,
+        batch: &[Message],
+        is_timeout: bool,
+        now: Instant,
+    ) -> Cause {
+        let is_overtaken = self.concurrency.is_overtaken(request, now);
+        let since = if is_overtaken {
+            request.number
+        } else {
+            self.concurrency.sent()
+        };
+        match self.suspect(batch, since) {
+            // The request did not time out behind others of ours.
+            _ if is_timeout && (is_overtaken || request.is_alone) => Cause::Message,
+            Cause::Message => Cause::Message,
+            _ if is_overtaken => Cause::Unknown,
+            cause => {
+                self.concurrency.on_overload(request, now);
+                cause
+            }
+        }
+    }
+
+    fn suspect(&mut self, batch: &[Message], since: u64) -> Cause {
+        let is_probe = self.breaker.opened_at().is_some();
+        match batch {
+            [message] => self.suspects.on_failure(hash(message), since, is_probe),
+            _ => Cause::Destination,
+        }
     }
 
     /// Halves the batch size after a batch of `failed` messages. Sending them again bisects them.
@@ -101,16 +225,25 @@ impl Partition {
     /// Feeds the result of a batch to the breaker.
     pub(super) fn observe<'a>(
         &mut self,
+        request: &Request,
         batch: &[Message],
         result: &'a Result<Vec<Outcome>, BatchError>,
+        cause: Option<Cause>,
         now: Instant,
     ) -> Signal<'a> {
         let was_open = self.breaker.opened_at().is_some();
         let outcomes = match result {
             Ok(outcomes) => outcomes,
             Err(BatchError::Unavailable(reason)) => return Signal::Outage(reason, None),
+            // While other requests are in flight, the lower concurrency limit may be enough.
+            Err(BatchError::Overloaded(reason))
+                if was_open
+                    || cause == Some(Cause::Destination) && self.concurrency.in_flight() == 0 =>
+            {
+                return Signal::Outage(reason, None);
+            }
             // Bisection will show which messages fail.
-            Err(BatchError::Failed(_)) => return Signal::None,
+            Err(BatchError::Failed(_) | BatchError::Overloaded(_)) => return Signal::None,
         };
         if let Some((reason, delay)) = requested_delay(outcomes) {
             return Signal::Outage(reason, Some(delay));
@@ -119,7 +252,9 @@ impl Partition {
         for (message, outcome) in batch.iter().zip(outcomes) {
             match outcome {
                 Outcome::Delivered | Outcome::Unroutable => {
-                    self.breaker.on_success(hash(message));
+                    let message = hash(message);
+                    self.breaker.on_success(message);
+                    self.suspects.on_delivery(message, request.number);
                     self.issue = None;
                     signal = if was_open {
                         Signal::Recovered
@@ -188,5 +323,8 @@ pub(in crate::relay) fn requested_delay(outcomes: &[Outcome]) -> Option<(&str, D
 }
 
 fn hash(message: &Message) -> u64 {
-    BuildHasherDefault::<DefaultHasher>::default().hash_one((message.row_id(), message.label()))
+    // The id alone may belong to another row after a failover or truncation.
+    let stamp = message.row.stamp.map_or(message.row.pending, |it| it.0);
+    let identity = (message.row_id(), stamp, message.label());
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(identity)
 }

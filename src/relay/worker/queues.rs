@@ -151,6 +151,12 @@ impl<'a> Queues<'a> {
                     reply.send(&message, &outcome);
                 }
             }
+            BatchResult::Overloaded(reason) => {
+                for (message, reply) in entries {
+                    let deferral = self.driver.deferral(self.driver.partition(&message));
+                    reply.send(&message, &Outcome::throttled(&reason, deferral));
+                }
+            }
             BatchResult::Bisect => {
                 for (message, reply) in entries.rev() {
                     let entry = Entry::new(message, reply);
@@ -191,7 +197,7 @@ impl Queue {
                 if now < queued_at + PROBE_DELAY {
                     return Some(queued_at + PROBE_DELAY);
                 }
-                self.sort_for_probe();
+                self.sort_for_probe(driver);
             }
             let head = &self.0.front()?.message;
             if !head.deadline.is_valid() {
@@ -239,9 +245,9 @@ impl Queue {
     /// Sorts the messages by how likely they are to succeed, which selects the probe and the
     /// messages that follow it.
     ///
-    /// Those with the fewest failed attempts come first. Ties are broken either at random or in
-    /// favor of the newest, which is least likely to belong to a run of poison messages.
-    fn sort_for_probe(&mut self) {
+    /// Those with the fewest failures come first. Ties are broken either at random or in favor of
+    /// the newest, which is least likely to belong to a run of poison messages.
+    fn sort_for_probe(&mut self, driver: &Driver) {
         let prefers_newest: bool = rand::random();
         self.0.make_contiguous().sort_by_cached_key(|entry| {
             let tiebreak = if prefers_newest {
@@ -249,7 +255,8 @@ impl Queue {
             } else {
                 rand::random()
             };
-            (entry.message.attempt, Reverse(tiebreak))
+            let is_suspect = driver.is_suspect(&entry.message);
+            (entry.message.attempt, is_suspect, Reverse(tiebreak))
         });
     }
 

@@ -18,27 +18,32 @@ use crate::{
 };
 
 /// The default duration of a call.
-const LATENCY: Duration = ms(200);
+pub(super) const LATENCY: Duration = ms(200);
 
-const fn ms(millis: u64) -> Duration {
+pub(super) const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-const fn secs(seconds: u64) -> Duration {
+pub(super) const fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
 /// The default limits of a webhook.
-fn single() -> Setup {
+pub(super) fn single() -> Setup {
     Setup::new(1, 32)
 }
 
+/// A webhook that skips the slow start, because it has no timeout.
+fn at_ceiling() -> Setup {
+    single().timeout(Duration::MAX)
+}
+
 /// The default limits of a custom sink.
-fn batched() -> Setup {
+pub(super) fn batched() -> Setup {
     Setup::new(100, 1)
 }
 
-fn retry(policy: RetryPolicy) -> SinkOptions {
+pub(super) fn retry(policy: RetryPolicy) -> SinkOptions {
     SinkOptions::new().retry(policy)
 }
 
@@ -47,28 +52,28 @@ fn respond(call: &Call, outcome: impl Fn(usize) -> Outcome) -> Response {
     (LATENCY, Ok(outcomes.collect()))
 }
 
-fn accept(call: &Call) -> Response {
+pub(super) fn accept(call: &Call) -> Response {
     respond(call, |_| Outcome::Delivered)
 }
 
-fn hang(call: &Call) -> Response {
+pub(super) fn hang(call: &Call) -> Response {
     (DAY, accept(call).1)
 }
 
-fn unavailable(_: &Call) -> Response {
+pub(super) fn unavailable(_: &Call) -> Response {
     (LATENCY, Err(BatchError::unavailable("refused")))
 }
 
-fn fail(_: &Call) -> Response {
+pub(super) fn fail(_: &Call) -> Response {
     (LATENCY, Err(BatchError::failed("500")))
 }
 
-fn throttle(call: &Call, retry_after: Option<Duration>) -> Response {
+pub(super) fn throttle(call: &Call, retry_after: Option<Duration>) -> Response {
     respond(call, |_| Outcome::throttled("busy", retry_after))
 }
 
 /// Responds with `fault` until `end`, and accepts everything afterwards.
-fn until(end: Duration, fault: fn(&Call) -> Response) -> impl Fn(&Call) -> Response {
+pub(super) fn until(end: Duration, fault: fn(&Call) -> Response) -> impl Fn(&Call) -> Response {
     move |call| {
         if call.at < end {
             fault(call)
@@ -79,7 +84,7 @@ fn until(end: Duration, fault: fn(&Call) -> Response) -> impl Fn(&Call) -> Respo
 }
 
 /// Responds with `fault` to every call that contains a poison row.
-fn poisoned(
+pub(super) fn poisoned(
     is_poison: fn(usize) -> bool,
     fault: fn(&Call) -> Response,
 ) -> impl Fn(&Call) -> Response {
@@ -94,7 +99,7 @@ fn poisoned(
 }
 
 /// Returns the longest time from commit to delivery among the selected rows.
-fn max_latency(outbox: &Simulation, is_selected: impl Fn(usize) -> bool) -> Duration {
+pub(super) fn max_latency(outbox: &Simulation, is_selected: impl Fn(usize) -> bool) -> Duration {
     let rows = outbox.rows().into_iter().enumerate();
     let rows = rows.filter(|(index, _)| is_selected(*index));
     let latencies = rows.map(|(_, row)| row.delivered_at.unwrap_or(DAY) - row.created_at);
@@ -113,7 +118,7 @@ fn resume(outbox: &Simulation) {
 
 #[tokio::test(start_paused = true)]
 async fn single_requests_keep_up_with_slow_receiver() {
-    let outbox = single().start(accept);
+    let outbox = at_ceiling().start(accept);
     outbox.commit(1500, ms(20)).await;
     outbox.wait_delivered(1500, secs(1)).await;
     assert!(max_latency(&outbox, |_| true) < ms(250));
@@ -172,7 +177,7 @@ async fn server_errors_cost_few_attempts_with_concurrency() {
 
 #[tokio::test(start_paused = true)]
 async fn probes_back_off_and_recovery_starts_slowly() {
-    let outbox = single().start(until(secs(30), unavailable));
+    let outbox = at_ceiling().start(until(secs(30), unavailable));
     outbox.seed(500);
     outbox.wait_delivered(500, secs(45)).await;
     let times: Vec<Duration> = outbox.calls()[31..].iter().map(|call| call.at).collect();
@@ -253,7 +258,7 @@ async fn batch_size_grows_back_slowly() {
 #[tokio::test(start_paused = true)]
 async fn rejections_are_dead_lettered_without_opening_the_breaker() {
     let reject = |call: &Call| respond(call, |_| Outcome::Reject("400".into()));
-    let outbox = single().start(reject);
+    let outbox = at_ceiling().start(reject);
     outbox.seed(320);
     sleep(LATENCY * 11).await;
     assert_eq!(outbox.count(|row| row.is_dead && row.attempts == 1), 320);
@@ -298,7 +303,7 @@ async fn thousand_poison_messages_do_not_hold_the_breaker_open() {
 #[tokio::test(start_paused = true)]
 async fn longest_retry_after_applies_to_all_requests() {
     // Row 0 opens the breaker. Row 1 asks for more while the first probe is in flight.
-    let outbox = single().start(until(secs(60), |call| match call.rows[..] {
+    let outbox = at_ceiling().start(until(secs(60), |call| match call.rows[..] {
         [0] if call.at < secs(1) => throttle(call, Some(secs(1))),
         [1] if call.at < secs(1) => (secs(2), throttle(call, Some(secs(600))).1),
         _ => (secs(3), unavailable(call).1),

@@ -49,7 +49,8 @@ impl HttpBuilder {
         }
     }
 
-    /// Sets the maximum number of concurrent requests per instance. Defaults to 32.
+    /// Sets the maximum number of concurrent requests per instance. Defaults to 32. The relay
+    /// [sends fewer](crate::Sink#concurrency) if the receiver cannot keep up.
     pub fn concurrency(mut self, concurrency: usize) -> Self {
         self.concurrency = concurrency;
         self

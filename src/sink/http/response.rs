@@ -125,7 +125,9 @@ impl Response {
             return Ok(vec![overall?; batch.len()]);
         }
         let unlisted = overall.unwrap_or_else(|error| match error {
-            BatchError::Unavailable(reason) => Outcome::throttled(reason, None),
+            BatchError::Unavailable(reason) | BatchError::Overloaded(reason) => {
+                Outcome::throttled(reason, None)
+            }
             BatchError::Failed(reason) => Outcome::Retry(reason),
         });
         let outcome = |message| match listed.remove(&message_id(message)) {
@@ -205,8 +207,10 @@ impl Response {
                 circuit: None,
                 retry_after: delay,
             }),
-            429 | 503 if delay.is_none() => Err(BatchError::Unavailable(reason(""))),
-            429 | 503 => Ok(Outcome::throttled(reason(long_delay_hint(delay)), delay)),
+            429 | 503 if delay.is_some() => {
+                Ok(Outcome::throttled(reason(long_delay_hint(delay)), delay))
+            }
+            429 | 502..=504 => Err(BatchError::Overloaded(reason(""))),
             // One message can trigger a firewall rule, name an unknown entity or slow the upload.
             403 | 404 | 408 => Ok(Outcome::Retry(reason(status_hint(status)))),
             // These usually come from a deploy or a misconfiguration, not from the message.
@@ -289,7 +293,7 @@ const LONG_DELAY: Duration = Duration::from_secs(60);
 fn long_delay_hint(delay: Option<Duration>) -> &'static str {
     match delay {
         Some(delay) if delay >= LONG_DELAY => {
-            " and requested a long delay; restart the instance to retry now"
+            " and requested a long delay; to retry now, run `toa-outbox replay --sink NAME --state retrying`"
         }
         _ => "",
     }

@@ -75,6 +75,8 @@ catalog! {
         "Connections blocked by RabbitMQ";
     describe_gauge CIRCUIT_OPEN = "toa_outbox_circuit_open",
         "1 while a sink, or a partition of it, is backing off";
+    describe_gauge CONCURRENCY_LIMIT = "toa_outbox_concurrency_limit",
+        "Current limit of concurrent requests to a sink, or to a partition of it";
     describe_gauge UNBOUND = "toa_outbox_exchange_without_queue",
         "Positive while the exchange drops unroutable messages";
     describe_gauge BUILD_INFO = "toa_outbox_build_info",

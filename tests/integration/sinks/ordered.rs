@@ -139,3 +139,36 @@ async fn failing_neighbour_is_treated_as_outage() {
     assert_eq!(delivered(&hook), (0..20).collect::<Vec<_>>());
     assert!(fixture.dead_letters().await.is_empty());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn row_that_always_gets_503_is_dead_lettered() {
+    let (fixture, hook) = (
+        SinkFixture::new(&mongodb().await).await,
+        WebhookServer::start().await,
+    );
+    fixture.seed([100; 5]).await;
+    let name = fixture.unique_sink().await;
+    hook.respond_with(|request| {
+        Reply::status(if entities(request).contains(&2) {
+            503
+        } else {
+            204
+        })
+    });
+    let options = SinkOptions::commit_order().retry(RetryPolicy::backoff().max_attempts(2));
+    let sink = webhook(hook.url(PATH)).build().unwrap();
+    let builder = fixture
+        .builder()
+        .sink_with(&name, [fixture.label_pattern()], sink, options);
+    let outbox = builder.open().await.unwrap();
+    eventually(TIMEOUT * 2, "the other rows are delivered", async || {
+        delivered(&hook).len() == 4
+    })
+    .await;
+    fixture
+        .wait_outstanding("the backlog drains", |backlog| backlog == 0)
+        .await;
+    outbox.shutdown().await;
+    assert_eq!(delivered(&hook), [0, 1, 3, 4]);
+    assert_eq!(fixture.dead_letters().await, [DeadLetter::new(&name, 2, 2)]);
+}

@@ -10,9 +10,8 @@ use tokio::{io::AsyncWriteExt, process::Command};
 use crate::sinks::{PATH, fixture::Fixture};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn default_sends_32_single_messages_concurrently() {
+async fn default_sends_up_to_32_single_messages_concurrently() {
     let fixture = Fixture::new().await;
-    fixture.hook.respond_with(|_| Reply::Hang);
     let sink = Http::builder(fixture.hook.url(PATH));
     let outbox = fixture.open(sink, SinkOptions::new()).await;
     outbox.run_once().await.unwrap();
@@ -21,12 +20,16 @@ async fn default_sends_32_single_messages_concurrently() {
         0,
         "an idle sink does not connect"
     );
+    // Prompt responses raise the limit to its ceiling.
     fixture.base.create_entities(&outbox, 0..50).await;
-    fixture.wait_requests(32).await;
+    fixture.wait_backlog(0).await;
+    fixture.hook.respond_with(|_| Reply::Hang);
+    fixture.base.create_entities(&outbox, 50..100).await;
+    fixture.wait_requests(50 + 32).await;
     // Gives a 33rd request time to arrive.
     tokio::time::sleep(Duration::from_millis(200)).await;
     let requests = fixture.hook.requests();
-    assert_eq!(requests.len(), 32);
+    assert_eq!(requests.len(), 50 + 32);
     for request in requests {
         assert_eq!(request.json()["_id"], request.entities()[0]);
         assert_eq!(request.header("webhook-signature"), "");

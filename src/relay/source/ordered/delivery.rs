@@ -2,7 +2,12 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use tokio::{sync::mpsc, task::JoinSet, time::Instant};
+use bson::DateTime;
+use tokio::{
+    sync::{mpsc, watch},
+    task::JoinSet,
+    time::Instant,
+};
 
 use super::{
     Owner, RETRY_DELAY, StopReason, check_saved,
@@ -40,6 +45,7 @@ pub(super) struct DeliveryLoop<'a> {
     queue: VecDeque<Item>,
     /// `Some` while the head blocks the stream.
     stall: Option<Stall>,
+    retry_requests: watch::Receiver<Option<DateTime>>,
     /// Until when to wait for a batch to fill.
     linger_until: Instant,
     checkpoint: Checkpoint,
@@ -49,6 +55,7 @@ pub(super) struct DeliveryLoop<'a> {
 struct Stall {
     row: RowRef,
     policy: HeadPolicy,
+    since: Instant,
     retry_at: Instant,
     /// When to read the row again. No later than `retry_at`.
     reload_at: Instant,
@@ -59,6 +66,7 @@ impl Stall {
         Self {
             row,
             policy: HeadPolicy::new(failures),
+            since: Instant::now(),
             retry_at: Instant::now(),
             reload_at: Instant::now(),
         }
@@ -84,6 +92,7 @@ impl<'a> DeliveryLoop<'a> {
             reader_task,
             queue: VecDeque::new(),
             stall: None,
+            retry_requests: stream.driver().retry_requests(),
             linger_until: Instant::now(),
             checkpoint: Checkpoint::default(),
             saved_at: Instant::now(),
@@ -160,7 +169,7 @@ impl<'a> DeliveryLoop<'a> {
         }
     }
 
-    /// Waits for the next item, or until `deadline`.
+    /// Waits for the next item, for an operator to end the backoff, or until `deadline`.
     async fn receive(
         &mut self,
         is_reading: bool,
@@ -171,6 +180,12 @@ impl<'a> DeliveryLoop<'a> {
             tokio::select! {
                 item = self.items.recv(), if can_receive => item,
                 () = sleep_until_opt(deadline) => None,
+                Ok(()) = self.retry_requests.changed() => {
+                    if let Some(stall) = &mut self.stall {
+                        [stall.retry_at, stall.reload_at] = [Instant::now(); 2];
+                    }
+                    None
+                }
             }
         };
         if let Some(item) = self.owner.wait(created_at, next).await? {
@@ -211,7 +226,7 @@ impl<'a> DeliveryLoop<'a> {
     async fn send(&mut self) -> Result<bool, StopReason> {
         let (stream, policy) = (self.owner.stream, self.stall.as_ref().map(|it| &it.policy));
         let is_neighbour = policy.is_some_and(|policy| policy.step == Step::Neighbour);
-        let has_failed = policy.is_some_and(|policy| policy.failures > 0);
+        let has_failed = policy.is_some_and(|policy| policy.requests() > 0);
         let attempt = Attempt {
             replays: 0,
             attempts: policy.filter(|_| !is_neighbour).map_or(0, |it| it.failures),
@@ -261,8 +276,10 @@ impl<'a> DeliveryLoop<'a> {
         let guard = in_flight.track_ordered(stream.sink.routes, rows);
         self.owner.check_lease()?;
         let started_at = Instant::now();
-        let outcomes = match slot.send(&mut batch).await {
-            BatchResult::Outcomes(outcomes) => outcomes,
+        self.retry_requests.mark_unchanged();
+        let (outcomes, is_refused) = match slot.send(&mut batch).await {
+            BatchResult::Outcomes(outcomes) => (outcomes, false),
+            BatchResult::Overloaded(reason) => (vec![Outcome::throttled(reason, None)], true),
             BatchResult::Bisect => return Ok(false),
             BatchResult::Aborted => return Err(StopReason::Cancelled),
         };
@@ -273,7 +290,9 @@ impl<'a> DeliveryLoop<'a> {
         }
         self.collect();
         if let Some(index) = failed.or(is_neighbour.then_some(0)) {
-            return self.decide(&batch[index], &outcomes[index]).await;
+            return self
+                .decide(&batch[index], &outcomes[index], is_refused)
+                .await;
         }
         if self.queue.is_empty() {
             self.linger_until = started_at + stream.order.interval;
@@ -318,15 +337,25 @@ impl<'a> DeliveryLoop<'a> {
     }
 
     /// Handles a failure of the head or any outcome of its neighbour. Returns `true` if the
-    /// neighbour is next.
-    async fn decide(&mut self, message: &Message, outcome: &Outcome) -> Result<bool, StopReason> {
+    /// neighbour is next. `is_refused` marks a throttling that the message may have caused.
+    async fn decide(
+        &mut self,
+        message: &Message,
+        outcome: &Outcome,
+        is_refused: bool,
+    ) -> Result<bool, StopReason> {
         let (stream, driver) = (self.owner.stream, self.owner.stream.driver());
         let interval = stream.dispatcher.interval;
         let has_neighbour = self.queue.get(1).is_some_and(|it| it.blocked.is_none());
-        let Some(Stall { policy, .. }) = self.stall() else {
+        let Some(Stall { policy, since, .. }) = self.stall() else {
             return Ok(false);
         };
         let decision = match outcome {
+            _ if is_refused
+                && policy.on_refusal(has_neighbour, stream.policy(), since.elapsed()) =>
+            {
+                Decision::Continue
+            }
             Outcome::Pause { .. } => {
                 // The driver logs the pause and holds back the next request.
                 policy.cancel_test();

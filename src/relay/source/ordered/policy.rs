@@ -12,6 +12,10 @@
 //! A delivered neighbour overtakes the head, so the test always starts with a fresh attempt of the
 //! head, and is repeated less and less often during an outage. A policy without dead letters only
 //! ever retries the head.
+//!
+//! A head that is refused as if the destination were overloaded uses no attempts, so its test is
+//! triggered by time. If the neighbour is delivered, the driver starts to count the head's
+//! attempts, and it is dead-lettered once they are used up.
 
 use std::time::Duration;
 
@@ -25,6 +29,11 @@ const OUTAGE_FAILURES: u32 = 2;
 
 /// The most attempts of the head between two neighbour tests.
 const MAX_TEST_GAP: u32 = 64;
+
+/// How often and for how long the head is refused before its neighbour is tested. A short outage
+/// therefore never reorders rows.
+const MIN_REFUSALS: u32 = 3;
+const MIN_REFUSAL_TIME: Duration = Duration::from_secs(20);
 
 /// What the next request contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,7 +62,11 @@ pub(super) enum Decision {
 pub(super) struct HeadPolicy {
     pub(super) step: Step,
     pub(super) failures: u32,
-    /// The failure count before which the neighbour is not tested again.
+    /// The failures that used no attempt, because the destination seemed overloaded.
+    refusals: u32,
+    /// Set once the head was refused right before and after its neighbour was delivered.
+    is_overtaken: bool,
+    /// The number of failures and refusals before which the neighbour is not tested again.
     next_test: u32,
     test_gap: u32,
 }
@@ -64,6 +77,11 @@ impl HeadPolicy {
             failures,
             ..Self::default()
         }
+    }
+
+    /// Returns how often the head has failed or was refused.
+    pub(super) fn requests(&self) -> u32 {
+        self.failures.saturating_add(self.refusals)
     }
 
     /// Ends a neighbour test without a result, for example because the sink is unavailable.
@@ -84,9 +102,9 @@ impl HeadPolicy {
         let was_exhausted = self.failures > 0 && is_exhausted(self.failures);
         self.failures = self.failures.saturating_add(1);
         let delay = policy.delay(self.failures);
-        if self.step == Step::Confirm {
+        if self.step == Step::Confirm || self.is_overtaken && is_exhausted(self.failures) {
             Decision::DeadLetter
-        } else if was_exhausted && has_neighbour && self.failures >= self.next_test {
+        } else if was_exhausted && has_neighbour && self.requests() >= self.next_test {
             self.step = Step::Neighbour;
             Decision::Continue
         } else if is_exhausted(self.failures) {
@@ -102,6 +120,38 @@ impl HeadPolicy {
         }
     }
 
+    /// Handles a refusal of the head or its neighbour, `stalled_for` after the head first failed.
+    /// Returns `true` if the neighbour is next.
+    pub(super) fn on_refusal(
+        &mut self,
+        has_neighbour: bool,
+        policy: &RetryPolicy,
+        stalled_for: Duration,
+    ) -> bool {
+        match std::mem::take(&mut self.step) {
+            Step::Neighbour => self.postpone_test(),
+            Step::Confirm => {
+                self.is_overtaken = true;
+                self.postpone_test();
+            }
+            Step::Head => {
+                self.refusals = self.refusals.saturating_add(1);
+                let is_due = self.refusals >= MIN_REFUSALS
+                    && stalled_for >= MIN_REFUSAL_TIME
+                    && self.requests() >= self.next_test;
+                if is_due && has_neighbour && policy.dead_letters() {
+                    self.step = Step::Neighbour;
+                }
+            }
+        }
+        self.step == Step::Neighbour
+    }
+
+    fn postpone_test(&mut self) {
+        self.test_gap = (self.test_gap * 2).clamp(2, MAX_TEST_GAP);
+        self.next_test = self.requests().saturating_add(self.test_gap);
+    }
+
     /// Handles the outcome of the neighbour, unless it was throttled.
     pub(super) fn on_neighbour(&mut self, outcome: &Outcome) -> Decision {
         self.step = Step::Head;
@@ -113,8 +163,7 @@ impl HeadPolicy {
             // This says nothing about the head, so start over with the next neighbour.
             Outcome::Reject(_) => Decision::Retry(Duration::ZERO),
             _ => {
-                self.test_gap = (self.test_gap * 2).clamp(2, MAX_TEST_GAP);
-                self.next_test = self.failures.saturating_add(self.test_gap);
+                self.postpone_test();
                 Decision::Outage(Duration::ZERO)
             }
         }
@@ -181,6 +230,37 @@ mod tests {
         head.on_neighbour(&Outcome::Delivered);
         head.cancel_test();
         assert_eq!(fail(&mut head, true), Decision::Continue);
+    }
+
+    #[test]
+    fn refused_head_uses_attempts_once_its_neighbour_is_delivered() {
+        let (mut head, policy) = (HeadPolicy::new(0), RetryPolicy::backoff());
+        for _ in 0..10 {
+            assert!(!head.on_refusal(true, &policy, MIN_REFUSAL_TIME / 2));
+            assert!(!head.on_refusal(false, &policy, MIN_REFUSAL_TIME));
+            assert!(!head.on_refusal(true, &RetryPolicy::forever(), MIN_REFUSAL_TIME));
+        }
+        assert!(head.on_refusal(true, &policy, MIN_REFUSAL_TIME));
+        head.on_neighbour(&Outcome::Delivered);
+        assert!(!head.on_refusal(true, &policy, MIN_REFUSAL_TIME));
+        assert_eq!(head.failures, 0);
+        for _ in 0..4 {
+            assert!(matches!(fail(&mut head, true), Decision::Retry(_)));
+        }
+        assert_eq!(fail(&mut head, true), Decision::DeadLetter);
+    }
+
+    #[test]
+    fn refused_neighbour_is_tested_less_often() {
+        let (mut head, mut tests) = (HeadPolicy::new(0), Vec::new());
+        let policy = RetryPolicy::backoff();
+        while head.requests() < 40 {
+            if head.on_refusal(true, &policy, MIN_REFUSAL_TIME) {
+                tests.push(head.requests());
+                assert!(!head.on_refusal(true, &policy, MIN_REFUSAL_TIME));
+            }
+        }
+        assert_eq!((tests, head.failures), (vec![3, 5, 9, 17, 33], 0));
     }
 
     #[test]

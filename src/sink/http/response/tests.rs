@@ -35,7 +35,7 @@ fn every_status_is_classified_without_quoting_the_response() {
         let expected = match status {
             200..=299 => ["Delivered", "Delivered Delivered"],
             410 => ["Pause", "Pause Pause"],
-            429 | 503 => ["Unavailable"; 2],
+            429 | 502..=504 => ["Overloaded"; 2],
             403 | 404 | 408 => ["Retry", "Failed"],
             ..=399 | 401 | 402 | 405..=407 | 414 | 421 | 423 | 425 | 426 | 499 => {
                 ["Throttled", "Throttled Throttled"]

@@ -1,0 +1,88 @@
+//! Tells a message that the destination cannot handle from an outage or overload. Performs no I/O.
+//!
+//! A message that fails in a request of its own, without using an attempt, becomes a *suspect*.
+//! Each time it fails although the destination has since accepted another, it gets a *strike*. An
+//! outage voids that evidence until the next delivery. A delivered suspect shows that the
+//! destination was at fault, and clears them all.
+
+use std::collections::HashMap;
+
+/// The strike from which on a failure counts as an attempt. The first may be bad luck.
+const MAX_STRIKES: u32 = 2;
+
+/// Bounds the memory. Suspects that were discarded or dead-lettered are never removed otherwise.
+const MAX_SUSPECTS: usize = 4096;
+
+/// Messages are identified by their hash, and requests by their number.
+#[derive(Default)]
+pub(super) struct Suspects {
+    by_message: HashMap<u64, Suspect>,
+    /// The latest request that delivered a message.
+    last_delivery: u64,
+    /// The latest request that was sent before the breaker opened.
+    last_outage: u64,
+    /// Set once a message that had never failed has failed as a probe. The destination may then
+    /// be rate limited, and fail again right after a delivery.
+    is_outage_confirmed: bool,
+}
+
+struct Suspect {
+    /// Only later requests are evidence against the message.
+    since: u64,
+    strikes: u32,
+}
+
+/// The likely cause of a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cause {
+    Destination,
+    /// The destination works, but the message has not failed often enough to be blamed.
+    Unknown,
+    Message,
+}
+
+impl Suspects {
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_message.is_empty()
+    }
+
+    pub(super) fn contains(&self, message: u64) -> bool {
+        self.by_message.contains_key(&message)
+    }
+
+    /// Records a failure of `message`. If it is the first, requests after `since` are evidence.
+    pub(super) fn on_failure(&mut self, message: u64, since: u64, is_probe: bool) -> Cause {
+        self.is_outage_confirmed |= is_probe && !self.contains(message);
+        if self.by_message.len() == MAX_SUSPECTS {
+            self.by_message.clear();
+        }
+        let suspect = self.by_message.entry(message);
+        let suspect = suspect.or_insert(Suspect { since, strikes: 0 });
+        suspect.since = suspect.since.min(since);
+        if self.last_delivery <= suspect.since.max(self.last_outage) {
+            return Cause::Destination;
+        }
+        suspect.strikes = suspect.strikes.saturating_add(1);
+        if suspect.strikes < MAX_STRIKES {
+            Cause::Unknown
+        } else {
+            Cause::Message
+        }
+    }
+
+    pub(super) fn on_delivery(&mut self, message: u64, request: u64) {
+        self.last_delivery = self.last_delivery.max(request);
+        if self.contains(message) {
+            self.by_message.clear();
+        }
+        if std::mem::take(&mut self.is_outage_confirmed) {
+            // Start over at the next failure of each.
+            let unproven = self.by_message.values_mut().filter(|it| it.strikes == 0);
+            unproven.for_each(|suspect| suspect.since = u64::MAX);
+        }
+    }
+
+    pub(super) fn on_outage(&mut self, last_request: u64) {
+        self.last_outage = last_request;
+    }
+}
