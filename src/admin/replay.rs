@@ -1,4 +1,4 @@
-//! Replays or discards deliveries. This only changes row state; relays do the sending.
+//! Replays or discards deliveries. This only changes stored state; relays do the sending.
 
 use std::{
     collections::BTreeSet,
@@ -58,6 +58,8 @@ enum Step {
     Unskip,
     /// Retry an outstanding delivery now.
     ClearBackoff,
+    /// Leave a due delivery unchanged. It can only be waiting for the backoff of its sink.
+    RetrySink,
     DiscardOutstanding,
     DiscardUnroutable,
     /// Discard all unfinished deliveries in one update. Every step of the row is of this kind.
@@ -68,7 +70,7 @@ enum Step {
 /// Why a selected delivery is left unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SkipReason {
-    #[error("already outstanding, with no backoff to clear; it keeps its order and schedule")]
+    #[error("already outstanding; it is not due yet, or its sink is paused or has no relay")]
     Outstanding,
     #[error("the sink no longer has this label; start a relay that has it, then replay again")]
     Orphaned,
@@ -145,6 +147,8 @@ pub(crate) struct Plan<'a> {
     database: &'a DatabaseRef,
     registry: RegistrySnapshot,
     items: Vec<PlanItem<'a>>,
+    /// The sinks whose own backoff a replay ends, such as the delay of a `Retry-After`.
+    pub(crate) retried_sinks: BTreeSet<String>,
     pub(crate) summary: Summary,
 }
 
@@ -157,6 +161,11 @@ impl<'a> Plan<'a> {
         collections: &'a [OutboxHandle],
         mut filter: Filter,
     ) -> Result<Self> {
+        let selects_backlog = filter.ids.is_empty()
+            && matches!(
+                filter.state,
+                None | Some(StateFilter::Retrying | StateFilter::Outstanding)
+            );
         if filter.state.is_none() && filter.ids.is_empty() {
             filter.state = Some(StateFilter::Dead);
         }
@@ -166,6 +175,25 @@ impl<'a> Plan<'a> {
         filter.allows_skipped = true;
         let registry = load_registry(database, collections).await?;
         let (mut items, mut summary, mut scanned) = (Vec::new(), Summary::default(), 0);
+        let membership = match operation {
+            Operation::Replay => Some(MembershipSnapshot::load(database).await?),
+            Operation::Discard => None,
+        };
+        let is_running = |collection: &str, route: &RouteId| {
+            let is_served = |it: &MembershipSnapshot| !it.served_by(collection, route).is_empty();
+            !registry.paused.contains_key(&*route.sink)
+                && membership.as_ref().is_some_and(is_served)
+        };
+        let mut retried_sinks = BTreeSet::new();
+        // The backoff of a sink leaves no trace in its rows, so the filter may match none of them.
+        if selects_backlog {
+            for collection in collections.iter().map(|it| it.store.collection()) {
+                let routes = registry.sinks_for(collection).flat_map(|sink| &sink.routes);
+                let routes = routes.filter(|it| is_running(collection, &it.route));
+                retried_sinks.extend(routes.map(|it| it.route.sink.to_string()));
+            }
+            retried_sinks.retain(|name| filter.sink.as_ref().is_none_or(|sink| sink == name));
+        }
         let mut rows = search(collections, &registry, &filter).await?;
         while let Some((collection, row)) = rows.next().await? {
             if scanned == max_rows {
@@ -181,6 +209,19 @@ impl<'a> Plan<'a> {
             // An id alone resends nothing that was delivered if a skipped delivery can be replayed.
             if !is_explicit(&filter) && steps.iter().any(|(_, step)| matches!(step, Step::Unskip)) {
                 steps.retain(|(_, step)| !matches!(step, Step::Resend));
+            }
+            for (route, step) in &mut steps {
+                if !is_running(&row.collection, route) {
+                    continue;
+                }
+                if matches!(step, Step::Skip(SkipReason::Outstanding))
+                    && row.row.scheduled_for().is_none()
+                {
+                    *step = Step::RetrySink;
+                }
+                if !matches!(step, Step::Skip(_)) {
+                    retried_sinks.insert(route.sink.to_string());
+                }
             }
             summary.remaining += steps.len() as u64;
             if !steps.is_empty() {
@@ -208,6 +249,7 @@ impl<'a> Plan<'a> {
             database,
             registry,
             items,
+            retried_sinks,
             summary,
         })
     }
@@ -262,6 +304,9 @@ impl<'a> Plan<'a> {
     ) -> Result<(), AdminError> {
         if self.operation == Operation::Replay && !dry_run {
             self.authorize(limits).await?;
+            for sink in &self.retried_sinks {
+                Registry::new(self.database).request_retry(sink).await?;
+            }
         }
         let (started, summary) = (Instant::now(), &mut self.summary);
         let mut needs_canary = limits.canary && !dry_run;
@@ -285,7 +330,7 @@ impl<'a> Plan<'a> {
             let routes = Vec::from_iter(item.steps.iter().map(|(route, _)| route.clone()));
             for (route, step) in &item.steps {
                 let transition = match step {
-                    Step::Skip(_) => None,
+                    Step::Skip(_) | Step::RetrySink => None,
                     Step::Dead(dead) if self.operation == Operation::Replay => {
                         Some(Transition::Replay(dead))
                     }
@@ -309,7 +354,7 @@ impl<'a> Plan<'a> {
                         Err(error) if error.is_too_large() && item.is_unreadable => false,
                         result => result? > 0,
                     },
-                    None => false,
+                    None => matches!(step, Step::RetrySink),
                 };
                 let skipped = match step {
                     Step::Skip(reason) => Some(reason),

@@ -109,6 +109,8 @@ enum Command {
     /// replays the row's unfinished deliveries, or all of them if the row is fully delivered.
     /// Without ids or --state, selects the dead letters of --sink. Exits with 1 if a row given by
     /// id was not changed.
+    ///
+    /// Also ends the backoff of the selected sinks on all instances, such as a Retry-After delay.
     #[command(after_help = "Examples:
   toa-outbox replay 0190163d-8694-739b-8f0c-1d3a9d2b6c11 --sink amqp
   toa-outbox replay --sink billing --since 2h --limit 0 --canary --approval OPS-17

@@ -445,11 +445,14 @@ pub(crate) fn omit_window(interval: Duration) -> Duration {
     refresh_interval(interval) + OMIT_MARGIN
 }
 
-/// Applies the pauses and consumer histories of `snapshot`.
+/// Applies the pauses, retry requests and consumer histories of `snapshot`.
 pub(super) fn update_drivers(workers: &[Arc<Worker>], snapshot: &RegistrySnapshot) {
     for worker in workers {
         let is_paused = snapshot.paused.contains_key(&*worker.name);
         worker.driver.set_paused(is_paused);
+        if let Some(&requested_at) = snapshot.retry_requests.get(&*worker.name) {
+            worker.driver.set_retry_request(requested_at);
+        }
         worker
             .driver
             .set_consumers(snapshot.consumers(&worker.name));

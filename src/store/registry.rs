@@ -4,7 +4,7 @@
 //!
 //! - `{ collection, sink }` and `{ outbox }`: [registrations and outboxes](records), the latter
 //!   with their [manifests](manifest)
-//! - `{ sink }`: a pause, which applies to all outboxes
+//! - `{ sink }`: a pause and the time of the last retry request, which apply to all outboxes
 //! - `{ consumers }`: the partitions of a sink that have had [consumers]
 //! - `{ health, instance }`: the [health report](health) of a sink on one instance
 //! - `{ cursor }` and `{ watermark }`: the positions of an ordered sink
@@ -83,6 +83,7 @@ pub(super) const FIELDS: &[&str] = &[
     "consumed",
     "forgotten",
     "paused",
+    "retryAt",
     "health",
     "failure",
     "orderLoss",
@@ -191,6 +192,7 @@ impl RegistrySnapshot {
             self.stored.insert(sink.id.clone(), sink);
         } else {
             self.paused.extend(parse_pause(&document));
+            self.retry_requests.extend(parse_retry_request(&document));
             self.add_report(&document);
             let issues = cursors::parse_issues(&document).unwrap_or_default();
             self.issues.extend(issues);
@@ -357,6 +359,11 @@ pub(super) fn get_date(document: &Document, field: &str) -> Option<Date> {
 
 fn get_datetime(document: &Document, field: &str) -> Option<DateTime> {
     document.get_datetime(field).ok().copied()
+}
+
+fn parse_retry_request(document: &Document) -> Option<(String, DateTime)> {
+    let sink = document.get_document("_id").ok()?.get_str("sink").ok()?;
+    Some((sink.to_owned(), get_datetime(document, "retryAt")?))
 }
 
 fn parse_pause(document: &Document) -> Option<(String, Pause)> {

@@ -1,6 +1,6 @@
 //! An outbox keeps its name, retention and format version through restores, copies and upgrades.
 
-mod fixture;
+pub mod fixture;
 mod formats;
 mod ids;
 mod names;

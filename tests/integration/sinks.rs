@@ -1,5 +1,6 @@
 //! End-to-end tests of the webhook sink against a faulty server, and sink conformance tests.
 
+mod backoff;
 mod conformance;
 mod fixture;
 pub mod harness;

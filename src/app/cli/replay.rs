@@ -143,6 +143,13 @@ impl ReplayArgs {
                 "a key that was blocked continues within 12 poll intervals, by default a minute",
             );
         }
+        if summary.deliveries == 0 && !self.dry_run {
+            for sink in &plan.retried_sinks {
+                print_stderr(&format!(
+                    "if sink {sink} is backing off, it retries within a few seconds"
+                ));
+            }
+        }
         if summary.truncated {
             print_stderr(
                 "more rows match than were selected; raise --limit, or continue with a narrower filter",

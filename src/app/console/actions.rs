@@ -348,6 +348,9 @@ async fn apply(
             "reached the limit of {max} rows per action; repeat the action or narrow the filter"
         ));
     }
+    if parts.is_empty() && kind == ActionKind::Retry && !plan.retried_sinks.is_empty() {
+        return Ok("a sink that is backing off retries within a few seconds".into());
+    }
     if parts.is_empty() {
         return Ok("no matching deliveries".into());
     }

@@ -53,7 +53,7 @@ impl View for Sinks {
                     h2 { (name) }
                     @match &sinks[0].status.paused {
                         Some(pause) => (resume_form(name, pause, session)),
-                        None => (pause_form(name, session)),
+                        None => (running_forms(name, session)),
                     }
                     (table(&COLUMNS, sinks.into_iter().map(cells)))
                 }
@@ -83,7 +83,7 @@ fn resume_form(name: &str, pause: &Pause, session: &Session) -> Markup {
     }
 }
 
-fn pause_form(name: &str, session: &Session) -> Markup {
+fn running_forms(name: &str, session: &Session) -> Markup {
     html! {
         @if session.can_write {
             form.inline-form method="post" action="/actions" {
@@ -91,6 +91,11 @@ fn pause_form(name: &str, session: &Session) -> Markup {
                 (hidden_inputs([("action", "pause"), ("sink", name)]))
                 label { "Pause reason" input name="reason" placeholder="planned maintenance" size="30" required; }
                 button { "Pause" }
+            }
+            form.inline-form method="post" action="/actions" {
+                (session.csrf_input())
+                (hidden_inputs([("action", "retry"), ("sink", name)]))
+                button { "Retry now" }
             }
         }
     }

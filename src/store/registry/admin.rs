@@ -82,6 +82,15 @@ impl Registry {
         .await
     }
 
+    /// Makes every instance end the sink's backoff when it next reads the registry.
+    pub(crate) async fn request_retry(&self, sink: &str) -> Result<()> {
+        self.upsert("requesting a retry", &pause_id(sink), |stored, now| {
+            stored.insert("retryAt", now);
+            Ok(())
+        })
+        .await
+    }
+
     /// Deletes the sink's pause if its id is `circuit`, and returns `true` if it did.
     pub(crate) async fn resume(&self, sink: &str, circuit: &str) -> Result<bool> {
         self.delete_if("resuming a sink", &pause_id(sink), |stored, _| {

@@ -132,6 +132,8 @@ pub(crate) struct RegistrySnapshot {
     pub(super) resolved: BTreeMap<String, Vec<SinkRecord>>,
     pub(super) consumers: BTreeMap<String, ConsumerHistory>,
     pub(crate) paused: BTreeMap<String, Pause>,
+    /// When an operator last asked each sink to end its backoff.
+    pub(crate) retry_requests: BTreeMap<String, DateTime>,
     pub(crate) issues: Vec<HealthIssue>,
     /// The sink and the instance of each current health report.
     pub(super) reports: BTreeSet<(String, String)>,
