@@ -126,7 +126,6 @@ impl Outboxes {
         let mut skipped = Vec::new();
         if components.is_empty() {
             for outbox in discover(database, |_| false).await? {
-                let outbox = outbox?;
                 if let Some(reason) = outbox.sidecar_skip_reason {
                     skipped.push((outbox.component.outbox_collection(), reason));
                 }

@@ -6,7 +6,7 @@ mod sql;
 use std::{borrow::Cow, error::Error as StdError, ops::Deref, path::PathBuf};
 
 #[cfg(feature = "sql")]
-pub(crate) use sql::SqlFailure;
+pub(crate) use sql::{SqlFailure, SqlRefusal};
 
 /// A boxed error returned by handlers and sinks.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -268,6 +268,22 @@ impl Error {
             Self::Store { source, .. } => source.downcast_ref(),
             _ => None,
         }
+    }
+
+    /// Returns `true` if the database is unreachable or overloaded, as opposed to misconfigured.
+    #[cfg(any(feature = "sidecar", feature = "sql"))]
+    pub(crate) fn is_outage(&self) -> bool {
+        #[cfg(feature = "sql")]
+        if let Some(failure) = self.sql_failure() {
+            return failure.is_outage();
+        }
+        self.mongo_source().is_some_and(|source| {
+            let is_misconfigured = matches!(
+                *source.kind,
+                mongodb::error::ErrorKind::InvalidTlsConfig { .. }
+            );
+            !is_permanent(source) && !is_misconfigured
+        })
     }
 
     pub(crate) fn is_missing_table(&self) -> bool {

@@ -103,6 +103,8 @@ pub(crate) struct Relay {
     pub(crate) dispatchers: Dispatchers,
     pub(crate) registry: Arc<RegistryCache>,
     pub(crate) operations: Operations,
+    /// This instance's registrations, which it renews.
+    requests: Arc<Mutex<Vec<RegistrationRequest>>>,
     stats: StatsCollector,
     tasks: mpsc::UnboundedSender<Task>,
     flush_rx: watch::Receiver<bool>,
@@ -201,6 +203,7 @@ impl Relay {
             dispatchers,
             registry,
             operations: membership.operations,
+            requests: Arc::default(),
             stats,
             tasks,
             flush_rx,
@@ -357,10 +360,14 @@ impl Relay {
         AttachedOutbox { dispatcher, pumps }
     }
 
-    /// Starts refreshing the registry, storing health reports, and renewing `requests`, which must
-    /// be registered already.
-    pub(crate) fn start_registry(&self, requests: Vec<RegistrationRequest>) {
-        let maintainer = RegistryMaintainer::new(self, requests);
+    /// Keeps renewing `requests`, which must be registered already.
+    pub(crate) fn renew(&self, requests: Vec<RegistrationRequest>) {
+        lock(&self.requests).extend(requests);
+    }
+
+    /// Starts refreshing the registry, renewing registrations and storing health reports.
+    pub(crate) fn start_registry(&self) {
+        let maintainer = RegistryMaintainer::new(self);
         self.spawn(Task::Completion(
             maintainer.run(self.drained.clone()).boxed(),
         ));

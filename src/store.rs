@@ -29,6 +29,8 @@ pub(crate) mod registry;
 pub(crate) mod sql;
 pub(crate) mod state;
 pub(crate) mod stats;
+#[cfg(feature = "sidecar")]
+mod url_file;
 
 use std::{sync::Arc, time::Duration};
 
@@ -56,7 +58,7 @@ use crate::{
 use backlog::LaneBacklog;
 use backlog::{BacklogStats, RowFilter};
 #[cfg(feature = "sidecar")]
-use check::Drift;
+use check::{Drift, Writers};
 use cursors::CursorStore;
 use feed::{InsertFeed, Position};
 #[cfg(feature = "sidecar")]
@@ -74,12 +76,14 @@ pub(crate) use codec::{
 };
 #[cfg(feature = "sidecar")]
 pub(crate) use connect::{
-    ConnectError, ConnectOptions, Purpose, connect, ddl, describe_error, resolve_name, url_kind,
-    validate_url,
+    ConnectError, ConnectOptions, Purpose, connect, ddl, describe_error, has_one_pool,
+    resolve_name, url_kind, validate_url,
 };
 pub(crate) use database::{Database, DatabaseRef, NewRows, RelayGuard, RelayRole, StoreOptions};
 #[cfg(feature = "sidecar")]
-pub(crate) use discover::{Candidate, SkipReason, discover, is_row, undeclared_outboxes};
+pub(crate) use discover::{
+    Candidate, NameFilter, SkipReason, discover, is_row, undeclared_outboxes,
+};
 pub use mongo::init;
 pub(crate) use state::{
     Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error,
@@ -278,6 +282,12 @@ pub(crate) trait Store: Send + Sync {
     /// Fails if its name is taken by something that is not an outbox.
     #[cfg(feature = "sidecar")]
     async fn init(&self, options: InitOptions) -> Result<()>;
+
+    /// Returns who can write to the outbox, if the database can tell.
+    #[cfg(feature = "sidecar")]
+    async fn writers(&self) -> Result<Option<Writers>> {
+        Ok(None)
+    }
 
     /// Returns the account that must be kept, because every insert runs triggers as that account.
     #[cfg(feature = "sidecar")]

@@ -133,6 +133,7 @@ impl Inspection {
             wording: database.wording(),
             ordered_across_shards: None,
             drift: Vec::new(),
+            writers: None,
             postdated: None,
             unreadable: None,
             unknown_routes: Vec::new(),
@@ -163,6 +164,7 @@ impl Inspection {
                 return Ok(());
             }
             let has_validator = !has_drift(DriftKind::Validator);
+            probe.writers = store.writers().await?;
             probe.postdated = store.find_postdated().await?;
             let report = store
                 .scan_unreadable(ScanDepth::Full { has_validator })

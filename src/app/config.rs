@@ -10,12 +10,14 @@ mod process;
 pub(crate) mod sinks;
 
 use serde::{Deserialize, Deserializer, de::IntoDeserializer};
+use tokio::sync::OnceCell;
 
 use crate::{
     admin::Topology,
     error::Result,
     model::settings::{Settings, env, layer::Layer},
     routing::component::Component,
+    store::DatabaseRef,
 };
 use component::{ComponentTable, Source};
 use file::Section;
@@ -37,6 +39,8 @@ pub(crate) struct Config {
     pub(crate) file: Option<String>,
     /// The merged raw values and their origins.
     pub(crate) layer: Layer,
+    /// The connection pool, if the process [has only one](crate::store::has_one_pool).
+    pub(super) database: OnceCell<DatabaseRef>,
 }
 
 /// The arrays of tables in the file.
@@ -78,6 +82,7 @@ impl Config {
             sources,
             file,
             layer,
+            database: OnceCell::new(),
         })
     }
 

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{HashMap, HashSet},
+    fmt::Display,
     mem::{Discriminant, discriminant},
     sync::{Arc, Mutex},
     time::Duration,
@@ -39,9 +40,9 @@ use crate::{
     store::{
         Candidate, DatabaseRef, RelayRole, SkipReason, StoreRef,
         cursors::Watermarks,
-        discover,
+        describe_error, discover,
         registry::{Author, RegistrationRequest, Registry, RegistrySnapshot},
-        undeclared_outboxes,
+        retry_delays, undeclared_outboxes,
     },
     telemetry::{log::LogThrottle, metrics},
 };
@@ -51,7 +52,8 @@ const CONCURRENCY: usize = 16;
 
 const MIN_DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Separate connection pools for one database, so that a burst of polls cannot delay a heartbeat.
+/// Two handles to one database, so that a burst of polls cannot delay a heartbeat. MongoDB needs
+/// separate pools for that.
 pub(crate) struct Connections {
     pub(crate) rows: DatabaseRef,
     pub(crate) membership: DatabaseRef,
@@ -72,13 +74,35 @@ pub(crate) struct Sidecar {
     unmatched: Mutex<HashMap<String, usize>>,
     /// The last logged skip reason of each skipped collection.
     skipped: Mutex<HashMap<String, Discriminant<SkipReason>>>,
+    /// The declared components that could not be attached at startup.
+    deferred: Vec<Component>,
     health: Health,
+}
+
+/// Repeats a step of the startup for as long as the database is unavailable.
+pub(crate) async fn outlast_outage<T>(
+    report: impl Fn(String),
+    mut step: impl AsyncFnMut() -> Result<T>,
+) -> Result<T> {
+    let (mut delays, mut log_throttle) = (retry_delays(), LogThrottle::default());
+    loop {
+        let error = match step().await {
+            Err(error) if error.is_outage() => describe_error(&error),
+            result => return result,
+        };
+        log_throttle.log_similar(&error, |count| {
+            tracing::warn!(count, error, "waiting for the database");
+        });
+        report(error);
+        sleep(delays.next().unwrap_or_default()).await;
+    }
 }
 
 impl Sidecar {
     /// Starts relaying the declared components, or all discovered outboxes if none is declared.
     ///
-    /// An unavailable sink is not an error, nor is a discovered outbox that fails to attach.
+    /// Waits while the database is unavailable. An unavailable sink is not an error, nor is an
+    /// unreadable outbox among others.
     pub(crate) async fn open(
         connections: &Connections,
         config: Arc<Config>,
@@ -91,10 +115,14 @@ impl Sidecar {
         settings.validate("settings")?;
         let role = config.role();
         let is_discovering = role == RelayRole::Discovering;
-        let guard = database.prepare_relay(settings, role).await?;
-        let membership = Membership::new(settings, &connections.membership);
+        let report = |error| health.set_collections(0, &[error]);
         let registry = Registry::new(database);
-        let cache = RegistryCache::open(registry.clone()).await?;
+        let claim = async || {
+            let guard = database.prepare_relay(settings, role).await?;
+            Ok((guard, RegistryCache::open(registry.clone()).await?))
+        };
+        let (guard, cache) = outlast_outage(report, claim).await?;
+        let membership = Membership::new(settings, &connections.membership);
         let mut sidecar = Self {
             watermarks: None,
             activation: Activation::default(),
@@ -105,14 +133,19 @@ impl Sidecar {
             new_outbox: Arc::default(),
             attached: Mutex::default(),
             skipped: Mutex::default(),
+            deferred: Vec::new(),
             health: health.clone(),
             config,
         };
-        let activation = if is_discovering {
-            sidecar.start_discovering().await
-        } else {
-            sidecar.start_declared().await
+        let start = async || {
+            sidecar.relay.registry.refresh().await?;
+            if is_discovering {
+                sidecar.start_discovering().await
+            } else {
+                sidecar.start_declared().await
+            }
         };
+        let activation = outlast_outage(report, start).await;
         sidecar.activation =
             activation.map_err(|error| preflight::locate_error(&sidecar.config, error))?;
         if sidecar.config.settings.defer {
@@ -131,6 +164,7 @@ impl Sidecar {
     pub(crate) async fn run(&self) {
         let activate = async {
             self.activation.wait().await;
+            self.attach_deferred().await;
             self.health.set_active();
         };
         tokio::join!(activate, self.discover_forever());
@@ -154,15 +188,13 @@ impl Sidecar {
                 lock(&self.attached).contains(name)
                     || lock(&self.unmatched).get(name) == Some(&snapshot.aliases(name).len())
             };
-            let results = discover(&self.database, is_known).await;
-            let (mut outboxes, mut problems) = (Vec::new(), Vec::new());
-            for result in results.unwrap_or_else(|error| vec![Err(error)]) {
-                match result {
-                    Ok(outbox) => outboxes.push(outbox),
-                    Err(error) => problems.push(error.to_string()),
+            let mut problems = match discover(&self.database, is_known).await {
+                Ok(outboxes) => {
+                    let (components, unreadable) = self.filter_attachable(outboxes);
+                    [unreadable, self.try_attach(components, &[]).await].concat()
                 }
-            }
-            problems.extend(self.try_attach(self.filter_attachable(outboxes), &[]).await);
+                Err(error) => vec![error.to_string()],
+            };
             self.report_discovery(&problems);
             if let Some(watermarks) = &self.watermarks
                 && let Err(error) = watermarks.advance().await
@@ -205,13 +237,17 @@ impl Sidecar {
         self.relay.shutdown().await
     }
 
-    /// Returns the discovered outboxes that this sidecar may attach. Logs each skipped one once.
-    fn filter_attachable(&self, outboxes: Vec<Candidate>) -> Vec<Component> {
+    /// Returns the discovered outboxes that this sidecar may attach, and the problems with those
+    /// that are unreadable. Logs each other skipped one once.
+    fn filter_attachable(&self, outboxes: Vec<Candidate>) -> (Vec<Component>, Vec<String>) {
         let is_local = |sink: &String| self.workers().iter().any(|it| *it.name == **sink);
-        let mut components = Vec::new();
+        let (mut components, mut problems) = (Vec::new(), Vec::new());
         for outbox in outboxes {
             match outbox.sidecar_skip_reason {
                 None => components.push(outbox.component),
+                Some(SkipReason::Unreadable { cause }) => {
+                    problems.push(attach_problem(&outbox.component, cause));
+                }
                 // Attaching it fails, which reports the problem.
                 Some(reason) if reason.is_error() => components.push(outbox.component),
                 Some(SkipReason::Embedded { kept_by, .. }) if kept_by.iter().any(is_local) => {
@@ -226,7 +262,7 @@ impl Sidecar {
                 }
             }
         }
-        components
+        (components, problems)
     }
 
     /// Registers the sinks for all outboxes, present and future, and attaches the present ones.
@@ -252,21 +288,22 @@ impl Sidecar {
         if !ordered.is_empty() {
             self.watermarks = self.database.open_watermarks(ordered).await?;
         }
-        // Every outbox must be readable, because `start = "now"` is applied only once.
         let outboxes = discover(&self.database, |_| false).await?;
-        let components = self.filter_attachable(outboxes.into_iter().collect::<Result<_>>()?);
+        // An unreadable outbox keeps its backlog, even for a sink that starts now.
+        let (components, mut problems) = self.filter_attachable(outboxes);
         let stores: Vec<StoreRef> = components
             .iter()
             .filter(|it| snapshot.newer_format(&it.outbox_collection()).is_none())
             .map(|it| open_store(&self.database, it))
             .collect();
         let activation = startup::register(&self.relay.registry, &requests, &stores).await?;
-        self.relay.start_registry(requests.clone());
+        self.relay.renew(requests.clone());
+        self.relay.start_registry();
         if components.is_empty() {
             tracing::info!("no outbox collections found, watching for new ones");
         }
         let starting = startup::starting_now(&requests, None, &snapshot);
-        let problems = self.try_attach(components, &starting).await;
+        problems.extend(self.try_attach(components, &starting).await);
         if self.relay.dispatchers.list().is_empty() {
             self.relay.attach(Vec::new());
         }
@@ -293,10 +330,46 @@ impl Sidecar {
         )
     }
 
-    /// Registers and attaches all declared outboxes, or none if any of them fails.
-    async fn start_declared(&self) -> Result<Activation> {
+    /// Registers and attaches the declared outboxes. Defers those that are unavailable, unless all
+    /// of them are.
+    async fn start_declared(&mut self) -> Result<Activation> {
+        let snapshot = self.relay.registry.snapshot();
+        let declared = locate_all(&self.database, &self.config.components, &snapshot).await?;
+        let activation;
+        (activation, self.deferred) = self.attach_declared(&declared).await?;
+        self.relay.start_registry();
+        // Best effort: the user may lack the privilege to inspect other collections.
+        let undeclared = undeclared_outboxes(&self.database, &declared).await;
+        for name in undeclared.unwrap_or_default() {
+            tracing::warn!("skipping collection {name}: {}", SkipReason::Undeclared);
+        }
+        Ok(activation)
+    }
+
+    /// Returns once the sinks of every declared outbox are active.
+    async fn attach_deferred(&self) {
+        let (mut deferred, mut log_throttle) = (self.deferred.clone(), LogThrottle::default());
+        while !deferred.is_empty() {
+            sleep(self.config.settings.interval.max(MIN_DISCOVERY_INTERVAL)).await;
+            match self.attach_declared(&deferred).await {
+                Ok((activation, rest)) => {
+                    activation.wait().await;
+                    deferred = rest;
+                }
+                Err(error) => log_throttle.log_similar(&error.to_string(), |count| {
+                    tracing::error!(count, %error, "cannot attach a declared outbox, retrying");
+                }),
+            }
+        }
+    }
+
+    /// Attaches those of `declared` that are available, and returns the others. Attaches none if it
+    /// fails, as it does if one is misconfigured or none is available.
+    async fn attach_declared(
+        &self,
+        declared: &[Component],
+    ) -> Result<(Activation, Vec<Component>)> {
         let (snapshot, settings) = (self.relay.registry.snapshot(), &self.config.settings);
-        let declared = &locate_all(&self.database, &self.config.components, &snapshot).await?;
         let (mut outboxes, mut requests) = (Vec::new(), Vec::new());
         for component in declared {
             snapshot.check_format(&component.outbox_collection())?;
@@ -308,32 +381,49 @@ impl Sidecar {
                     self.workers(),
                     settings,
                 ));
-                outboxes.push((open_store(&self.database, component), Arc::new(routes)));
+                let store = open_store(&self.database, component);
+                outboxes.push((component, store, Arc::new(routes)));
             }
         }
         let routed = outboxes
             .iter()
-            .map(|(store, routes)| (store.collection(), &**routes));
+            .map(|(_, store, routes)| (store.collection(), &**routes));
         preflight::check_orders(&self.config, &Vec::from_iter(routed), &snapshot)?;
-        for (store, routes) in &outboxes {
-            self.prepare(store, routes).await?;
-            let author = Author::Declaration(routes.component());
-            self.registry
-                .attach(&**store, &snapshot, author, settings)
-                .await?;
-            let starting = startup::starting_now(&requests, Some(store.collection()), &snapshot);
-            create_cursors(store, routes, self.workers(), &starting).await?;
+        let (mut prepared, mut failed) = (Vec::new(), Vec::new());
+        for (component, store, routes) in outboxes {
+            let prepare = async {
+                self.prepare(&store, &routes).await?;
+                let author = Author::Declaration(routes.component());
+                self.registry
+                    .attach(&*store, &snapshot, author, settings)
+                    .await?;
+                let starting =
+                    startup::starting_now(&requests, Some(store.collection()), &snapshot);
+                create_cursors(&store, &routes, self.workers(), &starting).await
+            };
+            match prepare.await {
+                Ok(()) => prepared.push((store, routes)),
+                Err(error) if error.is_outage() || error.is_unauthorized() => {
+                    requests.retain(|request| !request.id.covers(store.collection()));
+                    failed.push((component.clone(), error));
+                }
+                Err(error) => return Err(error),
+            }
         }
-        let stores: Vec<StoreRef> = outboxes.iter().map(|(store, _)| store.clone()).collect();
+        if prepared.is_empty() && !failed.is_empty() {
+            return Err(failed.swap_remove(0).1);
+        }
+        let stores: Vec<StoreRef> = prepared.iter().map(|(store, _)| store.clone()).collect();
         let activation = startup::register(&self.relay.registry, &requests, &stores).await?;
-        self.relay.start_registry(requests);
-        self.attach(outboxes);
-        // Best effort: the user may lack the privilege to inspect other collections.
-        let undeclared = undeclared_outboxes(&self.database, declared).await;
-        for name in undeclared.unwrap_or_default() {
-            tracing::warn!("skipping collection {name}: {}", SkipReason::Undeclared);
+        self.relay.renew(requests);
+        self.attach(prepared);
+        let problems = failed.iter().map(|(it, error)| attach_problem(it, error));
+        let problems = Vec::from_iter(problems);
+        for error in &problems {
+            tracing::error!(error, "cannot attach a declared outbox, retrying");
         }
-        Ok(activation)
+        self.report_discovery(&problems);
+        Ok((activation, failed.into_iter().map(|it| it.0).collect()))
     }
 
     /// Attaches each discovered outbox independently and returns the errors. The next discovery
@@ -351,10 +441,11 @@ impl Sidecar {
             let result = self
                 .prepare_discovered(&component, snapshot, starting)
                 .await;
-            (component.outbox_collection(), result)
+            (component, result)
         };
         let results = stream::iter(components).map(prepare).buffered(CONCURRENCY);
-        for (name, result) in results.collect::<Vec<_>>().await {
+        for (component, result) in results.collect::<Vec<_>>().await {
+            let name = component.outbox_collection();
             match result {
                 Ok(Some(outbox)) => {
                     lock(&self.attached).insert(name);
@@ -364,9 +455,7 @@ impl Sidecar {
                     let names = snapshot.aliases(&name).len();
                     lock(&self.unmatched).insert(name, names);
                 }
-                Err(error) => problems.push(format!(
-                    "cannot attach {name}: {error}; run `toa-outbox check` for details"
-                )),
+                Err(error) => problems.push(attach_problem(&component, error)),
             }
         }
         // Only a manifest that is cached can be restored.
@@ -489,4 +578,9 @@ impl Sidecar {
         startup::complete_routes(&mut routes, &name, snapshot, self.workers());
         Ok(Some(routes))
     }
+}
+
+fn attach_problem(component: &Component, cause: impl Display) -> String {
+    let name = component.outbox_collection();
+    format!("cannot attach {name}: {cause}; run `toa-outbox check` for details")
 }

@@ -26,7 +26,7 @@ use crate::{
     store::{
         DatabaseRef, StoreOptions,
         registry::{Author, Registry},
-        sql::{self, Driver, Inserted, NewRow, TableName, Writer},
+        sql::{self, Driver, NewRow, TableName, Writer},
     },
 };
 
@@ -41,7 +41,8 @@ impl<DB: Driver> SqlDatabase for DB {}
 ///
 /// The table is the component's [outbox](Component::outbox): by default the one that has its name,
 /// or else `<namespace>_<name>_outbox`. Except on SQLite, it may be qualified with a schema. The
-/// relay opens up to 16 connections of its own, with the options of the caller's pool.
+/// relays of one pool together open up to [`Settings::max_connections`] connections of their own,
+/// with the options that the pool has at that time. Those may lead to a transaction pooler.
 ///
 /// Cheap to clone. Dropping the last clone drains the relay in the background.
 ///
@@ -105,7 +106,8 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         }
         // Reject an invalid configuration before connecting.
         self.routes()?;
-        let tables = sql::SqlDatabase::beside(&self.database, schema.as_deref())?;
+        let max_connections = self.settings.max_connections;
+        let tables = sql::SqlDatabase::beside(&self.database, schema.as_deref(), max_connections)?;
         let database: DatabaseRef = Arc::new(tables.clone());
         let snapshot = self.locate(&database).await?;
         let table = self.component.outbox_collection();
@@ -207,22 +209,20 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
     /// - [`Error::Store`] if the database fails. Its source is a [`sqlx::Error`].
     pub async fn emit(&self, transaction: &mut Transaction<'_, DB>, event: Event) -> Result<RowId> {
         let (writer, connection) = (&self.inner.writer, DB::erase(transaction));
-        let (has_id, row) = (event.id.is_some(), self.inner.build_row(event)?);
-        // Look first, so that a repeated event needs neither capacity nor a sequence number.
-        let mut is_same = None;
-        if has_id {
-            is_same = writer.compare(connection, &row, false).await?;
-        }
-        if let (None, Some(limiter)) = (is_same, &self.inner.limiter) {
-            limiter.admit(row.size()).await?;
-        }
-        if is_same.is_none() {
-            is_same = match writer.insert_row(connection, &row).await? {
-                Inserted::New => Some(true),
-                Inserted::Duplicate => writer.compare(connection, &row, true).await?,
-            };
-        }
-        if is_same != Some(true) {
+        let row = self.inner.build_row(event)?;
+        let admission = match &self.inner.limiter {
+            Some(limiter) => limiter.admit(row.size()).await,
+            None => Ok(()),
+        };
+        let is_stored = match admission {
+            Ok(()) => writer.write_row(connection, &row).await?,
+            // A repeated event needs no capacity.
+            Err(full) if row.has_own_id => {
+                writer.compare(connection, &row, false).await?.ok_or(full)?
+            }
+            Err(full) => return Err(full),
+        };
+        if !is_stored {
             return Err(Error::IdTaken {
                 id: row.id,
                 collection: writer.name.clone(),
@@ -329,6 +329,7 @@ impl Inner {
             .map_err(|reason| encode_error(component, "the key", reason))?;
         let headers = Some(named.headers).filter(|headers| !headers.is_empty());
         let row = NewRow {
+            has_own_id: event.id.is_some(),
             id: event.id.unwrap_or_default().to_string(),
             name: named.name,
             key: key.map(|key| key.to_string()),

@@ -1,13 +1,23 @@
 //! Classification of SQL errors.
 
-use super::Error;
+use std::path::PathBuf;
+
+use super::{BoxError, Error};
 
 /// The text with which SQLite's size limit aborts an insert.
 const FULL_MESSAGE: &str = "the outbox is full";
 
+const READ_ONLY_REMEDY: &str = "; connect to the primary, or list every host in the URL";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SqlFailure {
     Unreachable,
+    TooManyConnections,
+    /// The server has cancelled a statement that took too long.
+    Timeout,
+    ReadOnly,
+    /// The TLS settings or the version of the server rule out a connection.
+    Incompatible,
     Authentication,
     Unauthorized,
     MissingDatabase,
@@ -23,10 +33,59 @@ pub(crate) enum SqlFailure {
     Other,
 }
 
+/// Why we do not use a database, although its driver reports no error.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SqlRefusal {
+    #[error("{product} {actual} is too old; upgrade it to {minimum} or later")]
+    Version {
+        product: &'static str,
+        actual: String,
+        minimum: &'static str,
+    },
+    #[error("the server is read-only{READ_ONLY_REMEDY}")]
+    ReadOnly,
+    /// Holds the failure of each host.
+    #[error("no host in the URL is available as a primary: {0}")]
+    NoPrimary(String),
+    #[error(
+        "commits are stalled, probably waiting for a synchronous replica, so no connection is \
+         added; restore the replica, or remove it from the server's configuration"
+    )]
+    Stalled,
+    #[error(
+        "all connections stayed busy; look for slow or blocked statements, or raise `max_connections`"
+    )]
+    Busy,
+    #[error(
+        "file {} was replaced or deleted while it was open; stop everything that uses it, make sure \
+         that no -wal or -shm file of the old database remains, and restart",
+        .0.display()
+    )]
+    Replaced(PathBuf),
+}
+
+impl SqlRefusal {
+    /// Combines the failures of several hosts, by index, unless one shows a mistake in the URL.
+    pub(crate) fn for_hosts(mut failures: Vec<(usize, BoxError)>) -> BoxError {
+        failures.sort_by_key(|(index, _)| *index);
+        let mut causes = Vec::new();
+        for (index, error) in failures {
+            let cause = match (SqlFailure::of_any(&error), error.downcast_ref()) {
+                (Some(failure), _) if failure.is_permanent() => return error,
+                (Some(SqlFailure::ReadOnly), _) => "read-only".to_owned(),
+                (_, Some(error)) => explain(error),
+                (_, None) => error.to_string(),
+            };
+            causes.push(format!("host {}: {cause}", index + 1));
+        }
+        Self::NoPrimary(causes.join("; ")).into()
+    }
+}
+
 impl Error {
     pub(super) fn sql_failure(&self) -> Option<SqlFailure> {
         match self {
-            Self::Store { source, .. } => source.downcast_ref().map(SqlFailure::of),
+            Self::Store { source, .. } => SqlFailure::of_any(source),
             _ => None,
         }
     }
@@ -37,12 +96,26 @@ impl Error {
 }
 
 impl SqlFailure {
+    /// Returns `None` unless `error` comes from sqlx or is a [`SqlRefusal`].
+    pub(crate) fn of_any(error: &BoxError) -> Option<Self> {
+        let Some(refusal) = error.downcast_ref() else {
+            return error.downcast_ref().map(Self::of);
+        };
+        Some(match refusal {
+            SqlRefusal::Version { .. } | SqlRefusal::Replaced(_) => Self::Incompatible,
+            SqlRefusal::ReadOnly => Self::ReadOnly,
+            SqlRefusal::NoPrimary(_) | SqlRefusal::Stalled | SqlRefusal::Busy => Self::Unreachable,
+        })
+    }
+
     pub(crate) fn of(error: &sqlx::Error) -> Self {
         let error = match error {
             sqlx::Error::Database(error) => error,
-            sqlx::Error::Io(_) | sqlx::Error::Tls(_) | sqlx::Error::PoolTimedOut => {
-                return Self::Unreachable;
+            sqlx::Error::Tls(_) => return Self::Incompatible,
+            sqlx::Error::Io(io) if io.get_ref().is_some_and(|it| it.is::<rustls::Error>()) => {
+                return Self::Incompatible;
             }
+            sqlx::Error::Io(_) | sqlx::Error::PoolTimedOut => return Self::Unreachable,
             _ => return Self::Other,
         };
         #[cfg(feature = "mysql")]
@@ -50,6 +123,9 @@ impl SqlFailure {
             // These have no SQLSTATE of their own.
             match error.number() {
                 1044 | 1142 | 1143 | 1227 | 1419 => return Self::Unauthorized,
+                1040 | 1203 | 1226 => return Self::TooManyConnections,
+                1290 | 1792 | 1836 => return Self::ReadOnly,
+                1969 | 3024 => return Self::Timeout,
                 1048 => return Self::InvalidData,
                 1049 => return Self::MissingDatabase,
                 1205 => return Self::Conflict,
@@ -63,6 +139,10 @@ impl SqlFailure {
             _ if error.is_check_violation() => Self::InvalidData,
             (code, _) if code.len() == 5 && code.starts_with("22") => Self::InvalidData,
             ("57P01" | "57P02" | "57P03" | "08S01", _) => Self::Unreachable,
+            ("53300", _) => Self::TooManyConnections,
+            ("57014", _) => Self::Timeout,
+            ("25006", _) => Self::ReadOnly,
+            ("08P01", message) => Self::of_pooler(message),
             ("28000" | "28P01", _) => Self::Authentication,
             ("42501" | "8", _) => Self::Unauthorized,
             ("3D000", _) => Self::MissingDatabase,
@@ -76,10 +156,45 @@ impl SqlFailure {
         }
     }
 
+    /// PgBouncer has one SQLSTATE for all of its own errors.
+    fn of_pooler(message: &str) -> Self {
+        let has = |text| message.contains(text);
+        if has("authentication failed") || has("no such user") {
+            Self::Authentication
+        } else if has("no such database") {
+            Self::MissingDatabase
+        } else if has("no more connections") {
+            Self::TooManyConnections
+        } else if has("unsupported startup parameter") || has("SSL required") {
+            Self::Incompatible
+        } else {
+            Self::Unreachable
+        }
+    }
+
     pub(super) fn is_permanent(self) -> bool {
-        !matches!(
+        !self.is_outage() && !matches!(self, Self::ReadOnly | Self::Full | Self::Other)
+    }
+
+    pub(super) fn is_outage(self) -> bool {
+        matches!(
             self,
-            Self::Unreachable | Self::Conflict | Self::Full | Self::Other
+            Self::Unreachable | Self::TooManyConnections | Self::Timeout | Self::Conflict
+        )
+    }
+
+    /// Returns `true` if only the statement has failed, and the connection is known to be intact.
+    pub(crate) fn keeps_connection(self) -> bool {
+        use SqlFailure::*;
+        matches!(
+            self,
+            Timeout
+                | Unauthorized
+                | MissingTable
+                | MissingColumn
+                | Duplicate
+                | Conflict
+                | InvalidData
         )
     }
 }
@@ -87,7 +202,11 @@ impl SqlFailure {
 /// Describes `error`, with a remedy if one is known.
 pub(super) fn describe(error: &sqlx::Error) -> String {
     let remedy = match SqlFailure::of(error) {
-        SqlFailure::Unreachable => connection_remedy(error).unwrap_or(
+        SqlFailure::TooManyConnections => {
+            "; raise the limit of the server or of this user, or lower `max_connections`"
+        }
+        SqlFailure::ReadOnly => READ_ONLY_REMEDY,
+        SqlFailure::Unreachable | SqlFailure::Incompatible => connection_remedy(error).unwrap_or(
             "; check the host, port and TLS options in the URL, and that the database is running",
         ),
         SqlFailure::Authentication => "; check the user and password in the URL",
@@ -96,10 +215,26 @@ pub(super) fn describe(error: &sqlx::Error) -> String {
         SqlFailure::MissingTable => "; create it with `toa-outbox init`",
         _ => "",
     };
-    match error {
-        sqlx::Error::Database(error) => format!("{}{remedy}", error.message()),
-        error => format!("{error}{remedy}"),
+    explain(error) + remedy
+}
+
+/// Returns the server's message, with its detail and its hint.
+fn explain(error: &sqlx::Error) -> String {
+    let sqlx::Error::Database(error) = error else {
+        return error.to_string();
+    };
+    #[cfg(feature = "postgres")]
+    if let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>() {
+        // The details of data exceptions, constraint violations and triggers may quote a row.
+        let has_data = ["22", "23", "P0"]
+            .iter()
+            .any(|it| error.code().starts_with(it));
+        let notes = error.detail().filter(|_| !has_data).into_iter();
+        let notes = notes.chain(error.hint());
+        let notes = notes.map(|note| format!(" ({})", note.replace('\n', " ")));
+        return error.message().to_owned() + &String::from_iter(notes);
     }
+    error.message().to_owned()
 }
 
 fn connection_remedy(error: &sqlx::Error) -> Option<&'static str> {

@@ -16,7 +16,7 @@ use crate::{
     },
     store::{
         SkipReason,
-        check::{Drift, DriftKind, ServerReport, Wording},
+        check::{Drift, DriftKind, ServerReport, Wording, Writers},
         inspect::{InvalidRows, MAX_UNREADABLE, UnreadableReport},
     },
 };
@@ -92,6 +92,7 @@ pub(crate) struct OutboxProbe {
     /// A sink with commit or audit order, if the database is a sharded cluster.
     pub(crate) ordered_across_shards: Option<String>,
     pub(crate) drift: Vec<Drift>,
+    pub(crate) writers: Option<Writers>,
     /// The id of a row that is due later, although it is not scheduled.
     pub(crate) postdated: Option<String>,
     pub(crate) unreadable: Option<UnreadableProbe>,
@@ -329,6 +330,19 @@ impl OutboxProbe {
             };
             let (cause, remedy) = (&drift.message, &drift.remedy);
             issues.push(Issue::new(IssueKind::Schema, severity, name, cause, remedy));
+        }
+        if let Some(writers) = &self.writers {
+            let names = writers.names.iter().map(String::as_str);
+            let names = Vec::from_iter(names.chain([writers.unlisted])).join(", ");
+            report.pass("writers", format!("{outbox} can be written by {names}"));
+        }
+        if let Some(writers) = self.writers.as_ref().filter(|it| !it.public.is_empty()) {
+            issues.push(warning(
+                IssueKind::Privileges,
+                name,
+                format!("{} can forge or delete events", writers.public.join(", ")),
+                "revoke that access, or move the outbox to a private schema; see docs/sql.md",
+            ));
         }
         if let Some(id) = &self.postdated {
             issues.push(warning(

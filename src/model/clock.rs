@@ -5,7 +5,7 @@
 
 use std::{
     ops::Add,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -57,6 +57,15 @@ pub(crate) fn ticker(period: Duration) -> tokio::time::Interval {
     let mut ticks = tokio::time::interval(period);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     ticks
+}
+
+/// Returns the first time after `after` that is a multiple of `period`, from a fixed origin. Tasks
+/// that wait for it wake together, so a store can combine their requests.
+pub(crate) fn next_tick(after: tokio::time::Instant, period: Duration) -> tokio::time::Instant {
+    static ORIGIN: OnceLock<tokio::time::Instant> = OnceLock::new();
+    let elapsed = after.duration_since(*ORIGIN.get_or_init(|| after));
+    let phase = elapsed.as_nanos().checked_rem(period.as_nanos());
+    after + (period - Duration::from_nanos_u128(phase.unwrap_or(0)))
 }
 
 pub(crate) fn millis(duration: Duration) -> i64 {

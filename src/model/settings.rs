@@ -24,6 +24,9 @@ use layer::Layer;
 
 pub(crate) use uri::mask_uris;
 
+/// One for leases, and one for everything else.
+pub(crate) const MIN_CONNECTIONS: u32 = 2;
+
 /// Settings of an outbox and its relay.
 ///
 /// Start from [`Settings::default`] or [`Settings::from_env`] and override fields.
@@ -44,6 +47,13 @@ pub struct Settings {
     pub store: Option<String>,
     /// Database name. Only the sidecar uses it. Set by `TOA_OUTBOX_DATABASE`.
     pub database: Option<String>,
+    /// The most connections that this process opens to a SQL database, from 2 to 100. Defaults to
+    /// 4, of which one is reserved for leases. All outboxes that were opened with one sqlx pool
+    /// share the largest of their values. Set by `TOA_OUTBOX_MAX_CONNECTIONS`.
+    ///
+    /// For MongoDB, set `maxPoolSize` in the connection string instead.
+    #[serde(deserialize_with = "de::positive")]
+    pub max_connections: u32,
     /// AMQP URIs, tried in order. Set by `TOA_OUTBOX_AMQP` (space-separated) or
     /// `TOA_OUTBOX_AMQP_FILE`.
     #[serde(deserialize_with = "de::words")]
@@ -137,6 +147,7 @@ impl Default for Settings {
         Self {
             store: None,
             database: None,
+            max_connections: 4,
             amqp: Vec::new(),
             amqp_file: None,
             amqp_ca: None,
@@ -168,6 +179,7 @@ impl fmt::Debug for Settings {
         f.debug_struct("Settings")
             .field("store", &self.store.as_ref().map(|_| "…"))
             .field("database", &self.database)
+            .field("max_connections", &self.max_connections)
             .field("amqp", &format_args!("{} nodes", self.amqp.len()))
             .field("amqp_file", &self.amqp_file)
             .field("amqp_ca", &self.amqp_ca)
@@ -236,12 +248,18 @@ impl Settings {
                 return invalid(name, &value, &format!("a duration from {min} to {max}"));
             }
         }
-        for (name, value, max) in [
-            ("batch", self.batch, 10_000),
-            ("max_in_flight", self.max_in_flight, 100_000),
+        for (name, value, min, max) in [
+            ("batch", self.batch, 1, 10_000),
+            ("max_in_flight", self.max_in_flight, 1, 100_000),
+            (
+                "max_connections",
+                self.max_connections,
+                MIN_CONNECTIONS,
+                100,
+            ),
         ] {
-            if !(1..=max).contains(&value) {
-                return invalid(name, &value, &format!("an integer from 1 to {max}"));
+            if !(min..=max).contains(&value) {
+                return invalid(name, &value, &format!("an integer from {min} to {max}"));
             }
         }
         if !(1 << 10..=64 << 30).contains(&self.max_in_flight_bytes) {
@@ -324,6 +342,7 @@ mod tests {
             ("TOA_OUTBOX_DATABASE", ""),
             ("TOA_OUTBOX_BATCH", "0"),
             ("TOA_OUTBOX_BATCH", "-1"),
+            ("TOA_OUTBOX_MAX_CONNECTIONS", "1"),
             ("TOA_OUTBOX_RETENTION", "0"),
             ("TOA_OUTBOX_RETENTION", "1.5"),
             ("TOA_OUTBOX_RETENTION", "99999999999"),

@@ -24,7 +24,8 @@ use super::{
 use crate::{
     error::Result,
     model::{
-        clock::ticker, pause::Pause, route::RouteId, settings::Settings, transition::SkipCause,
+        clock::ticker, lock::lock, pause::Pause, route::RouteId, settings::Settings,
+        transition::SkipCause,
     },
     routing::routes::Routes,
     store::{
@@ -173,8 +174,7 @@ pub(super) struct RegistryMaintainer {
     cache: Arc<RegistryCache>,
     dispatchers: Dispatchers,
     settings: Settings,
-    /// This instance's registrations, which it renews.
-    requests: Vec<RegistrationRequest>,
+    requests: Arc<std::sync::Mutex<Vec<RegistrationRequest>>>,
     /// After a failure to store a pause: the number of failures, and when to try again.
     pause_backoff: Option<(usize, Instant)>,
     log_throttle: LogThrottle,
@@ -186,9 +186,9 @@ pub(super) struct RegistryMaintainer {
 }
 
 impl RegistryMaintainer {
-    pub(super) fn new(relay: &Relay, requests: Vec<RegistrationRequest>) -> Self {
+    pub(super) fn new(relay: &Relay) -> Self {
         Self {
-            requests,
+            requests: relay.requests.clone(),
             pause_backoff: None,
             cache: relay.registry.clone(),
             dispatchers: relay.dispatchers.clone(),
@@ -257,10 +257,10 @@ impl RegistryMaintainer {
         let snapshot = self.cache.refresh().await?;
         self.expiry.observe(&snapshot, Instant::now());
         update_drivers(&self.dispatchers.workers, &snapshot);
-        for request in &self.requests {
-            if snapshot.needs_renewal(request) {
-                self.cache.registry.register(request, &snapshot).await?;
-            }
+        let mut due = lock(&self.requests).clone();
+        due.retain(|request| snapshot.needs_renewal(request));
+        for request in &due {
+            self.cache.registry.register(request, &snapshot).await?;
         }
         self.store_consumers().await?;
         let deadline = Instant::now() + CLEANUP_BUDGET;

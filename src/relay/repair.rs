@@ -3,8 +3,10 @@
 
 use std::{sync::Arc, time::Duration};
 
+use tokio::time::{Instant, sleep_until};
+
 use super::registry::RegistryCache;
-use crate::{store::StoreRef, telemetry::log::LogThrottle};
+use crate::{model::clock::next_tick, store::StoreRef, telemetry::log::LogThrottle};
 
 /// The time between pages of rows that need no repair.
 const PAUSE: Duration = Duration::from_secs(5);
@@ -26,6 +28,6 @@ async fn repair_forever(store: &StoreRef) {
                 tracing::warn!(%error, count, "cannot verify the index of deliveries, retrying");
             }),
         }
-        tokio::time::sleep(PAUSE).await;
+        sleep_until(next_tick(Instant::now(), PAUSE)).await;
     }
 }

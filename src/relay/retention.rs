@@ -2,10 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
+use tokio::time::{Instant, sleep_until};
+
 use super::registry::RegistryCache;
 use crate::{
     error::Result,
-    model::{clock::ticker, retention::Retention},
+    model::{clock::next_tick, retention::Retention},
     store::{StoreRef, registry::RegistrySnapshot},
     telemetry::log::LogThrottle,
 };
@@ -21,15 +23,14 @@ pub(super) struct Cleaner {
 
 impl Cleaner {
     pub(super) async fn run(self, interval: Duration) {
-        let mut tick = ticker(interval.max(MIN_INTERVAL));
         let mut log_throttle = LogThrottle::default();
         loop {
-            tick.tick().await;
             if let Err(error) = self.delete_all().await {
                 log_throttle.log_similar(&error.to_string(), |count| {
                     tracing::warn!(%error, count, "cannot delete expired rows, retrying");
                 });
             }
+            sleep_until(next_tick(Instant::now(), interval.max(MIN_INTERVAL))).await;
         }
     }
 

@@ -13,6 +13,15 @@ pub(crate) struct ServerReport {
     pub(crate) old_snapshots: Vec<(i64, i64)>,
 }
 
+/// The roles or accounts that can add, change or delete the events of an outbox.
+pub(crate) struct Writers {
+    pub(crate) names: Vec<String>,
+    /// Those of them that are usually open to anyone.
+    pub(crate) public: Vec<String>,
+    /// Who else can, such as `superusers`.
+    pub(crate) unlisted: &'static str,
+}
+
 /// A difference between an outbox and its expected schema.
 #[derive(Debug)]
 pub(crate) struct Drift {

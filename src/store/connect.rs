@@ -1,31 +1,41 @@
 //! Opens the database that a URL names.
 
+use std::{path::PathBuf, sync::Arc};
+
 #[cfg(feature = "sql")]
 use super::sql::{
     self, TableName,
     connect::{Target, dialect},
 };
-use super::{DatabaseRef, DdlOptions, mongo};
+use super::{DatabaseRef, DdlOptions, mongo, url_file};
 use crate::error::{Error, Result};
 
-const UNKNOWN_SCHEME: &str = "expected a URL that starts with mongodb://, postgres://, mysql:// or \
-    sqlite:, without `jdbc:` or `+driver`";
+const UNKNOWN_SCHEME: &str = "expected a URL such as mongodb://host/database, \
+    postgres://user:password@host/database, mysql://user:password@host/database or sqlite:PATH";
 
-pub(crate) struct ConnectOptions<'a> {
+#[derive(Clone)]
+pub(crate) struct ConnectOptions {
+    /// The file that the URL comes from. Changes to it take effect.
+    pub(crate) url_file: Option<PathBuf>,
     /// Overrides the database in the URL.
-    pub(crate) database: Option<&'a str>,
+    pub(crate) database: Option<String>,
     /// The schema of the tables. Defaults to the current schema of a new connection.
-    pub(crate) schema: Option<&'a str>,
+    pub(crate) schema: Option<String>,
     /// Whether to create a database file that does not exist.
     #[cfg_attr(
         not(feature = "sqlite"),
         expect(dead_code, reason = "only SQLite has a file")
     )]
     pub(crate) may_create: bool,
+    #[cfg_attr(
+        not(feature = "sql"),
+        expect(dead_code, reason = "MongoDB has `maxPoolSize`")
+    )]
+    pub(crate) max_connections: u32,
     pub(crate) purpose: Purpose,
 }
 
-/// What a connection pool is for, which determines its size and timeouts.
+/// What a MongoDB client is for, which determines its pool size and timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// Requests wait long enough to survive a failover.
@@ -43,23 +53,47 @@ pub(crate) enum ConnectError {
     Failed(Error),
 }
 
+impl ConnectError {
+    pub(super) fn other_database() -> Self {
+        let problem = "it names another database or schema; restart to switch to that";
+        Self::InvalidUrl(problem.into())
+    }
+}
+
+/// Returns `true` if a process must [`connect`] only once, and use that pool for every purpose.
+pub(crate) fn has_one_pool(url: &str) -> bool {
+    url_kind(url) != mongo::KIND
+}
+
 /// Creates a connection pool, without checking that a server responds.
 pub(crate) async fn connect(
     url: &str,
-    options: ConnectOptions<'_>,
+    options: ConnectOptions,
 ) -> Result<DatabaseRef, ConnectError> {
+    let Some(path) = options.url_file.clone() else {
+        return open(url, &options).await;
+    };
+    let url = url_file::read(&path).unwrap_or_else(|| url.to_owned());
+    let database = open(&url, &options).await?;
+    tokio::spawn(url_file::follow(
+        Arc::downgrade(&database),
+        path,
+        url,
+        options,
+    ));
+    Ok(database)
+}
+
+async fn open(url: &str, options: &ConnectOptions) -> Result<DatabaseRef, ConnectError> {
     #[cfg(feature = "sql")]
     if dialect(url).is_some() {
-        let database = Target::parse(url)?
-            .open(&options)
-            .map_err(ConnectError::Failed)?;
-        return Ok(std::sync::Arc::new(database));
+        return Ok(Arc::new(sql::connect::open(url, options)?));
     }
     if options.schema.is_some() {
         let problem = "MongoDB has no schemas; unset `schema`";
         return Err(ConnectError::InvalidUrl(problem.into()));
     }
-    mongo::connect::connect(url, options).await
+    Ok(Arc::new(mongo::connect::connect(url, options).await?))
 }
 
 /// Checks `url` without connecting. A schema in the URL sets `schema`.

@@ -4,13 +4,14 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 
-use super::{StoreRef, change_stream::ChangeSource, discover::Contents, metadata::Metadata};
 #[cfg(feature = "sidecar")]
 use super::{
+    ConnectError, ConnectOptions, NameFilter,
     check::{ServerReport, Wording},
     cursors::Watermarks,
     feed::{Collections, InsertFeed},
 };
+use super::{StoreRef, change_stream::ChangeSource, discover::Contents, metadata::Metadata};
 use crate::{
     error::{Error, Result},
     model::{file_lock::FileLock, issue::IssueKind, settings::Settings},
@@ -88,9 +89,15 @@ pub(crate) trait Database: Metadata + Send + Sync {
         self.probe().await.map_err(|error| error.to_string())
     }
 
-    /// Returns the [`outbox_names`](Self::outbox_names), each with `true` if it has our schema.
+    /// Switches to the credentials and hosts of `url`, which has the same [kind](Self::kind).
+    /// Changes nothing if it names another database, or if the server refuses the login.
     #[cfg(feature = "sidecar")]
-    async fn list_outboxes(&self) -> Result<Vec<(String, bool)>>;
+    async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError>;
+
+    /// Returns the [`outbox_names`](Self::outbox_names), each with `true` if it has our schema.
+    /// That need not be checked for an outbox that `is_known`.
+    #[cfg(feature = "sidecar")]
+    async fn list_outboxes(&self, is_known: &NameFilter<'_>) -> Result<Vec<(String, bool)>>;
 
     /// Returns what a collection holds. One that does not exist is empty.
     async fn sample_contents(&self, name: &str) -> Result<Contents>;

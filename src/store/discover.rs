@@ -21,6 +21,9 @@ use crate::{
 #[cfg(feature = "sidecar")]
 pub(super) const CONCURRENCY: usize = 16;
 
+#[cfg(feature = "sidecar")]
+pub(crate) type NameFilter<'a> = dyn Fn(&str) -> bool + Sync + 'a;
+
 /// A collection that is named like an outbox.
 #[cfg(feature = "sidecar")]
 pub(crate) struct Candidate {
@@ -81,6 +84,9 @@ pub(crate) enum SkipReason {
     #[cfg(feature = "sidecar")]
     #[error("{cause}; upgrade toa-outbox")]
     NewerFormat { cause: String },
+    #[cfg(feature = "sidecar")]
+    #[error("it cannot be read: {cause}")]
+    Unreadable { cause: String },
     /// Under a derived name, its rows would be finished without the sinks of the former one.
     #[cfg(feature = "sidecar")]
     #[error(
@@ -108,7 +114,7 @@ impl SkipReason {
     pub(crate) fn is_error(&self) -> bool {
         match self {
             Self::Incomplete { has_manifest, .. } => *has_manifest,
-            reason => matches!(reason, Self::NewerFormat { .. }),
+            reason => matches!(reason, Self::NewerFormat { .. } | Self::Unreadable { .. }),
         }
     }
 }
@@ -164,6 +170,16 @@ impl Candidate {
         }
     }
 
+    fn unreadable(component: Component, error: &Error) -> Self {
+        let cause = error.to_string();
+        let skip_reason = Some(SkipReason::Unreadable { cause });
+        Self {
+            component,
+            sidecar_skip_reason: skip_reason.clone(),
+            skip_reason,
+        }
+    }
+
     /// Skips the outbox if it may be a renamed one that had one of the `vacant` names.
     async fn check_renamed(
         mut self,
@@ -192,51 +208,46 @@ impl Candidate {
 }
 
 /// Returns the collections that are named like an outbox and are not `is_known`, sorted by name.
-/// The entry of a collection that cannot be read is an error.
 ///
 /// # Errors
 ///
-/// [`Error::Store`] if the collections cannot be listed, or the registry cannot be read.
+/// [`Error::Store`] if the collections cannot be listed, if none of them can be read, or if the
+/// registry cannot be.
 #[cfg(feature = "sidecar")]
 pub(crate) async fn discover(
     database: &DatabaseRef,
-    is_known: impl Fn(&str) -> bool,
-) -> Result<Vec<Result<Candidate>>> {
-    let mut collections = database.list_outboxes().await?;
+    is_known: impl Fn(&str) -> bool + Sync,
+) -> Result<Vec<Candidate>> {
+    let mut collections = database.list_outboxes(&is_known).await?;
     let listed: Vec<String> = collections.iter().map(|(name, _)| name.clone()).collect();
     collections.retain(|(name, _)| !is_known(name));
     collections.sort();
     let sampled = stream::iter(collections).map(async |(name, is_initialized)| {
-        let contents = database.sample_contents(&name).await?;
-        Ok::<_, Error>((name, contents, is_initialized))
+        let contents = database.sample_contents(&name).await;
+        (name, contents, is_initialized)
     });
-    let sampled: Vec<_> = sampled.buffered(CONCURRENCY).collect().await;
+    let mut sampled: Vec<_> = sampled.buffered(CONCURRENCY).collect().await;
     if sampled.is_empty() {
         return Ok(Vec::new());
     }
+    if sampled.iter().filter(|it| it.1.is_err()).count() == listed.len() {
+        sampled.swap_remove(0).1?;
+    }
     // Must be loaded after sampling; see `Candidate::sidecar_skip_reason`.
     let registry = Registry::new(database).load().await?;
-    let candidates = sampled.into_iter().filter_map(|sample| {
-        let candidate = sample.map(|(name, contents, is_initialized)| {
-            let component = registry.component(&name)?;
-            Some(Candidate::new(
-                component,
-                contents,
-                is_initialized,
-                &registry,
-            ))
-        });
-        candidate.transpose()
-    });
-    let (candidates, vacant) = (Vec::from_iter(candidates), registry.vacant_names(&listed));
-    let mut checked = Vec::new();
-    for candidate in candidates {
-        checked.push(match candidate {
-            Ok(candidate) => candidate.check_renamed(database, &registry, &vacant).await,
-            error => error,
-        });
+    let (vacant, mut candidates) = (registry.vacant_names(&listed), Vec::new());
+    for (name, contents, is_initialized) in sampled {
+        let Some(component) = registry.component(&name) else {
+            continue;
+        };
+        let inspect = async {
+            let candidate = Candidate::new(component.clone(), contents?, is_initialized, &registry);
+            candidate.check_renamed(database, &registry, &vacant).await
+        };
+        let candidate = inspect.await;
+        candidates.push(candidate.unwrap_or_else(|error| Candidate::unreadable(component, &error)));
     }
-    Ok(checked)
+    Ok(candidates)
 }
 
 /// Returns the names of the outboxes that discovery would relay but that are not `declared`.
@@ -247,7 +258,6 @@ pub(crate) async fn undeclared_outboxes(
 ) -> Result<Vec<String>> {
     let declared: Vec<_> = declared.iter().map(Component::outbox_collection).collect();
     let candidates = discover(database, |name| declared.iter().any(|other| other == name)).await?;
-    let candidates: Vec<_> = candidates.into_iter().collect::<Result<_>>()?;
     Ok(candidates
         .iter()
         .filter(|it| {

@@ -10,6 +10,7 @@ pub(super) mod connect;
 mod cursors;
 mod database;
 mod discover;
+mod handle;
 #[cfg(feature = "sidecar")]
 mod inspect;
 pub(crate) mod keys;
@@ -42,8 +43,8 @@ use mongodb::{
     ClientSession, Collection, Cursor, Database,
     error::Error as DriverError,
     options::{
-        AggregateOptions, CollectionOptions, DatabaseOptions, Hint, ReadConcern, ReadPreference,
-        ReturnDocument, SelectionCriteria, UpdateModifications, WriteConcern,
+        AggregateOptions, CollectionOptions, Hint, ReadConcern, ReadPreference, ReturnDocument,
+        SelectionCriteria, UpdateModifications, WriteConcern,
     },
 };
 use serde::de::DeserializeOwned;
@@ -55,6 +56,7 @@ use crate::{
     model::row::RowId,
     telemetry::log::LogThrottle,
 };
+use handle::Handle;
 #[cfg(test)]
 use update::RowUpdate;
 
@@ -75,10 +77,8 @@ const OUTBOX_PATTERN: &str = "._outbox$";
 
 #[derive(Clone)]
 pub(crate) struct MongoStore {
-    database: Database,
-    rows: Collection<RawDocumentBuf>,
-    /// The same collection as `rows`, for change streams. May use a separate connection pool.
-    stream_rows: Collection<Document>,
+    handle: Handle,
+    collection: Arc<str>,
     require_digest: bool,
     /// How far ahead `pending` may be in a row that counts as backlog.
     horizon: Duration,
@@ -100,11 +100,13 @@ pub(crate) type Interceptor =
 
 impl MongoStore {
     pub(crate) fn new(database: &Database, collection: &str) -> Self {
-        let database = &with_own_options(database);
+        Self::open(Handle::new(database), collection)
+    }
+
+    fn open(handle: Handle, collection: &str) -> Self {
         Self {
-            database: database.clone(),
-            rows: database.collection(collection),
-            stream_rows: database.collection(collection),
+            handle,
+            collection: collection.into(),
             require_digest: false,
             horizon: backlog::MIN_HORIZON,
             is_mongos: Arc::default(),
@@ -114,6 +116,19 @@ impl MongoStore {
             #[cfg(test)]
             interceptor: None,
         }
+    }
+
+    fn database(&self) -> Database {
+        self.handle.database()
+    }
+
+    fn rows(&self) -> Collection<RawDocumentBuf> {
+        self.database().collection(&self.collection)
+    }
+
+    /// Returns the outbox for change streams, which may use a separate connection pool.
+    fn stream_rows(&self) -> Collection<Document> {
+        self.handle.streams().collection(&self.collection)
     }
 
     pub(crate) fn with_options(mut self, options: StoreOptions) -> Self {
@@ -133,7 +148,7 @@ impl MongoStore {
         session: &mut ClientSession,
         row: &RawDocumentBuf,
     ) -> Result<()> {
-        let result = self.rows.insert_one(row).session(session).await;
+        let result = self.rows().insert_one(row).session(session).await;
         let result = result.map_err(|error| self.error("inserting a row", error));
         result.map(drop)
     }
@@ -143,7 +158,8 @@ impl MongoStore {
         session: &mut ClientSession,
         id: &RowId,
     ) -> Result<Option<RawDocumentBuf>> {
-        let query = self.rows.find_one(doc! { "_id": codec::id(id) });
+        let collection = &self.rows();
+        let query = collection.find_one(doc! { "_id": codec::id(id) });
         let result = query.session(session).await;
         result.map_err(|error| self.error("reading a row", error))
     }
@@ -154,21 +170,21 @@ impl MongoStore {
         index: &str,
         options: AggregateOptions,
     ) -> Result<Cursor<RawDocumentBuf>, DriverError> {
+        let collection = &self.rows();
         with_hint(Some(index), |hint| {
             let mut options = options.clone();
             options.hint = hint;
-            let rows = self.rows.aggregate(stages.to_vec()).with_options(options);
+            let rows = collection.aggregate(stages.to_vec()).with_options(options);
             rows.with_type::<RawDocumentBuf>()
         })
         .await
     }
 
     async fn find_ids(&self, filter: Document) -> Result<Vec<Bson>> {
-        let query = self
-            .rows
-            .find(update::exclude_full(codec::exclude_toa_managed(filter)));
+        let collection = &self.rows();
+        let query = collection.find(update::exclude_full(codec::exclude_toa_managed(filter)));
         let query = query.limit(BATCH_SIZE).projection(doc! { "_id": 1 });
-        let rows = fetch_all(&self.rows, "querying row ids", query).await?;
+        let rows = fetch_all(collection, "querying row ids", query).await?;
         Ok(rows.iter().filter_map(|row| codec::raw_id(row)).collect())
     }
 
@@ -189,19 +205,6 @@ fn server_now() -> Document {
 
 pub(crate) fn primary() -> SelectionCriteria {
     SelectionCriteria::ReadPreference(ReadPreference::Primary)
-}
-
-/// Replaces the defaults that `database` inherits from the connection string or the application.
-///
-/// A secondary may lack recent writes, and a write that no majority has can be rolled back. Most
-/// read concerns are refused by some command, so a query that needs more than `local` says so.
-fn with_own_options(database: &Database) -> Database {
-    let options = DatabaseOptions::builder()
-        .selection_criteria(primary())
-        .read_concern(ReadConcern::local())
-        .write_concern(WriteConcern::majority());
-    let client = database.client();
-    client.database_with_options(database.name(), options.build())
 }
 
 /// Starts a transaction, which would otherwise inherit its options from the client.

@@ -12,11 +12,14 @@
 mod backlog;
 #[cfg(feature = "sidecar")]
 pub(super) mod connect;
+mod connector;
 mod counters;
 mod database;
 mod deliveries;
 mod dialect;
 mod driver;
+mod file;
+mod idle;
 mod indexes;
 #[cfg(feature = "sidecar")]
 mod inspect;
@@ -24,16 +27,22 @@ mod json;
 mod metadata;
 mod numbering;
 mod ordered;
+mod pool;
 #[cfg(feature = "sidecar")]
 mod rebuild;
 mod renamed;
+mod renewals;
 mod row;
 mod scan;
 mod schema;
+mod session;
+mod settings;
 mod table;
 mod tail;
 mod update;
 mod writer;
+#[cfg(feature = "sidecar")]
+mod writers;
 
 pub(crate) use database::SqlDatabase;
 pub(crate) use dialect::Dialect;

@@ -71,6 +71,7 @@ fn summarize(config: &Config) -> Value {
         ("batch", json!(settings.batch)),
         ("retention", json!(retention)),
         ("defer", json!(settings.defer)),
+        ("max_connections", json!(settings.max_connections)),
         ("max_in_flight", json!(settings.max_in_flight)),
         (
             "max_in_flight_bytes",

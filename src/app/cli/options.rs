@@ -1,6 +1,6 @@
 //! Global command-line options, and the database connections they configure.
 
-use std::collections::HashSet;
+use std::{collections::HashSet, path::PathBuf};
 
 use clap::Args;
 use serde::Serialize;
@@ -25,7 +25,8 @@ pub(super) struct Options {
     /// URL of the database that holds the outboxes [TOA_OUTBOX_STORE]
     #[arg(long, global = true, value_name = "URL", help_heading = CONNECTION)]
     store: Option<String>,
-    /// File that contains the database URL [TOA_OUTBOX_STORE_FILE]
+    /// File that contains the database URL; changes take effect without a restart
+    /// [TOA_OUTBOX_STORE_FILE]
     #[arg(long, global = true, value_name = "PATH", help_heading = CONNECTION)]
     store_file: Option<String>,
     // These aliases are separate arguments, so that errors can name the flag that was used.
@@ -39,6 +40,9 @@ pub(super) struct Options {
     /// SQL schema of the outbox tables; defaults to the connection's [TOA_OUTBOX_SCHEMA]
     #[arg(long, global = true, value_name = "NAME", help_heading = CONNECTION, hide_short_help = true)]
     schema: Option<String>,
+    /// Maximum connections to a SQL database, at least 2; default 4 [TOA_OUTBOX_MAX_CONNECTIONS]
+    #[arg(long, global = true, value_name = "COUNT", help_heading = CONNECTION, hide_short_help = true)]
+    max_connections: Option<String>,
     /// RabbitMQ URI; give several for failover, tried in order [TOA_OUTBOX_AMQP]
     #[arg(long, global = true, value_name = "URI", help_heading = CONNECTION)]
     amqp: Option<Vec<String>>,
@@ -176,8 +180,8 @@ impl Config {
         Err(missing("TOA_OUTBOX_AMQP", remedy))
     }
 
-    /// Connects to the database, failing fast if no server responds. The returned handle uses the
-    /// driver's longer timeout, so that it survives an election.
+    /// Connects to the database, failing fast if no server responds. On MongoDB, the returned
+    /// handle uses the driver's longer timeout, so that it survives an election.
     pub(crate) async fn connect(&self) -> Result<DatabaseRef, Error> {
         self.connect_fail_fast().await?.probe().await?;
         self.connect_lazy().await
@@ -199,14 +203,30 @@ impl Config {
     }
 
     pub(super) async fn connect_for(&self, purpose: Purpose) -> Result<DatabaseRef, Error> {
+        let url = self.store_url()?;
         let options = ConnectOptions {
-            database: self.settings.database.as_deref(),
-            schema: self.process.schema.as_deref(),
+            url_file: self.store_file(),
+            database: self.settings.database.clone(),
+            schema: self.process.schema.clone(),
             may_create: self.process.may_create,
+            max_connections: self.settings.max_connections,
             purpose,
         };
-        let result = store::connect(self.store_url()?, options).await;
+        let connect = || store::connect(url, options);
+        let result = if store::has_one_pool(url) {
+            self.database.get_or_try_init(connect).await.cloned()
+        } else {
+            connect().await
+        };
         result.map_err(|error| self.connect_error(error))
+    }
+
+    /// Returns `None` unless the URL was read from a file. A `store` setting can override that.
+    fn store_file(&self) -> Option<PathBuf> {
+        let name = |key| self.layer.origins.get(key).map(|origin| &origin.name);
+        let path = self.layer.values.get("store_file");
+        let path = path.filter(|_| name("store") == name("store_file"))?;
+        path.clone().into_string().ok().map(PathBuf::from)
     }
 
     fn connect_error(&self, error: ConnectError) -> Error {

@@ -29,11 +29,11 @@ use crate::{
         console::Console,
         health::{self, Health, ping_loop},
         privacy::Privacy,
-        sidecar::{Connections, Sidecar},
+        sidecar::{Connections, Sidecar, outlast_outage},
     },
     error::Error,
     relay::worker::{Worker, Workers},
-    store::{Purpose, describe_error, url_kind},
+    store::{Purpose, url_kind},
     telemetry::metrics::prometheus,
 };
 
@@ -64,7 +64,10 @@ pub(super) async fn start(
     sighup: SighupListener,
 ) -> CliResult {
     // Install the recorder first: metric handles created before it are no-ops.
-    let http = prepare_http(config, listener).await?;
+    let http = tokio::select! {
+        result = prepare_http(config, listener) => result?,
+        () = signals.next() => return Ok(()),
+    };
     let mut workers = Workers::default();
     for sink in &config.sinks {
         let (started, options) = (sink.target.start(&config.layer)?, sink.options.clone());
@@ -84,22 +87,20 @@ pub(super) async fn start(
     result
 }
 
-/// Creates the connection pools. If the server is unreachable, only warns: the relay waits longer.
-async fn connect(config: &Config) -> Result<Connections, Error> {
+/// Waits until a server responds, and creates the connection pools.
+async fn connect(config: &Config, health: &Health) -> Result<Connections, Error> {
     let is_ordered = config.sinks.iter().any(|it| it.options.order.is_ordered());
     let purpose = if is_ordered {
         Purpose::OrderedRelay
     } else {
         Purpose::General
     };
-    let (rows, membership) = try_join!(config.connect_for(purpose), config.connect_lazy())?;
-    // The relay reports a permanent error itself, as it starts.
-    if let Err(error) = config.connect().await
-        && error.is_retryable()
-    {
-        tracing::warn!("{}", describe_error(&error));
-    }
-    Ok(Connections { rows, membership })
+    let connect = async || {
+        config.connect_fail_fast().await?.probe().await?;
+        let (rows, membership) = try_join!(config.connect_for(purpose), config.connect_lazy())?;
+        Ok(Connections { rows, membership })
+    };
+    outlast_outage(|error| health.set_database(Err(error)), connect).await
 }
 
 async fn run_relay(
@@ -110,7 +111,7 @@ async fn run_relay(
     has_metrics: bool,
 ) -> CliResult {
     let connections = tokio::select! {
-        result = connect(config) => result?,
+        result = connect(config, health) => result?,
         () = signals.next() => return Ok(()),
     };
     let database = connections.rows.clone();
@@ -176,7 +177,8 @@ async fn prepare_http(
     if let Ok(address) = listener.local_addr() {
         tracing::info!(%address, "serving /livez, /readyz and /metrics");
     }
-    let database = config.connect_fail_fast().await?;
+    // A `mongodb+srv` URL is resolved here.
+    let database = outlast_outage(drop, async || config.connect_fail_fast().await).await?;
     let console = Console::new(&database, config.clone(), address).router();
     Ok(Some((listener, metrics, console)))
 }

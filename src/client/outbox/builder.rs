@@ -457,7 +457,8 @@ impl<D> Builder<D> {
         if !requests.is_empty() {
             relay.start_gauges(false);
         }
-        relay.start_registry(requests);
+        relay.renew(requests);
+        relay.start_registry();
         let mut collections = relay.attach(vec![(store, routes.clone())]);
         // Only a lane's owner sends to a key-ordered sink, so it has to see other instances' rows.
         let is_keyed = routes.list.iter().any(|route| route.order == Order::Key);

@@ -12,6 +12,7 @@ use crate::{
         outbox::Builder,
     },
     error::{BoxError, Error, Result},
+    model::settings::MIN_CONNECTIONS,
     routing::message::Message,
     sink::BatchError,
     store::sql::{self, Inserted, TableName, Writer},
@@ -69,7 +70,7 @@ impl<DB: SqlDatabase> SqlInbox<DB> {
     /// Returns [`Error::Setting`] for an invalid name. See also [`open`](Self::open).
     pub async fn open_in(pool: &Pool<DB>, table: &str) -> Result<Self> {
         let name = TableName::parse(table)?;
-        let database = sql::SqlDatabase::beside(pool, name.schema.as_deref())?;
+        let database = sql::SqlDatabase::beside(pool, name.schema.as_deref(), MIN_CONNECTIONS)?;
         database.ensure_inbox(&name.table).await?;
         Ok(Self {
             pool: pool.clone(),

@@ -10,11 +10,12 @@ use crate::error::{Error, Result};
 const PREFIX: &str = "TOA_OUTBOX_";
 
 /// Every top-level key. Includes the sidecar's, because a service may share its environment.
-pub(crate) const KEYS: [&str; 26] = [
+pub(crate) const KEYS: [&str; 27] = [
     "store",
     "store_file",
     "database",
     "schema",
+    "max_connections",
     "amqp",
     "amqp_file",
     "amqp_ca",

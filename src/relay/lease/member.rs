@@ -1,7 +1,8 @@
 //! Runs the membership protocol for one sink against the database.
 //!
-//! The members of an instance have their own task, so delivery work cannot block them. They do
-//! share the connection pool: if it is exhausted, heartbeats time out and the leases expire.
+//! The members of an instance have their own task, so delivery work cannot block them. On
+//! MongoDB, a service shares its connection pool with them: if that is exhausted, heartbeats time
+//! out and the leases expire.
 
 mod log;
 mod requests;

@@ -24,7 +24,7 @@ use super::super::{
 use crate::{
     error::Result,
     model::{
-        clock::{sleep_until_opt, ticker},
+        clock::{next_tick, sleep_until_opt, ticker},
         row::RowRef,
     },
     relay::lease::{Lanes, leased_routes},
@@ -115,12 +115,18 @@ pub(in crate::relay) async fn run(pump: Arc<Mutex<Pump>>) {
             .filter(|_| reads_new_rows && !has_failed);
         delay = range.map_or(Duration::ZERO, |range| delay.clamp(range.min, range.max));
         let fast_poll_due = async {
-            sleep_until_opt(range.map(|range| polled_at + range.min)).await;
-            let _ = timeout_at(polled_at + delay, dispatcher.timer.new_rows.notified()).await;
+            sleep_until_opt(range.map(|range| next_tick(polled_at, range.min))).await;
+            let nudged = dispatcher.timer.new_rows.notified();
+            let _ = timeout_at(next_tick(polled_at, delay), nudged).await;
         };
         let mut kind = tokio::select! {
             biased;
-            _ = tick.tick() => PollKind::Full,
+            _ = tick.tick() => {
+                if dispatcher.timer.polling.borrow().is_some() {
+                    tick.reset_at(next_tick(Instant::now(), dispatcher.interval));
+                }
+                PollKind::Full
+            }
             _ = wakeups.changed() => PollKind::Full,
             () = lanes.changed() => PollKind::Full,
             () = any_available(&mut availability) => PollKind::Full,

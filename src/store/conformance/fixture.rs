@@ -142,7 +142,10 @@ impl Fixture {
             )
         };
         let options = ConnectOptions {
-            database: Some(&name),
+            url_file: None,
+            // The smallest budget shows whether a request waits for a second connection.
+            max_connections: 2,
+            database: Some(name.clone()),
             schema: None,
             may_create: false,
             purpose: Purpose::General,

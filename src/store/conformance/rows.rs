@@ -73,7 +73,7 @@ async fn schema_is_created_concurrently_and_discovered() {
     ));
     assert_eq!(database.outbox_names().await.unwrap(), [OUTBOX]);
     assert_eq!(
-        database.list_outboxes().await.unwrap(),
+        database.list_outboxes(&|_| false).await.unwrap(),
         [(OUTBOX.to_owned(), true)]
     );
 

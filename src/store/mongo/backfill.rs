@@ -46,8 +46,9 @@ const SNAPSHOT_OPERATION: &str = "snapshotting rows for an ordered sink";
 
 impl MongoCursor {
     pub(crate) async fn snapshot(&self, routes: &Routes) -> Result<()> {
-        let query = self.cursors.find_one(self.snapshot_filter());
-        let cursor = timed(&self.cursors, SNAPSHOT_OPERATION, query).await?;
+        let cursors = &self.cursors();
+        let query = cursors.find_one(self.snapshot_filter());
+        let cursor = timed(cursors, SNAPSHOT_OPERATION, query).await?;
         if cursor.is_none() {
             return Ok(());
         }
@@ -109,7 +110,7 @@ impl MongoCursor {
         sink_routes: &[RouteId],
         routes: &Routes,
     ) -> Result<bool> {
-        let registry = Registry::new(&MongoDatabase::shared(&self.outbox.database));
+        let registry = Registry::new(&MongoDatabase::shared(&self.outbox.database()));
         let mut delays = retry_delays();
         loop {
             let snapshot = registry.load().await?;
@@ -133,14 +134,17 @@ impl MongoCursor {
         sink_routes: &[RouteId],
         registrations: &RegisteredRoutes,
     ) -> Result<Option<u64>> {
-        let client = self.outbox.database.client();
+        let cursors = &self.cursors();
+        let database = &self.outbox.database();
+        let collection = &self.outbox.rows();
+        let client = database.client();
         let request = client.start_session();
-        let mut session = timed(&self.cursors, SNAPSHOT_OPERATION, request).await?;
+        let mut session = timed(cursors, SNAPSHOT_OPERATION, request).await?;
         let transaction = async {
             super::start_transaction(&mut session).await?;
             // Writing to the cursor makes this transaction conflict with a concurrent phase change.
             let update = doc! { "$inc": { "snapshotBatches": 1_i64 } };
-            let lock = self.cursors.update_one(self.snapshot_filter(), update);
+            let lock = cursors.update_one(self.snapshot_filter(), update);
             if lock.session(&mut session).await?.matched_count == 0 {
                 session.abort_transaction().await?;
                 return Ok(None);
@@ -150,12 +154,12 @@ impl MongoCursor {
                 registry: registrations,
             };
             let RowUpdate { filter, update } = RowUpdate::new(&codec::any_rows(ids), &transition);
-            let request = self.outbox.rows.update_many(filter, update);
+            let request = collection.update_many(filter, update);
             let count = request.session(&mut session).await?.matched_count;
             session.commit_transaction().await?;
             Ok(Some(count))
         };
-        timed(&self.cursors, SNAPSHOT_OPERATION, transaction).await
+        timed(cursors, SNAPSHOT_OPERATION, transaction).await
     }
 
     pub(crate) async fn stream_if_empty(&self) -> Result<()> {
@@ -166,26 +170,26 @@ impl MongoCursor {
     }
 
     async fn finish_snapshot(&self, max_id: Option<Bson>) -> Result<()> {
+        let cursors = &self.cursors();
         let fields = match max_id {
             Some(max_id) => doc! { "phase": "backlog", "maxId": max_id },
             None => doc! { "phase": "stream" },
         };
         let update = doc! { "$set": fields };
-        let request = self.cursors.update_one(self.snapshot_filter(), update);
-        timed(&self.cursors, SNAPSHOT_OPERATION, request).await?;
+        let request = cursors.update_one(self.snapshot_filter(), update);
+        timed(cursors, SNAPSHOT_OPERATION, request).await?;
         Ok(())
     }
 
     pub(crate) async fn max_id(&self) -> Result<Option<Bson>> {
-        let query = self
-            .outbox
-            .rows
+        let collection = &self.outbox.rows();
+        let query = collection
             .find(doc! {})
             .sort(doc! { "_id": -1 })
             .limit(MAX_INVALID_IDS)
             .projection(doc! { "_id": 1 })
             .read_concern(ReadConcern::majority());
-        let rows = fetch_all(&self.cursors, "reading the highest row id", query).await?;
+        let rows = fetch_all(&self.cursors(), "reading the highest row id", query).await?;
         Ok(rows.iter().find_map(|row| codec::raw_id(row)))
     }
 
@@ -197,6 +201,7 @@ impl MongoCursor {
         cursor: &Cursor,
         batch_size: u32,
     ) -> Result<Rows<RawDocumentBuf>> {
+        let collection = &self.outbox.rows();
         let mut filter = doc! {
             "published": false,
             "$or": [{ "deliveries": { "$elemMatch": { "sink": &self.sink, "nextAttemptAt": null } } }, { "deliveries": null }],
@@ -204,9 +209,7 @@ impl MongoCursor {
         if let Some(max_id) = &cursor.max_id {
             filter.insert("$expr", doc! { "$lte": ["$_id", { "$literal": max_id }] });
         }
-        let mut query = self
-            .outbox
-            .rows
+        let mut query = collection
             .find(filter)
             .sort(doc! { "_id": 1 })
             .hint(Hint::Keys(doc! { "_id": 1 }))
@@ -216,12 +219,12 @@ impl MongoCursor {
             query = query.min(doc! { "_id": row });
         }
         let operation = "querying the backlog of an ordered sink";
-        timed_with(SCAN_TIMEOUT, &self.cursors, operation, query).await
+        timed_with(SCAN_TIMEOUT, &self.cursors(), operation, query).await
     }
 
     pub(crate) async fn advance(&self, rows: &mut Rows<RawDocumentBuf>) -> Result<bool> {
         let operation = "fetching more backlog rows of an ordered sink";
-        timed_with(SCAN_TIMEOUT, &self.cursors, operation, rows.advance()).await
+        timed_with(SCAN_TIMEOUT, &self.cursors(), operation, rows.advance()).await
     }
 
     /// Scans the rows that are outstanding on `routes` without `nextAttemptAt`, whether or not the
@@ -273,11 +276,12 @@ impl MongoCursor {
     }
 
     async fn filter_rows(&self, rows: &[RowRef], mut filter: Document) -> Result<Vec<RowRef>> {
+        let collection = &self.outbox.rows();
         filter.extend(is_one_of(&codec::refs(rows)));
-        let query = self.outbox.rows.find(codec::exclude_toa_managed(filter));
+        let query = collection.find(codec::exclude_toa_managed(filter));
         let query = query.read_concern(ReadConcern::majority());
         let query = query.projection(ref_projection());
-        let rows = fetch_all(&self.cursors, READ_OPERATION, query).await?;
+        let rows = fetch_all(&self.cursors(), READ_OPERATION, query).await?;
         Ok(rows.iter().filter_map(|row| codec::read_ref(row)).collect())
     }
 
@@ -286,12 +290,10 @@ impl MongoCursor {
     /// Reads the primary's latest data, because a secondary or the majority snapshot of a new
     /// primary may lack the row, which would pass for a deletion.
     pub(crate) async fn reload(&self, row: &RowRef, routes: &[RouteId]) -> Result<StoredRow> {
-        let query = self
-            .outbox
-            .rows
-            .find_one(is_one_of(&codec::refs(std::slice::from_ref(row))));
+        let collection = &self.outbox.rows();
+        let query = collection.find_one(is_one_of(&codec::refs(std::slice::from_ref(row))));
         let query = query.read_concern(ReadConcern::local());
-        let raw = timed(&self.cursors, READ_OPERATION, query).await?;
+        let raw = timed(&self.cursors(), READ_OPERATION, query).await?;
         Ok(StoredRow::new(raw, routes))
     }
 
@@ -299,12 +301,13 @@ impl MongoCursor {
         &self,
         rows: &[RowRef],
     ) -> Result<Vec<(RowRef, Vec<RouteId>)>> {
+        let collection = &self.outbox.rows();
         let entry = doc! { "sink": &self.sink, "reason": SkipCause::Discarded.as_str() };
         let (mut filter, mut projection) = (is_one_of(&codec::refs(rows)), ref_projection());
         filter.insert("skipped", doc! { "$elemMatch": entry });
         projection.insert("skipped", 1);
-        let query = self.outbox.rows.find(filter).projection(projection);
-        let rows = fetch_all(&self.cursors, READ_OPERATION, query).await?;
+        let query = collection.find(filter).projection(projection);
+        let rows = fetch_all(&self.cursors(), READ_OPERATION, query).await?;
         let parse = |raw: &RawDocumentBuf| Some((codec::read_ref(raw)?, state::discarded(raw)));
         Ok(rows.iter().filter_map(parse).collect())
     }
@@ -333,7 +336,7 @@ impl IdScan<'_> {
                     .try_filter_map(|row| ready(Ok(read(&row))))
                     .take(BATCH_SIZE)
                     .try_collect::<Vec<_>>();
-                let ids = timed(&self.store.cursors, READ_OPERATION, query).await?;
+                let ids = timed(&self.store.cursors(), READ_OPERATION, query).await?;
                 if !ids.is_empty() {
                     return Ok(Some(ids));
                 }
@@ -341,10 +344,10 @@ impl IdScan<'_> {
             let Some((filter, sort)) = self.queries.next() else {
                 return Ok(None);
             };
-            let rows = &self.store.outbox.rows;
+            let rows = &self.store.outbox.rows();
             let query = rows.find(filter).projection(ref_projection()).sort(sort);
             let query = query.read_concern(ReadConcern::majority());
-            self.cursor = Some(timed(&self.store.cursors, READ_OPERATION, query).await?);
+            self.cursor = Some(timed(&self.store.cursors(), READ_OPERATION, query).await?);
         }
     }
 

@@ -96,7 +96,7 @@ impl MongoStore {
             return Ok(filter);
         }
         // Unlike `$$NOW`, a literal gives index bounds that include rows with an invalid `pending`.
-        let hello = self.database.run_command(doc! { "hello": 1 }).await?;
+        let hello = self.database().run_command(doc! { "hello": 1 }).await?;
         let now = hello.get_datetime("localTime");
         let now = now.map_or_else(|_| now_millis(), |now| now.timestamp_millis());
         let after_horizon = doc! { "$gt": now.saturating_add(millis(self.horizon)) };
@@ -137,12 +137,13 @@ impl MongoStore {
             }
             Ok(stats)
         };
-        timed(&self.rows, "reading backlog statistics", query).await
+        timed(&self.rows(), "reading backlog statistics", query).await
     }
 
     /// Finds the oldest row without `deliveries`, or returns `None` on a timeout or missing index.
     /// Callers then use the oldest row they counted, a fair estimate because lanes are random.
     async fn find_oldest(&self, now: i64) -> Result<Option<OldestRow>, DriverError> {
+        let collection = &self.rows();
         let mut filter = RowFilter::New.filter();
         // Listing every lane lets the server merge the index ranges in `pending` order.
         let lanes: Vec<i32> = (0..i32::from(LANES)).collect();
@@ -152,7 +153,7 @@ impl MongoStore {
             .sort(doc! { "pending": 1 })
             .projection(doc! { "pending": 1 })
             .max_time(OLDEST_TIMEOUT);
-        let query = self.rows.find_one(filter).with_options(options.build());
+        let query = collection.find_one(filter).with_options(options.build());
         match query.await {
             Ok(row) => Ok(row.and_then(|row| OldestRow::from_row(&row, "_id", now))),
             Err(error) if matches!(code(&error), Some(MAX_TIME_EXPIRED | BAD_HINT)) => Ok(None),
@@ -163,22 +164,23 @@ impl MongoStore {
     /// Returns the id of each lane's first row in index order.
     #[cfg(feature = "sidecar")]
     pub(crate) async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<Bson>> {
+        let collection = &self.rows();
         let operation = "reading the first row of each lane";
-        let filter = &timed(&self.rows, operation, self.current_filter(kind)).await?;
+        let filter = &timed(collection, operation, self.current_filter(kind)).await?;
         let find_first = |lane: u8| {
             with_hint(Some(kind.index()), move |hint| {
                 let mut filter = filter.clone();
                 filter.insert("lane", i32::from(lane));
                 let options = FindOneOptions::builder().hint(hint);
                 let options = options.projection(doc! { "_id": 1 }).build();
-                self.rows.find_one(filter).with_options(options)
+                collection.find_one(filter).with_options(options)
             })
         };
         let lanes = stream::iter(0..LANES).map(find_first);
         let query = lanes
             .buffered(LANE_CONCURRENCY)
             .try_filter_map(async |row| Ok(row.as_deref().and_then(codec::raw_id)));
-        timed(&self.rows, operation, query.try_collect()).await
+        timed(collection, operation, query.try_collect()).await
     }
 
     pub(crate) async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
@@ -188,7 +190,7 @@ impl MongoStore {
         } };
         let group = doc! { "_id": null, "dead": { "$sum": { "$size": entries } } };
         let query = self.aggregate_totals(RowFilter::DeadFor(sink), max, group, None);
-        let totals = timed(&self.rows, "counting dead letters", query).await?;
+        let totals = timed(&self.rows(), "counting dead letters", query).await?;
         Ok(get_u64(&totals, "dead"))
     }
 
@@ -213,7 +215,7 @@ impl MongoStore {
             doc! { "$group": { "_id": "$names", "rows": { "$sum": 1_i64 } } },
         ];
         let query = self.aggregate(&stages, migrate::UNROUTABLE_INDEX, Default::default());
-        let groups = fetch_all(&self.rows, "counting unroutable messages", query).await?;
+        let groups = fetch_all(&self.rows(), "counting unroutable messages", query).await?;
         let count =
             |it: &RawDocumentBuf| Some((it.get_str("_id").ok()?.into(), get_u64(it, "rows")));
         Ok(groups.iter().filter_map(count).collect())
@@ -222,7 +224,7 @@ impl MongoStore {
     #[cfg(feature = "sidecar")]
     pub(crate) async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
         let query = self.aggregate_totals(kind, max, size_group(), None);
-        let totals = timed(&self.rows, "measuring the backlog size", query).await?;
+        let totals = timed(&self.rows(), "measuring the backlog size", query).await?;
         Ok(get_u64(&totals, "bytes"))
     }
 
@@ -240,7 +242,7 @@ impl MongoStore {
             }
             Ok(total)
         };
-        timed(&self.rows, "counting the backlog", query).await
+        timed(&self.rows(), "counting the backlog", query).await
     }
 
     /// Exact for up to [`SAMPLE_SIZE`] rows, and extrapolated from their average size beyond that.
@@ -302,7 +304,7 @@ impl MongoStore {
             backlog.scheduled_truncated = backlog.scheduled >= max;
             backlog.is_truncated = !is_complete;
             if is_complete && !backlog.scheduled_truncated {
-                let total = self.rows.estimated_document_count().await?;
+                let total = self.rows().estimated_document_count().await?;
                 let unpublished = backlog.unpublished + backlog.scheduled;
                 backlog.published = Some(total.saturating_sub(unpublished));
             }

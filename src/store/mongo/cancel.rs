@@ -25,11 +25,12 @@ impl MongoStore {
     /// Returns how long a transaction can stay open before the server aborts it. Assumes the
     /// default limit if the server does not reveal its own.
     pub(crate) async fn max_transaction_duration(&self) -> Result<Duration> {
-        let admin = self.database.client().database("admin");
+        let database = &self.database();
+        let admin = database.client().database("admin");
         let command = admin.run_command(doc! { "getParameter": 1, LIFETIME_PARAMETER: 1 });
         let command = command.selection_criteria(primary());
         let operation = "reading the transaction lifetime limit";
-        let seconds = match timed(&self.rows, operation, command).await {
+        let seconds = match timed(&self.rows(), operation, command).await {
             Ok(reply) => reply.get(LIFETIME_PARAMETER).and_then(|limit| {
                 let seconds = limit.as_i64().or(limit.as_i32().map(i64::from))?;
                 u64::try_from(seconds).ok()
@@ -49,12 +50,13 @@ impl MongoStore {
         id: &RowId,
         margin: Duration,
     ) -> Result<bool> {
+        let collection = &self.rows();
         let filter = doc! {
             "_id": codec::id(id),
             "notBefore": { "$type": "date" },
             "$expr": { "$gt": ["$notBefore", { "$add": ["$$NOW", millis(margin)] }] },
         };
-        let request = self.rows.delete_one(codec::exclude_toa_managed(filter));
+        let request = collection.delete_one(codec::exclude_toa_managed(filter));
         let result = request.session(session).await;
         let result = result.map_err(|error| self.error("cancelling a scheduled row", error))?;
         Ok(result.deleted_count > 0)

@@ -9,7 +9,7 @@ use mongodb::{
     options::ReadConcern,
 };
 
-use super::{MongoStore, OUTBOX_PATTERN, primary, server::Hello};
+use super::{Handle, MongoStore, OUTBOX_PATTERN, primary, server::Hello};
 use crate::{
     error::{Error, Result},
     store::{
@@ -75,7 +75,8 @@ impl InsertStream {
     /// Watches unpublished rows inserted into one outbox. Ends if the collection is dropped.
     pub(crate) async fn open_outbox(store: &MongoStore) -> Result<Self> {
         let filter = doc! { "operationType": "insert", "fullDocument.published": false };
-        Self::open_with(&store.database, store.stream_rows.watch(), filter, None).await
+        let rows = store.stream_rows();
+        Self::open_with(&store.database(), rows.watch(), filter, None).await
     }
 
     /// Watches one outbox from the token `after`, or else from `start`. Includes malformed rows
@@ -86,11 +87,12 @@ impl InsertStream {
         after: Option<ResumeToken>,
     ) -> Result<Self> {
         let filter = doc! { "operationType": "insert", "fullDocument.published": { "$ne": true } };
+        let rows = store.stream_rows();
         let stream = match after {
-            Some(token) => store.stream_rows.watch().resume_after(token),
-            None => store.stream_rows.watch().start_at_operation_time(start),
+            Some(token) => rows.watch().resume_after(token),
+            None => rows.watch().start_at_operation_time(start),
         };
-        Self::open_with(&store.database, stream, filter, None).await
+        Self::open_with(&store.database(), stream, filter, None).await
     }
 
     async fn open_with(
@@ -178,15 +180,15 @@ impl InsertFeed for InsertStream {
 }
 
 #[async_trait]
-impl ChangeSource for Database {
+impl ChangeSource for Handle {
     async fn open(&self, collections: &Collections, lanes: &[u8]) -> Result<Box<dyn ChangeStream>> {
         Ok(Box::new(
-            InsertStream::open(self, collections, lanes).await?,
+            InsertStream::open(&self.database(), collections, lanes).await?,
         ))
     }
 
     async fn fence(&self) -> Result<Timestamp> {
-        operation_time(self).await
+        operation_time(&self.database()).await
     }
 }
 
@@ -205,7 +207,7 @@ pub(crate) async fn operation_time(database: &Database) -> Result<Timestamp> {
 /// On a sharded cluster, several shards can write at the same cluster time, so a stream at that
 /// time may have returned only some of their writes.
 pub(crate) async fn fence(store: &MongoStore) -> Result<Timestamp> {
-    let (mut time, hello) = read_clock(&store.database).await?;
+    let (mut time, hello) = read_clock(&store.database()).await?;
     time.increment += u32::from(hello.is_mongos());
     Ok(time)
 }

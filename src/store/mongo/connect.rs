@@ -1,6 +1,6 @@
 //! Connects to MongoDB, and explains connection errors.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use mongodb::{
     Client,
@@ -8,11 +8,11 @@ use mongodb::{
     options::{ClientOptions, ConnectionString},
 };
 
-use super::MongoDatabase;
+use super::{Handle, MongoDatabase};
 use crate::{
     error::{Error, Result},
     model::settings::query::check_delimiters,
-    store::{ConnectError, ConnectOptions, DatabaseRef, Purpose},
+    store::{ConnectError, ConnectOptions, Purpose},
 };
 
 /// Server selection timeout for the first request to MongoDB.
@@ -36,8 +36,8 @@ pub(crate) fn validate_url(url: &str) -> Result<(), ConnectError> {
 
 pub(crate) async fn connect(
     url: &str,
-    options: ConnectOptions<'_>,
-) -> Result<DatabaseRef, ConnectError> {
+    options: &ConnectOptions,
+) -> Result<MongoDatabase, ConnectError> {
     validate_url(url)?;
     let mut client_options = ClientOptions::parse(url).await.map_err(to_connect_error)?;
     if options.purpose == Purpose::FailFast {
@@ -45,13 +45,17 @@ pub(crate) async fn connect(
             .server_selection_timeout
             .get_or_insert(CONNECT_TIMEOUT);
     }
-    let mut database = MongoDatabase::new(&open(client_options.clone(), options.database)?);
+    let name = options.database.as_deref();
+    let database = open(client_options.clone(), name)?;
+    let mut streams = database.clone();
     if options.purpose == Purpose::OrderedRelay {
         // An unbounded pool, because each change stream holds a connection.
         client_options.max_pool_size = Some(u32::MAX);
-        database.streams = super::with_own_options(&open(client_options, options.database)?);
+        streams = open(client_options, name)?;
     }
-    Ok(Arc::new(database))
+    Ok(MongoDatabase::open(Handle::with_streams(
+        &database, &streams,
+    )))
 }
 
 fn open(options: ClientOptions, name: Option<&str>) -> Result<mongodb::Database, ConnectError> {

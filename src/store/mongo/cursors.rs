@@ -28,17 +28,19 @@ const SAVE_OPERATION: &str = "saving the cursor of an ordered sink";
 #[derive(Clone)]
 pub(crate) struct MongoCursor {
     pub(super) outbox: MongoStore,
-    pub(super) cursors: Collection<Document>,
     pub(super) sink: String,
 }
 
 impl MongoCursor {
     pub(crate) fn new(outbox: &MongoStore, sink: &str) -> Self {
         Self {
-            cursors: super::majority_collection(&outbox.database, registry::COLLECTION),
             outbox: outbox.clone(),
             sink: sink.to_owned(),
         }
+    }
+
+    pub(super) fn cursors(&self) -> Collection<Document> {
+        super::majority_collection(&self.outbox.database(), registry::COLLECTION)
     }
 
     pub(super) fn id_filter(&self) -> Document {
@@ -47,7 +49,7 @@ impl MongoCursor {
 
     /// Returns the `start` of a stream that returns only future commits.
     pub(crate) async fn next_start(&self) -> Result<Timestamp> {
-        change_stream::next_operation_time(&self.outbox.database).await
+        change_stream::next_operation_time(&self.outbox.database()).await
     }
 
     /// Creates the cursor unless it exists. The write is majority-acknowledged, so later majority
@@ -57,7 +59,7 @@ impl MongoCursor {
             "epoch": 0_i64, "version": 0_i64, "phase": phase.as_str(), "start": start,
         } };
         let operation = "creating the cursor of an ordered sink";
-        upsert(&self.cursors, operation, self.id_filter(), update).await?;
+        upsert(&self.cursors(), operation, self.id_filter(), update).await?;
         Ok(())
     }
 
@@ -99,19 +101,20 @@ impl CursorStore for MongoCursor {
     }
 
     async fn acquire(&self) -> Result<Option<Cursor>> {
-        let request = self
-            .cursors
+        let cursors = &self.cursors();
+        let request = cursors
             .find_one_and_update(self.id_filter(), doc! { "$inc": { "epoch": 1_i64 } })
             .return_document(ReturnDocument::After);
         let operation = "acquiring the cursor of an ordered sink";
-        let document = timed(&self.cursors, operation, request).await?;
+        let document = timed(cursors, operation, request).await?;
         Ok(document.as_ref().map(parse_cursor))
     }
 
     async fn write(&self, cursor: &mut Cursor) -> Result<bool> {
+        let cursors = &self.cursors();
         let (filter, update) = self.next_write(cursor);
-        let request = self.cursors.update_one(filter, update);
-        let result = timed(&self.cursors, SAVE_OPERATION, request).await?;
+        let request = cursors.update_one(filter, update);
+        let result = timed(cursors, SAVE_OPERATION, request).await?;
         Ok(result.matched_count > 0)
     }
 
@@ -139,24 +142,25 @@ impl CursorStore for MongoCursor {
     }
 
     async fn save_and_pause(&self, cursor: &mut Cursor, pause: &Pause) -> Result<bool> {
+        let cursors = &self.cursors();
         let (filter, update) = self.next_write(cursor);
         let mut delays = retry_delays();
         loop {
             let transaction = async {
-                let mut session = self.cursors.client().start_session().await?;
+                let mut session = cursors.client().start_session().await?;
                 super::start_transaction(&mut session).await?;
-                let request = self.cursors.update_one(filter.clone(), update.clone());
+                let request = cursors.update_one(filter.clone(), update.clone());
                 if request.session(&mut session).await?.matched_count == 0 {
                     session.abort_transaction().await?;
                     return Ok(false);
                 }
                 let (id, fields) = registry::encode_pause(&self.sink, pause);
-                let request = self.cursors.update_one(id, doc! { "$set": fields });
+                let request = cursors.update_one(id, doc! { "$set": fields });
                 request.upsert(true).session(&mut session).await?;
                 session.commit_transaction().await?;
                 Ok(true)
             };
-            match timed(&self.cursors, SAVE_OPERATION, transaction).await {
+            match timed(cursors, SAVE_OPERATION, transaction).await {
                 // The sink's other outboxes usually lose their history at the same time.
                 Err(error) if error.is_transient() => {
                     tokio::time::sleep(delays.next().unwrap_or_default()).await;

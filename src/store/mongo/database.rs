@@ -10,8 +10,7 @@ use tokio::sync::OnceCell;
 #[cfg(feature = "sidecar")]
 use super::watermark::{SinkWatermarks, Watermark};
 use super::{
-    MongoStore, access, change_stream::InsertStream, discover, server::Hello, sharding,
-    with_own_options,
+    Handle, MongoStore, access, change_stream::InsertStream, discover, server::Hello, sharding,
 };
 use crate::{
     error::{Error, Result},
@@ -26,6 +25,7 @@ use crate::{
 use crate::{
     model::row::now_millis,
     store::{
+        ConnectError, ConnectOptions, NameFilter,
         check::{ClockSkew, ServerReport, Wording},
         cursors::Watermarks,
         feed::InsertFeed,
@@ -36,20 +36,24 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct MongoDatabase {
-    pub(super) database: mongodb::Database,
-    /// The same database, for the change streams of outboxes. May use a separate connection pool.
-    pub(super) streams: mongodb::Database,
+    pub(super) handle: Handle,
     topology: OnceCell<Hello>,
 }
 
 impl MongoDatabase {
     pub(crate) fn new(database: &mongodb::Database) -> Self {
-        let database = with_own_options(database);
+        Self::open(Handle::new(database))
+    }
+
+    pub(super) fn open(handle: Handle) -> Self {
         Self {
-            streams: database.clone(),
-            database,
+            handle,
             topology: OnceCell::new(),
         }
+    }
+
+    pub(super) fn database(&self) -> mongodb::Database {
+        self.handle.database()
     }
 
     pub(crate) fn shared(database: &mongodb::Database) -> DatabaseRef {
@@ -58,14 +62,15 @@ impl MongoDatabase {
 
     /// Returns the server's topology, which is read once.
     pub(crate) async fn topology(&self) -> Result<&Hello> {
+        let database = self.database();
         self.topology
-            .get_or_try_init(|| Hello::fetch(&self.database))
+            .get_or_try_init(|| Hello::fetch(&database))
             .await
     }
 
     /// Opens the change stream that a sidecar listens to, and discards it.
     async fn try_watch(&self) -> Result<()> {
-        let stream = InsertStream::open(&self.database, &Collections::All, &[]).await;
+        let stream = InsertStream::open(&self.database(), &Collections::All, &[]).await;
         stream.map(drop)
     }
 }
@@ -73,7 +78,7 @@ impl MongoDatabase {
 #[async_trait]
 impl Database for MongoDatabase {
     fn name(&self) -> &str {
-        self.database.name()
+        self.handle.name()
     }
 
     async fn naming(&self) -> Result<Naming> {
@@ -84,14 +89,11 @@ impl Database for MongoDatabase {
     }
 
     fn store(&self, name: &str, options: StoreOptions) -> StoreRef {
-        Arc::new(MongoStore {
-            stream_rows: self.streams.collection(name),
-            ..MongoStore::new(&self.database, name).with_options(options)
-        })
+        Arc::new(MongoStore::open(self.handle.clone(), name).with_options(options))
     }
 
     async fn outbox_names(&self) -> Result<Vec<String>> {
-        discover::outbox_names(&self.database).await
+        discover::outbox_names(&self.database()).await
     }
 
     async fn check_relay(&self, settings: &Settings, role: RelayRole) -> Vec<(IssueKind, Error)> {
@@ -104,7 +106,7 @@ impl Database for MongoDatabase {
             let reason = "supports neither transactions nor change streams";
             failures.push((
                 IssueKind::Database,
-                Error::standalone(&self.database, reason),
+                Error::standalone(&self.database(), reason),
             ));
         } else if hello.is_secondary() {
             let problem = "the server is a secondary, which accepts no writes; replace \
@@ -114,9 +116,9 @@ impl Database for MongoDatabase {
                 Error::unsupported(self.name(), problem),
             ));
         }
-        let mut privileges = vec![access::check_shared(&self.database).await];
+        let mut privileges = vec![access::check_shared(&self.database()).await];
         if role != RelayRole::Embedded && self.is_sharded() {
-            privileges.push(sharding::check_access(&self.database).await);
+            privileges.push(sharding::check_access(&self.database()).await);
         } else if role != RelayRole::Embedded && !settings.defer {
             match self.try_watch().await {
                 Err(error) if error.is_unauthorized() => {
@@ -141,7 +143,7 @@ impl Database for MongoDatabase {
                 max: POLL_INTERVAL,
             }
         } else {
-            NewRows::Stream(Arc::new(self.database.clone()))
+            NewRows::Stream(Arc::new(self.handle.clone()))
         }
     }
 
@@ -161,23 +163,36 @@ impl Database for MongoDatabase {
 
     #[cfg(feature = "sidecar")]
     async fn ping(&self) -> Result<(), String> {
-        let result = self.database.run_command(doc! { "ping": 1 }).await;
+        let result = self.database().run_command(doc! { "ping": 1 }).await;
         // Use only the kind: the full error includes the raw server reply.
         result.map(drop).map_err(|error| error.kind.to_string())
     }
 
     #[cfg(feature = "sidecar")]
-    async fn list_outboxes(&self) -> Result<Vec<(String, bool)>> {
-        discover::list_outboxes(&self.database).await
+    async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError> {
+        let other = super::connect::connect(url, options).await?;
+        if other.name() != self.name() {
+            return Err(ConnectError::other_database());
+        }
+        match other.probe().await {
+            Err(error) if !error.is_outage() => return Err(ConnectError::Failed(error)),
+            _ => self.handle.adopt(&other.handle),
+        }
+        Ok(())
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn list_outboxes(&self, _: &NameFilter<'_>) -> Result<Vec<(String, bool)>> {
+        discover::list_outboxes(&self.database()).await
     }
 
     async fn sample_contents(&self, name: &str) -> Result<Contents> {
-        discover::sample_contents(&self.database, name).await
+        discover::sample_contents(&self.database(), name).await
     }
 
     #[cfg(feature = "sidecar")]
     async fn other_databases(&self) -> Vec<String> {
-        discover::other_databases(&self.database).await
+        discover::other_databases(&self.database()).await
     }
 
     #[cfg(feature = "sidecar")]
@@ -191,19 +206,19 @@ impl Database for MongoDatabase {
                            (one member is enough)";
             return Err(Error::unsupported(self.name(), problem));
         }
-        let stream = InsertStream::open_all(&self.database, collections, with_payload).await?;
+        let stream = InsertStream::open_all(&self.database(), collections, with_payload).await?;
         Ok(Box::new(stream))
     }
 
     #[cfg(feature = "sidecar")]
     async fn open_watermarks(&self, sinks: Vec<Arc<str>>) -> Result<Option<Box<dyn Watermarks>>> {
-        let watermarks = SinkWatermarks::open(&self.database, sinks).await?;
+        let watermarks = SinkWatermarks::open(self.handle.clone(), sinks).await?;
         Ok(Some(Box::new(watermarks)))
     }
 
     #[cfg(feature = "sidecar")]
     async fn delete_watermark(&self, sink: &str) -> Result<()> {
-        Watermark::delete(&self.database, sink).await
+        Watermark::delete(&self.database(), sink).await
     }
 
     #[cfg(feature = "sidecar")]
@@ -211,7 +226,7 @@ impl Database for MongoDatabase {
         // Time the second request, since the first may wait for a connection.
         self.topology().await?;
         let sent = now_millis();
-        let hello = Hello::fetch(&self.database).await?;
+        let hello = Hello::fetch(&self.database()).await?;
         let skew = ClockSkew::estimate(sent, hello.local_time().unwrap_or(sent), now_millis());
         let description = if hello.is_mongos() {
             "connected to a sharded cluster"

@@ -38,30 +38,33 @@ impl MongoStore {
         index: Option<&str>,
         options: FindOptions,
     ) -> Result<Cursor<RawDocumentBuf>> {
+        let collection = &self.rows();
         let query = with_hint(index, |hint| {
             let mut options = options.clone();
             options.hint = hint;
             options.read_concern = Some(ReadConcern::majority());
-            self.rows.find(filter.clone()).with_options(options)
+            collection.find(filter.clone()).with_options(options)
         });
-        timed(&self.rows, "querying rows", query).await
+        timed(collection, "querying rows", query).await
     }
 
     pub(crate) async fn find_by_ids(&self, ids: &[Bson]) -> Result<Vec<RawDocumentBuf>> {
-        let query = self.rows.find(doc! { "_id": { "$in": ids.to_vec() } });
+        let collection = &self.rows();
+        let query = collection.find(doc! { "_id": { "$in": ids.to_vec() } });
         let query = query.read_concern(ReadConcern::majority());
-        let mut rows = fetch_all(&self.rows, "reading rows by id", query).await?;
+        let mut rows = fetch_all(collection, "reading rows by id", query).await?;
         for filter in ids.iter().filter_map(opaque::id_filter) {
             let query = self.aggregate_opaque(filter, &[]);
-            rows.extend(fetch_all(&self.rows, "reading rows by id", query).await?);
+            rows.extend(fetch_all(collection, "reading rows by id", query).await?);
         }
         Ok(rows)
     }
 
     pub(crate) async fn summaries(&self, ids: &[Bson]) -> Result<Vec<RowSummary>> {
-        let query = self.rows.find(doc! { "_id": { "$in": ids.to_vec() } });
+        let collection = &self.rows();
+        let query = collection.find(doc! { "_id": { "$in": ids.to_vec() } });
         let query = query.projection(summary_projection());
-        let rows = fetch_all(&self.rows, "reading row summaries", query).await?;
+        let rows = fetch_all(collection, "reading row summaries", query).await?;
         Ok(rows.iter().map(|row| RowSummary::from_raw(row)).collect())
     }
 }

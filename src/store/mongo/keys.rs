@@ -37,8 +37,8 @@ impl KeyCounters {
     pub(crate) fn new(store: &MongoStore) -> Self {
         let name = format!("{}_keys", store.collection());
         Self {
-            database: store.database.clone(),
-            counters: store.database.collection(&name),
+            database: store.database(),
+            counters: store.database().collection(&name),
         }
     }
 

@@ -35,16 +35,16 @@ const CONVERSION_FAILURE: i32 = 241;
 
 impl MongoDatabase {
     fn registry_collection(&self) -> Collection<Document> {
-        majority_collection(&self.database, registry::COLLECTION)
+        majority_collection(&self.database(), registry::COLLECTION)
     }
 
     fn stats_collection(&self) -> Collection<Document> {
+        let database = &self.database();
         // Statistics are not worth waiting for replication.
         let options = CollectionOptions::builder()
             .selection_criteria(primary())
             .write_concern(WriteConcern::nodes(1));
-        self.database
-            .collection_with_options(STATS_COLLECTION, options.build())
+        database.collection_with_options(STATS_COLLECTION, options.build())
     }
 
     /// Inserts a registry document. Returns `false` if it exists or `deadline` has passed.
@@ -73,11 +73,11 @@ impl MongoDatabase {
 
     /// Returns the server's time for a registry query that has no results to carry it.
     async fn fetch_time(&self, operation: &'static str) -> Result<i64> {
-        let request = async { Ok(Hello::fetch(&self.database).await) };
+        let request = async { Ok(Hello::fetch(&self.database()).await) };
         let hello = timed(&self.registry_collection(), operation, request).await??;
         hello.local_time().ok_or_else(|| {
             let problem = "the server did not report its time";
-            Error::store(operation, self.database.name(), problem)
+            Error::store(operation, self.handle.name(), problem)
         })
     }
 }
@@ -85,7 +85,7 @@ impl MongoDatabase {
 #[async_trait]
 impl Metadata for MongoDatabase {
     fn metadata_name(&self, collection: &str) -> String {
-        format!("{}.{collection}", self.database.name())
+        format!("{}.{collection}", self.handle.name())
     }
 
     async fn read_registry(
@@ -170,14 +170,14 @@ impl Metadata for MongoDatabase {
         timeout: Duration,
     ) -> Result<Response, RequestError> {
         let command = commands::command(members::COLLECTION, group, request, timeout);
-        match self.database.run_command(command).await {
+        match self.database().run_command(command).await {
             Ok(reply) => commands::parse_response(request, &reply),
             Err(error) => Err(RequestError::Failed(error.kind.to_string())),
         }
     }
 
     async fn poll_group(&self, group: &str, timeout: Duration) -> Result<Option<Document>> {
-        let groups = majority_collection(&self.database, members::COLLECTION);
+        let groups = majority_collection(&self.database(), members::COLLECTION);
         let query = groups
             .find_one(doc! { "_id": group })
             .projection(doc! { "protocol": 1, "epoch": 1, "members.ackedEpoch": 1 })
@@ -186,7 +186,8 @@ impl Metadata for MongoDatabase {
     }
 
     async fn read_groups(&self) -> Result<(Vec<Document>, i64)> {
-        let groups = self.database.collection::<Document>(members::COLLECTION);
+        let database = &self.database();
+        let groups = database.collection::<Document>(members::COLLECTION);
         let query = groups
             .aggregate([doc! { "$addFields": { "now": "$$NOW" } }])
             .read_concern(ReadConcern::majority())
@@ -240,7 +241,7 @@ impl Metadata for MongoDatabase {
 
     #[cfg(feature = "sidecar")]
     async fn insert_audit_entry(&self, entry: &AuditEntry) -> Result<()> {
-        let log = majority_collection(&self.database, audit_log::COLLECTION);
+        let log = majority_collection(&self.database(), audit_log::COLLECTION);
         // Best effort: without the `createIndex` privilege, entries never expire.
         let _ = log.create_index(ttl_index(audit_log::RETENTION)).await;
         let log = log.clone_with_type::<AuditEntry>();
@@ -250,7 +251,7 @@ impl Metadata for MongoDatabase {
 
     #[cfg(feature = "sidecar")]
     async fn set_audit_result(&self, id: &str, result: &AuditResult) -> Result<()> {
-        let log = majority_collection(&self.database, audit_log::COLLECTION);
+        let log = majority_collection(&self.database(), audit_log::COLLECTION);
         let request = async {
             let update = doc! { "$set": { "result": bson::serialize_to_bson(result)? } };
             log.update_one(doc! { "_id": id }, update).await
@@ -261,7 +262,7 @@ impl Metadata for MongoDatabase {
 
     #[cfg(feature = "sidecar")]
     async fn read_audit_log(&self, id: Option<&str>, limit: i64) -> Result<Vec<Document>> {
-        let log = majority_collection(&self.database, audit_log::COLLECTION);
+        let log = majority_collection(&self.database(), audit_log::COLLECTION);
         let filter = id.map_or_else(Document::new, |id| doc! { "_id": id });
         let query = log.find(filter).sort(doc! { "at": -1 }).limit(limit);
         fetch_all(&log, "reading the audit log", query).await

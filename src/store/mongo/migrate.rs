@@ -81,9 +81,9 @@ impl MongoStore {
     /// Creates the collection with its validator and all indexes but the TTL index.
     pub(super) async fn create(&self) -> Result<()> {
         let collection = self.collection();
-        if let Some(reason) = discover::check_foreign(&self.database, collection).await? {
+        if let Some(reason) = discover::check_foreign(&self.database(), collection).await? {
             let problem = format!("{collection} cannot become an outbox: {reason}");
-            return Err(Error::unsupported(self.database.name(), problem));
+            return Err(Error::unsupported(self.handle.name(), problem));
         }
         let to_error = |error| self.error("initializing the outbox collection", error);
         self.check_index_conflicts().await?;
@@ -108,8 +108,8 @@ impl MongoStore {
                     "not authorized to create the outbox or update its indexes; \
                      ask an administrator to run `toa-outbox init --database {} {}`, \
                      or set TOA_OUTBOX_AUTO_MIGRATE=0 to skip this step",
-                    self.database.name(),
-                    self.rows.name(),
+                    self.handle.name(),
+                    self.collection(),
                 );
                 Ok(())
             }
@@ -128,7 +128,7 @@ impl MongoStore {
         match schema_check::index_drift(&indexes).find(is_conflict) {
             None => Ok(()),
             Some(drift) => Err(Error::Unsupported {
-                database: self.database.name().to_owned(),
+                database: self.handle.name().to_owned(),
                 problem: format!("{drift}; {}", drift.remedy(self.collection())),
             }),
         }
@@ -142,22 +142,23 @@ impl MongoStore {
     }
 
     pub(super) async fn create_indexes(&self, missing: Vec<IndexModel>) -> Result<(), DriverError> {
+        let collection = &self.rows();
         if missing.is_empty() {
             return Ok(());
         }
         // The default quorum waits for all voting members, even unreachable ones. A standalone
         // server rejects the option.
-        let hello = Hello::fetch(&self.database).await;
+        let hello = Hello::fetch(&self.database()).await;
         let is_replicated = hello.is_ok_and(|hello| hello.supports_transactions());
         let quorum = is_replicated.then_some(CommitQuorum::Majority);
         let options = CreateIndexOptions::builder().commit_quorum(quorum).build();
         // Creating an index creates its collection.
-        let request = self.rows.create_indexes(missing).with_options(options);
+        let request = collection.create_indexes(missing).with_options(options);
         request.await.map(drop)
     }
 
     pub(super) async fn indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
-        match self.rows.list_indexes().await {
+        match self.rows().list_indexes().await {
             Ok(indexes) => indexes.try_collect().await,
             Err(error) if code(&error) == Some(NAMESPACE_NOT_FOUND) => Ok(Vec::new()),
             Err(error) => Err(error),
@@ -166,13 +167,13 @@ impl MongoStore {
 
     async fn install_validator(&self) -> Result<(), DriverError> {
         let command = doc! {
-            "collMod": self.rows.name(),
+            "collMod": self.collection(),
             "validator": validator(),
             // Allow updates of existing invalid rows, or one of them would fail a whole batch.
             "validationLevel": "moderate",
             "validationAction": "error",
         };
-        self.database.run_command(command).await.map(|_| ())
+        self.database().run_command(command).await.map(|_| ())
     }
 }
 

@@ -26,18 +26,19 @@ impl MongoStore {
         id_filter: RawDocumentBuf,
         stages: &[Document],
     ) -> Result<Cursor<RawDocumentBuf>, DriverError> {
+        let database = &self.database();
         let mut pipeline = bson::RawArrayBuf::new();
         pipeline.push(rawdoc! { "$match": id_filter });
         for stage in stages {
             pipeline.push(RawDocumentBuf::try_from(stage)?);
         }
         let command = rawdoc! {
-            "aggregate": self.rows.name(),
+            "aggregate": &*self.collection,
             "pipeline": pipeline,
             "cursor": {},
             "readConcern": { "level": "majority" },
         };
-        let request = self.database.run_raw_cursor_command(command);
+        let request = database.run_raw_cursor_command(command);
         Ok(request.selection_criteria(primary()).await?.with_type())
     }
 
@@ -47,6 +48,7 @@ impl MongoStore {
         mut id_filter: RawDocumentBuf,
         RowUpdate { mut filter, update }: RowUpdate,
     ) -> Result<u64> {
+        let database = &self.database();
         let request = async {
             // These two select the row by its stand-in id.
             filter.remove("_id");
@@ -58,17 +60,17 @@ impl MongoStore {
             let mut statement = RawDocumentBuf::try_from(&statement)?;
             statement.append(cstr!("q"), id_filter);
             let command = rawdoc! {
-                "update": self.rows.name(),
+                "update": &*self.collection,
                 "updates": [statement],
                 "writeConcern": { "w": "majority" },
             };
-            let request = self.database.run_raw_command(command);
+            let request = database.run_raw_command(command);
             let reply = request.selection_criteria(primary()).await?;
             match reply.get("writeErrors").or(reply.get("writeConcernError")) {
                 Some(error) => Err(DriverError::custom(error.to_string())),
                 None => Ok(reply.get_i32("n").map_or(0, |n| n.unsigned_abs().into())),
             }
         };
-        timed(&self.rows, "updating delivery state", request).await
+        timed(&self.rows(), "updating delivery state", request).await
     }
 }

@@ -67,7 +67,7 @@ impl MongoStore {
         let Some(mut rows) = self.numbered_rows().await? else {
             return Ok(());
         };
-        let counters = &majority_collection(&self.database, self.counters().name());
+        let counters = &majority_collection(&self.database(), self.counters().name());
         while let Some(behind) = self.next_behind(&mut rows).await? {
             let raise = |(key, (seq, lane)): (Arc<str>, (i64, u8))| {
                 let update =
@@ -95,37 +95,38 @@ impl MongoStore {
     /// Returns the rows from the highest id, or `None` if the outbox does not seem to be ordered or
     /// this user may not read the counters, as only writers need to.
     async fn numbered_rows(&self) -> Result<Option<Cursor<RawDocumentBuf>>> {
+        let collection = &self.rows();
         let counters = self.counters();
         let has_counters = match timed(&counters, OPERATION, counters.find_one(doc! {})).await {
             Err(error) if error.is_unauthorized() => return Ok(None),
             result => result?.is_some(),
         };
         let rows = || {
-            let rows = self.rows.find(doc! {}).sort(doc! { "_id": -1 });
+            let rows = collection.find(doc! {}).sort(doc! { "_id": -1 });
             rows.projection(doc! { "key": 1, "seq": 1, "lane": 1 })
         };
         if !has_counters {
-            let newest = fetch_all(&self.rows, OPERATION, rows().limit(SAMPLE_SIZE)).await?;
+            let newest = fetch_all(collection, OPERATION, rows().limit(SAMPLE_SIZE)).await?;
             let outstanding = with_hint(Some(KEYS_INDEX), |hint| {
                 let filter = doc! { "published": false, "seq": { "$gt": 0 } };
                 let options = FindOneOptions::builder().hint(hint).build();
-                self.rows
+                collection
                     .find_one(filter)
                     .with_options(options)
                     .projection(doc! { "_id": 1 })
             });
-            let outstanding = timed(&self.rows, OPERATION, outstanding).await?;
+            let outstanding = timed(collection, OPERATION, outstanding).await?;
             if latest(&newest).is_empty() && outstanding.is_none() {
                 return Ok(None);
             }
         }
-        timed(&self.rows, OPERATION, rows()).await.map(Some)
+        timed(collection, OPERATION, rows()).await.map(Some)
     }
 
     /// Returns the keys of the next rows whose counters are behind, or `None` after the last row.
     async fn next_behind(&self, rows: &mut Cursor<RawDocumentBuf>) -> Result<Option<Latest>> {
         let page = rows.take(BATCH_SIZE as usize).try_collect::<Vec<_>>();
-        let page = timed(&self.rows, OPERATION, page).await?;
+        let page = timed(&self.rows(), OPERATION, page).await?;
         let (mut behind, counters) = (latest(&page), self.counters());
         // Counters only rise, so reading them after the rows needs no snapshot.
         let keys = Vec::from_iter(behind.keys().map(|key| &**key));

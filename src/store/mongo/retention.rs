@@ -24,6 +24,7 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl MongoStore {
     pub(super) async fn read_history(&self) -> Result<History> {
+        let collection = &self.rows();
         let indexes = match self.indexes().await {
             Err(error) if code(&error) == Some(UNAUTHORIZED) => Vec::new(),
             result => result.map_err(|error| self.error("listing indexes", error))?,
@@ -34,7 +35,7 @@ impl MongoStore {
         {
             return Ok(History::Expiring(retention));
         }
-        let query = self.rows.find_one(doc! { "published": true });
+        let query = collection.find_one(doc! { "published": true });
         let query = query.projection(doc! { "_id": 1 }).max_time(SCAN_TIMEOUT);
         match query
             .await
@@ -72,8 +73,8 @@ impl MongoStore {
                 (Retention::For(_), Retention::For(expiry)) => {
                     let seconds = i64::try_from(expiry.as_secs()).unwrap_or(i64::MAX);
                     let index = doc! { "name": TTL_INDEX, "expireAfterSeconds": seconds };
-                    let command = doc! { "collMod": self.rows.name(), "index": index };
-                    self.database.run_command(command).await?;
+                    let command = doc! { "collMod": self.collection(), "index": index };
+                    self.database().run_command(command).await?;
                 }
             }
         }
@@ -81,7 +82,7 @@ impl MongoStore {
     }
 
     async fn drop_ttl_index(&self) -> Result<(), DriverError> {
-        match self.rows.drop_index(TTL_INDEX).await {
+        match self.rows().drop_index(TTL_INDEX).await {
             // Another instance dropped it first.
             Err(error) if code(&error) == Some(INDEX_NOT_FOUND) => Ok(()),
             result => result,

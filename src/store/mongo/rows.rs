@@ -67,11 +67,11 @@ use crate::{
 #[async_trait]
 impl Store for MongoStore {
     fn name(&self) -> String {
-        self.rows.namespace().to_string()
+        format!("{}.{}", self.handle.name(), self.collection)
     }
 
     fn collection(&self) -> &str {
-        self.rows.name()
+        &self.collection
     }
 
     fn decode(&self, raw: &RawDocument) -> Result<(Row, RemainingRoutes), Malformed> {
@@ -98,8 +98,9 @@ impl Store for MongoStore {
     }
 
     async fn has_rows(&self) -> Result<bool> {
-        let query = self.rows.find_one(doc! {}).projection(doc! { "_id": 1 });
-        Ok(timed(&self.rows, "reading a row", query).await?.is_some())
+        let collection = &self.rows();
+        let query = collection.find_one(doc! {}).projection(doc! { "_id": 1 });
+        Ok(timed(collection, "reading a row", query).await?.is_some())
     }
 
     /// `$$NOW` is fixed for the life of the cursor, so rows that become due while it is read are
@@ -155,15 +156,16 @@ impl Store for MongoStore {
     }
 
     async fn list_due(&self, each: &mut (dyn FnMut(RowRef) -> Result<()> + Send)) -> Result<()> {
+        let collection = &self.rows();
         let filter = doc! {
             "published": false,
             "deliveries": null,
             "lane": { "$gte": 0 },
             "$expr": { "$lte": ["$pending", server_now()] },
         };
-        let query = self.rows.find(filter).projection(ref_projection());
+        let query = collection.find(filter).projection(ref_projection());
         let query = query.read_concern(ReadConcern::majority()).batch();
-        let mut cursor = self.batches(timed(&self.rows, "listing due rows", query).await?);
+        let mut cursor = self.batches(timed(collection, "listing due rows", query).await?);
         while let Some(batch) = cursor.next_batch().await? {
             let mut ids = batch.documents().filter_map(codec::read_ref);
             ids.try_for_each(&mut *each)?;
@@ -177,6 +179,7 @@ impl Store for MongoStore {
         is_registered: bool,
         test: &RowPredicate<'_>,
     ) -> Result<(Vec<(RowRef, bool)>, bool)> {
+        let collection = &self.rows();
         let delivery = doc! { "sink": &*route.sink, "label": &*route.label };
         // Two queries rather than an `$or`, because each has its own index.
         let explicit = doc! { "published": false, "deliveries": { "$elemMatch": delivery } };
@@ -186,10 +189,10 @@ impl Store for MongoStore {
         for filter in [Some(explicit), is_registered.then_some(implicit)] {
             let Some(filter) = filter else { continue };
             let filter = update::exclude_full(codec::exclude_toa_managed(filter));
-            let query = self.rows.find(filter).limit(BATCH_SIZE);
+            let query = collection.find(filter).limit(BATCH_SIZE);
             let to_entry = |row: RawDocumentBuf| Some((codec::read_ref(&row)?, test(&row)));
             let query = async { query.await?.map_ok(to_entry).try_collect::<Vec<_>>().await };
-            let rows = timed(&self.rows, "querying outstanding rows", query).await?;
+            let rows = timed(collection, "querying outstanding rows", query).await?;
             has_more |= rows.len() as i64 >= BATCH_SIZE;
             matches.extend(rows.into_iter().flatten());
         }
@@ -239,7 +242,7 @@ impl Store for MongoStore {
     }
 
     async fn position(&self) -> Result<Position> {
-        let time = change_stream::operation_time(&self.database).await?;
+        let time = change_stream::operation_time(&self.database()).await?;
         Ok(change_stream::to_position(time))
     }
 
@@ -252,7 +255,7 @@ impl Store for MongoStore {
             RelayRole::Embedded => WriteKind::Upsert,
             RelayRole::Declaring | RelayRole::Discovering => WriteKind::Update,
         };
-        access::check(&self.database, self.collection(), write).await
+        access::check(&self.database(), self.collection(), write).await
     }
 
     async fn ensure_keys(&self, settings: &Settings) -> Result<()> {
@@ -413,12 +416,12 @@ impl Store for MongoStore {
 
 impl MongoStore {
     async fn update_rows(&self, update: RowUpdate) -> Result<u64> {
-        let request = self
-            .rows
+        let collection = &self.rows();
+        let request = collection
             .update_many(update.filter, update.update)
             .hint(Hint::Keys(doc! { "_id": 1 }))
             .write_concern(WriteConcern::majority());
-        let result = timed(&self.rows, "updating delivery state", request).await?;
+        let result = timed(collection, "updating delivery state", request).await?;
         Ok(result.matched_count)
     }
 
@@ -428,16 +431,17 @@ impl MongoStore {
         index: &str,
         batch_size: u32,
     ) -> Result<Box<dyn RowCursor>> {
+        let collection = &self.rows();
         let name = lock(&self.index_names).get(index).cloned();
         let is_unhinted = AtomicBool::new(false);
         let query = with_hint(name.as_deref().or(Some(index)), |hint| {
             is_unhinted.store(hint.is_none(), Ordering::Relaxed);
             let options = FindOptions::builder().hint(hint).build();
-            let rows = self.rows.find(filter.clone()).with_options(options);
+            let rows = collection.find(filter.clone()).with_options(options);
             let rows = rows.batch_size(batch_size);
             rows.read_concern(ReadConcern::majority()).batch()
         });
-        let cursor = timed(&self.rows, "querying due rows", query).await?;
+        let cursor = timed(collection, "querying due rows", query).await?;
         if is_unhinted.into_inner() {
             self.find_index(index).await;
         }
@@ -446,7 +450,7 @@ impl MongoStore {
 
     /// Remembers the name under which the definition of `index` exists, or reports it as missing.
     async fn find_index(&self, index: &str) {
-        let existing = timed(&self.rows, "listing indexes", self.indexes()).await;
+        let existing = timed(&self.rows(), "listing indexes", self.indexes()).await;
         if let Some(name) = schema_check::real_name(&existing.unwrap_or_default(), index) {
             lock(&self.index_names).insert(index.to_owned(), name);
             return;
@@ -463,7 +467,7 @@ impl MongoStore {
     }
 
     pub(super) fn batches(&self, cursor: RawBatchCursor) -> Box<dyn RowCursor> {
-        let rows = self.rows.clone();
+        let rows = self.rows();
         Box::new(Batches { rows, cursor })
     }
 }

@@ -76,8 +76,8 @@ impl MongoStore {
         retention: Option<Retention>,
     ) -> Result<Vec<SchemaDrift>> {
         let query = async {
-            let name = bson::doc! { "name": self.rows.name() };
-            let mut collections = self.database.list_collections().filter(name).await?;
+            let name = bson::doc! { "name": &*self.collection };
+            let mut collections = self.database().list_collections().filter(name).await?;
             Ok((collections.try_next().await?, self.indexes().await?))
         };
         let to_error = |error| self.error("reading indexes and validator", error);

@@ -23,6 +23,7 @@ impl MongoStore {
         keys: &[Arc<str>],
         limit: u32,
     ) -> Result<Box<dyn RowCursor>> {
+        let collection = &self.rows();
         let keys = doc! { "$in": Vec::from_iter(keys.iter().map(|key| &**key)) };
         // Each clause is a complete index range, so that the server merges them without sorting.
         let (mut new, mut routed) = (is_sequenced(keys.clone()), is_sequenced(keys));
@@ -31,12 +32,12 @@ impl MongoStore {
         let filter = doc! { "$or": [new, routed] };
         let query = with_hint(Some(KEYS_INDEX), |hint| {
             let options = FindOptions::builder().hint(hint).build();
-            let rows = self.rows.find(filter.clone()).with_options(options);
+            let rows = collection.find(filter.clone()).with_options(options);
             let rows = rows.sort(doc! { "key": 1, "seq": 1 });
             let rows = rows.limit(limit.into()).batch_size(limit);
             rows.read_concern(ReadConcern::snapshot()).batch()
         });
-        let cursor = timed(&self.rows, "querying the next rows of keys", query).await?;
+        let cursor = timed(collection, "querying the next rows of keys", query).await?;
         Ok(self.batches(cursor))
     }
 
@@ -46,15 +47,16 @@ impl MongoStore {
         labels: &[&str],
         after: &str,
     ) -> Result<Vec<(Sequence, Option<u8>)>> {
+        let collection = &self.rows();
         let mut filter = is_sequenced(doc! { "$gt": after });
         filter.insert("deliveries", has_delivery(sink, labels));
         let query = with_hint(Some(KEYS_INDEX), |hint| {
             let options = FindOptions::builder().hint(hint).build();
-            let rows = self.rows.find(filter.clone()).with_options(options);
+            let rows = collection.find(filter.clone()).with_options(options);
             let rows = rows.sort(doc! { "key": 1, "seq": 1 }).limit(SCAN_PAGE_SIZE);
             rows.projection(doc! { "_id": 0, "key": 1, "seq": 1, "lane": 1 })
         });
-        let rows = fetch_all(&self.rows, "scanning for waiting keys", query).await?;
+        let rows = fetch_all(collection, "scanning for waiting keys", query).await?;
         let key_of = |row: &RawDocument| Some((read_sequence(row)?, codec::decode_lane(row)));
         let mut keys: Vec<_> = rows.iter().filter_map(|row| key_of(row)).collect();
         keys.dedup_by(|(later, _), (first, _)| later.key == first.key);

@@ -54,7 +54,8 @@ impl MongoStore {
     /// as for [`check_sharding`](Self::check_sharding).
     #[cfg(feature = "sidecar")]
     pub(crate) async fn shard_by_id(&self, ordered_sink: Option<&str>) -> Result<()> {
-        if shard_key(&self.database, &self.name()).await?.is_some() {
+        let database = &self.database();
+        if shard_key(database, &self.name()).await?.is_some() {
             return self.check_sharding(ordered_sink).await;
         }
         if let Some(sink) = ordered_sink {
@@ -63,9 +64,9 @@ impl MongoStore {
         let key = doc! { "_id": "hashed" };
         // The server creates this index itself only in an empty collection.
         let index = mongodb::IndexModel::builder().keys(key.clone()).build();
-        let result = self.rows.create_index(index).await;
+        let result = self.rows().create_index(index).await;
         result.map_err(|error| self.error("creating the shard key index", error))?;
-        let admin = self.database.client().database("admin");
+        let admin = database.client().database("admin");
         let command = doc! { "shardCollection": self.name(), "key": key };
         let result = admin.run_command(command).await;
         let operation = "sharding the collection (privilege enableSharding)";
@@ -75,9 +76,10 @@ impl MongoStore {
     /// Fails if the outbox has an unsupported shard key. The key is not cached, because it can
     /// change at any time.
     pub(super) async fn ensure_unique_ids(&self) -> Result<()> {
+        let database = &self.database();
         let detect = || async {
-            let request = self.database.run_command(doc! { "hello": 1 });
-            let reply = timed(&self.rows, "detecting the server topology", request).await;
+            let request = database.run_command(doc! { "hello": 1 });
+            let reply = timed(&self.rows(), "detecting the server topology", request).await;
             reply.map(|reply| Hello(reply).is_mongos())
         };
         if *self.is_mongos.get_or_try_init(detect).await? {
@@ -91,7 +93,7 @@ impl MongoStore {
     /// The failure is permanent for this store and its clones. Once the outbox is repaired, an id
     /// that was read earlier may identify a different row, which was never delivered.
     async fn supported_key(&self) -> Result<Option<Document>> {
-        let key = shard_key(&self.database, &self.name()).await?;
+        let key = shard_key(&self.database(), &self.name()).await?;
         if key.as_ref().is_some_and(|key| key.keys().ne(["_id"])) {
             self.has_ambiguous_ids.store(true, Relaxed);
         }
@@ -114,7 +116,7 @@ impl MongoStore {
     }
 
     fn unsupported(&self, problem: String) -> Error {
-        let database = self.database.name().to_owned();
+        let database = self.handle.name().to_owned();
         Error::Unsupported { database, problem }
     }
 }

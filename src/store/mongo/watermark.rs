@@ -18,7 +18,7 @@ use mongodb::Database;
 use serde::Deserialize;
 use tokio::{sync::Mutex, time::Instant};
 
-use super::{OUTBOX_PATTERN, change_stream, majority_collection, timed, upsert};
+use super::{Handle, OUTBOX_PATTERN, change_stream, majority_collection, timed, upsert};
 use crate::{
     error::Result,
     store::{
@@ -34,7 +34,7 @@ const ADVANCE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The watermarks of a sidecar's ordered sinks.
 pub(super) struct SinkWatermarks {
-    database: Database,
+    handle: Handle,
     sinks: Vec<Arc<str>>,
     /// The cluster time before this instance registered its sinks.
     opened_at: Timestamp,
@@ -44,13 +44,14 @@ pub(super) struct SinkWatermarks {
 }
 
 impl SinkWatermarks {
-    pub(super) async fn open(database: &Database, sinks: Vec<Arc<str>>) -> Result<Self> {
+    pub(super) async fn open(handle: Handle, sinks: Vec<Arc<str>>) -> Result<Self> {
+        let database = &handle.database();
         let watermark = Watermark::measure(database).await?;
         for sink in &sinks {
             watermark.create(database, sink).await?;
         }
         Ok(Self {
-            database: database.clone(),
+            handle,
             sinks,
             opened_at: watermark.start,
             // After a long outage, the stored watermarks may no longer be in the oplog.
@@ -65,7 +66,7 @@ impl Watermarks for SinkWatermarks {
         if starts_now {
             return Ok(Start::At(self.opened_at));
         }
-        let watermark = Watermark::load(&self.database, sink).await?;
+        let watermark = Watermark::load(&self.handle.database(), sink).await?;
         let start = watermark.and_then(|watermark| watermark.before_first_row(collection));
         Ok(start.map_or(Start::Existing, Start::At))
     }
@@ -77,9 +78,9 @@ impl Watermarks for SinkWatermarks {
             return Ok(());
         }
         for sink in &self.sinks {
-            watermark.replace(&self.database, sink).await?;
+            watermark.replace(&self.handle.database(), sink).await?;
         }
-        let watermark = Watermark::measure(&self.database).await?;
+        let watermark = Watermark::measure(&self.handle.database()).await?;
         *next = (watermark, Instant::now() + ADVANCE_INTERVAL);
         Ok(())
     }

@@ -23,7 +23,7 @@ impl Table {
     pub(super) async fn scans(&self, kind: RowFilter<'_>) -> Result<Vec<Scan>> {
         let now = self.dialect().now();
         Ok(vec![match kind {
-            RowFilter::New => self.scan_state(NEW).and(format!("pending <= {now}")),
+            RowFilter::New => self.scan_due(),
             RowFilter::Scheduled => self.scan_state(NEW).and(format!("pending > {now}")),
             RowFilter::Partial => self.scan_state(PARTIAL),
             RowFilter::Dead => self.scan_state(DEAD),
@@ -70,6 +70,12 @@ impl Table {
     pub(super) async fn measure(&self, scans: &[Scan], max: u64) -> Result<(u64, u64)> {
         let (mut rows, mut bytes) = (0, 0);
         for scan in scans {
+            if self
+                .finds_nothing(&scan.select_entries(1), &scan.params)
+                .await
+            {
+                continue;
+            }
             let sum = self.dialect().cast("sum(bytes)", "bigint");
             let sql = format!(
                 "SELECT count(*), {sum} FROM ({}) entries",
@@ -89,7 +95,7 @@ impl Table {
     ) -> Result<Vec<(String, u64)>> {
         let mut params = Params::default();
         let sql = format!(
-            "SELECT unroutable, count(DISTINCT row_id) FROM (SELECT unroutable, row_id FROM {} \
+            "SELECT unroutable, count(DISTINCT row_id) AS total FROM (SELECT unroutable, row_id FROM {} \
              WHERE unroutable IS NOT NULL AND sink = {} AND unroutable IN ({}) AND {} \
              ORDER BY unroutable, row_id LIMIT {max}) entries GROUP BY unroutable",
             self.dialect().indexed(&self.deliveries(), "unroutable"),
@@ -98,7 +104,7 @@ impl Table {
             self.is_live(),
         );
         let groups = self
-            .fetch("counting unroutable messages", &sql, &params)
+            .poll("counting unroutable messages", &sql, &params)
             .await?;
         let groups = groups.iter();
         Ok(groups

@@ -10,88 +10,119 @@ mod postgres;
 #[cfg(feature = "sqlite")]
 mod sqlite;
 
-use std::{str::FromStr, time::Duration};
+use std::str::FromStr;
 
 use serde_json::json;
 
 use super::{
-    Dialect, SqlDatabase, TableName,
-    database::{DEFAULT_OUTBOX, REQUEST_TIMEOUT},
+    Dialect, Driver, SqlDatabase, TableName,
+    database::DEFAULT_OUTBOX,
+    driver::{self, Options},
     metadata::record_name,
     schema::{META, Section, render},
 };
 use crate::{
     error::Result,
     model::settings::query::Query,
-    store::{
-        ConnectError, ConnectOptions, DdlOptions, Purpose, migration::Migration,
-        registry::outbox_id,
-    },
+    store::{ConnectError, ConnectOptions, DdlOptions, migration::Migration, registry::outbox_id},
 };
-
-const FAIL_FAST_TIMEOUT: Duration = Duration::from_secs(3);
 
 const INVALID_URL: &str = "expected a URL such as postgres://user:password@host/database, \
     mysql://… or sqlite:PATH, with user and password percent-encoded";
+
+const AMBIGUOUS_PATH: &str = "drivers disagree on what a path after `+driver://` means; write \
+    sqlite:relative/path.db or sqlite:/absolute/path.db";
 
 /// Parameters that tune the pools of other clients. The relay has its own sizes and timeouts.
 const POOL_PARAMS: &str = "connection_limit pool pool_size pool_timeout pool_recycle max_overflow \
     conn_max_age max_connection_lifetime max_idle_connection_lifetime connect_timeout \
     socket_timeout idle_timeout tcpKeepAlive";
 
-/// A parsed URL.
+/// A parsed URL, with the options for each of its hosts.
 pub(in crate::store) enum Target {
     #[cfg(feature = "postgres")]
     Postgres {
-        options: sqlx::postgres::PgConnectOptions,
+        hosts: Vec<sqlx::postgres::PgConnectOptions>,
         schema: Option<String>,
     },
     #[cfg(feature = "mysql")]
-    MySql(sqlx::mysql::MySqlConnectOptions),
+    MySql(Vec<sqlx::mysql::MySqlConnectOptions>),
     #[cfg(feature = "sqlite")]
     Sqlite {
-        options: sqlx::sqlite::SqliteConnectOptions,
+        options: Box<sqlx::sqlite::SqliteConnectOptions>,
         has_mode: bool,
     },
 }
 
 pub(in crate::store) fn dialect(url: &str) -> Option<Dialect> {
-    match url.split_once(':')?.0 {
-        "postgres" | "postgresql" => Some(Dialect::Postgres),
-        "mysql" | "mariadb" => Some(Dialect::MySql),
-        "sqlite" => Some(Dialect::Sqlite),
-        _ => None,
+    Some(split_scheme(url)?.0)
+}
+
+/// Returns the dialect, whether the scheme names a driver, and what follows the scheme. Accepts
+/// the schemes of JDBC, SQLAlchemy, Rails, Django and Doctrine.
+fn split_scheme(url: &str) -> Option<(Dialect, bool, &str)> {
+    let (scheme, rest) = url.strip_prefix("jdbc:").unwrap_or(url).split_once(':')?;
+    let (product, driver) = scheme.split_once('+').unwrap_or((scheme, ""));
+    let dialect = match product {
+        // This one changes the meaning of the host.
+        _ if driver == "srv" => return None,
+        "postgres" | "postgresql" | "postgis" | "pgsql" => Dialect::Postgres,
+        "mysql" | "mysql2" | "trilogy" | "mariadb" => Dialect::MySql,
+        "sqlite" | "sqlite3" => Dialect::Sqlite,
+        _ => return None,
+    };
+    Some((dialect, !driver.is_empty(), rest))
+}
+
+/// Returns one URL for each of the comma-separated hosts in `rest`, which follows the scheme.
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+fn split_hosts(scheme: &str, rest: &str) -> Result<Vec<String>, &'static str> {
+    let rest = rest.strip_prefix("//").ok_or(INVALID_URL)?;
+    let (userinfo, rest) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
+    let (hosts, tail) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+    // With an unescaped `/`, `?` or `#`, part of a password would pass for the database name. So
+    // would a parameter that lacks its `?`.
+    let (path, _) = tail.split_once('?').unwrap_or((tail, ""));
+    let has_gap = hosts.contains(',') && hosts.split(',').any(str::is_empty);
+    if userinfo.contains(['/', '?', '#']) || path.contains('=') || has_gap {
+        return Err(INVALID_URL);
     }
+    let to_url = |host| format!("{scheme}://{userinfo}{host}{tail}");
+    Ok(hosts.split(',').map(to_url).collect())
 }
 
 impl Target {
     pub(in crate::store) fn parse(url: &str) -> Result<Self, ConnectError> {
-        // With an unescaped `/`, `?` or `#`, part of a password would pass for the database name.
-        let userinfo = url
-            .split_once("://")
-            .and_then(|(_, rest)| rest.rsplit_once('@'));
-        let is_ambiguous = userinfo.is_some_and(|(it, _)| it.contains(['/', '?', '#']));
-        // So would a parameter that lacks its `?`.
-        let path = url
-            .split('?')
-            .next()
-            .and_then(|it| it.splitn(4, '/').nth(3));
-        let is_ambiguous = is_ambiguous || path.is_some_and(|path| path.contains('='));
-        let target = match dialect(url) {
+        Self::try_parse(url).map_err(ConnectError::InvalidUrl)
+    }
+
+    fn try_parse(url: &str) -> Result<Self, String> {
+        match split_scheme(url) {
+            Some((Dialect::Sqlite, true, _)) => Err(AMBIGUOUS_PATH.into()),
             #[cfg(feature = "sqlite")]
-            Some(Dialect::Sqlite) => {
-                sqlite::parse(url).map(|(options, has_mode)| Self::Sqlite { options, has_mode })
+            Some((Dialect::Sqlite, _, rest)) => {
+                let (options, has_mode) = sqlite::parse(&format!("sqlite:{rest}"))?;
+                let options = Box::new(options);
+                Ok(Self::Sqlite { options, has_mode })
             }
-            _ if is_ambiguous => Err(INVALID_URL.into()),
             #[cfg(feature = "postgres")]
-            Some(Dialect::Postgres) => {
-                postgres::parse(url).map(|(options, schema)| Self::Postgres { options, schema })
+            Some((Dialect::Postgres, _, rest)) => {
+                let (mut hosts, mut schema) = (Vec::new(), None);
+                for url in split_hosts("postgres", rest)? {
+                    let options;
+                    (options, schema) = postgres::parse(&url)?;
+                    hosts.push(options);
+                }
+                Ok(Self::Postgres { hosts, schema })
             }
             #[cfg(feature = "mysql")]
-            Some(Dialect::MySql) => mysql::parse(url).map(Self::MySql),
+            Some((Dialect::MySql, _, rest)) => {
+                let urls = split_hosts("mysql", rest)?;
+                let hosts = urls.iter().map(|url| mysql::parse(url));
+                hosts.collect::<Result<_, _>>().map(Self::MySql)
+            }
             _ => Err("this build lacks the Cargo feature for that database".into()),
-        };
-        target.map_err(ConnectError::InvalidUrl)
+        }
     }
 
     /// Returns the schema that the URL names.
@@ -106,45 +137,60 @@ impl Target {
         }
         None
     }
+}
 
-    pub(in crate::store) fn open(self, options: &ConnectOptions<'_>) -> Result<SqlDatabase> {
-        let timeout = match options.purpose {
-            Purpose::FailFast => FAIL_FAST_TIMEOUT,
-            Purpose::General | Purpose::OrderedRelay => REQUEST_TIMEOUT,
-        };
-        match self {
-            #[cfg(feature = "postgres")]
-            Self::Postgres {
-                options: mut target,
-                ..
-            } => {
-                if let Some(name) = options.database {
-                    target = target.database(name);
+/// Creates a connection pool. Sends no request.
+pub(in crate::store) fn open(
+    url: &str,
+    options: &ConnectOptions,
+) -> Result<SqlDatabase, ConnectError> {
+    let database = match Target::parse(url)? {
+        #[cfg(feature = "postgres")]
+        Target::Postgres { hosts, .. } => {
+            let hosts = hosts.into_iter().map(|mut host| {
+                if let Some(name) = &options.database {
+                    host = host.database(name);
                 }
-                if target.get_application_name().is_none() {
-                    target = target.application_name("toa-outbox");
+                match host.get_application_name() {
+                    Some(_) => host,
+                    None => host.application_name("toa-outbox"),
                 }
-                SqlDatabase::new::<sqlx::Postgres>(target, options.schema, timeout)
-            }
-            #[cfg(feature = "mysql")]
-            Self::MySql(mut target) => {
-                if let Some(name) = options.database {
-                    target = target.database(name);
-                }
-                SqlDatabase::new::<sqlx::MySql>(target, options.schema, timeout)
-            }
-            #[cfg(feature = "sqlite")]
-            Self::Sqlite {
-                options: mut target,
-                has_mode,
-            } => {
-                if !has_mode {
-                    target = target.create_if_missing(options.may_create);
-                }
-                SqlDatabase::new::<sqlx::Sqlite>(target, options.schema, timeout)
-            }
+            });
+            open_hosts::<sqlx::Postgres>(hosts.collect(), options)
         }
-    }
+        #[cfg(feature = "mysql")]
+        Target::MySql(hosts) => {
+            let name = options.schema.as_ref().or(options.database.as_ref());
+            let hosts = hosts.into_iter().map(|host| match name {
+                Some(name) => host.database(name),
+                None => host,
+            });
+            open_hosts::<sqlx::MySql>(hosts.collect(), options)
+        }
+        #[cfg(feature = "sqlite")]
+        Target::Sqlite {
+            options: file,
+            has_mode,
+        } => {
+            let mut file = *file;
+            if !has_mode {
+                file = file.create_if_missing(options.may_create);
+            }
+            open_hosts::<sqlx::Sqlite>(vec![file], options)
+        }
+    };
+    database.map_err(ConnectError::Failed)
+}
+
+fn open_hosts<DB: Driver>(
+    hosts: Vec<Options<DB>>,
+    options: &ConnectOptions,
+) -> Result<SqlDatabase> {
+    let (name, path) = hosts.first().map(DB::locate).unwrap_or_default();
+    let to_host = |host: Options<DB>| driver::host::<DB>(move || host.clone());
+    let hosts = hosts.iter().cloned().map(to_host).collect();
+    let pool = SqlDatabase::open_pool(DB::DIALECT, hosts, path, options.max_connections);
+    SqlDatabase::new(pool, name.as_deref(), options.schema.as_deref())
 }
 
 /// Discards the parser's error, which may quote the password.

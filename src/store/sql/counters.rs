@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
-use super::{Dialect, NO_PARAMS, Params, SqlDatabase, database::Session, row::FINISHED};
+use super::{Dialect, NO_PARAMS, Params, SqlDatabase, row::FINISHED, session::Session};
 use crate::error::Result;
 
 /// Also keeps an upsert within the limits on the number of parameters.
@@ -66,7 +66,6 @@ impl SqlDatabase {
         {
             key = behind.into_keys().next();
         }
-        session.release();
         Ok(key)
     }
 

@@ -1,27 +1,27 @@
 //! The outboxes of one schema.
 
 use std::{
-    fs::{OpenOptions, TryLockError},
-    io,
-    path::{Path, PathBuf},
-    sync::Arc,
+    path::PathBuf,
+    ptr,
+    sync::{self, Arc, Weak},
     time::Duration,
 };
 
 use async_trait::async_trait;
-use tokio::{
-    sync::{Mutex, OnceCell},
-    time::{Instant, sleep},
-};
+use tokio::{sync::Mutex, time::Instant};
 
 use super::{
     Dialect, NO_PARAMS, Params, Record, StoreOptions, Table, TableName,
-    driver::{self, Checkout, Driver, Options, Pool},
+    connector::Connector,
+    driver::{self, Driver, Host},
+    file::DatabaseFile,
+    pool::{Pool, Priority},
+    renewals::RenewalLog,
     schema::{META, Presence, Section},
 };
 use crate::{
-    error::{Error, Result, SqlFailure},
-    model::{file_lock::FileLock, issue::IssueKind, settings::Settings},
+    error::{Error, Result, SqlFailure, SqlRefusal},
+    model::{issue::IssueKind, lock::lock, settings::Settings},
     routing::naming::Naming,
     store::{Database, NewRows, RelayGuard, RelayRole, StoreRef, discover::Contents},
 };
@@ -29,6 +29,7 @@ use crate::{
 use crate::{
     model::row::now_millis,
     store::{
+        ConnectError, ConnectOptions, NameFilter,
         check::{ClockSkew, ServerReport, Wording},
         feed::{Collections, InsertFeed},
     },
@@ -39,9 +40,6 @@ pub(super) const DEFAULT_OUTBOX: &str = "outbox";
 /// The range of the delay between polls for new rows.
 pub(super) const MIN_POLL_DELAY: Duration = Duration::from_millis(10);
 pub(super) const MAX_POLL_DELAY: Duration = Duration::from_millis(100);
-
-/// The time allowed for getting a connection, and again for using it.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a stopping relay may hold its lock after the shutdown timeout, to leave its groups.
 const LOCK_MARGIN: Duration = Duration::from_secs(2);
@@ -56,75 +54,83 @@ pub(crate) struct SqlDatabase {
     pub(super) name: String,
     /// `None` for the connection's default schema.
     pub(super) schema: Option<String>,
-    /// The schema of PostgreSQL that unqualified names refer to.
-    current_schema: Arc<OnceCell<String>>,
-    pool: Arc<dyn Pool>,
-    /// Reserved for membership requests, so that polls and updates cannot delay a heartbeat.
-    lease_pool: Arc<dyn Pool>,
-    /// The file of a SQLite database.
-    path: Option<PathBuf>,
+    pub(super) pool: Arc<Pool>,
+    pub(super) priority: Priority,
+    pub(super) renewals: Arc<RenewalLog>,
     /// See [`Table::write_batch`].
     pub(super) next_batch_at: Arc<Mutex<Instant>>,
 }
 
 impl SqlDatabase {
-    /// Opens a separate pool to the server of `pool`, because the relay changes session settings.
-    pub(crate) fn beside<DB: Driver>(pool: &sqlx::Pool<DB>, schema: Option<&str>) -> Result<Self> {
-        let options = Arc::unwrap_or_clone(pool.connect_options());
-        Self::new::<DB>(options, schema, REQUEST_TIMEOUT)
+    /// Connects with the options of `pool`, but outside of it, so that the application cannot
+    /// starve a heartbeat. All handles beside one pool share the largest `max_connections`.
+    pub(crate) fn beside<DB: Driver>(
+        pool: &sqlx::Pool<DB>,
+        schema: Option<&str>,
+        max_connections: u32,
+    ) -> Result<Self> {
+        /// Keyed by the address of the caller's pool, which the value keeps alive.
+        static POOLS: sync::Mutex<Vec<(usize, Weak<Pool>)>> = sync::Mutex::new(Vec::new());
+
+        let (key, options) = (ptr::from_ref(pool.options()).addr(), pool.connect_options());
+        let (name, path) = DB::locate(&options);
+        let mut pools = lock(&POOLS);
+        pools.retain(|(_, own)| own.strong_count() > 0);
+        let mut matches = pools.iter().filter(|(other, _)| *other == key);
+        let own = matches.find_map(|(_, own)| own.upgrade());
+        let own = own.unwrap_or_else(|| {
+            let pool = pool.clone();
+            let host = driver::host::<DB>(move || Arc::unwrap_or_clone(pool.connect_options()));
+            let own = Self::open_pool(DB::DIALECT, vec![host], path, max_connections);
+            pools.push((key, Arc::downgrade(&own)));
+            own
+        });
+        own.grow(max_connections);
+        Self::new(own, name.as_deref(), schema)
     }
 
-    /// Sends no request. `timeout` limits the wait for a connection.
-    pub(super) fn new<DB: Driver>(
-        options: Options<DB>,
-        schema: Option<&str>,
-        timeout: Duration,
-    ) -> Result<Self> {
+    pub(super) fn open_pool(
+        dialect: Dialect,
+        hosts: Vec<Host>,
+        path: Option<PathBuf>,
+        max_connections: u32,
+    ) -> Arc<Pool> {
+        let connector = Connector::new(dialect, hosts, path.map(DatabaseFile::new));
+        Pool::new(connector, max_connections)
+    }
+
+    /// Sends no request. `name` is that of the database that `pool` connects to.
+    pub(super) fn new(pool: Arc<Pool>, name: Option<&str>, schema: Option<&str>) -> Result<Self> {
+        let dialect = pool.connector.dialect;
         schema
-            .map(|name| TableName::check_schema(name, DB::DIALECT))
+            .map(|name| TableName::check_schema(name, dialect))
             .transpose()?;
-        let (name, path) = DB::locate(&options);
         // A schema of MySQL is a database.
-        let name = schema
-            .filter(|_| DB::DIALECT == Dialect::MySql)
-            .or(name.as_deref());
+        let name = schema.filter(|_| dialect == Dialect::MySql).or(name);
         let missing = || Error::setting("database", "not set", "", "name it in the URL");
         Ok(Self {
-            dialect: DB::DIALECT,
+            dialect,
             name: name.ok_or_else(missing)?.to_owned(),
             schema: schema.map(str::to_owned),
-            current_schema: Arc::new(OnceCell::new_with(schema.map(str::to_owned))),
-            path,
+            pool,
+            priority: Priority::Normal,
+            renewals: Arc::default(),
             next_batch_at: Arc::new(Mutex::new(Instant::now())),
-            lease_pool: Arc::new(driver::pool::<DB>(options.clone(), schema, timeout)),
-            pool: Arc::new(driver::pool::<DB>(options, schema, timeout)),
         })
     }
 
-    pub(super) fn for_leases(&self) -> Self {
+    /// Returns a handle for requests that must not queue behind polls and updates.
+    pub(super) fn prioritized(&self) -> Self {
         Self {
-            pool: self.lease_pool.clone(),
+            priority: Priority::High,
             ..self.clone()
         }
     }
 
-    /// Checks out a connection for `operation` on `table`. Both appear in errors.
-    pub(super) async fn session(&self, operation: &'static str, table: &str) -> Result<Session> {
-        let target = format!("{}.{table}", self.name);
-        match self.pool.checkout().await {
-            Ok(checkout) => Ok(Session {
-                checkout,
-                operation,
-                target,
-            }),
-            Err(error) => Err(match &self.path {
-                Some(path) if !path.exists() => self.unsupported(format!(
-                    "file {} does not exist; correct the path, or create it with `toa-outbox init`",
-                    path.display()
-                )),
-                _ => Error::store("opening a connection", &self.name, error),
-            }),
-        }
+    /// Returns the schema of PostgreSQL that unqualified names refer to. Valid after a request.
+    pub(super) fn current_schema(&self) -> Option<&str> {
+        let default = self.pool.connector.default_schema.get();
+        self.schema.as_ref().or(default).map(String::as_str)
     }
 
     pub(super) async fn query(
@@ -136,13 +142,14 @@ impl SqlDatabase {
     ) -> Result<Vec<Record>> {
         let mut session = self.session(operation, table).await?;
         let result = session.query(sql, params).await;
-        match &result {
-            Ok(_) => session.release(),
-            Err(error) if error.is_sql(SqlFailure::MissingTable) => {
-                drop(session);
-                self.require_schema().await?;
-            }
-            Err(_) => {}
+        drop(session);
+        self.explain(result).await
+    }
+
+    /// Replaces the error for a missing table if its whole schema is missing.
+    pub(super) async fn explain<T>(&self, result: Result<T>) -> Result<T> {
+        if result.as_ref().is_err_and(Error::is_missing_table) {
+            self.require_schema().await?;
         }
         result
     }
@@ -155,9 +162,7 @@ impl SqlDatabase {
         params: &Params,
     ) -> Result<u64> {
         let mut session = self.session(operation, table).await?;
-        let count = session.update(sql, params).await?;
-        session.release();
-        Ok(count)
+        session.update(sql, params).await
     }
 
     /// Returns the server's time in Unix milliseconds.
@@ -193,105 +198,30 @@ impl SqlDatabase {
 
     /// Fails on a replica, and in any other database that is read-only.
     async fn require_writable(&self) -> Result<()> {
-        let sql = format!("UPDATE {META} SET body = body WHERE 1 = 0");
         let operation = "checking that the database accepts writes";
+        if self.dialect != Dialect::Sqlite {
+            let sql = format!("SELECT {}", self.dialect.is_read_only());
+            let server = self.query(operation, META, &sql, NO_PARAMS).await?;
+            return match server.first() {
+                Some(server) if server.int(0) != 0 => Err(self.read_only_error(operation)),
+                _ => Ok(()),
+            };
+        }
+        // This takes the write lock, but commits nothing.
+        let sql = format!("UPDATE {META} SET body = body WHERE 1 = 0");
         match self.update(operation, META, &sql, NO_PARAMS).await {
-            Err(error)
-                if !error.is_sql(SqlFailure::MissingTable)
-                    && !error.is_sql(SqlFailure::Conflict) =>
-            {
+            Err(error) if !error.is_missing_table() && !error.is_sql(SqlFailure::Conflict) => {
                 Err(error)
             }
             _ => Ok(()),
         }
     }
 
-    fn lock_path(&self, database: &Path) -> Result<PathBuf> {
-        let not_a_file = |_| self.unsupported("an outbox needs a file, not an in-memory database");
-        let mut path = database.canonicalize().map_err(not_a_file)?;
-        path.as_mut_os_string().push("-relay.lock");
-        Ok(path)
+    /// Retires all connections, because new ones may reach the new primary.
+    pub(super) fn read_only_error(&self, operation: &'static str) -> Error {
+        self.pool.retire_all();
+        Error::store(operation, &self.name, SqlRefusal::ReadOnly)
     }
-
-    /// Fails if the lock file of a SQLite database exists but cannot be opened.
-    fn check_lock(&self, database: &Path) -> Result<()> {
-        let path = self.lock_path(database)?;
-        match OpenOptions::new().write(true).open(&path) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                Err(Error::File { path, source })
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Excludes other relays from a SQLite database. Locks a separate file, because closing any
-    /// descriptor of the database would release the locks of SQLite itself.
-    ///
-    /// Waits up to `timeout`, because the previous relay may still be shutting down.
-    async fn lock(&self, database: &Path, timeout: Duration) -> Result<FileLock> {
-        let path = self.lock_path(database)?;
-        let (started, mut result) = (Instant::now(), FileLock::try_acquire(&path));
-        if matches!(result, Err(TryLockError::WouldBlock)) {
-            tracing::info!(lock = %path.display(), ?timeout, "waiting for another relay to stop");
-        }
-        while matches!(result, Err(TryLockError::WouldBlock)) && started.elapsed() < timeout {
-            sleep(MAX_POLL_DELAY).await;
-            result = FileLock::try_acquire(&path);
-        }
-        match result {
-            Ok(lock) => Ok(lock),
-            Err(TryLockError::Error(source)) => Err(Error::File { path, source }),
-            Err(TryLockError::WouldBlock) => Err(self.unsupported(format!(
-                "another relay holds {}; a SQLite file has one relay, so stop the other first",
-                path.display()
-            ))),
-        }
-    }
-}
-
-/// A connection whose requests time out. Dropping it rolls back its transaction.
-pub(super) struct Session {
-    checkout: Box<dyn Checkout>,
-    operation: &'static str,
-    target: String,
-}
-
-impl Session {
-    pub(super) async fn query(&mut self, sql: &str, params: &Params) -> Result<Vec<Record>> {
-        let request = self.checkout.connection().query(sql, params);
-        timed(self.operation, &self.target, request).await
-    }
-
-    pub(super) async fn update(&mut self, sql: &str, params: &Params) -> Result<u64> {
-        let request = self.checkout.connection().update(sql, params);
-        timed(self.operation, &self.target, request).await
-    }
-
-    pub(super) async fn script(&mut self, sql: &str) -> Result<()> {
-        let request = self.checkout.connection().script(sql);
-        timed(self.operation, &self.target, request).await
-    }
-
-    pub(super) async fn commit(mut self) -> Result<()> {
-        self.script("COMMIT").await?;
-        self.release();
-        Ok(())
-    }
-
-    /// Returns the connection to the pool. It must have no open transaction.
-    pub(super) fn release(self) {
-        self.checkout.release();
-    }
-}
-
-async fn timed<T>(
-    operation: &'static str,
-    target: &str,
-    request: impl Future<Output = sqlx::Result<T>>,
-) -> Result<T> {
-    let result = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
-    let result = result.unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()));
-    result.map_err(|error| Error::store(operation, target, error))
 }
 
 #[async_trait]
@@ -301,19 +231,13 @@ impl Database for SqlDatabase {
     }
 
     async fn naming(&self) -> Result<Naming> {
-        let mut schema = None;
-        if self.dialect == Dialect::Postgres {
-            let read = async || {
-                let names = self
-                    .catalog(NO_PARAMS, "SELECT current_schema()::text")
-                    .await?;
-                Ok::<_, Error>(names.concat())
-            };
-            schema = Some(self.current_schema.get_or_try_init(read).await?);
+        if self.dialect == Dialect::Postgres && self.current_schema().is_none() {
+            self.now().await?;
         }
-        let schema = schema.filter(|name| *name != "public" && !name.is_empty());
+        let schema = self.current_schema();
+        let schema = schema.filter(|name| self.dialect == Dialect::Postgres && *name != "public");
         Ok(Naming {
-            namespace: schema.unwrap_or(&self.name).clone(),
+            namespace: schema.unwrap_or(&self.name).to_owned(),
             is_schema: schema.is_some(),
             default_outbox: Some(DEFAULT_OUTBOX),
         })
@@ -350,7 +274,7 @@ impl Database for SqlDatabase {
         } else if let Err(error) = self.require_writable().await {
             failures.push((IssueKind::Database, error));
         }
-        if let Some(Err(error)) = self.path.as_ref().map(|path| self.check_lock(path)) {
+        if let Some(Err(error)) = self.file().map(|file| self.check_lock(file)) {
             failures.push((IssueKind::File, error));
         }
         failures
@@ -359,14 +283,17 @@ impl Database for SqlDatabase {
     async fn claim(&self, settings: &Settings) -> Result<RelayGuard> {
         self.ensure(Section::Meta, META, settings.auto_migrate)
             .await?;
-        let Some(path) = &self.path else {
+        self.pool.connector.require_primary();
+        let Some(file) = self.file() else {
             return Ok(None);
         };
         let guard = self
-            .lock(path, settings.shutdown_timeout + LOCK_MARGIN)
+            .lock(file, settings.shutdown_timeout + LOCK_MARGIN)
             .await?;
         self.enable_wal().await?;
-        self.delete_groups().await?;
+        // Only a connection that was opened in WAL mode notices that the log was deleted.
+        self.pool.retire_all();
+        self.take_over(file).await?;
         Ok(Some(guard))
     }
 
@@ -389,17 +316,32 @@ impl Database for SqlDatabase {
 
     #[cfg(feature = "sidecar")]
     async fn probe(&self) -> Result<()> {
-        self.now().await.map(drop)
+        self.prioritized().now().await.map(drop)
     }
 
     #[cfg(feature = "sidecar")]
-    async fn list_outboxes(&self) -> Result<Vec<(String, bool)>> {
+    async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError> {
+        let other = super::connect::open(url, options)?;
+        let path = |database: &Self| database.file().map(|file| file.path.clone());
+        if (other.dialect, &other.name, path(&other)) != (self.dialect, &self.name, path(self)) {
+            return Err(ConnectError::other_database());
+        }
+        match other.probe().await {
+            Err(error) if !error.is_outage() => return Err(ConnectError::Failed(error)),
+            _ => self.pool.connector.adopt(&other.pool.connector),
+        }
+        self.pool.retire_all();
+        Ok(())
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn list_outboxes(&self, is_known: &NameFilter<'_>) -> Result<Vec<(String, bool)>> {
         let mut outboxes = Vec::new();
         for name in self.outbox_names().await? {
-            let missing = self
-                .missing_columns(&name, super::schema::OUTBOX_COLUMNS)
-                .await?;
-            outboxes.push((name, missing.is_some_and(|missing| missing.is_empty())));
+            // Sampling an unreadable table reports that.
+            let has_schema =
+                is_known(&name) || self.accepts_rows(&name, false).await.unwrap_or(false);
+            outboxes.push((name, has_schema));
         }
         Ok(outboxes)
     }

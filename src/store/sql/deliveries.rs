@@ -14,12 +14,12 @@ use std::{
 
 use super::{
     NO_PARAMS, Params, Record, Table,
-    database::Session,
     driver::or_null,
     list,
     row::{self, DEAD, FINISHED, PARTIAL, Projection, UNSCHEDULED, column},
     scan::Rows,
     schema::DELIVERY_COLUMNS,
+    session::Session,
 };
 use crate::{
     error::Result,

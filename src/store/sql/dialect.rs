@@ -84,7 +84,7 @@ impl Dialect {
     /// Returns a reference to `table` that must be read through the index `<table>_<index>`.
     /// The query must pass through [`resolve_hints`](super::Table::resolve_hints).
     ///
-    /// PostgreSQL has no hints. There, the [session](Self::session_setup) disables sorting, and
+    /// PostgreSQL has no hints. There, the [settings](super::settings) disable sorting, and
     /// each query asks for an order that only its index provides.
     pub(super) fn indexed(self, table: &str, index: &str) -> String {
         self.hint(table, &format!("{table}_{index}"))
@@ -147,36 +147,15 @@ impl Dialect {
         }
     }
 
-    /// Returns the statements that configure each of the relay's connections.
-    pub(super) fn session_setup(self, schema: Option<&str>) -> String {
-        let schema = schema.map(|schema| self.quote(schema));
+    /// Returns an expression that is 1 on a server that must not be written to, and otherwise 0.
+    pub(super) fn is_read_only(self) -> &'static str {
         match self {
-            // An outbox goes from empty to large faster than its statistics, so plans must not
-            // depend on them. The search path gets a single schema, or an outbox could be paired
-            // with the registry of another. The idle timeout frees the locks of a frozen relay.
-            // A policy that would hide rows becomes an error, and invalid text fails only its row.
-            Self::Postgres => format!(
-                "SET enable_seqscan = off; SET enable_sort = off; SET enable_bitmapscan = off; \
-                 SET enable_hashjoin = off; SET enable_mergejoin = off; SET jit = off; \
-                 SET max_parallel_workers_per_gather = 0; SET client_min_messages = error; \
-                 SET default_transaction_isolation = 'read committed'; SET row_security = off; \
-                 SELECT set_config('client_encoding', 'SQL_ASCII', false) \
-                 WHERE current_setting('server_encoding') = 'SQL_ASCII'; \
-                 SET idle_in_transaction_session_timeout = '10s'; SET statement_timeout = '30s'; \
-                 SELECT set_config('search_path', {}, false)",
-                schema.map_or("quote_ident(current_schema())".into(), |it| format!(
-                    "'{it}'"
-                )),
-            ),
-            // At the default isolation level, gap locks would block the application's inserts.
-            // The character set of the caller's options or of the server may lack some characters.
+            Self::Postgres => "(current_setting('transaction_read_only') = 'on')::int",
+            // An administrator could write all the same, which would break replication.
             Self::MySql => {
-                "SET NAMES utf8mb4; SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; \
-                 SET SESSION autocommit = 1, wait_timeout = 20, innodb_lock_wait_timeout = 25, \
-                 lock_wait_timeout = 25"
-                    .to_owned()
+                "IF(CAST(@@read_only AS char) IN ('0', 'OFF') AND NOT @@innodb_read_only, 0, 1)"
             }
-            Self::Sqlite => "PRAGMA busy_timeout = 25000".to_owned(),
+            Self::Sqlite => "0",
         }
     }
 }

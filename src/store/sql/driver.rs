@@ -2,28 +2,15 @@
 //!
 //! sqlx's own `Any` driver cannot use a caller's typed pool or transaction.
 
-use std::{borrow::Cow, fmt::Write, path::PathBuf, time::Duration};
+use std::{borrow::Cow, path::PathBuf, sync::Arc};
 
 use async_trait::async_trait;
 use bson::RawBson;
-use sqlx::{
-    AssertSqlSafe, ConnectOptions, Executor, Row, TypeInfo, ValueRef,
-    pool::{PoolConnection, PoolOptions},
-};
+use futures::{FutureExt, TryStreamExt, future::BoxFuture};
+use sqlx::{AssertSqlSafe, ConnectOptions, Either, Executor, Row, TypeInfo, ValueRef};
 
 use super::Dialect;
 use crate::store::codec;
-
-const MAX_CONNECTIONS: u32 = 8;
-
-/// A connection that was idle for longer is tested before it is used.
-const PING_AFTER: Duration = Duration::from_secs(1);
-
-/// Well below the `wait_timeout` of a MySQL session.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
-
-/// The time allowed for finding out why the pool could not connect.
-const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The text parameters of a statement. Integers are written into the SQL.
 #[derive(Clone, Default)]
@@ -65,24 +52,74 @@ impl Params {
         list(values.into_iter().map(|value| self.bind(value.to_string())))
     }
 
+    /// Takes over the values of `other`, and returns its `sql` with placeholders of `self`.
+    pub(super) fn embed(&mut self, sql: &str, other: &Self) -> String {
+        other.substitute(sql, |value| self.bind(value))
+    }
+
     /// Returns `sql` with the dialect's placeholders, and the values in their order.
-    fn expand(&self, sql: &str, dialect: Dialect) -> (String, Vec<&str>) {
-        let (mut expanded, mut values) = (String::with_capacity(sql.len()), Vec::new());
+    pub(super) fn prepare(&self, sql: &str, dialect: Dialect) -> Statement {
+        let mut params = Self {
+            values: Vec::new(),
+            ..*self
+        };
+        let sql = self.substitute(sql, |value| {
+            params.values.push(value.to_owned());
+            match dialect {
+                Dialect::Postgres => format!("${}", params.values.len()),
+                Dialect::MySql | Dialect::Sqlite => "?".to_owned(),
+            }
+        });
+        Statement { sql, params }
+    }
+
+    /// Returns `sql` with the values as literals of PostgreSQL.
+    pub(super) fn inline(&self, sql: &str) -> Statement {
+        Statement {
+            sql: self.substitute(sql, postgres_literal),
+            params: Self::default(),
+        }
+    }
+
+    fn substitute(&self, sql: &str, mut replace: impl FnMut(&str) -> String) -> String {
+        // Only DDL has dollar signs of its own, and it has no parameters.
+        if self.values.is_empty() {
+            return sql.to_owned();
+        }
+        let mut result = String::with_capacity(sql.len());
         for (position, part) in sql.split('$').enumerate() {
-            let Some(index) = part.parse::<usize>().ok().filter(|_| position % 2 == 1) else {
-                expanded.push_str(part);
-                continue;
-            };
-            values.push(self.values[index].as_str());
-            if dialect == Dialect::Postgres {
-                // Writing to a string cannot fail.
-                let _ = write!(expanded, "${}", values.len());
-            } else {
-                expanded.push('?');
+            match part.parse::<usize>().ok().filter(|_| position % 2 == 1) {
+                Some(index) => result.push_str(&replace(&self.values[index])),
+                None => result.push_str(part),
             }
         }
-        (expanded, values)
+        result
     }
+}
+
+/// Quotes `value` as an escape string, whose meaning depends on no setting. The client encoding
+/// must be UTF-8 or `SQL_ASCII`. The server rejects a null character, as it does in a parameter.
+///
+/// <https://www.postgresql.org/docs/current/sql-syntax-lexical.html#SQL-SYNTAX-STRINGS-ESCAPE>
+pub(super) fn postgres_literal(value: &str) -> String {
+    let escaped = value.replace('\\', r"\\").replace('\'', "''");
+    format!("E'{}'", escaped.replace('\0', r"\000"))
+}
+
+/// SQL that is ready to be sent. Without parameters, it may have any number of statements.
+pub struct Statement {
+    pub(super) sql: String,
+    params: Params,
+}
+
+/// The result of the last statement of a request.
+#[derive(Default)]
+pub struct Output {
+    pub(super) records: Vec<Record>,
+    /// The number of matched rows.
+    pub(super) count: u64,
+    /// Whether any statement has returned a row, not only the last.
+    pub(super) has_rows: bool,
 }
 
 /// Joins numbers or placeholders for an `IN` list. An empty list matches nothing.
@@ -150,16 +187,46 @@ impl Record {
 /// A connection of the relay, or the one that runs a caller's transaction.
 #[async_trait]
 pub trait Connection: Send {
-    async fn query(&mut self, sql: &str, params: &Params) -> sqlx::Result<Vec<Record>>;
+    fn dialect(&self) -> Dialect;
+
+    /// Returns `true` if the connection's owner keeps statements prepared on it.
+    fn has_cached_statements(&self) -> bool;
+
+    async fn send(&mut self, statement: Statement) -> sqlx::Result<Output>;
+
+    async fn ping(&mut self) -> sqlx::Result<()>;
+
+    async fn close(self: Box<Self>) -> sqlx::Result<()>;
+}
+
+impl dyn Connection + '_ {
+    pub(super) async fn query(&mut self, sql: &str, params: &Params) -> sqlx::Result<Vec<Record>> {
+        let statement = params.prepare(sql, self.dialect());
+        Ok(self.send(statement).await?.records)
+    }
 
     /// Returns the number of matched rows.
-    async fn update(&mut self, sql: &str, params: &Params) -> sqlx::Result<u64>;
+    pub(super) async fn update(&mut self, sql: &str, params: &Params) -> sqlx::Result<u64> {
+        let statement = params.prepare(sql, self.dialect());
+        Ok(self.send(statement).await?.count)
+    }
 
     /// Runs any number of statements without parameters.
-    async fn script(&mut self, sql: &str) -> sqlx::Result<()>;
+    pub(super) async fn run(&mut self, sql: &str) -> sqlx::Result<Output> {
+        self.send(NO_PARAMS.prepare(sql, self.dialect())).await
+    }
 }
 
 pub(super) type Options<DB> = <<DB as sqlx::Database>::Connection as sqlx::Connection>::Options;
+
+/// Opens a connection to one server.
+pub(super) type Host =
+    Arc<dyn Fn() -> BoxFuture<'static, sqlx::Result<Box<dyn Connection>>> + Send + Sync>;
+
+/// Returns a host that calls `options` for each connection, because credentials can change.
+pub(super) fn host<DB: Driver>(options: impl Fn() -> Options<DB> + Send + Sync + 'static) -> Host {
+    Arc::new(move || DB::connect(options().disable_statement_logging()))
+}
 
 /// A supported sqlx driver. Unnameable outside the crate, which seals `SqlDatabase`.
 pub trait Driver: sqlx::Database {
@@ -170,14 +237,16 @@ pub trait Driver: sqlx::Database {
     /// Returns the name of the database, and its file if it is local.
     fn locate(options: &Options<Self>) -> (Option<Cow<'_, str>>, Option<PathBuf>);
 
-    /// Selects `schema`, if that is done while connecting and not in the session setup.
-    fn with_schema(options: Options<Self>, _schema: &str) -> Options<Self> {
-        options
-    }
+    fn connect(options: Options<Self>) -> BoxFuture<'static, sqlx::Result<Box<dyn Connection>>>;
 }
 
 macro_rules! impl_driver {
-    ($driver:ident, $connection:ident, |$options:ident| $locate:expr  $(, $($method:tt)+)?) => {
+    (
+        $driver:ident, $connection:ident,
+        locate: |$options:ident| $locate:expr,
+        adjust: $adjust:expr,
+        bytes: $bytes:expr $(,)?
+    ) => {
         impl Driver for sqlx::$driver {
             const DIALECT: Dialect = Dialect::$driver;
 
@@ -189,78 +258,123 @@ macro_rules! impl_driver {
                 $locate
             }
 
-            $($($method)+)?
+            fn connect(
+                options: Options<Self>,
+            ) -> BoxFuture<'static, sqlx::Result<Box<dyn Connection>>> {
+                let adjust: fn(Options<Self>) -> Options<Self> = $adjust;
+                async move { Ok(Box::new(adjust(options).connect().await?) as _) }.boxed()
+            }
         }
 
         #[async_trait]
         impl Connection for sqlx::$connection {
-            async fn query(&mut self, sql: &str, params: &Params) -> sqlx::Result<Vec<Record>> {
-                let query = prepare::<sqlx::$driver>(sql, params);
-                self.fetch_all(query).await?.iter().map(to_record).collect()
+            fn dialect(&self) -> Dialect {
+                Dialect::$driver
             }
 
-            async fn update(&mut self, sql: &str, params: &Params) -> sqlx::Result<u64> {
-                let query = prepare::<sqlx::$driver>(sql, params);
-                Ok(self.execute(query).await?.rows_affected())
+            fn has_cached_statements(&self) -> bool {
+                sqlx::Connection::cached_statements_size(self) > 0
             }
 
-            async fn script(&mut self, sql: &str) -> sqlx::Result<()> {
-                let script = sqlx::raw_sql(AssertSqlSafe(sql));
-                self.execute(script).await.map(drop)
+            async fn send(&mut self, statement: Statement) -> sqlx::Result<Output> {
+                // The text consists of constants, integers, literals and validated identifiers.
+                let (sql, params) = (AssertSqlSafe(statement.sql), &statement.params);
+                let mut results = if params.values.is_empty() {
+                    self.fetch_many(sqlx::raw_sql(sql))
+                } else {
+                    self.fetch_many(bind::<sqlx::$driver>(sql, params))
+                };
+                let (mut output, mut records) = (Output::default(), Vec::new());
+                while let Some(result) = results.try_next().await? {
+                    match result {
+                        Either::Right(row) => records.push(to_record(&row, $bytes)?),
+                        Either::Left(done) => {
+                            output.has_rows |= !records.is_empty();
+                            output.records = std::mem::take(&mut records);
+                            output.count = done.rows_affected();
+                        }
+                    }
+                }
+                Ok(output)
+            }
+
+            async fn ping(&mut self) -> sqlx::Result<()> {
+                sqlx::Connection::ping(self).await
+            }
+
+            async fn close(self: Box<Self>) -> sqlx::Result<()> {
+                sqlx::Connection::close(*self).await
             }
         }
     };
 }
 
 #[cfg(feature = "postgres")]
-impl_driver!(Postgres, PgConnection, |options| {
-    let name = options.get_database().unwrap_or(options.get_username());
-    (Some(name.into()), None)
-});
+impl_driver!(
+    Postgres,
+    PgConnection,
+    locate: |options| {
+        let name = options.get_database().unwrap_or(options.get_username());
+        (Some(name.into()), None)
+    },
+    // PgBouncer refuses this startup parameter.
+    adjust: |options| options.extra_float_digits(None),
+    // In the text format, `Vec<u8>` would expect the syntax of `bytea`.
+    bytes: |row, column| {
+        let bytes = row.try_get_raw(column)?.as_bytes();
+        Ok(bytes.map_err(sqlx::Error::Decode)?.to_vec())
+    },
+);
 
 #[cfg(feature = "mysql")]
 impl_driver!(
     MySql,
     MySqlConnection,
-    |options| (options.get_database().map(Cow::from), None),
-    fn with_schema(options: Options<Self>, schema: &str) -> Options<Self> {
-        options.database(schema)
-    }
+    locate: |options| (options.get_database().map(Cow::from), None),
+    adjust: |options| options,
+    bytes: |row, column| row.try_get_unchecked(column),
 );
 
 #[cfg(feature = "sqlite")]
-impl_driver!(Sqlite, SqliteConnection, |options| {
-    let path = options.get_filename();
-    (
-        path.file_stem().map(|stem| stem.to_string_lossy()),
-        Some(path.to_owned()),
-    )
-});
+impl_driver!(
+    Sqlite,
+    SqliteConnection,
+    locate: |options| {
+        let path = options.get_filename();
+        let name = path.file_stem().map(|stem| stem.to_string_lossy());
+        (name, Some(path.to_owned()))
+    },
+    adjust: |options| options,
+    bytes: |row, column| row.try_get_unchecked(column),
+);
 
-fn prepare<'a, DB>(sql: &str, params: &'a Params) -> sqlx::query::Query<'a, DB, DB::Arguments>
+fn bind<'a, DB>(
+    sql: AssertSqlSafe<String>,
+    params: &'a Params,
+) -> sqlx::query::Query<'a, DB, DB::Arguments>
 where
     DB: Driver + sqlx::database::HasStatementCache,
     &'a str: sqlx::Encode<'a, DB> + sqlx::Type<DB>,
     &'a [u8]: sqlx::Encode<'a, DB> + sqlx::Type<DB>,
 {
-    let (sql, values) = params.expand(sql, DB::DIALECT);
-    // The text consists of constants, integers and validated identifiers.
-    let query = sqlx::query(AssertSqlSafe(sql)).persistent(params.is_cached);
-    values.into_iter().fold(query, |query, value| {
+    let query = sqlx::query(sql).persistent(params.is_cached);
+    params.values.iter().fold(query, |query, value| {
         // SQLite has no sessions, and would store bytes as a blob.
         if params.is_binary && DB::DIALECT != Dialect::Sqlite {
             query.bind(value.as_bytes())
         } else {
-            query.bind(value)
+            query.bind(value.as_str())
         }
     })
 }
 
-fn to_record<'a, R: Row>(row: &'a R) -> sqlx::Result<Record>
+fn to_record<'a, R: Row>(
+    row: &'a R,
+    bytes: fn(&R, usize) -> sqlx::Result<Vec<u8>>,
+) -> sqlx::Result<Record>
 where
     usize: sqlx::ColumnIndex<R>,
     i64: sqlx::Decode<'a, R::Database>,
-    Vec<u8>: sqlx::Decode<'a, R::Database>,
 {
     let to_value = |column| {
         let raw = row.try_get_raw(column)?;
@@ -271,7 +385,7 @@ where
         } else if is_integer(raw.type_info().name()) {
             Value::Integer(row.try_get_unchecked(column)?)
         } else {
-            let text = String::from_utf8(row.try_get_unchecked(column)?);
+            let text = String::from_utf8(bytes(row, column)?);
             text.map_or_else(|error| Value::Invalid(error.into_bytes()), Value::Text)
         })
     };
@@ -279,84 +393,6 @@ where
         .map(to_value)
         .collect::<Result<_, _>>()
         .map(Record)
-}
-
-#[async_trait]
-pub(super) trait Pool: Send + Sync {
-    async fn checkout(&self) -> sqlx::Result<Box<dyn Checkout>>;
-}
-
-/// A pooled connection. Dropping it closes the connection, so an operation that failed or was
-/// cancelled leaves no transaction open, and an unresponsive server cannot exhaust the pool.
-pub(super) trait Checkout: Send {
-    fn connection(&mut self) -> &mut dyn Connection;
-
-    /// Returns the connection to the pool.
-    fn release(self: Box<Self>);
-}
-
-/// Creates a pool that connects on demand, and waits up to `timeout` for a connection.
-pub(super) fn pool<DB: Driver>(
-    options: Options<DB>,
-    schema: Option<&str>,
-    timeout: Duration,
-) -> sqlx::Pool<DB> {
-    let options = match schema {
-        Some(schema) => DB::with_schema(options, schema),
-        None => options,
-    };
-    let setup = DB::DIALECT.session_setup(schema);
-    PoolOptions::<DB>::new()
-        .max_connections(MAX_CONNECTIONS)
-        .acquire_timeout(timeout)
-        .acquire_slow_threshold(timeout)
-        .idle_timeout(IDLE_TIMEOUT)
-        .test_before_acquire(false)
-        .before_acquire(|connection, metadata| {
-            Box::pin(async move {
-                let is_recent = metadata.idle_for < PING_AFTER;
-                Ok(is_recent || sqlx::Connection::ping(connection).await.is_ok())
-            })
-        })
-        .after_connect(move |connection, _| {
-            let setup = setup.clone();
-            Box::pin(async move { DB::erase(connection).script(&setup).await })
-        })
-        .connect_lazy_with(options.disable_statement_logging())
-}
-
-#[async_trait]
-impl<DB: Driver> Pool for sqlx::Pool<DB> {
-    async fn checkout(&self) -> sqlx::Result<Box<dyn Checkout>> {
-        match self.acquire().await {
-            Ok(connection) => Ok(Box::new(CloseOnDrop(Some(connection)))),
-            // The pool hides the cause, such as a refused connection.
-            Err(error @ sqlx::Error::PoolTimedOut) => {
-                let options = self.connect_options();
-                let result = tokio::time::timeout(DIAGNOSIS_TIMEOUT, options.connect()).await;
-                Err(result.ok().and_then(Result::err).unwrap_or(error))
-            }
-            Err(error) => Err(error),
-        }
-    }
-}
-
-struct CloseOnDrop<DB: Driver>(Option<PoolConnection<DB>>);
-
-impl<DB: Driver> Checkout for CloseOnDrop<DB> {
-    fn connection(&mut self) -> &mut dyn Connection {
-        DB::erase(self.0.as_mut().expect("taken only when `self` is consumed"))
-    }
-
-    fn release(mut self: Box<Self>) {
-        self.0.take();
-    }
-}
-
-impl<DB: Driver> Drop for CloseOnDrop<DB> {
-    fn drop(&mut self) {
-        drop(self.0.take().map(PoolConnection::detach));
-    }
 }
 
 #[cfg(test)]
@@ -367,12 +403,16 @@ mod tests {
     fn placeholders_can_be_repeated_reordered_and_unused() {
         let mut params = Params::default();
         let [a, _, c] = ["$1$", "b", "'?"].map(|value| params.bind(value));
-        let (sql, values) = (format!("{c} < {a} OR {c}"), vec!["'?", "$1$", "'?"]);
-        let expand = |dialect| params.expand(&sql, dialect);
-        assert_eq!(
-            expand(Dialect::Postgres),
-            ("$1 < $2 OR $3".into(), values.clone())
-        );
-        assert_eq!(expand(Dialect::MySql), ("? < ? OR ?".into(), values));
+        let sql = format!("{c} < {a} OR {c}");
+        let postgres = params.prepare(&sql, Dialect::Postgres);
+        assert_eq!(postgres.sql, "$1 < $2 OR $3");
+        assert_eq!(postgres.params.values, ["'?", "$1$", "'?"]);
+        assert_eq!(params.prepare(&sql, Dialect::MySql).sql, "? < ? OR ?");
+        assert_eq!(params.inline(&sql).sql, "E'''?' < E'$1$' OR E'''?'");
+    }
+
+    #[test]
+    fn literal_cannot_end_early() {
+        assert_eq!(postgres_literal("\\'; --\0"), r"E'\\''; --\000'");
     }
 }

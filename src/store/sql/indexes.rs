@@ -2,7 +2,7 @@
 //!
 //! Names prove nothing: a renamed table keeps those of its indexes, and a copy gets new ones.
 
-use super::{Dialect, NO_PARAMS, Params, SqlDatabase, Table, database::Session, schema::Section};
+use super::{Dialect, NO_PARAMS, Params, SqlDatabase, Table, schema::Section, session::Session};
 use crate::{error::Result, model::lock::lock};
 
 const OPERATION: &str = "reading the indexes";
@@ -189,9 +189,7 @@ impl SqlDatabase {
         table: &str,
     ) -> Result<Vec<(Index, Option<Existing>)>> {
         let mut session = self.session(OPERATION, table).await?;
-        let matches = self.match_indexes(&mut session, section, table).await?;
-        session.release();
-        Ok(matches)
+        self.match_indexes(&mut session, section, table).await
     }
 
     /// Describes the first key or index that the section lacks.
@@ -306,9 +304,14 @@ impl Table {
         if sql.contains(" INDEX") {
             self.load_hints().await?;
         }
+        Ok(self.apply_hints(sql))
+    }
+
+    /// Like [`resolve_hints`](Self::resolve_hints), but sends no request.
+    pub(super) fn apply_hints(&self, sql: &str) -> String {
         let hints = lock(&self.hints);
         let replace = |sql: String, (default, real): &(String, String)| sql.replace(default, real);
-        Ok(hints.iter().flatten().fold(sql.to_owned(), replace))
+        hints.iter().flatten().fold(sql.to_owned(), replace)
     }
 
     /// Makes the next request look the names up again. Call this after one has failed.

@@ -8,7 +8,13 @@ use async_trait::async_trait;
 use bson::{Bson, Document, oid::ObjectId};
 
 use super::{
-    Dialect, NO_PARAMS, Params, SqlDatabase, driver::or_null, schema::META, update::retry_conflicts,
+    Dialect, NO_PARAMS, Params, SqlDatabase,
+    driver::or_null,
+    file::DatabaseFile,
+    renewals::{Renewal, Renewals},
+    schema::META,
+    session::Session,
+    update::MAX_RETRIES,
 };
 #[cfg(feature = "sidecar")]
 use crate::store::audit_log::{self, AuditEntry, AuditResult};
@@ -51,25 +57,36 @@ pub(super) fn parse_document(json: &str) -> Option<Document> {
 }
 
 impl SqlDatabase {
-    /// Returns the documents that match `condition`, each with its text, and the server's time.
+    /// Returns the documents of `kind` that match `condition`, each with the text that the table
+    /// has for it, and the server's time.
     async fn select(
         &self,
+        session: &mut Session,
         operation: &'static str,
-        condition: &str,
+        (kind, condition): (&str, &str),
         params: &Params,
     ) -> Result<(Vec<(Document, String)>, i64)> {
+        let renewals = match self.file() {
+            Some(file) => self.renewals.load(file)?,
+            None => Renewals::default(),
+        };
         let sql = format!(
-            "SELECT {}, name, body FROM (SELECT 1) one \
-             LEFT JOIN (SELECT name, body FROM {META} WHERE {condition}) found ON 1 = 1",
+            "SELECT {}, name, body, {} FROM (SELECT 1) one LEFT JOIN \
+             (SELECT name, body FROM {META} WHERE kind = '{kind}' {condition}) found ON 1 = 1",
             self.dialect.now(),
+            self.dialect.is_read_only(),
         );
         let (mut documents, mut now) = (Vec::new(), 0);
-        for record in self.query(operation, META, &sql, params).await? {
+        for record in session.query(&sql, params).await? {
+            // The registry of a former primary may lack a sink.
+            if record.int(3) != 0 && self.pool.connector.needs_primary() {
+                return Err(self.read_only_error(operation));
+            }
             now = record.int(0);
             let Some(name) = record.text(1) else { continue };
             let body = record.text(2).unwrap_or_default();
             // Ignoring a damaged registration would complete rows without its sink.
-            let document = parse_document(body)
+            let document = parse_document(renewals.apply(kind, name, body))
                 .filter(|it| it.contains_key("_id"))
                 .ok_or_else(|| {
                     let problem = format!("the row named {name} is damaged; repair or delete it");
@@ -83,9 +100,14 @@ impl SqlDatabase {
     async fn read_all(
         &self,
         operation: &'static str,
-        condition: &str,
+        kind: &str,
+        order: &str,
     ) -> Result<(Vec<Document>, i64)> {
-        let (documents, now) = self.select(operation, condition, NO_PARAMS).await?;
+        let mut session = self.session(operation, META).await?;
+        let result = self.select(&mut session, operation, (kind, order), NO_PARAMS);
+        let result = result.await;
+        drop(session);
+        let (documents, now) = self.explain(result).await?;
         Ok((documents.into_iter().map(|it| it.0).collect(), now))
     }
 
@@ -123,43 +145,82 @@ impl SqlDatabase {
         deadline: i64,
         edit: impl Fn(&mut Option<Document>, i64) -> T,
     ) -> Result<T> {
-        let in_time = format!("{} <= {deadline}", self.dialect.now());
+        let mut conflicts = 0;
         loop {
+            // A lease or an edit is valid only if it is prompt, so it waits for one connection.
+            let mut session = self.prioritized().session(operation, META).await?;
             let mut params = Params::default();
-            let name = params.bind(name);
-            let key = format!("kind = '{kind}' AND name = {name}");
-            let (mut found, now) = self.select(operation, &key, &params).await?;
-            let (old, old_body) = found.pop().unzip();
+            let condition = format!("AND name = {}", params.bind(name));
+            let found = self.select(&mut session, operation, (kind, &condition), &params);
+            let (mut found, now) = match found.await {
+                Ok(found) => found,
+                Err(error) => {
+                    drop(session);
+                    return self.explain(Err(error)).await;
+                }
+            };
+            let (old, stored) = found.pop().unzip();
             let mut new = old.clone();
             let output = edit(&mut new, now);
             if new == old {
                 return Ok(output);
             }
-            let new =
-                new.map(|it| params.bind(Bson::from(it).into_canonical_extjson().to_string()));
-            let sql = match (old_body.map(|it| params.bind(it)), new) {
-                (Some(old), Some(new)) => {
-                    format!(
-                        "UPDATE {META} SET body = {new} WHERE {key} AND body = {old} AND {in_time}"
-                    )
+            let is_renewal = (old.as_ref().zip(new.as_ref()))
+                .is_some_and(|(old, new)| self.renewals.accepts(old, new));
+            let body = new.map(|it| Bson::from(it).into_canonical_extjson().to_string());
+            let sql = match (self.file(), stored, body) {
+                (Some(file), Some(stored), Some(renewed)) if is_renewal => {
+                    let renewal = Renewal { stored, renewed };
+                    return self
+                        .renewals
+                        .write(file, (kind, name), renewal)
+                        .map(|()| output);
                 }
-                (Some(old), None) => {
-                    format!("DELETE FROM {META} WHERE {key} AND body = {old} AND {in_time}")
+                (_, stored, body) => {
+                    let bodies = [stored, body].map(|body| body.map(|it| params.bind(it)));
+                    let expires_at = ttl.map(|ttl| now + millis(ttl));
+                    let name = params.bind(name);
+                    self.swap_statement((kind, &name), bodies, expires_at, deadline)
                 }
-                (None, new) => format!(
-                    "INSERT INTO {META} (kind, name, body, expires_at) \
-                     SELECT '{kind}', {name}, {}, {} FROM (SELECT 1) one WHERE {in_time}",
-                    or_null(new),
-                    or_null(ttl.map(|ttl| now + millis(ttl))),
-                ),
             };
-            // On MySQL, concurrent inserts of a deleted name can deadlock.
-            match retry_conflicts(|| self.update(operation, META, &sql, &params)).await {
+            match session.update(&sql, &params).await {
                 Ok(0) => {}
                 Err(error) if error.is_sql(SqlFailure::Duplicate) => {}
+                // On MySQL, concurrent inserts of a deleted name can deadlock.
+                Err(error) if error.is_sql(SqlFailure::Conflict) && conflicts < MAX_RETRIES => {
+                    conflicts += 1;
+                }
                 result => return result.map(|_| output),
             }
+            drop(session);
             tokio::time::sleep(Duration::from_millis(rand::random_range(1..MAX_JITTER_MS))).await;
+        }
+    }
+
+    /// Returns the statement that replaces the `old` body of a row with the `new` one. Those and
+    /// `name` are placeholders.
+    fn swap_statement(
+        &self,
+        (kind, name): (&str, &str),
+        [old, new]: [Option<String>; 2],
+        expires_at: Option<i64>,
+        deadline: i64,
+    ) -> String {
+        let in_time = format!("{} <= {deadline}", self.dialect.now());
+        let key = format!("kind = '{kind}' AND name = {name}");
+        match (old, new) {
+            (Some(old), Some(new)) => {
+                format!("UPDATE {META} SET body = {new} WHERE {key} AND body = {old} AND {in_time}")
+            }
+            (Some(old), None) => {
+                format!("DELETE FROM {META} WHERE {key} AND body = {old} AND {in_time}")
+            }
+            (None, new) => format!(
+                "INSERT INTO {META} (kind, name, body, expires_at) \
+                 SELECT '{kind}', {name}, {}, {} FROM (SELECT 1) one WHERE {in_time}",
+                or_null(new),
+                or_null(expires_at),
+            ),
         }
     }
 
@@ -210,12 +271,22 @@ impl SqlDatabase {
         result.map_err(|error| error.to_string())?
     }
 
-    /// Forgets the members of earlier relays. The caller must hold the file lock.
-    pub(super) async fn delete_groups(&self) -> Result<()> {
+    /// Stores the renewals of earlier relays, and forgets their members. The caller must hold the
+    /// file lock.
+    pub(super) async fn take_over(&self, file: &DatabaseFile) -> Result<()> {
+        let mut session = self.session("resetting group membership", META).await?;
+        session.begin().await?;
+        for Renewal { stored, renewed } in self.renewals.load(file)?.into_values() {
+            let mut params = Params::default();
+            let [old, new] = [stored, renewed].map(|body| params.bind(body));
+            let sql = format!("UPDATE {META} SET body = {new} WHERE body = {old}");
+            session.update(&sql, &params).await?;
+        }
         let sql = format!("DELETE FROM {META} WHERE kind = '{MEMBERS}'");
-        self.update("resetting group membership", META, &sql, NO_PARAMS)
-            .await
-            .map(drop)
+        session.script(&sql).await?;
+        session.commit().await?;
+        self.renewals.start();
+        Ok(())
     }
 }
 
@@ -230,8 +301,7 @@ impl Metadata for SqlDatabase {
         operation: &'static str,
         _: Option<&str>,
     ) -> Result<(Vec<Document>, i64)> {
-        self.read_all(operation, &format!("kind = '{REGISTRY}'"))
-            .await
+        self.read_all(operation, REGISTRY, "").await
     }
 
     async fn get_record(
@@ -276,19 +346,10 @@ impl Metadata for SqlDatabase {
         &self,
         group: &str,
         request: &Request,
-        timeout: Duration,
+        _: Duration,
     ) -> Result<Response, RequestError> {
-        let (database, group, request) = (self.for_leases(), group.to_owned(), request.clone());
-        // Cancelling a request closes its connection, and reconnecting would make the next one late
-        // too. So it may outlive its caller, which the protocol allows.
-        let task = tokio::spawn(async move {
-            let result =
-                tokio::time::timeout(timeout * 4, database.apply_request(&group, &request));
-            result.await.map_err(|error| error.to_string())?
-        });
-        task.await
-            .unwrap_or_else(|error| Err(error.to_string()))
-            .map_err(RequestError::Failed)
+        let result = self.apply_request(group, request).await;
+        result.map_err(RequestError::Failed)
     }
 
     async fn poll_group(&self, group: &str, _: Duration) -> Result<Option<Document>> {
@@ -296,8 +357,7 @@ impl Metadata for SqlDatabase {
     }
 
     async fn read_groups(&self) -> Result<(Vec<Document>, i64)> {
-        self.read_all("reading group membership", &format!("kind = '{MEMBERS}'"))
-            .await
+        self.read_all("reading group membership", MEMBERS, "").await
     }
 
     async fn write_stats(&self, instance: ObjectId, entry: &SinkMinute) -> Result<()> {
@@ -326,7 +386,7 @@ impl Metadata for SqlDatabase {
     #[cfg(feature = "sidecar")]
     async fn read_stats(&self, _: i64) -> Result<Vec<SinkMinute>> {
         let (documents, _) = self
-            .read_all("reading delivery statistics", &format!("kind = '{STATS}'"))
+            .read_all("reading delivery statistics", STATS, "")
             .await?;
         Ok(documents
             .into_iter()
@@ -363,8 +423,8 @@ impl Metadata for SqlDatabase {
         if let Some(id) = id {
             return Ok(Vec::from_iter(self.get(operation, ACTIONS, id).await?.0));
         }
-        let latest = format!("kind = '{ACTIONS}' ORDER BY expires_at DESC LIMIT {limit}");
-        let (mut entries, _) = self.read_all(operation, &latest).await?;
+        let latest = format!("ORDER BY expires_at DESC LIMIT {limit}");
+        let (mut entries, _) = self.read_all(operation, ACTIONS, &latest).await?;
         entries.sort_by_key(|entry| std::cmp::Reverse(entry.get_datetime("at").ok().copied()));
         Ok(entries)
     }

@@ -82,7 +82,6 @@ impl SqlDatabase {
             Err(error) if error.is_unauthorized() => true,
             Err(error) => return Err(error),
         };
-        session.release();
         Ok(is_hidden)
     }
 
@@ -92,10 +91,11 @@ impl SqlDatabase {
     /// touches no counter. It then rejects the null name, before it assigns an id.
     async fn probe_triggers(&self, table: &str) -> Result<Numbering> {
         let insert = format!("INSERT INTO {} (name)", self.dialect.quote(table));
-        // The session is never released, which rolls it back.
+        // Never committed.
         let mut session = self.session("testing the triggers", table).await?;
+        session.begin().await?;
         // This runs no trigger, so it tells the user's privileges from those of the definer.
-        let no_rows = format!("BEGIN; {insert} SELECT '' LIMIT 0");
+        let no_rows = format!("{insert} SELECT '' LIMIT 0");
         let result = session.script(&no_rows).await;
         if result.is_err_and(|error| error.is_unauthorized()) {
             return Ok(Numbering::Unverified);
@@ -105,7 +105,7 @@ impl SqlDatabase {
         };
         if error.is_sql(SqlFailure::InvalidData) {
             Ok(Numbering::Working)
-        } else if error.is_sql(SqlFailure::Unreachable) || error.is_sql(SqlFailure::Conflict) {
+        } else if error.is_outage() || error.is_sql(SqlFailure::ReadOnly) {
             Err(error)
         } else {
             Ok(Numbering::Broken(format!(

@@ -14,7 +14,7 @@ use std::{
 
 use async_trait::async_trait;
 use bson::{Bson, Document, RawDocument, RawDocumentBuf, doc};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
 use super::{
     BATCH_SIZE, NO_PARAMS, Params, Table,
@@ -27,6 +27,7 @@ use super::{
 use crate::{
     error::Result,
     model::{
+        clock::next_tick,
         route::RouteId,
         row::{EventKind, RowRef, Stamp},
         transition::Transition,
@@ -318,8 +319,9 @@ impl Feed<'_> {
             .map(|query| format!("SELECT * FROM ({query}) part"));
         let sql = Vec::from_iter(parts).join(" UNION ALL ");
         let records = table
-            .fetch("querying the rows of an ordered sink", &sql, &params)
+            .poll("querying the rows of an ordered sink", &sql, &params)
             .await?;
+        table.record_activity(!records.is_empty());
         let mut lowest = BTreeMap::from_iter(records.iter().map(|it| (it.int(0), it)));
         // The union is complete only up to its first `limit` ids.
         let end = lowest.keys().nth(limit - 1).copied().unwrap_or(i64::MAX);
@@ -336,7 +338,7 @@ impl Feed<'_> {
             // An old snapshot makes empty polls slow.
             0 => (self.delay * 2)
                 .clamp(MIN_POLL_DELAY, MAX_POLL_DELAY)
-                .max(started.elapsed()),
+                .max(started.elapsed() * 2),
             _ if end < i64::MAX => Duration::ZERO,
             _ => MIN_POLL_DELAY,
         };
@@ -392,7 +394,7 @@ impl OrderedFeed for Feed<'_> {
             let mut unread = match take(&mut self.unread) {
                 Some(unread) => unread,
                 None => {
-                    sleep(self.delay).await;
+                    sleep_until(next_tick(Instant::now(), self.delay)).await;
                     self.poll().await?
                 }
             };

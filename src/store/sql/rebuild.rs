@@ -112,9 +112,7 @@ impl Table {
         }
         let raise = || async {
             let mut session = database.session("raising the key counters", name).await?;
-            database.raise_counters(&mut session, name).await?;
-            session.release();
-            Ok(())
+            database.raise_counters(&mut session, name).await
         };
         if_counters(super::update::retry_conflicts(raise).await)
     }

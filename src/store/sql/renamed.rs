@@ -3,7 +3,7 @@
 //! Triggers and foreign keys follow a table when it is renamed, but the tables that belong to it
 //! keep their names. A new outbox with the old name would then share them with the renamed one.
 
-use super::{Dialect, NO_PARAMS, SqlDatabase, database::Session, schema::Section};
+use super::{Dialect, NO_PARAMS, SqlDatabase, schema::Section, session::Session};
 use crate::error::Result;
 
 /// A trigger or foreign key of ours that connects the tables of different outboxes.
@@ -19,9 +19,7 @@ impl SqlDatabase {
         table: &str,
     ) -> Result<Vec<StaleLink>> {
         let mut session = self.session("reading the catalog", table).await?;
-        let stale_links = self.stale_links(&mut session, section, table).await?;
-        session.release();
-        Ok(stale_links)
+        self.stale_links(&mut session, section, table).await
     }
 
     /// Call this before running the section's DDL, and again afterwards.

@@ -114,6 +114,12 @@ impl Table {
         }
     }
 
+    /// Scans the new rows that are due when each query runs.
+    pub(super) fn scan_due(&self) -> Scan {
+        let now = self.dialect().now();
+        self.scan_state(NEW).and(format!("pending <= {now}"))
+    }
+
     /// Scans the new rows by `not_before`.
     pub(super) fn scan_new(&self) -> Scan {
         self.scan("new", &format!("state = {NEW}"), "not_before")
@@ -289,7 +295,7 @@ impl Rows {
             page = page.and(self.table.dialect().compare(scan.order, operator, after));
         }
         let sql = page.select_entries(BATCH_SIZE);
-        let records = self.table.fetch("listing rows", &sql, &page.params).await?;
+        let records = self.table.poll("listing rows", &sql, &page.params).await?;
         self.listed.extend(
             records
                 .iter()

@@ -3,8 +3,8 @@
 //! A relay runs DDL only for what is missing, because even DDL without effect blocks inserts.
 
 use super::{
-    Dialect, NO_PARAMS, Params, SqlDatabase, database::Session, indexes::without_indexes,
-    numbering::Numbering,
+    Dialect, NO_PARAMS, Params, SqlDatabase, indexes::without_indexes, numbering::Numbering,
+    session::Session,
 };
 use crate::{
     error::{Error, Result, SqlFailure},
@@ -262,7 +262,6 @@ impl SqlDatabase {
                 "schema {schema} does not exist, or this user lacks USAGE on it"
             )));
         }
-        session.release();
         Ok(())
     }
 
@@ -332,14 +331,20 @@ impl SqlDatabase {
 
     async fn try_create(&self, section: Section, table: &str) -> Result<()> {
         let mut session = self.session("creating the schema", table).await?;
-        session.script(self.dialect.begin()).await?;
+        // Lookups need a second connection, and only the reserved one is sure to become free.
+        let catalog = self.prioritized();
+        if self.dialect == Dialect::MySql {
+            session.mark_altered();
+        }
+        session.begin().await?;
         // Inserts queue behind DDL that waits for an open transaction, so it must give up soon.
         match self.dialect {
             Dialect::Postgres => {
-                let lock = format!("SELECT pg_advisory_xact_lock({DDL_LOCK})");
-                session
-                    .script(&format!("{lock}; SET LOCAL lock_timeout = '200ms'"))
-                    .await?;
+                let lock = format!(
+                    "SET LOCAL lock_timeout = 0; SELECT pg_advisory_xact_lock({DDL_LOCK}); \
+                     SET LOCAL lock_timeout = '200ms'"
+                );
+                session.script(&lock).await?;
             }
             Dialect::MySql => session.script("SET SESSION lock_wait_timeout = 1").await?,
             Dialect::Sqlite => {}
@@ -350,21 +355,20 @@ impl SqlDatabase {
             let name = format!("sha2(concat(database(), '.{table}'), 256)");
             let lock = format!("DO get_lock({name}, {DDL_LOCK_SECONDS})");
             session.script(&lock).await?;
-            if self.presence(section, table).await? == Presence::Complete {
+            if catalog.presence(section, table).await? == Presence::Complete {
                 return Ok(());
             }
-            self.require_trigger_names(table).await?;
+            catalog.require_trigger_names(table).await?;
             // MariaDB's triggers cannot use their definer's roles, so the script must not either.
             session.script("/*M! SET ROLE NONE */").await?;
         }
         // Migrations are idempotent, so this also repairs what an earlier one created.
         for migration in &MIGRATIONS {
             if let Some(ddl) = section.ddl(migration, self.dialect, None, table) {
-                self.run_ddl(&mut session, section, table, &ddl).await?;
+                catalog.run_ddl(&mut session, section, table, &ddl).await?;
             }
         }
-        // The connection is not reused, because its settings have changed.
-        session.script("COMMIT").await?;
+        session.commit().await?;
         if has_definer && let Some(definer) = self.definer(table).await? {
             tracing::info!(
                 table,
@@ -437,10 +441,8 @@ impl SqlDatabase {
         );
         let mut session = self.session("checking privileges", table).await?;
         match session.script(&statements.join("; ")).await {
-            Ok(()) => session.release(),
-            Err(error) if error.is_unauthorized() => return Err(error),
-            Err(_) => {}
+            Err(error) if error.is_unauthorized() => Err(error),
+            _ => Ok(()),
         }
-        Ok(())
     }
 }

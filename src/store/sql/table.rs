@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bson::{Bson, DateTime, RawDocument, RawDocumentBuf};
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, time::Instant};
 
 use super::{
     BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, SqlDatabase, StoreOptions,
@@ -20,6 +20,7 @@ use crate::{
     model::{
         backlog_limit::BacklogLimit,
         lane::LANES,
+        lock::lock,
         route::{NAMED_PREFIX, RouteId},
         row::{Row, RowRef, Sequence},
         settings::Settings,
@@ -46,7 +47,7 @@ use {
         store::{
             InitOptions,
             backlog::LaneBacklog,
-            check::{Drift, DriftKind},
+            check::{Drift, DriftKind, Writers},
             inspect::{FailureStats, Filter, RowMatch, RowSummary, ScanDepth, UnreadableReport},
         },
     },
@@ -69,6 +70,8 @@ pub(super) struct Table {
     tail: Arc<Mutex<Option<Tail>>>,
     /// `None` until the names of the indexes are looked up.
     pub(super) hints: Arc<std::sync::Mutex<Option<Hints>>>,
+    /// Since when polls have succeeded without finding a new row.
+    pub(super) quiet_since: Arc<std::sync::Mutex<Option<Instant>>>,
 }
 
 impl Table {
@@ -79,6 +82,7 @@ impl Table {
             require_digest: options.require_digest,
             tail: Arc::default(),
             hints: Arc::default(),
+            quiet_since: Arc::default(),
         }
     }
 
@@ -105,7 +109,11 @@ impl Table {
             .database
             .query(operation, &self.name, &sql, params)
             .await;
-        result.inspect_err(|_| self.forget_hints())
+        result.inspect_err(|_| {
+            self.forget_hints();
+            // A locked or unreadable table must not fail the polls of the others.
+            *lock(&self.quiet_since) = None;
+        })
     }
 
     /// Returns the only record, or one in which every column is null.
@@ -270,6 +278,10 @@ impl Store for Table {
         if tail.is_none() {
             *tail = Some(Tail::start(self).await?);
         }
+        let due = self.scan_due();
+        if self.finds_nothing(&due.select("id", 1), NO_PARAMS).await {
+            return Ok(Box::new(self.read([], Projection::Full)));
+        }
         let until = self.database.now().await?.min(until.unwrap_or(i64::MAX));
         let scan = self
             .scan_state(NEW)
@@ -285,6 +297,7 @@ impl Store for Table {
         let mut tail = self.tail.lock().await;
         if let Some(tail) = &mut *tail {
             let entries = tail.poll(self).await?;
+            self.record_activity(!entries.is_empty());
             if entries.len() < tail::PAGE_SIZE {
                 let (now, lanes) = (self.dialect().now(), in_lanes(lanes));
                 let rows = self
@@ -441,14 +454,14 @@ impl Store for Table {
         let mut params = Params::default();
         let after = format!("> {}", params.bind(after));
         let sql = self.select_sequenced(
-            &self.lookup("lane", "TRUE"),
+            &format!("{} AS lane", self.lookup("lane", "TRUE")),
             sink,
             labels,
             &after,
             &mut params,
         );
         let records = self
-            .fetch(
+            .poll(
                 "scanning for waiting keys",
                 &format!("{sql} LIMIT {KEY_PAGE_SIZE}"),
                 &params,
@@ -490,7 +503,7 @@ impl Store for Table {
     }
 
     async fn has_expired(&self, retention: Duration) -> Result<bool> {
-        Ok(!self.find_expired(retention, 1).await?.0.is_empty())
+        Ok(!self.find_expired(retention, 1).await?.is_empty())
     }
 
     async fn delete_expired(&self, retention: Duration) -> Result<bool> {
@@ -654,6 +667,11 @@ impl Store for Table {
             drift.extend(self.derived_drift().await?);
         }
         Ok(drift)
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn writers(&self) -> Result<Option<Writers>> {
+        self.list_writers().await
     }
 
     #[cfg(feature = "sidecar")]

@@ -76,7 +76,7 @@ impl Tail {
                 list(self.gaps.keys())
             );
         }
-        let records = table.fetch(OPERATION, &sql, NO_PARAMS).await?;
+        let records = table.poll(OPERATION, &sql, NO_PARAMS).await?;
         let is_reused = |id| id <= max_id && !self.gaps.contains_key(&id);
         if records.iter().any(|it| is_reused(it.int(0))) {
             let is_seen = format!("id <= {max_id} AND created_at <= {}", self.created_at);

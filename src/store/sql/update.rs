@@ -11,10 +11,10 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{
     BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, Table,
-    database::Session,
     driver::or_null,
     list,
     row::{self, FINISHED, NEW, Projection, STAMP, column},
+    session::Session,
     table::is_one_of,
 };
 use crate::{
@@ -35,7 +35,7 @@ const WRITE_SIZE: usize = 100;
 /// Longer than the interval at which the busy handler of SQLite tries again.
 const MAX_PAUSE: Duration = Duration::from_millis(150);
 
-const MAX_RETRIES: usize = 4;
+pub(super) const MAX_RETRIES: usize = 4;
 
 /// Repeats a request that the database aborted because of a deadlock or a lock timeout.
 pub(super) async fn retry_conflicts<T, F: Future<Output = Result<T>>>(
@@ -81,7 +81,7 @@ impl Table {
         // This takes a connection of its own, so do not wait for one in the transaction.
         self.load_hints().await?;
         let mut session = self.database.session(OPERATION, &self.name).await?;
-        session.script(self.dialect().begin()).await?;
+        session.begin().await?;
         Ok(session)
     }
 
@@ -117,7 +117,7 @@ impl Table {
         rows: &[RowRef<Bson>],
     ) -> Result<Vec<Record>> {
         let (sql, params) = self.select_rows(rows, Projection::Summary);
-        let sql = self.resolve_hints(&sql).await?;
+        let sql = self.apply_hints(&sql);
         let sql = format!("{sql} ORDER BY event_id {}", self.dialect().for_update());
         let result = session.query(&sql, &params).await;
         result.inspect_err(|_| self.forget_hints())
@@ -180,23 +180,27 @@ impl Table {
         session.update(&sql, &params).await.map(drop)
     }
 
-    /// Returns up to `limit` rows that finished more than `retention` ago, and that point in time.
+    /// Returns up to `limit` rows that finished more than `retention` ago.
     pub(super) async fn find_expired(
         &self,
         retention: Duration,
         limit: i64,
-    ) -> Result<(Vec<Record>, i64)> {
-        let cutoff = self.database.now().await? - millis(retention);
-        let scan = self.scan_state(FINISHED).and_time("<", cutoff);
-        let sql = scan.select("id", limit);
-        let expired = self.fetch("finding expired rows", &sql, NO_PARAMS).await?;
-        Ok((expired, cutoff))
+    ) -> Result<Vec<Record>> {
+        let scan = self.scan_state(FINISHED);
+        let scan = scan.and(format!("done_at < {}", self.cutoff(retention)));
+        self.poll("finding expired rows", &scan.select("id", limit), NO_PARAMS)
+            .await
+    }
+
+    fn cutoff(&self, retention: Duration) -> String {
+        format!("{} - {}", self.dialect().now(), millis(retention))
     }
 
     /// Deletes a batch of finished rows whose retention is over. Returns `true` if it was full.
     pub(super) async fn expire(&self, retention: Duration) -> Result<bool> {
         let operation = "deleting expired rows";
-        let (expired, cutoff) = self.find_expired(retention, BATCH_SIZE).await?;
+        let expired = self.find_expired(retention, BATCH_SIZE).await?;
+        let cutoff = self.cutoff(retention);
         if expired.is_empty() || self.is_backfilling().await? {
             return Ok(false);
         }

@@ -30,6 +30,8 @@ fn has_code(error: &sqlx::Error, code: &str) -> bool {
 /// The columns that a writer sets. `payload` and `headers` are JSON.
 pub(crate) struct NewRow {
     pub(crate) id: String,
+    /// Whether the caller chose the id, so that it may be stored already.
+    pub(crate) has_own_id: bool,
     pub(crate) name: String,
     pub(crate) key: Option<String>,
     pub(crate) payload: String,
@@ -76,6 +78,8 @@ pub(crate) struct Writer {
     dialect: Dialect,
     /// Quoted, and qualified if the caller's name was.
     table: String,
+    /// The default name of the index on `event_id`, quoted.
+    event_index: String,
     /// For errors.
     pub(crate) name: String,
 }
@@ -86,8 +90,15 @@ impl Writer {
         Self {
             dialect,
             table: Vec::from_iter(parts.iter().map(|part| dialect.quote(part))).join("."),
+            event_index: dialect.quote(&format!("{}_by_event", name.table)),
             name: parts.join("."),
         }
+    }
+
+    /// A named statement breaks behind a transaction pooler, so on PostgreSQL we keep one only
+    /// where the application does.
+    fn may_cache(&self, connection: &dyn Connection) -> bool {
+        self.dialect != Dialect::Postgres || connection.has_cached_statements()
     }
 
     /// Fails if the database has ended the transaction, so that a write would commit on its own.
@@ -101,14 +112,14 @@ impl Writer {
             // Outside a transaction, the savepoint is gone before it can be released.
             Dialect::MySql => {
                 let probe = "SAVEPOINT toa_outbox; RELEASE SAVEPOINT toa_outbox";
-                match connection.script(probe).await {
-                    Ok(()) => true,
+                match connection.run(probe).await {
+                    Ok(_) => true,
                     Err(error) if has_code(&error, MYSQL_NO_SAVEPOINT) => false,
                     Err(error) => return Err(to_error(error)),
                 }
             }
-            Dialect::Sqlite => match connection.script("BEGIN; ROLLBACK").await {
-                Ok(()) => false,
+            Dialect::Sqlite => match connection.run("BEGIN; ROLLBACK").await {
+                Ok(_) => false,
                 Err(error) if has_code(&error, SQLITE_NESTED_BEGIN) => true,
                 Err(error) => return Err(to_error(error)),
             },
@@ -120,11 +131,69 @@ impl Writer {
         Err(to_error(sqlx::Error::InvalidArgument(problem.into())))
     }
 
-    pub(crate) async fn insert_row(
+    /// Inserts `row` unless its id is stored. Returns `false` if a different event has that id.
+    ///
+    /// Under `SERIALIZABLE`, looking for a missing id would lock a range of the index, and abort or
+    /// block other writers. So a row is read only once it is known to exist.
+    pub(crate) async fn write_row(
         &self,
         connection: &mut dyn Connection,
         row: &NewRow,
-    ) -> Result<Inserted> {
+    ) -> Result<bool> {
+        // On MySQL, an insert that fails on a duplicate blocks other inserts until the commit.
+        if self.dialect == Dialect::MySql
+            && row.has_own_id
+            && self.may_exist(connection, &row.id, "TRUE").await?
+            && let Some(is_same) = self.compare(connection, row, false).await?
+        {
+            return Ok(is_same);
+        }
+        // Retention may delete the duplicate before it is read.
+        for _ in 0..2 {
+            if self.insert_row(connection, row).await? == Inserted::New {
+                return Ok(true);
+            }
+            if let Some(is_same) = self.compare(connection, row, true).await? {
+                return Ok(is_same);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns `false` if MySQL has no row with this `id` that meets `condition`.
+    ///
+    /// `HANDLER` is the only read that InnoDB never locks, and the isolation level of a transaction
+    /// cannot be queried. It fails for a view or a renamed index, so an error proves nothing.
+    async fn may_exist(
+        &self,
+        connection: &mut dyn Connection,
+        id: &str,
+        condition: &str,
+    ) -> Result<bool> {
+        self.require_transaction(connection).await?;
+        let (table, index, id) = (&self.table, &self.event_index, hex::encode(id));
+        let close = "HANDLER toa_outbox CLOSE";
+        let sql = format!(
+            "HANDLER {table} OPEN AS toa_outbox; \
+             HANDLER toa_outbox READ {index} = (CONVERT(x'{id}' USING utf8mb4)) WHERE {condition}; \
+             {close}"
+        );
+        let result = connection.run(&sql).await;
+        if result.is_err() {
+            // Fails if the handler was not opened.
+            let _ = connection.run(close).await;
+        }
+        match result {
+            Ok(output) => Ok(output.has_rows),
+            // A deadlock has rolled the transaction back.
+            Err(error) if SqlFailure::of(&error) == SqlFailure::Conflict => {
+                Err(Error::store("reading a row", &self.name, error))
+            }
+            Err(_) => Ok(true),
+        }
+    }
+
+    async fn insert_row(&self, connection: &mut dyn Connection, row: &NewRow) -> Result<Inserted> {
         let (key, headers, mut params) =
             (row.key.as_deref(), row.headers.as_deref(), Params::binary());
         let digest = row
@@ -142,7 +211,7 @@ impl Writer {
             or_null(row.not_before),
             text(digest.as_deref()),
         ];
-        params.is_cached = row.not_before.is_none();
+        params.is_cached = row.not_before.is_none() && self.may_cache(connection);
         let columns = [
             "event_id",
             "name",
@@ -152,7 +221,19 @@ impl Writer {
             "not_before",
             "digest",
         ];
-        self.insert(connection, &columns, &values, &params).await
+        let mut source = format!("VALUES ({})", values.join(", "));
+        if self.dialect == Dialect::Postgres && row.has_own_id {
+            // Where it is harmless, the lookup keeps a repeat from taking a number and locking its
+            // key. A scheduled row may have been cancelled since the snapshot was taken.
+            source = format!(
+                "SELECT {} WHERE current_setting('transaction_isolation') = 'serializable' \
+                 OR NOT EXISTS (SELECT 1 FROM {} WHERE event_id = {} AND not_before IS NULL)",
+                values.join(", "),
+                self.table,
+                values[0],
+            );
+        }
+        self.insert(connection, &columns, &source, &params).await
     }
 
     /// Records a handled message in an inbox.
@@ -162,9 +243,9 @@ impl Writer {
         key: &str,
     ) -> Result<Inserted> {
         let mut params = Params::binary();
-        params.is_cached = true;
-        let values = [self.dialect.decode(&params.bind(key))];
-        self.insert(connection, &["message_key"], &values, &params)
+        params.is_cached = self.may_cache(connection);
+        let source = format!("VALUES ({})", self.dialect.decode(&params.bind(key)));
+        self.insert(connection, &["message_key"], &source, &params)
             .await
     }
 
@@ -186,15 +267,14 @@ impl Writer {
         &self,
         connection: &mut dyn Connection,
         columns: &[&str],
-        values: &[String],
+        source: &str,
         params: &Params,
     ) -> Result<Inserted> {
         self.require_transaction(connection).await?;
         let mut sql = format!(
-            "INSERT INTO {} ({}) VALUES ({})",
+            "INSERT INTO {} ({}) {source}",
             self.table,
-            columns.join(", "),
-            values.join(", ")
+            columns.join(", ")
         );
         // On the other databases, a failed statement does not abort the transaction.
         if self.dialect == Dialect::Postgres {
@@ -223,7 +303,7 @@ impl Writer {
         row: &NewRow,
         is_duplicate: bool,
     ) -> Result<Option<bool>> {
-        if self.dialect == Dialect::Sqlite {
+        if self.dialect == Dialect::Sqlite && !is_duplicate {
             // A transaction that has read cannot wait for the write lock, so take it first.
             let sql = format!("DELETE FROM {} WHERE false", self.table);
             let locked = connection.update(&sql, NO_PARAMS).await;
@@ -265,6 +345,9 @@ impl Writer {
         let mut key = self.dialect.equals("event_id", &params.bind(id));
         if self.dialect == Dialect::MySql {
             // Deleting a missing row would lock the gap, and block other inserts.
+            if !self.may_exist(connection, id, &is_early).await? {
+                return Ok(false);
+            }
             let sql = format!("SELECT id FROM {table} WHERE {key} AND {is_early}");
             let found = connection.query(&sql, &params).await.map_err(to_error)?;
             let Some(record) = found.first() else {

@@ -30,7 +30,7 @@ impl MongoStore {
             }
             Ok(failures)
         };
-        timed(&self.rows, "reading failure statistics", query).await
+        timed(&self.rows(), "reading failure statistics", query).await
     }
 }
 

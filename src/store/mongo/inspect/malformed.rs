@@ -55,7 +55,7 @@ impl MongoStore {
                 let (mut rows, mut scanned) =
                     (self.open_cursor(filter, index, options.build()).await?, 0);
                 let operation = "scanning for unreadable rows";
-                while timed(&self.rows, operation, rows.advance()).await? {
+                while timed(&self.rows(), operation, rows.advance()).await? {
                     if started.elapsed() > depth.timeout() || report.count() >= MAX_UNREADABLE {
                         return Ok(false);
                     }
@@ -82,7 +82,7 @@ impl MongoStore {
             doc! { "$project": { "_id": 1 } },
         ];
         let query = self.run_pipeline(RowFilter::Scheduled, &stages, Some(SCAN_TIMEOUT));
-        match timed(&self.rows, "scanning for postdated rows", query).await {
+        match timed(&self.rows(), "scanning for postdated rows", query).await {
             // Best effort: report nothing if the scan times out.
             Err(error) if error.has_code(MAX_TIME_EXPIRED) => Ok(None),
             result => Ok(result?.first().map(|row| display_id(row))),
@@ -102,7 +102,7 @@ impl MongoStore {
         ];
         let query = self.run_pipeline(RowFilter::Partial, &stages, Some(SCAN_TIMEOUT));
         let operation = "scanning for unregistered routes";
-        let groups = match timed(&self.rows, operation, query).await {
+        let groups = match timed(&self.rows(), operation, query).await {
             // Best effort: report nothing if the scan times out.
             Err(error) if error.has_code(MAX_TIME_EXPIRED) => Vec::new(),
             result => result?,

@@ -377,12 +377,12 @@ impl MongoStore {
         let open = |scan: Scan| async {
             let (index, stages) = (scan.index.unwrap_or(ID_INDEX), filter.pipeline(scan));
             let cursor = self.aggregate(&stages, index, options.clone());
-            let mut cursors = vec![timed(&self.rows, "querying rows", cursor).await?];
+            let mut cursors = vec![timed(&self.rows(), "querying rows", cursor).await?];
             let ids = Vec::from_iter(filter.ids.iter().flat_map(|id| id_candidates(id)));
             for id_filter in ids.iter().filter_map(opaque::id_filter) {
                 // The first stage selects the ids.
                 let cursor = self.aggregate_opaque(id_filter, &stages[1..]);
-                cursors.push(timed(&self.rows, "querying rows", cursor).await?);
+                cursors.push(timed(&self.rows(), "querying rows", cursor).await?);
             }
             Result::<_>::Ok(cursors)
         };
@@ -391,7 +391,7 @@ impl MongoStore {
         for cursor in cursors.into_iter().flatten() {
             let (component, routes) = (component.to_owned(), routes.to_vec());
             let rows = try_unfold(cursor, move |mut cursor| async move {
-                let next = timed(&self.rows, "reading rows", cursor.try_next()).await?;
+                let next = timed(&self.rows(), "reading rows", cursor.try_next()).await?;
                 Ok(next.map(|row| (row, cursor)))
             });
             let rows = rows.try_filter_map(move |raw| {
@@ -421,8 +421,8 @@ impl MongoStore {
                 doc! { "$project": { "_id": 1 } },
             ];
             let cursor = self.aggregate(&stages, scan.index.unwrap_or(ID_INDEX), options.clone());
-            let mut cursor = timed(&self.rows, "querying rows", cursor).await?;
-            let next = timed(&self.rows, "reading rows", cursor.try_next()).await?;
+            let mut cursor = timed(&self.rows(), "querying rows", cursor).await?;
+            let next = timed(&self.rows(), "reading rows", cursor.try_next()).await?;
             if next.is_some() {
                 return Ok(true);
             }

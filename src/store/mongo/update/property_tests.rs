@@ -262,7 +262,8 @@ fn normalize(mut row: RowState, now: i64) -> RowState {
 }
 
 async fn load(store: &MongoStore) -> Vec<RowState> {
-    let rows = store.rows.find(doc! {}).sort(doc! { "_id": 1 });
+    let outbox = store.rows();
+    let rows = outbox.find(doc! {}).sort(doc! { "_id": 1 });
     let rows: Vec<_> = rows.await.unwrap().try_collect().await.unwrap();
     rows.iter().map(|raw| parse(raw)).collect()
 }
@@ -281,8 +282,8 @@ async fn transitions_match_their_definition() {
         let mut random = Generator { rng, now };
         let rows = (0..ROWS).map(|id| RawDocumentBuf::try_from(&random.row(id)).unwrap());
         let rows = Vec::from_iter(rows);
-        store.rows.delete_many(doc! {}).await.unwrap();
-        store.rows.insert_many(rows).await.unwrap();
+        store.rows().delete_many(doc! {}).await.unwrap();
+        store.rows().insert_many(rows).await.unwrap();
         let mut rows = load(&store).await;
         for _ in 0..STEPS {
             let (registry, route) = (&random.registry(), &random.route());

@@ -81,9 +81,16 @@ const RULES: &Rules = &[
     ),
     (
         "target_session_attrs targetServerType",
-        Refuse(&["any"], DIRECT),
+        Refuse(
+            &["any", "read-write", "primary", "master", "preferPrimary"],
+            "the relay needs the primary, so remove it",
+        ),
     ),
-    ("pgbouncer", Refuse(&["false"], DIRECT)),
+    // A pooler needs no special mode, and of several hosts only the primary is used.
+    (
+        "pgbouncer load_balance_hosts loadBalanceHosts hostRecheckSeconds default_query_exec_mode",
+        Ignore,
+    ),
     (
         "service",
         Refuse(&[], "put the service's settings in the URL"),
@@ -93,7 +100,6 @@ const RULES: &Rules = &[
 
 const AUTHENTICATE: &str = "remove it, and authenticate the server with sslmode=verify-full";
 const ON_SERVER: &str = "remove it, and enforce it on the server";
-const DIRECT: &str = "remove it, and connect directly to the primary";
 
 /// Variables that stand in for a missing parameter. sqlx ignores these, or their invalid values.
 const VARIABLES: [(&str, &str); 14] = [
@@ -122,6 +128,9 @@ pub(super) fn parse(url: &str) -> Result<(PgConnectOptions, Option<String>), Str
             let added = query.add(name, &value, RULES);
             added.map_err(|problem| format!("{variable} is set, and its {problem}"))?;
         }
+    }
+    if query.get("host").is_some_and(|host| host.contains(',')) {
+        return Err("list several hosts as postgres://user@one:5432,two:5432/database".into());
     }
     let schema = query.get("schema").map(String::from);
     let mut options: PgConnectOptions = parse_options(&query)?;

@@ -1,0 +1,73 @@
+//! A database whose client can be replaced, because the credentials of a client cannot.
+
+use std::sync::{Arc, Mutex};
+
+use mongodb::{
+    Database,
+    options::{DatabaseOptions, ReadConcern, WriteConcern},
+};
+
+use super::primary;
+use crate::model::lock::lock;
+
+/// Cheap to clone. Keep this rather than a [`Database`] in anything that outlives a request.
+#[derive(Clone)]
+pub(super) struct Handle {
+    name: Arc<str>,
+    clients: Arc<Mutex<Clients>>,
+}
+
+#[derive(Clone)]
+struct Clients {
+    requests: Database,
+    streams: Database,
+}
+
+impl Handle {
+    pub(super) fn new(database: &Database) -> Self {
+        Self::with_streams(database, database)
+    }
+
+    /// `streams` is the same database, for the change streams of outboxes.
+    pub(super) fn with_streams(database: &Database, streams: &Database) -> Self {
+        Self {
+            name: database.name().into(),
+            clients: Arc::new(Mutex::new(Clients {
+                requests: with_own_options(database),
+                streams: with_own_options(streams),
+            })),
+        }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(super) fn database(&self) -> Database {
+        lock(&self.clients).requests.clone()
+    }
+
+    pub(super) fn streams(&self) -> Database {
+        lock(&self.clients).streams.clone()
+    }
+
+    /// Makes later requests use the clients of `other`.
+    #[cfg(feature = "sidecar")]
+    pub(super) fn adopt(&self, other: &Self) {
+        let clients = lock(&other.clients).clone();
+        *lock(&self.clients) = clients;
+    }
+}
+
+/// Replaces the defaults that `database` inherits from the connection string or the application.
+///
+/// A secondary may lack recent writes, and a write that no majority has can be rolled back. Most
+/// read concerns are refused by some command, so a query that needs more than `local` says so.
+fn with_own_options(database: &Database) -> Database {
+    let options = DatabaseOptions::builder()
+        .selection_criteria(primary())
+        .read_concern(ReadConcern::local())
+        .write_concern(WriteConcern::majority());
+    let client = database.client();
+    client.database_with_options(database.name(), options.build())
+}

@@ -1,0 +1,263 @@
+//! The connection budget of a process.
+//!
+//! Each request needs a permit, and a connection is opened only by the holder of one who finds none
+//! idle. So there are never more connections than permits. One permit is reserved for leases and
+//! other short requests.
+//!
+//! sqlx's pool has no priorities and only one host, and it pings after every request.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
+
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
+    time::{Instant, sleep, timeout, timeout_at},
+};
+
+use super::{
+    Dialect,
+    connector::{CONNECT_TIMEOUT, Connector, Link},
+    idle::IdlePolls,
+    session::REQUEST_TIMEOUT,
+};
+use crate::{
+    error::{BoxError, SqlFailure, SqlRefusal},
+    model::lock::lock,
+};
+
+/// How long to wait for a busy connection before opening another.
+const GROW_DELAY: Duration = Duration::from_millis(5);
+
+/// How long to open no connection after an attempt has failed.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// A connection that was idle for longer is tested before it is used.
+const PING_AFTER: Duration = Duration::from_secs(1);
+
+/// Well below the `wait_timeout` of a MySQL session.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Bounds the time until a change in DNS or in a load balancer takes effect.
+const MAX_AGE: Duration = Duration::from_secs(5 * 60);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Priority {
+    Normal,
+    /// May use the reserved permit. The request must be short, and must not wait for another.
+    High,
+}
+
+pub(super) struct Pool {
+    pub(super) connector: Connector,
+    pub(super) idle_polls: IdlePolls,
+    shared: Arc<Semaphore>,
+    reserved: Arc<Semaphore>,
+    /// Every open connection holds a clone.
+    open: Arc<()>,
+    state: Mutex<State>,
+}
+
+struct State {
+    max_connections: u32,
+    /// The most recently used connection is last, so that a surplus stays idle and is closed.
+    idle: Vec<Pooled>,
+    waiters: VecDeque<oneshot::Sender<Pooled>>,
+    /// Connections that were opened earlier are not reused.
+    retired_at: Instant,
+    next_attempt_at: Instant,
+}
+
+struct Pooled {
+    link: Link,
+    opened_at: Instant,
+    used_at: Instant,
+    _open: Arc<()>,
+}
+
+/// A connection and its permit. Dropping it returns both.
+pub(super) struct Checkout {
+    pool: Arc<Pool>,
+    pooled: Option<Pooled>,
+    /// If `false`, the connection is closed instead, which rolls back its transaction.
+    pub(super) is_reusable: bool,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Pool {
+    /// Creates a pool that connects on demand. `max_connections` must be at least 2.
+    pub(super) fn new(connector: Connector, max_connections: u32) -> Arc<Self> {
+        let pool = Arc::new(Self {
+            connector,
+            idle_polls: IdlePolls::default(),
+            shared: Arc::new(Semaphore::new(max_connections as usize - 1)),
+            reserved: Arc::new(Semaphore::new(1)),
+            open: Arc::default(),
+            state: Mutex::new(State {
+                max_connections,
+                idle: Vec::new(),
+                waiters: VecDeque::new(),
+                retired_at: Instant::now(),
+                next_attempt_at: Instant::now(),
+            }),
+        });
+        tokio::spawn(close_idle(Arc::downgrade(&pool)));
+        pool
+    }
+
+    /// Raises the budget to `max_connections`, unless it is higher.
+    pub(super) fn grow(&self, max_connections: u32) {
+        let mut state = lock(&self.state);
+        let added = max_connections.saturating_sub(state.max_connections);
+        state.max_connections += added;
+        self.shared.add_permits(added as usize);
+    }
+
+    /// Replaces every connection. Those in use are closed once they are returned.
+    pub(super) fn retire_all(&self) {
+        let mut state = lock(&self.state);
+        state.retired_at = Instant::now();
+        state.idle.clear();
+    }
+
+    /// Waits up to [`REQUEST_TIMEOUT`] for a connection. Cancel safe.
+    pub(super) async fn checkout(
+        self: &Arc<Self>,
+        priority: Priority,
+    ) -> Result<Checkout, BoxError> {
+        let started = Instant::now();
+        let permit = async {
+            tokio::select! {
+                biased;
+                permit = self.reserved.clone().acquire_owned(), if priority == Priority::High => permit,
+                permit = self.shared.clone().acquire_owned() => permit,
+            }
+        };
+        let Ok(Ok(permit)) = timeout(REQUEST_TIMEOUT, permit).await else {
+            return Err(SqlRefusal::Busy.into());
+        };
+        let pooled = loop {
+            if let Some(pooled) = self.reuse(priority).await {
+                break pooled;
+            }
+            let error = match self.connect().await {
+                Ok(pooled) => break pooled,
+                Err(error) => error,
+            };
+            lock(&self.state).next_attempt_at = Instant::now() + RETRY_DELAY;
+            // If the server allows fewer connections than the budget, share those that it does.
+            let limit = match SqlFailure::of_any(&error) {
+                _ if self.has_connections() => REQUEST_TIMEOUT,
+                Some(SqlFailure::TooManyConnections) => CONNECT_TIMEOUT,
+                _ => Duration::ZERO,
+            };
+            if started.elapsed() >= limit {
+                return Err(error);
+            }
+        };
+        Ok(Checkout {
+            pool: self.clone(),
+            pooled: Some(pooled),
+            is_reusable: true,
+            _permit: permit,
+        })
+    }
+
+    fn has_connections(&self) -> bool {
+        Arc::strong_count(&self.open) > 1
+    }
+
+    async fn connect(&self) -> Result<Pooled, BoxError> {
+        // Taken first, so that this connection is retired if that happens while it is opened.
+        let opened_at = Instant::now();
+        Ok(Pooled {
+            link: self.connector.connect().await?,
+            opened_at,
+            used_at: Instant::now(),
+            _open: self.open.clone(),
+        })
+    }
+
+    /// Returns a working connection, or `None` once it is time to open one.
+    async fn reuse(&self, priority: Priority) -> Option<Pooled> {
+        loop {
+            let mut pooled = self.take(priority).await?;
+            if pooled.used_at.elapsed() < PING_AFTER {
+                return Some(pooled);
+            }
+            match timeout(CONNECT_TIMEOUT, pooled.link.connection().ping()).await {
+                Ok(Ok(())) => return Some(pooled),
+                Ok(Err(_)) => {}
+                Err(_) => self.retire_all(),
+            }
+        }
+    }
+
+    async fn take(&self, priority: Priority) -> Option<Pooled> {
+        let (sender, receiver) = oneshot::channel();
+        let deadline = {
+            let (mut state, now) = (lock(&self.state), Instant::now());
+            if let Some(pooled) = state.idle.pop() {
+                return Some(pooled);
+            }
+            if !self.has_connections() && state.next_attempt_at <= now {
+                return None;
+            }
+            state.waiters.retain(|waiter| !waiter.is_closed());
+            match priority {
+                Priority::High => state.waiters.push_front(sender),
+                Priority::Normal => state.waiters.push_back(sender),
+            }
+            state.next_attempt_at.max(now + GROW_DELAY)
+        };
+        timeout_at(deadline, receiver).await.ok()?.ok()
+    }
+
+    fn release(&self, mut pooled: Pooled) {
+        let mut state = lock(&self.state);
+        // Closing the last connection to a SQLite file would lock it for a checkpoint.
+        let is_old =
+            pooled.opened_at.elapsed() > MAX_AGE && self.connector.dialect != Dialect::Sqlite;
+        if is_old || pooled.opened_at < state.retired_at {
+            return;
+        }
+        pooled.used_at = Instant::now();
+        while let Some(waiter) = state.waiters.pop_front() {
+            match waiter.send(pooled) {
+                Ok(()) => return,
+                Err(unwanted) => pooled = unwanted,
+            }
+        }
+        state.idle.push(pooled);
+    }
+}
+
+async fn close_idle(pool: Weak<Pool>) {
+    loop {
+        sleep(PING_AFTER).await;
+        let Some(pool) = pool.upgrade() else { return };
+        let idle = &mut lock(&pool.state).idle;
+        idle.retain(|pooled| pooled.used_at.elapsed() < IDLE_TIMEOUT);
+    }
+}
+
+impl Checkout {
+    pub(super) fn pool(&self) -> &Pool {
+        &self.pool
+    }
+
+    pub(super) fn link(&mut self) -> &mut Link {
+        let pooled = self.pooled.as_mut();
+        &mut pooled.expect("taken only on drop").link
+    }
+}
+
+impl Drop for Checkout {
+    fn drop(&mut self) {
+        if let Some(pooled) = self.pooled.take().filter(|_| self.is_reusable) {
+            self.pool.release(pooled);
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Sends requests on a connection of the pool.
+//!
+//! On PostgreSQL, a request is one message of the simple query protocol: the
+//! [settings](super::settings), then the statement with its values as literals. That is one
+//! transaction and one round trip, and it leaves nothing behind in the session of a pooler.
+
+use std::{io, panic::resume_unwind, time::Duration};
+
+use tokio::time::timeout;
+
+use super::{
+    Dialect, NO_PARAMS, Params, Record, SqlDatabase,
+    driver::{Output, Statement},
+    pool::Checkout,
+    settings::postgres_prelude,
+};
+use crate::error::{BoxError, Error, Result, SqlFailure};
+
+/// The time allowed for getting a connection, and again for each request.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A connection whose requests time out. Dropping it rolls back its transaction.
+pub(super) struct Session {
+    /// `None` during a request, and after one was cancelled.
+    checkout: Option<Checkout>,
+    dialect: Dialect,
+    /// What has to precede a request that is not in a transaction, if anything.
+    prelude: Option<String>,
+    is_in_transaction: bool,
+    is_altered: bool,
+    operation: &'static str,
+    target: String,
+}
+
+impl SqlDatabase {
+    /// Checks out a connection for `operation` on `table`. Both appear in errors.
+    ///
+    /// The caller must not hold another session, unless this one is [prioritized](Self::prioritized).
+    pub(super) async fn session(&self, operation: &'static str, table: &str) -> Result<Session> {
+        let checkout = self.pool.checkout(self.priority).await;
+        let mut checkout = checkout.map_err(|error| match self.file() {
+            Some(file) if !file.path.exists() && !file.was_opened() => self.unsupported(format!(
+                "file {} does not exist; correct the path, or create it with `toa-outbox init`",
+                file.path.display()
+            )),
+            _ => Error::store("opening a connection", &self.name, error),
+        })?;
+        let link = checkout.link();
+        let prelude = (self.dialect == Dialect::Postgres)
+            .then(|| postgres_prelude(self.current_schema(), link.defaults));
+        let needs_database =
+            self.dialect == Dialect::MySql && link.database.as_ref() != Some(&self.name);
+        let mut session = Session {
+            checkout: Some(checkout),
+            dialect: self.dialect,
+            prelude,
+            is_in_transaction: false,
+            is_altered: false,
+            operation,
+            target: format!("{}.{table}", self.name),
+        };
+        if needs_database {
+            session.select_database(&self.name).await?;
+        }
+        Ok(session)
+    }
+}
+
+impl Session {
+    pub(super) async fn query(&mut self, sql: &str, params: &Params) -> Result<Vec<Record>> {
+        Ok(self.request(sql, params).await?.records)
+    }
+
+    /// Returns the number of matched rows.
+    pub(super) async fn update(&mut self, sql: &str, params: &Params) -> Result<u64> {
+        Ok(self.request(sql, params).await?.count)
+    }
+
+    /// Runs any number of statements without parameters.
+    pub(super) async fn script(&mut self, sql: &str) -> Result<()> {
+        self.request(sql, NO_PARAMS).await.map(drop)
+    }
+
+    pub(super) async fn begin(&mut self) -> Result<()> {
+        self.is_in_transaction = true;
+        let begin = self.dialect.begin();
+        match &self.prelude {
+            Some(prelude) => self.script(&format!("{begin}; {prelude}")).await,
+            None => self.script(begin).await,
+        }
+    }
+
+    pub(super) async fn commit(mut self) -> Result<()> {
+        self.script("COMMIT").await?;
+        if let Some(checkout) = &mut self.checkout {
+            checkout.is_reusable = !self.is_altered;
+        }
+        Ok(())
+    }
+
+    /// Keeps the connection from being reused. Call this before changing a session setting.
+    pub(super) fn mark_altered(&mut self) {
+        self.is_altered = true;
+    }
+
+    async fn select_database(&mut self, name: &str) -> Result<()> {
+        self.script(&format!("USE `{}`", name.replace('`', "``")))
+            .await?;
+        if let Some(checkout) = &mut self.checkout {
+            checkout.link().database = Some(name.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Runs in its own task, so that a cancelled request keeps its permit for as long as it keeps
+    /// the server busy.
+    async fn request(&mut self, sql: &str, params: &Params) -> Result<Output> {
+        let to_error = |error: BoxError| Error::store(self.operation, &self.target, error);
+        let checkout = self.checkout.take();
+        let mut checkout =
+            checkout.ok_or_else(|| to_error("the previous request was cancelled".into()))?;
+        let mut statement = match self.dialect {
+            Dialect::Postgres => params.inline(sql),
+            Dialect::MySql | Dialect::Sqlite => params.prepare(sql, self.dialect),
+        };
+        if let Some(prelude) = self.prelude.as_ref().filter(|_| !self.is_in_transaction) {
+            statement.sql = format!("{prelude}; {}", statement.sql);
+        }
+        let is_clean = !self.is_in_transaction && !self.is_altered;
+        let task = tokio::spawn(async move {
+            checkout.is_reusable = false;
+            let result = send(&mut checkout, statement).await;
+            let failure = result.as_ref().err().map(SqlFailure::of_any);
+            checkout.is_reusable =
+                is_clean && failure.is_none_or(|it| it.is_some_and(SqlFailure::keeps_connection));
+            if let Some(Some(SqlFailure::ReadOnly | SqlFailure::Unreachable)) = failure {
+                checkout.pool().retire_all();
+            }
+            (checkout, result)
+        });
+        let (checkout, result) = task.await.map_err(|error| match error.try_into_panic() {
+            Ok(panic) => resume_unwind(panic),
+            Err(cancelled) => to_error(cancelled.into()),
+        })?;
+        self.checkout = Some(checkout);
+        result.map_err(to_error)
+    }
+}
+
+async fn send(checkout: &mut Checkout, statement: Statement) -> Result<Output, BoxError> {
+    let link = checkout.link();
+    if let Some(files) = &link.files {
+        files.verify()?;
+    }
+    let Ok(result) = timeout(REQUEST_TIMEOUT, link.connection().send(statement)).await else {
+        let problem = format!("no response within {REQUEST_TIMEOUT:?}");
+        return Err(sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, problem)).into());
+    };
+    Ok(result?)
+}
