@@ -4,10 +4,11 @@ use test_support::{sql::Engine, store_test, unique};
 
 use crate::fixture::{Fixture, component, engine};
 
-const PASSWORD: &str = "correct-horse";
+pub const PASSWORD: &str = "correct-horse";
 
 /// Makes the binary connect as a new user that has only `privileges` on the existing tables.
-pub async fn switch_user(fixture: &mut Fixture, privileges: &str) {
+/// Returns its name.
+pub async fn switch_user(fixture: &mut Fixture, privileges: &str) -> String {
     let user = unique("relay");
     let (identified, tables) = match engine() {
         Engine::Postgres => ("PASSWORD", "ALL TABLES IN SCHEMA public"),
@@ -18,6 +19,7 @@ pub async fn switch_user(fixture: &mut Fixture, privileges: &str) {
     );
     fixture.database.execute(&statements).await;
     fixture.url = with_user(&fixture.url, &user);
+    user
 }
 
 fn with_user(url: &str, user: &str) -> String {

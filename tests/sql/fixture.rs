@@ -233,3 +233,12 @@ pub async fn wait_count(database: &TestDatabase, rows: &str, expected: i64) {
     )
     .await;
 }
+
+pub async fn wait_page(sidecar: &Sidecar, path: &str, status: u16, text: &str) {
+    eventually(TIMEOUT, &format!("{path} shows {text:?}"), async || {
+        let (actual, body) = sidecar.get(path).await;
+        let is_expected = actual == status && body.contains(text);
+        is_expected.then_some(()).ok_or(body)
+    })
+    .await;
+}

@@ -3,9 +3,9 @@
 use std::net::TcpListener;
 
 use serde_json::Value;
-use test_support::{Sidecar, TIMEOUT, eventually, sql::Engine, store_test};
+use test_support::{TIMEOUT, eventually, sql::Engine, store_test};
 
-use crate::fixture::{Fixture, component, engine, insert_into};
+use crate::fixture::{Fixture, component, engine, insert_into, wait_page};
 
 const LISTEN: (&str, &str) = ("LISTEN", "127.0.0.1:0");
 
@@ -19,15 +19,6 @@ async fn wait_state(fixture: &Fixture, sink: &str, outbox: Option<&str>, state: 
         line.cloned().ok_or(format!("{lines:#?}"))
     })
     .await
-}
-
-async fn wait_page(sidecar: &Sidecar, path: &str, status: u16, text: &str) {
-    eventually(TIMEOUT, &format!("{path} shows {text:?}"), async || {
-        let (actual, body) = sidecar.get(path).await;
-        let is_expected = actual == status && body.contains(text);
-        is_expected.then_some(()).ok_or(body)
-    })
-    .await;
 }
 
 #[store_test(sql)]

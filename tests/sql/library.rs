@@ -11,12 +11,12 @@ use std::{
 use futures::future::join_all;
 use serde_json::json;
 use sqlx::{Executor, Pool};
-use test_support::{sql::Engine, store_test};
+use test_support::{TIMEOUT, eventually, sql::Engine, store_test};
 use toa_outbox::{
     Cancellation, Component, Error, Event, RowId, Settings, SqlDatabase, SqlInbox, SqlOutbox,
 };
 
-use crate::fixture::{Fixture, count, engine, wait_count};
+use crate::fixture::{Fixture, count, engine, insert_into, wait_count};
 
 /// Calls a generic function with a new fixture and a pool of the selected engine.
 macro_rules! with_pool {
@@ -269,4 +269,68 @@ async fn writes_fail_after_the_database_rolled_back() {
         assert_eq!(Vec::from_iter(rows.iter().map(test_support::id)), ["kept"]);
     }
     with_pool!(test);
+}
+
+/// Reading a missing id would abort one transaction on PostgreSQL, and block it on MySQL.
+#[store_test(postgres, mysql, mariadb)]
+#[tokio::test]
+async fn serializable_writers_with_their_own_ids_do_not_conflict() {
+    async fn test<DB: SqlDatabase>(fixture: &Fixture, pool: Pool<DB>) {
+        let outbox = SqlOutbox::writer(&pool, pots(), Settings::default()).await;
+        let outbox = outbox.unwrap();
+        let begin = match engine() {
+            Engine::Postgres => "BEGIN ISOLATION LEVEL SERIALIZABLE",
+            _ => "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; BEGIN",
+        };
+        let mut first = pool.begin_with(begin).await.unwrap();
+        let mut second = pool.begin_with(begin).await.unwrap();
+        let event = |name| Event::named("placed", json!(1)).id(id(name));
+        for (left, right) in [("a", "b"), ("c", "d")] {
+            outbox.emit(&mut first, event(left)).await.unwrap();
+            outbox.emit(&mut second, event(right)).await.unwrap();
+        }
+        first.commit().await.unwrap();
+        second.commit().await.unwrap();
+        assert_eq!(count(&fixture.database, "tea_pots_outbox").await, 4);
+    }
+    with_pool!(test);
+}
+
+#[store_test(postgres)]
+#[tokio::test]
+async fn relays_of_one_pool_share_its_budget() {
+    let fixture = Fixture::empty().await;
+    let pool = sqlx::PgPool::connect_lazy(&fixture.url).unwrap();
+    let handled = Arc::new(AtomicU32::new(0));
+    let open = async |number: u32| {
+        let (component, handled) = (
+            Component::new("tea", format!("pots{number}")),
+            handled.clone(),
+        );
+        let settings = Settings {
+            max_connections: 2,
+            ..Settings::default()
+        };
+        let builder = SqlOutbox::builder(&pool, component, settings);
+        let builder = builder.consume("counter", format!("tea.pots{number}.*"), move |_| {
+            handled.fetch_add(1, Relaxed);
+            async { Ok(()) }
+        });
+        let outbox = builder.open().await.unwrap();
+        let insert = insert_into(&format!("tea_pots{number}_outbox"), "first");
+        fixture.database.execute(&insert).await;
+        outbox
+    };
+    let mut outboxes = Vec::new();
+    for number in 0..5 {
+        outboxes.push(open(number).await);
+    }
+    // Only the relay's statements start like this.
+    let sessions =
+        "pg_stat_activity WHERE datname = current_database() AND query LIKE 'SET TRANS%'";
+    eventually(TIMEOUT, "all rows are handled", async || {
+        assert!(count(&fixture.database, sessions).await <= 2);
+        handled.load(Relaxed) >= 5
+    })
+    .await;
 }

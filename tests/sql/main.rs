@@ -2,12 +2,14 @@
 //! `cargo test --test sql -- --ignored ::postgres`.
 
 mod charsets;
+mod connections;
 mod crashes;
 mod delivery;
 mod demo;
 mod derived;
 mod edge_cases;
 mod errors;
+mod failover;
 mod fixture;
 mod health;
 mod indexes;
@@ -15,8 +17,10 @@ mod library;
 mod locks;
 mod operate;
 mod plans;
+mod pooler;
 mod privileges;
 mod reused_ids;
 mod schema;
 mod sqlite;
+mod stalls;
 mod urls;

@@ -366,3 +366,23 @@ async fn interrupted_mysql_replacement_refuses_inserts() {
     admin.execute(&insert).await.unwrap();
     assert_numbered(&fixture, "outbox", 1).await;
 }
+
+#[store_test(postgres, mysql, mariadb)]
+#[tokio::test]
+async fn check_lists_who_can_write() {
+    let mut fixture = Fixture::new().await;
+    let url = fixture.url.clone();
+    let writer = crate::errors::switch_user(&mut fixture, "INSERT").await;
+    let reader = crate::errors::switch_user(&mut fixture, "SELECT").await;
+    fixture.url = url;
+    let output = fixture.run(&["check"]).await;
+    let line = output.line("can be written by");
+    assert!(line.contains(&writer) && !line.contains(&reader), "{line}");
+    assert!(!output.stdout.contains("forge"), "{output:?}");
+    if engine() == Engine::Postgres {
+        let grant = "GRANT INSERT (name, payload) ON outbox TO PUBLIC";
+        fixture.database.execute(grant).await;
+        let output = fixture.run(&["check"]).await;
+        assert!(output.line("PUBLIC can forge").starts_with("warning"));
+    }
+}

@@ -1,12 +1,13 @@
 //! SQLite as a file queue: one relay, many writers and a size limit.
 
-use std::{env, process::Stdio};
+use std::{env, fs, process::Stdio};
 
-use sqlx::{Connection, Executor, SqliteConnection};
-use test_support::{child_test, store_test};
+use rustix::process::Signal;
+use sqlx::{AssertSqlSafe, Connection, Executor, SqliteConnection};
+use test_support::{TIMEOUT, child_test, eventually, store_test};
 use tokio::process::Command;
 
-use crate::fixture::{Fixture, count};
+use crate::fixture::{Fixture, count, now_millis, wait_page};
 
 #[store_test(sqlite)]
 #[tokio::test]
@@ -117,4 +118,77 @@ async fn many_processes_write_concurrently() {
     fixture.wait_drained().await;
     assert_eq!(fixture.distinct("hook"), 1 + WRITERS * ROWS);
     assert_eq!(sidecar.logs("ERROR"), [""; 0]);
+}
+
+/// Any commit would fail the application's deferred transactions.
+#[store_test(sqlite)]
+#[tokio::test]
+async fn idle_relay_writes_nothing_and_is_healthy() {
+    let fixture = Fixture::new().await;
+    let sidecar = fixture.start();
+    let is_healthy = async || {
+        let status = fixture.run(&["status", "--json"]).await.json();
+        status.iter().any(|line| line["state"] == "healthy")
+    };
+    eventually(TIMEOUT, "the sink is healthy", is_healthy).await;
+    let mut application = SqliteConnection::connect(&fixture.url).await.unwrap();
+    // This also makes the registration due for renewal.
+    let read = format!(
+        r#"UPDATE outbox_meta SET body = json_set(body, '$.routes[0].at."$date"."$numberLong"', '{}')
+           WHERE name LIKE '{{"collection"%';
+           CREATE TABLE notes (body text); BEGIN; SELECT * FROM notes"#,
+        now_millis() - 6 * 60_000
+    );
+    application.execute(AssertSqlSafe(read)).await.unwrap();
+
+    let log = fixture.url.replace("sqlite:", "") + "-relay.json";
+    eventually(TIMEOUT, "everything has been renewed", async || {
+        let renewals = fs::read_to_string(&log).unwrap_or_default();
+        let kinds = [
+            "members/",
+            r#"registry/{\"collection"#,
+            r#"registry/{\"health"#,
+        ];
+        let is_complete = kinds.iter().all(|kind| renewals.contains(kind));
+        is_complete.then_some(()).ok_or(renewals)
+    })
+    .await;
+    assert!(is_healthy().await);
+    let write = "INSERT INTO notes VALUES ('a'); COMMIT";
+    application.execute(write).await.unwrap();
+    assert!(sidecar.stop().await.success());
+}
+
+#[store_test(sqlite)]
+#[tokio::test]
+async fn replaced_file_is_reported_and_left_intact() {
+    for keeps_inode in [false, true] {
+        let fixture = Fixture::new().await;
+        let path = fixture.url.replace("sqlite:", "");
+        let backup = format!("{path}.backup");
+        let vacuum = format!("VACUUM INTO '{backup}'");
+        fixture.database.execute(&vacuum).await;
+        let expected = fs::read(&backup).unwrap();
+        let sidecar = fixture.start_with(&[("LISTEN", "127.0.0.1:0")]);
+        fixture.insert("first").await;
+        fixture.wait_drained().await;
+        fixture.database.pool.close().await;
+
+        sidecar.signal(Signal::STOP);
+        if keeps_inode {
+            fs::write(&path, &expected).unwrap();
+            for suffix in ["-wal", "-shm"] {
+                fs::remove_file(format!("{path}{suffix}")).unwrap();
+            }
+        } else {
+            fs::rename(&backup, &path).unwrap();
+        }
+        sidecar.signal(Signal::CONT);
+        wait_page(&sidecar, "/readyz", 503, "was replaced").await;
+        sidecar.stop().await;
+        assert!(
+            fs::read(&path).unwrap() == expected,
+            "the backup was changed"
+        );
+    }
 }

@@ -83,8 +83,23 @@ async fn parameters_are_checked_without_connecting() {
         --store sqlite:shop.db?mode=rwc&_busy_timeout=5000 => ok
         --store sqlite:shop.db?mode=ro&mode=rw => twice
         --store sqlite:shop.db?mode=RWC&cache=Private => ok
-        --store jdbc:postgresql://me:hunter2@db/shop => `jdbc:`
-        --store postgresql+psycopg://me:hunter2@db/shop => `+driver`
+        --store jdbc:postgresql://db/shop?user=me&password=hunter2&currentSchema=app => ok
+        --store jdbc:postgresql:shop => postgres://user:password@host/database
+        --store jdbc:mysql://db/shop?user=me&password=hunter2 => mysql://user:password@
+        --store jdbc:mysql:replication://me:hunter2@db/shop => expected a URL such as
+        --store jdbc:sqlite:shop.db => ok
+        --store postgresql+psycopg://me:hunter2@db/shop => ok
+        --store mysql+pymysql://me:hunter2@db/shop => ok
+        --store mysql2://me:hunter2@db/shop => ok
+        --store mysql+srv://me:hunter2@db/shop => mysql://user:password@
+        --store sqlite+aiosqlite:///shop.db => sqlite:relative/path.db
+        --store file:./shop.db => sqlite:PATH
+        --store postgres://me:hunter2@one:5432,[::1]:5433,three/shop => ok
+        --store postgres://me:hunter2@one,/shop => expected a URL such as
+        --store mysql://me:hunter2@one,two/shop => ok
+        PG?host=one,two => user@one:5432,two:5432
+        PG?pgbouncer=true&target_session_attrs=read-write => ok
+        PG?target_session_attrs=standby => needs the primary
         --store sqlite:shop.db?key=hunter2 => `key`
         --store mongodb://db/shop?retryWrites=true&w=majority&appName=a => ok
         --store mongodb://db/shop?tlsCA=ca.pem => tlscafile
@@ -208,4 +223,17 @@ async fn schema_parameter_selects_the_schema() {
     assert!(ddl.contains("\"app\"."), "{ddl}");
     fixture.run(&["init"]).await;
     assert_eq!(count(&fixture.database, "app.outbox").await, 0);
+}
+
+#[store_test(postgres, mysql)]
+#[tokio::test]
+async fn schemes_of_other_clients_connect() {
+    let url = Fixture::empty().await.url;
+    let (_, rest) = url.split_once(':').unwrap();
+    let schemes = match engine() {
+        Engine::Postgres => ["postgresql+psycopg", "jdbc:postgresql"],
+        _ => ["mysql2", "jdbc:mariadb"],
+    };
+    let cases = schemes.map(|scheme| format!("--store {scheme}:{rest} => ok\n"));
+    assert_outcomes("init", &cases.concat()).await;
 }

@@ -86,7 +86,7 @@ run_core() {
 
 run_gate() {
     run 'unit, sql (sql servers)' --lib --test sql -- --ignored \
-        ::{postgres,pgbouncer,mysql,mariadb} --skip=plans::
+        ::{postgres,pgbouncer,mysql,mariadb} --skip={plans,stalls}::
     integration 'shared servers' "${core[@]/#/--skip=}" \
         --skip={diagnostics,console,leases,key_order,sharding,storm,lifecycle,clients}::
     integration manifest --ignored manifest:: --skip=::{mysql,mariadb}

@@ -74,6 +74,27 @@ async fn shard_outage_is_reported_and_delivery_recovers() {
     sharded.wait_received(UNORDERED.name, &rows).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn relay_starts_while_a_shard_is_down() {
+    let cluster = private_cluster().await;
+    let other = Hook::new("other", "cups", "none");
+    let fixture = Fixture::new(&cluster, &[UNORDERED, other]).await;
+    let outbox = fixture.rows("pots").namespace();
+    cluster.shard(&outbox, doc! { "_id": "hashed" }).await;
+    let stranded = fixture.insert("pots", ROWS).await;
+    let available = fixture.insert("cups", ROWS).await;
+
+    cluster.shards[1].kill(0).await;
+    let relay = fixture.spawn();
+    eventually(TIMEOUT * 2, "the unsharded outbox is relayed", async || {
+        fixture.received(other.name).len() >= available.len()
+    })
+    .await;
+    cluster.shards[1].restart(0).await;
+    fixture.wait_received(UNORDERED.name, &stranded).await;
+    wait_healthy(&fixture, &relay).await;
+}
+
 /// Waits until neither `/readyz` nor `status` reports a problem.
 async fn wait_healthy(fixture: &Fixture, sidecar: &Sidecar) {
     eventually(TIMEOUT * 2, "no problem is reported", async || {

@@ -123,6 +123,39 @@ async fn documented_role_is_sufficient() {
 }
 
 #[tokio::test]
+async fn relay_waits_for_the_server_and_follows_new_credentials() {
+    let auth = AuthFixture::start().await;
+    auth.create_role().await;
+    auth.create_user("first", &["toaOutbox"]).await;
+    auth.create_user("second", &["toaOutbox"]).await;
+    let (fixture, file) = (
+        auth.fixture_for("first"),
+        tempfile::NamedTempFile::new().unwrap(),
+    );
+    fs::write(&file, &fixture.mongodb).unwrap();
+    let mut settings = fixture.settings();
+    settings.retain(|(_, value)| *value != fixture.mongodb);
+    settings.push(("STORE_FILE", file.path().display().to_string()));
+    let consumer = fixture.consumer().await;
+
+    auth.mongo.kill(0).await;
+    let sidecar = Sidecar::start(&settings);
+    sidecar.wait_for_log("waiting for the database").await;
+    auth.mongo.restart(0).await;
+    fixture.write_with_retry(1).await;
+    consumer.wait_for(1, TIMEOUT).await;
+
+    let drop_user = auth.database.run_command(doc! { "dropUser": "first" });
+    drop_user.await.unwrap();
+    sidecar.wait_for_log(MEMBERSHIP_FAILED).await;
+    fs::write(&file, uri(&auth.mongo, "second", "tea")).unwrap();
+    fixture.commit_change().await;
+    fixture.wait_published().await;
+    assert_eq!(sidecar.logs("hunter2"), [""; 0]);
+    assert!(sidecar.stop().await.success());
+}
+
+#[tokio::test]
 async fn missing_privilege_is_named() {
     let auth = AuthFixture::start().await;
     auth.create_role().await;

@@ -1,0 +1,205 @@
+//! The relay stays within its connection budget, and survives limits, locks and new passwords.
+
+use std::fs;
+
+use rustix::process::Signal;
+use sqlx::{AnyConnection, AssertSqlSafe, Connection, Executor};
+use test_support::{
+    Sidecar, TIMEOUT, eventually,
+    sql::{Engine, SqlServer},
+    store_test,
+};
+
+use crate::{
+    errors::{PASSWORD, switch_user},
+    fixture::{Fixture, count, engine, insert_into, wait_page},
+};
+
+/// The default of `max_connections`.
+const BUDGET: i64 = 4;
+
+const PRIVILEGES: &str = "SELECT, INSERT, UPDATE, DELETE";
+
+async fn count_sessions(fixture: &Fixture, user: &str) -> i64 {
+    let sessions = match engine() {
+        Engine::Postgres => format!("pg_stat_activity WHERE usename = '{user}'"),
+        _ => format!("information_schema.processlist WHERE user = '{user}'"),
+    };
+    count(&fixture.database, &sessions).await
+}
+
+/// Starts two relays with three sinks. Returns them and their user once they deliver.
+pub async fn start_two_relays(fixture: &mut Fixture) -> ([Sidecar; 2], String) {
+    fixture.add_sink("second", "");
+    fixture.add_sink("third", "");
+    let user = switch_user(fixture, PRIVILEGES).await;
+    let relays = [(); 2].map(|()| fixture.start_with(&[("LISTEN", "127.0.0.1:0")]));
+    for relay in &relays {
+        wait_page(relay, "/readyz", 200, "").await;
+    }
+    (relays, user)
+}
+
+/// Waits until every relay has logged `text`, and then until none is ready. Meanwhile, their
+/// connections must stay within twice the budget.
+pub async fn watch_stall(fixture: &Fixture, relays: &[Sidecar], user: &str, text: &str) {
+    for relay in relays {
+        eventually(TIMEOUT, &format!("the log contains {text:?}"), async || {
+            let sessions = count_sessions(fixture, user).await;
+            assert!(sessions <= 2 * BUDGET * relays.len() as i64, "{sessions}");
+            !relay.logs(text).is_empty()
+        })
+        .await;
+        wait_page(relay, "/readyz", 503, "").await;
+    }
+}
+
+/// Locks `table` against reads and writes, until the connection is dropped.
+async fn lock_table(fixture: &Fixture, table: &str) -> AnyConnection {
+    let mut connection = AnyConnection::connect(&fixture.database.url).await.unwrap();
+    let lock = match engine() {
+        Engine::Postgres => format!("BEGIN; LOCK TABLE {table}"),
+        _ => format!("LOCK TABLES {table} WRITE"),
+    };
+    connection.execute(AssertSqlSafe(lock)).await.unwrap();
+    connection
+}
+
+#[store_test(postgres, mysql)]
+#[tokio::test]
+async fn locked_registry_does_not_exhaust_the_server() {
+    let mut fixture = Fixture::new().await;
+    let (relays, user) = start_two_relays(&mut fixture).await;
+    let lock = lock_table(&fixture, "outbox_meta").await;
+    watch_stall(&fixture, &relays, &user, "registry refresh failed").await;
+    drop(lock);
+    fixture.insert("after").await;
+    fixture.wait_drained().await;
+}
+
+#[store_test(postgres, mariadb)]
+#[tokio::test]
+async fn locked_outbox_does_not_stop_another() {
+    let fixture = Fixture::new().await;
+    fixture.run(&["init", "cups_outbox"]).await;
+    let insert = async |id| {
+        fixture
+            .database
+            .execute(&insert_into("cups_outbox", id))
+            .await
+    };
+    insert("first").await;
+    let sidecar = fixture.start_with(&[("MAX_CONNECTIONS", "2")]);
+    fixture.wait_received("hook", "first").await;
+    let _lock = lock_table(&fixture, "outbox").await;
+    sidecar.wait_for_log("polling the outbox failed").await;
+    insert("second").await;
+    fixture.wait_received("hook", "second").await;
+}
+
+#[store_test(postgres, mysql, mariadb)]
+#[tokio::test]
+async fn one_allowed_connection_is_enough() {
+    let mut fixture = Fixture::new().await;
+    fixture.add_sink("second", "order = 'commit'");
+    let user = switch_user(&mut fixture, PRIVILEGES).await;
+    let limit = match engine() {
+        Engine::Postgres => "CONNECTION LIMIT 1",
+        _ => "WITH MAX_USER_CONNECTIONS 1",
+    };
+    let alter = format!("ALTER USER {user} {limit}");
+    fixture.database.execute(&alter).await;
+    let sidecar = fixture.start_with(&[("LISTEN", "127.0.0.1:0")]);
+    for id in 0..20 {
+        fixture.insert(&id.to_string()).await;
+    }
+    fixture.wait_drained().await;
+    wait_page(&sidecar, "/readyz", 200, "").await;
+    assert_eq!(
+        [fixture.distinct("hook"), fixture.distinct("second")],
+        [20; 2]
+    );
+    fixture.assert_fails(&["status"], "raise the limit").await;
+}
+
+#[store_test(postgres, mysql)]
+#[tokio::test]
+async fn new_credentials_in_store_file_take_effect() {
+    let mut fixture = Fixture::new().await;
+    let first = switch_user(&mut fixture, PRIVILEGES).await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, &fixture.url).unwrap();
+    let settings = vec![("STORE_FILE", file.path().display().to_string())];
+    let sidecar = Sidecar::start_with_config(settings, &fixture.config);
+    sidecar.wait_for_log("sink is active").await;
+
+    // A URL that does not work yet leaves the connections alone.
+    let second = switch_user(&mut fixture, PRIVILEGES).await;
+    fs::write(&file, fixture.url.replace(PASSWORD, "rotated")).unwrap();
+    sidecar.signal(Signal::HUP);
+    sidecar.wait_for_log("keeping the old one").await;
+    fixture.insert("before").await;
+    fixture.wait_drained().await;
+
+    let identified = match engine() {
+        Engine::Postgres => "PASSWORD",
+        _ => "IDENTIFIED BY",
+    };
+    let alter = format!("ALTER USER {second} {identified} 'rotated'");
+    fixture.database.execute(&alter).await;
+    eventually(TIMEOUT, "the first user is disconnected", async || {
+        count_sessions(&fixture, &first).await == 0
+    })
+    .await;
+    fixture.insert("after").await;
+    fixture.wait_drained().await;
+
+    fs::write(&file, format!("{}_other", fixture.database.url)).unwrap();
+    sidecar.wait_for_log("names another database").await;
+    assert_eq!(sidecar.logs("rotated"), [""; 0]);
+}
+
+#[store_test(postgres, mysql, mariadb)]
+#[tokio::test]
+async fn idle_polls_are_combined() {
+    let args: &[&str] = match engine() {
+        Engine::Postgres => &["--log_statement=all"],
+        _ => &["--general-log", "--log-output=TABLE"],
+    };
+    let server = SqlServer::start_with(engine(), args).await;
+    let mut fixture = Fixture::with_database(server.fresh_database().await).await;
+    fixture.add_sink("keyed", "order = 'key'");
+    fixture.add_sink("commit", "order = 'commit'");
+    fixture
+        .run(&["init", "--ordered", "outbox", "cups_outbox"])
+        .await;
+    let insert = async |id| {
+        fixture
+            .database
+            .execute(&insert_into("cups_outbox", id))
+            .await
+    };
+    insert("first").await;
+    let settings = [("INTERVAL", "1s"), ("LOG_LEVEL", "toa_outbox=debug")];
+    let sidecar = fixture.start_with(&settings);
+    // The gauges are the last to run after the outboxes have become quiet.
+    eventually(TIMEOUT, "polls and gauges are combined", async || {
+        let patterns = ["%cups_outbox%poll LIMIT 1) UNION%", "%unroutable%) poll LIMIT%"];
+        let mut found = 0;
+        for pattern in patterns {
+            let matches = |line: &str| pattern.split('%').all(|part| line.contains(part));
+            let logged = format!("mysql.general_log WHERE argument LIKE '{pattern}' AND argument NOT LIKE '%general_log%'");
+            found += usize::from(match engine() {
+                Engine::Postgres => server.output().lines().any(matches),
+                _ => count(&fixture.database, &logged).await > 0,
+            });
+        }
+        found == patterns.len()
+    })
+    .await;
+    insert("second").await;
+    for sink in ["hook", "keyed", "commit"] {
+        fixture.wait_received(sink, "second").await;
+    }
+    assert_eq!(sidecar.logs("combined poll failed"), [""; 0]);
+}
