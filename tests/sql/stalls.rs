@@ -12,6 +12,7 @@ use crate::{
 async fn absent_synchronous_standby_does_not_exhaust_the_server() {
     let server = SqlServer::start(engine()).await;
     let mut fixture = Fixture::with_database(server.fresh_database().await).await;
+    fixture.run(&["init"]).await;
     let (relays, user) = start_two_relays(&mut fixture).await;
     let require_standby = async |name: &str| {
         let alter = format!("ALTER SYSTEM SET synchronous_standby_names = '{name}'");

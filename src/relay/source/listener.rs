@@ -316,6 +316,7 @@ impl FenceTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::{NewRows, mongo::MongoDatabase};
 
     /// With a busy server, the stream can be empty and still behind.
     #[test]
@@ -335,9 +336,13 @@ mod tests {
     async fn listener_without_lanes_rechecks_periodically() {
         // No server is needed, because the listener sends no request.
         let client = mongodb::Client::with_uri_str("mongodb://localhost").await;
+        let database = MongoDatabase::shared(&client.unwrap().database("tea"));
+        let NewRows::Stream(source) = database.new_rows() else {
+            panic!("expected a change stream");
+        };
         let (_sender, assigned) = watch::channel(());
         let mut listener = ChangeListener {
-            source: Arc::new(client.unwrap().database("tea")),
+            source,
             dispatchers: Dispatchers::default(),
             assigned,
             discovery: Arc::default(),

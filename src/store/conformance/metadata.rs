@@ -18,7 +18,8 @@ const OPERATION: &str = "testing";
 #[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn swap_checks_the_whole_record_and_the_deadline() {
-    let database = Fixture::new().await.database;
+    let fixture = Fixture::new().await;
+    let database = &fixture.database;
     let names = [
         "e",
         "E",
@@ -86,7 +87,8 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
 #[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn contended_swap_has_one_winner() {
-    let (database, id) = (Fixture::new().await.database, &doc! { "sink": "a" });
+    let fixture = Fixture::new().await;
+    let (database, id) = (&fixture.database, &doc! { "sink": "a" });
     let mut current = None;
     // Creates, replaces and deletes the record in turn.
     for round in 0..15 {
@@ -114,10 +116,8 @@ fn member(id: &str) -> Member {
 #[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn membership_requests_are_atomic() {
-    let (database, ids) = (
-        Fixture::new().await.database,
-        ["a", "b", "c", "d", "e", "f"],
-    );
+    let fixture = Fixture::new().await;
+    let (database, ids) = (&fixture.database, ["a", "b", "c", "d", "e", "f"]);
     let execute = async |request: Request| {
         database
             .execute_request("g", &request, TIMEOUT)
@@ -208,7 +208,8 @@ async fn membership_requests_are_atomic() {
 #[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn repeated_or_delayed_statistics_change_nothing() {
-    let (database, minute) = (Fixture::new().await.database, minute_of(now_millis()));
+    let fixture = Fixture::new().await;
+    let (database, minute) = (&fixture.database, minute_of(now_millis()));
     let (first, second) = (ObjectId::new(), ObjectId::new());
     database.prepare_stats().await.unwrap();
     for (instance, count) in [(first, 1), (first, 5), (first, 5), (first, 2), (second, 10)] {
@@ -243,7 +244,8 @@ async fn repeated_or_delayed_statistics_change_nothing() {
 #[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn audit_log_lists_the_latest_entries() {
-    let database = Fixture::new().await.database;
+    let fixture = Fixture::new().await;
+    let database = &fixture.database;
     let log = AuditLog::new(&database);
     for id in ["b", "c", "a"] {
         let entry = AuditEntry {

@@ -101,6 +101,13 @@ impl Database for MongoDatabase {
             Ok(hello) => hello,
             Err(error) => return vec![(IssueKind::Database, error)],
         };
+        if !hello.is_supported() {
+            let problem = "this MongoDB is too old; upgrade it to 6.0 or later";
+            return vec![(
+                IssueKind::Database,
+                Error::unsupported(self.name(), problem),
+            )];
+        }
         let mut failures = Vec::new();
         if !hello.supports_transactions() {
             let reason = "supports neither transactions nor change streams";

@@ -32,6 +32,11 @@ impl Hello {
         self.0.get_bool("secondary").unwrap_or(false)
     }
 
+    /// Returns `true` for MongoDB 6.0 or later.
+    pub(super) fn is_supported(&self) -> bool {
+        self.0.get_i32("maxWireVersion").is_ok_and(|it| it >= 17)
+    }
+
     /// Returns `true` for the router of a sharded cluster.
     pub(crate) fn is_mongos(&self) -> bool {
         self.0.get_str("msg").is_ok_and(|msg| msg == "isdbgrid")

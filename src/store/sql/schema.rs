@@ -330,9 +330,9 @@ impl SqlDatabase {
     }
 
     async fn try_create(&self, section: Section, table: &str) -> Result<()> {
+        // Asked first, because a pooler may have no second connection while the transaction is open.
+        let has_numbers = section == Section::Keys && self.has_numbered_backlog(table).await?;
         let mut session = self.session("creating the schema", table).await?;
-        // Lookups need a second connection, and only the reserved one is sure to become free.
-        let catalog = self.prioritized();
         if self.dialect == Dialect::MySql {
             session.mark_altered();
         }
@@ -355,6 +355,8 @@ impl SqlDatabase {
             let name = format!("sha2(concat(database(), '.{table}'), 256)");
             let lock = format!("DO get_lock({name}, {DDL_LOCK_SECONDS})");
             session.script(&lock).await?;
+            // Of the other connections, only the reserved one is sure to become free.
+            let catalog = self.prioritized();
             if catalog.presence(section, table).await? == Presence::Complete {
                 return Ok(());
             }
@@ -365,7 +367,12 @@ impl SqlDatabase {
         // Migrations are idempotent, so this also repairs what an earlier one created.
         for migration in &MIGRATIONS {
             if let Some(ddl) = section.ddl(migration, self.dialect, None, table) {
-                catalog.run_ddl(&mut session, section, table, &ddl).await?;
+                // The counters must continue from the rows before a trigger uses them.
+                if has_numbers && let Some((create_table, _)) = ddl.split_once(";\n") {
+                    session.script(create_table).await?;
+                    self.raise_counters(&mut session, table).await?;
+                }
+                self.run_ddl(&mut session, section, table, &ddl).await?;
             }
         }
         session.commit().await?;
@@ -387,14 +394,6 @@ impl SqlDatabase {
         table: &str,
         ddl: &str,
     ) -> Result<()> {
-        // The counters must continue from the rows before a trigger uses them.
-        if section == Section::Keys
-            && let Some((create_table, _)) = ddl.split_once(";\n")
-            && self.has_numbered_backlog(table).await?
-        {
-            session.script(create_table).await?;
-            self.raise_counters(session, table).await?;
-        }
         self.remove_stale_links(session, section, table).await?;
         match section {
             Section::Outbox => session.script(&without_indexes(ddl)).await?,
