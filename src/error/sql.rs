@@ -239,8 +239,22 @@ fn explain(error: &sqlx::Error) -> String {
 
 fn connection_remedy(error: &sqlx::Error) -> Option<&'static str> {
     use rustls::{CertificateError, Error::InvalidCertificate};
-    let sqlx::Error::Io(error) = error else {
-        return None;
+    const POOLER: &str = "; check the host and port in the URL and, behind a pooler, the name of \
+                          the database and the pooler's log";
+    let error = match error {
+        sqlx::Error::Database(error) if error.message().contains("startup parameter") => {
+            return Some(
+                "; the pooler refuses it, so remove it, and use `schema` for a search path",
+            );
+        }
+        sqlx::Error::Database(error) if error.message().contains("server login") => {
+            return Some(POOLER);
+        }
+        sqlx::Error::Io(error) if error.kind() == std::io::ErrorKind::TimedOut => {
+            return Some(POOLER);
+        }
+        sqlx::Error::Io(error) => error,
+        _ => return None,
     };
     if error.kind() == std::io::ErrorKind::NotFound {
         return Some("; check the paths of the certificates, the key or the socket in the URL");

@@ -41,19 +41,19 @@ use bson::{Bson, Document, RawDocumentBuf, doc};
 use futures::TryStreamExt;
 use mongodb::{
     ClientSession, Collection, Cursor, Database,
-    error::Error as DriverError,
+    error::{Error as DriverError, ErrorKind, WriteConcernError, WriteError, WriteFailure},
     options::{
         AggregateOptions, CollectionOptions, Hint, ReadConcern, ReadPreference, ReturnDocument,
         SelectionCriteria, UpdateModifications, WriteConcern,
     },
 };
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, de::DeserializeOwned};
 use tokio::sync::OnceCell;
 
 use super::{BATCH_SIZE, Store, StoreOptions, codec};
 use crate::{
     error::{Error, Result, code},
-    model::row::RowId,
+    model::{clock::millis, row::RowId},
     telemetry::log::LogThrottle,
 };
 use handle::Handle;
@@ -66,9 +66,14 @@ pub use migrate::init;
 #[cfg(feature = "sidecar")]
 pub(super) const KIND: &str = "mongodb";
 
-/// The client-side timeout of one request. `maxTimeMS` is unsuitable because it accumulates over
-/// the life of a cursor, and would abort a long drain.
+/// The client-side timeout of one request. The server ends a read once its connection is closed.
+/// For reads, `maxTimeMS` is unsuitable: it accumulates over the life of a cursor, and would abort
+/// a long drain.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The `maxTimeMS` of each recurring write. Without it, a stalled write would keep its connection
+/// on the server after we have given up and opened another.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// `BadValue`, which the server returns if a hinted index does not exist.
 const BAD_HINT: i32 = 2;
@@ -235,6 +240,7 @@ async fn upsert(
         let request = collection
             .find_one_and_update(filter.clone(), update.clone())
             .upsert(true)
+            .max_time(WRITE_TIMEOUT)
             .return_document(ReturnDocument::After);
         timed(collection, operation, request)
     };
@@ -243,6 +249,46 @@ async fn upsert(
         Err(error) if error.is_duplicate() => attempt().await,
         result => result,
     }
+}
+
+/// Runs one `statement` of an `update` command, and returns the number of matched documents. The
+/// driver's own method cannot set `maxTimeMS`.
+///
+/// <https://www.mongodb.com/docs/manual/reference/command/update/>
+async fn run_update(
+    collection: &Collection<impl Send + Sync>,
+    operation: &'static str,
+    statement: Document,
+) -> Result<u64> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Reply {
+        n: u64,
+        #[serde(default)]
+        write_errors: Vec<WriteError>,
+        write_concern_error: Option<WriteConcernError>,
+    }
+
+    let request = async {
+        let database = collection.client().database(&collection.namespace().db);
+        let command = doc! {
+            "update": collection.name(),
+            "updates": [statement],
+            "writeConcern": { "w": "majority" },
+            "maxTimeMS": millis(WRITE_TIMEOUT),
+        };
+        let reply = database.run_command(command).selection_criteria(primary());
+        let mut reply: Reply = bson::deserialize_from_document(reply.await?)?;
+        let failure = reply.write_errors.pop().map(WriteFailure::WriteError);
+        match failure.or(reply
+            .write_concern_error
+            .map(WriteFailure::WriteConcernError))
+        {
+            Some(failure) => Err(ErrorKind::Write(failure).into()),
+            None => Ok(reply.n),
+        }
+    };
+    timed(collection, operation, request).await
 }
 
 /// Runs a query with a hint for the named index, or without one if that index does not exist.

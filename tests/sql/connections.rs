@@ -183,20 +183,26 @@ async fn idle_polls_are_combined() {
     let settings = [("INTERVAL", "1s"), ("LOG_LEVEL", "toa_outbox=debug")];
     let sidecar = fixture.start_with(&settings);
     // The gauges are the last to run after the outboxes have become quiet.
-    eventually(TIMEOUT, "polls and gauges are combined", async || {
-        let patterns = ["%cups_outbox%poll LIMIT 1) UNION%", "%unroutable%) poll LIMIT%"];
-        let mut found = 0;
-        for pattern in patterns {
-            let matches = |line: &str| pattern.split('%').all(|part| line.contains(part));
-            let logged = format!("mysql.general_log WHERE argument LIKE '{pattern}' AND argument NOT LIKE '%general_log%'");
-            found += usize::from(match engine() {
-                Engine::Postgres => server.output().lines().any(matches),
-                _ => count(&fixture.database, &logged).await > 0,
-            });
-        }
-        found == patterns.len()
-    })
-    .await;
+    let patterns = [
+        "%cups_outbox%; SELECT %cups_outbox%",
+        "%unroutable%; SELECT %unroutable%",
+    ];
+    for pattern in patterns {
+        let logged = format!(
+            "mysql.general_log WHERE argument LIKE '{pattern}' AND argument NOT LIKE '%general_log%'"
+        );
+        let matches = |line: &str| {
+            let mut parts = pattern.split('%');
+            parts
+                .try_fold(line, |rest, part| Some(rest.split_once(part)?.1))
+                .is_some()
+        };
+        eventually(TIMEOUT, pattern, async || match engine() {
+            Engine::Postgres => server.output().lines().any(matches),
+            _ => count(&fixture.database, &logged).await > 0,
+        })
+        .await;
+    }
     insert("second").await;
     for sink in ["hook", "keyed", "commit"] {
         fixture.wait_received(sink, "second").await;

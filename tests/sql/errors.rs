@@ -80,6 +80,15 @@ async fn missing_schema_is_named() {
     .await;
 }
 
+#[store_test(postgres)]
+#[tokio::test]
+async fn forgotten_schema_is_suggested() {
+    let fixture = Fixture::empty().await;
+    fixture.database.execute("CREATE SCHEMA events").await;
+    fixture.run(&["init", "--schema", "events"]).await;
+    assert_all_fail(&fixture, &["run", "status", "check"], "--schema events").await;
+}
+
 #[store_test(postgres, mysql, mariadb)]
 #[tokio::test]
 async fn missing_privilege_is_reported() {

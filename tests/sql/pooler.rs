@@ -62,7 +62,6 @@ async fn commands_leave_the_session_unchanged() {
 #[tokio::test]
 async fn relay_delivers_in_every_order() {
     const ROWS: usize = 130;
-    const ERROR: &str = r"it's $0$ \'; DROP TABLE notes; --";
     let (mut fixture, _pooler, mut client) = setup().await;
     let before = session(&mut client).await;
     fixture.run(&["init", "--ordered"]).await;
@@ -71,22 +70,21 @@ async fn relay_delivers_in_every_order() {
     fixture
         .hook
         .respond_with(|request| match request.header("toa-label") {
-            "rejected" => Reply::body(422, ERROR),
+            "rejected" => Reply::status(422),
             _ => Reply::status(204),
         });
     let _sidecar = fixture.start();
     let insert = format!(
         r"INSERT INTO outbox (event_id, name, payload, msg_key)
           SELECT 'it''s \' || n, 'placed', '1', '$1$\' || n % 7 FROM generate_series(1, {ROWS}) n;
-          INSERT INTO outbox (event_id, name, payload) VALUES ('rejected', 'rejected', '1')"
+          INSERT INTO outbox (event_id, name, payload) VALUES ('\''; --$0$', 'rejected', '1')"
     );
     client.execute(&insert).await.unwrap();
     fixture.wait_listed("--state outstanding", &[]).await;
     for sink in ["hook", "keyed", "commit"] {
         assert_eq!(fixture.distinct(sink), ROWS, "{sink}");
     }
-    let dead = fixture.run(&["show", "rejected"]).await.stdout;
-    assert!(dead.contains(ERROR), "{dead}");
+    assert_eq!(fixture.list("--state dead").await, [r"\'; --$0$"]);
     assert_eq!(session(&mut client).await, before);
 }
 

@@ -4,6 +4,7 @@ use std::{env, fs, process::Stdio};
 
 use rustix::process::Signal;
 use sqlx::{AssertSqlSafe, Connection, Executor, SqliteConnection};
+use tempfile::NamedTempFile;
 use test_support::{TIMEOUT, child_test, eventually, store_test};
 use tokio::process::Command;
 
@@ -125,6 +126,12 @@ async fn many_processes_write_concurrently() {
 #[tokio::test]
 async fn idle_relay_writes_nothing_and_is_healthy() {
     let fixture = Fixture::new().await;
+    // The directory's owner must not be able to redirect the relay's writes.
+    let (path, victim) = (
+        fixture.url.replace("sqlite:", ""),
+        NamedTempFile::new().unwrap(),
+    );
+    std::os::unix::fs::symlink(&victim, format!("{path}-relay.new")).unwrap();
     let sidecar = fixture.start();
     let is_healthy = async || {
         let status = fixture.run(&["status", "--json"]).await.json();
@@ -141,7 +148,7 @@ async fn idle_relay_writes_nothing_and_is_healthy() {
     );
     application.execute(AssertSqlSafe(read)).await.unwrap();
 
-    let log = fixture.url.replace("sqlite:", "") + "-relay.json";
+    let log = path + "-relay.json";
     eventually(TIMEOUT, "everything has been renewed", async || {
         let renewals = fs::read_to_string(&log).unwrap_or_default();
         let kinds = [
@@ -156,6 +163,7 @@ async fn idle_relay_writes_nothing_and_is_healthy() {
     assert!(is_healthy().await);
     let write = "INSERT INTO notes VALUES ('a'); COMMIT";
     application.execute(write).await.unwrap();
+    assert_eq!(fs::read(&victim).unwrap(), b"");
     assert!(sidecar.stop().await.success());
 }
 

@@ -97,6 +97,7 @@ async fn parameters_are_checked_without_connecting() {
         --store postgres://me:hunter2@one:5432,[::1]:5433,three/shop => ok
         --store postgres://me:hunter2@one,/shop => expected a URL such as
         --store mysql://me:hunter2@one,two/shop => ok
+        PG?encoding=unicode&checkout_timeout=5&prepared_statements=false => ok
         PG?host=one,two => user@one:5432,two:5432
         PG?pgbouncer=true&target_session_attrs=read-write => ok
         PG?target_session_attrs=standby => needs the primary

@@ -40,7 +40,7 @@ pub(super) struct Options {
     /// SQL schema of the outbox tables; defaults to the connection's [TOA_OUTBOX_SCHEMA]
     #[arg(long, global = true, value_name = "NAME", help_heading = CONNECTION, hide_short_help = true)]
     schema: Option<String>,
-    /// Maximum connections to a SQL database, at least 2; default 4 [TOA_OUTBOX_MAX_CONNECTIONS]
+    /// Maximum connections to a SQL database, 2 to 100; default 4 [TOA_OUTBOX_MAX_CONNECTIONS]
     #[arg(long, global = true, value_name = "COUNT", help_heading = CONNECTION, hide_short_help = true)]
     max_connections: Option<String>,
     /// RabbitMQ URI; give several for failover, tried in order [TOA_OUTBOX_AMQP]

@@ -5,7 +5,7 @@ use bson::{Bson, Document, Timestamp, doc};
 use mongodb::{Collection, options::ReturnDocument};
 
 use super::{
-    MongoStore, access,
+    MongoStore, WRITE_TIMEOUT, access,
     change_stream::{self, InsertStream},
     ordered_feed::Feed,
     timed, upsert,
@@ -104,6 +104,7 @@ impl CursorStore for MongoCursor {
         let cursors = &self.cursors();
         let request = cursors
             .find_one_and_update(self.id_filter(), doc! { "$inc": { "epoch": 1_i64 } })
+            .max_time(WRITE_TIMEOUT)
             .return_document(ReturnDocument::After);
         let operation = "acquiring the cursor of an ordered sink";
         let document = timed(cursors, operation, request).await?;
@@ -113,9 +114,11 @@ impl CursorStore for MongoCursor {
     async fn write(&self, cursor: &mut Cursor) -> Result<bool> {
         let cursors = &self.cursors();
         let (filter, update) = self.next_write(cursor);
-        let request = cursors.update_one(filter, update);
-        let result = timed(cursors, SAVE_OPERATION, request).await?;
-        Ok(result.matched_count > 0)
+        let request = cursors.find_one_and_update(filter, update);
+        let request = request
+            .projection(doc! { "_id": 1 })
+            .max_time(WRITE_TIMEOUT);
+        Ok(timed(cursors, SAVE_OPERATION, request).await?.is_some())
     }
 
     fn feed<'a>(&'a self, cursor: Cursor, options: FeedOptions<'a>) -> Box<dyn OrderedFeed + 'a> {

@@ -12,8 +12,8 @@ use mongodb::{
 };
 
 use super::{
-    MongoDatabase, fetch_all, majority_collection, migrate, primary, server::Hello, server_now,
-    timed,
+    MongoDatabase, WRITE_TIMEOUT, fetch_all, majority_collection, migrate, primary, run_update,
+    server::Hello, server_now, timed,
 };
 #[cfg(feature = "sidecar")]
 use crate::store::audit_log::{self, AuditEntry, AuditResult};
@@ -64,7 +64,10 @@ impl MongoDatabase {
         let abort = doc! { "$toInt": "$_id" };
         let document = doc! { "$cond": [is_in_time(deadline), { "$literal": new }, abort] };
         let update = vec![doc! { "$replaceWith": document }];
-        let request = sinks.find_one_and_update(filter, update).upsert(true);
+        let request = sinks
+            .find_one_and_update(filter, update)
+            .upsert(true)
+            .max_time(WRITE_TIMEOUT);
         match timed(&sinks, operation, request).await {
             Err(error) if error.is_duplicate() || error.has_code(CONVERSION_FAILURE) => Ok(false),
             result => result.map(|_| true),
@@ -142,24 +145,30 @@ impl Metadata for MongoDatabase {
                 return self.insert_record(operation, id, new, deadline).await;
             }
             let no_op = doc! { "$setOnInsert": { "_id": id } };
-            let request = sinks.find_one_and_update(filter, no_op);
+            let request = sinks
+                .find_one_and_update(filter, no_op)
+                .max_time(WRITE_TIMEOUT);
             return Ok(timed(&sinks, operation, request).await?.is_none());
         };
         let is_current = doc! { "$eq": ["$$ROOT", { "$literal": old }] };
         filter.insert("$expr", doc! { "$and": [is_current, is_in_time(deadline)] });
         let matched = if let Some(new) = new {
-            let request = sinks.replace_one(filter, new);
-            timed(&sinks, operation, request).await?.matched_count
+            let request = sinks
+                .find_one_and_replace(filter, new)
+                .projection(doc! { "_id": 1 });
+            timed(&sinks, operation, request.max_time(WRITE_TIMEOUT)).await?
         } else {
-            let request = sinks.delete_one(filter);
-            timed(&sinks, operation, request).await?.deleted_count
+            let request = sinks.find_one_and_delete(filter).max_time(WRITE_TIMEOUT);
+            timed(&sinks, operation, request).await?
         };
-        Ok(matched > 0)
+        Ok(matched.is_some())
     }
 
     async fn delete_record(&self, operation: &'static str, id: &Document) -> Result<()> {
         let sinks = self.registry_collection();
-        let request = sinks.delete_one(doc! { "_id": id });
+        let request = sinks
+            .find_one_and_delete(doc! { "_id": id })
+            .max_time(WRITE_TIMEOUT);
         timed(&sinks, operation, request).await.map(drop)
     }
 
@@ -199,7 +208,9 @@ impl Metadata for MongoDatabase {
 
     async fn prepare_stats(&self) -> Result<()> {
         let minutes = self.stats_collection();
-        let request = minutes.create_index(ttl_index(stats::RETENTION));
+        let request = minutes
+            .create_index(ttl_index(stats::RETENTION))
+            .max_time(WRITE_TIMEOUT);
         timed(&minutes, "creating the TTL index", request).await?;
         Ok(())
     }
@@ -213,8 +224,8 @@ impl Metadata for MongoDatabase {
             "failed": entry.counts.failed,
             "lagMillis": entry.counts.lag_millis,
         } };
-        let request = minutes.update_one(doc! { "_id": id }, update).upsert(true);
-        timed(&minutes, "writing delivery statistics", request).await?;
+        let statement = doc! { "q": { "_id": id }, "u": update, "upsert": true };
+        run_update(&minutes, "writing delivery statistics", statement).await?;
         Ok(())
     }
 

@@ -14,7 +14,7 @@ use futures::TryStreamExt;
 use futures::stream::BoxStream;
 use mongodb::{
     Collection,
-    options::{FindOptions, Hint, ReadConcern, WriteConcern},
+    options::{FindOptions, ReadConcern},
     raw_batch_cursor::{RawBatch, RawBatchCursor},
 };
 
@@ -416,13 +416,12 @@ impl Store for MongoStore {
 
 impl MongoStore {
     async fn update_rows(&self, update: RowUpdate) -> Result<u64> {
-        let collection = &self.rows();
-        let request = collection
-            .update_many(update.filter, update.update)
-            .hint(Hint::Keys(doc! { "_id": 1 }))
-            .write_concern(WriteConcern::majority());
-        let result = timed(collection, "updating delivery state", request).await?;
-        Ok(result.matched_count)
+        let operation = "updating delivery state";
+        let modifications = bson::serialize_to_bson(&update.update);
+        let modifications = modifications.map_err(|error| self.error(operation, error.into()))?;
+        let statement =
+            doc! { "q": update.filter, "u": modifications, "multi": true, "hint": { "_id": 1 } };
+        super::run_update(&self.rows(), operation, statement).await
     }
 
     async fn find(

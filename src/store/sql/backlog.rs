@@ -95,7 +95,7 @@ impl Table {
     ) -> Result<Vec<(String, u64)>> {
         let mut params = Params::default();
         let sql = format!(
-            "SELECT unroutable, count(DISTINCT row_id) AS total FROM (SELECT unroutable, row_id FROM {} \
+            "SELECT unroutable, count(DISTINCT row_id) FROM (SELECT unroutable, row_id FROM {} \
              WHERE unroutable IS NOT NULL AND sink = {} AND unroutable IN ({}) AND {} \
              ORDER BY unroutable, row_id LIMIT {max}) entries GROUP BY unroutable",
             self.dialect().indexed(&self.deliveries(), "unroutable"),

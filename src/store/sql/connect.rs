@@ -36,7 +36,8 @@ const AMBIGUOUS_PATH: &str = "drivers disagree on what a path after `+driver://`
 /// Parameters that tune the pools of other clients. The relay has its own sizes and timeouts.
 const POOL_PARAMS: &str = "connection_limit pool pool_size pool_timeout pool_recycle max_overflow \
     conn_max_age max_connection_lifetime max_idle_connection_lifetime connect_timeout \
-    socket_timeout idle_timeout tcpKeepAlive";
+    socket_timeout idle_timeout tcpKeepAlive checkout_timeout reaping_frequency \
+    prepared_statements advisory_locks";
 
 /// A parsed URL, with the options for each of its hosts.
 pub(in crate::store) enum Target {

@@ -129,7 +129,7 @@ impl Connector {
 
     async fn greet(&self, link: &mut Link, must_write: bool) -> Result<(), BoxError> {
         let greeting = settings::greeting(self.dialect);
-        let server = link.connection().run(&greeting).await?.records.pop();
+        let server = link.connection().run(&greeting).await?.records().pop();
         let server = server.unwrap_or_default();
         if let Some(file) = &self.file {
             link.files = Some(file.opened());
@@ -178,7 +178,7 @@ async fn has_stalled_commits(dialect: Dialect, link: &mut Link) -> bool {
     };
     // Not every compatible server has these views.
     let stalled = link.connection().run(&sql).await;
-    stalled.is_ok_and(|output| !output.records.is_empty())
+    stalled.is_ok_and(|output| !output.records().is_empty())
 }
 
 fn check_version(dialect: Dialect, version: &str) -> Result<(), SqlRefusal> {

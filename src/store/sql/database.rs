@@ -133,6 +133,39 @@ impl SqlDatabase {
         self.schema.as_ref().or(default).map(String::as_str)
     }
 
+    /// Returns the name of `table` for messages. It omits the default schema of PostgreSQL.
+    pub(super) fn qualify(&self, table: &str) -> String {
+        match self.named_schema() {
+            Some(schema) => format!("{}.{schema}.{table}", self.name),
+            None => format!("{}.{table}", self.name),
+        }
+    }
+
+    fn named_schema(&self) -> Option<&str> {
+        let schema = self.current_schema();
+        schema.filter(|name| self.dialect == Dialect::Postgres && *name != "public")
+    }
+
+    /// Returns the options that select the other schemas with outboxes. Best effort.
+    async fn other_schemas(&self) -> Vec<String> {
+        if self.dialect != Dialect::Postgres {
+            return Vec::new();
+        }
+        let sql = format!(
+            "SELECT '--schema ' || schemaname FROM pg_tables WHERE tablename = '{META}' \
+             AND schemaname <> current_schema()"
+        );
+        self.catalog(NO_PARAMS, &sql).await.unwrap_or_default()
+    }
+
+    /// Returns a remedy for a missing table, to be appended to an error, or an empty string.
+    pub(super) async fn suggest_schema(&self) -> String {
+        match self.other_schemas().await.join(" or ") {
+            options if options.is_empty() => options,
+            options => format!("; for the outboxes of another schema, pass {options}"),
+        }
+    }
+
     pub(super) async fn query(
         &self,
         operation: &'static str,
@@ -181,8 +214,8 @@ impl SqlDatabase {
     /// Fails unless discovery would find an outbox. Unlike a collection, a table does not appear
     /// with its first row, so there is no point in waiting for one.
     async fn require_outbox(&self) -> Result<()> {
-        let mut error =
-            self.unsupported("there is no outbox table; create one with `toa-outbox init`");
+        let problem = "there is no outbox table; create one with `toa-outbox init`";
+        let mut error = self.unsupported(format!("{problem}{}", self.suggest_schema().await));
         for name in self.outbox_names().await? {
             match self.presence(Section::Outbox, &name).await {
                 Ok(Presence::Missing) => {
@@ -234,8 +267,7 @@ impl Database for SqlDatabase {
         if self.dialect == Dialect::Postgres && self.current_schema().is_none() {
             self.now().await?;
         }
-        let schema = self.current_schema();
-        let schema = schema.filter(|name| self.dialect == Dialect::Postgres && *name != "public");
+        let schema = self.named_schema();
         Ok(Naming {
             namespace: schema.unwrap_or(&self.name).to_owned(),
             is_schema: schema.is_some(),
@@ -344,6 +376,14 @@ impl Database for SqlDatabase {
             outboxes.push((name, has_schema));
         }
         Ok(outboxes)
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn other_databases(&self) -> Vec<String> {
+        let options = self.other_schemas().await.into_iter();
+        options
+            .map(|option| format!("{} with {option}", self.name))
+            .collect()
     }
 
     async fn sample_contents(&self, name: &str) -> Result<Contents> {

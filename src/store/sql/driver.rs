@@ -52,11 +52,6 @@ impl Params {
         list(values.into_iter().map(|value| self.bind(value.to_string())))
     }
 
-    /// Takes over the values of `other`, and returns its `sql` with placeholders of `self`.
-    pub(super) fn embed(&mut self, sql: &str, other: &Self) -> String {
-        other.substitute(sql, |value| self.bind(value))
-    }
-
     /// Returns `sql` with the dialect's placeholders, and the values in their order.
     pub(super) fn prepare(&self, sql: &str, dialect: Dialect) -> Statement {
         let mut params = Self {
@@ -73,12 +68,12 @@ impl Params {
         Statement { sql, params }
     }
 
-    /// Returns `sql` with the values as literals of PostgreSQL.
-    pub(super) fn inline(&self, sql: &str) -> Statement {
-        Statement {
-            sql: self.substitute(sql, postgres_literal),
-            params: Self::default(),
-        }
+    /// Returns `sql` with the values as literals. Not for SQLite, which has no round trips to save.
+    pub(super) fn inline(&self, sql: &str, dialect: Dialect) -> String {
+        self.substitute(sql, |value| match dialect {
+            Dialect::MySql => format!("_utf8mb4 x'{}'", hex::encode(value)),
+            Dialect::Postgres | Dialect::Sqlite => postgres_literal(value),
+        })
     }
 
     fn substitute(&self, sql: &str, mut replace: impl FnMut(&str) -> String) -> String {
@@ -112,14 +107,19 @@ pub struct Statement {
     params: Params,
 }
 
-/// The result of the last statement of a request.
 #[derive(Default)]
 pub struct Output {
-    pub(super) records: Vec<Record>,
-    /// The number of matched rows.
+    /// The rows of each statement.
+    pub(super) results: Vec<Vec<Record>>,
+    /// The number of rows that the last statement has matched.
     pub(super) count: u64,
-    /// Whether any statement has returned a row, not only the last.
-    pub(super) has_rows: bool,
+}
+
+impl Output {
+    /// Returns the rows of the last statement.
+    pub(super) fn records(mut self) -> Vec<Record> {
+        self.results.pop().unwrap_or_default()
+    }
 }
 
 /// Joins numbers or placeholders for an `IN` list. An empty list matches nothing.
@@ -202,7 +202,7 @@ pub trait Connection: Send {
 impl dyn Connection + '_ {
     pub(super) async fn query(&mut self, sql: &str, params: &Params) -> sqlx::Result<Vec<Record>> {
         let statement = params.prepare(sql, self.dialect());
-        Ok(self.send(statement).await?.records)
+        Ok(self.send(statement).await?.records())
     }
 
     /// Returns the number of matched rows.
@@ -289,8 +289,7 @@ macro_rules! impl_driver {
                     match result {
                         Either::Right(row) => records.push(to_record(&row, $bytes)?),
                         Either::Left(done) => {
-                            output.has_rows |= !records.is_empty();
-                            output.records = std::mem::take(&mut records);
+                            output.results.push(std::mem::take(&mut records));
                             output.count = done.rows_affected();
                         }
                     }
@@ -408,7 +407,10 @@ mod tests {
         assert_eq!(postgres.sql, "$1 < $2 OR $3");
         assert_eq!(postgres.params.values, ["'?", "$1$", "'?"]);
         assert_eq!(params.prepare(&sql, Dialect::MySql).sql, "? < ? OR ?");
-        assert_eq!(params.inline(&sql).sql, "E'''?' < E'$1$' OR E'''?'");
+        assert_eq!(
+            params.inline(&sql, Dialect::Postgres),
+            "E'''?' < E'$1$' OR E'''?'"
+        );
     }
 
     #[test]

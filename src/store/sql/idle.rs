@@ -1,7 +1,7 @@
-//! Combines the polls of quiet outboxes into one statement.
+//! Combines the polls of quiet outboxes into one request.
 //!
-//! The combined statement only finds out which polls have a result. Those run again on their own,
-//! and so do all of them if it fails.
+//! They stay separate statements. A union would have a new shape for each set of outboxes, and
+//! evict the application's statements from `pg_stat_statements`.
 
 use std::{collections::HashMap, mem::take, sync::Mutex, time::Duration};
 
@@ -19,7 +19,7 @@ const QUIET_AFTER: Duration = Duration::from_secs(1);
 /// How long a poll waits for others. Their timers are aligned, so this can be short.
 const LINGER: Duration = Duration::from_millis(1);
 
-/// The most polls in one statement.
+/// The most polls in one request.
 const MAX_POLLS: usize = 100;
 
 /// The polls that wait to be combined, by schema.
@@ -28,38 +28,39 @@ pub(super) struct IdlePolls(Mutex<HashMap<Option<String>, Vec<Poll>>>);
 
 struct Poll {
     sql: String,
-    params: Params,
-    is_empty: oneshot::Sender<bool>,
+    result: oneshot::Sender<Vec<Record>>,
 }
 
 impl Table {
-    /// Like [`fetch`](Self::fetch), for a recurring query that has a `LIMIT` and is usually empty.
+    /// Like [`fetch`](Self::fetch), for a recurring query whose result is small and usually empty.
     pub(super) async fn poll(
         &self,
         operation: &'static str,
         sql: &str,
         params: &Params,
     ) -> Result<Vec<Record>> {
-        if self.finds_nothing(sql, params).await {
-            return Ok(Vec::new());
+        match self.poll_combined(sql, params).await {
+            Some(records) => Ok(records),
+            None => self.fetch(operation, sql, params).await,
         }
-        self.fetch(operation, sql, params).await
     }
 
     /// Returns `true` if the outbox is quiet, and the query has no result.
     pub(super) async fn finds_nothing(&self, sql: &str, params: &Params) -> bool {
+        let records = self.poll_combined(sql, params).await;
+        records.is_some_and(|records| records.is_empty())
+    }
+
+    /// Returns `None` if the outbox is not quiet, or if any of the combined polls has failed.
+    async fn poll_combined(&self, sql: &str, params: &Params) -> Option<Vec<Record>> {
         let is_quiet = lock(&self.quiet_since).is_some_and(|it| it.elapsed() >= QUIET_AFTER);
-        // SQLite has no round trips to save.
         if !is_quiet || self.dialect() == Dialect::Sqlite {
-            return false;
+            return None;
         }
-        let (is_empty, receiver) = oneshot::channel();
-        self.database.enqueue(Poll {
-            sql: self.apply_hints(sql),
-            params: params.clone(),
-            is_empty,
-        });
-        receiver.await.unwrap_or(false)
+        let (result, receiver) = oneshot::channel();
+        let sql = params.inline(&self.apply_hints(sql), self.dialect());
+        self.database.enqueue(Poll { sql, result });
+        receiver.await.ok()
     }
 
     /// Records whether a successful poll for new rows has found any.
@@ -92,19 +93,18 @@ impl SqlDatabase {
     }
 
     async fn run_combined(&self, polls: Vec<Poll>) {
-        let (mut params, mut parts) = (Params::default(), Vec::new());
-        for (index, poll) in polls.iter().enumerate() {
-            let sql = params.embed(&poll.sql, &poll.params);
-            parts.push(format!("(SELECT {index} FROM ({sql}) poll LIMIT 1)"));
-        }
-        let sql = parts.join(" UNION ALL ");
-        match self.query("polling", "*", &sql, &params).await {
-            Ok(found) => {
-                for (index, poll) in (0..).zip(polls) {
+        let request = async {
+            let queries = Vec::from_iter(polls.iter().map(|poll| &*poll.sql));
+            self.session("polling", "*")
+                .await?
+                .query_all(&queries)
+                .await
+        };
+        match request.await {
+            Ok(results) => {
+                for (poll, records) in polls.into_iter().zip(results) {
                     // The caller may have been cancelled.
-                    let _ = poll
-                        .is_empty
-                        .send(found.iter().all(|it| it.int(0) != index));
+                    let _ = poll.result.send(records);
                 }
             }
             Err(error) => tracing::debug!(%error, "combined poll failed, polling separately"),

@@ -293,7 +293,7 @@ impl SqlDatabase {
 #[async_trait]
 impl Metadata for SqlDatabase {
     fn metadata_name(&self, _: &str) -> String {
-        format!("{}.{META}", self.name)
+        self.qualify(META)
     }
 
     async fn read_registry(

@@ -2,18 +2,18 @@
 //!
 //! Each request needs a permit, and a connection is opened only by the holder of one who finds none
 //! idle. So there are never more connections than permits. One permit is reserved for leases and
-//! other short requests.
+//! other short requests. No table gets all of the others, in case it is locked.
 //!
 //! sqlx's pool has no priorities and only one host, and it pings after every request.
 
 use std::{
-    collections::VecDeque,
+    collections::{HashMap, VecDeque},
     sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
+    sync::{AcquireError, OwnedSemaphorePermit, Semaphore, oneshot},
     time::{Instant, sleep, timeout, timeout_at},
 };
 
@@ -62,6 +62,8 @@ pub(super) struct Pool {
 
 struct State {
     max_connections: u32,
+    /// The share of each table that has a request.
+    shares: HashMap<String, Weak<Semaphore>>,
     /// The most recently used connection is last, so that a surplus stays idle and is closed.
     idle: Vec<Pooled>,
     waiters: VecDeque<oneshot::Sender<Pooled>>,
@@ -77,13 +79,16 @@ struct Pooled {
     _open: Arc<()>,
 }
 
-/// A connection and its permit. Dropping it returns both.
+/// One of the pool's permits, and one of the table's share.
+type Permits = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
+
+/// A connection and its permits. Dropping it returns them.
 pub(super) struct Checkout {
     pool: Arc<Pool>,
     pooled: Option<Pooled>,
     /// If `false`, the connection is closed instead, which rolls back its transaction.
     pub(super) is_reusable: bool,
-    _permit: OwnedSemaphorePermit,
+    _permits: Permits,
 }
 
 impl Pool {
@@ -97,6 +102,7 @@ impl Pool {
             open: Arc::default(),
             state: Mutex::new(State {
                 max_connections,
+                shares: HashMap::new(),
                 idle: Vec::new(),
                 waiters: VecDeque::new(),
                 retired_at: Instant::now(),
@@ -126,16 +132,10 @@ impl Pool {
     pub(super) async fn checkout(
         self: &Arc<Self>,
         priority: Priority,
+        table: String,
     ) -> Result<Checkout, BoxError> {
         let started = Instant::now();
-        let permit = async {
-            tokio::select! {
-                biased;
-                permit = self.reserved.clone().acquire_owned(), if priority == Priority::High => permit,
-                permit = self.shared.clone().acquire_owned() => permit,
-            }
-        };
-        let Ok(Ok(permit)) = timeout(REQUEST_TIMEOUT, permit).await else {
+        let Ok(Ok(permits)) = timeout(REQUEST_TIMEOUT, self.acquire(priority, table)).await else {
             return Err(SqlRefusal::Busy.into());
         };
         let pooled = loop {
@@ -161,7 +161,31 @@ impl Pool {
             pool: self.clone(),
             pooled: Some(pooled),
             is_reusable: true,
-            _permit: permit,
+            _permits: permits,
+        })
+    }
+
+    async fn acquire(&self, priority: Priority, table: String) -> Result<Permits, AcquireError> {
+        let shared = self.shared.clone().acquire_owned();
+        if priority == Priority::Normal {
+            let share = self.share(table).acquire_owned().await?;
+            return Ok((shared.await?, Some(share)));
+        }
+        tokio::select! {
+            biased;
+            permit = self.reserved.clone().acquire_owned() => Ok((permit?, None)),
+            permit = shared => Ok((permit?, None)),
+        }
+    }
+
+    fn share(&self, table: String) -> Arc<Semaphore> {
+        let mut state = lock(&self.state);
+        let size = state.max_connections.saturating_sub(2).max(1);
+        let entry = state.shares.entry(table).or_default();
+        entry.upgrade().unwrap_or_else(|| {
+            let share = Arc::new(Semaphore::new(size as usize));
+            *entry = Arc::downgrade(&share);
+            share
         })
     }
 

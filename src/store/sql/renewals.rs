@@ -104,7 +104,9 @@ impl RenewalLog {
 /// Atomically replaces `path` with a file that the users of `database` can read.
 fn replace(path: &Path, database: &Path, renewals: &Renewals) -> io::Result<()> {
     let (metadata, draft) = (fs::metadata(database)?, path.with_extension("new"));
-    let mut file = fs::File::create(&draft)?;
+    // Another user may own the directory, so never follow a link. The draft is usually absent.
+    let _ = fs::remove_file(&draft);
+    let mut file = fs::File::create_new(&draft)?;
     file.set_permissions(metadata.permissions())?;
     // Only root may do this, and only root needs to.
     let _ = fchown(&file, Some(metadata.uid()), Some(metadata.gid()));

@@ -311,8 +311,13 @@ impl SqlDatabase {
             }
             _ => "",
         };
+        let elsewhere = match section {
+            Section::Meta => self.suggest_schema().await,
+            _ => String::new(),
+        };
         Err(self.unsupported(format!(
-            "{problem}; run `toa-outbox init{arguments}`{restored}, or add `--print` to see the DDL"
+            "{problem}; run `toa-outbox init{arguments}`{restored}, or add `--print` to see the \
+             DDL{elsewhere}"
         )))
     }
 

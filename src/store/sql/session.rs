@@ -37,10 +37,11 @@ impl SqlDatabase {
     ///
     /// The caller must not hold another session, unless this one is [prioritized](Self::prioritized).
     pub(super) async fn session(&self, operation: &'static str, table: &str) -> Result<Session> {
-        let checkout = self.pool.checkout(self.priority).await;
+        let checkout = self.pool.checkout(self.priority, self.qualify(table)).await;
         let mut checkout = checkout.map_err(|error| match self.file() {
             Some(file) if !file.path.exists() && !file.was_opened() => self.unsupported(format!(
-                "file {} does not exist; correct the path, or create it with `toa-outbox init`",
+                "file {} does not exist; correct the path, or create it with `toa-outbox init` in a \
+                 directory that exists",
                 file.path.display()
             )),
             _ => Error::store("opening a connection", &self.name, error),
@@ -57,7 +58,7 @@ impl SqlDatabase {
             is_in_transaction: false,
             is_altered: false,
             operation,
-            target: format!("{}.{table}", self.name),
+            target: self.qualify(table),
         };
         if needs_database {
             session.select_database(&self.name).await?;
@@ -68,7 +69,7 @@ impl SqlDatabase {
 
 impl Session {
     pub(super) async fn query(&mut self, sql: &str, params: &Params) -> Result<Vec<Record>> {
-        Ok(self.request(sql, params).await?.records)
+        Ok(self.request(sql, params).await?.records())
     }
 
     /// Returns the number of matched rows.
@@ -79,6 +80,13 @@ impl Session {
     /// Runs any number of statements without parameters.
     pub(super) async fn script(&mut self, sql: &str) -> Result<()> {
         self.request(sql, NO_PARAMS).await.map(drop)
+    }
+
+    /// Runs `queries`, which have no parameters, in one round trip. Returns the rows of each.
+    pub(super) async fn query_all(&mut self, queries: &[&str]) -> Result<Vec<Vec<Record>>> {
+        let mut results = self.request(&queries.join("; "), NO_PARAMS).await?.results;
+        // The others are those of the prelude.
+        Ok(results.split_off(results.len().saturating_sub(queries.len())))
     }
 
     pub(super) async fn begin(&mut self) -> Result<()> {
@@ -120,7 +128,7 @@ impl Session {
         let mut checkout =
             checkout.ok_or_else(|| to_error("the previous request was cancelled".into()))?;
         let mut statement = match self.dialect {
-            Dialect::Postgres => params.inline(sql),
+            Dialect::Postgres => NO_PARAMS.prepare(&params.inline(sql, self.dialect), self.dialect),
             Dialect::MySql | Dialect::Sqlite => params.prepare(sql, self.dialect),
         };
         if let Some(prelude) = self.prelude.as_ref().filter(|_| !self.is_in_transaction) {

@@ -250,7 +250,7 @@ fn named<'a>(labels: &[&'a str]) -> Vec<&'a str> {
 #[async_trait]
 impl Store for Table {
     fn name(&self) -> String {
-        format!("{}.{}", self.database.name, self.name)
+        self.database.qualify(&self.name)
     }
 
     fn collection(&self) -> &str {
@@ -454,7 +454,7 @@ impl Store for Table {
         let mut params = Params::default();
         let after = format!("> {}", params.bind(after));
         let sql = self.select_sequenced(
-            &format!("{} AS lane", self.lookup("lane", "TRUE")),
+            &self.lookup("lane", "TRUE"),
             sink,
             labels,
             &after,

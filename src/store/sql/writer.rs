@@ -184,7 +184,7 @@ impl Writer {
             let _ = connection.run(close).await;
         }
         match result {
-            Ok(output) => Ok(output.has_rows),
+            Ok(output) => Ok(output.results.iter().any(|rows| !rows.is_empty())),
             // A deadlock has rolled the transaction back.
             Err(error) if SqlFailure::of(&error) == SqlFailure::Conflict => {
                 Err(Error::store("reading a row", &self.name, error))

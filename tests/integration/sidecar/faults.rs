@@ -103,3 +103,35 @@ async fn oversized_event_is_delivered_by_pump() {
     assert!(sidecar.logs(STREAM_FAILED).len() <= 2);
     assert!(sidecar.stop().await.success());
 }
+
+#[tokio::test]
+#[ignore = "waits for a write to time out"]
+async fn stalled_writes_end_on_the_server() {
+    let mongo = ReplicaSet::start(1).await;
+    let fixture = Fixture::with_servers(&mongo, &servers().await.rabbit.uri()).await;
+    let sidecar = fixture.sidecar();
+    fixture.commit_change().await;
+    fixture.wait_published().await;
+    let admin = mongo.client().await.database("admin");
+    admin
+        .run_command(doc! { "fsync": 1, "lock": true })
+        .await
+        .unwrap();
+    let registry = format!("{}.outbox_sinks", fixture.database.name());
+    let mut first = None;
+    eventually(TIMEOUT, "the server ends a stalled write", async || {
+        let query = doc! { "currentOp": 1, "ns": &registry, "secs_running": { "$gte": 2 } };
+        let reply = admin.run_command(query).await.unwrap();
+        let stalled = reply.get_array("inprog").unwrap().iter();
+        let stalled = Vec::from_iter(stalled.filter_map(|it| it.as_document()?.get("opid")));
+        first = first.take().or(stalled.first().copied().cloned());
+        first
+            .as_ref()
+            .is_some_and(|first| !stalled.contains(&first))
+    })
+    .await;
+    admin.run_command(doc! { "fsyncUnlock": 1 }).await.unwrap();
+    fixture.commit_change().await;
+    fixture.wait_published().await;
+    assert!(sidecar.stop().await.success());
+}

@@ -28,8 +28,9 @@ const RULES: &Rules = &[
     (POOL_PARAMS, Ignore),
     // The relay always uses utf8mb4 and UTC.
     (
-        "charset collation set-names characterEncoding characterSetResults connectionCollation \
-         useUnicode timezone serverTimezone connectionTimeZone loc parseTime dateStrings",
+        "charset encoding collation set-names characterEncoding characterSetResults \
+         connectionCollation useUnicode timezone serverTimezone connectionTimeZone loc \
+         parseTime dateStrings",
         Ignore,
     ),
     (

@@ -37,7 +37,7 @@ const RULES: &Rules = &[
     ("statement-cache-capacity", Number),
     (POOL_PARAMS, Ignore),
     // The relay always uses UTF-8 and UTC.
-    ("client_encoding charset timezone", Ignore),
+    ("client_encoding encoding charset timezone", Ignore),
     (
         "keepalives keepalives_idle keepalives_interval keepalives_count tcp_user_timeout \
          loginTimeout statement_timeout query_timeout fallback_application_name sslcompression \
