@@ -10,8 +10,8 @@ use super::sql::{
 use super::{DatabaseRef, DdlOptions, mongo, url_file};
 use crate::error::{Error, Result};
 
-const UNKNOWN_SCHEME: &str = "expected a URL such as mongodb://host/database, \
-    postgres://user:password@host/database, mysql://user:password@host/database or sqlite:PATH";
+const UNKNOWN_SCHEME: &str = "expected a URL that starts with mongodb://, postgres://, mysql:// or \
+    sqlite:, such as postgres://user:password@host/database or sqlite:PATH";
 
 #[derive(Clone)]
 pub(crate) struct ConnectOptions {

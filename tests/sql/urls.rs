@@ -91,7 +91,7 @@ async fn parameters_are_checked_without_connecting() {
         --store postgresql+psycopg://me:hunter2@db/shop => ok
         --store mysql+pymysql://me:hunter2@db/shop => ok
         --store mysql2://me:hunter2@db/shop => ok
-        --store mysql+srv://me:hunter2@db/shop => mysql://user:password@
+        --store mysql+srv://me:hunter2@db/shop => mysql:// or
         --store sqlite+aiosqlite:///shop.db => sqlite:relative/path.db
         --store file:./shop.db => sqlite:PATH
         --store postgres://me:hunter2@one:5432,[::1]:5433,three/shop => ok

@@ -246,7 +246,7 @@ async fn repeated_or_delayed_statistics_change_nothing() {
 async fn audit_log_lists_the_latest_entries() {
     let fixture = Fixture::new().await;
     let database = &fixture.database;
-    let log = AuditLog::new(&database);
+    let log = AuditLog::new(database);
     for id in ["b", "c", "a"] {
         let entry = AuditEntry {
             id: id.into(),
