@@ -183,26 +183,16 @@ async fn idle_polls_are_combined() {
     let settings = [("INTERVAL", "1s"), ("LOG_LEVEL", "toa_outbox=debug")];
     let sidecar = fixture.start_with(&settings);
     // The gauges are the last to run after the outboxes have become quiet.
-    let patterns = [
-        "%cups_outbox%; SELECT %cups_outbox%",
-        "%unroutable%; SELECT %unroutable%",
-    ];
-    for pattern in patterns {
-        let logged = format!(
-            "mysql.general_log WHERE argument LIKE '{pattern}' AND argument NOT LIKE '%general_log%'"
-        );
-        let matches = |line: &str| {
-            let mut parts = pattern.split('%');
-            parts
-                .try_fold(line, |rest, part| Some(rest.split_once(part)?.1))
-                .is_some()
-        };
-        eventually(TIMEOUT, pattern, async || match engine() {
-            Engine::Postgres => server.output().lines().any(matches),
-            _ => count(&fixture.database, &logged).await > 0,
-        })
-        .await;
-    }
+    eventually(TIMEOUT, "gauges are combined", async || {
+        if engine() == Engine::Postgres {
+            let is_combined = |line: &str| line.matches("; SELECT unroutable").count() > 1;
+            return server.output().lines().any(is_combined);
+        }
+        // The log splits a request into statements, but only a combined one has these literals.
+        let logged = "mysql.general_log WHERE argument LIKE 'SELECT unroutable%utf8mb4 x%'";
+        count(&fixture.database, logged).await > 0
+    })
+    .await;
     insert("second").await;
     for sink in ["hook", "keyed", "commit"] {
         fixture.wait_received(sink, "second").await;

@@ -23,7 +23,7 @@ impl Target {
         let has_outbox = !outboxes.collections.is_empty() || !outboxes.skipped.is_empty();
         if has_outbox
             || !Registry::new(database)
-                .load()
+                .load_optional()
                 .await?
                 .sink_names()
                 .is_empty()
