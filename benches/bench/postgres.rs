@@ -29,6 +29,8 @@ use table::Table;
 /// Something that drains a backlog to RabbitMQ.
 enum Relay<'a> {
     Sidecar,
+    /// The sidecar that `BASELINE` names.
+    Baseline(Launch),
     /// See [`baselines::pump`].
     Pump,
     /// See [`baselines::skip_locked`].
@@ -44,7 +46,14 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     let (postgres, rabbit) = tokio::join!(SqlServer::start(Engine::Postgres), rabbit);
     let fixture = Fixture::with_servers(postgres, rabbit).await;
     let mut metrics = drain(&fixture, size).await;
-    metrics.extend(latency(&fixture, size).await);
+    let [p50, p99] = latency(&fixture, Launch::new(), size).await;
+    metrics.push(Metric::from_samples("pg-latency", "ms, p50", vec![p50]).goal(Goal::AtMost(25.0)));
+    metrics.push(Metric::from_samples("pg-latency-p99", "ms, p99", vec![p99]));
+    if let Some(launch) = Launch::baseline() {
+        let [p50, p99] = latency(&fixture, launch, size).await;
+        let metric = Metric::from_samples("pg-latency-baseline", "ms, p50", vec![p50]);
+        metrics.push(metric.note(format!("p99: {p99:.2} ms")));
+    }
     metrics
 }
 
@@ -56,6 +65,7 @@ async fn drain(fixture: &Fixture<SqlServer>, size: &Scale) -> Vec<Metric> {
         ("skip-locked", Relay::SkipLocked { loops: 1 }),
         ("skip-locked-4", Relay::SkipLocked { loops: 4 }),
     ];
+    relays.extend(Launch::baseline().map(|launch| ("baseline", Relay::Baseline(launch))));
     let connector;
     if let Some(reason) = debezium::skip_reason() {
         println!("Debezium is skipped: {reason}");
@@ -85,6 +95,7 @@ async fn drain(fixture: &Fixture<SqlServer>, size: &Scale) -> Vec<Metric> {
             Relay::Sidecar => {
                 Metric::from_samples("pg-memory", "MiB", vec![peak(runs)]).goal(Goal::AtMost(100.0))
             }
+            Relay::Baseline(_) => metric(),
             Relay::Pump => metric().goal(Goal::AtLeast(0.85)),
             Relay::SkipLocked { loops: 1 } => metric().goal(Goal::AtLeast(1.0)),
             Relay::SkipLocked { loops } => metric().note(format!("{loops} concurrent loops")),
@@ -108,7 +119,11 @@ async fn measure(fixture: &Fixture<SqlServer>, relay: &Relay<'_>, rows: usize) -
         Relay::Pump => baselines::pump(&table.pool, &target).await,
         Relay::SkipLocked { loops } => baselines::skip_locked(&table.pool, &target, *loops).await,
         _ => {
-            let sidecar = Launch::new().start_with(fixture, &["--store", &table.db.url]);
+            let launch = match relay {
+                Relay::Baseline(launch) => launch.clone(),
+                _ => Launch::new(),
+            };
+            let sidecar = launch.start_with(fixture, &["--store", &table.db.url]);
             sidecar.wait_completed(rows).await;
             table.wait_finished().await;
             run.peak = sidecar.peak_memory();
@@ -126,12 +141,13 @@ async fn measure(fixture: &Fixture<SqlServer>, relay: &Relay<'_>, rows: usize) -
 }
 
 /// Times each event from the acknowledgement of its commit to the consumer, at 200 events/s.
-async fn latency(fixture: &Fixture<SqlServer>, size: &Scale) -> [Metric; 2] {
+/// Returns the median and the 99th percentile, in milliseconds.
+async fn latency(fixture: &Fixture<SqlServer>, launch: Launch, size: &Scale) -> [f64; 2] {
     let table = Table::create(fixture).await;
     let mut arrivals = live::consume(fixture, &[&table.exchange]).await;
     // Deliver one row first, so that the sidecar has discovered the outbox before timing starts.
     table.insert(0..1).await;
-    let sidecar = Launch::new().start_with(fixture, &["--store", &table.db.url]);
+    let sidecar = launch.start_with(fixture, &["--store", &table.db.url]);
     sidecar.wait_completed(1).await;
     live::next(&mut arrivals).await;
 
@@ -157,9 +173,5 @@ async fn latency(fixture: &Fixture<SqlServer>, size: &Scale) -> [Metric; 2] {
             .as_micros();
         latencies.record(micros as u64).expect("auto-resizes");
     }
-    let [p50, p99] = [0.5, 0.99].map(|quantile| vec![live::quantile_ms(&latencies, quantile)]);
-    [
-        Metric::from_samples("pg-latency", "ms, p50", p50).goal(Goal::AtMost(25.0)),
-        Metric::from_samples("pg-latency-p99", "ms, p99", p99),
-    ]
+    [0.5, 0.99].map(|quantile| live::quantile_ms(&latencies, quantile))
 }
