@@ -148,9 +148,11 @@ impl Concurrency {
             self.threshold = self.ceiling;
         } else if self.is_slow(request, now) {
             // Halve the limit that the request was sent under, so that a burst counts once.
-            if !std::mem::replace(&mut self.is_backlogged, true) {
+            if !self.is_backlogged {
                 self.threshold = self.threshold.min(request.limit / 2);
             }
+            // One abandoned request is no backlog, or a hanging message would never use an attempt.
+            self.is_backlogged |= self.in_flight > 0;
             let capacity = self.capacity(request, now - request.sent_at);
             self.lower((capacity as usize).min(request.limit / 2));
         } else if self.in_flight > 0 {
@@ -182,5 +184,26 @@ impl Concurrency {
     fn lower(&mut self, limit: usize) {
         self.limit = limit.clamp(1, self.limit);
         self.credit = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_of_the_only_hanging_request_is_alone() {
+        let (now, timeout) = (Instant::now(), Duration::from_secs(30));
+        let limits = Limits {
+            concurrency: 32,
+            ..Limits::default()
+        };
+        let mut concurrency = Concurrency::new(&limits, timeout);
+        let [answered, hanging] = [(); 2].map(|()| concurrency.begin(now));
+        concurrency.end();
+        concurrency.on_response(&answered, now + Duration::from_millis(1));
+        concurrency.end();
+        concurrency.on_overload(&hanging, now + timeout);
+        assert!(!hanging.is_alone && concurrency.begin(now + timeout).is_alone);
     }
 }
