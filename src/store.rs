@@ -265,6 +265,9 @@ pub(crate) trait Store: Send + Sync {
         Ok(())
     }
 
+    /// Returns `true` if the outbox exists and lacks a [migration].
+    async fn is_outdated(&self) -> Result<bool>;
+
     /// Prepares the outbox at startup. With `auto_migrate`, creates it and any missing indexes,
     /// except that discovery runs no DDL on SQL. Safe to run concurrently. Missing privileges are
     /// logged as a warning rather than returned.

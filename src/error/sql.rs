@@ -151,6 +151,7 @@ impl SqlFailure {
             ("40001" | "40P01" | "55P03" | "5" | "517", _) => Self::Conflict,
             ("1", message) if message.starts_with("no such table") => Self::MissingTable,
             ("1", message) if message.starts_with("no such column") => Self::MissingColumn,
+            ("1", message) if message.contains(" has no column named ") => Self::MissingColumn,
             (_, FULL_MESSAGE) => Self::Full,
             _ => Self::Other,
         }
@@ -213,6 +214,7 @@ pub(super) fn describe(error: &sqlx::Error) -> String {
         SqlFailure::Unauthorized => "; grant this user the privileges that docs/sql.md lists",
         SqlFailure::MissingDatabase => "; correct the name, or create the database",
         SqlFailure::MissingTable => "; create it with `toa-outbox init`",
+        SqlFailure::MissingColumn => "; migrate the table with `toa-outbox init TABLE`",
         _ => "",
     };
     explain(error) + remedy

@@ -16,11 +16,18 @@ pub(crate) struct Migration {
 }
 
 /// Sorted by version, which starts at 1 and has no gaps.
-pub(crate) const MIGRATIONS: [Migration; 1] = [Migration {
-    version: 1,
-    min_version: 1,
-    summary: "create the outbox and its manifest",
-}];
+pub(crate) const MIGRATIONS: [Migration; 2] = [
+    Migration {
+        version: 1,
+        min_version: 1,
+        summary: "create the outbox and its manifest",
+    },
+    Migration {
+        version: 2,
+        min_version: 1,
+        summary: "allow binary payloads",
+    },
+];
 
 /// The migration that gives an outbox the format of this release.
 pub(crate) const LATEST: Migration = MIGRATIONS[MIGRATIONS.len() - 1];

@@ -95,7 +95,11 @@ impl MongoStore {
         if !may_migrate {
             return self.check_index_conflicts().await;
         }
-        let result = self.migrate().await;
+        let mut result = self.migrate().await;
+        // Only `init` gives an outbox a validator, but a relay keeps it up to date.
+        if result.is_ok() && self.has_first_validator().await? {
+            result = self.install_validator().await;
+        }
         if result.is_err() {
             self.check_index_conflicts().await?;
         }
@@ -105,7 +109,7 @@ impl MongoStore {
                 tracing::warn!(
                     collection = self.name(),
                     %error,
-                    "not authorized to create the outbox or update its indexes; \
+                    "not authorized to create the outbox or update its indexes and validator; \
                      ask an administrator to run `toa-outbox init --database {} {}`, \
                      or set TOA_OUTBOX_AUTO_MIGRATE=0 to skip this step",
                     self.handle.name(),
@@ -163,6 +167,22 @@ impl MongoStore {
             Err(error) if code(&error) == Some(NAMESPACE_NOT_FOUND) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns `true` if the validator is that of format version 1, which rejects binary rows, and
+    /// `false` if the user may not see it.
+    pub(super) async fn has_first_validator(&self) -> Result<bool> {
+        let query = async {
+            let name = doc! { "name": self.collection() };
+            let mut collections = self.database().list_collections().filter(name).await?;
+            collections.try_next().await
+        };
+        let validator = match query.await {
+            Ok(collection) => collection.and_then(|it| it.options.validator),
+            Err(error) if code(&error) == Some(UNAUTHORIZED) => None,
+            Err(error) => return Err(self.error("reading the validator", error)),
+        };
+        Ok(validator == Some(first_validator()))
     }
 
     async fn install_validator(&self) -> Result<(), DriverError> {
@@ -226,9 +246,50 @@ pub(super) fn index(keys: Document, options: IndexOptions) -> IndexModel {
     IndexModel::builder().keys(keys).options(options).build()
 }
 
-/// Returns the collection validator. A row inserted with `published: true` would never be
-/// delivered, so that value requires `publishedAt` or `dead`, which only the relay sets.
+/// Returns the collection validator.
 pub(super) fn validator() -> Document {
+    let binary = doc! {
+        "required": ["name", "payload", "contentType"],
+        "properties": {
+            "name": event_name(),
+            "payload": { "bsonType": "binData" },
+            "contentType": { "bsonType": "string", "pattern": r"^(?=.*/)[ -~]{1,255}\z" },
+            "state": { "enum": ["binary"] },
+        },
+    };
+    validator_with([entity_change(), named_event(), binary])
+}
+
+/// Returns the validator of format version 1.
+pub(super) fn first_validator() -> Document {
+    validator_with([entity_change(), named_event()])
+}
+
+fn entity_change() -> Document {
+    doc! {
+        "required": ["state"],
+        "properties": {
+            "state": { "bsonType": "object" },
+            "origin": { "bsonType": ["object", "null"] },
+        },
+    }
+}
+
+fn named_event() -> Document {
+    doc! {
+        "required": ["name"],
+        "properties": { "name": event_name(), "state": { "bsonType": "null" } },
+    }
+}
+
+fn event_name() -> Document {
+    doc! { "bsonType": "string", "pattern": r"^[^\s*/]{1,128}$" }
+}
+
+/// Returns a validator that accepts these kinds of `events`. A row inserted with `published: true`
+/// would never be delivered, so that value requires `publishedAt` or `dead`, which only the relay
+/// sets.
+fn validator_with(events: impl IntoIterator<Item = Document>) -> Document {
     let number = doc! { "bsonType": ["int", "long", "double", "decimal"] };
     let mut lane = number.clone();
     lane.extend(doc! { "minimum": 0, "maximum": i32::from(LANES) - 1, "multipleOf": 1 });
@@ -257,26 +318,7 @@ pub(super) fn validator() -> Document {
             "dead": routes.clone(),
             "skipped": routes.clone(),
             "reopened": routes,
-            "event": {
-                "bsonType": "object",
-                // An entity change or a named event.
-                "anyOf": [
-                    {
-                        "required": ["state"],
-                        "properties": {
-                            "state": { "bsonType": "object" },
-                            "origin": { "bsonType": ["object", "null"] },
-                        },
-                    },
-                    {
-                        "required": ["name"],
-                        "properties": {
-                            "name": { "bsonType": "string", "pattern": r"^[^\s*/]{1,128}$" },
-                            "state": { "bsonType": "null" },
-                        },
-                    },
-                ],
-            },
+            "event": { "bsonType": "object", "anyOf": Vec::from_iter(events) },
             "headers": { "bsonType": ["object", "null"] },
         },
     };

@@ -18,7 +18,11 @@ use crate::{
     error::{Error, Result},
     model::{retention::Retention, settings::Settings},
     routing::{component::Component, naming::Naming},
-    store::{DEFAULT_RETENTION, History, Store, discover::Contents, migration::LATEST},
+    store::{
+        DEFAULT_RETENTION, History, Store,
+        discover::Contents,
+        migration::{LATEST, MIGRATIONS, Migration},
+    },
 };
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -151,17 +155,17 @@ struct Update<'a> {
     history: Option<History>,
     /// `false` if no sink can have rows outstanding under the derived name.
     is_in_use: bool,
+    /// The format version of the outbox's schema.
+    format: Migration,
 }
 
 impl Update<'_> {
     fn apply(&self, record: &mut Document) -> EditResult {
         self.apply_name(record)?;
         self.apply_retention(record);
-        let is_migrated = matches!(self.author, Author::Init { .. });
-        let version = get_number(record, "version");
-        if version.is_none_or(|version| is_migrated && version < LATEST.version) {
-            record.insert("version", LATEST.version);
-            record.insert("minVersion", LATEST.min_version);
+        if get_number(record, "version").is_none_or(|version| version < self.format.version) {
+            record.insert("version", self.format.version);
+            record.insert("minVersion", self.format.min_version);
         }
         Ok(())
     }
@@ -454,6 +458,11 @@ impl Registry {
             Some(manifest) if manifest.is_settled() => None,
             _ => Some(store.history().await?),
         };
+        let format = match snapshot.manifest(collection) {
+            Some(manifest) if manifest.version >= LATEST.version => LATEST,
+            _ if store.is_outdated().await? => MIGRATIONS[0],
+            _ => LATEST,
+        };
         let update = Update {
             author,
             retention,
@@ -461,6 +470,7 @@ impl Registry {
             namespace: snapshot.namespaces()[0].to_owned(),
             history,
             is_in_use: !matches!(author, Author::Init { .. }) || store.has_rows().await?,
+            format,
         };
         let (operation, id) = ("writing the manifest of an outbox", outbox_id(collection));
         let written = self.upsert(operation, &id, |record, _| {
@@ -499,6 +509,7 @@ mod tests {
             namespace: "tea".into(),
             history: Some(history),
             is_in_use: true,
+            format: LATEST,
         }
     }
 

@@ -140,7 +140,8 @@ impl Table {
             return Ok(false);
         }
         let sql = format!(
-            "SELECT (SELECT bytes FROM {}_usage) IS NOT coalesce(sum(size), 0) FROM {} \
+            "SELECT (SELECT bytes FROM {}_usage) \
+             IS NOT coalesce(sum(size + coalesce(length(payload_bytes), 0)), 0) FROM {} \
              WHERE state < {FINISHED}",
             self.name,
             self.quoted(),

@@ -15,8 +15,11 @@ use crate::{
 /// Holds the registry, the groups, statistics and the audit log of all outboxes in a schema.
 pub(super) const META: &str = "outbox_meta";
 
+/// The columns of format version 1, by which an outbox is recognized.
 pub(super) const OUTBOX_COLUMNS: &str = "id, event_id, name, payload, headers, msg_key, \
     not_before, digest, seq, lane, created_at, pending, size, state, delivery, done_at";
+/// The columns that migration 2 adds.
+const BINARY_COLUMNS: &str = "content_type, payload_bytes";
 pub(super) const DELIVERY_COLUMNS: &str =
     "row_id, sink, label, due, dead_at, replays, attempts, error, msg_key, seq, unroutable";
 
@@ -29,7 +32,7 @@ const MAX_TABLE_LEN: usize = 40;
 /// The key of the PostgreSQL advisory lock that serializes DDL.
 const DDL_LOCK: i64 = i64::from_be_bytes(*b"toa-outb");
 
-/// How long to wait for another process that creates MySQL's triggers.
+/// How long to wait for another process that runs the same DDL on MySQL.
 const DDL_LOCK_SECONDS: u32 = 10;
 
 /// A validated table name. Only lowercase is allowed, because the databases fold case differently
@@ -88,11 +91,34 @@ pub(super) enum Section {
 }
 
 /// The statements of each migration for PostgreSQL, MySQL and SQLite.
-const TEMPLATES: [[&str; 3]; MIGRATIONS.len()] = [[
-    include_str!("migrations/001/postgres.sql"),
-    include_str!("migrations/001/mysql.sql"),
-    include_str!("migrations/001/sqlite.sql"),
-]];
+const TEMPLATES: [[&str; 3]; MIGRATIONS.len()] = [
+    [
+        include_str!("migrations/001/postgres.sql"),
+        include_str!("migrations/001/mysql.sql"),
+        include_str!("migrations/001/sqlite.sql"),
+    ],
+    [
+        include_str!("migrations/002/postgres.sql"),
+        include_str!("migrations/002/mysql.sql"),
+        include_str!("migrations/002/sqlite.sql"),
+    ],
+];
+
+/// Returns the `payload` of a binary row: JSON that the column accepts and version 1 cannot parse.
+pub(super) fn binary_marker(dialect: Dialect) -> &'static str {
+    match dialect {
+        // With `\u0000` in one row, PostgreSQL's JSON operators would fail on the whole table.
+        Dialect::Postgres => r#"{"payload_bytes":1e999}"#,
+        Dialect::MySql | Dialect::Sqlite => r#"{"\u0000":"payload_bytes"}"#,
+    }
+}
+
+/// Accepts the marker of any dialect, because rows can be copied between databases.
+pub(super) fn is_binary_marker(payload: &str) -> bool {
+    [Dialect::Postgres, Dialect::MySql, Dialect::Sqlite]
+        .map(binary_marker)
+        .contains(&payload)
+}
 
 /// Returns the section `title` of a migration, if it has one.
 pub(super) fn render(
@@ -111,8 +137,11 @@ pub(super) fn render(
     let mut sections = template.split("-- section: ");
     let section = sections.find_map(|it| it.strip_prefix(title))?.trim();
     let prefix = schema.map_or_else(String::new, |it| dialect.quote(it) + ".");
+    let database = schema.map_or_else(|| "database()".into(), |it| format!("'{it}'"));
     let sql = section
         .replace("{schema}", &prefix)
+        .replace("{database}", &database)
+        .replace("{marker}", binary_marker(dialect))
         .replace("{table}", table);
     Some(sql.replace("{now}", dialect.now()))
 }
@@ -158,8 +187,13 @@ pub(super) enum Presence {
     Missing,
     /// An index or a trigger is missing or does not work, as the text describes.
     Broken(String),
+    /// The outbox lacks only a migration. Writers of JSON events can use it, but relays cannot.
+    Outdated,
     Complete,
 }
+
+/// Describes [`Presence::Outdated`].
+pub(super) const OUTDATED: &str = "it has format version 1, and needs a migration";
 
 impl SqlDatabase {
     pub(super) async fn table_names(&self) -> Result<Vec<String>> {
@@ -227,6 +261,7 @@ impl SqlDatabase {
                 }
             }
         }
+        let is_outdated = section == Section::Outbox && self.is_outdated(table).await?;
         if is_missing {
             return Ok(Presence::Missing);
         }
@@ -246,8 +281,25 @@ impl SqlDatabase {
         {
             return Ok(Presence::Broken(stale_link.problem));
         }
-        let missing = self.missing_index(section, table).await?;
-        Ok(missing.map_or(Presence::Complete, Presence::Broken))
+        Ok(match self.missing_index(section, table).await? {
+            Some(problem) => Presence::Broken(problem),
+            None if is_outdated => Presence::Outdated,
+            None => Presence::Complete,
+        })
+    }
+
+    /// Returns `true` if the outbox exists and lacks a migration.
+    pub(super) async fn is_outdated(&self, table: &str) -> Result<bool> {
+        let missing = self.missing_columns(table, BINARY_COLUMNS).await?;
+        match missing.as_deref() {
+            None | Some("") => Ok(false),
+            // The migration adds this one first, so the other column is the user's.
+            Some("content_type") => Err(self.unsupported(format!(
+                "table {table} has a column payload_bytes, but format version 2 needs that name; \
+                 rename the column, then run `toa-outbox init {table}`"
+            ))),
+            Some(_) => Ok(true),
+        }
     }
 
     /// Fails if the configured schema is unusable, which PostgreSQL reports only as missing tables.
@@ -276,7 +328,7 @@ impl SqlDatabase {
             .collect())
     }
 
-    /// Creates the section if it is missing and `may_create` is set. Fails unless it is complete.
+    /// Creates or migrates the section if `may_create` is set. Fails unless it is complete.
     pub(super) async fn ensure(
         &self,
         section: Section,
@@ -285,9 +337,13 @@ impl SqlDatabase {
     ) -> Result<()> {
         let mut presence = self.presence(section, table).await?;
         // Building an index of an existing outbox blocks its writers, so that is left to `init`.
-        let is_cheap = presence == Presence::Missing || section != Section::Outbox;
+        let is_cheap = !matches!(presence, Presence::Broken(_)) || section != Section::Outbox;
         if presence != Presence::Complete && may_create && is_cheap {
-            self.create(section, table).await?;
+            match self.create(section, table).await {
+                // Only the owner may alter a table, so the remedy is `init` rather than a grant.
+                Err(error) if presence == Presence::Outdated && error.is_unauthorized() => {}
+                result => result?,
+            }
             presence = self.presence(section, table).await?;
         }
         let problem = match presence {
@@ -299,6 +355,7 @@ impl SqlDatabase {
                 format!("table {table}, or one that belongs to it, does not exist")
             }
             Presence::Broken(problem) => format!("table {table} is not usable: {problem}"),
+            Presence::Outdated => format!("table {table} is not usable: {OUTDATED}"),
         };
         let arguments = match section {
             Section::Keys => format!(" --ordered {table}"),
@@ -355,11 +412,14 @@ impl SqlDatabase {
             Dialect::Sqlite => {}
         }
         let has_definer = (self.dialect, section) == (Dialect::MySql, Section::Keys);
-        if has_definer {
-            // The script replaces the triggers, so of concurrent callers only the first runs it.
+        if self.dialect == Dialect::MySql && matches!(section, Section::Outbox | Section::Keys) {
+            // These scripts check and change the schema in separate statements.
             let name = format!("sha2(concat(database(), '.{table}'), 256)");
             let lock = format!("DO get_lock({name}, {DDL_LOCK_SECONDS})");
             session.script(&lock).await?;
+        }
+        if has_definer {
+            // The script replaces the triggers, so of concurrent callers only the first runs it.
             // Of the other connections, only the reserved one is sure to become free.
             let catalog = self.prioritized();
             if catalog.presence(section, table).await? == Presence::Complete {
@@ -401,11 +461,35 @@ impl SqlDatabase {
     ) -> Result<()> {
         self.remove_stale_links(session, section, table).await?;
         match section {
-            Section::Outbox => session.script(&without_indexes(ddl)).await?,
+            Section::Outbox => {
+                let ddl = self.without_added_columns(session, table, ddl).await?;
+                session.script(&without_indexes(&ddl)).await?;
+            }
             Section::Meta | Section::Keys | Section::Inbox => session.script(ddl).await?,
         }
         self.remove_stale_links(session, section, table).await?;
         self.create_indexes(session, section, table).await
+    }
+
+    /// Returns `ddl` without the lines that add an existing column, which SQLite cannot skip.
+    async fn without_added_columns(
+        &self,
+        session: &mut Session,
+        table: &str,
+        ddl: &str,
+    ) -> Result<String> {
+        if self.dialect != Dialect::Sqlite {
+            return Ok(ddl.to_owned());
+        }
+        let sql =
+            format!("SELECT ' ADD COLUMN ' || name || ' ' FROM pragma_table_xinfo('{table}')");
+        let clauses = session.query(&sql, NO_PARAMS).await?;
+        let is_applied = |line: &str| {
+            let mut clauses = clauses.iter().filter_map(|it| it.text(0));
+            clauses.any(|clause| line.contains(clause))
+        };
+        let lines = ddl.split_inclusive('\n');
+        Ok(lines.filter(|line| !is_applied(line)).collect())
     }
 
     /// Switches SQLite to its write-ahead log, without which polls would block writers.

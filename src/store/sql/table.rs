@@ -567,6 +567,10 @@ impl Store for Table {
             .await
     }
 
+    async fn is_outdated(&self) -> Result<bool> {
+        self.database.is_outdated(&self.name).await
+    }
+
     async fn ensure_schema(&self, settings: &Settings, role: RelayRole) -> Result<()> {
         let may_migrate = settings.auto_migrate && role != RelayRole::Discovering;
         self.database
@@ -643,6 +647,7 @@ impl Store for Table {
             }
             Presence::Missing => add(DriftKind::Missing, "the table does not exist".into(), init),
             Presence::Broken(problem) => add(DriftKind::Broken, problem, init),
+            Presence::Outdated => add(DriftKind::Broken, super::schema::OUTDATED.into(), init),
             Presence::Complete => {}
         }
         match database.numbering(name).await? {

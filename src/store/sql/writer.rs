@@ -9,7 +9,7 @@ use super::{
     driver::{Connection, list, or_null},
     json,
     row::{self, NEW},
-    schema::{META, Section},
+    schema::{META, Presence, Section},
 };
 use crate::{
     error::{Error, Result, SqlFailure},
@@ -377,9 +377,16 @@ impl Writer {
 }
 
 impl SqlDatabase {
-    /// Checks the tables of an outbox, and creates those that are missing.
+    /// Checks the tables of an outbox, and creates or migrates them. A failed migration is only
+    /// logged, because JSON events can be written without it.
     pub(crate) async fn ensure_outbox(&self, table: &str, is_ordered: bool) -> Result<()> {
-        self.ensure(Section::Outbox, table, true).await?;
+        if let Err(error) = self.ensure(Section::Outbox, table, true).await {
+            let presence = self.presence(Section::Outbox, table).await;
+            if !matches!(presence, Ok(Presence::Outdated)) {
+                return Err(error);
+            }
+            tracing::warn!(table, %error, "cannot migrate the outbox, so it takes no binary payloads");
+        }
         if is_ordered {
             self.ensure(Section::Keys, table, true).await?;
         }

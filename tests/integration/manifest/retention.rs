@@ -130,7 +130,7 @@ async fn printed_ddl_stores_name_and_retention() {
     assert_kept(&fixture, OUTBOX, 5).await;
     fixture.run(&["status"]).await.line("shop.sales");
     fixture
-        .try_run(&["init", "--print", "--migration", "2"])
+        .try_run(&["init", "--print", "--migration", "3"])
         .await
         .assert_code(2);
 }
