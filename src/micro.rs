@@ -43,8 +43,8 @@ fn decode_step() -> Step {
 fn render_step() -> Step {
     let row = row();
     Box::new(move || {
-        let payload = black_box(&row).event.payload();
-        drop(black_box(Encoding::Json.encode_raw(payload)));
+        let event = &black_box(&row).event;
+        drop(black_box(Encoding::Json.encode_payload(event)));
     })
 }
 

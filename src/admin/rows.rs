@@ -515,7 +515,7 @@ pub(crate) fn message_properties(delivery: &Delivery, message: &Message) -> Valu
         "message_id": message.row_id,
         "type": message_type.label,
         "app_id": message_type.component,
-        "content_type": message_type.encoding.content_type(),
+        "content_type": message.content_type(),
         "timestamp": message.timestamp(),
         "delivery_mode": 2,
         "exchange_type": message_type.exchange_type.name(),

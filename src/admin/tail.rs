@@ -1,6 +1,5 @@
 //! Streams rows as they are committed. Does not affect delivery.
 
-use bson::Bson;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -88,7 +87,7 @@ impl RowTail {
         let payload = || {
             let store = database.store(collection, StoreOptions::default());
             let (row, _) = store.decode(raw).ok()?;
-            Bson::try_from(row.event.payload()).ok()
+            Some(row.event.payload_value())
         };
         let row = RowSummary::from_raw(raw);
         Ok(Some(CommittedRow {

@@ -188,6 +188,7 @@ mod tests {
             encode_event(&EventData::Named(NamedEvent {
                 name,
                 payload,
+                content_type: None,
                 key,
                 headers,
             }))

@@ -5,35 +5,42 @@
 //! them only for user code and CEL expressions.
 
 use std::{
+    borrow::Cow,
     fmt,
     ops::Deref,
     sync::{Arc, Mutex, OnceLock, Weak},
 };
 
 use bson::{
-    Bson, Document, RawBson, RawBsonRef, RawDocument, RawDocumentBuf,
+    Bson, Document, RawBinaryRef, RawBson, RawBsonRef, RawDocument, RawDocumentBuf,
     error::Error as BsonError,
     raw::{CStr, cstr},
+    spec::BinarySubtype,
 };
 
 use super::{
     entity_fields::EntityFields,
+    json,
     lock::lock,
+    payload::Payload,
     row::{Change, EventData, EventKind, NamedEvent, event_name_error},
 };
 
 /// The assumed size of decoded headers, as a multiple of their BSON.
 const DECODED_SIZE_FACTOR: usize = 16;
 
+/// The `event.state` of a binary payload. A relay of format version 1 finds it malformed, and so
+/// leaves the row to a newer one instead of sending the bytes as JSON.
+const BINARY_MARKER: &str = "binary";
+
 /// A validated event. Only the fields that every delivery needs are decoded.
 pub(crate) struct RawEvent {
-    /// The row's `event` document.
-    fields: RawDocumentBuf,
     /// `None` for an entity change.
     name: Option<Arc<str>>,
+    payload: Payload,
+    /// Null for a [`Payload::Bson`], which contains its key.
+    key: RawBson,
     headers: Document,
-    /// The payload as its writer encoded it, if that was JSON. `fields` may have rounded numbers.
-    payload_json: Option<Box<str>>,
     size: usize,
     /// Shared by the live [`Decoded`] handles.
     shared: Mutex<Weak<OnceLock<EventData>>>,
@@ -50,8 +57,22 @@ pub(crate) struct Decoded<'a> {
 impl RawEvent {
     /// Encodes `event`. Fails on data that BSON cannot represent, such as a NUL in a key.
     pub(crate) fn encode(event: &EventData) -> Result<Self, BsonError> {
+        let headers = RawDocumentBuf::try_from(event.headers())?;
         let mut fields = RawDocumentBuf::new();
         let name = match event {
+            EventData::Named(NamedEvent {
+                name,
+                payload: Bson::Binary(binary),
+                content_type: Some(content_type),
+                key,
+                ..
+            }) => {
+                let payload = Payload::Binary {
+                    content_type: content_type.as_str().into(),
+                    data: binary.bytes.clone().into(),
+                };
+                return Self::new(Some(name), payload, to_raw(key)?, Some(&headers));
+            }
             EventData::Change(change) => {
                 let origin = change.origin.as_ref().map(RawDocumentBuf::try_from);
                 let origin = origin.transpose()?.map_or(RawBson::Null, RawBson::Document);
@@ -68,8 +89,7 @@ impl RawEvent {
                 Some(named.name.as_str())
             }
         };
-        let headers = RawDocumentBuf::try_from(event.headers())?;
-        Self::new(fields, name, Some(&headers))
+        Self::new(name, Payload::Bson(fields), RawBson::Null, Some(&headers))
     }
 
     /// Validates and copies a row's `event` and `headers`. The error describes the problem.
@@ -79,54 +99,84 @@ impl RawEvent {
     ) -> Result<Self, String> {
         validate(RawBsonRef::Document(fields))
             .map_err(|error| format!("event is invalid BSON: {error}"))?;
-        let name = match get(fields, "state") {
+        let state = get(fields, "state");
+        let is_marked = state.as_str() == Some(BINARY_MARKER);
+        let name = match state {
             RawBsonRef::Document(_) => match get(fields, "origin") {
                 RawBsonRef::Document(_) | RawBsonRef::Null => None,
                 _ => return Err("event.origin is neither a document nor null".into()),
             },
-            RawBsonRef::Null => Some(parse_name(get(fields, "name"))?),
+            _ if is_marked || state == RawBsonRef::Null => Some(parse_name(get(fields, "name"))?),
             _ => return Err("event.state is not a document".into()),
         };
+        let binary = name.and_then(|_| get(fields, "payload").as_binary());
+        let (payload, key) = match binary.map(|it| (it.bytes, get(fields, "contentType"))) {
+            Some((data, RawBsonRef::String(content_type))) => {
+                let payload = Payload::binary(content_type, data.to_vec())?;
+                (payload, get(fields, "key").into())
+            }
+            None | Some((_, RawBsonRef::Null)) if !is_marked => {
+                (Payload::Bson(fields.to_owned()), RawBson::Null)
+            }
+            None => return Err("event.state is \"binary\", but event.payload is not".into()),
+            Some(_) => return Err("event.contentType is not a string".into()),
+        };
         // The event is valid, so only the headers can fail.
-        Self::new(fields.to_owned(), name, headers)
+        Self::new(name, payload, key, headers)
+            .map_err(|error| format!("headers is invalid BSON: {error}"))
+    }
+
+    /// Validates a named event whose headers are JSON. The error describes the problem.
+    #[cfg_attr(not(any(test, feature = "sql")), expect(dead_code))]
+    pub(crate) fn named(
+        name: &str,
+        key: Option<&str>,
+        payload: Payload,
+        headers_json: Option<&str>,
+    ) -> Result<Self, String> {
+        let headers = headers_json
+            .map(|it| json::parse(it.as_bytes()))
+            .transpose();
+        let headers = headers.map_err(|error| format!("headers is unsupported JSON: {error}"))?;
+        let headers = match &headers {
+            None | Some(RawBson::Null) => None,
+            Some(RawBson::Document(headers)) => Some(&**headers),
+            Some(_) => return Err("headers is neither a document nor null".into()),
+        };
+        let name = parse_name(RawBsonRef::String(name))?;
+        let key = key.map_or(RawBson::Null, RawBson::from);
+        Self::new(Some(name), payload, key, headers)
             .map_err(|error| format!("headers is invalid BSON: {error}"))
     }
 
     fn new(
-        fields: RawDocumentBuf,
         name: Option<&str>,
+        payload: Payload,
+        key: RawBson,
         headers: Option<&RawDocument>,
     ) -> Result<Self, BsonError> {
         let headers_size = headers.map_or(0, |headers| headers.as_bytes().len());
         let headers = headers.map(Document::try_from).transpose()?;
+        let key_size = match &key {
+            RawBson::Null => 0,
+            RawBson::String(key) => key.len(),
+            key => RawDocumentBuf::from_iter([(cstr!(""), key.as_raw_bson_ref())])
+                .as_bytes()
+                .len(),
+        };
+        let texts_size = name.map_or(0, str::len) + payload.content_type().map_or(0, str::len);
         Ok(Self {
             name: name.map(Arc::from),
+            size: payload.as_bytes().len()
+                + key_size
+                + texts_size
+                + headers_size * DECODED_SIZE_FACTOR,
+            payload,
+            key,
             headers: headers.unwrap_or_default(),
-            size: fields.as_bytes().len() + headers_size * DECODED_SIZE_FACTOR,
-            fields,
-            payload_json: None,
             shared: Mutex::default(),
             retained: OnceLock::new(),
         })
-    }
-
-    #[cfg(feature = "sql")]
-    pub(crate) fn set_payload_json(&mut self, json: &str) {
-        self.size += json.len();
-        self.payload_json = Some(json.into());
-    }
-
-    /// Returns the payload or the `full_event` as JSON, if the payload was stored as JSON.
-    pub(crate) fn original_json(&self, full_event: bool) -> Option<String> {
-        let payload = self.payload_json.as_deref()?;
-        if !full_event {
-            return Some(payload.to_owned());
-        }
-        let [name, key] =
-            ["name", "key"].map(|field| serde_json::json!(get(&self.fields, field).as_str()));
-        Some(format!(
-            r#"{{"name":{name},"payload":{payload},"key":{key}}}"#
-        ))
     }
 
     pub(crate) fn kind(&self) -> EventKind {
@@ -143,9 +193,9 @@ impl RawEvent {
 
     /// Returns the identity of the changed entity or the key of a named event, or null.
     pub(crate) fn entity_id(&self, names: &EntityFields) -> Bson {
-        let id = match get(&self.fields, "state") {
-            RawBsonRef::Document(state) => get(state, &names.id),
-            _ => get(&self.fields, "key"),
+        let id = match self.change_field("state") {
+            Some(state) => get(state, &names.id),
+            None => self.key(),
         };
         // The conversion cannot fail, because the event was validated.
         Bson::try_from(id).unwrap_or_default()
@@ -160,45 +210,90 @@ impl RawEvent {
         self.size
     }
 
-    /// Returns the row's `event` document as it is stored.
-    pub(crate) fn fields(&self) -> &RawDocument {
-        &self.fields
+    /// Returns the key of a named event, or null.
+    pub(crate) fn key(&self) -> RawBsonRef<'_> {
+        match &self.payload {
+            Payload::Bson(fields) => get(fields, "key"),
+            Payload::Json(_) | Payload::Binary { .. } => self.key.as_raw_bson_ref(),
+        }
     }
 
-    /// Returns the default payload, which a label can override.
-    pub(crate) fn payload(&self) -> RawBsonRef<'_> {
-        match self.kind() {
-            EventKind::Change => get(&self.fields, "state"),
-            EventKind::Named => get(&self.fields, "payload"),
+    pub(crate) fn payload(&self) -> &Payload {
+        &self.payload
+    }
+
+    /// Returns the event as the `event` document of a MongoDB row.
+    pub(crate) fn fields(&self) -> Cow<'_, RawDocument> {
+        if let Payload::Bson(fields) = &self.payload {
+            return Cow::Borrowed(fields);
+        }
+        let mut fields = self.to_document();
+        if self.payload.content_type().is_some() {
+            fields.append(cstr!("state"), BINARY_MARKER);
+        }
+        Cow::Owned(fields)
+    }
+
+    /// Calls `f` with the default payload as BSON. A label can override it.
+    pub(crate) fn with_bson_payload<T>(&self, f: impl FnOnce(RawBsonRef<'_>) -> T) -> T {
+        match &self.payload {
+            Payload::Bson(fields) if self.name.is_none() => f(get(fields, "state")),
+            Payload::Bson(fields) => f(get(fields, "payload")),
+            // Parsing cannot fail, because the payload was validated.
+            Payload::Json(text) => f(json::parse(text).unwrap_or(RawBson::Null).as_raw_bson_ref()),
+            Payload::Binary { data, .. } => f(RawBsonRef::Binary(RawBinaryRef {
+                subtype: BinarySubtype::Generic,
+                bytes: data,
+            })),
+        }
+    }
+
+    /// Decodes the default payload.
+    pub(crate) fn payload_value(&self) -> Bson {
+        // The conversion cannot fail, because the event was validated.
+        self.with_bson_payload(|payload| Bson::try_from(payload).unwrap_or_default())
+    }
+
+    /// Returns the `state` or `origin` of a change.
+    fn change_field(&self, field: &str) -> Option<&RawDocument> {
+        match &self.payload {
+            Payload::Bson(fields) if self.name.is_none() => get(fields, field).as_document(),
+            _ => None,
         }
     }
 
     /// Returns `true` if the entity existed before this change.
     pub(crate) fn has_origin(&self) -> bool {
-        get(&self.fields, "origin").as_document().is_some()
+        self.change_field("origin").is_some()
     }
 
     /// Returns `true` if the new state has a deletion field that is not null or `false`.
     pub(crate) fn is_deleted(&self, names: &EntityFields) -> bool {
-        let state = get(&self.fields, "state").as_document();
+        let state = self.change_field("state");
         let flag = state.map_or(RawBsonRef::Null, |state| get(state, &names.deleted));
         !matches!(flag, RawBsonRef::Null | RawBsonRef::Boolean(false))
     }
 
     /// Returns all fields except the headers, in the order in which they are published.
     pub(crate) fn to_document(&self) -> RawDocumentBuf {
-        let keys: &[&CStr] = match self.kind() {
-            EventKind::Change => &[
-                cstr!("origin"),
-                cstr!("state"),
-                cstr!("trailers"),
-                cstr!("input"),
-            ],
-            EventKind::Named => &[cstr!("name"), cstr!("payload"), cstr!("key")],
-        };
-        let keys = keys.iter();
-        keys.map(|key| (*key, get(&self.fields, key.as_str())))
-            .collect()
+        const CHANGE_FIELDS: [&CStr; 4] = [
+            cstr!("origin"),
+            cstr!("state"),
+            cstr!("trailers"),
+            cstr!("input"),
+        ];
+        if let (None, Payload::Bson(fields)) = (&self.name, &self.payload) {
+            let fields = CHANGE_FIELDS.map(|key| (key, get(fields, key.as_str())));
+            return fields.into_iter().collect();
+        }
+        let mut fields = RawDocumentBuf::new();
+        fields.append(cstr!("name"), self.name.as_deref().unwrap_or_default());
+        self.with_bson_payload(|payload| fields.append(cstr!("payload"), payload));
+        fields.append(cstr!("key"), self.key());
+        if let Some(content_type) = self.payload.content_type() {
+            fields.append(cstr!("contentType"), content_type);
+        }
+        fields
     }
 
     /// Returns a handle to the decoded event. Handles that exist at the same time share one copy,
@@ -223,24 +318,26 @@ impl RawEvent {
 
     fn decode(&self) -> EventData {
         // The conversions cannot fail, because the event was validated.
-        let value = |key| Bson::try_from(get(&self.fields, key)).unwrap_or_default();
-        let document = |key| Document::try_from(get(&self.fields, key).as_document()?).ok();
         let headers = self.headers.clone();
-        match &self.name {
-            None => EventData::Change(Change {
-                origin: document("origin"),
-                state: document("state").unwrap_or_default(),
-                trailers: value("trailers"),
-                input: value("input"),
-                headers,
-            }),
-            Some(name) => EventData::Named(NamedEvent {
+        if let Some(name) = &self.name {
+            return EventData::Named(NamedEvent {
                 name: name.to_string(),
-                payload: value("payload"),
-                key: value("key"),
+                payload: self.payload_value(),
+                content_type: self.payload.content_type().map(str::to_owned),
+                key: Bson::try_from(self.key()).unwrap_or_default(),
                 headers,
-            }),
+            });
         }
+        let fields = self.fields();
+        let value = |key| Bson::try_from(get(&fields, key)).unwrap_or_default();
+        let document = |key| Document::try_from(self.change_field(key)?).ok();
+        EventData::Change(Change {
+            origin: document("origin"),
+            state: document("state").unwrap_or_default(),
+            trailers: value("trailers"),
+            input: value("input"),
+            headers,
+        })
     }
 }
 

@@ -48,6 +48,8 @@ pub(crate) struct NamedEvent {
     /// Used as the message's label.
     pub(crate) name: String,
     pub(crate) payload: Bson,
+    /// Set if the payload is opaque bytes. It is then a [`Bson::Binary`].
+    pub(crate) content_type: Option<String>,
     /// The id of the related entity, or null.
     pub(crate) key: Bson,
     pub(crate) headers: Document,
@@ -114,11 +116,17 @@ impl EventData {
                 "trailers": change.trailers,
                 "input": change.input,
             },
-            Self::Named(named) => doc! {
-                "name": named.name,
-                "payload": named.payload,
-                "key": named.key,
-            },
+            Self::Named(named) => {
+                let mut fields = doc! {
+                    "name": named.name,
+                    "payload": named.payload,
+                    "key": named.key,
+                };
+                if let Some(content_type) = named.content_type {
+                    fields.insert("contentType", content_type);
+                }
+                fields
+            }
         }
     }
 }

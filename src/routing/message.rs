@@ -6,6 +6,7 @@ use std::{
 };
 
 use bson::{Bson, Document, RawBson};
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::label::{
@@ -20,6 +21,7 @@ use crate::{
     model::{
         clock::LeaseDeadline,
         entity_fields::EntityFields,
+        payload::Payload,
         row::{Change, Date, Row},
         sink::ConsumerState,
     },
@@ -34,7 +36,10 @@ pub struct Message {
     pub(crate) row: Arc<Row>,
     /// The label's custom payload, if it has one.
     pub(crate) payload: Option<Arc<RawBson>>,
-    pub(crate) body: Arc<[u8]>,
+    /// Shares the buffer of the row's payload, if that needed no conversion.
+    pub(crate) body: Bytes,
+    /// Whether the body is the whole event instead of the payload.
+    pub(crate) is_full_event: bool,
     pub(crate) message_type: Arc<MessageType>,
     /// Decoded on first use.
     pub(crate) entity_id: OnceLock<Box<Bson>>,
@@ -106,20 +111,31 @@ impl Message {
 
     /// Deserializes the payload, which for a change defaults to the entity's new state.
     ///
-    /// Reads the BSON value, so dates, ids and decimals keep their types in any [`Encoding`].
+    /// Reads the payload as it was stored, whatever the [`Encoding`]: as BSON on MongoDB, where
+    /// dates, ids and decimals keep their types, and as JSON on SQL.
     ///
     /// # Errors
     ///
-    /// Fails if the payload does not match `T`.
+    /// Fails if the payload does not match `T`, or is binary. [`body`](Self::body) has its bytes.
     pub fn payload<T: DeserializeOwned>(&self) -> Result<T, BoxError> {
-        let custom = self.payload.as_deref().map(RawBson::as_raw_bson_ref);
-        let payload = Bson::try_from(custom.unwrap_or_else(|| self.row.event.payload()));
-        payload
-            .and_then(bson::deserialize_from_bson)
-            .map_err(|error| {
-                let (label, row) = (self.label(), self.row_id());
-                format!("failed to deserialize the payload of {label} in row {row}: {error}").into()
-            })
+        self.deserialize().map_err(|error| {
+            let (label, row) = (self.label(), self.row_id());
+            format!("failed to deserialize the payload of {label} in row {row}: {error}").into()
+        })
+    }
+
+    fn deserialize<T: DeserializeOwned>(&self) -> Result<T, BoxError> {
+        let value = match (&self.payload, self.row.event.payload()) {
+            (Some(custom), _) => Bson::try_from(custom.as_raw_bson_ref())?,
+            (None, Payload::Bson(_)) => self.row.event.payload_value(),
+            (None, Payload::Json(json)) => return Ok(serde_json::from_slice(json)?),
+            (None, Payload::Binary { content_type, .. }) => {
+                return Err(format!(
+                    "it is binary ({content_type}) and has no fields; decode `Message::body` instead"
+                ).into());
+            }
+        };
+        Ok(bson::deserialize_from_bson(value)?)
     }
 
     /// Returns the entity change, or `None` for a named event.
@@ -132,8 +148,9 @@ impl Message {
 
     /// Returns the approximate memory use in bytes, including the row.
     pub(crate) fn size(&self) -> usize {
+        let is_shared = std::ptr::eq(self.body(), self.row.event.payload().as_bytes());
         // A custom payload is kept twice, raw and encoded.
-        let copies = 1 + usize::from(self.payload.is_some());
+        let copies = usize::from(!is_shared) + usize::from(self.payload.is_some());
         self.row.event.size() + self.body.len() * copies
     }
 
@@ -181,7 +198,7 @@ impl Message {
         Ok(headers)
     }
 
-    /// Returns the encoded payload.
+    /// Returns the encoded payload, or the bytes of a binary payload.
     pub fn body(&self) -> &[u8] {
         &self.body
     }
@@ -203,9 +220,22 @@ impl Message {
         self.position.as_deref()
     }
 
-    /// Returns `application/json`, `application/msgpack` or `application/bson`.
-    pub fn content_type(&self) -> &'static str {
-        self.message_type.encoding.content_type()
+    /// Returns the content type of the [body](Self::body): that of a binary payload, or else that
+    /// of the component's [`Encoding`].
+    pub fn content_type(&self) -> &str {
+        let encoding = self.message_type.encoding;
+        self.binary_type().unwrap_or(encoding.content_type())
+    }
+
+    /// Returns `true` if the [body](Self::body) is a binary payload. The relay does not check that
+    /// it matches its [content type](Self::content_type), even if that is `application/json`.
+    pub fn is_binary(&self) -> bool {
+        self.binary_type().is_some()
+    }
+
+    fn binary_type(&self) -> Option<&str> {
+        let content_type = self.row.event.payload().content_type();
+        content_type.filter(|_| !self.is_full_event)
     }
 }
 

@@ -346,6 +346,7 @@ mod tests {
             EventData::Named(NamedEvent {
                 name,
                 payload,
+                content_type: None,
                 key,
                 headers,
             })

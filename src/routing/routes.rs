@@ -5,21 +5,20 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use bson::RawBsonRef;
-
 use crate::{
     error::{BoxError, Error, Result},
     model::{
         canonical,
         clock::LeaseDeadline,
         entity_fields::EntityFields,
+        payload::to_shared,
         raw_event::{RawEvent, to_raw},
         route::{NAMED_PREFIX, RouteId},
         row::{EventKind, Row},
         sink::{ConsumerState, Order},
     },
     routing::{
-        label::{Encoding, Label, catch_panic, pattern},
+        label::{Label, catch_panic, pattern},
         message::{Message, MessageType},
     },
     telemetry::metrics::SinkMetrics,
@@ -130,22 +129,20 @@ impl Route {
             _ => None,
         };
         let payload = payload.as_ref().map(to_raw).transpose()?;
-        let encode = |value: RawBsonRef<'_>| self.message_type.encoding.encode_raw(value);
-        let is_json = self.message_type.encoding == Encoding::Json;
-        let original = is_json
-            .then(|| row.event.original_json(full_event))
-            .flatten();
-        let body = catch_panic(|| match (&payload, original) {
-            (Some(payload), _) => encode(payload.as_raw_bson_ref()),
-            (None, Some(json)) => Ok(json.into_bytes()),
-            (None, None) if full_event => encode(RawBsonRef::Document(&row.event.to_document())),
-            (None, None) => encode(row.event.payload()),
+        let encoding = self.message_type.encoding;
+        let body = catch_panic(|| match &payload {
+            Some(payload) => encoding
+                .encode_raw(payload.as_raw_bson_ref())
+                .map(to_shared),
+            None if full_event => encoding.encode_full_event(&row.event).map(to_shared),
+            None => encoding.encode_payload(&row.event),
         })?;
         Ok(Some(Message {
             row_id: row.id.to_string(),
             row: row.clone(),
             payload: payload.map(Arc::new),
-            body: body.into(),
+            body,
+            is_full_event: full_event,
             message_type: match row.event.name() {
                 None => self.message_type.clone(),
                 Some(name) => Arc::new(self.message_type.with_label(name)),

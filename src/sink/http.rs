@@ -77,8 +77,8 @@ const ORIGIN: &str = "http sink";
 ///
 /// With a [batch size](HttpBuilder::batch_size) above 1, the body is a JSON array, even for one
 /// message, and holds the metadata and event headers. `entity` and `time` are null if unknown, and
-/// `key` and `seq` are omitted if the row has none. A non-JSON payload is base64 encoded in
-/// `data_base64`.
+/// `key` and `seq` are omitted if the row has none. A binary or other non-JSON payload is base64
+/// encoded in `data_base64`.
 ///
 /// ```json
 /// [{"id":"0193….created","row":"0193…","label":"created","component":"tea.pots","entity":7,"time":"2026-01-02T03:04:05.000Z",
@@ -156,12 +156,16 @@ impl Http {
             [message] if !self.format.is_batched => {
                 if !self.format.is_cloud_events {
                     headers::add_metadata(&mut headers, message)?;
+                    // A configured content type describes the component's encoding.
+                    if message.is_binary() {
+                        headers.remove(CONTENT_TYPE);
+                    }
                 }
                 message_id(message)
             }
             _ => batch_id(batch),
         };
-        let content_type = HeaderValue::from_static(content_type);
+        let content_type = HeaderValue::from_str(content_type)?;
         headers.entry(CONTENT_TYPE).or_insert(content_type);
         let timestamp = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
         let attempt = batch.iter().map(Message::attempt).max().unwrap_or(1);

@@ -28,11 +28,19 @@ pub(super) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
         line.add_entity(message)?;
         line.add_sequence(message)?;
         line.add_headers(message)?;
+        if !has_json_body(message) {
+            line.add("content_type", message.content_type())?;
+        }
         line.add_body(message, "body", "body")?;
         lines.extend(line.finish());
         lines.push(b'\n');
     }
     Ok(lines)
+}
+
+/// A binary payload is never embedded, because it may not be what its content type says.
+fn has_json_body(message: &Message) -> bool {
+    !message.is_binary() && message.content_type() == Encoding::Json.content_type()
 }
 
 #[derive(Default)]
@@ -72,7 +80,7 @@ impl ObjectWriter {
         json_key: &str,
         base64_key: &str,
     ) -> Result<(), BoxError> {
-        if message.content_type() == Encoding::Json.content_type() {
+        if has_json_body(message) {
             self.add_json(json_key, message.body());
             return Ok(());
         }
@@ -85,8 +93,10 @@ impl ObjectWriter {
     }
 
     fn name(&mut self, name: &str) {
-        let separator = if self.0.is_empty() { '{' } else { ',' };
-        self.0.extend(format!("{separator}\"{name}\":").bytes());
+        let separator = if self.0.is_empty() { b'{' } else { b',' };
+        self.0.extend([separator, b'"']);
+        self.0.extend(name.as_bytes());
+        self.0.extend(b"\":");
     }
 
     pub(super) fn finish(mut self) -> Vec<u8> {

@@ -89,7 +89,7 @@ pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
     if !headers.is_empty() {
         raw.append(cstr!("headers"), RawDocumentBuf::try_from(headers)?);
     }
-    raw.append(cstr!("event"), row.event.fields());
+    raw.append(cstr!("event"), &*row.event.fields());
     Ok(raw)
 }
 
@@ -373,6 +373,7 @@ mod tests {
         assert_eq!(decode(&encode(&row).unwrap()).unwrap(), row);
         let named = Row {
             event: EventData::Named(NamedEvent {
+                content_type: None,
                 name: "order.placed".into(),
                 payload: 7.into(),
                 key: "o1".into(),

@@ -75,7 +75,13 @@ pub(super) const EVENT_KEY_PATHS: [&str; 3] = ["key", "state._id", "state.id"];
 /// Returns a row without the fields that a store adds for its own use.
 pub(crate) fn stored_fields(raw: &RawDocument) -> bson::error::Result<Document> {
     let fields = Document::try_from(raw)?.into_iter();
-    let added = ["_bytes", "_json", "_problem", codec::STAMP_FIELD.as_str()];
+    let added = [
+        "_bytes",
+        "_json",
+        "_headers",
+        "_problem",
+        codec::STAMP_FIELD.as_str(),
+    ];
     Ok(fields
         .filter(|(name, _)| !added.contains(&&**name))
         .collect())

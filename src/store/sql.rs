@@ -23,7 +23,6 @@ mod idle;
 mod indexes;
 #[cfg(feature = "sidecar")]
 mod inspect;
-mod json;
 mod metadata;
 mod numbering;
 mod ordered;

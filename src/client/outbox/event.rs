@@ -85,6 +85,7 @@ impl Event {
             EventData::Named(NamedEvent {
                 name,
                 payload,
+                content_type: None,
                 key: Bson::Null,
                 headers: Document::new(),
             })

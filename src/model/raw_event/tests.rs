@@ -31,6 +31,51 @@ fn parse(fields: Document) -> RawEvent {
     RawEvent::parse(&RawDocumentBuf::try_from(fields).unwrap(), None).unwrap()
 }
 
+fn bytes() -> bson::Binary {
+    let (subtype, bytes) = (BinarySubtype::Generic, vec![0, 255]);
+    bson::Binary { subtype, bytes }
+}
+
+#[test]
+fn only_bytes_with_a_content_type_are_binary() {
+    let content_type = |mut fields: Document| {
+        fields.insert("name", "placed");
+        let event = RawEvent::parse(&RawDocumentBuf::try_from(fields).unwrap(), None);
+        event.ok().map(|it| it.payload().content_type().is_some())
+    };
+    for (fields, expected) in [
+        (
+            doc! { "payload": bytes(), "contentType": "a/b" },
+            Some(true),
+        ),
+        (doc! { "payload": bytes() }, Some(false)),
+        (
+            doc! { "payload": "text", "contentType": "a/b" },
+            Some(false),
+        ),
+        (doc! { "payload": bytes(), "contentType": "a/b\n" }, None),
+        (doc! { "payload": bytes(), "contentType": 7 }, None),
+        (doc! { "payload": bytes(), "state": "binary" }, None),
+        (
+            doc! { "payload": "text", "contentType": "a/b", "state": "binary" },
+            None,
+        ),
+    ] {
+        assert_eq!(content_type(fields.clone()), expected, "{fields}");
+    }
+}
+
+#[test]
+fn json_event_decodes_like_a_bson_event() {
+    let payload = Payload::json(r#"{ "a": [1] }"#.into()).unwrap();
+    let event = RawEvent::named("placed", Some("k"), payload, Some("null")).unwrap();
+    assert_eq!(event.payload().as_bytes(), br#"{"a":[1]}"#);
+    assert_eq!(
+        event,
+        parse(doc! { "name": "placed", "key": "k", "payload": { "a": [1] } })
+    );
+}
+
 #[test]
 fn decoded_copy_lives_as_long_as_its_handles() {
     let event = RawEvent::from(Change::created(doc! { "_id": 7 }));
@@ -47,6 +92,7 @@ fn full_event_has_standard_fields_in_order() {
     for fields in [
         doc! { "input": 1, "extra": 2, "state": { "a": 1 } },
         doc! { "key": 1, "state": null, "name": "placed" },
+        doc! { "contentType": "a/b", "state": "binary", "name": "placed", "payload": bytes() },
     ] {
         let event = parse(fields);
         let expected = RawDocumentBuf::try_from(event.decode().into_document()).unwrap();

@@ -2,11 +2,17 @@
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use bson::{Bson, RawBsonRef, spec::BinarySubtype};
+use bytes::Bytes;
 use serde::ser::{Error as _, Serialize, SerializeMap, SerializeSeq, Serializer};
 
 use crate::{
     error::BoxError,
-    model::{extended_json, raw_event::to_raw, row::Date},
+    model::{
+        extended_json,
+        payload::{Payload, to_shared},
+        raw_event::{RawEvent, to_raw},
+        row::Date,
+    },
 };
 
 /// The encoding of a component's message bodies.
@@ -26,6 +32,8 @@ use crate::{
 /// | regular expression | `/pattern/options` | as in JSON |
 /// | decimal128, symbol, code, min key, max key | string | string |
 /// | undefined, DBPointer | `null` | nil |
+///
+/// A binary payload is never encoded, and keeps its own content type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
@@ -74,12 +82,49 @@ impl Encoding {
         )?))
     }
 
+    /// Encodes the default payload. Shares its buffer if it needs no conversion.
+    pub(crate) fn encode_payload(self, event: &RawEvent) -> Result<Bytes, BoxError> {
+        match (event.payload(), self) {
+            (Payload::Binary { data, .. }, _) | (Payload::Json(data), Self::Json) => {
+                Ok(data.clone())
+            }
+            (payload, _) => {
+                let encode = |value: RawBsonRef<'_>| self.encode_from(value, Source::of(payload));
+                event.with_bson_payload(encode).map(to_shared)
+            }
+        }
+    }
+
+    /// Encodes all fields of an event except its headers.
+    pub(crate) fn encode_full_event(self, event: &RawEvent) -> Result<Vec<u8>, BoxError> {
+        let (Payload::Json(payload), Self::Json) = (event.payload(), self) else {
+            let source = Source::of(event.payload());
+            return self.encode_from(RawBsonRef::Document(&event.to_document()), source);
+        };
+        let name = serde_json::to_vec(&event.name().map(|name| &**name))?;
+        let key = self.encode_raw(event.key())?;
+        let parts: [&[u8]; 7] = [
+            b"{\"name\":",
+            &name,
+            b",\"payload\":",
+            payload,
+            b",\"key\":",
+            &key,
+            b"}",
+        ];
+        Ok(parts.concat())
+    }
+
     pub(crate) fn encode_raw(self, value: RawBsonRef<'_>) -> Result<Vec<u8>, BoxError> {
+        self.encode_from(value, Source::Bson)
+    }
+
+    fn encode_from(self, value: RawBsonRef<'_>, source: Source) -> Result<Vec<u8>, BoxError> {
         let document = value.as_document().map(|document| document.as_bytes());
         let mut body = Vec::with_capacity(document.map_or(0, <[u8]>::len));
         match self {
-            Self::Json => serde_json::to_writer(&mut body, &PlainValue(value))?,
-            Self::MessagePack => rmp_serde::encode::write(&mut body, &PlainValue(value))?,
+            Self::Json => serde_json::to_writer(&mut body, &PlainValue(value, source))?,
+            Self::MessagePack => rmp_serde::encode::write(&mut body, &PlainValue(value, source))?,
             Self::RelaxedJson => {
                 serde_json::to_writer(&mut body, &extended_json::relaxed(Bson::try_from(value)?))?;
             }
@@ -108,15 +153,32 @@ pub(crate) fn to_text(value: &Bson) -> Result<String, BoxError> {
         _ => {}
     }
     Ok(
-        match serde_json::to_value(PlainValue(to_raw(value)?.as_raw_bson_ref()))? {
+        match serde_json::to_value(PlainValue(to_raw(value)?.as_raw_bson_ref(), Source::Bson))? {
             serde_json::Value::String(text) => text,
             other => other.to_string(),
         },
     )
 }
 
+/// The format in which a value was written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Bson,
+    /// A decimal then stands for a number that no other BSON type holds exactly.
+    Json,
+}
+
+impl Source {
+    fn of(payload: &Payload) -> Self {
+        match payload {
+            Payload::Json(_) => Self::Json,
+            Payload::Bson(_) | Payload::Binary { .. } => Self::Bson,
+        }
+    }
+}
+
 /// Serializes BSON as plain values. `is_human_readable` distinguishes JSON from MessagePack.
-struct PlainValue<'a>(RawBsonRef<'a>);
+struct PlainValue<'a>(RawBsonRef<'a>, Source);
 
 impl Serialize for PlainValue<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -128,7 +190,7 @@ impl Serialize for PlainValue<'_> {
                 let mut map = serializer.serialize_map(len)?;
                 for field in document {
                     let (key, value) = field.map_err(S::Error::custom)?;
-                    map.serialize_entry(key.as_str(), &PlainValue(value))?;
+                    map.serialize_entry(key.as_str(), &PlainValue(value, self.1))?;
                 }
                 map.end()
             }
@@ -136,7 +198,7 @@ impl Serialize for PlainValue<'_> {
                 let len = needs_len.then(|| values.into_iter().count());
                 let mut seq = serializer.serialize_seq(len)?;
                 for value in values {
-                    seq.serialize_element(&PlainValue(value.map_err(S::Error::custom)?))?;
+                    seq.serialize_element(&PlainValue(value.map_err(S::Error::custom)?, self.1))?;
                 }
                 seq.end()
             }
@@ -161,7 +223,13 @@ impl Serialize for PlainValue<'_> {
                 Some(text) => serializer.serialize_str(&text),
                 None => serializer.serialize_i64(date.timestamp_millis()),
             },
-            RawBsonRef::Decimal128(value) => serializer.collect_str(&value),
+            RawBsonRef::Decimal128(value) => {
+                let text = value.to_string();
+                match text.parse() {
+                    Ok(integer) if self.1 == Source::Json => serializer.serialize_u64(integer),
+                    _ => serializer.serialize_str(&text),
+                }
+            }
             RawBsonRef::Binary(binary) => {
                 match (binary.subtype, uuid::Uuid::from_slice(binary.bytes)) {
                     (BinarySubtype::Uuid, Ok(uuid)) => serializer.collect_str(&uuid),

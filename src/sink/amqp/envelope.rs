@@ -35,7 +35,7 @@ const MAX_STREAM_FILTER_BYTES: usize = 4096;
 /// The largest message TTL that RabbitMQ accepts.
 const MAX_EXPIRATION_MS: u128 = u32::MAX as u128;
 
-/// Frame bytes reserved for properties other than headers: four short strings and a few numbers.
+/// Frame bytes reserved for properties other than headers: five short strings and a few numbers.
 const FRAME_OVERHEAD: usize = 2048;
 
 impl Envelope {
@@ -78,7 +78,7 @@ impl Envelope {
             .with_message_id(short("the row id", message.row_id())?)
             .with_type(short("the label", &route.label)?)
             .with_app_id(short("the component", &route.component)?)
-            .with_content_type(route.encoding.content_type().into())
+            .with_content_type(short("the content type", message.content_type())?)
             .with_delivery_mode(2)
             .with_headers(headers);
         if let Some(time) = message.timestamp() {

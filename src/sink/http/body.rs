@@ -18,7 +18,7 @@ pub(super) struct BodyFormat {
 
 impl BodyFormat {
     /// Returns the body and its content type.
-    pub(super) fn encode(self, batch: &[Message]) -> Result<(Vec<u8>, &'static str), BoxError> {
+    pub(super) fn encode(self, batch: &[Message]) -> Result<(Vec<u8>, &str), BoxError> {
         if let (false, [message]) = (self.is_batched, batch) {
             return Ok(if self.is_cloud_events {
                 (encode_cloud_event(message)?, "application/cloudevents+json")
@@ -88,13 +88,16 @@ mod tests {
     };
 
     /// Returns the parsed body and its content type.
-    fn encode(is_batched: bool, is_cloud_events: bool, batch: &[Message]) -> (Value, &'static str) {
+    fn encode(is_batched: bool, is_cloud_events: bool, batch: &[Message]) -> (Value, String) {
         let format = BodyFormat {
             is_batched,
             is_cloud_events,
         };
         let (bytes, content_type) = format.encode(batch).unwrap();
-        (serde_json::from_slice(&bytes).unwrap(), content_type)
+        (
+            serde_json::from_slice(&bytes).unwrap(),
+            content_type.to_owned(),
+        )
     }
 
     #[test]
@@ -105,7 +108,7 @@ mod tests {
             "content_type": "application/json", "data": { "x": 1 },
         }]);
         let body = encode(true, false, &[message("a", r#"{"x":1}"#)]);
-        assert_eq!(body, (expected, "application/json"));
+        assert_eq!(body, (expected, "application/json".into()));
     }
 
     #[test]
@@ -119,9 +122,9 @@ mod tests {
             })
         };
         let (a, b) = (event("a", json!({ "x": 1 })), event("b", json!([])));
-        let batch = (json!([a, b]), "application/cloudevents-batch+json");
+        let batch = (json!([a, b]), "application/cloudevents-batch+json".into());
         assert_eq!(encode(true, true, &messages), batch);
-        let single = (a, "application/cloudevents+json");
+        let single = (a, "application/cloudevents+json".into());
         assert_eq!(encode(false, true, &messages[..1]), single);
     }
 

@@ -120,7 +120,7 @@ async fn similar_ids_and_keys_stay_distinct() {
             .unwrap();
         assert_eq!(sorted(found.iter().map(|raw| id_of(raw))), [name]);
         let (row, _) = store.decode(&found[0]).unwrap();
-        assert_eq!(row.event.payload().as_str(), Some("thé 🫖"));
+        assert_eq!(row.event.payload_value().as_str(), Some("thé 🫖"));
         assert_eq!(
             row.sequence.map(|it| (it.key, it.number)),
             Some((name.into(), 1))

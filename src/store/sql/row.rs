@@ -2,10 +2,12 @@
 
 use bson::{Bson, DateTime, Document, RawBson, RawDocument, RawDocumentBuf, doc, raw::cstr};
 
-use super::{Dialect, Record, json, metadata::parse_document};
+use super::{Dialect, Record, metadata::parse_document};
 use crate::{
     model::{
-        canonical,
+        canonical, json,
+        payload::Payload,
+        raw_event::RawEvent,
         route::RouteId,
         row::{Date, EventKind, Row},
         transition::{PendingDelivery, reference::RowState},
@@ -161,14 +163,16 @@ fn add_content(
     let Some(payload) = record.text(column::PAYLOAD) else {
         return Ok(());
     };
-    let parse = |column, text| {
-        json::parse(text).map_err(|error| format!("{column} is unsupported JSON: {error}"))
+    let parse = |column, text: &str| {
+        json::parse(text.as_bytes())
+            .map_err(|error| format!("{column} is unsupported JSON: {error}"))
     };
     event.append(cstr!("payload"), parse("payload", payload)?);
-    row.append(cstr!("_json"), json::minify(payload));
+    row.append(cstr!("_json"), payload);
     let headers = record.text(column::HEADERS);
     if let Some(headers) = headers {
         row.append(cstr!("headers"), parse("headers", headers)?);
+        row.append(cstr!("_headers"), headers);
     }
     let (name, key) = (
         record.text(column::NAME).unwrap_or_default(),
@@ -197,8 +201,12 @@ pub(super) fn decode(raw: &RawDocument) -> Result<(Row, RemainingRoutes), Malfor
     let problem = match (raw.get_str("_problem"), state::parse_remaining(raw)) {
         (Ok(problem), _) | (_, Err(problem)) => problem,
         (_, Ok(remaining)) => {
-            if let Ok(json) = raw.get_str("_json") {
-                row.event.set_payload_json(json);
+            if let (Ok(json), Some(name)) = (raw.get_str("_json"), row.event.name().cloned()) {
+                let key = raw.get_document("event").and_then(|it| it.get_str("key"));
+                let headers = raw.get_str("_headers").ok();
+                let event = Payload::json(json.into())
+                    .and_then(|payload| RawEvent::named(&name, key.ok(), payload, headers));
+                row.event = event.unwrap_or(row.event);
             }
             return Ok((row, remaining));
         }

@@ -7,13 +7,12 @@ use std::time::Duration;
 use super::{
     Dialect, NO_PARAMS, Params, SqlDatabase, TableName,
     driver::{Connection, list, or_null},
-    json,
     row::{self, NEW},
     schema::{META, Presence, Section},
 };
 use crate::{
     error::{Error, Result, SqlFailure},
-    model::clock::millis,
+    model::{clock::millis, json},
 };
 
 /// The SQLSTATE of `ER_SP_DOES_NOT_EXIST`.
@@ -57,11 +56,7 @@ impl NewRow {
             return Err("its id, name or key contains a null character".into());
         }
         let mut texts = [&self.payload].into_iter().chain(&self.headers);
-        texts.try_for_each(|text| {
-            json::parse(text)
-                .map(drop)
-                .map_err(|error| error.to_string())
-        })
+        texts.try_for_each(|text| json::validate(text).map_err(|error| error.to_string()))
     }
 }
 

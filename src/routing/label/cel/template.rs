@@ -246,6 +246,7 @@ mod tests {
         let placed = message(EventData::Named(NamedEvent {
             name: "placed".into(),
             payload: doc! { "country": "fr" }.into(),
+            content_type: None,
             key: 8.into(),
             headers: doc! {},
         }));

@@ -1,0 +1,74 @@
+//! Payloads in the form in which they were written.
+
+use std::sync::Arc;
+
+use bson::RawDocumentBuf;
+use bytes::Bytes;
+
+use super::json;
+
+/// In bytes, the limit of an AMQP `content_type`.
+const MAX_CONTENT_TYPE_LEN: usize = 255;
+
+/// A validated payload. It owns its buffer, because a slice would pin the driver's whole batch.
+#[derive(Clone, Debug)]
+pub(crate) enum Payload {
+    /// JSON without whitespace between its tokens.
+    Json(Bytes),
+    /// A whole `event` document, because a label can publish any part of a change.
+    Bson(RawDocumentBuf),
+    /// Opaque bytes, such as Protobuf or Avro.
+    Binary { content_type: Arc<str>, data: Bytes },
+}
+
+impl Payload {
+    /// Validates and minifies `text` in its own buffer. The error describes the problem.
+    #[cfg_attr(not(any(test, feature = "sql")), expect(dead_code))]
+    pub(crate) fn json(text: String) -> Result<Self, String> {
+        json::validate(&text).map_err(|error| format!("payload is unsupported JSON: {error}"))?;
+        let mut bytes = text.into_bytes();
+        json::minify(&mut bytes);
+        Ok(Self::Json(to_shared(bytes)))
+    }
+
+    /// Fails if the content type is invalid.
+    pub(crate) fn binary(content_type: &str, data: Vec<u8>) -> Result<Self, String> {
+        check_content_type(content_type)?;
+        Ok(Self::Binary {
+            content_type: content_type.into(),
+            data: to_shared(data),
+        })
+    }
+
+    /// Returns the content type of a binary payload.
+    pub(crate) fn content_type(&self) -> Option<&str> {
+        match self {
+            Self::Binary { content_type, .. } => Some(content_type),
+            Self::Json(_) | Self::Bson(_) => None,
+        }
+    }
+
+    pub(crate) fn as_bytes(&self) -> &[u8] {
+        match self {
+            Self::Json(data) | Self::Binary { data, .. } => data,
+            Self::Bson(fields) => fields.as_bytes(),
+        }
+    }
+}
+
+/// Releases spare capacity, which the memory bound would not count.
+pub(crate) fn to_shared(bytes: Vec<u8>) -> Bytes {
+    bytes.into_boxed_slice().into()
+}
+
+/// Fails unless `content_type` fits in an AMQP property and an HTTP header.
+pub(crate) fn check_content_type(content_type: &str) -> Result<(), String> {
+    let is_printable = content_type.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    if is_printable && content_type.len() <= MAX_CONTENT_TYPE_LEN && content_type.contains('/') {
+        return Ok(());
+    }
+    Err(format!(
+        "invalid content type: expected 1 to {MAX_CONTENT_TYPE_LEN} printable ASCII characters \
+         with a `/`, such as application/x-protobuf"
+    ))
+}
