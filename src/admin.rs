@@ -263,7 +263,7 @@ impl OutboxHandle {
         if let Some(manifest) = registry.manifest(self.name()).filter(|it| it.is_settled()) {
             return manifest.retention();
         }
-        match self.store.history().await {
+        match self.store.schema().history().await {
             Ok(History::Retained) => None,
             Ok(History::Expiring(retention)) => Some(retention),
             // Counting the rows fails too, which reports the error.

@@ -11,7 +11,7 @@ use crate::{
     },
     relay::in_flight::{Attempts, InFlight, Source},
     routing::{label::Encoding, routes::RouteSet},
-    store::{decode, encode},
+    store::mongo::codec::{decode, encode},
 };
 
 /// Runs one benchmark iteration per call.
@@ -37,7 +37,7 @@ fn encode_step() -> Step {
 
 fn decode_step() -> Step {
     let raw = encode(&row()).expect("the sample row is valid BSON");
-    Box::new(move || drop(black_box(decode(black_box(&raw)))))
+    Box::new(move || drop(black_box(decode(black_box(&raw), false))))
 }
 
 fn render_step() -> Step {

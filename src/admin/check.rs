@@ -146,7 +146,7 @@ impl Inspection {
             }
             let stored = outbox.retention(&self.registry).await;
             let expected = stored.map(|stored| topology.settings.retention.unwrap_or(stored));
-            probe.drift = store.drift(expected).await?;
+            probe.drift = store.schema().drift(expected).await?;
             // Where the relay applies the retention, only the manifest can differ from the setting.
             if let (Some(actual), Some(expected)) = (stored, expected)
                 && actual != expected
@@ -164,13 +164,17 @@ impl Inspection {
                 return Ok(());
             }
             let has_validator = !has_drift(DriftKind::Validator);
-            probe.writers = store.writers().await?;
-            probe.postdated = store.find_postdated().await?;
+            probe.writers = store.schema().writers().await?;
+            probe.postdated = store.inspector().find_postdated().await?;
             let report = store
+                .inspector()
                 .scan_unreadable(ScanDepth::Full { has_validator })
                 .await?;
             probe.unreadable = Some(unreadable_probe(database, outbox, report));
-            probe.unknown_routes = store.unknown_routes(&self.known_routes(outbox)).await?;
+            probe.unknown_routes = store
+                .inspector()
+                .unknown_routes(&self.known_routes(outbox))
+                .await?;
             Ok(())
         };
         probe.error = scan.await.err();

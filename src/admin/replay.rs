@@ -2,11 +2,9 @@
 
 use std::{
     collections::BTreeSet,
-    sync::Arc,
     time::{Duration, Instant},
 };
 
-use bson::Bson;
 use serde::Serialize;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -30,8 +28,8 @@ use crate::{
     },
     routing::routes::Routes,
     store::{
-        DatabaseRef, DeadDelivery, StoreRef,
-        inspect::{Filter, RouteState, RowMatch, RowSummary, StateFilter, id_candidates},
+        DatabaseRef, DeadDelivery, StoreRef, StoredId,
+        inspect::{Filter, RouteState, RowMatch, RowSummary, StateFilter},
         members::snapshot::MembershipSnapshot,
         registry::{Registry, RegistrySnapshot},
     },
@@ -93,7 +91,7 @@ struct PlanItem<'a> {
     /// The name of a named event.
     name: Option<String>,
     key: Option<String>,
-    stored: RowRef<Bson>,
+    stored: RowRef<StoredId>,
     bytes: u64,
     is_unreadable: bool,
     steps: Vec<(RouteId, Step)>,
@@ -350,7 +348,7 @@ impl<'a> Plan<'a> {
                     Some(Transition::DiscardRow(_)) if *route != routes[0] => {
                         !item.changed.is_empty()
                     }
-                    Some(transition) => match item.store.apply(rows, &transition).await {
+                    Some(transition) => match item.store.apply_stored(rows, &transition).await {
                         Err(error) if error.is_too_large() && item.is_unreadable => false,
                         result => result? > 0,
                     },
@@ -416,7 +414,7 @@ impl<'a> Plan<'a> {
             }
         };
         let message = |text: &String| {
-            let (candidates, display_id) = (id_candidates(text), mask_uris(text));
+            let (candidates, display_id) = (StoredId::candidates(text), mask_uris(text));
             let is_named =
                 |item: &&PlanItem<'_>| item.id == *text || candidates.contains(&item.stored.id);
             let items: Vec<_> = self.items.iter().filter(is_named).collect();
@@ -481,8 +479,8 @@ impl<'a> Plan<'a> {
                 .take_while(|item| item.store.collection() == store.collection())
                 .count();
             let batch: Vec<_> = pending.drain(..size).collect();
-            let ids: Vec<Bson> = batch.iter().map(|item| item.stored.id.clone()).collect();
-            let rows = store.summaries(&ids).await?;
+            let ids: Vec<_> = batch.iter().map(|item| item.stored.id.clone()).collect();
+            let rows = store.inspector().summaries(&ids).await?;
             for item in batch {
                 let row = rows.iter().find(|row| row.id == item.id);
                 if Outcomes::default().add(item, row).outstanding > 0 {
@@ -719,10 +717,7 @@ async fn drop_empty_resends(
         return Ok(());
     }
     let (store, id) = (&collection.store, std::slice::from_ref(&stored.stored.id));
-    if let Some(raw) = store.find_by_ids(id).await?.first()
-        && let Ok((row, _)) = store.decode(raw)
-    {
-        let row = Arc::new(row);
+    if let Some(Ok((row, _))) = store.inspector().find_by_ids(id).await?.pop() {
         let is_empty =
             |route: &RouteId| matches!(render(collection, &row, route), Rendered::Filtered);
         steps.retain(|(route, step)| !(is_resend(step) && is_empty(route)));
@@ -739,7 +734,7 @@ async fn await_canary(
     let started = Instant::now();
     let ids = std::slice::from_ref(&item.stored.id);
     while !stop.is_cancelled() {
-        let rows = item.store.summaries(ids).await?;
+        let rows = item.store.inspector().summaries(ids).await?;
         let outcomes = Outcomes::default().add(item, rows.first());
         let problem = match outcomes.problem {
             Some(problem) => problem,

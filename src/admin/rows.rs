@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
-use bson::{Bson, RawDocument};
+use bson::Bson;
 use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -26,10 +26,9 @@ use crate::{
     },
     routing::{message::Message, routes::matches_name},
     store::{
-        Attempt, DeadDelivery, PendingDelivery,
+        Attempt, DeadDelivery, PendingDelivery, StoredId,
         inspect::{
-            Filter, MergedStream, RouteState, RowMatch, RowSummary, SCAN_WINDOW, id_candidates,
-            stored_fields,
+            Filter, MergedStream, RouteState, RowDescription, RowMatch, RowSummary, SCAN_WINDOW,
         },
         members::snapshot::MembershipSnapshot,
         registry::RegistrySnapshot,
@@ -46,7 +45,7 @@ pub(crate) async fn search<'a: 'f, 'f>(
     for collection in collections {
         let routes = known_routes(collection, registry, filter);
         let (store, component) = (&collection.store, collection.component.id());
-        for stream in store.query(&component, filter, &routes).await? {
+        for stream in store.inspector().query(&component, filter, &routes).await? {
             streams.push(stream.map_ok(move |row| (collection, row)).boxed());
         }
     }
@@ -113,7 +112,11 @@ pub(crate) async fn load_page(
     for collection in collections {
         if !has_more && !scan_limited {
             let routes = known_routes(collection, registry, &filter);
-            scan_limited = collection.store.exceeds_window(&filter, &routes).await?;
+            scan_limited = collection
+                .store
+                .inspector()
+                .exceeds_window(&filter, &routes)
+                .await?;
         }
     }
     Ok(Page {
@@ -287,13 +290,13 @@ pub(crate) enum Rendered {
 
 /// Loads every row whose id prints as `id`. There can be several, across collections and id types.
 pub(crate) async fn row_details(outboxes: &Outboxes, id: &str) -> Result<Vec<RowDetails>> {
-    let (candidates, database) = (id_candidates(id), &outboxes.database);
+    let (candidates, database) = (StoredId::candidates(id), &outboxes.database);
     let registry = load_registry(database, &outboxes.collections).await?;
     let membership = MembershipSnapshot::load(database).await?;
     let mut details = Vec::new();
     for collection in &outboxes.collections {
-        for row in collection.store.find_by_ids(&candidates).await? {
-            details.push(describe_row(collection, &row, &registry, &membership));
+        for row in collection.store.inspector().describe(&candidates).await? {
+            details.push(describe_row(collection, row, &registry, &membership));
         }
     }
     Ok(details)
@@ -301,14 +304,12 @@ pub(crate) async fn row_details(outboxes: &Outboxes, id: &str) -> Result<Vec<Row
 
 fn describe_row(
     collection: &OutboxHandle,
-    raw: &RawDocument,
+    stored: RowDescription,
     registry: &RegistrySnapshot,
     membership: &MembershipSnapshot,
 ) -> RowDetails {
     let name = collection.name();
-    let decoded = collection.store.decode(raw);
-    let decoded = decoded.ok().map(|(row, _)| Arc::new(row));
-    let mut summary = RowSummary::from_raw(raw);
+    let (decoded, mut summary) = (stored.fetched.ok().map(|(row, _)| row), stored.summary);
     let mut deliveries = Vec::new();
     if let Some(row) = &decoded {
         let mut routes = candidate_routes(collection, &summary, registry);
@@ -345,11 +346,8 @@ fn describe_row(
         collection: name.to_owned(),
         written_at: decoded.and_then(|row| row.id.timestamp_millis().map(Date)),
         not_before: summary.not_before,
-        row: match stored_fields(raw) {
-            Ok(row) => extended_json::relaxed(Bson::Document(row)),
-            Err(error) => Value::String(format!("unreadable BSON: {error}")),
-        },
-        problem: collection.store.diagnose(raw),
+        row: stored.fields,
+        problem: stored.problem,
         routes: deliveries,
     }
 }
@@ -457,7 +455,8 @@ impl RowDetails {
     pub(crate) fn changes(&self) -> Option<Vec<FieldChange>> {
         let event = self.row.get("event")?;
         let before = event.get("origin").unwrap_or(&Value::Null);
-        Some(diff(before, event.get("state")?))
+        let after = event.get("state").filter(|state| state.is_object())?;
+        Some(diff(before, after))
     }
 
     /// Returns the trace id from the W3C `traceparent` header.

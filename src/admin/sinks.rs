@@ -4,7 +4,7 @@
 
 use std::{sync::Arc, time::Instant};
 
-use bson::{Bson, DateTime};
+use bson::DateTime;
 use clap::Args;
 use serde::Serialize;
 use tokio::time::sleep;
@@ -19,10 +19,10 @@ use super::{
 use crate::{
     error::Result,
     health::sink::{MAX_COUNT, SinkCounts, SinkStatus, is_truncated},
-    model::{pause::Pause, route::RouteId, transition::SkipCause},
+    model::{pause::Pause, route::RouteId, row::Row, transition::SkipCause},
     relay::completer,
     store::{
-        DatabaseRef, StoreOptions, StoreRef,
+        DatabaseRef, StoreOptions, StoreRef, StoredId,
         backlog::{BacklogStats, RowFilter},
         inspect::RouteState,
         members::snapshot::MembershipSnapshot,
@@ -36,10 +36,11 @@ const MAX_REASON_LEN: usize = 256;
 /// Counts the rows outstanding for `sink`, including new rows unless the sink was removed.
 async fn sink_backlog(store: &StoreRef, sink: &SinkRecord) -> Result<BacklogStats> {
     let mut outstanding = store
-        .backlog_stats(RowFilter::OutstandingFor(&sink.sink), MAX_COUNT)
+        .backlog()
+        .stats(RowFilter::OutstandingFor(&sink.sink), MAX_COUNT)
         .await?;
     if !sink.is_removed() {
-        outstanding.merge(store.backlog_stats(RowFilter::New, MAX_COUNT).await?);
+        outstanding.merge(store.backlog().stats(RowFilter::New, MAX_COUNT).await?);
     }
     Ok(outstanding)
 }
@@ -190,35 +191,32 @@ struct Resumption<'a> {
 impl Resumption<'_> {
     /// Returns, per collection, the ids of the first rows of each lane that render a message for
     /// the sink.
-    async fn canaries(&self, collections: &[OutboxHandle]) -> Result<Vec<Vec<Bson>>> {
+    async fn canaries(&self, collections: &[OutboxHandle]) -> Result<Vec<Vec<StoredId>>> {
         let mut by_outbox = Vec::new();
         for (store, sink) in &self.sinks {
             let mut rows = store
+                .inspector()
                 .first_by_lane(RowFilter::OutstandingFor(&sink.sink))
                 .await?;
-            rows.extend(store.first_by_lane(RowFilter::New).await?);
+            rows.extend(store.inspector().first_by_lane(RowFilter::New).await?);
             let outbox = collections
                 .iter()
                 .find(|outbox| outbox.name() == sink.collection);
-            let mut canaries = Vec::new();
-            for raw in store.find_by_ids(&rows).await? {
-                let has_message = match (outbox, store.decode(&raw)) {
-                    (Some(outbox), Ok((row, _))) => {
-                        let row = Arc::new(row);
-                        sink.routes
-                            .iter()
-                            .map(|registration| render(outbox, &row, &registration.route))
-                            .any(|rendered| !matches!(rendered, Rendered::Filtered))
-                    }
-                    // The routes are not configured locally, so assume that a message is rendered.
-                    (None, Ok(_)) => true,
-                    (_, Err(_)) => false,
-                };
-                if has_message {
-                    let id = raw.get("_id").ok().flatten();
-                    canaries.extend(id.and_then(|id| Bson::try_from(id).ok()));
-                }
-            }
+            // If the routes are not configured locally, assume that a message is rendered.
+            let has_message = |row: &Arc<Row>| {
+                outbox.is_none_or(|outbox| {
+                    let mut rendered = sink.routes.iter().map(|it| render(outbox, row, &it.route));
+                    rendered.any(|rendered| !matches!(rendered, Rendered::Filtered))
+                })
+            };
+            let rows = store
+                .inspector()
+                .find_by_ids(&rows)
+                .await?
+                .into_iter()
+                .flatten();
+            let canaries = rows.filter(|(row, _)| has_message(row));
+            let canaries = canaries.map(|(row, _)| row.id.clone().into()).collect();
             by_outbox.push(canaries);
         }
         Ok(by_outbox)
@@ -226,10 +224,10 @@ impl Resumption<'_> {
 
     /// Returns `Some(true)` if any canary was delivered, otherwise `Some(false)` if any was
     /// dead-lettered, and `None` while all are outstanding.
-    async fn canary_result(&self, canaries: &[Vec<Bson>]) -> Result<Option<bool>> {
+    async fn canary_result(&self, canaries: &[Vec<StoredId>]) -> Result<Option<bool>> {
         let mut has_dead = false;
         for ((store, sink), rows) in self.sinks.iter().zip(canaries) {
-            for row in store.summaries(rows).await? {
+            for row in store.inspector().summaries(rows).await? {
                 let mut states = sink.routes.iter().map(|entry| row.state(&entry.route));
                 // Nothing is sent during a pause, so a newer dead letter dates from this resume.
                 let is_dead =
@@ -267,7 +265,7 @@ impl Resumption<'_> {
             let mut bytes = 0;
             for (store, sink) in &self.sinks {
                 for filter in [RowFilter::New, RowFilter::OutstandingFor(&sink.sink)] {
-                    bytes += store.count_bytes(filter, MAX_COUNT).await?;
+                    bytes += store.inspector().count_bytes(filter, MAX_COUNT).await?;
                 }
             }
             if bytes > max || truncated {
@@ -379,7 +377,7 @@ pub(crate) async fn remove(
                 .sinks_for(collection.name())
                 .flat_map(|sink| sink.all_routes().cloned())
                 .collect();
-            for (route, _) in collection.store.unknown_routes(&routes).await? {
+            for (route, _) in collection.store.inspector().unknown_routes(&routes).await? {
                 snapshot.add_orphan(collection.name(), route);
             }
         }
@@ -408,7 +406,7 @@ pub(crate) async fn remove(
         } else {
             sink_backlog(&store, sink).await?
         };
-        let dead = store.count_dead(name, MAX_COUNT).await?;
+        let dead = store.backlog().count_dead(name, MAX_COUNT).await?;
         reports.push(RemovalReport {
             sink: name.to_owned(),
             collection: sink.collection.clone(),

@@ -9,10 +9,8 @@ use crate::{
     model::extended_json,
     routing::component::Component,
     store::{
-        DatabaseRef, StoreOptions,
+        DatabaseRef,
         feed::{Collections, InsertFeed},
-        inspect::RowSummary,
-        is_row,
         registry::Registry,
     },
 };
@@ -33,7 +31,7 @@ pub(crate) struct CommittedRow {
     /// The name of a named event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
-    /// See [`RowSummary::key`].
+    /// See [`RowSummary::key`](crate::store::inspect::RowSummary::key).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) key: Option<String>,
     /// The entity's new state or the named event's payload, if requested.
@@ -68,7 +66,7 @@ impl RowTail {
         let Some(inserted) = self.stream.next().await? else {
             return Ok(None);
         };
-        let (database, collection, raw) = (&self.database, &*inserted.collection, &*inserted.row);
+        let (database, collection) = (&self.database, &*inserted.collection);
         let declared = self
             .components
             .iter()
@@ -76,7 +74,7 @@ impl RowTail {
         let component = match declared {
             Some(declared) => declared.id(),
             // The outbox was created after the stream opened.
-            None if is_row(raw) => {
+            None if inserted.is_row => {
                 let registry = Registry::new(database).load().await?;
                 let found = registry.component(collection);
                 self.components.extend(found.clone());
@@ -85,11 +83,10 @@ impl RowTail {
             None => return Ok(None),
         };
         let payload = || {
-            let store = database.store(collection, StoreOptions::default());
-            let (row, _) = store.decode(raw).ok()?;
+            let (row, _) = inserted.row.ok()?;
             Some(row.event.payload_value())
         };
-        let row = RowSummary::from_raw(raw);
+        let row = inserted.summary;
         Ok(Some(CommittedRow {
             id: row.id,
             component,

@@ -81,12 +81,12 @@ pub(super) async fn check_outbox(
 ) -> Vec<(IssueKind, Error)> {
     let mut results = vec![(
         IssueKind::Privileges,
-        store.check_access(config.role()).await,
+        store.schema().check_access(config.role()).await,
     )];
     if database.is_sharded() {
         results.push((
             IssueKind::Sharding,
-            store.check_sharding(ordered_sink).await,
+            store.schema().check_sharding(ordered_sink).await,
         ));
     }
     let results = results.into_iter();
@@ -136,7 +136,7 @@ pub(super) async fn startup_failures(
         for failure in check_outbox(config, database, store, ordered.as_deref()).await {
             add(name, failure);
         }
-        if let Err(error) = store.check_schema().await {
+        if let Err(error) = store.schema().check_schema().await {
             add(name, (IssueKind::Schema, error));
         }
         // The relay would start without this privilege, but deliver nothing to the sink.

@@ -91,7 +91,7 @@ impl Privacy {
             return Ok(resolved);
         };
         for outbox in outboxes {
-            let groups = outbox.store.failure_stats(MAX_COUNT).await?;
+            let groups = outbox.store.inspector().failure_stats(MAX_COUNT).await?;
             let mut errors = groups.into_iter().map(|group| group.error);
             resolved.reason = errors.find(|error| mask_error(error) == *reason);
             if resolved.reason.is_some() {

@@ -555,6 +555,7 @@ impl Sidecar {
             return Err(error);
         }
         store
+            .schema()
             .ensure_schema(&self.config.settings, self.config.role())
             .await
     }

@@ -31,7 +31,7 @@ use crate::{
     },
     routing::{component::Component, redact::Redact, routes::Routes},
     store::{
-        encode, encode_with_digest,
+        mongo::codec::{encode, encode_with_digest},
         mongo::{MongoStore, keys::KeyCounters},
     },
     telemetry::trace,
@@ -176,7 +176,7 @@ impl Outbox {
             && staged.publish_now
         {
             drop(staged.guard);
-            collection.dispatcher.publish(staged.row);
+            collection.dispatcher.publish(&staged.row);
         }
     }
 
@@ -334,7 +334,7 @@ impl Outbox {
         Ok(Some(StagedRow {
             // Scheduled rows are left to the pump.
             publish_now: row.not_before.is_none(),
-            row,
+            row: Arc::new(row),
             guard,
         }))
     }
@@ -413,7 +413,7 @@ pub(super) fn encode_error(
 
 /// A row written by [`Outbox::append`]. Polls in this process skip it while this value exists.
 pub struct StagedRow {
-    row: Row,
+    row: Arc<Row>,
     /// `false` for scheduled rows and duplicates.
     publish_now: bool,
     guard: Option<HoldGuard>,

@@ -123,21 +123,21 @@ impl OutboxCounts {
         sinks: &[&SinkRecord],
         max: u64,
     ) -> Result<Self> {
-        let mut total = store.backlog_stats(RowFilter::New, max).await?;
-        let partial = store.backlog_stats(RowFilter::Partial, max).await?;
+        let mut total = store.backlog().stats(RowFilter::New, max).await?;
+        let partial = store.backlog().stats(RowFilter::Partial, max).await?;
         let mut counts = Vec::new();
         for sink in sinks {
             let mut outstanding = if partial.rows == 0 {
                 BacklogStats::default()
             } else {
                 let filter = RowFilter::OutstandingFor(&sink.sink);
-                store.backlog_stats(filter, MAX_COUNT).await?
+                store.backlog().stats(filter, MAX_COUNT).await?
             };
             // A row without `deliveries` is outstanding for every registered sink.
             if !sink.is_removed() {
                 outstanding.merge(total.clone());
             }
-            let dead = store.count_dead(&sink.sink, MAX_COUNT).await?;
+            let dead = store.backlog().count_dead(&sink.sink, MAX_COUNT).await?;
             let unroutable = count_unroutable(store, registry, sink).await?;
             counts.push(SinkCounts {
                 outstanding,
@@ -166,7 +166,9 @@ async fn count_unroutable(
     let consumed = registry.consumers(&sink.sink).consumed.iter();
     let consumed = Vec::from_iter(consumed.map(|name| sanitize_error(name)));
     let partitions = Vec::from_iter(consumed.iter().map(|name| &**name).chain([""]));
-    let counts = store.count_unroutable(&sink.sink, &partitions, MAX_COUNT);
+    let counts = store
+        .backlog()
+        .count_unroutable(&sink.sink, &partitions, MAX_COUNT);
     Ok(BTreeMap::from_iter(counts.await?))
 }
 

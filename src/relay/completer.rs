@@ -19,7 +19,7 @@ use std::{
     time::Duration,
 };
 
-use bson::{DateTime, RawDocument};
+use bson::DateTime;
 use futures::future::join_all;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -40,12 +40,12 @@ use crate::{
         clock::sleep_until_opt,
         raw_event::RawEvent,
         route::RouteId,
-        row::{EventKind, RowRef},
+        row::{EventKind, Row, RowRef},
         transition::{RegisteredRoute, SkipCause, Transition},
     },
     routing::routes::{RouteSet, Routes, matches_name},
     store::{
-        DeliveryUpdate, RegisteredRoutes, StoreRef, any_rows, encode_refs, read_ref,
+        DeliveryUpdate, RegisteredRoutes, RemainingRoutes, StoreRef, any_rows,
         registry::{Registry, RegistrySnapshot},
         retry_delays,
     },
@@ -472,7 +472,6 @@ impl Completer {
         if outcome.routes().is_empty() {
             return Ok(true);
         }
-        let ids = &encode_refs(ids);
         let mut registrations = snapshot.registered_routes(self.store.collection(), &self.routes);
         if outcome.by_writer {
             registrations = registrations.for_writer(|route| self.routes.index_of(route).is_some());
@@ -607,10 +606,7 @@ pub(crate) async fn expire_route(
     let registrations = &snapshot.registered_routes(store.collection(), routes);
     let registered = || registrations.routes.iter().map(|entry| &entry.route);
     let is_registered = registered().any(|known| known == route);
-    let is_skippable = |raw: &RawDocument| {
-        let Ok((row, remaining)) = store.decode(raw) else {
-            return false;
-        };
+    let is_skippable = |row: &Row, remaining: &RemainingRoutes| {
         let has_other = |name: &str| {
             registered().any(|other| {
                 let is_other = other != route && other.sink == route.sink;
@@ -636,8 +632,7 @@ pub(crate) async fn expire_route(
     let (skippable, outstanding): (Vec<_>, Vec<_>) = rows
         .into_iter()
         .partition(|(_, is_skippable)| *is_skippable);
-    let ids =
-        |rows: Vec<(RowRef, bool)>| encode_refs(&Vec::from_iter(rows.into_iter().map(|it| it.0)));
+    let ids = |rows: Vec<(RowRef, bool)>| Vec::from_iter(rows.into_iter().map(|it| it.0));
     if !skippable.is_empty() {
         let transition = Transition::Complete {
             registry: registrations,
@@ -656,9 +651,11 @@ pub(crate) async fn expire_route(
     // Scheduled rows are routed once they are due, and the route will be gone by then.
     if is_registered && !has_more {
         let mut batches = store.find_scheduled(route).await?;
-        while let Some(batch) = batches.next_batch().await? {
-            let rows = batch.documents().filter(|raw| !is_skippable(raw));
-            let rows = encode_refs(&Vec::from_iter(rows.filter_map(read_ref)));
+        while let Some(mut batch) = batches.next_batch().await? {
+            let rows = Vec::from_iter(batch.rows().filter_map(|fetched| match fetched {
+                Ok((row, remaining)) => (!is_skippable(&row, &remaining)).then(|| row.to_ref()),
+                Err(malformed) => malformed.row,
+            }));
             store
                 .apply(&rows, &Transition::DeadLetterScheduled(route))
                 .await?;
@@ -675,7 +672,7 @@ pub(super) async fn skip_backlog(
     registry: &RegisteredRoutes,
 ) -> Result<u64> {
     let transition = Transition::SkipBacklog { routes, registry };
-    store.apply(&encode_refs(rows), &transition).await
+    store.apply(rows, &transition).await
 }
 
 /// Lists the registered routes as outstanding in those of `rows` that are not routed yet.
@@ -688,7 +685,7 @@ pub(super) async fn route_rows(
         registry,
         updates: &[],
     };
-    store.apply(&encode_refs(rows), &transition).await.map(drop)
+    store.apply(rows, &transition).await.map(drop)
 }
 
 /// Deletes a removed route from one batch of rows and returns their number. Returns `None` if no
@@ -708,7 +705,10 @@ pub(crate) async fn release_route(
         route,
         read_at: snapshot.read_at,
     };
-    store.apply(&any_rows(&rows), &transition).await.map(Some)
+    store
+        .apply_stored(&any_rows(rows), &transition)
+        .await
+        .map(Some)
 }
 
 /// Marks the sink's dead letters that are older than `cutoff` as skipped.
@@ -725,7 +725,7 @@ pub(crate) async fn prune_dead(
     };
     loop {
         let rows = store.dead_ids_before(sink, cutoff).await?;
-        if rows.is_empty() || store.apply(&any_rows(&rows), &transition).await? == 0 {
+        if rows.is_empty() || store.apply_stored(&any_rows(rows), &transition).await? == 0 {
             return Ok(());
         }
     }

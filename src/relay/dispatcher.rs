@@ -10,7 +10,6 @@
 
 use std::{cell::LazyCell, collections::BTreeSet, sync::Arc, time::Duration};
 
-use bson::RawDocument;
 use futures::{FutureExt, future::select_all};
 
 use super::{
@@ -31,7 +30,7 @@ use crate::{
     },
     relay::lease::{Lease, Ownership, leased_routes},
     routing::routes::{RouteSet, Routes},
-    store::{Malformed, RemainingRoutes, StoreRef, registry::RegistrySnapshot},
+    store::{Defect, Fetched, Malformed, RemainingRoutes, StoreRef, registry::RegistrySnapshot},
     telemetry::log::LogThrottle,
 };
 
@@ -63,11 +62,11 @@ impl Dispatcher {
     /// Starts delivering a row that this process has just committed, without waiting.
     ///
     /// If a sink cannot accept the row now, the pump picks it up at its `pending` time.
-    pub(crate) fn publish(&self, row: Row) {
-        let leases = self.leases(&row);
+    pub(crate) fn publish(&self, row: &Arc<Row>) {
+        let leases = self.leases(row);
         if !leases.is_empty() && self.in_flight.has_capacity() {
-            let attempts = self.outstanding(&row, &RemainingRoutes::All, |_, _| true);
-            self.dispatch(&Arc::new(row), &attempts, &leases, Source::Commit);
+            let attempts = self.outstanding(row, &RemainingRoutes::All, |_, _| true);
+            self.dispatch(row, &attempts, &leases, Source::Commit);
         }
     }
 
@@ -317,15 +316,9 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Decodes a row and its remaining routes. Reports a malformed row and returns `None`.
-    pub(super) fn decode(&self, raw: &RawDocument) -> Option<(Arc<Row>, RemainingRoutes)> {
-        match self.store.decode(raw) {
-            Ok((row, remaining)) => Some((Arc::new(row), remaining)),
-            Err(malformed) => {
-                self.report_malformed(&malformed);
-                None
-            }
-        }
+    /// Returns the row and its remaining routes, or reports it as malformed.
+    pub(super) fn accept(&self, fetched: Fetched) -> Option<(Arc<Row>, RemainingRoutes)> {
+        fetched.inspect_err(|it| self.report_malformed(it)).ok()
     }
 
     pub(super) fn report_malformed(&self, malformed: &Malformed) {
@@ -333,7 +326,7 @@ impl Dispatcher {
             sink.metrics.malformed.increment(1);
         }
         let mut log_throttle = lock(&self.log_throttle);
-        if malformed.is_toa_managed {
+        if malformed.defect == Defect::ToaManaged {
             // Toa writes every row this way, so throttle the log per outbox and not per row.
             return log_throttle.log(self.store.collection(), |count| {
                 tracing::warn!(

@@ -21,7 +21,7 @@ pub(super) async fn run(store: StoreRef, registry: Arc<RegistryCache>) {
 async fn repair_forever(store: &StoreRef) {
     let (collection, mut log_throttle) = (store.name(), LogThrottle::default());
     loop {
-        match store.repair_index(PAUSE).await {
+        match store.schema().repair_index(PAUSE).await {
             Ok(0) => {}
             Ok(rows) => tracing::warn!(collection, rows, "repaired the index of deliveries"),
             Err(error) => log_throttle.log_similar(&error.to_string(), |count| {

@@ -22,7 +22,7 @@ pub(super) async fn monitor(store: StoreRef, sinks: Vec<Arc<SinkHandle>>, operat
     let (mut tick, mut log_throttle) = (ticker(CHECK_INTERVAL), LogThrottle::default());
     loop {
         tick.tick().await;
-        let problem = store.check_sharding(ordered).await.err();
+        let problem = store.schema().check_sharding(ordered).await.err();
         if let Some(error) = &problem {
             log_throttle.log_similar(&error.to_string(), |count| {
                 tracing::error!(%error, count, "sharding check failed");

@@ -4,9 +4,35 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use serde::{Serialize, Serializer};
 
-use crate::model::row::Date;
+use crate::{
+    error::Result,
+    model::{backlog_limit::BacklogLimit, row::Date},
+};
+
+/// The bounded counts of one outbox, for metrics, health and the backlog limit.
+#[async_trait]
+pub(crate) trait Backlog: Send + Sync {
+    /// Summarizes up to `max` rows of one class.
+    async fn stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats>;
+
+    /// Counts the dead letters of `sink` in up to `max` rows.
+    async fn count_dead(&self, sink: &str, max: u64) -> Result<u64>;
+
+    /// Counts the rows that `sink` skipped as unroutable in each of `partitions`, up to `max` rows
+    /// in total. Leaves out the partitions that have none.
+    async fn count_unroutable(
+        &self,
+        sink: &str,
+        partitions: &[&str],
+        max: u64,
+    ) -> Result<Vec<(String, u64)>>;
+
+    /// Measures unpublished and dead-lettered rows in the unit of `limit`, stopping at the limit.
+    async fn size(&self, limit: BacklogLimit) -> Result<u64>;
+}
 
 /// A class of unfinished rows. Each is served by an index.
 #[derive(Clone, Copy, Debug)]

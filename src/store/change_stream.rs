@@ -1,9 +1,9 @@
 //! The interface of databases that push committed rows to the relay.
 
 use async_trait::async_trait;
-use bson::{Bson, Document, RawDocument, RawDocumentBuf, Timestamp};
+use bson::Timestamp;
 
-use super::feed::Collections;
+use super::{Fetched, Store, feed::Collections};
 use crate::error::Result;
 
 #[async_trait]
@@ -21,41 +21,28 @@ pub(crate) trait ChangeStream: Send {
     /// Returns the next insert, or `None` if a request sent during this call found none.
     ///
     /// Not cancel safe. Discard the stream after an error or a cancellation.
-    async fn next(&mut self) -> Result<Option<InsertEvent>>;
+    async fn next(&mut self) -> Result<Option<Box<dyn InsertEvent>>>;
 
     /// Returns the cluster time that the stream has reached, if known. On a busy server it can lag
     /// behind the latest commit even after an empty batch.
     fn cluster_time(&self) -> Option<Timestamp>;
 }
 
-/// A change event: `{ _id, ns: { coll }, clusterTime, fullDocument }`.
-pub(crate) struct InsertEvent(pub(super) RawDocumentBuf);
+/// One insert of a [`ChangeStream`].
+pub(crate) trait InsertEvent: Send + Sync {
+    fn collection(&self) -> Option<&str>;
 
-impl InsertEvent {
-    pub(crate) fn collection(&self) -> Option<&str> {
-        let namespace = self.0.get_document("ns").ok()?;
-        namespace.get_str("coll").ok()
-    }
+    /// Decodes the row with the options of its `outbox`.
+    fn row(&self, outbox: &dyn Store) -> Option<Fetched>;
 
-    pub(crate) fn row(&self) -> Option<&RawDocument> {
-        self.0.get_document("fullDocument").ok()
-    }
-
-    pub(crate) fn resume_token(&self) -> Option<Bson> {
-        let token = self.0.get_document("_id").ok()?;
-        Document::try_from(token).ok().map(Bson::from)
-    }
-
-    pub(crate) fn cluster_time(&self) -> Option<Timestamp> {
-        self.0.get_timestamp("clusterTime").ok()
-    }
+    fn cluster_time(&self) -> Option<Timestamp>;
 }
 
 /// Returns `true` if a change stream has passed `fence`: it yielded a later `event`, or it is idle
 /// and its `position` has reached the fence.
 pub(crate) fn has_passed(
     fence: Timestamp,
-    event: Option<&InsertEvent>,
+    event: Option<&dyn InsertEvent>,
     position: Option<Timestamp>,
 ) -> bool {
     match event {

@@ -15,14 +15,15 @@ mod transitions;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use bson::{Bson, DateTime, Document, RawDocument, doc};
+use bson::{DateTime, Document, doc};
 use futures::{TryStreamExt, future::join_all};
 use test_support::{eventually, store_test};
 
 use super::{
-    BATCH_SIZE, History, InitOptions, RowCursor, Store, StoreOptions,
+    BATCH_SIZE, Fetched, History, InitOptions, RowCursor, Store, StoreOptions, StoredId,
     backlog::RowFilter,
     cursors::{Cursor, FeedOptions, OrderedFeed, Start},
+    fetched_ref,
     inspect::{Filter, RowSummary, StateFilter},
 };
 use crate::{
@@ -102,16 +103,17 @@ fn distinct(items: impl IntoIterator<Item = String>) -> Vec<String> {
     Vec::from_iter(BTreeSet::from_iter(items))
 }
 
-fn to_bson(ids: &[impl AsRef<str>]) -> Vec<Bson> {
-    ids.iter().map(|id| id.as_ref().into()).collect()
+fn to_ids(ids: &[impl AsRef<str>]) -> Vec<StoredId> {
+    let ids = ids.iter().map(|id| RowId::Text(id.as_ref().into()));
+    ids.map(StoredId::from).collect()
 }
 
-fn from_bson(ids: Result<Vec<Bson>>) -> Vec<String> {
-    sorted(ids.unwrap().iter().map(|id| id.as_str().unwrap()))
+fn from_ids(ids: Result<Vec<StoredId>>) -> Vec<String> {
+    sorted(ids.unwrap())
 }
 
-fn id_of(raw: &RawDocument) -> String {
-    raw.get_str("_id").unwrap().to_owned()
+fn id_of(row: Fetched) -> String {
+    fetched_ref(&row).unwrap().to_string()
 }
 
 /// Returns a time that lies strictly between everything before and after the call.
@@ -124,8 +126,8 @@ async fn tick() -> DateTime {
 /// Returns the ids of all rows, in the cursor's order.
 async fn drain(cursor: Result<Box<dyn RowCursor>>) -> Vec<String> {
     let (mut cursor, mut ids) = (cursor.unwrap(), Vec::new());
-    while let Some(batch) = cursor.next_batch().await.unwrap() {
-        ids.extend(batch.documents().map(id_of));
+    while let Some(mut batch) = cursor.next_batch().await.unwrap() {
+        ids.extend(batch.rows().map(id_of));
     }
     ids
 }
@@ -163,7 +165,7 @@ async fn read_until(feed: &mut dyn OrderedFeed, last: &str) -> Vec<String> {
     let mut ids: Vec<String> = Vec::new();
     let read = async {
         while ids.last().is_none_or(|id| id != last) {
-            ids.extend(feed.next().await.unwrap().row.as_deref().map(id_of));
+            ids.extend(feed.next().await.unwrap().row.map(id_of));
         }
     };
     let result = tokio::time::timeout(TIMEOUT, read).await;

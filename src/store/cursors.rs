@@ -16,15 +16,15 @@
 
 mod order_loss;
 
-use std::{borrow::Cow, time::Duration};
+use std::time::Duration;
 
 use async_trait::async_trait;
-use bson::{Bson, DateTime, Document, RawDocument, RawDocumentBuf, Timestamp, doc};
+use bson::{Bson, DateTime, Document, Timestamp, doc};
 
 use super::{
-    codec,
+    Fetched, StoredId, id,
     registry::{self, HealthIssue},
-    sanitize_error, state,
+    sanitize_error,
 };
 use crate::{
     error::{Error, Result},
@@ -70,7 +70,7 @@ pub(crate) trait CursorStore: Send + Sync {
     /// Returns those of `rows` that are scheduled and not routed yet.
     async fn filter_scheduled(&self, rows: &[RowRef]) -> Result<Vec<RowRef>>;
 
-    /// Reads the latest version of a row that the feed has returned; see [`StoredRow::new`].
+    /// Reads the latest version of a row that the feed has returned, for a sink with `routes`.
     async fn reload(&self, row: &RowRef, routes: &[RouteId]) -> Result<StoredRow>;
 
     /// Returns those of `rows` that an operator has discarded for this sink, with the routes.
@@ -100,7 +100,7 @@ pub(crate) trait CursorStore: Send + Sync {
         token: Option<&Bson>,
     ) -> Result<bool> {
         if let Some(row) = row {
-            (cursor.row, cursor.failure) = (Some(codec::id(&row.id)), None);
+            (cursor.row, cursor.failure) = (Some(id::to_bson(&row.id)), None);
         }
         if let Some(token) = token {
             cursor.token = Some(token.clone());
@@ -123,7 +123,7 @@ pub(crate) trait CursorStore: Send + Sync {
         let since = previous.and_then(|failure| failure.get_datetime("since").copied().ok());
         let since = since.unwrap_or_else(DateTime::now);
         let failure = doc! {
-            "row": codec::id(&row.id),
+            "row": id::to_bson(&row.id),
             "stamp": row.stamp.map(|it| it.0),
             "count": i64::from(count),
             "error": &*error,
@@ -183,14 +183,14 @@ pub(crate) trait OrderedFeed: Send {
     /// Returns the next entry. An idle feed returns one without a row after a short wait.
     ///
     /// Not cancel safe. Discard the feed after an error or a cancellation.
-    async fn next(&mut self) -> Result<FeedEntry<'_>, FeedError>;
+    async fn next(&mut self) -> Result<FeedEntry, FeedError>;
 }
 
-pub(crate) struct FeedEntry<'a> {
+pub(crate) struct FeedEntry {
     /// The cursor enters this phase once it advances past the entry.
     pub(crate) phase: Phase,
-    /// Never a new row with `notBefore`. May be malformed.
-    pub(crate) row: Option<Cow<'a, RawDocument>>,
+    /// Never a new row with `notBefore`.
+    pub(crate) row: Option<Fetched>,
     /// The resume token after this entry, if the feed has positions.
     pub(crate) token: Option<Bson>,
     /// Due rows that may be outstanding, but that neither this entry nor a later one returns:
@@ -218,19 +218,7 @@ pub(crate) enum StoredRow {
     /// It was routed before the sink was registered, so its state says nothing about the sink.
     Unrouted,
     Published,
-    Unpublished(RawDocumentBuf),
-}
-
-impl StoredRow {
-    /// Classifies the result of a lookup for a sink with these `routes`.
-    pub(super) fn new(raw: Option<RawDocumentBuf>, routes: &[RouteId]) -> Self {
-        match raw {
-            None => Self::Deleted,
-            Some(raw) if !state::was_routed_to(&raw, routes) => Self::Unrouted,
-            Some(raw) if matches!(raw.get_bool("published"), Ok(true)) => Self::Published,
-            Some(raw) => Self::Unpublished(raw),
-        }
-    }
+    Unpublished(Fetched),
 }
 
 /// The owner's copy of a cursor. Saving it fails once another instance has acquired the cursor.
@@ -285,7 +273,7 @@ impl Cursor {
 }
 
 fn is_failure_of(failure: &Document, row: &RowRef) -> bool {
-    failure.get("row") == Some(&codec::id(&row.id))
+    failure.get("row") == Some(&id::to_bson(&row.id))
         && failure.get_i64("stamp").ok() == row.stamp.map(|it| it.0)
 }
 
@@ -339,7 +327,7 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         since,
     };
     let blocked = document.get_document("failure").ok().and_then(|failure| {
-        let row = codec::decode_id(failure.get("row")?)?;
+        let row = StoredId::from_bson(failure.get("row")?.clone()).into_valid()?;
         let error = failure.get_str("error").unwrap_or_default();
         let reason = format!("blocked by row {row}: {error}");
         let since = registry::get_date(failure, "since");

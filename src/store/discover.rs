@@ -2,14 +2,11 @@
 //! called `mail_outbox`, and must never be indexed or modified.
 
 #[cfg(feature = "sidecar")]
-use bson::RawDocument;
-#[cfg(feature = "sidecar")]
 use futures::{StreamExt, stream};
 
 #[cfg(feature = "sidecar")]
 use super::{
     DatabaseRef, History, StoreOptions,
-    codec::REQUIRED_FIELDS,
     registry::{Registry, RegistrySnapshot},
 };
 #[cfg(feature = "sidecar")]
@@ -198,7 +195,7 @@ impl Candidate {
             return Ok(self);
         }
         let store = database.store(&collection, StoreOptions::default());
-        if store.history().await? != History::None {
+        if store.schema().history().await? != History::None {
             let vacant = vacant.to_vec();
             self.skip_reason = Some(SkipReason::Renamed { collection, vacant });
             self.sidecar_skip_reason = self.skip_reason.clone();
@@ -268,10 +265,4 @@ pub(crate) async fn undeclared_outboxes(
         })
         .map(|candidate| candidate.component.outbox_collection())
         .collect())
-}
-
-#[cfg(feature = "sidecar")]
-pub(crate) fn is_row(document: &RawDocument) -> bool {
-    let mut fields = REQUIRED_FIELDS.into_iter();
-    fields.all(|field| matches!(document.get(field), Ok(Some(_))))
 }

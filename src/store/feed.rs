@@ -1,8 +1,8 @@
 //! A best-effort feed of inserted rows, for subscriptions and `tail`.
 
 use async_trait::async_trait;
-use bson::RawDocumentBuf;
 
+use super::Fetched;
 use crate::error::Result;
 
 pub(crate) enum Collections {
@@ -16,10 +16,16 @@ pub(crate) enum Collections {
 pub(crate) struct Position(pub(super) u64);
 
 pub(crate) struct Insert {
-    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
-    pub(crate) collection: String,
-    pub(crate) row: RawDocumentBuf,
+    pub(crate) row: Fetched,
     pub(crate) position: Position,
+    #[cfg(feature = "sidecar")]
+    pub(crate) collection: String,
+    #[cfg(feature = "sidecar")]
+    pub(crate) summary: super::inspect::RowSummary,
+    /// `false` for a document that is not even meant as a row, in a collection that is only named
+    /// like an outbox.
+    #[cfg(feature = "sidecar")]
+    pub(crate) is_row: bool,
 }
 
 #[async_trait]

@@ -1,17 +1,21 @@
-//! The filters and results of the row queries of the CLI and console.
+//! The row queries of the CLI and console, with their filters and results.
 
 mod failures;
-mod ids;
 mod malformed;
 mod merge;
 pub(crate) mod parse;
 mod query;
 
-use bson::{Document, RawBsonRef, RawDocument};
+use async_trait::async_trait;
+use bson::DateTime;
+use futures::stream::BoxStream;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
-use super::{RemainingRoutes, codec, state};
+use super::{
+    Fetched, StoredId,
+    backlog::{LaneBacklog, RowFilter},
+};
 use crate::{
     error::Result,
     model::{
@@ -23,12 +27,70 @@ use crate::{
 
 pub(crate) use failures::FailureStats;
 pub(super) use failures::{MAX_LABELS, MAX_REASONS};
-pub(super) use ids::display_id;
-pub(crate) use ids::id_candidates;
+pub(super) use malformed::{Diagnosis, SAMPLE_ROWS, SCAN_TIMEOUT, state_problem};
 pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, ScanDepth, UnreadableReport};
-pub(super) use malformed::{SAMPLE_ROWS, SCAN_TIMEOUT};
 pub(crate) use merge::MergedStream;
 pub(crate) use query::{Filter, RowMatch, SCAN_WINDOW, StateFilter};
+
+/// The read-only queries that operators run on one outbox.
+#[async_trait]
+pub(crate) trait Inspector: Send + Sync {
+    /// Returns the id of the row of one class that a poll finds first in each lane.
+    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>>;
+
+    /// Returns the total size of up to `max` rows of one class.
+    async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64>;
+
+    /// Counts unpublished rows by lane, scanning up to `max` rows of each class.
+    async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog>;
+
+    async fn find_by_ids(&self, ids: &[StoredId]) -> Result<Vec<Fetched>>;
+
+    /// Like [`find_by_ids`](Self::find_by_ids), but does not read the payloads.
+    async fn summaries(&self, ids: &[StoredId]) -> Result<Vec<RowSummary>>;
+
+    /// Like [`find_by_ids`](Self::find_by_ids), with everything that can be shown of each row.
+    async fn describe(&self, ids: &[StoredId]) -> Result<Vec<RowDescription>>;
+
+    /// Groups the failures in up to `max_rows` dead-lettered and `max_rows` outstanding rows.
+    async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>>;
+
+    /// Returns the latest `publishedAt`, or `None` if no index can find it.
+    async fn last_published_at(&self) -> Result<Option<DateTime>>;
+
+    /// Counts undeliverable rows and collects examples.
+    async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport>;
+
+    /// Returns the id of a row that has no `notBefore`, but is due too late to count as backlog.
+    /// Such rows exist only where writers set `pending`.
+    async fn find_postdated(&self) -> Result<Option<String>> {
+        Ok(None)
+    }
+
+    /// Returns up to 20 routes that rows list but that are not in `known`, with their row counts.
+    async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>>;
+
+    /// Returns the rows that match `filter`, as streams that are each sorted by
+    /// [`Filter::sort_key`]. `routes` are those of the outbox, with their registration times.
+    async fn query<'a>(
+        &'a self,
+        component: &str,
+        filter: &Filter,
+        routes: &[(RouteId, Date)],
+    ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>>;
+
+    /// Returns `true` if [`query`](Self::query) leaves rows unexamined because `filter` is bounded.
+    async fn exceeds_window(&self, filter: &Filter, routes: &[(RouteId, Date)]) -> Result<bool>;
+}
+
+pub(crate) struct RowDescription {
+    pub(crate) summary: RowSummary,
+    pub(crate) fetched: Fetched,
+    /// The stored fields, as relaxed Extended JSON in the shape of a MongoDB row.
+    pub(crate) fields: Value,
+    /// Why the row cannot be delivered, if it cannot.
+    pub(crate) problem: Option<String>,
+}
 
 /// A row without its payload. Can also represent a malformed row.
 #[derive(Debug, Serialize)]
@@ -47,9 +109,9 @@ pub(crate) struct RowSummary {
     pub(crate) dead: Vec<DeadDelivery>,
     pub(crate) skipped: Vec<SkippedDelivery>,
     #[serde(skip)]
-    reopened: Vec<(RouteId, u32)>,
+    pub(super) reopened: Vec<(RouteId, u32)>,
     #[serde(skip)]
-    routed: Option<Vec<i32>>,
+    pub(super) routed: Option<Vec<i32>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
     /// The ordering key, or else the key of a named event or the id of the changed entity.
@@ -69,71 +131,7 @@ pub(crate) enum RouteState<'a> {
     Skipped(&'a SkippedDelivery),
 }
 
-/// Where an event stores its key, in order of precedence. Toa names the entity id `id`.
-pub(super) const EVENT_KEY_PATHS: [&str; 3] = ["key", "state._id", "state.id"];
-
-/// Returns a row without the fields that a store adds for its own use.
-pub(crate) fn stored_fields(raw: &RawDocument) -> bson::error::Result<Document> {
-    let fields = Document::try_from(raw)?.into_iter();
-    let added = [
-        "_bytes",
-        "_json",
-        "_headers",
-        "_problem",
-        codec::STAMP_FIELD.as_str(),
-    ];
-    Ok(fields
-        .filter(|(name, _)| !added.contains(&&**name))
-        .collect())
-}
-
-/// Returns the displayed value at a dotted path, or `None` if it is missing or null.
-fn display_at(document: &RawDocument, path: &str) -> Option<String> {
-    if let Some((field, rest)) = path.split_once('.') {
-        return display_at(document.get_document(field).ok()?, rest);
-    }
-    match document.get(path).ok()?? {
-        RawBsonRef::Null => None,
-        value => Some(codec::display_value(value)),
-    }
-}
-
 impl RowSummary {
-    pub(crate) fn from_raw(raw: &RawDocument) -> Self {
-        let number = |field: &str| codec::get_i64(raw, field);
-        let published_at = raw.get_datetime("publishedAt").ok();
-        let is_published = raw.get_bool("published").unwrap_or(false);
-        let event = raw.get_document("event").ok();
-        // A query that projects the state away computes `_eventKey` first.
-        let key = display_at(raw, "key")
-            .or_else(|| display_at(raw, "_eventKey"))
-            .or_else(|| {
-                EVENT_KEY_PATHS
-                    .iter()
-                    .find_map(|path| display_at(event?, path))
-            });
-        Self {
-            id: display_id(raw),
-            lane: number("lane"),
-            is_published,
-            pending: number("pending").map(Date),
-            not_before: raw.get_datetime("notBefore").ok().map(Date::from),
-            published_at: published_at.map(Date::from),
-            outstanding: match state::parse_remaining(raw) {
-                _ if is_published => Some(Vec::new()),
-                Ok(RemainingRoutes::Only(deliveries)) => Some(deliveries),
-                Ok(RemainingRoutes::All) | Err(_) => None,
-            },
-            dead: state::parse_dead(raw),
-            skipped: state::parse_skipped(raw),
-            reopened: state::parse_reopened(raw),
-            routed: state::parse_routed(raw),
-            name: event.and_then(|event| Some(event.get_str("name").ok()?.to_owned())),
-            key,
-            seq: number("seq"),
-        }
-    }
-
     /// Returns when the row is due if it is scheduled for later, by the local clock.
     pub(crate) fn scheduled_for(&self) -> Option<Date> {
         let is_new = self.outstanding.is_none();

@@ -5,6 +5,7 @@ mod backfill;
 mod backlog;
 mod cancel;
 mod change_stream;
+pub(crate) mod codec;
 #[cfg(feature = "sidecar")]
 pub(super) mod connect;
 mod cursors;
@@ -23,6 +24,7 @@ mod ordered_feed;
 mod rebuild;
 mod retention;
 mod rows;
+mod schema;
 mod schema_check;
 mod sequenced;
 pub(crate) mod server;
@@ -37,7 +39,7 @@ use std::{
     time::Duration,
 };
 
-use bson::{Bson, Document, RawDocumentBuf, doc};
+use bson::{Document, RawDocument, RawDocumentBuf, doc};
 use futures::TryStreamExt;
 use mongodb::{
     ClientSession, Collection, Cursor, Database,
@@ -50,7 +52,7 @@ use mongodb::{
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::sync::OnceCell;
 
-use super::{BATCH_SIZE, Store, StoreOptions, codec};
+use super::{BATCH_SIZE, Fetched, Store, StoreOptions, StoredId, id};
 use crate::{
     error::{Error, Result, code},
     model::{clock::millis, row::RowId},
@@ -162,11 +164,16 @@ impl MongoStore {
         &self,
         session: &mut ClientSession,
         id: &RowId,
-    ) -> Result<Option<RawDocumentBuf>> {
+    ) -> Result<Option<Fetched>> {
         let collection = &self.rows();
-        let query = collection.find_one(doc! { "_id": codec::id(id) });
+        let query = collection.find_one(doc! { "_id": id::to_bson(id) });
         let result = query.session(session).await;
-        result.map_err(|error| self.error("reading a row", error))
+        let row = result.map_err(|error| self.error("reading a row", error))?;
+        Ok(row.map(|row| self.decode(&row)))
+    }
+
+    fn decode(&self, raw: &RawDocument) -> Fetched {
+        codec::decode(raw, self.require_digest)
     }
 
     async fn aggregate(
@@ -185,12 +192,15 @@ impl MongoStore {
         .await
     }
 
-    async fn find_ids(&self, filter: Document) -> Result<Vec<Bson>> {
+    async fn find_ids(&self, filter: Document) -> Result<Vec<StoredId>> {
         let collection = &self.rows();
         let query = collection.find(update::exclude_full(codec::exclude_toa_managed(filter)));
         let query = query.limit(BATCH_SIZE).projection(doc! { "_id": 1 });
         let rows = fetch_all(collection, "querying row ids", query).await?;
-        Ok(rows.iter().filter_map(|row| codec::raw_id(row)).collect())
+        Ok(rows
+            .iter()
+            .filter_map(|row| codec::stored_id(row))
+            .collect())
     }
 
     fn error(&self, operation: &'static str, error: DriverError) -> Error {

@@ -11,6 +11,8 @@
 //!   publishedAt }      // set once nothing is outstanding or dead; the TTL index uses it
 //! ```
 //!
+//! SQL has columns for the scalar fields, and keeps the arrays in one more, as Extended JSON.
+//!
 //! Empty arrays are removed. `published` is `true` once nothing is outstanding.
 //!
 //! A delivered route has no entry. `routed` and `reopened` tell it from a route that was
@@ -26,7 +28,6 @@ use std::sync::Arc;
 
 use bson::{RawBsonRef, RawDocument};
 
-use super::codec;
 #[cfg(any(feature = "sidecar", feature = "sql"))]
 use crate::model::transition::{DeadDelivery, SkippedDelivery};
 use crate::model::{route::RouteId, transition::SkipCause};
@@ -67,12 +68,6 @@ pub(super) fn was_routed_to(raw: &RawDocument, routes: &[RouteId]) -> bool {
     let mut reopened = entries(raw, "reopened").filter_map(parse_route);
     let has_route = |routed: Vec<i32>| routes.iter().any(|it| routed.contains(&it.fingerprint()));
     parse_routed(raw).is_none_or(has_route) || reopened.any(|route| routes.contains(&route))
-}
-
-/// Returns `true` if the row has a `notBefore` and lists no deliveries. Only a poll may send it: it
-/// may not be due, and the oplog's copy does not show that it was cancelled.
-pub(crate) fn is_scheduled(raw: &RawDocument) -> bool {
-    raw.get_datetime("notBefore").is_ok() && raw.get_array("deliveries").is_err()
 }
 
 /// Returns the routes that an operator has discarded.
@@ -138,6 +133,20 @@ pub(super) fn parse_reopened(raw: &RawDocument) -> Vec<(RouteId, u32)> {
     entries(raw, "reopened").filter_map(entry).collect()
 }
 
+/// Reads a number of any type, because other writers choose their own.
+pub(super) fn get_i64(raw: &RawDocument, field: &str) -> Option<i64> {
+    match raw.get(field).ok()?? {
+        RawBsonRef::Int32(number) => Some(number.into()),
+        RawBsonRef::Int64(number) => Some(number),
+        RawBsonRef::Double(number) if number.is_finite() => Some(number as i64),
+        RawBsonRef::Decimal128(number) => {
+            let number: f64 = number.to_string().parse().ok()?;
+            number.is_finite().then_some(number as i64)
+        }
+        _ => None,
+    }
+}
+
 fn entries<'a>(
     raw: &'a RawDocument,
     field: &str,
@@ -149,7 +158,7 @@ fn entries<'a>(
 fn parse_delivery(entry: &RawDocument) -> Option<PendingDelivery> {
     Some(PendingDelivery {
         route: parse_route(entry)?,
-        next_attempt_at: codec::get_i64(entry, "nextAttemptAt"),
+        next_attempt_at: get_i64(entry, "nextAttemptAt"),
         attempt: parse_attempt(entry),
         error: entry.get_str("error").ok().map(str::to_owned),
     })
@@ -163,7 +172,7 @@ fn parse_route(entry: &RawDocument) -> Option<RouteId> {
 }
 
 fn parse_attempt(entry: &RawDocument) -> Attempt {
-    let count = |field| codec::get_i64(entry, field).and_then(|count| u32::try_from(count).ok());
+    let count = |field| get_i64(entry, field).and_then(|count| u32::try_from(count).ok());
     Attempt {
         replays: count("replays").unwrap_or(0),
         attempts: count("attempts").unwrap_or(0),

@@ -230,7 +230,10 @@ impl Init {
         let collection = &component.outbox_collection();
         let store = database.store(collection, StoreOptions::default());
         let (ordered, max_size) = (self.ordered, self.max_size);
-        store.init(InitOptions { ordered, max_size }).await?;
+        store
+            .schema()
+            .init(InitOptions { ordered, max_size })
+            .await?;
 
         let before = snapshot.manifest(collection);
         let former_name = before.and_then(|it| it.name.as_ref());
@@ -243,7 +246,7 @@ impl Init {
         let manifest = written.await?;
         let retention = manifest.retention();
         if let Some(retention) = retention {
-            store.set_retention(retention).await?;
+            store.schema().set_retention(retention).await?;
         }
         let name = manifest.name.unwrap_or_else(|| component.id());
         let kept = match retention {
@@ -270,7 +273,10 @@ impl Init {
         if self.shard {
             let snapshot = registry.load().await?;
             let ordered_sink = config.topology().ordered_sink(component, &snapshot)?;
-            store.shard(ordered_sink.as_deref(), ordered).await?;
+            store
+                .schema()
+                .shard(ordered_sink.as_deref(), ordered)
+                .await?;
             let counters = if ordered {
                 ", with its key counters"
             } else {
@@ -282,7 +288,7 @@ impl Init {
             report("no longer embedded".into());
         }
         // The outbox is ready even if this user may not list collections.
-        let drift = store.drift(retention).await;
+        let drift = store.schema().drift(retention).await;
         let warnings: Vec<_> = drift
             .iter()
             .flatten()
@@ -296,7 +302,7 @@ impl Init {
             "version": manifest.version,
             "warnings": warnings,
         });
-        if let Some(definer) = store.definer().await? {
+        if let Some(definer) = store.schema().definer().await? {
             report(format!(
                 "the definer of its triggers is {definer}; keep that account and its privileges, or every insert fails"
             ));

@@ -14,7 +14,11 @@ use super::{
 use crate::{
     admin::{AdminError, Date, OutboxHandle, Outboxes, invalid_arg},
     model::route::RouteId,
-    store::inspect::{Filter, StateFilter, id_candidates, parse},
+    store::{
+        StoredId,
+        inspect::{Filter, StateFilter, parse},
+        value_candidates,
+    },
 };
 
 /// The `state` parameter value, display name and filter of each state. The first is the default.
@@ -99,7 +103,7 @@ impl Search {
         })?;
         let condition = match (params.get("field"), params.get("value")) {
             (Some(name), Some(value)) => {
-                Some(doc! { format!("event.{name}"): { "$in": id_candidates(value) } })
+                Some(doc! { format!("event.{name}"): { "$in": value_candidates(value) } })
             }
             (None, None) => None,
             (name, _) => {
@@ -208,9 +212,9 @@ pub(super) async fn find_row_or_key(
 }
 
 async fn has_row(console: &Console, id: &str) -> Result<bool, AdminError> {
-    let (outboxes, ids) = (console.outboxes().await?, id_candidates(id));
+    let (outboxes, ids) = (console.outboxes().await?, StoredId::candidates(id));
     for outbox in &outboxes.collections {
-        if !outbox.store.summaries(&ids).await?.is_empty() {
+        if !outbox.store.inspector().summaries(&ids).await?.is_empty() {
             return Ok(true);
         }
     }

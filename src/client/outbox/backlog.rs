@@ -78,11 +78,15 @@ impl BacklogLimiter {
     async fn recount(&self) {
         let started = Instant::now();
         let written_before = lock(&self.estimate).written;
-        let backlog =
-            match tokio::time::timeout(COUNT_TIMEOUT, self.store.backlog_size(self.limit)).await {
-                Ok(result) => result.map_err(|error| error.to_string()),
-                Err(_) => Err(format!("timed out after {COUNT_TIMEOUT:?}")),
-            };
+        let backlog = match tokio::time::timeout(
+            COUNT_TIMEOUT,
+            self.store.backlog().size(self.limit),
+        )
+        .await
+        {
+            Ok(result) => result.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("timed out after {COUNT_TIMEOUT:?}")),
+        };
         let previous = lock(&self.estimate).last_count.replace(Count {
             backlog: backlog.as_ref().ok().copied(),
             written_before,

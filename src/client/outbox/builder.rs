@@ -402,13 +402,13 @@ impl<D> Builder<D> {
         always_listens: bool,
     ) -> Result<StartedRelay> {
         let (collection, registry) = (store.collection(), Registry::new(database));
-        store.check_access(RelayRole::Embedded).await?;
+        store.schema().check_access(RelayRole::Embedded).await?;
         let guard = database
             .prepare_relay(&self.settings, RelayRole::Embedded)
             .await?;
         // Also without sinks, because writing starts as soon as another instance registers one.
         if self.component.ordered {
-            store.ensure_keys(&self.settings).await?;
+            store.schema().ensure_keys(&self.settings).await?;
         }
         let cache = RegistryCache::open(registry.clone()).await?;
         let (snapshot, workers) = (cache.snapshot(), self.build_workers(&routes)?);
@@ -418,12 +418,18 @@ impl<D> Builder<D> {
         startup::check_orders(&requests, &snapshot)?;
         if database.is_sharded() && !requests.is_empty() {
             let ordered = ordered_sinks(&routes, &workers.workers);
-            store.check_sharding(ordered.first().copied()).await?;
+            store
+                .schema()
+                .check_sharding(ordered.first().copied())
+                .await?;
         }
         let id = self.component.id();
         let author = Author::Declaration(&id);
         if !requests.is_empty() || snapshot.has_sinks(collection) {
-            store.ensure_schema(settings, RelayRole::Embedded).await?;
+            store
+                .schema()
+                .ensure_schema(settings, RelayRole::Embedded)
+                .await?;
             registry
                 .attach(&*store, &snapshot, author, settings)
                 .await?;

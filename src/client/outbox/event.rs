@@ -192,7 +192,7 @@ impl Outbox {
         let Some(stored) = store.find_by_id(session, id).await? else {
             return Ok(None);
         };
-        match store.decode(&stored) {
+        match stored {
             // The original writer publishes it.
             Ok((row, _)) if is_same_event(&row.event.decoded(), event) => Ok(Some(StagedRow {
                 row,

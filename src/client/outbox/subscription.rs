@@ -212,14 +212,13 @@ impl Broadcaster {
 
     /// Skips rows and labels that fail to decode or render. The relay reports those.
     fn broadcast(&self, inserted: &Insert) {
-        let Ok((row, remaining)) = self.store.decode(&inserted.row) else {
+        let Ok((row, remaining)) = &inserted.row else {
             return;
         };
         // The stream shows neither when a scheduled row becomes due nor that it was cancelled.
         if row.not_before.is_some() {
             return;
         }
-        let row = Arc::new(row);
         let subscribers = lock(&self.subscribers);
         // A label that is routed to several sinks is broadcast once.
         let mut seen = HashSet::new();
@@ -235,7 +234,7 @@ impl Broadcaster {
                 .peekable();
             if matching.peek().is_some()
                 && seen.insert(name)
-                && let Ok(Some(message)) = route.render(&row, false, &LeaseDeadline::Never)
+                && let Ok(Some(message)) = route.render(row, false, &LeaseDeadline::Never)
             {
                 let event = SubscriptionEvent::Message(Arc::new(message));
                 matching.for_each(|subscriber| subscriber.send(event.clone()));

@@ -21,12 +21,12 @@ use test_support::{ReplicaSet, unique};
 
 use super::*;
 use crate::{
-    model::row::Row,
+    model::row::RowId,
     relay::in_flight::Source,
     routing::{component::Component, label::Label},
     store::{
         Attempt, DeadDelivery, REGISTRY_MAX_AGE, RemainingRoutes, Store,
-        mongo::{MongoDatabase, MongoStore, update::RowUpdate},
+        mongo::{MongoDatabase, MongoStore, codec, update::RowUpdate},
         registry::{DEFAULT_GRACE, RegistrationId, RegistrationRequest, Registry},
         state,
     },
@@ -239,7 +239,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
             .find_one(doc! { "_id": &id, "published": false })
             .await
             .unwrap();
-        let Some((row, remaining)) = found.map(|raw| store.decode(&raw).unwrap()) else {
+        let Some((row, remaining)) = found.map(|raw| codec::decode(&raw, false).unwrap()) else {
             continue;
         };
         let mut attempts = Attempts::default();
@@ -363,7 +363,7 @@ impl Simulation {
                 let letter: &DeadDelivery = letters.choose(&mut rng).unwrap();
                 let key = (id.clone(), letter.route.clone());
                 self.check_replay(&key, letter);
-                let (requested_at, id) = (Instant::now(), [RowRef::any(id.into())]);
+                let (requested_at, id) = (Instant::now(), [RowRef::any(RowId::Text(id))]);
                 let apply = async |transition| store.apply(&id, &transition).await.unwrap() > 0;
                 if rng.random_bool(0.6) {
                     if apply(Transition::Replay(letter)).await {
@@ -411,12 +411,12 @@ impl Simulation {
             .into_iter()
             .map(|row| (row.get_str("_id").unwrap().to_owned(), row))
             .collect();
-        let store = MongoStore::new(&self.database, COLLECTION);
         let (base, new) = (routes(&["hook", "ware", "amqp2"]), routes(&["new"]));
         let mut history = self.history.lock().unwrap();
         for (id, inserted_at) in std::mem::take(&mut history.inserted) {
             let row = &documents[&id];
-            let (Row { event, .. }, remaining) = store.decode(row).unwrap();
+            let (decoded, remaining) = codec::decode(row, false).unwrap();
+            let event = &decoded.event;
             let is_published = row.get_bool("published").unwrap();
             let remaining = if is_published {
                 RemainingRoutes::Only(Vec::new())

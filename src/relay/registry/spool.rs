@@ -2,12 +2,12 @@
 
 use std::io::{self, BufRead, BufReader, BufWriter, Seek, Write};
 
-use bson::RawDocumentBuf;
+use bson::Document;
 use tempfile::SpooledTempFile;
 
 use crate::{
     model::row::RowRef,
-    store::{read_ref, ref_document},
+    store::{decode_ref, encode_ref},
 };
 
 /// Holds about 80,000 UUIDs. Longer lists move to a temporary file.
@@ -23,7 +23,7 @@ impl SpoolWriter {
     }
 
     pub(super) fn push(&mut self, row: &RowRef) -> io::Result<()> {
-        let bytes = ref_document(row).to_vec();
+        let bytes = encode_ref(row).to_vec();
         self.0.write_all(&bytes.map_err(io::Error::other)?)
     }
 
@@ -39,8 +39,8 @@ impl SpoolReader {
     pub(super) fn take(&mut self, max: usize) -> io::Result<Vec<RowRef>> {
         let mut ids = Vec::new();
         while ids.len() < max && !self.0.fill_buf()?.is_empty() {
-            let document = RawDocumentBuf::from_reader(&mut self.0).map_err(io::Error::other)?;
-            ids.extend(read_ref(&document));
+            let document = Document::from_reader(&mut self.0).map_err(io::Error::other)?;
+            ids.extend(decode_ref(document));
         }
         Ok(ids)
     }

@@ -129,20 +129,20 @@ impl ChangeListener {
                 _ = self.assigned.changed() => return Ok(()),
                 event = stream.next() => event?,
             };
-            match event.as_ref().and_then(InsertEvent::cluster_time) {
+            match event.as_deref().and_then(InsertEvent::cluster_time) {
                 Some(commit_time) => self.dispatchers.progress.set_position(Some(commit_time)),
                 None if self.dispatchers.progress.mark_caught_up() => self.wake_pumps(),
                 None => {}
             }
             // Parsing the resume token is expensive, so skip it unless there is a fence.
             if fences.active.is_some()
-                && fences.clear_if_passed(event.as_ref(), stream.cluster_time())
+                && fences.clear_if_passed(event.as_deref(), stream.cluster_time())
             {
                 for dispatcher in self.dispatchers.list() {
                     dispatcher.in_flight.clear_fence();
                 }
             }
-            if let Some(inserted) = &event
+            if let Some(inserted) = event.as_deref()
                 && let Some(collection) = inserted.collection()
             {
                 match outboxes.get(collection) {
@@ -243,9 +243,10 @@ struct WatchedOutbox {
 
 impl WatchedOutbox {
     /// Dispatches a row if it is due and in an owned lane. Otherwise leaves it to the pump.
-    async fn dispatch(&self, inserted: &InsertEvent) {
+    async fn dispatch(&self, inserted: &dyn InsertEvent) {
         let dispatcher = &self.dispatcher;
-        let Some((row, remaining)) = inserted.row().and_then(|raw| dispatcher.decode(raw)) else {
+        let fetched = inserted.row(&*dispatcher.store);
+        let Some((row, remaining)) = fetched.and_then(|it| dispatcher.accept(it)) else {
             return;
         };
         let leases = self.lanes.leases(row.lane);
@@ -303,7 +304,7 @@ impl FenceTracker {
 
     fn clear_if_passed(
         &mut self,
-        event: Option<&InsertEvent>,
+        event: Option<&dyn InsertEvent>,
         position: Option<Timestamp>,
     ) -> bool {
         let passed = self

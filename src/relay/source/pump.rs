@@ -262,7 +262,7 @@ impl Pump {
             PollKind::Fast => dispatcher.store.find_recent(lanes, self.batch_size).await?,
         };
         let mut turn = None;
-        while let Some(batch) = batches.next_batch().await? {
+        while let Some(mut batch) = batches.next_batch().await? {
             // A slow sink may keep the poll waiting for any length of time.
             let _waiting = self.operation.suspend();
             if turn.is_none() && batch.size() > LARGE_BATCH_BYTES {
@@ -278,10 +278,10 @@ impl Pump {
                 }
             }
             let mut scheduled = Vec::new();
-            for raw in batch.documents() {
+            for fetched in batch.rows() {
                 // Nothing else in this loop yields while the sinks have capacity.
                 tokio::task::coop::consume_budget().await;
-                let Some((row, remaining)) = dispatcher.decode(raw) else {
+                let Some((row, remaining)) = dispatcher.accept(fetched) else {
                     continue;
                 };
                 if row.not_before.is_some() && remaining == RemainingRoutes::All {

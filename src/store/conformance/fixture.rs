@@ -113,9 +113,14 @@ impl Fixture {
     /// Creates a database with an ordered outbox.
     pub(super) async fn new() -> Self {
         let fixture = Self::empty().await;
-        fixture.store.init(INIT).await.unwrap();
+        fixture.store.schema().init(INIT).await.unwrap();
         let retention = crate::store::DEFAULT_RETENTION;
-        fixture.store.set_retention(retention).await.unwrap();
+        fixture
+            .store
+            .schema()
+            .set_retention(retention)
+            .await
+            .unwrap();
         fixture
     }
 
@@ -229,7 +234,7 @@ impl Fixture {
 
     pub(super) async fn apply(&self, ids: &[impl AsRef<str>], transition: Transition<'_>) -> u64 {
         self.store
-            .apply(&any_rows(&to_bson(ids)), &transition)
+            .apply_stored(&any_rows(to_ids(ids)), &transition)
             .await
             .unwrap()
     }
@@ -254,7 +259,11 @@ impl Fixture {
     }
 
     pub(super) async fn summaries(&self, ids: &[impl AsRef<str>]) -> Vec<RowSummary> {
-        self.store.summaries(&to_bson(ids)).await.unwrap()
+        self.store
+            .inspector()
+            .summaries(&to_ids(ids))
+            .await
+            .unwrap()
     }
 
     /// Returns the sorted ids of the new rows that are due.
@@ -265,7 +274,13 @@ impl Fixture {
     /// Returns the ids that match `filter`, and checks the order of each stream.
     pub(super) async fn query(&self, filter: &Filter) -> Vec<String> {
         let (routes, mut rows) = (["a", "b"].map(|sink| (route(sink), Date(0))), Vec::new());
-        for stream in self.store.query("tea.pots", filter, &routes).await.unwrap() {
+        for stream in self
+            .store
+            .inspector()
+            .query("tea.pots", filter, &routes)
+            .await
+            .unwrap()
+        {
             let matches: Vec<_> = stream.try_collect().await.unwrap();
             assert!(
                 matches.is_sorted_by_key(|it| filter.sort_key(&it.row)),

@@ -150,7 +150,7 @@ async fn query_selects_by_state_and_filter() {
 async fn reports_summarize_the_rows() {
     let (fixture, middle) = populate().await;
     let store = &fixture.store;
-    let backlog = store.lane_backlog(None).await.unwrap();
+    let backlog = store.inspector().lane_backlog(None).await.unwrap();
     assert_eq!(
         (
             backlog.unpublished,
@@ -162,18 +162,20 @@ async fn reports_summarize_the_rows() {
     );
     assert!(!backlog.is_truncated && backlog.oldest >= Some(middle.0 - PAST));
     assert_eq!(Vec::from_iter(backlog.by_lane), [(0, 3), (1, 1)]);
-    let capped = store.lane_backlog(Some(1)).await.unwrap();
+    let capped = store.inspector().lane_backlog(Some(1)).await.unwrap();
     assert!(capped.is_truncated && capped.scheduled_truncated && capped.published.is_none());
 
     let oldest = store
-        .backlog_stats(RowFilter::New, 1)
+        .backlog()
+        .stats(RowFilter::New, 1)
         .await
         .unwrap()
         .oldest
         .unwrap();
     assert_eq!((&*oldest.row, oldest.since), ("altered", Date(PAST)));
     let retrying = store
-        .backlog_stats(RowFilter::OutstandingFor("a"), 1)
+        .backlog()
+        .stats(RowFilter::OutstandingFor("a"), 1)
         .await
         .unwrap();
     assert_eq!(
@@ -181,16 +183,21 @@ async fn reports_summarize_the_rows() {
         (Some("503"), true)
     );
     assert_eq!(
-        from_bson(store.first_by_lane(RowFilter::New).await),
+        from_ids(store.inspector().first_by_lane(RowFilter::New).await),
         ["altered", "new"]
     );
     assert_eq!(
-        from_bson(store.first_by_lane(RowFilter::OutstandingFor("b")).await),
+        from_ids(
+            store
+                .inspector()
+                .first_by_lane(RowFilter::OutstandingFor("b"))
+                .await
+        ),
         ["half"]
     );
-    assert_eq!(store.find_postdated().await.unwrap(), None);
+    assert_eq!(store.inspector().find_postdated().await.unwrap(), None);
 
-    let failures = store.failure_stats(100).await.unwrap();
+    let failures = store.inspector().failure_stats(100).await.unwrap();
     let groups = failures
         .iter()
         .map(|it| (&*it.sink, &*it.error, it.is_dead, it.deliveries));
@@ -213,6 +220,7 @@ async fn reports_summarize_the_rows() {
         let report = fixture
             .database
             .store(OUTBOX, options)
+            .inspector()
             .scan_unreadable(crate::store::inspect::ScanDepth::Full {
                 has_validator: true,
             })
@@ -229,7 +237,11 @@ async fn reports_summarize_the_rows() {
     }
 
     assert_eq!(
-        store.unknown_routes(&[route("a")]).await.unwrap(),
+        store
+            .inspector()
+            .unknown_routes(&[route("a")])
+            .await
+            .unwrap(),
         [(route("b"), 1)]
     );
     let routes = &Vec::from_iter((0..25).map(|index| route(&format!("sink{index}"))));
@@ -242,7 +254,10 @@ async fn reports_summarize_the_rows() {
             },
         )
         .await;
-    assert_eq!(store.unknown_routes(&[]).await.unwrap().len(), 20);
+    assert_eq!(
+        store.inspector().unknown_routes(&[]).await.unwrap().len(),
+        20
+    );
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
@@ -254,7 +269,12 @@ async fn bounded_query_reports_unexamined_rows() {
             is_bounded,
             ..Filter::default()
         };
-        fixture.store.exceeds_window(&filter, &[]).await.unwrap()
+        fixture
+            .store
+            .inspector()
+            .exceeds_window(&filter, &[])
+            .await
+            .unwrap()
     };
     fixture.fill(SCAN_WINDOW).await;
     assert!(!exceeds(true).await);

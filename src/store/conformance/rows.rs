@@ -26,6 +26,7 @@ async fn schema_is_created_concurrently_and_discovered() {
     let drift = async |retention| {
         Vec::from_iter(
             store
+                .schema()
                 .drift(retention)
                 .await
                 .unwrap()
@@ -40,15 +41,20 @@ async fn schema_is_created_concurrently_and_discovered() {
     assert!(!store.has_rows().await.unwrap());
     assert!(database.outbox_names().await.unwrap().is_empty());
     assert_eq!(drift(None).await, [DriftKind::Missing]);
-    store.check_access(RelayRole::Declaring).await.unwrap();
+    store
+        .schema()
+        .check_access(RelayRole::Declaring)
+        .await
+        .unwrap();
 
     let _guard = database
         .prepare_relay(&settings, RelayRole::Declaring)
         .await
         .unwrap();
     join_all((0..4).map(async |_| {
-        store.ensure_keys(&settings).await.unwrap();
+        store.schema().ensure_keys(&settings).await.unwrap();
         store
+            .schema()
             .ensure_schema(&settings, RelayRole::Declaring)
             .await
             .unwrap();
@@ -61,10 +67,10 @@ async fn schema_is_created_concurrently_and_discovered() {
     ));
     fixture.insert(&[row("kept")]).await;
 
-    assert_eq!(store.history().await.unwrap(), History::None);
+    assert_eq!(store.schema().history().await.unwrap(), History::None);
     let hour = Retention::For(Duration::from_secs(3600));
-    store.set_retention(hour).await.unwrap();
-    store.init(INIT).await.unwrap();
+    store.schema().set_retention(hour).await.unwrap();
+    store.schema().init(INIT).await.unwrap();
     assert_eq!(drift(Some(hour)).await, []);
     assert!(store.has_rows().await.unwrap());
     assert!(matches!(
@@ -84,7 +90,7 @@ async fn schema_is_created_concurrently_and_discovered() {
     assert!(!server.skew.is_large() && !database.is_sharded());
     let failures = database.check_relay(&settings, RelayRole::Declaring).await;
     assert!(failures.is_empty(), "{failures:?}");
-    store.check_schema().await.unwrap();
+    store.schema().check_schema().await.unwrap();
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
@@ -103,8 +109,8 @@ async fn similar_ids_and_keys_stay_distinct() {
     fixture.insert(&Vec::from_iter(rows)).await;
     assert_eq!(
         store
-            .apply(
-                &[RowRef::any(1.into())],
+            .apply_stored(
+                &[RowRef::any(StoredId::from_bson(1.into()))],
                 &Transition::Publish {
                     registry: &registry(&[])
                 }
@@ -115,14 +121,16 @@ async fn similar_ids_and_keys_stay_distinct() {
     );
     for name in names.iter().map(String::as_str) {
         let found = store
-            .find_by_ids(&to_bson(&[name, name, "missing"]))
+            .inspector()
+            .find_by_ids(&to_ids(&[name, name, "missing"]))
             .await
             .unwrap();
-        assert_eq!(sorted(found.iter().map(|raw| id_of(raw))), [name]);
-        let (row, _) = store.decode(&found[0]).unwrap();
+        let [found] = <[Fetched; 1]>::try_from(found).unwrap();
+        let (row, _) = found.unwrap();
+        assert_eq!(row.id.to_string(), name);
         assert_eq!(row.event.payload_value().as_str(), Some("thé 🫖"));
         assert_eq!(
-            row.sequence.map(|it| (it.key, it.number)),
+            row.sequence.clone().map(|it| (it.key, it.number)),
             Some((name.into(), 1))
         );
         let next =
@@ -144,7 +152,7 @@ async fn scans_page_through_equal_times() {
     assert_eq!(list_due(&**store).await, ids);
     assert!(
         store
-            .find_outstanding(&route("a"), true, &|_| true)
+            .find_outstanding(&route("a"), true, &|_, _| true)
             .await
             .unwrap()
             .1
@@ -161,12 +169,15 @@ async fn scans_page_through_equal_times() {
         ..Filter::default()
     };
     assert_eq!(fixture.query(&filter).await, ids);
-    assert_eq!(store.count_dead("a", 7).await.unwrap(), 7);
-    assert_eq!(store.backlog_size(BacklogLimit::Rows(7)).await.unwrap(), 7);
+    assert_eq!(store.backlog().count_dead("a", 7).await.unwrap(), 7);
+    assert_eq!(
+        store.backlog().size(BacklogLimit::Rows(7)).await.unwrap(),
+        7
+    );
 
     let (route, mut cancelled) = (&route("b"), 0);
     while cancelled < MANY as u64 {
-        let batch = from_bson(store.outstanding_ids(route).await);
+        let batch = from_ids(store.outstanding_ids(route).await);
         assert!((1..MANY).contains(&batch.len()));
         let matched = fixture
             .apply(
@@ -257,17 +268,24 @@ async fn batches_are_bounded_in_bytes() {
         fixture.store.find_due(&[0], None, 100).await.unwrap(),
         Vec::new(),
     );
-    while let Some(batch) = cursor.next_batch().await.unwrap() {
-        assert!((batch.documents().count() * MIB..=16 * MIB).contains(&batch.size()));
-        read.extend(batch.documents().map(id_of));
+    while let Some(mut batch) = cursor.next_batch().await.unwrap() {
+        let (size, ids) = (batch.size(), Vec::from_iter(batch.rows().map(id_of)));
+        assert!((ids.len() * MIB..=16 * MIB).contains(&size));
+        read.extend(ids);
     }
     assert_eq!(sorted(read), ids);
     let total = fixture
         .store
-        .backlog_size(BacklogLimit::Bytes(1 << 30))
+        .backlog()
+        .size(BacklogLimit::Bytes(1 << 30))
         .await
         .unwrap();
-    let capped = fixture.store.count_bytes(RowFilter::New, 3).await.unwrap();
+    let capped = fixture
+        .store
+        .inspector()
+        .count_bytes(RowFilter::New, 3)
+        .await
+        .unwrap();
     assert_eq!([total, capped].map(|bytes| bytes as usize / MIB), [17, 3]);
 }
 
@@ -278,13 +296,7 @@ async fn poll_reads_lazily_and_ends_while_rows_arrive() {
     let ids = fixture.fill(20).await;
     let mut cursor = fixture.store.find_due(&[0], None, 2).await.unwrap();
     assert_eq!(
-        cursor
-            .next_batch()
-            .await
-            .unwrap()
-            .unwrap()
-            .documents()
-            .count(),
+        cursor.next_batch().await.unwrap().unwrap().rows().count(),
         2
     );
     fixture.publish(&ids).await;
@@ -319,7 +331,7 @@ async fn late_commit_is_invisible_and_then_found() {
         assert_eq!(recent().await, [id]);
         assert_eq!(fixture.due().await, [id]);
         assert_eq!(read_until(&mut *ordered, id).await, [id]);
-        assert_eq!(id_of(&next_insert(&mut *inserts).await.row), id);
+        assert_eq!(id_of(next_insert(&mut *inserts).await.row), id);
         // An open transaction must not block the completion of other rows.
         fixture
             .complete(&[id], "a", DeliveryUpdate::Delivered)
@@ -375,9 +387,9 @@ async fn feeds_return_rows_as_they_were_inserted() {
     fixture.complete(&["after"], "a", dead("400")).await;
     for feed in &mut feeds {
         let insert = next_insert(&mut **feed).await;
-        assert_eq!([insert.collection, id_of(&insert.row)], [OUTBOX, "after"]);
+        assert_eq!([insert.collection, insert.summary.id], [OUTBOX, "after"]);
         assert!(start < insert.position && insert.position <= end);
-        assert_eq!(store.decode(&insert.row).unwrap().1, RemainingRoutes::All);
+        assert_eq!(insert.row.unwrap().1, RemainingRoutes::All);
     }
 }
 
@@ -398,18 +410,31 @@ async fn retention_deletes_only_finished_rows() {
     let finished = fixture.fill(MANY).await;
     assert_eq!(fixture.publish(&finished).await, MANY as u64);
 
-    store.set_retention(Retention::Forever).await.unwrap();
-    assert_eq!(store.history().await.unwrap(), History::Retained);
+    store
+        .schema()
+        .set_retention(Retention::Forever)
+        .await
+        .unwrap();
+    assert_eq!(store.schema().history().await.unwrap(), History::Retained);
     let (hour, second) = (Duration::from_secs(3600), Duration::from_secs(1));
     assert!(!store.has_expired(hour).await.unwrap());
     assert!(!store.delete_expired(hour).await.unwrap());
     assert_eq!(fixture.summaries(&finished[..5]).await.len(), 5);
-    store.set_retention(Retention::For(second)).await.unwrap();
+    store
+        .schema()
+        .set_retention(Retention::For(second))
+        .await
+        .unwrap();
     eventually(TIMEOUT, "the finished rows are deleted", async || {
         while store.has_expired(second).await.unwrap()
             && store.delete_expired(second).await.unwrap()
         {}
-        store.last_published_at().await.unwrap().is_none()
+        store
+            .inspector()
+            .last_published_at()
+            .await
+            .unwrap()
+            .is_none()
     })
     .await;
     assert!(fixture.summaries(&finished).await.is_empty());

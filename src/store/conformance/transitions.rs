@@ -11,7 +11,7 @@ use crate::{
         row::{EventKind, Row},
         transition::{DeadDelivery, PendingDelivery, reference::RowState},
     },
-    store::{RemainingRoutes, state},
+    store::RemainingRoutes,
 };
 
 const SEEDS: u64 = 3;
@@ -187,27 +187,27 @@ struct Model(Vec<(Row, RowState)>);
 
 impl Model {
     async fn load(store: &dyn Store, ids: &[String]) -> Self {
-        let rows = store.find_by_ids(&to_bson(ids)).await.unwrap();
-        let mut rows = Vec::from_iter(rows.iter().map(|raw| {
-            let (row, remaining) = store.decode(raw).unwrap();
+        let rows = store.inspector().describe(&to_ids(ids)).await.unwrap();
+        let mut rows = Vec::from_iter(rows.into_iter().map(|stored| {
+            let ((row, remaining), summary) = (stored.fetched.unwrap(), stored.summary);
             let state = RowState {
                 kind: Some(EventKind::Named),
                 pending: Some(row.pending),
                 not_before: row.not_before.map(Date),
                 is_toa_managed: false,
                 has_malformed_dead: false,
-                is_published: raw.get_bool("published").unwrap(),
+                is_published: summary.is_published,
                 deliveries: match remaining {
                     RemainingRoutes::All => None,
                     RemainingRoutes::Only(deliveries) => Some(deliveries),
                 },
-                dead: state::parse_dead(raw),
-                skipped: state::parse_skipped(raw),
-                reopened: state::parse_reopened(raw),
-                routed: state::parse_routed(raw),
-                published_at: raw.get_datetime("publishedAt").ok().map(Date::from),
+                dead: summary.dead,
+                skipped: summary.skipped,
+                reopened: summary.reopened,
+                routed: summary.routed,
+                published_at: summary.published_at,
             };
-            (row, normalize(state))
+            (Arc::unwrap_or_clone(row), normalize(state))
         }));
         rows.sort_by_key(|(row, _)| row.id.clone());
         assert_eq!(rows.len(), ids.len());
@@ -297,10 +297,10 @@ impl Model {
 
     async fn check_lookups(&self, store: &dyn Store, route: &RouteId, before: Date) {
         let lists_route = |state: &RowState| has_delivery(state, |it| it.route == *route);
-        let ids = from_bson(store.outstanding_ids(route).await);
+        let ids = from_ids(store.outstanding_ids(route).await);
         assert_eq!(ids, self.ids(|_, state| lists_route(state)));
         for is_registered in [false, true] {
-            let test = |raw: &RawDocument| id_of(raw) == SENTINEL;
+            let test = |row: &Row, _: &RemainingRoutes| row.id.to_string() == SENTINEL;
             let (rows, has_more) = store
                 .find_outstanding(route, is_registered, &test)
                 .await
@@ -327,7 +327,7 @@ impl Model {
         let is_old = |it: &DeadDelivery| it.route.sink == route.sink && it.at < before;
         let ids = store.dead_ids_before(&route.sink, DateTime::from_millis(before.0));
         assert_eq!(
-            distinct(from_bson(ids.await)),
+            distinct(from_ids(ids.await)),
             self.ids(|_, state| state.dead.iter().any(is_old))
         );
     }
@@ -387,18 +387,19 @@ impl Model {
             (RowFilter::Partial, partial),
             (RowFilter::Dead, dead),
         ] {
-            let stats = store.backlog_stats(kind, 100).await.unwrap();
+            let stats = store.backlog().stats(kind, 100).await.unwrap();
             assert_eq!(
                 (stats.rows, stats.oldest.is_some()),
                 (expected, expected > 0),
                 "{kind:?}"
             );
         }
-        let size = store.backlog_size(BacklogLimit::Rows(100)).await.unwrap();
+        let size = store.backlog().size(BacklogLimit::Rows(100)).await.unwrap();
         assert_eq!(size, new + partial + dead);
 
         let stats = store
-            .backlog_stats(RowFilter::OutstandingFor(sink), 100)
+            .backlog()
+            .stats(RowFilter::OutstandingFor(sink), 100)
             .await
             .unwrap();
         let is_for_sink = |it: &PendingDelivery| *it.route.sink == *sink;
@@ -412,10 +413,15 @@ impl Model {
             .flat_map(|it| &it.dead)
             .filter(|it| *it.route.sink == *sink);
         assert_eq!(
-            store.count_dead(sink, 100).await.unwrap(),
+            store.backlog().count_dead(sink, 100).await.unwrap(),
             letters.count() as u64
         );
-        let last = store.last_published_at().await.unwrap().map(Date::from);
+        let last = store
+            .inspector()
+            .last_published_at()
+            .await
+            .unwrap()
+            .map(Date::from);
         assert_eq!(last, self.states().filter_map(|it| it.published_at).max());
     }
 
@@ -622,9 +628,12 @@ async fn dropped_transition_leaves_rows_unlocked_and_indexed() {
         .await;
         fixture.complete(id, "a", dead("400")).await;
     }
-    assert_eq!(fixture.store.count_dead("a", 100).await.unwrap(), 12);
     assert_eq!(
-        from_bson(fixture.store.outstanding_ids(&route("b")).await),
+        fixture.store.backlog().count_dead("a", 100).await.unwrap(),
+        12
+    );
+    assert_eq!(
+        from_ids(fixture.store.outstanding_ids(&route("b")).await),
         ids
     );
 }

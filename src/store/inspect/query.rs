@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bson::{Bson, DateTime, Document, RawDocument};
+use bson::{DateTime, Document};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
@@ -14,7 +14,7 @@ use crate::{
         transition::SkippedDelivery,
     },
     routing::routes::matches_name,
-    store::{DeadDelivery, Store, codec, inspect::parse},
+    store::{DeadDelivery, StoredId, inspect::parse},
 };
 
 /// The number of rows that a [bounded](Filter::is_bounded) query examines per index.
@@ -108,53 +108,23 @@ pub(crate) struct RowMatch {
     pub(crate) problem: Option<String>,
     pub(crate) bytes: u64,
     #[serde(skip)]
-    pub(crate) stored: RowRef<Bson>,
+    pub(crate) stored: RowRef<StoredId>,
     #[serde(skip)]
     pub(crate) is_toa_managed: bool,
     #[serde(skip)]
-    kind: EventKind,
+    pub(in crate::store) kind: EventKind,
 }
 
 impl RowMatch {
-    /// `routes` are as for [`Store::query`]. A query that leaves out the payload must compute the
-    /// fields `_bytes` and `_hasState` first.
-    pub(crate) fn new(
-        store: &dyn Store,
-        component: &str,
-        raw: &RawDocument,
-        routes: &[(RouteId, Date)],
-        needs_validation: bool,
-    ) -> Self {
-        let row = RowSummary::from_raw(raw);
-        let has_state = raw.get_bool("_hasState").unwrap_or_else(|_| {
-            raw.get_document("event")
-                .is_ok_and(|event| event.get_document("state").is_ok())
-        });
-        let is_named = row.name.is_some() && !has_state;
-        let mut matched = Self {
-            component: component.to_owned(),
-            collection: store.collection().to_owned(),
-            problem: needs_validation.then(|| store.diagnose(raw)).flatten(),
-            bytes: codec::get_i64(raw, "_bytes")
-                .map_or(raw.as_bytes().len() as u64, i64::unsigned_abs),
-            stored: RowRef {
-                id: codec::read_id(raw, "_id").unwrap_or(Bson::Null),
-                stamp: codec::read_stamp(raw),
-            },
-            is_toa_managed: codec::is_toa_managed(raw),
-            kind: if is_named {
-                EventKind::Named
-            } else {
-                EventKind::Change
-            },
-            row,
-        };
+    /// Shows the row as skipped on those of `routes` that it predates. They are as for
+    /// [`Inspector::query`](super::Inspector::query).
+    pub(in crate::store) fn with_routes(mut self, routes: &[(RouteId, Date)]) -> Self {
         for (route, since) in routes {
-            if matched.is_carried_by(route) {
-                matched.row.skip_if_predates(route, *since);
+            if self.is_carried_by(route) {
+                self.row.skip_if_predates(route, *since);
             }
         }
-        matched
+        self
     }
 
     /// Returns `true` if `route` matches the row's event. Does not evaluate label conditions.

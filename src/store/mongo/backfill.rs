@@ -11,7 +11,7 @@ use mongodb::{
 };
 
 use super::{
-    MongoDatabase,
+    MongoDatabase, codec,
     cursors::MongoCursor,
     fetch_all, ref_projection, timed, timed_with,
     update::{RowUpdate, is_one_of},
@@ -25,8 +25,9 @@ use crate::{
     },
     routing::routes::Routes,
     store::{
-        Store, codec,
+        Store, StoredId, any_rows,
         cursors::{Cursor, StoredRow},
+        id::stored_refs,
         registry::Registry,
         retry_delays, state,
     },
@@ -61,8 +62,11 @@ impl MongoCursor {
         let remaining = (doc! { "$nor": [{ "$and": conditions }] }, doc! { "_id": 1 });
         self.renew_ttl().await?;
         let mut scan = self.scan_ids(vec![published, remaining]);
-        while let Some(ids) = scan.next_batch(codec::raw_id).await? {
-            if !self.snapshot_batch(&ids, &sink_routes, routes).await? {
+        while let Some(ids) = scan.next_batch(codec::stored_id).await? {
+            if !self
+                .snapshot_batch(&any_rows(ids), &sink_routes, routes)
+                .await?
+            {
                 return Ok(());
             }
         }
@@ -87,9 +91,9 @@ impl MongoCursor {
         // `$$NOW` is fixed for the cursor, so it does not return renewed rows again.
         let stale = doc! { "$and": [&expiring, { "$expr": { "$lt": ["$publishedAt", "$$NOW"] } }] };
         let mut scan = self.scan_ids(vec![(stale, doc! { "publishedAt": 1 })]);
-        while let Some(ids) = scan.next_batch(codec::raw_id).await? {
+        while let Some(ids) = scan.next_batch(codec::stored_id).await? {
             self.outbox
-                .apply(&codec::any_rows(&ids), &Transition::RenewTtl)
+                .apply_stored(&any_rows(ids), &Transition::RenewTtl)
                 .await?;
         }
         Ok(())
@@ -106,7 +110,7 @@ impl MongoCursor {
     /// Returns `false` if the snapshot phase has ended.
     async fn snapshot_batch(
         &self,
-        ids: &[Bson],
+        rows: &[RowRef<StoredId>],
         sink_routes: &[RouteId],
         routes: &Routes,
     ) -> Result<bool> {
@@ -115,7 +119,7 @@ impl MongoCursor {
         loop {
             let snapshot = registry.load().await?;
             let registrations = snapshot.registered_routes(self.outbox.collection(), routes);
-            let attempt = self.try_snapshot_batch(ids, sink_routes, &registrations);
+            let attempt = self.try_snapshot_batch(rows, sink_routes, &registrations);
             match attempt.await {
                 Err(error) if error.is_transient() => {
                     tokio::time::sleep(delays.next().unwrap_or_default()).await;
@@ -130,7 +134,7 @@ impl MongoCursor {
     /// Returns the number of matched rows, or `None` if the snapshot phase has ended.
     async fn try_snapshot_batch(
         &self,
-        ids: &[Bson],
+        rows: &[RowRef<StoredId>],
         sink_routes: &[RouteId],
         registrations: &RegisteredRoutes,
     ) -> Result<Option<u64>> {
@@ -153,7 +157,7 @@ impl MongoCursor {
                 routes: sink_routes,
                 registry: registrations,
             };
-            let RowUpdate { filter, update } = RowUpdate::new(&codec::any_rows(ids), &transition);
+            let RowUpdate { filter, update } = RowUpdate::new(rows, &transition);
             let request = collection.update_many(filter, update);
             let count = request.session(&mut session).await?.matched_count;
             session.commit_transaction().await?;
@@ -190,7 +194,9 @@ impl MongoCursor {
             .projection(doc! { "_id": 1 })
             .read_concern(ReadConcern::majority());
         let rows = fetch_all(&self.cursors(), "reading the highest row id", query).await?;
-        Ok(rows.iter().find_map(|row| codec::raw_id(row)))
+        Ok(rows
+            .iter()
+            .find_map(|row| Some(codec::stored_id(row)?.to_bson())))
     }
 
     /// Returns the sink's outstanding rows without `nextAttemptAt` in `_id` order, from the last
@@ -277,7 +283,7 @@ impl MongoCursor {
 
     async fn filter_rows(&self, rows: &[RowRef], mut filter: Document) -> Result<Vec<RowRef>> {
         let collection = &self.outbox.rows();
-        filter.extend(is_one_of(&codec::refs(rows)));
+        filter.extend(is_one_of(&stored_refs(rows)));
         let query = collection.find(codec::exclude_toa_managed(filter));
         let query = query.read_concern(ReadConcern::majority());
         let query = query.projection(ref_projection());
@@ -291,10 +297,15 @@ impl MongoCursor {
     /// primary may lack the row, which would pass for a deletion.
     pub(crate) async fn reload(&self, row: &RowRef, routes: &[RouteId]) -> Result<StoredRow> {
         let collection = &self.outbox.rows();
-        let query = collection.find_one(is_one_of(&codec::refs(std::slice::from_ref(row))));
+        let query = collection.find_one(is_one_of(&stored_refs(std::slice::from_ref(row))));
         let query = query.read_concern(ReadConcern::local());
         let raw = timed(&self.cursors(), READ_OPERATION, query).await?;
-        Ok(StoredRow::new(raw, routes))
+        Ok(match raw {
+            None => StoredRow::Deleted,
+            Some(raw) if !state::was_routed_to(&raw, routes) => StoredRow::Unrouted,
+            Some(raw) if matches!(raw.get_bool("published"), Ok(true)) => StoredRow::Published,
+            Some(raw) => StoredRow::Unpublished(self.outbox.decode(&raw)),
+        })
     }
 
     pub(crate) async fn find_discarded(
@@ -303,7 +314,7 @@ impl MongoCursor {
     ) -> Result<Vec<(RowRef, Vec<RouteId>)>> {
         let collection = &self.outbox.rows();
         let entry = doc! { "sink": &self.sink, "reason": SkipCause::Discarded.as_str() };
-        let (mut filter, mut projection) = (is_one_of(&codec::refs(rows)), ref_projection());
+        let (mut filter, mut projection) = (is_one_of(&stored_refs(rows)), ref_projection());
         filter.insert("skipped", doc! { "$elemMatch": entry });
         projection.insert("skipped", 1);
         let query = collection.find(filter).projection(projection);

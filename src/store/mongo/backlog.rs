@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bson::{Bson, DateTime, Document, RawDocument, RawDocumentBuf, doc};
 use futures::TryStreamExt;
 #[cfg(feature = "sidecar")]
@@ -17,9 +18,9 @@ use mongodb::{
 
 #[cfg(feature = "sidecar")]
 use super::with_hint;
-use super::{BAD_HINT, MongoStore, fetch_all, migrate, server_now, timed};
+use super::{BAD_HINT, MongoStore, codec, fetch_all, migrate, server_now, timed};
 #[cfg(feature = "sidecar")]
-use crate::store::backlog::LaneBacklog;
+use crate::store::{StoredId, backlog::LaneBacklog};
 use crate::{
     error::{MAX_TIME_EXPIRED, Result, code},
     model::{
@@ -29,10 +30,7 @@ use crate::{
         row::{Date, now_millis},
         transition::SkipCause,
     },
-    store::{
-        backlog::{BacklogStats, OldestRow, RowFilter},
-        codec,
-    },
+    store::backlog::{Backlog, BacklogStats, OldestRow, RowFilter},
 };
 
 /// The server-side time limit for counts that a write is waiting for.
@@ -88,36 +86,9 @@ impl OldestRow {
 /// Stands in for an invalid `pending`, so that the row sorts last.
 const NEVER: i64 = i64::MAX / 2;
 
-impl MongoStore {
-    /// Returns the filter of `kind`, restricted by the schedule at the server's current time.
-    async fn current_filter(&self, kind: RowFilter<'_>) -> Result<Document, DriverError> {
-        let mut filter = kind.filter();
-        if !matches!(kind, RowFilter::New | RowFilter::Scheduled) {
-            return Ok(filter);
-        }
-        // Unlike `$$NOW`, a literal gives index bounds that include rows with an invalid `pending`.
-        let hello = self.database().run_command(doc! { "hello": 1 }).await?;
-        let now = hello.get_datetime("localTime");
-        let now = now.map_or_else(|_| now_millis(), |now| now.timestamp_millis());
-        let after_horizon = doc! { "$gt": now.saturating_add(millis(self.horizon)) };
-        let after_now = doc! { "$gt": DateTime::from_millis(now) };
-        // Matches every lane. Without it, the server derives no bounds for `pending`.
-        filter.insert("lane", doc! { "$gte": Bson::MinKey });
-        filter.extend(match kind {
-            RowFilter::Scheduled => doc! {
-                "pending": { "$gt": now },
-                "$or": [{ "pending": after_horizon }, { "notBefore": after_now }],
-            },
-            _ => doc! { "pending": { "$not": after_horizon }, "notBefore": { "$not": after_now } },
-        });
-        Ok(filter)
-    }
-
-    pub(crate) async fn backlog_stats(
-        &self,
-        kind: RowFilter<'_>,
-        max: u64,
-    ) -> Result<BacklogStats> {
+#[async_trait]
+impl Backlog for MongoStore {
+    async fn stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats> {
         let query = async {
             let totals = self
                 .aggregate_totals(kind, max, stats_group(kind), None)
@@ -140,50 +111,7 @@ impl MongoStore {
         timed(&self.rows(), "reading backlog statistics", query).await
     }
 
-    /// Finds the oldest row without `deliveries`, or returns `None` on a timeout or missing index.
-    /// Callers then use the oldest row they counted, a fair estimate because lanes are random.
-    async fn find_oldest(&self, now: i64) -> Result<Option<OldestRow>, DriverError> {
-        let collection = &self.rows();
-        let mut filter = RowFilter::New.filter();
-        // Listing every lane lets the server merge the index ranges in `pending` order.
-        let lanes: Vec<i32> = (0..i32::from(LANES)).collect();
-        filter.extend(doc! { "lane": { "$in": lanes }, "pending": { "$gte": f64::NEG_INFINITY } });
-        let options = FindOneOptions::builder()
-            .hint(Hint::Name(RowFilter::New.index().into()))
-            .sort(doc! { "pending": 1 })
-            .projection(doc! { "pending": 1 })
-            .max_time(OLDEST_TIMEOUT);
-        let query = collection.find_one(filter).with_options(options.build());
-        match query.await {
-            Ok(row) => Ok(row.and_then(|row| OldestRow::from_row(&row, "_id", now))),
-            Err(error) if matches!(code(&error), Some(MAX_TIME_EXPIRED | BAD_HINT)) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Returns the id of each lane's first row in index order.
-    #[cfg(feature = "sidecar")]
-    pub(crate) async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<Bson>> {
-        let collection = &self.rows();
-        let operation = "reading the first row of each lane";
-        let filter = &timed(collection, operation, self.current_filter(kind)).await?;
-        let find_first = |lane: u8| {
-            with_hint(Some(kind.index()), move |hint| {
-                let mut filter = filter.clone();
-                filter.insert("lane", i32::from(lane));
-                let options = FindOneOptions::builder().hint(hint);
-                let options = options.projection(doc! { "_id": 1 }).build();
-                collection.find_one(filter).with_options(options)
-            })
-        };
-        let lanes = stream::iter(0..LANES).map(find_first);
-        let query = lanes
-            .buffered(LANE_CONCURRENCY)
-            .try_filter_map(async |row| Ok(row.as_deref().and_then(codec::raw_id)));
-        timed(collection, operation, query.try_collect()).await
-    }
-
-    pub(crate) async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
+    async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
         let entries = doc! { "$filter": {
             "input": "$dead",
             "cond": { "$eq": ["$$this.sink", { "$literal": sink }] },
@@ -194,7 +122,7 @@ impl MongoStore {
         Ok(get_u64(&totals, "dead"))
     }
 
-    pub(crate) async fn count_unroutable(
+    async fn count_unroutable(
         &self,
         sink: &str,
         partitions: &[&str],
@@ -221,14 +149,7 @@ impl MongoStore {
         Ok(groups.iter().filter_map(count).collect())
     }
 
-    #[cfg(feature = "sidecar")]
-    pub(crate) async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
-        let query = self.aggregate_totals(kind, max, size_group(), None);
-        let totals = timed(&self.rows(), "measuring the backlog size", query).await?;
-        Ok(get_u64(&totals, "bytes"))
-    }
-
-    pub(crate) async fn backlog_size(&self, limit: BacklogLimit) -> Result<u64> {
+    async fn size(&self, limit: BacklogLimit) -> Result<u64> {
         let query = async {
             let mut total: u64 = 0;
             for kind in [RowFilter::New, RowFilter::Partial, RowFilter::Dead] {
@@ -243,6 +164,82 @@ impl MongoStore {
             Ok(total)
         };
         timed(&self.rows(), "counting the backlog", query).await
+    }
+}
+
+impl MongoStore {
+    /// Returns the filter of `kind`, restricted by the schedule at the server's current time.
+    async fn current_filter(&self, kind: RowFilter<'_>) -> Result<Document, DriverError> {
+        let mut filter = kind.filter();
+        if !matches!(kind, RowFilter::New | RowFilter::Scheduled) {
+            return Ok(filter);
+        }
+        // Unlike `$$NOW`, a literal gives index bounds that include rows with an invalid `pending`.
+        let hello = self.database().run_command(doc! { "hello": 1 }).await?;
+        let now = hello.get_datetime("localTime");
+        let now = now.map_or_else(|_| now_millis(), |now| now.timestamp_millis());
+        let after_horizon = doc! { "$gt": now.saturating_add(millis(self.horizon)) };
+        let after_now = doc! { "$gt": DateTime::from_millis(now) };
+        // Matches every lane. Without it, the server derives no bounds for `pending`.
+        filter.insert("lane", doc! { "$gte": Bson::MinKey });
+        filter.extend(match kind {
+            RowFilter::Scheduled => doc! {
+                "pending": { "$gt": now },
+                "$or": [{ "pending": after_horizon }, { "notBefore": after_now }],
+            },
+            _ => doc! { "pending": { "$not": after_horizon }, "notBefore": { "$not": after_now } },
+        });
+        Ok(filter)
+    }
+
+    /// Finds the oldest row without `deliveries`, or returns `None` on a timeout or missing index.
+    /// Callers then use the oldest row they counted, a fair estimate because lanes are random.
+    async fn find_oldest(&self, now: i64) -> Result<Option<OldestRow>, DriverError> {
+        let collection = &self.rows();
+        let mut filter = RowFilter::New.filter();
+        // Listing every lane lets the server merge the index ranges in `pending` order.
+        let lanes: Vec<i32> = (0..i32::from(LANES)).collect();
+        filter.extend(doc! { "lane": { "$in": lanes }, "pending": { "$gte": f64::NEG_INFINITY } });
+        let options = FindOneOptions::builder()
+            .hint(Hint::Name(RowFilter::New.index().into()))
+            .sort(doc! { "pending": 1 })
+            .projection(doc! { "pending": 1 })
+            .max_time(OLDEST_TIMEOUT);
+        let query = collection.find_one(filter).with_options(options.build());
+        match query.await {
+            Ok(row) => Ok(row.and_then(|row| OldestRow::from_row(&row, "_id", now))),
+            Err(error) if matches!(code(&error), Some(MAX_TIME_EXPIRED | BAD_HINT)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the id of each lane's first row in index order.
+    #[cfg(feature = "sidecar")]
+    pub(crate) async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>> {
+        let collection = &self.rows();
+        let operation = "reading the first row of each lane";
+        let filter = &timed(collection, operation, self.current_filter(kind)).await?;
+        let find_first = |lane: u8| {
+            with_hint(Some(kind.index()), move |hint| {
+                let mut filter = filter.clone();
+                filter.insert("lane", i32::from(lane));
+                let options = FindOneOptions::builder().hint(hint);
+                let options = options.projection(doc! { "_id": 1 }).build();
+                collection.find_one(filter).with_options(options)
+            })
+        };
+        let lanes = stream::iter(0..LANES).map(find_first);
+        let query = lanes
+            .buffered(LANE_CONCURRENCY)
+            .try_filter_map(async |row| Ok(row.as_deref().and_then(codec::stored_id)));
+        timed(collection, operation, query.try_collect()).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    pub(crate) async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
+        let query = self.aggregate_totals(kind, max, size_group(), None);
+        let totals = timed(&self.rows(), "measuring the backlog size", query).await?;
+        Ok(get_u64(&totals, "bytes"))
     }
 
     /// Exact for up to [`SAMPLE_SIZE`] rows, and extrapolated from their average size beyond that.

@@ -5,11 +5,11 @@ use std::time::Duration;
 use bson::doc;
 use mongodb::ClientSession;
 
-use super::{MongoStore, primary, timed};
+use super::{MongoStore, codec, primary, timed};
 use crate::{
     error::{Result, UNAUTHORIZED},
     model::{clock::millis, row::RowId},
-    store::codec,
+    store::id,
 };
 
 const LIFETIME_PARAMETER: &str = "transactionLifetimeLimitSeconds";
@@ -52,7 +52,7 @@ impl MongoStore {
     ) -> Result<bool> {
         let collection = &self.rows();
         let filter = doc! {
-            "_id": codec::id(id),
+            "_id": id::to_bson(id),
             "notBefore": { "$type": "date" },
             "$expr": { "$gt": ["$notBefore", { "$add": ["$$NOW", millis(margin)] }] },
         };

@@ -3,16 +3,17 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bson::{Bson, Document, RawDocumentBuf, Timestamp, doc};
+use bson::{Bson, Document, RawDocument, RawDocumentBuf, Timestamp, doc};
 use mongodb::{
     Database, action::Watch, change_stream::event::ResumeToken, error::Error as DriverError,
     options::ReadConcern,
 };
 
-use super::{Handle, MongoStore, OUTBOX_PATTERN, primary, server::Hello};
+use super::{Handle, MongoStore, OUTBOX_PATTERN, codec, primary, server::Hello};
 use crate::{
     error::{Error, Result},
     store::{
+        Fetched, Store,
         change_stream::{ChangeSource, ChangeStream, InsertEvent},
         feed::{Collections, Insert, InsertFeed, Position},
     },
@@ -31,6 +32,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct InsertStream {
     stream: mongodb::change_stream::ChangeStream<RawDocumentBuf>,
     database: String,
+    /// Applies to the rows of the [`InsertFeed`].
+    require_digest: bool,
     /// Set once the server has ended the stream because the collection was dropped or renamed.
     pub(crate) is_closed: bool,
 }
@@ -76,7 +79,10 @@ impl InsertStream {
     pub(crate) async fn open_outbox(store: &MongoStore) -> Result<Self> {
         let filter = doc! { "operationType": "insert", "fullDocument.published": false };
         let rows = store.stream_rows();
-        Self::open_with(&store.database(), rows.watch(), filter, None).await
+        Ok(Self {
+            require_digest: store.require_digest,
+            ..Self::open_with(&store.database(), rows.watch(), filter, None).await?
+        })
     }
 
     /// Watches one outbox from the token `after`, or else from `start`. Includes malformed rows
@@ -117,8 +123,23 @@ impl InsertStream {
         Ok(Self {
             stream: stream.with_type(),
             database: name,
+            require_digest: false,
             is_closed: false,
         })
+    }
+
+    /// See [`ChangeStream::next`].
+    pub(super) async fn next_event(&mut self) -> Result<Option<ChangeEvent>> {
+        let next = tokio::time::timeout(READ_TIMEOUT, self.stream.next_if_any()).await;
+        match next.unwrap_or_else(|_| Err(timeout_error())) {
+            Ok(None) if !self.stream.is_alive() => {
+                self.is_closed = true;
+                let message = "the server closed the stream; the database or collection may have been dropped";
+                Err(self.error(DriverError::custom(message.to_owned())))
+            }
+            Ok(event) => Ok(event.map(ChangeEvent)),
+            Err(error) => Err(self.error(error)),
+        }
     }
 
     /// Returns the token that resumes after all events returned or filtered out so far.
@@ -140,17 +161,8 @@ impl InsertStream {
 
 #[async_trait]
 impl ChangeStream for InsertStream {
-    async fn next(&mut self) -> Result<Option<InsertEvent>> {
-        let next = tokio::time::timeout(READ_TIMEOUT, self.stream.next_if_any()).await;
-        match next.unwrap_or_else(|_| Err(timeout_error())) {
-            Ok(None) if !self.stream.is_alive() => {
-                self.is_closed = true;
-                let message = "the server closed the stream; the database or collection may have been dropped";
-                Err(self.error(DriverError::custom(message.to_owned())))
-            }
-            Ok(event) => Ok(event.map(InsertEvent)),
-            Err(error) => Err(self.error(error)),
-        }
+    async fn next(&mut self) -> Result<Option<Box<dyn InsertEvent>>> {
+        Ok(self.next_event().await?.map(|event| Box::new(event) as _))
     }
 
     fn cluster_time(&self) -> Option<Timestamp> {
@@ -168,14 +180,49 @@ impl ChangeStream for InsertStream {
 #[async_trait]
 impl InsertFeed for InsertStream {
     async fn next(&mut self) -> Result<Option<Insert>> {
-        let event = ChangeStream::next(self).await?;
+        let event = self.next_event().await?;
         Ok(event.and_then(|event| {
+            let raw = event.document()?;
             Some(Insert {
-                collection: event.collection()?.to_owned(),
-                row: event.row()?.to_owned(),
+                row: codec::decode(raw, self.require_digest),
                 position: to_position(event.cluster_time()?),
+                #[cfg(feature = "sidecar")]
+                collection: event.collection()?.to_owned(),
+                #[cfg(feature = "sidecar")]
+                summary: super::inspect::summary::summarize(raw),
+                #[cfg(feature = "sidecar")]
+                is_row: codec::is_row(raw),
             })
         }))
+    }
+}
+
+/// `{ _id, ns: { coll }, clusterTime, fullDocument }`.
+pub(super) struct ChangeEvent(RawDocumentBuf);
+
+impl ChangeEvent {
+    pub(super) fn document(&self) -> Option<&RawDocument> {
+        self.0.get_document("fullDocument").ok()
+    }
+
+    pub(super) fn resume_token(&self) -> Option<Bson> {
+        let token = self.0.get_document("_id").ok()?;
+        Document::try_from(token).ok().map(Bson::from)
+    }
+}
+
+impl InsertEvent for ChangeEvent {
+    fn collection(&self) -> Option<&str> {
+        let namespace = self.0.get_document("ns").ok()?;
+        namespace.get_str("coll").ok()
+    }
+
+    fn row(&self, outbox: &dyn Store) -> Option<Fetched> {
+        Some(codec::decode(self.document()?, outbox.requires_digest()))
+    }
+
+    fn cluster_time(&self) -> Option<Timestamp> {
+        self.0.get_timestamp("clusterTime").ok()
     }
 }
 

@@ -6,15 +6,12 @@ use futures::TryStreamExt;
 use futures::{StreamExt, stream};
 use mongodb::{Database, results::CollectionSpecification};
 
-use super::{OUTBOX_PATTERN, fetch_all, majority_collection, migrate};
+use super::{OUTBOX_PATTERN, codec::REQUIRED_FIELDS, fetch_all, majority_collection, migrate};
 #[cfg(feature = "sidecar")]
 use crate::store::discover::CONCURRENCY;
 use crate::{
     error::{Error, Result},
-    store::{
-        codec::REQUIRED_FIELDS,
-        discover::{Contents, SkipReason},
-    },
+    store::discover::{Contents, SkipReason},
 };
 
 /// Documents sampled from each end of a collection, so that one malformed row cannot hide it.

@@ -4,8 +4,11 @@ mod failures;
 mod malformed;
 mod published;
 mod query;
+pub(super) mod summary;
 
-use bson::{Bson, Document, RawDocumentBuf, doc};
+use async_trait::async_trait;
+use bson::{Bson, DateTime, Document, RawDocumentBuf, doc};
+use futures::stream::BoxStream;
 use mongodb::{
     Cursor,
     options::{FindOptions, ReadConcern},
@@ -14,8 +17,17 @@ use mongodb::{
 use super::{MongoStore, fetch_all, opaque, timed, with_hint};
 use crate::{
     error::Result,
-    store::inspect::{EVENT_KEY_PATHS, RowSummary},
+    model::{extended_json, route::RouteId, row::Date},
+    store::{
+        Fetched, StoredId,
+        backlog::{LaneBacklog, RowFilter},
+        inspect::{
+            FailureStats, Filter, Inspector, RowDescription, RowMatch, RowSummary, ScanDepth,
+            UnreadableReport,
+        },
+    },
 };
+use summary::{EVENT_KEY_PATHS, summarize};
 
 /// Returns an aggregation expression for the key of the event at the field path `event`.
 pub(super) fn event_key_expr(event: &str) -> Bson {
@@ -29,6 +41,85 @@ fn summary_projection() -> Document {
     let content = ["origin", "state", "trailers", "input", "payload"];
     let fields = content.map(|field| (format!("event.{field}"), Bson::Int32(0)));
     fields.into_iter().collect()
+}
+
+fn has_id(ids: &[StoredId]) -> Document {
+    doc! { "_id": { "$in": Vec::from_iter(ids.iter().map(StoredId::to_bson)) } }
+}
+
+#[async_trait]
+impl Inspector for MongoStore {
+    async fn find_by_ids(&self, ids: &[StoredId]) -> Result<Vec<Fetched>> {
+        let rows = self.read_by_ids(ids).await?.into_iter();
+        Ok(rows.map(|raw| self.decode(&raw)).collect())
+    }
+
+    async fn summaries(&self, ids: &[StoredId]) -> Result<Vec<RowSummary>> {
+        let collection = &self.rows();
+        let query = collection.find(has_id(ids));
+        let query = query.projection(summary_projection());
+        let rows = fetch_all(collection, "reading row summaries", query).await?;
+        Ok(rows.iter().map(|raw| summarize(raw)).collect())
+    }
+
+    async fn describe(&self, ids: &[StoredId]) -> Result<Vec<RowDescription>> {
+        let describe = |raw: RawDocumentBuf| RowDescription {
+            summary: summarize(&raw),
+            fetched: self.decode(&raw),
+            problem: self.diagnose(&raw).map(|it| it.message),
+            fields: match Document::try_from(raw) {
+                Ok(row) => extended_json::relaxed(row.into()),
+                Err(error) => format!("unreadable BSON: {error}").into(),
+            },
+        };
+        let rows = self.read_by_ids(ids).await?.into_iter();
+        Ok(rows.map(describe).collect())
+    }
+
+    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>> {
+        Self::first_by_lane(self, kind).await
+    }
+
+    async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
+        Self::count_bytes(self, kind, max).await
+    }
+
+    async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
+        Self::lane_backlog(self, max).await
+    }
+
+    async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
+        Self::failure_stats(self, max_rows).await
+    }
+
+    async fn last_published_at(&self) -> Result<Option<DateTime>> {
+        Self::last_published_at(self).await
+    }
+
+    async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
+        Self::scan_unreadable(self, depth).await
+    }
+
+    async fn find_postdated(&self) -> Result<Option<String>> {
+        Self::find_postdated(self).await
+    }
+
+    async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>> {
+        Self::unknown_routes(self, known).await
+    }
+
+    async fn query<'a>(
+        &'a self,
+        component: &str,
+        filter: &Filter,
+        routes: &[(RouteId, Date)],
+    ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>> {
+        Self::query(self, component, filter, routes).await
+    }
+
+    async fn exceeds_window(&self, filter: &Filter, routes: &[(RouteId, Date)]) -> Result<bool> {
+        Self::exceeds_window(self, filter, routes).await
+    }
 }
 
 impl MongoStore {
@@ -48,9 +139,9 @@ impl MongoStore {
         timed(collection, "querying rows", query).await
     }
 
-    pub(crate) async fn find_by_ids(&self, ids: &[Bson]) -> Result<Vec<RawDocumentBuf>> {
+    async fn read_by_ids(&self, ids: &[StoredId]) -> Result<Vec<RawDocumentBuf>> {
         let collection = &self.rows();
-        let query = collection.find(doc! { "_id": { "$in": ids.to_vec() } });
+        let query = collection.find(has_id(ids));
         let query = query.read_concern(ReadConcern::majority());
         let mut rows = fetch_all(collection, "reading rows by id", query).await?;
         for filter in ids.iter().filter_map(opaque::id_filter) {
@@ -58,13 +149,5 @@ impl MongoStore {
             rows.extend(fetch_all(collection, "reading rows by id", query).await?);
         }
         Ok(rows)
-    }
-
-    pub(crate) async fn summaries(&self, ids: &[Bson]) -> Result<Vec<RowSummary>> {
-        let collection = &self.rows();
-        let query = collection.find(doc! { "_id": { "$in": ids.to_vec() } });
-        let query = query.projection(summary_projection());
-        let rows = fetch_all(collection, "reading row summaries", query).await?;
-        Ok(rows.iter().map(|row| RowSummary::from_raw(row)).collect())
     }
 }

@@ -23,7 +23,7 @@ use crate::{
         row::{Sequence, random_lane},
         settings::Settings,
     },
-    store::{Store, codec},
+    store::{Store, mongo::codec},
 };
 
 const NAMESPACE_EXISTS: i32 = 48;

@@ -21,8 +21,8 @@ use crate::{
     error::{Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
     model::{lane::LANES, retention::Retention, row::MAX_KEY_LEN, transition::SkipCause},
     store::{
-        Store,
-        codec::REQUIRED_FIELDS,
+        Schema, Store,
+        mongo::codec::REQUIRED_FIELDS,
         registry::{Author, Registry},
     },
 };

@@ -3,15 +3,18 @@
 //! The server accepts such an id, but the driver's typed API cannot express it, so these requests
 //! are raw commands. Only operators use them: the relay never delivers such a row.
 
-use bson::{Bson, Document, RawDocumentBuf, doc, raw::cstr, rawdoc};
+use bson::{Document, RawDocumentBuf, doc, raw::cstr, rawdoc};
 use mongodb::{Cursor, error::Error as DriverError};
 
 use super::{MongoStore, primary, timed, update::RowUpdate};
-use crate::{error::Result, store::codec};
+use crate::{error::Result, store::StoredId};
 
-/// Returns the filter for the row that an [opaque](codec::opaque_id) id stands for.
-pub(super) fn id_filter(id: &Bson) -> Option<RawDocumentBuf> {
-    let (element_type, value) = codec::opaque_bytes(id)?.split_first()?;
+/// Returns the filter for the row that an [opaque](StoredId::Opaque) id stands for.
+pub(super) fn id_filter(id: &StoredId) -> Option<RawDocumentBuf> {
+    let StoredId::Opaque(bytes) = id else {
+        return None;
+    };
+    let (element_type, value) = bytes.split_first()?;
     // With `$eq`, the bytes cannot be read as an operator that matches more rows.
     let body = [&[*element_type], &b"$eq\0"[..], value, &[0]].concat();
     let length = i32::try_from(size_of::<i32>() + body.len()).ok()?;

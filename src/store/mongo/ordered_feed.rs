@@ -5,7 +5,7 @@
 //! interval and then reads the cluster time as a fence. Once the stream passes the fence, it
 //! reports the listed rows as passed.
 
-use std::{borrow::Cow, collections::HashMap, time::Duration};
+use std::{collections::HashMap, time::Duration};
 
 use async_trait::async_trait;
 use bson::{RawDocumentBuf, Timestamp};
@@ -15,17 +15,16 @@ use tokio::time::Instant;
 use super::{
     MongoStore,
     backfill::IdScan,
-    change_stream::{self, InsertStream},
+    change_stream::{self, ChangeEvent, InsertStream},
+    codec,
     cursors::MongoCursor,
 };
 use crate::{
     error::{Error, Result},
     model::row::RowRef,
     store::{
-        change_stream::{ChangeStream, InsertEvent, has_passed},
-        codec,
+        change_stream::{ChangeStream, has_passed},
         cursors::{Cursor, FeedEntry, FeedError, FeedOptions, OrderedFeed, Phase},
-        state,
     },
 };
 
@@ -45,8 +44,6 @@ pub(super) struct Feed<'a> {
     backlog: Option<Rows<RawDocumentBuf>>,
     dedup: BacklogDedup,
     stream: Option<InsertStream>,
-    /// The event that the last entry borrows its row from.
-    event: Option<InsertEvent>,
     scan: Option<IdScan<'a>>,
     next_scan: Instant,
     /// Outstanding rows, and the fence that was read after listing them.
@@ -56,7 +53,7 @@ pub(super) struct Feed<'a> {
 
 #[async_trait]
 impl OrderedFeed for Feed<'_> {
-    async fn next(&mut self) -> Result<FeedEntry<'_>, FeedError> {
+    async fn next(&mut self) -> Result<FeedEntry, FeedError> {
         if self.cursor.phase != Phase::Backlog || !self.advance_backlog().await? {
             return self.next_in_stream().await;
         }
@@ -65,7 +62,7 @@ impl OrderedFeed for Feed<'_> {
             row: self
                 .backlog
                 .as_ref()
-                .map(|rows| Cow::Borrowed(rows.current())),
+                .map(|rows| self.store.outbox.decode(rows.current())),
             token: None,
             passed_rows: Vec::new(),
         })
@@ -81,7 +78,6 @@ impl<'a> Feed<'a> {
             backlog: None,
             dedup: BacklogDedup::default(),
             stream: None,
-            event: None,
             scan: None,
             next_scan: Instant::now(),
             fenced: None,
@@ -103,7 +99,7 @@ impl<'a> Feed<'a> {
         let start_ms = i64::from(self.cursor.start.time) * 1000;
         while self.store.advance(rows).await? {
             let raw = rows.current();
-            if state::is_scheduled(raw) {
+            if codec::is_scheduled(raw) {
                 continue;
             }
             if let Some(row) = codec::read_ref(raw) {
@@ -121,8 +117,7 @@ impl<'a> Feed<'a> {
         Ok(false)
     }
 
-    async fn next_in_stream(&mut self) -> Result<FeedEntry<'_>, FeedError> {
-        self.event = None;
+    async fn next_in_stream(&mut self) -> Result<FeedEntry, FeedError> {
         let outbox = &self.store.outbox;
         let stream = match &mut self.stream {
             Some(stream) => stream,
@@ -149,10 +144,10 @@ impl<'a> Feed<'a> {
                 }
             }
         }
-        let result = ChangeStream::next(stream).await;
+        let result = stream.next_event().await;
         // The stream closes if the collection is dropped or renamed.
-        self.event = result.map_err(|error| classify(error, stream.is_closed))?;
-        let (event, position) = (self.event.as_ref(), stream.cluster_time());
+        let event = result.map_err(|error| classify(error, stream.is_closed))?;
+        let (event, position) = (event.as_ref(), stream.cluster_time());
         if event.is_some() || self.fenced.is_none() || position != self.last_advance.0 {
             self.last_advance = (position, Instant::now());
         } else if self.last_advance.1.elapsed() >= STALL_TIMEOUT {
@@ -160,19 +155,19 @@ impl<'a> Feed<'a> {
         }
         let reached = self
             .fenced
-            .take_if(|(_, fence)| has_passed(*fence, event, position));
-        let row = event.and_then(InsertEvent::row);
+            .take_if(|(_, fence)| has_passed(*fence, event.map(|it| it as _), position));
+        let row = event.and_then(ChangeEvent::document);
         let token = match event {
             Some(event) => row.and(event.resume_token()),
             None => stream.resume_token(),
         };
         let row = row.filter(|row| {
-            !state::is_scheduled(row)
+            !codec::is_scheduled(row)
                 && codec::read_ref(row).is_none_or(|id| !self.dedup.is_duplicate(&id))
         });
         Ok(FeedEntry {
             phase: self.cursor.phase,
-            row: row.map(Cow::Borrowed),
+            row: row.map(|raw| outbox.decode(raw)),
             token,
             passed_rows: reached.map(|(rows, _)| rows).unwrap_or_default(),
         })

@@ -18,8 +18,8 @@ use crate::{
     store::{
         BATCH_SIZE, Store,
         check::{Drift, DriftKind},
-        codec,
         inspect::SCAN_TIMEOUT,
+        mongo::codec,
     },
 };
 

@@ -6,14 +6,9 @@ use std::sync::{
 };
 
 use async_trait::async_trait;
-#[cfg(feature = "sidecar")]
-use bson::DateTime;
-use bson::{Bson, Document, RawDocument, RawDocumentBuf, doc};
+use bson::{Document, RawDocument, RawDocumentBuf, doc};
 use futures::TryStreamExt;
-#[cfg(feature = "sidecar")]
-use futures::stream::BoxStream;
 use mongodb::{
-    Collection,
     options::{FindOptions, ReadConcern},
     raw_batch_cursor::{RawBatch, RawBatchCursor},
 };
@@ -22,47 +17,34 @@ use mongodb::{
 use super::opaque;
 use super::{
     MongoStore,
-    access::{self, WriteKind},
     change_stream::{self, InsertStream},
+    codec,
     cursors::MongoCursor,
-    keys::KeyCounters,
     migrate, ref_projection, schema_check, server_now, timed,
     update::{self, RowUpdate},
     with_hint,
 };
+#[cfg(feature = "sidecar")]
+use crate::store::inspect::Inspector;
 use crate::{
     error::Result,
     model::{
-        backlog_limit::BacklogLimit,
         lane::LANES,
         lock::lock,
-        retention::Retention,
         route::RouteId,
-        row::{Row, RowRef, Sequence},
-        settings::Settings,
+        row::{RowRef, Sequence},
         sink::Order,
         transition::{PARKED, Transition},
     },
     store::{
-        BATCH_SIZE, History, Malformed, RelayRole, RemainingRoutes, RowBatch, RowCursor,
-        RowPredicate, Store,
-        backlog::{BacklogStats, RowFilter},
-        codec,
+        BATCH_SIZE, Fetched, RowBatch, RowCursor, RowPredicate, Schema, Store, StoredId,
+        backlog::Backlog,
         cursors::CursorStore,
         feed::{InsertFeed, Position},
-        state,
     },
 };
-#[cfg(feature = "sidecar")]
-use crate::{
-    model::row::Date,
-    store::{
-        InitOptions,
-        backlog::LaneBacklog,
-        check::Drift,
-        inspect::{FailureStats, Filter, RowMatch, RowSummary, ScanDepth, UnreadableReport},
-    },
-};
+
+const MORE_OPERATION: &str = "fetching more due rows";
 
 #[async_trait]
 impl Store for MongoStore {
@@ -74,27 +56,21 @@ impl Store for MongoStore {
         &self.collection
     }
 
-    fn decode(&self, raw: &RawDocument) -> Result<(Row, RemainingRoutes), Malformed> {
-        let row = codec::decode(raw)?;
-        let problem = match state::parse_remaining(raw) {
-            _ if self.require_digest && codec::lacks_digest(raw) => {
-                "digest is missing, but `integrity = true` requires one"
-            }
-            Ok(remaining) => return Ok((row, remaining)),
-            Err(problem) => problem,
-        };
-        Err(Malformed {
-            id: row.id.to_string(),
-            problem: problem.into(),
-            is_toa_managed: false,
-            #[cfg(feature = "sidecar")]
-            is_altered: false,
-        })
+    fn schema(&self) -> &dyn Schema {
+        self
+    }
+
+    fn backlog(&self) -> &dyn Backlog {
+        self
     }
 
     #[cfg(feature = "sidecar")]
-    fn is_full(&self, raw: &RawDocument) -> bool {
-        raw.as_bytes().len() > update::MAX_ROW_BYTES
+    fn inspector(&self) -> &dyn Inspector {
+        self
+    }
+
+    fn requires_digest(&self) -> bool {
+        self.require_digest
     }
 
     async fn has_rows(&self) -> Result<bool> {
@@ -165,9 +141,9 @@ impl Store for MongoStore {
         };
         let query = collection.find(filter).projection(ref_projection());
         let query = query.read_concern(ReadConcern::majority()).batch();
-        let mut cursor = self.batches(timed(collection, "listing due rows", query).await?);
-        while let Some(batch) = cursor.next_batch().await? {
-            let mut ids = batch.documents().filter_map(codec::read_ref);
+        let mut cursor = timed(collection, "listing due rows", query).await?;
+        while let Some(batch) = timed(collection, MORE_OPERATION, cursor.try_next()).await? {
+            let mut ids = documents(&batch).filter_map(codec::read_ref);
             ids.try_for_each(&mut *each)?;
         }
         Ok(())
@@ -190,7 +166,10 @@ impl Store for MongoStore {
             let Some(filter) = filter else { continue };
             let filter = update::exclude_full(codec::exclude_toa_managed(filter));
             let query = collection.find(filter).limit(BATCH_SIZE);
-            let to_entry = |row: RawDocumentBuf| Some((codec::read_ref(&row)?, test(&row)));
+            let to_entry = |raw: RawDocumentBuf| {
+                let result = self.decode(&raw).is_ok_and(|(row, rest)| test(&row, &rest));
+                Some((codec::read_ref(&raw)?, result))
+            };
             let query = async { query.await?.map_ok(to_entry).try_collect::<Vec<_>>().await };
             let rows = timed(collection, "querying outstanding rows", query).await?;
             has_more |= rows.len() as i64 >= BATCH_SIZE;
@@ -199,19 +178,23 @@ impl Store for MongoStore {
         Ok((matches, has_more))
     }
 
-    async fn dead_ids_before(&self, sink: &str, before: bson::DateTime) -> Result<Vec<Bson>> {
+    async fn dead_ids_before(&self, sink: &str, before: bson::DateTime) -> Result<Vec<StoredId>> {
         let expired = doc! { "sink": sink, "at": { "$lt": before } };
         self.find_ids(doc! { "dead": { "$elemMatch": expired } })
             .await
     }
 
-    async fn outstanding_ids(&self, route: &RouteId) -> Result<Vec<Bson>> {
+    async fn outstanding_ids(&self, route: &RouteId) -> Result<Vec<StoredId>> {
         let delivery = doc! { "sink": &*route.sink, "label": &*route.label };
         self.find_ids(doc! { "published": false, "deliveries": { "$elemMatch": delivery } })
             .await
     }
 
-    async fn apply(&self, rows: &[RowRef<Bson>], transition: &Transition<'_>) -> Result<u64> {
+    async fn apply_stored(
+        &self,
+        rows: &[RowRef<StoredId>],
+        transition: &Transition<'_>,
+    ) -> Result<u64> {
         self.ensure_unique_ids().await?;
         let update = RowUpdate::new(rows, transition);
         #[cfg(test)]
@@ -250,43 +233,6 @@ impl Store for MongoStore {
         Arc::new(MongoCursor::new(self, sink))
     }
 
-    async fn check_access(&self, role: RelayRole) -> Result<()> {
-        let write = match role {
-            RelayRole::Embedded => WriteKind::Upsert,
-            RelayRole::Declaring | RelayRole::Discovering => WriteKind::Update,
-        };
-        access::check(&self.database(), self.collection(), write).await
-    }
-
-    async fn ensure_keys(&self, settings: &Settings) -> Result<()> {
-        KeyCounters::new(self).prepare(settings).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn init(&self, options: InitOptions) -> Result<()> {
-        self.create().await?;
-        if options.ordered {
-            KeyCounters::new(self).create().await?;
-        }
-        self.raise_counters().await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn shard(&self, ordered_sink: Option<&str>, with_keys: bool) -> Result<()> {
-        self.shard_by_id(ordered_sink).await?;
-        if with_keys {
-            KeyCounters::new(self).shard().await?;
-        }
-        Ok(())
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>> {
-        let drift = self.schema_drift(retention).await?;
-        let drift = drift.iter().map(|it| it.report(self.collection()));
-        Ok(drift.chain(self.counter_drift().await?).collect())
-    }
-
     async fn find_sequenced(
         &self,
         sink: &str,
@@ -304,117 +250,6 @@ impl Store for MongoStore {
         after: &str,
     ) -> Result<Vec<(Sequence, Option<u8>)>> {
         Self::scan_keys(self, sink, labels, after).await
-    }
-
-    async fn backlog_stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats> {
-        Self::backlog_stats(self, kind, max).await
-    }
-
-    async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
-        Self::count_dead(self, sink, max).await
-    }
-
-    async fn count_unroutable(
-        &self,
-        sink: &str,
-        partitions: &[&str],
-        max: u64,
-    ) -> Result<Vec<(String, u64)>> {
-        Self::count_unroutable(self, sink, partitions, max).await
-    }
-
-    async fn backlog_size(&self, limit: BacklogLimit) -> Result<u64> {
-        Self::backlog_size(self, limit).await
-    }
-
-    async fn check_sharding(&self, ordered_sink: Option<&str>) -> Result<()> {
-        Self::check_sharding(self, ordered_sink).await
-    }
-
-    async fn is_outdated(&self) -> Result<bool> {
-        self.has_first_validator().await
-    }
-
-    async fn ensure_schema(&self, settings: &Settings, _: RelayRole) -> Result<()> {
-        Self::ensure_schema(self, settings.auto_migrate).await
-    }
-
-    async fn history(&self) -> Result<History> {
-        self.read_history().await
-    }
-
-    async fn set_retention(&self, retention: Retention) -> Result<()> {
-        self.update_ttl_index(retention).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn check_schema(&self) -> Result<()> {
-        self.check_index_conflicts().await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<Bson>> {
-        Self::first_by_lane(self, kind).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
-        Self::count_bytes(self, kind, max).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
-        Self::lane_backlog(self, max).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn find_by_ids(&self, ids: &[Bson]) -> Result<Vec<RawDocumentBuf>> {
-        Self::find_by_ids(self, ids).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn summaries(&self, ids: &[Bson]) -> Result<Vec<RowSummary>> {
-        Self::summaries(self, ids).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
-        Self::failure_stats(self, max_rows).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn last_published_at(&self) -> Result<Option<DateTime>> {
-        Self::last_published_at(self).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
-        Self::scan_unreadable(self, depth).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn find_postdated(&self) -> Result<Option<String>> {
-        Self::find_postdated(self).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>> {
-        Self::unknown_routes(self, known).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn query<'a>(
-        &'a self,
-        component: &str,
-        filter: &Filter,
-        routes: &[(RouteId, Date)],
-    ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>> {
-        Self::query(self, component, filter, routes).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn exceeds_window(&self, filter: &Filter, routes: &[(RouteId, Date)]) -> Result<bool> {
-        Self::exceeds_window(self, filter, routes).await
     }
 }
 
@@ -470,33 +305,43 @@ impl MongoStore {
     }
 
     pub(super) fn batches(&self, cursor: RawBatchCursor) -> Box<dyn RowCursor> {
-        let rows = self.rows();
-        Box::new(Batches { rows, cursor })
+        let store = self.clone();
+        Box::new(Batches { store, cursor })
     }
 }
 
 struct Batches {
-    rows: Collection<RawDocumentBuf>,
+    store: MongoStore,
     cursor: RawBatchCursor,
 }
 
 #[async_trait]
 impl RowCursor for Batches {
     async fn next_batch(&mut self) -> Result<Option<Box<dyn RowBatch>>> {
-        let batch = timed(&self.rows, "fetching more due rows", self.cursor.try_next()).await?;
-        Ok(batch.map(|batch| Box::new(batch) as _))
+        let raw = timed(&self.store.rows(), MORE_OPERATION, self.cursor.try_next()).await?;
+        let store = self.store.clone();
+        Ok(raw.map(|raw| Box::new(Batch { store, raw }) as _))
     }
 }
 
-impl RowBatch for RawBatch {
-    fn documents(&self) -> Box<dyn Iterator<Item = &RawDocument> + Send + '_> {
-        let slices = self.doc_slices().into_iter().flatten();
-        Box::new(slices.filter_map(|raw| raw.ok()?.as_document()))
+struct Batch {
+    store: MongoStore,
+    raw: RawBatch,
+}
+
+impl RowBatch for Batch {
+    fn rows(&mut self) -> Box<dyn Iterator<Item = Fetched> + Send + '_> {
+        Box::new(documents(&self.raw).map(|raw| self.store.decode(raw)))
     }
 
     fn size(&self) -> usize {
-        self.as_raw_document().as_bytes().len()
+        self.raw.as_raw_document().as_bytes().len()
     }
+}
+
+fn documents(batch: &RawBatch) -> impl Iterator<Item = &RawDocument> + Send {
+    let slices = batch.doc_slices().into_iter().flatten();
+    slices.filter_map(|raw| raw.ok()?.as_document())
 }
 
 /// Matches `lanes`, as one range if it contains all of them. With `$in`, every lane's seek passes

@@ -5,12 +5,8 @@ use std::sync::Arc;
 use bson::{Document, RawDocument, doc};
 use mongodb::options::{FindOptions, ReadConcern};
 
-use super::{MongoStore, fetch_all, migrate::KEYS_INDEX, timed, with_hint};
-use crate::{
-    error::Result,
-    model::row::Sequence,
-    store::{RowCursor, codec, read_sequence},
-};
+use super::{MongoStore, codec, fetch_all, migrate::KEYS_INDEX, timed, with_hint};
+use crate::{error::Result, model::row::Sequence, store::RowCursor};
 
 /// The most rows that one page of a scan for keys returns.
 const SCAN_PAGE_SIZE: i64 = 100;
@@ -57,7 +53,8 @@ impl MongoStore {
             rows.projection(doc! { "_id": 0, "key": 1, "seq": 1, "lane": 1 })
         });
         let rows = fetch_all(collection, "scanning for waiting keys", query).await?;
-        let key_of = |row: &RawDocument| Some((read_sequence(row)?, codec::decode_lane(row)));
+        let key_of =
+            |row: &RawDocument| Some((codec::read_sequence(row)?, codec::decode_lane(row)));
         let mut keys: Vec<_> = rows.iter().filter_map(|row| key_of(row)).collect();
         keys.dedup_by(|(later, _), (first, _)| later.key == first.key);
         Ok(keys)

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 use bson::{Bson, DateTime, Document, doc};
 use mongodb::options::UpdateModifications;
 
-use super::server_now;
+use super::{codec, server_now};
 #[cfg(feature = "sidecar")]
 use crate::model::transition::DeadDelivery;
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
             RegisteredRoutes, SkipCause, Transition,
         },
     },
-    store::codec,
+    store::StoredId,
 };
 
 /// A larger row may have no room for its delivery state within MongoDB's limit of 16 MiB.
@@ -37,7 +37,7 @@ pub(crate) struct RowUpdate {
 }
 
 impl RowUpdate {
-    pub(super) fn new(rows: &[RowRef<Bson>], transition: &Transition<'_>) -> Self {
+    pub(super) fn new(rows: &[RowRef<StoredId>], transition: &Transition<'_>) -> Self {
         let mut filter = is_one_of(rows);
         filter.extend(to_filter(transition));
         filter = match transition {
@@ -112,8 +112,9 @@ fn discard_row(routes: &[RouteId]) -> Document {
 /// Comparing each row with its own stamp makes an update about 50% more expensive, so that is
 /// skipped if every id contains its time of creation. Such an id repeats only if a writer reuses
 /// it, and the new row then matches only if its `pending` time is among those of `rows`.
-pub(super) fn is_one_of(rows: &[RowRef<Bson>]) -> Document {
-    let mut filter = doc! { "_id": { "$in": Vec::from_iter(rows.iter().map(|row| &row.id)) } };
+pub(super) fn is_one_of(rows: &[RowRef<StoredId>]) -> Document {
+    let mut filter =
+        doc! { "_id": { "$in": Vec::from_iter(rows.iter().map(|row| row.id.to_bson())) } };
     let (stamped, unstamped): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.stamp.is_some());
     if stamped.is_empty() {
         return filter;
@@ -121,9 +122,10 @@ pub(super) fn is_one_of(rows: &[RowRef<Bson>]) -> Document {
     let parts = stamped
         .iter()
         .filter_map(|row| Some((&row.id, row.stamp?.parts())));
-    let can_repeat = |id| codec::decode_id(id).is_none_or(|id| id.timestamp_millis().is_none());
+    let can_repeat = |id: &_| !matches!(id, StoredId::Valid(id) if id.timestamp_millis().is_some());
     let mut conditions = if stamped.iter().any(|row| can_repeat(&row.id)) {
-        let stamps = Vec::from_iter(parts.map(|(id, (time, lane))| bson::bson!([id, time, lane])));
+        let stamps =
+            Vec::from_iter(parts.map(|(id, (time, lane))| bson::bson!([id.to_bson(), time, lane])));
         let pending = doc! { "$convert": { "input": "$pending", "to": "long", "onError": null } };
         // The server looks a value up in a constant array by hash, whereas `$in` would scan it.
         let index = doc! { "$indexOfArray": [{ "$literal": stamps }, ["$_id", pending, "$lane"]] };
@@ -140,7 +142,7 @@ pub(super) fn is_one_of(rows: &[RowRef<Bson>]) -> Document {
     conditions.extend(
         unstamped
             .iter()
-            .map(|row| doc! { "_id": { "$eq": &row.id } }),
+            .map(|row| doc! { "_id": { "$eq": row.id.to_bson() } }),
     );
     filter.insert("$and", vec![doc! { "$or": conditions }]);
     filter

@@ -430,7 +430,7 @@ impl Registry {
                  adopt it, run `toa-outbox init {collection} --retention DURATION`"
             ),
             Some(retention) if settings.auto_migrate => {
-                match store.set_retention(retention).await {
+                match store.schema().set_retention(retention).await {
                     Err(error) if error.is_unauthorized() => tracing::warn!(
                         collection,
                         %error,
@@ -456,11 +456,11 @@ impl Registry {
         let collection = store.collection();
         let history = match snapshot.manifest(collection) {
             Some(manifest) if manifest.is_settled() => None,
-            _ => Some(store.history().await?),
+            _ => Some(store.schema().history().await?),
         };
         let format = match snapshot.manifest(collection) {
             Some(manifest) if manifest.version >= LATEST.version => LATEST,
-            _ if store.is_outdated().await? => MIGRATIONS[0],
+            _ if store.schema().is_outdated().await? => MIGRATIONS[0],
             _ => LATEST,
         };
         let update = Update {

@@ -2,6 +2,8 @@
 
 use std::collections::HashSet;
 
+use async_trait::async_trait;
+
 use super::{
     NO_PARAMS, Params, Table,
     row::{DEAD, NEW, PARTIAL},
@@ -9,11 +11,8 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::row::Date,
-    store::{
-        backlog::{BacklogStats, OldestRow, RowFilter},
-        codec,
-    },
+    model::{backlog_limit::BacklogLimit, row::Date},
+    store::backlog::{Backlog, BacklogStats, OldestRow, RowFilter},
 };
 
 const OPERATION: &str = "reading backlog statistics";
@@ -86,33 +85,11 @@ impl Table {
         }
         Ok((rows, bytes))
     }
+}
 
-    pub(super) async fn group_unroutable(
-        &self,
-        sink: &str,
-        partitions: &[&str],
-        max: u64,
-    ) -> Result<Vec<(String, u64)>> {
-        let mut params = Params::default();
-        let sql = format!(
-            "SELECT unroutable, count(DISTINCT row_id) FROM (SELECT unroutable, row_id FROM {} \
-             WHERE unroutable IS NOT NULL AND sink = {} AND unroutable IN ({}) AND {} \
-             ORDER BY unroutable, row_id LIMIT {max}) entries GROUP BY unroutable",
-            self.dialect().indexed(&self.deliveries(), "unroutable"),
-            params.bind(sink),
-            params.bind_all(partitions),
-            self.is_live(),
-        );
-        let groups = self
-            .poll("counting unroutable messages", &sql, &params)
-            .await?;
-        let groups = groups.iter();
-        Ok(groups
-            .filter_map(|it| Some((it.text(0)?.to_owned(), it.count(1))))
-            .collect())
-    }
-
-    pub(super) async fn stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats> {
+#[async_trait]
+impl Backlog for Table {
+    async fn stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats> {
         let (scans, mut stats) = (self.scans(kind).await?, BacklogStats::default());
         // The due times and ids of the rows that may be the oldest.
         let mut candidates = Vec::new();
@@ -152,11 +129,55 @@ impl Table {
             );
             let record = self.fetch_one(OPERATION, &sql, NO_PARAMS).await?;
             stats.oldest = record.event_id(0).map(|id| OldestRow {
-                row: codec::display_value(id.as_raw_bson_ref()),
+                row: id.to_string(),
                 since: Date(since),
                 age: record.int(1).saturating_sub(since),
             });
         }
         Ok(stats)
+    }
+
+    async fn count_unroutable(
+        &self,
+        sink: &str,
+        partitions: &[&str],
+        max: u64,
+    ) -> Result<Vec<(String, u64)>> {
+        let mut params = Params::default();
+        let sql = format!(
+            "SELECT unroutable, count(DISTINCT row_id) FROM (SELECT unroutable, row_id FROM {} \
+             WHERE unroutable IS NOT NULL AND sink = {} AND unroutable IN ({}) AND {} \
+             ORDER BY unroutable, row_id LIMIT {max}) entries GROUP BY unroutable",
+            self.dialect().indexed(&self.deliveries(), "unroutable"),
+            params.bind(sink),
+            params.bind_all(partitions),
+            self.is_live(),
+        );
+        let groups = self
+            .poll("counting unroutable messages", &sql, &params)
+            .await?;
+        let groups = groups.iter();
+        Ok(groups
+            .filter_map(|it| Some((it.text(0)?.to_owned(), it.count(1))))
+            .collect())
+    }
+
+    async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
+        Ok(self
+            .measure(&self.scans(RowFilter::DeadFor(sink)).await?, max)
+            .await?
+            .0)
+    }
+
+    async fn size(&self, limit: BacklogLimit) -> Result<u64> {
+        let mut scans = Vec::new();
+        for kind in [RowFilter::New, RowFilter::Partial, RowFilter::Dead] {
+            scans.extend(self.scans(kind).await?);
+        }
+        let (rows, bytes) = self.measure(&scans, limit.value()).await?;
+        Ok(match limit {
+            BacklogLimit::Rows(_) => rows,
+            BacklogLimit::Bytes(_) => bytes,
+        })
     }
 }

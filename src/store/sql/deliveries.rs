@@ -28,7 +28,7 @@ use crate::{
         row::RowRef,
         transition::{Attempt, reference::RowState},
     },
-    store::codec,
+    store::id::stored_refs,
 };
 
 pub(super) const OPERATION: &str = "comparing the deliveries with the rows";
@@ -131,10 +131,6 @@ impl<'a> Entry<'a> {
     }
 }
 
-fn state_of(record: &Record) -> RowState {
-    row::parse_state(&row::to_document(record, false))
-}
-
 impl Table {
     /// Returns the condition that an entry is not stale.
     pub(super) fn is_live(&self) -> String {
@@ -183,7 +179,7 @@ impl Table {
 
     /// Returns those of the next rows whose entries are missing or wrong, or `None` at the end.
     pub(super) async fn next_unindexed(&self, rows: &mut Rows) -> Result<Option<Vec<RowRef>>> {
-        let Some(records) = rows.next_records().await? else {
+        let Some(records) = rows.next().await? else {
             return Ok(None);
         };
         let ids = list(records.iter().map(|it| it.int(column::ID)));
@@ -199,7 +195,7 @@ impl Table {
         }
         let mut suspects = HashMap::new();
         for record in &records {
-            let (id, row) = (record.int(column::ID), state_of(record));
+            let (id, row) = (record.int(column::ID), row::parse_state(record));
             let expected = BTreeSet::from_iter(Entry::derive(record, &row));
             // If the state is unreadable, only its entries keep the row outstanding.
             if !expected.is_empty() && stored.get(&id) != Some(&expected) {
@@ -210,12 +206,12 @@ impl Table {
         let entries = Vec::from_iter(suspects.keys().map(|id| (*id, 0)));
         let current = self
             .read_entries(entries, Projection::Summary)
-            .next_records()
+            .next()
             .await?;
         let unchanged = current.iter().flatten().filter(|record| {
             suspects.get(&record.int(column::ID)) == Some(&record.text(column::DELIVERY))
         });
-        let unindexed = unchanged.filter_map(|it| codec::read_ref(&row::to_document(it, false)));
+        let unindexed = unchanged.filter_map(row::read_ref);
         Ok(Some(unindexed.collect()))
     }
 
@@ -228,11 +224,11 @@ impl Table {
                 tokio::time::sleep(pause).await;
                 continue;
             }
-            let unindexed = codec::refs(&unindexed);
+            let unindexed = stored_refs(&unindexed);
             let repair = || async {
                 let mut session = self.begin().await?;
                 let records = self.lock_rows(&mut session, &unindexed).await?;
-                let rows = Vec::from_iter(records.iter().map(|it| (it, state_of(it))));
+                let rows = Vec::from_iter(records.iter().map(|it| (it, row::parse_state(it))));
                 self.write_index(&mut session, &rows).await?;
                 session.commit().await
             };

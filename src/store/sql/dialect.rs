@@ -81,6 +81,15 @@ impl Dialect {
         }
     }
 
+    /// Selects a binary column for [`Record::take_bytes`](super::Record::take_bytes). PostgreSQL
+    /// replies with text, and its own format for bytes depends on a setting.
+    pub(super) fn select_bytes(self, column: &str) -> String {
+        match self {
+            Self::Postgres => format!("encode({column}, 'hex')"),
+            Self::MySql | Self::Sqlite => column.to_owned(),
+        }
+    }
+
     /// Returns a reference to `table` that must be read through the index `<table>_<index>`.
     /// The query must pass through [`resolve_hints`](super::Table::resolve_hints).
     ///

@@ -5,12 +5,11 @@
 use std::{borrow::Cow, path::PathBuf, sync::Arc};
 
 use async_trait::async_trait;
-use bson::RawBson;
 use futures::{FutureExt, TryStreamExt, future::BoxFuture};
 use sqlx::{AssertSqlSafe, ConnectOptions, Either, Executor, Row, TypeInfo, ValueRef};
 
 use super::Dialect;
-use crate::store::codec;
+use crate::{model::row::RowId, store::StoredId};
 
 /// The text parameters of a statement. Integers are written into the SQL.
 #[derive(Clone, Default)]
@@ -132,16 +131,17 @@ pub(super) fn or_null(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "NULL".to_owned(), |value| value.to_string())
 }
 
+#[derive(Clone)]
 enum Value {
     Null,
     Integer(i64),
     Text(String),
-    /// Not UTF-8, which SQLite does not enforce.
-    Invalid(Vec<u8>),
+    /// Not UTF-8: a blob, or text in a database that does not enforce its encoding.
+    Bytes(Vec<u8>),
 }
 
 /// One row of a result.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Record(Vec<Value>);
 
 impl Record {
@@ -168,19 +168,34 @@ impl Record {
         }
     }
 
-    /// Reads an `event_id`, which is [opaque](codec::opaque_id) if it is not UTF-8.
-    pub(super) fn event_id(&self, column: usize) -> Option<RawBson> {
+    pub(super) fn event_id(&self, column: usize) -> Option<StoredId> {
         match self.0.get(column)? {
-            Value::Text(text) => Some(text.as_str().into()),
-            Value::Invalid(bytes) => Some(codec::opaque_id(bytes.clone()).into()),
+            Value::Text(text) => Some(RowId::Text(text.clone()).into()),
+            Value::Bytes(bytes) => Some(StoredId::Opaque(bytes.clone())),
+            Value::Null | Value::Integer(_) => None,
+        }
+    }
+
+    /// Moves a text out of the record, which leaves null.
+    pub(super) fn take_text(&mut self, column: usize) -> Option<String> {
+        match std::mem::replace(self.0.get_mut(column)?, Value::Null) {
+            Value::Text(text) => Some(text),
+            _ => None,
+        }
+    }
+
+    /// Like [`take_text`](Self::take_text), for a column from [`Dialect::select_bytes`].
+    pub(super) fn take_bytes(&mut self, column: usize, dialect: Dialect) -> Option<Vec<u8>> {
+        match std::mem::replace(self.0.get_mut(column)?, Value::Null) {
+            Value::Text(text) if dialect == Dialect::Postgres => hex::decode(text).ok(),
+            Value::Text(text) => Some(text.into_bytes()),
+            Value::Bytes(bytes) => Some(bytes),
             Value::Null | Value::Integer(_) => None,
         }
     }
 
     pub(super) fn has_invalid_text(&self) -> bool {
-        self.0
-            .iter()
-            .any(|value| matches!(value, Value::Invalid(_)))
+        self.0.iter().any(|value| matches!(value, Value::Bytes(_)))
     }
 }
 
@@ -385,7 +400,7 @@ where
             Value::Integer(row.try_get_unchecked(column)?)
         } else {
             let text = String::from_utf8(bytes(row, column)?);
-            text.map_or_else(|error| Value::Invalid(error.into_bytes()), Value::Text)
+            text.map_or_else(|error| Value::Bytes(error.into_bytes()), Value::Text)
         })
     };
     (0..row.len())

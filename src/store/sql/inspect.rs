@@ -1,6 +1,8 @@
 //! The queries of the CLI and console. An index selects rows by state and time, and the remaining
 //! conditions are evaluated here.
 
+pub(super) mod summary;
+
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -8,6 +10,8 @@ use std::{
     time::Instant,
 };
 
+use async_trait::async_trait;
+use bson::DateTime;
 use futures::{
     StreamExt, TryStreamExt,
     future::ready,
@@ -15,8 +19,8 @@ use futures::{
 };
 
 use super::{
-    NO_PARAMS, Table,
-    row::{DEAD, FINISHED, NEW, PARTIAL, Projection},
+    NO_PARAMS, Record, Table,
+    row::{self, DEAD, FINISHED, NEW, PARTIAL, Projection, column},
     scan::Scan,
 };
 use crate::{
@@ -27,20 +31,24 @@ use crate::{
         transition::SkipCause,
     },
     store::{
+        Fetched, StoredId, any_rows,
         backlog::{LaneBacklog, RowFilter},
         inspect::{
-            FailureStats, Filter, MAX_LABELS, MAX_REASONS, MAX_UNREADABLE, RouteState, RowMatch,
-            RowSummary, SAMPLE_ROWS, SCAN_WINDOW, ScanDepth, StateFilter, UnreadableReport,
-            id_candidates,
+            FailureStats, Filter, Inspector, MAX_LABELS, MAX_REASONS, MAX_UNREADABLE, RouteState,
+            RowDescription, RowMatch, RowSummary, SAMPLE_ROWS, SCAN_WINDOW, ScanDepth, StateFilter,
+            UnreadableReport,
         },
     },
 };
+use summary::summarize;
+
+const MAX_UNKNOWN_ROUTES: usize = 20;
 
 /// Finished rows are not counted beyond this.
 const MAX_PUBLISHED: u64 = 1_000_000;
 
 impl Table {
-    pub(super) async fn outstanding_routes(&self) -> Result<Vec<RouteId>> {
+    async fn outstanding_routes(&self) -> Result<Vec<RouteId>> {
         let mut routes = Vec::new();
         for sink in self.distinct("sink", None).await? {
             let labels = self.distinct("label", Some(&sink)).await?;
@@ -49,7 +57,73 @@ impl Table {
         Ok(routes)
     }
 
-    pub(super) async fn count_by_lane(&self, max: u64) -> Result<LaneBacklog> {
+    async fn read_by_ids(&self, ids: &[StoredId], projection: Projection) -> Result<Vec<Record>> {
+        let mut records = self.read_rows(&any_rows(ids.to_vec()), projection).await?;
+        // A repeated id may be in several batches.
+        let mut seen = HashSet::new();
+        records.retain(|it| seen.insert((it.int(column::ID), it.int(column::STAMP))));
+        Ok(records)
+    }
+
+    fn search_scans(&self, filter: &Filter) -> Vec<Scan> {
+        let states = |states: &[i64]| Vec::from_iter(states.iter().map(|&it| self.scan_state(it)));
+        let scans = match (filter.state(), &filter.sink) {
+            (StateFilter::Outstanding, _) => states(&[NEW, PARTIAL]),
+            (StateFilter::Unreadable, _) => states(&[NEW, PARTIAL, DEAD]),
+            (StateFilter::Scheduled, _) => vec![self.scan_state(NEW).and_time(">", now_millis())],
+            (StateFilter::Retrying, _) => states(&[PARTIAL]),
+            (StateFilter::Dead, None) => vec![self.scan_dead("TRUE")],
+            (StateFilter::Dead, Some(sink)) => {
+                vec![self.scan_dead("TRUE").and_equals("sink", sink)]
+            }
+            (StateFilter::Delivered, None) => states(&[FINISHED]),
+            (StateFilter::Delivered | StateFilter::Skipped, _) => {
+                states(&[PARTIAL, DEAD, FINISHED])
+            }
+            (StateFilter::All, _) => states(&[NEW, PARTIAL, DEAD, FINISHED]),
+        };
+        let restrict = |mut scan: Scan| {
+            for (operator, time) in [(">=", filter.since), ("<", filter.until)] {
+                if let Some(time) = time {
+                    scan = scan.and_time(operator, time.timestamp_millis());
+                }
+            }
+            scan.is_descending = filter.newest;
+            scan
+        };
+        scans.into_iter().map(restrict).collect()
+    }
+}
+
+#[async_trait]
+impl Inspector for Table {
+    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>> {
+        // Polls read by time, so they reach a lane that is missing here only much later.
+        let rows = self.read(self.scans(kind).await?, Projection::Summary);
+        let rows = rows.first(|it| row::read_lane(&it).zip(row::stored_id(&it)));
+        let (rows, mut lanes) = (rows.await?.into_iter(), BTreeSet::new());
+        Ok(rows
+            .filter_map(|(lane, id)| lanes.insert(lane).then_some(id))
+            .collect())
+    }
+
+    async fn find_by_ids(&self, ids: &[StoredId]) -> Result<Vec<Fetched>> {
+        let records = self.read_by_ids(ids, Projection::Full).await?.into_iter();
+        Ok(records.map(|record| self.decode(record)).collect())
+    }
+
+    async fn summaries(&self, ids: &[StoredId]) -> Result<Vec<RowSummary>> {
+        let records = self.read_by_ids(ids, Projection::Summary).await?;
+        Ok(records.iter().map(summarize).collect())
+    }
+
+    async fn describe(&self, ids: &[StoredId]) -> Result<Vec<RowDescription>> {
+        let records = self.read_by_ids(ids, Projection::Full).await?.into_iter();
+        Ok(records.map(|record| self.to_description(record)).collect())
+    }
+
+    async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
+        let max = max.unwrap_or(u64::MAX);
         let mut backlog = LaneBacklog::default();
         for scan in [
             self.scans(RowFilter::New).await?,
@@ -89,7 +163,7 @@ impl Table {
         Ok(backlog)
     }
 
-    pub(super) async fn group_failures(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
+    async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
         let routes = self.outstanding_routes().await?.into_iter();
         let outstanding =
             routes.map(|route| (false, self.scan_route(&route.sink, &route.label, "TRUE")));
@@ -137,7 +211,7 @@ impl Table {
             .collect())
     }
 
-    pub(super) async fn find_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
+    async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
         let (started, mut report) = (Instant::now(), UnreadableReport::default());
         let (states, limit): (&[_], _) = match depth {
             ScanDepth::Sample => (&[NEW, PARTIAL], SAMPLE_ROWS as usize),
@@ -150,11 +224,11 @@ impl Table {
             while scanned < limit
                 && let Some(batch) = rows.next().await?
             {
-                let stuck = batch
-                    .iter()
-                    .filter(|(_, raw)| is_stuck(&RowSummary::from_raw(raw)));
-                stuck.for_each(|(_, raw)| report.add(self, raw));
                 scanned += batch.len();
+                let stuck = batch.into_iter().filter(|it| is_stuck(&summarize(it)));
+                stuck
+                    .filter_map(|it| self.diagnose(it).1)
+                    .for_each(|it| report.add(it));
                 if started.elapsed() > depth.timeout() || report.count() >= MAX_UNREADABLE {
                     return Ok(report);
                 }
@@ -165,54 +239,27 @@ impl Table {
         Ok(report)
     }
 
-    fn search_scans(&self, filter: &Filter) -> Vec<Scan> {
-        let states = |states: &[i64]| Vec::from_iter(states.iter().map(|&it| self.scan_state(it)));
-        let scans = match (filter.state(), &filter.sink) {
-            (StateFilter::Outstanding, _) => states(&[NEW, PARTIAL]),
-            (StateFilter::Unreadable, _) => states(&[NEW, PARTIAL, DEAD]),
-            (StateFilter::Scheduled, _) => vec![self.scan_state(NEW).and_time(">", now_millis())],
-            (StateFilter::Retrying, _) => states(&[PARTIAL]),
-            (StateFilter::Dead, None) => vec![self.scan_dead("TRUE")],
-            (StateFilter::Dead, Some(sink)) => {
-                vec![self.scan_dead("TRUE").and_equals("sink", sink)]
-            }
-            (StateFilter::Delivered, None) => states(&[FINISHED]),
-            (StateFilter::Delivered | StateFilter::Skipped, _) => {
-                states(&[PARTIAL, DEAD, FINISHED])
-            }
-            (StateFilter::All, _) => states(&[NEW, PARTIAL, DEAD, FINISHED]),
-        };
-        let restrict = |mut scan: Scan| {
-            for (operator, time) in [(">=", filter.since), ("<", filter.until)] {
-                if let Some(time) = time {
-                    scan = scan.and_time(operator, time.timestamp_millis());
-                }
-            }
-            scan.is_descending = filter.newest;
-            scan
-        };
-        scans.into_iter().map(restrict).collect()
-    }
-
-    pub(super) async fn search(
-        &self,
+    async fn query<'a>(
+        &'a self,
         component: &str,
         filter: &Filter,
         routes: &[(RouteId, Date)],
-    ) -> Result<Vec<BoxStream<'_, Result<RowMatch>>>> {
+    ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>> {
         if filter.condition.is_some() {
             let problem =
                 "only MongoDB supports it; select the `event_id`s with SQL and pass those";
             return Err(Error::setting("--where", "argument", "…", problem));
         }
         let query = Arc::new((component.to_owned(), filter.clone(), routes.to_vec()));
-        let to_match = move |raw: bson::RawDocumentBuf| {
+        let to_match = move |record: Record| {
             let (component, filter, routes) = &*query;
-            let matched = RowMatch::new(self, component, &raw, routes, filter.needs_validation());
+            let matched = self
+                .to_match(component, record, filter.needs_validation())?
+                .with_routes(routes);
             is_selected(filter, &matched, routes).then_some(matched)
         };
         if !filter.ids.is_empty() {
-            let ids = Vec::from_iter(filter.ids.iter().flat_map(|id| id_candidates(id)));
+            let ids = Vec::from_iter(filter.ids.iter().flat_map(|id| StoredId::candidates(id)));
             let rows = self.read_by_ids(&ids, Projection::Full).await?;
             let mut rows = Vec::from_iter(rows.into_iter().filter_map(to_match));
             rows.sort_by_key(|matched| filter.sort_key(&matched.row));
@@ -239,15 +286,18 @@ impl Table {
                     .take(window(filter).unwrap_or(usize::MAX)),
                 to_match.clone(),
             );
-            rows.try_filter_map(move |(id, raw)| {
-                ready(Ok(to_match(raw).filter(|_| !may_repeat || seen.insert(id))))
+            rows.try_filter_map(move |record| {
+                let id = record.int(column::ID);
+                ready(Ok(
+                    to_match(record).filter(|_| !may_repeat || seen.insert(id))
+                ))
             })
             .boxed()
         });
         Ok(streams.collect())
     }
 
-    pub(super) async fn is_search_truncated(&self, filter: &Filter) -> Result<bool> {
+    async fn exceeds_window(&self, filter: &Filter, _: &[(RouteId, Date)]) -> Result<bool> {
         let Some(window) = window(filter) else {
             return Ok(false);
         };
@@ -257,6 +307,36 @@ impl Table {
             }
         }
         Ok(false)
+    }
+
+    async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
+        Ok(self.measure(&self.scans(kind).await?, max).await?.1)
+    }
+
+    async fn last_published_at(&self) -> Result<Option<DateTime>> {
+        let mut scan = self.scan_state(FINISHED);
+        scan.is_descending = true;
+        let last = self
+            .fetch_one(
+                "finding the last published row",
+                &scan.select("done_at", 1),
+                NO_PARAMS,
+            )
+            .await?;
+        Ok(last.int_opt(0).map(DateTime::from_millis))
+    }
+
+    async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>> {
+        let mut unknown = Vec::new();
+        for route in self.outstanding_routes().await? {
+            if !known.contains(&route) && unknown.len() < MAX_UNKNOWN_ROUTES {
+                let scan = self.scan_route(&route.sink, &route.label, "TRUE");
+                unknown.push((route, self.measure(&[scan], u64::MAX).await?.0));
+            }
+        }
+        // A route may have only stale entries.
+        unknown.retain(|(_, rows)| *rows > 0);
+        Ok(unknown)
     }
 }
 

@@ -5,7 +5,6 @@
 //! late stays outstanding and is never skipped, which is why the cursor holds no position.
 
 use std::{
-    borrow::Cow,
     collections::{BTreeMap, VecDeque},
     mem::take,
     sync::Arc,
@@ -13,14 +12,14 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bson::{Bson, Document, RawDocument, RawDocumentBuf, doc};
+use bson::{Document, doc};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    BATCH_SIZE, NO_PARAMS, Params, Table,
+    BATCH_SIZE, NO_PARAMS, Params, Record, Table,
     database::{MAX_POLL_DELAY, MIN_POLL_DELAY},
     metadata::{REGISTRY, parse_document, record_name},
-    row::{self, Projection, STAMP, UNSCHEDULED},
+    row::{self, Projection, SIZE, STAMP, UNSCHEDULED, column},
     scan::Rows,
     schema::META,
 };
@@ -34,11 +33,12 @@ use crate::{
     },
     routing::routes::Routes,
     store::{
-        DatabaseRef, codec,
+        DatabaseRef, StoredId, any_rows,
         cursors::{
             self, Cursor, CursorStore, FeedEntry, FeedError, FeedOptions, OrderedFeed, Phase,
             Start, StoredRow, parse_cursor,
         },
+        id::stored_refs,
         registry::{Registry, RegistrySnapshot},
         state,
     },
@@ -95,7 +95,7 @@ impl SqlCursor {
     }
 
     /// Returns `false` if the snapshot phase has ended.
-    async fn snapshot_batch(&self, rows: &[RowRef<Bson>], routes: &Routes) -> Result<bool> {
+    async fn snapshot_batch(&self, rows: &[RowRef<StoredId>], routes: &Routes) -> Result<bool> {
         let (table, mut params) = (&self.table, Params::default());
         // The lock keeps the phase from changing until the commit.
         let sql = format!(
@@ -127,13 +127,13 @@ impl SqlCursor {
     async fn filter_map<T>(
         &self,
         rows: &[RowRef],
-        extract: impl Fn(&RawDocument) -> Option<T>,
+        extract: impl Fn(&Record) -> Option<T>,
     ) -> Result<Vec<T>> {
         let rows = self
             .table
-            .read_rows(&codec::refs(rows), Projection::Summary)
+            .read_rows(&stored_refs(rows), Projection::Summary)
             .await?;
-        Ok(rows.iter().filter_map(|raw| extract(raw)).collect())
+        Ok(rows.iter().filter_map(extract).collect())
     }
 }
 
@@ -142,8 +142,8 @@ fn is_in_snapshot(cursor: &Document) -> bool {
 }
 
 /// Returns `true` if the cursor has to deliver the row on one of `routes`.
-fn is_queued(raw: &RawDocument, routes: &[RouteId]) -> bool {
-    row::is_outstanding(raw, |entry| {
+fn is_queued(record: &Record, routes: &[RouteId]) -> bool {
+    row::is_outstanding(record, |entry| {
         entry.next_attempt_at.is_none() && routes.contains(&entry.route)
     })
 }
@@ -209,8 +209,8 @@ impl CursorStore for SqlCursor {
                 return self.end_snapshot().await;
             };
             after = last.int(0);
-            let ids = records.iter().filter_map(|record| record.text(1));
-            let rows = Vec::from_iter(ids.map(|id| RowRef::any(id.into())));
+            let ids = records.iter().filter_map(|record| record.event_id(1));
+            let rows = any_rows(ids.filter(|id| matches!(id, StoredId::Valid(_))));
             if !table
                 .write_batch(|| self.snapshot_batch(&rows, routes))
                 .await?
@@ -243,31 +243,37 @@ impl CursorStore for SqlCursor {
     }
 
     async fn filter_outstanding(&self, rows: &[RowRef], routes: &[RouteId]) -> Result<Vec<RowRef>> {
-        self.filter_map(rows, |raw| {
-            codec::read_ref(raw).filter(|_| is_queued(raw, routes))
+        self.filter_map(rows, |record| {
+            row::read_ref(record).filter(|_| is_queued(record, routes))
         })
         .await
     }
 
     async fn filter_scheduled(&self, rows: &[RowRef]) -> Result<Vec<RowRef>> {
-        self.filter_map(rows, |raw| {
-            let is_new = matches!(raw.get_bool("published"), Ok(false)) && state::is_scheduled(raw);
-            codec::read_ref(raw).filter(|_| is_new)
+        self.filter_map(rows, |record| {
+            row::read_ref(record).filter(|_| row::is_scheduled(record))
         })
         .await
     }
 
     async fn reload(&self, row: &RowRef, routes: &[RouteId]) -> Result<StoredRow> {
-        let rows = codec::refs(std::slice::from_ref(row));
+        let rows = stored_refs(std::slice::from_ref(row));
         let mut rows = self.table.read_rows(&rows, Projection::Full).await?;
-        Ok(StoredRow::new(rows.pop(), routes))
+        Ok(match rows.pop() {
+            None => StoredRow::Deleted,
+            Some(it) if !state::was_routed_to(&row::read_delivery(&it), routes) => {
+                StoredRow::Unrouted
+            }
+            Some(it) if row::is_published(&it) => StoredRow::Published,
+            Some(it) => StoredRow::Unpublished(self.table.decode(it)),
+        })
     }
 
     async fn find_discarded(&self, rows: &[RowRef]) -> Result<Vec<(RowRef, Vec<RouteId>)>> {
-        self.filter_map(rows, |raw| {
-            let routes = state::discarded(raw);
+        self.filter_map(rows, |record| {
+            let routes = state::discarded(&row::read_delivery(record));
             let is_discarded = routes.iter().any(|route| *route.sink == *self.sink);
-            codec::read_ref(raw).zip(is_discarded.then_some(routes))
+            row::read_ref(record).zip(is_discarded.then_some(routes))
         })
         .await
     }
@@ -278,7 +284,7 @@ struct Feed<'a> {
     options: FeedOptions<'a>,
     /// The rest of the last poll.
     unread: Option<Rows>,
-    buffer: VecDeque<(i64, RawDocumentBuf)>,
+    buffer: VecDeque<Record>,
     /// The rows that were returned, and that were still outstanding at the last poll.
     returned: BTreeMap<i64, Option<RowRef>>,
     delay: Duration,
@@ -298,9 +304,9 @@ impl Feed<'_> {
         let mut queries = vec![
             table
                 .scan_unscheduled()
-                .select(&format!("id, size, {STAMP} AS stamp"), limit),
+                .select(&format!("id, {SIZE} AS bytes, {STAMP} AS stamp"), limit),
         ];
-        let [size, stamp] = ["size", STAMP].map(|column| table.lookup(column, "TRUE"));
+        let [size, stamp] = [SIZE, STAMP].map(|column| table.lookup(column, "TRUE"));
         let columns = format!("row_id, {size} AS bytes, {stamp} AS stamp");
         for route in self
             .options
@@ -363,12 +369,12 @@ impl Feed<'_> {
                 table.read(remote.chain([scheduled]), Projection::Summary),
                 self.options.routes.clone(),
             );
-            self.bypassing = Some(rows.filter(move |raw| !is_queued(raw, &routes)));
+            self.bypassing = Some(rows.filter(move |record| !is_queued(record, &routes)));
         }
         if let Some(mut scan) = self.bypassing.take()
             && let Some(rows) = scan.next().await?
         {
-            passed.extend(rows.iter().filter_map(|(_, raw)| codec::read_ref(raw)));
+            passed.extend(rows.iter().filter_map(row::read_ref));
             self.bypassing = Some(scan);
         }
         Ok(passed)
@@ -377,7 +383,7 @@ impl Feed<'_> {
 
 #[async_trait]
 impl OrderedFeed for Feed<'_> {
-    async fn next(&mut self) -> Result<FeedEntry<'_>, FeedError> {
+    async fn next(&mut self) -> Result<FeedEntry, FeedError> {
         let mut entry = FeedEntry {
             phase: Phase::Stream,
             row: None,
@@ -385,10 +391,12 @@ impl OrderedFeed for Feed<'_> {
             passed_rows: Vec::new(),
         };
         loop {
-            if let Some((id, raw)) = self.buffer.pop_front() {
-                self.returned.insert(id, codec::read_ref(&raw));
+            if let Some(record) = self.buffer.pop_front() {
+                self.returned
+                    .insert(record.int(column::ID), row::read_ref(&record));
                 // An operator may have discarded the row since it was listed.
-                entry.row = is_queued(&raw, &self.options.routes).then_some(Cow::Owned(raw));
+                entry.row =
+                    is_queued(&record, &self.options.routes).then(|| self.table.decode(record));
                 return Ok(entry);
             }
             let mut unread = match take(&mut self.unread) {

@@ -1,18 +1,25 @@
-//! Converts between table rows and the row documents that the rest of the crate reads.
+//! Decodes the records of an outbox table, and encodes their delivery state.
 
-use bson::{Bson, DateTime, Document, RawBson, RawDocument, RawDocumentBuf, doc, raw::cstr};
+use std::sync::Arc;
 
-use super::{Dialect, Record, metadata::parse_document};
+use bson::{Bson, Document, RawDocumentBuf, doc};
+
+use super::{Dialect, Record, metadata::parse_document, schema::is_binary_marker};
 use crate::{
     model::{
-        canonical, json,
+        canonical,
+        lane::LANES,
         payload::Payload,
         raw_event::RawEvent,
         route::RouteId,
-        row::{Date, EventKind, Row},
+        row::{Date, EventKind, MAX_KEY_LEN, Row, RowRef, Sequence, Stamp},
         transition::{PendingDelivery, reference::RowState},
     },
-    store::{Malformed, RemainingRoutes, codec, state},
+    store::{
+        Defect, Fetched, Malformed, RemainingRoutes, StoredId,
+        fetched::{DIGEST_MISMATCH, DIGEST_MISSING, NOT_UTF8},
+        state,
+    },
 };
 
 // The values of the `state` column.
@@ -31,7 +38,8 @@ pub(super) const MAX_BYTES: usize = 16 << 20;
 /// `created_at`. The time tells a row from a former one, and the id from one of the same statement.
 pub(super) const STAMP: &str = "(id % 1048576 * 4398046511104 + created_at % 4398046511104)";
 
-const DIGEST_MISMATCH: &str = "event does not match its digest: it was modified after insertion";
+/// An expression for the size of a row's payload and headers.
+pub(super) const SIZE: &str = "(size + coalesce(length(payload_bytes), 0))";
 
 /// What to read of a row.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,21 +54,23 @@ pub(super) enum Projection {
 /// The positions in [`Projection::columns`].
 pub(super) mod column {
     pub(crate) const ID: usize = 0;
-    pub(super) const EVENT_ID: usize = 1;
-    pub(super) const NAME: usize = 2;
+    pub(crate) const EVENT_ID: usize = 1;
+    pub(crate) const NAME: usize = 2;
     pub(crate) const KEY: usize = 3;
     pub(crate) const SEQ: usize = 4;
-    pub(super) const LANE: usize = 5;
-    pub(super) const PENDING: usize = 6;
-    pub(super) const NOT_BEFORE: usize = 7;
-    pub(super) const SIZE: usize = 8;
-    pub(super) const STATE: usize = 9;
+    pub(crate) const LANE: usize = 5;
+    pub(crate) const PENDING: usize = 6;
+    pub(crate) const NOT_BEFORE: usize = 7;
+    pub(crate) const SIZE: usize = 8;
+    pub(crate) const STATE: usize = 9;
     pub(crate) const DELIVERY: usize = 10;
-    pub(super) const DONE_AT: usize = 11;
+    pub(crate) const DONE_AT: usize = 11;
     pub(crate) const STAMP: usize = 12;
-    pub(super) const PAYLOAD: usize = 13;
-    pub(super) const HEADERS: usize = 14;
-    pub(super) const DIGEST: usize = 15;
+    pub(crate) const PAYLOAD: usize = 13;
+    pub(crate) const HEADERS: usize = 14;
+    pub(crate) const DIGEST: usize = 15;
+    pub(crate) const CONTENT_TYPE: usize = 16;
+    pub(crate) const BYTES: usize = 17;
 }
 
 impl Projection {
@@ -70,189 +80,209 @@ impl Projection {
         } else {
             "state, delivery, done_at"
         };
-        // `size` does not cover the name and digest, so read only enough to validate them.
+        // The size does not cover the other texts, so read only enough to validate them.
         let summary = format!(
-            "id, event_id, substr(name, 1, 129), msg_key, seq, lane, pending, not_before, size, \
-             {state}, {STAMP}"
+            "id, event_id, substr(name, 1, 129), msg_key, seq, lane, pending, not_before, \
+             {SIZE}, {state}, {STAMP}"
         );
         if self == Self::Summary {
             return summary;
         }
-        let [payload, headers] = ["payload", "headers"].map(|column| {
-            format!(
-                "CASE WHEN size <= {MAX_BYTES} THEN {} END",
-                dialect.cast(column, "text")
-            )
-        });
-        format!("{summary}, {payload}, {headers}, substr(digest, 1, 65)")
+        let [payload, headers, bytes] = [
+            dialect.cast("payload", "text"),
+            dialect.cast("headers", "text"),
+            dialect.select_bytes("payload_bytes"),
+        ]
+        .map(|value| format!("CASE WHEN {SIZE} <= {MAX_BYTES} THEN {value} END"));
+        format!(
+            "{summary}, {payload}, {headers}, substr(digest, 1, 65), \
+             substr(content_type, 1, 256), {bytes}"
+        )
     }
 }
 
-/// Returns the value of the `digest` column.
+/// Returns the value of the `digest` column. `content` is the JSON payload, or the content type and
+/// the bytes of a binary one.
 pub(super) fn digest(
     name: &str,
     key: Option<&str>,
     headers: Option<&str>,
-    payload: &str,
+    content: &[&[u8]],
 ) -> String {
-    let text = [
-        name,
-        key.unwrap_or_default(),
-        headers.unwrap_or_default(),
-        payload,
-    ]
-    .join("\n");
-    hex::encode(canonical::digest(text.as_bytes()))
+    let texts = [name, key.unwrap_or_default(), headers.unwrap_or_default()];
+    let parts = [&texts.map(str::as_bytes), content].concat();
+    hex::encode(canonical::digest(&parts.join(&b'\n')))
 }
 
-/// Adds four fields to the usual ones: the stamp, `_bytes`, the payload's original `_json`, and the
-/// `_problem` of a malformed row.
-pub(super) fn to_document(record: &Record, require_digest: bool) -> RawDocumentBuf {
-    let text = |column| record.text(column).map_or(RawBson::Null, RawBson::from);
-    let (mut row, mut event) = (RawDocumentBuf::new(), RawDocumentBuf::new());
-    row.append(
-        cstr!("_id"),
-        record.event_id(column::EVENT_ID).unwrap_or(RawBson::Null),
-    );
-    row.append(codec::STAMP_FIELD, record.int(column::STAMP));
-    row.append(cstr!("lane"), record.int(column::LANE));
-    row.append(cstr!("published"), record.int(column::STATE) >= DEAD);
-    row.append(cstr!("pending"), record.int(column::PENDING));
-    if let Some(seq) = record.int_opt(column::SEQ) {
-        row.append(cstr!("key"), text(column::KEY));
-        row.append(cstr!("seq"), seq);
-    }
-    for (field, column) in [
-        (cstr!("notBefore"), column::NOT_BEFORE),
-        (cstr!("publishedAt"), column::DONE_AT),
-    ] {
-        if let Some(time) = record.int_opt(column) {
-            row.append(field, DateTime::from_millis(time));
-        }
-    }
-    // If the state is unreadable, an unfinished row is outstanding on every route again.
+pub(super) fn stored_id(record: &Record) -> Option<StoredId> {
+    record.event_id(column::EVENT_ID)
+}
+
+pub(super) fn display_id(record: &Record) -> String {
+    stored_id(record).map_or_else(|| "null".into(), |id| id.to_string())
+}
+
+/// Returns `None` if the id is invalid.
+pub(super) fn read_ref(record: &Record) -> Option<RowRef> {
+    Some(RowRef {
+        id: stored_id(record)?.into_valid()?,
+        stamp: Some(Stamp(record.int(column::STAMP))),
+    })
+}
+
+pub(super) fn read_lane(record: &Record) -> Option<u8> {
+    let lane = u8::try_from(record.int(column::LANE)).ok();
+    lane.filter(|&lane| lane < LANES)
+}
+
+/// Returns the position of a numbered row, even if it is invalid.
+fn read_sequence(record: &Record) -> Option<Sequence> {
+    Some(Sequence {
+        number: record.int_opt(column::SEQ)?,
+        key: record.text(column::KEY)?.into(),
+    })
+}
+
+/// Returns the [lists](state) in the `delivery` column. If it is unreadable there are none, so an
+/// unfinished row is outstanding on every route again.
+pub(super) fn read_delivery(record: &Record) -> RawDocumentBuf {
     let delivery = record.text(column::DELIVERY).and_then(parse_document);
-    if let Some(Ok(delivery)) = delivery.as_ref().map(RawDocumentBuf::try_from) {
-        delivery
-            .iter()
-            .flatten()
-            .for_each(|(field, value)| row.append(field, value));
-    }
-    row.append(cstr!("_bytes"), record.int(column::SIZE));
-    event.append(cstr!("name"), text(column::NAME));
-    if let Err(problem) = add_content(record, require_digest, &mut row, &mut event) {
-        row.append(cstr!("_problem"), problem);
-    }
-    event.append(cstr!("key"), text(column::KEY));
-    row.append(cstr!("event"), event);
-    row
+    let delivery = delivery.and_then(|it| RawDocumentBuf::try_from(&it).ok());
+    delivery.unwrap_or_default()
 }
 
-fn add_content(
-    record: &Record,
+/// Decodes a record that has a payload, which becomes the row's without being copied.
+pub(super) fn decode(mut record: Record, dialect: Dialect, require_digest: bool) -> Fetched {
+    let bytes = record.take_bytes(column::BYTES, dialect);
+    try_decode(&mut record, bytes, require_digest).map_err(|problem| {
+        let is_altered = problem == DIGEST_MISMATCH;
+        Box::new(Malformed {
+            id: display_id(&record),
+            problem,
+            defect: if is_altered {
+                Defect::Altered
+            } else {
+                Defect::Invalid
+            },
+            row: read_ref(&record),
+            sequence: read_sequence(&record),
+        })
+    })
+}
+
+/// Restored tables may lack their constraints, so this relies on none.
+fn try_decode(
+    record: &mut Record,
+    bytes: Option<Vec<u8>>,
     require_digest: bool,
-    row: &mut RawDocumentBuf,
-    event: &mut RawDocumentBuf,
-) -> Result<(), String> {
+) -> Result<(Arc<Row>, RemainingRoutes), String> {
     if record.has_invalid_text() {
-        return Err(codec::NOT_UTF8.into());
+        return Err(NOT_UTF8.into());
     }
     if record.count(column::SIZE) > MAX_BYTES as u64 {
         return Err("payload and headers are larger than 16 MiB".into());
     }
-    let Some(payload) = record.text(column::PAYLOAD) else {
-        return Ok(());
+    let json = record.take_text(column::PAYLOAD).ok_or("payload is null")?;
+    let [name, key, headers, content_type] = [
+        column::NAME,
+        column::KEY,
+        column::HEADERS,
+        column::CONTENT_TYPE,
+    ]
+    .map(|column| record.text(column));
+    let name = name.ok_or("name is null")?;
+    let content: &[&[u8]] = match (&bytes, content_type) {
+        (None, None) => &[json.as_bytes()],
+        (None, Some(_)) => return Err("content_type is set, but payload_bytes is null".into()),
+        (Some(_), None) => return Err("payload_bytes is set, but content_type is null".into()),
+        (Some(_), Some(_)) if json != "null" && !is_binary_marker(&json) => {
+            return Err("both payload and payload_bytes are set".into());
+        }
+        (Some(bytes), Some(content_type)) => &[content_type.as_bytes(), bytes],
     };
-    let parse = |column, text: &str| {
-        json::parse(text.as_bytes())
-            .map_err(|error| format!("{column} is unsupported JSON: {error}"))
+    let is_intact =
+        |stored: &str| stored.eq_ignore_ascii_case(&digest(name, key, headers, content));
+    let is_intact = record.text(column::DIGEST).map(is_intact);
+    let payload = match bytes.zip(content_type) {
+        Some((bytes, content_type)) => Payload::binary(content_type, bytes)?,
+        None if is_binary_marker(&json) => {
+            return Err("neither payload nor payload_bytes is set".into());
+        }
+        None => Payload::json(json)?,
     };
-    event.append(cstr!("payload"), parse("payload", payload)?);
-    row.append(cstr!("_json"), payload);
-    let headers = record.text(column::HEADERS);
-    if let Some(headers) = headers {
-        row.append(cstr!("headers"), parse("headers", headers)?);
-        row.append(cstr!("_headers"), headers);
+    match is_intact {
+        None if require_digest => return Err(DIGEST_MISSING.into()),
+        Some(false) => return Err(DIGEST_MISMATCH.into()),
+        None | Some(true) => {}
     }
-    let (name, key) = (
-        record.text(column::NAME).unwrap_or_default(),
-        record.text(column::KEY),
+    let (pending, not_before) = (
+        record.int(column::PENDING),
+        record.int_opt(column::NOT_BEFORE),
     );
-    match record.text(column::DIGEST) {
-        None if require_digest => {
-            Err("digest is missing, but `integrity = true` requires one".into())
-        }
-        Some(stored) if !stored.eq_ignore_ascii_case(&digest(name, key, headers, payload)) => {
-            Err(DIGEST_MISMATCH.into())
-        }
-        _ => Ok(()),
+    if not_before > Some(pending) {
+        return Err("pending is earlier than notBefore".into());
     }
-}
-
-pub(super) fn decode(raw: &RawDocument) -> Result<(Row, RemainingRoutes), Malformed> {
-    // A column that could not be read looks missing to the codec.
-    let mut row = codec::decode(raw).map_err(|malformed| match raw.get_str("_problem") {
-        Ok(problem) => Malformed {
-            problem: problem.into(),
-            ..malformed
-        },
-        Err(_) => malformed,
-    })?;
-    let problem = match (raw.get_str("_problem"), state::parse_remaining(raw)) {
-        (Ok(problem), _) | (_, Err(problem)) => problem,
-        (_, Ok(remaining)) => {
-            if let (Ok(json), Some(name)) = (raw.get_str("_json"), row.event.name().cloned()) {
-                let key = raw.get_document("event").and_then(|it| it.get_str("key"));
-                let headers = raw.get_str("_headers").ok();
-                let event = Payload::json(json.into())
-                    .and_then(|payload| RawEvent::named(&name, key.ok(), payload, headers));
-                row.event = event.unwrap_or(row.event);
-            }
-            return Ok((row, remaining));
-        }
+    let sequence = match (record.int_opt(column::SEQ), read_sequence(record)) {
+        (None, _) => None,
+        (Some(..=0), _) => return Err("seq is not a positive integer".into()),
+        (_, Some(sequence)) if (1..=MAX_KEY_LEN).contains(&sequence.key.len()) => Some(sequence),
+        _ => return Err("key is not a string of 1 to 255 bytes".into()),
     };
-    Err(Malformed {
-        id: row.id.to_string(),
-        problem: problem.into(),
-        is_toa_managed: false,
-        #[cfg(feature = "sidecar")]
-        is_altered: problem == DIGEST_MISMATCH,
-    })
+    let RowRef { id, stamp } = read_ref(record).ok_or("event_id is not text")?;
+    let row = Row {
+        id,
+        lane: read_lane(record).ok_or("lane is not an integer from 0 to 127")?,
+        pending,
+        sequence: sequence.filter(|_| not_before.is_none()),
+        not_before,
+        stamp,
+        event: RawEvent::named(name, key, payload, headers)?,
+    };
+    let remaining = state::parse_remaining(&read_delivery(record))?;
+    Ok((Arc::new(row), remaining))
 }
 
-pub(super) fn parse_state(raw: &RawDocument) -> RowState {
-    let date = |field| raw.get_datetime(field).ok().map(Date::from);
-    let (dead, published_at) = (state::parse_dead(raw), date("publishedAt"));
+/// Returns `true` if the `state` column says that nothing is outstanding.
+pub(super) fn is_published(record: &Record) -> bool {
+    record.int(column::STATE) >= DEAD
+}
+
+pub(super) fn parse_state(record: &Record) -> RowState {
+    let (date, delivery) = (|it| record.int_opt(it).map(Date), &read_delivery(record));
+    let (dead, published_at) = (state::parse_dead(delivery), date(column::DONE_AT));
     RowState {
         kind: Some(EventKind::Named),
-        pending: raw.get_i64("pending").ok(),
-        not_before: date("notBefore"),
+        pending: Some(record.int(column::PENDING)),
+        not_before: date(column::NOT_BEFORE),
         is_toa_managed: false,
         has_malformed_dead: false,
         // A row whose dead letters are unreadable is routed again, rather than finished.
-        is_published: raw.get_bool("published").unwrap_or(false)
-            && (published_at.is_some() || !dead.is_empty()),
-        deliveries: match state::parse_remaining(raw) {
+        is_published: is_published(record) && (published_at.is_some() || !dead.is_empty()),
+        deliveries: match state::parse_remaining(delivery) {
             Ok(RemainingRoutes::Only(deliveries)) => Some(deliveries),
             Ok(RemainingRoutes::All) | Err(_) => None,
         },
         dead,
-        skipped: state::parse_skipped(raw),
-        reopened: state::parse_reopened(raw),
-        routed: state::parse_routed(raw),
+        skipped: state::parse_skipped(delivery),
+        reopened: state::parse_reopened(delivery),
+        routed: state::parse_routed(delivery),
         published_at,
     }
 }
 
+/// Returns `true` if the row has a `not_before` and is not routed yet.
+pub(super) fn is_scheduled(record: &Record) -> bool {
+    record.int_opt(column::NOT_BEFORE).is_some()
+        && !is_published(record)
+        && read_delivery(record).get_array("deliveries").is_err()
+}
+
 /// Returns `true` if the row is new and not scheduled, or has a delivery that `selects` accepts.
-pub(super) fn is_outstanding(
-    raw: &RawDocument,
-    selects: impl Fn(&PendingDelivery) -> bool,
-) -> bool {
-    match state::parse_remaining(raw) {
-        _ if raw.get_bool("published").unwrap_or(false) => false,
+pub(super) fn is_outstanding(record: &Record, selects: impl Fn(&PendingDelivery) -> bool) -> bool {
+    match state::parse_remaining(&read_delivery(record)) {
+        _ if is_published(record) => false,
         Ok(RemainingRoutes::Only(deliveries)) => deliveries.iter().any(selects),
-        Ok(RemainingRoutes::All) | Err(_) => !state::is_scheduled(raw),
+        Ok(RemainingRoutes::All) | Err(_) => !is_scheduled(record),
     }
 }
 

@@ -5,15 +5,14 @@
 use std::collections::{HashMap, VecDeque};
 
 use async_trait::async_trait;
-use bson::{RawDocument, RawDocumentBuf};
 
 use super::{
     BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, Table, list,
-    row::{self, FINISHED, NEW, PARTIAL, Projection, column},
+    row::{self, FINISHED, NEW, PARTIAL, Projection, SIZE, column},
 };
 use crate::{
     error::Result,
-    store::{RowBatch, RowCursor},
+    store::{Fetched, RowBatch, RowCursor},
 };
 
 /// The most payload bytes in a batch, unless it has a single row.
@@ -90,7 +89,7 @@ impl Table {
             ),
             params: Params::default(),
             order: (time, "id"),
-            size: "size".into(),
+            size: SIZE.into(),
             after: None,
             is_descending: false,
         }
@@ -141,7 +140,7 @@ impl Table {
             source: format!("{source} WHERE {time} IS NOT NULL AND {}", self.is_live()),
             params: Params::default(),
             order: (time, "row_id"),
-            size: self.lookup("size", row_condition),
+            size: self.lookup(SIZE, row_condition),
             after: None,
             is_descending: false,
         }
@@ -213,7 +212,7 @@ pub(super) struct Rows {
     projection: Projection,
     batch_size: usize,
     condition: String,
-    predicate: Box<dyn Fn(&RawDocument) -> bool + Send + Sync>,
+    predicate: Box<dyn Fn(&Record) -> bool + Send + Sync>,
 }
 
 impl Rows {
@@ -231,7 +230,7 @@ impl Rows {
 
     pub(super) fn filter(
         self,
-        predicate: impl Fn(&RawDocument) -> bool + Send + Sync + 'static,
+        predicate: impl Fn(&Record) -> bool + Send + Sync + 'static,
     ) -> Self {
         Self {
             predicate: Box::new(predicate),
@@ -239,20 +238,8 @@ impl Rows {
         }
     }
 
-    /// Returns the next rows with their `id` columns, or `None` at the end. May return no rows.
-    pub(super) async fn next(&mut self) -> Result<Option<Vec<(i64, RawDocumentBuf)>>> {
-        let Some(records) = self.next_records().await? else {
-            return Ok(None);
-        };
-        let rows = records.into_iter().filter_map(|record| {
-            let row = row::to_document(&record, self.table.require_digest);
-            (self.predicate)(&row).then_some((record.int(column::ID), row))
-        });
-        Ok(Some(rows.collect()))
-    }
-
-    /// Like [`next`](Self::next), but ignores the [filter](Self::filter).
-    pub(super) async fn next_records(&mut self) -> Result<Option<Vec<Record>>> {
+    /// Returns the next rows, or `None` at the end. May return no rows.
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<Record>>> {
         while self.listed.is_empty() {
             let Some(scan) = self.scans.pop_front() else {
                 return Ok(None);
@@ -284,7 +271,10 @@ impl Rows {
             .into_iter();
         let mut records: HashMap<_, _> = records.map(|it| (it.int(column::ID), it)).collect();
         Ok(Some(
-            ids.iter().filter_map(|id| records.remove(id)).collect(),
+            ids.iter()
+                .filter_map(|id| records.remove(id))
+                .filter(&self.predicate)
+                .collect(),
         ))
     }
 
@@ -311,13 +301,13 @@ impl Rows {
     /// Applies `extract` to the first [`BATCH_SIZE`] or so rows.
     pub(super) async fn first<T>(
         mut self,
-        extract: impl Fn(&RawDocument) -> Option<T>,
+        extract: impl Fn(Record) -> Option<T>,
     ) -> Result<Vec<T>> {
         let mut items = Vec::new();
         while items.len() < BATCH_SIZE as usize
             && let Some(rows) = self.next().await?
         {
-            items.extend(rows.iter().filter_map(|(_, row)| extract(row)));
+            items.extend(rows.into_iter().filter_map(&extract));
         }
         Ok(items)
     }
@@ -326,11 +316,26 @@ impl Rows {
 #[async_trait]
 impl RowCursor for Rows {
     async fn next_batch(&mut self) -> Result<Option<Box<dyn RowBatch>>> {
-        let Some(rows) = self.next().await? else {
-            return Ok(None);
-        };
-        Ok(Some(Box::new(Vec::from_iter(
-            rows.into_iter().map(|(_, row)| row),
-        ))))
+        let (records, table) = (self.next().await?, self.table.clone());
+        Ok(records.map(|records| Box::new(Batch { table, records }) as _))
+    }
+}
+
+struct Batch {
+    table: Table,
+    records: Vec<Record>,
+}
+
+impl RowBatch for Batch {
+    fn rows(&mut self) -> Box<dyn Iterator<Item = Fetched> + Send + '_> {
+        Box::new(self.records.drain(..).map(|it| self.table.decode(it)))
+    }
+
+    fn size(&self) -> usize {
+        let sizes = self.records.iter().map(|it| it.count(column::SIZE));
+        // The content of an oversized row is not read.
+        sizes
+            .filter(|&size| size <= row::MAX_BYTES as u64)
+            .sum::<u64>() as usize
     }
 }

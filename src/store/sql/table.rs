@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use bson::{Bson, DateTime, RawDocument, RawDocumentBuf};
+use bson::DateTime;
 use tokio::{sync::Mutex, time::Instant};
 
 use super::{
@@ -11,29 +11,26 @@ use super::{
     indexes::Hints,
     list,
     ordered::SqlCursor,
-    row::{self, FINISHED, NEW, PARTIAL, Projection, STAMP, UNSCHEDULED},
+    row::{self, FINISHED, NEW, PARTIAL, Projection, SIZE, STAMP, UNSCHEDULED},
     schema::Section,
     tail::{self, Tail},
 };
 use crate::{
     error::{Result, SqlFailure},
     model::{
-        backlog_limit::BacklogLimit,
         lane::LANES,
         lock::lock,
         route::{NAMED_PREFIX, RouteId},
-        row::{Row, RowRef, Sequence},
+        row::{RowId, RowRef, Sequence},
         settings::Settings,
         sink::Order,
         transition::{PARKED, Transition},
     },
     store::{
-        History, Malformed, RelayRole, RemainingRoutes, RowCursor, RowPredicate, Store,
-        backlog::{BacklogStats, RowFilter},
-        codec,
+        Fetched, History, RelayRole, RowCursor, RowPredicate, Schema, Store, StoredId,
+        backlog::Backlog,
         cursors::CursorStore,
         feed::{InsertFeed, Position},
-        state,
     },
 };
 #[cfg(feature = "sidecar")]
@@ -43,29 +40,24 @@ use {
         schema::{META, Presence},
     },
     crate::{
-        model::{retention::Retention, row::Date},
+        model::retention::Retention,
         store::{
             InitOptions,
-            backlog::LaneBacklog,
             check::{Drift, DriftKind, Writers},
-            inspect::{FailureStats, Filter, RowMatch, RowSummary, ScanDepth, UnreadableReport},
+            inspect::Inspector,
         },
     },
-    futures::stream::BoxStream,
 };
 
 /// The most entries that one page of a scan for keys returns.
 const KEY_PAGE_SIZE: usize = 100;
-
-#[cfg(feature = "sidecar")]
-const MAX_UNKNOWN_ROUTES: usize = 20;
 
 #[derive(Clone)]
 pub(super) struct Table {
     pub(super) database: SqlDatabase,
     /// Validated and unqualified.
     pub(super) name: String,
-    pub(super) require_digest: bool,
+    require_digest: bool,
     /// The position of `find_recent`.
     tail: Arc<Mutex<Option<Tail>>>,
     /// `None` until the names of the indexes are looked up.
@@ -142,7 +134,7 @@ impl Table {
     /// Returns a query for `rows`, which uses the index on `event_id`.
     pub(super) fn select_rows(
         &self,
-        rows: &[RowRef<Bson>],
+        rows: &[RowRef<StoredId>],
         projection: Projection,
     ) -> (String, Params) {
         let (dialect, mut params) = (self.dialect(), Params::default());
@@ -157,36 +149,20 @@ impl Table {
 
     pub(super) async fn read_rows(
         &self,
-        rows: &[RowRef<Bson>],
+        rows: &[RowRef<StoredId>],
         projection: Projection,
-    ) -> Result<Vec<RawDocumentBuf>> {
-        let mut documents = Vec::new();
+    ) -> Result<Vec<Record>> {
+        let mut records = Vec::new();
         for rows in rows.chunks(BATCH_SIZE as usize) {
             let (sql, params) = self.select_rows(rows, projection);
-            let records = self.fetch("reading rows by id", &sql, &params).await?;
-            documents.extend(
-                records
-                    .iter()
-                    .map(|record| row::to_document(record, self.require_digest)),
-            );
+            records.extend(self.fetch("reading rows by id", &sql, &params).await?);
         }
-        Ok(documents)
+        Ok(records)
     }
 
-    #[cfg(feature = "sidecar")]
-    pub(super) async fn read_by_ids(
-        &self,
-        ids: &[Bson],
-        projection: Projection,
-    ) -> Result<Vec<RawDocumentBuf>> {
-        let opaque = ids
-            .iter()
-            .filter(|id| codec::opaque_bytes(id).is_some())
-            .cloned();
-        let texts = BTreeSet::from_iter(ids.iter().filter_map(Bson::as_str));
-        let ids = texts.into_iter().map(Bson::from).chain(opaque);
-        let rows = Vec::from_iter(ids.map(RowRef::any));
-        self.read_rows(&rows, projection).await
+    /// Decodes a record that was read with its payload.
+    pub(super) fn decode(&self, record: Record) -> Fetched {
+        row::decode(record, self.dialect(), self.require_digest)
     }
 
     /// Returns a query for `columns` of the numbered deliveries whose key meets `condition`.
@@ -210,12 +186,19 @@ impl Table {
 }
 
 /// Returns the condition that matches `rows`, but no other rows with their ids.
-pub(super) fn is_one_of(rows: &[RowRef<Bson>], dialect: Dialect, params: &mut Params) -> String {
-    let ids = BTreeSet::from_iter(rows.iter().filter_map(|row| row.id.as_str()));
+pub(super) fn is_one_of(
+    rows: &[RowRef<StoredId>],
+    dialect: Dialect,
+    params: &mut Params,
+) -> String {
+    let ids = BTreeSet::from_iter(rows.iter().filter_map(|row| as_text(&row.id)));
     let stamps = rows.iter().filter_map(|row| Some(row.stamp?.0));
     let unstamped = rows.iter().filter(|row| row.stamp.is_none());
-    let unstamped = BTreeSet::from_iter(unstamped.filter_map(|row| row.id.as_str()));
-    let opaque = rows.iter().filter_map(|row| codec::opaque_bytes(&row.id));
+    let unstamped = BTreeSet::from_iter(unstamped.filter_map(|row| as_text(&row.id)));
+    let opaque = rows.iter().filter_map(|row| match &row.id {
+        StoredId::Opaque(bytes) => Some(bytes),
+        _ => None,
+    });
     let bound = ids.iter().map(|id| params.bind(*id));
     let values = bound.chain(opaque.map(|bytes| dialect.invalid_text(bytes)));
     let has_id = format!("event_id IN ({})", list(values));
@@ -228,6 +211,13 @@ pub(super) fn is_one_of(rows: &[RowRef<Bson>], dialect: Dialect, params: &mut Pa
         list(stamps),
         params.bind_all(unstamped),
     )
+}
+
+fn as_text(id: &StoredId) -> Option<&str> {
+    match id {
+        StoredId::Valid(RowId::Text(text)) => Some(text),
+        _ => None,
+    }
 }
 
 fn in_lanes(lanes: &[u8]) -> String {
@@ -257,8 +247,21 @@ impl Store for Table {
         &self.name
     }
 
-    fn decode(&self, raw: &RawDocument) -> Result<(Row, RemainingRoutes), Malformed> {
-        row::decode(raw)
+    fn schema(&self) -> &dyn Schema {
+        self
+    }
+
+    fn backlog(&self) -> &dyn Backlog {
+        self
+    }
+
+    #[cfg(feature = "sidecar")]
+    fn inspector(&self) -> &dyn Inspector {
+        self
+    }
+
+    fn requires_digest(&self) -> bool {
+        self.require_digest
     }
 
     async fn has_rows(&self) -> Result<bool> {
@@ -344,13 +347,12 @@ impl Store for Table {
 
     async fn find_scheduled(&self, route: &RouteId) -> Result<Box<dyn RowCursor>> {
         let (scan, route) = (self.scan_new().and("not_before IS NOT NULL"), route.clone());
-        let is_alive = move |raw: &RawDocument| {
-            state::parse_dead(raw)
-                .iter()
-                .all(|dead| dead.route != route)
+        let is_alive = move |record: &Record| {
+            let dead = row::parse_state(record).dead;
+            dead.iter().all(|dead| dead.route != route)
         };
         Ok(Box::new(
-            self.read([scan], Projection::Summary).filter(is_alive),
+            self.read([scan], Projection::Full).filter(is_alive),
         ))
     }
 
@@ -362,7 +364,7 @@ impl Store for Table {
         while let Some(batch) = rows.next().await? {
             batch
                 .iter()
-                .filter_map(|(_, raw)| codec::read_ref(raw))
+                .filter_map(row::read_ref)
                 .try_for_each(&mut *each)?;
         }
         Ok(())
@@ -382,26 +384,33 @@ impl Store for Table {
         }
         let rows = self.read(scans, Projection::Full);
         let rows = rows
-            .first(|raw| Some((codec::read_ref(raw)?, test(raw))))
+            .first(|record| {
+                let row = row::read_ref(&record)?;
+                Some((
+                    row,
+                    self.decode(record)
+                        .is_ok_and(|(row, rest)| test(&row, &rest)),
+                ))
+            })
             .await?;
         let has_more = rows.len() >= BATCH_SIZE as usize;
         Ok((rows, has_more))
     }
 
-    async fn dead_ids_before(&self, sink: &str, before: DateTime) -> Result<Vec<Bson>> {
+    async fn dead_ids_before(&self, sink: &str, before: DateTime) -> Result<Vec<StoredId>> {
         let scan = self
             .scan_dead("TRUE")
             .and_equals("sink", sink)
             .and_time("<", before.timestamp_millis());
         self.read([scan], Projection::Summary)
-            .first(codec::raw_id)
+            .first(|record| row::stored_id(&record))
             .await
     }
 
-    async fn outstanding_ids(&self, route: &RouteId) -> Result<Vec<Bson>> {
+    async fn outstanding_ids(&self, route: &RouteId) -> Result<Vec<StoredId>> {
         let scan = self.scan_route(&route.sink, &route.label, "TRUE");
         self.read([scan], Projection::Summary)
-            .first(codec::raw_id)
+            .first(|record| row::stored_id(&record))
             .await
     }
 
@@ -414,11 +423,11 @@ impl Store for Table {
     ) -> Result<Box<dyn RowCursor>> {
         let (mut params, labels) = (Params::default(), named(labels));
         let keys = format!("IN ({})", params.bind_all(keys));
-        let columns = format!("row_id, {} AS bytes", self.lookup("size", "TRUE"));
+        let columns = format!("row_id, {} AS bytes", self.lookup(SIZE, "TRUE"));
         // A routed row has up to one entry per label.
         let sql = format!(
             "SELECT * FROM ({} LIMIT {}) routed UNION ALL SELECT * FROM (\
-             SELECT msg_key, seq, id, size FROM {} WHERE state = {NEW} AND seq > 0 \
+             SELECT msg_key, seq, id, {SIZE} AS bytes FROM {} WHERE state = {NEW} AND seq > 0 \
              AND msg_key {keys} AND not_before + 0 IS NULL ORDER BY msg_key, seq LIMIT {limit}) unrouted",
             self.select_sequenced(&columns, sink, &labels, &keys, &mut params),
             limit as usize * labels.len(),
@@ -438,8 +447,8 @@ impl Store for Table {
         );
         // Omitting a row that has finished since the snapshot cannot break the order.
         let routes = Vec::from_iter(labels.iter().map(|label| RouteId::new(sink, label)));
-        Ok(Box::new(rows.filter(move |raw| {
-            row::is_outstanding(raw, |it| {
+        Ok(Box::new(rows.filter(move |record| {
+            row::is_outstanding(record, |it| {
                 it.attempt.replays == 0 && routes.contains(&it.route)
             })
         })))
@@ -481,7 +490,11 @@ impl Store for Table {
         Ok(keys)
     }
 
-    async fn apply(&self, rows: &[RowRef<Bson>], transition: &Transition<'_>) -> Result<u64> {
+    async fn apply_stored(
+        &self,
+        rows: &[RowRef<StoredId>],
+        transition: &Transition<'_>,
+    ) -> Result<u64> {
         // One transaction, because callers take any match as proof that the snapshot was fresh.
         if rows.is_empty() {
             return Ok(0);
@@ -489,6 +502,29 @@ impl Store for Table {
         self.write_batch(|| self.transition(rows, transition)).await
     }
 
+    async fn has_expired(&self, retention: Duration) -> Result<bool> {
+        Ok(!self.find_expired(retention, 1).await?.is_empty())
+    }
+
+    async fn delete_expired(&self, retention: Duration) -> Result<bool> {
+        self.expire(retention).await
+    }
+
+    async fn watch(&self) -> Result<Box<dyn InsertFeed>> {
+        tail::watch(vec![self.clone()]).await
+    }
+
+    async fn position(&self) -> Result<Position> {
+        Ok(Position(self.max_id().await?.unsigned_abs()))
+    }
+
+    fn cursor(&self, sink: &str) -> Arc<dyn CursorStore> {
+        Arc::new(SqlCursor::new(self, sink))
+    }
+}
+
+#[async_trait]
+impl Schema for Table {
     async fn history(&self) -> Result<History> {
         let sql = format!(
             "SELECT id FROM {} WHERE state = {FINISHED} LIMIT 1",
@@ -502,60 +538,8 @@ impl Store for Table {
         })
     }
 
-    async fn has_expired(&self, retention: Duration) -> Result<bool> {
-        Ok(!self.find_expired(retention, 1).await?.is_empty())
-    }
-
-    async fn delete_expired(&self, retention: Duration) -> Result<bool> {
-        self.expire(retention).await
-    }
-
-    async fn backlog_stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats> {
-        self.stats(kind, max).await
-    }
-
     async fn repair_index(&self, pause: Duration) -> Result<usize> {
         self.reindex(self.indexed_rows(false), pause).await
-    }
-
-    async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
-        Ok(self
-            .measure(&self.scans(RowFilter::DeadFor(sink)).await?, max)
-            .await?
-            .0)
-    }
-
-    async fn count_unroutable(
-        &self,
-        sink: &str,
-        partitions: &[&str],
-        max: u64,
-    ) -> Result<Vec<(String, u64)>> {
-        self.group_unroutable(sink, partitions, max).await
-    }
-
-    async fn backlog_size(&self, limit: BacklogLimit) -> Result<u64> {
-        let mut scans = Vec::new();
-        for kind in [RowFilter::New, RowFilter::Partial, RowFilter::Dead] {
-            scans.extend(self.scans(kind).await?);
-        }
-        let (rows, bytes) = self.measure(&scans, limit.value()).await?;
-        Ok(match limit {
-            BacklogLimit::Rows(_) => rows,
-            BacklogLimit::Bytes(_) => bytes,
-        })
-    }
-
-    async fn watch(&self) -> Result<Box<dyn InsertFeed>> {
-        tail::watch(vec![self.clone()]).await
-    }
-
-    async fn position(&self) -> Result<Position> {
-        Ok(Position(self.max_id().await?.unsigned_abs()))
-    }
-
-    fn cursor(&self, sink: &str) -> Arc<dyn CursorStore> {
-        Arc::new(SqlCursor::new(self, sink))
     }
 
     async fn check_access(&self, _: RelayRole) -> Result<()> {
@@ -682,93 +666,5 @@ impl Store for Table {
     #[cfg(feature = "sidecar")]
     async fn definer(&self) -> Result<Option<String>> {
         self.database.definer(&self.name).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<Bson>> {
-        // Polls read by time, so they reach a lane that is missing here only much later.
-        let rows = self.read(self.scans(kind).await?, Projection::Summary);
-        let rows = rows
-            .first(|raw| codec::decode_lane(raw).zip(codec::raw_id(raw)))
-            .await?;
-        let mut lanes = BTreeSet::new();
-        Ok(rows
-            .into_iter()
-            .filter_map(|(lane, id)| lanes.insert(lane).then_some(id))
-            .collect())
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
-        Ok(self.measure(&self.scans(kind).await?, max).await?.1)
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
-        self.count_by_lane(max.unwrap_or(u64::MAX)).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn find_by_ids(&self, ids: &[Bson]) -> Result<Vec<RawDocumentBuf>> {
-        self.read_by_ids(ids, Projection::Full).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn summaries(&self, ids: &[Bson]) -> Result<Vec<RowSummary>> {
-        let rows = self.read_by_ids(ids, Projection::Summary).await?;
-        Ok(rows.iter().map(|row| RowSummary::from_raw(row)).collect())
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
-        self.group_failures(max_rows).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn last_published_at(&self) -> Result<Option<DateTime>> {
-        let mut scan = self.scan_state(FINISHED);
-        scan.is_descending = true;
-        let last = self
-            .fetch_one(
-                "finding the last published row",
-                &scan.select("done_at", 1),
-                NO_PARAMS,
-            )
-            .await?;
-        Ok(last.int_opt(0).map(DateTime::from_millis))
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
-        self.find_unreadable(depth).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>> {
-        let mut unknown = Vec::new();
-        for route in self.outstanding_routes().await? {
-            if !known.contains(&route) && unknown.len() < MAX_UNKNOWN_ROUTES {
-                let scan = self.scan_route(&route.sink, &route.label, "TRUE");
-                unknown.push((route, self.measure(&[scan], u64::MAX).await?.0));
-            }
-        }
-        // A route may have only stale entries.
-        unknown.retain(|(_, rows)| *rows > 0);
-        Ok(unknown)
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn query<'a>(
-        &'a self,
-        component: &str,
-        filter: &Filter,
-        routes: &[(RouteId, Date)],
-    ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>> {
-        self.search(component, filter, routes).await
-    }
-
-    #[cfg(feature = "sidecar")]
-    async fn exceeds_window(&self, filter: &Filter, _: &[(RouteId, Date)]) -> Result<bool> {
-        self.is_search_truncated(filter).await
     }
 }

@@ -12,10 +12,10 @@ use async_trait::async_trait;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    NO_PARAMS, Table,
+    NO_PARAMS, Record, Table,
     database::MAX_POLL_DELAY,
     list,
-    row::Projection,
+    row::{Projection, SIZE, column},
     scan::{Entry, Rows},
 };
 use crate::{
@@ -103,7 +103,7 @@ impl Tail {
 
 fn select(table: &Table) -> String {
     let source = table.dialect().by_primary_key(&table.name);
-    format!("SELECT id, size, created_at FROM {source}")
+    format!("SELECT id, {SIZE} AS bytes, created_at FROM {source}")
 }
 
 /// Follows the rows that are inserted into `tables` from now on.
@@ -118,8 +118,9 @@ pub(super) async fn watch(tables: Vec<Table>) -> Result<Box<dyn InsertFeed>> {
 #[derive(Default)]
 struct Feed {
     tails: Vec<(Tail, Table)>,
-    unread: Vec<(String, Rows)>,
-    buffer: VecDeque<Insert>,
+    unread: Vec<(Table, Rows)>,
+    /// Rows of the last table in `unread`.
+    buffer: VecDeque<Record>,
 }
 
 #[async_trait]
@@ -129,22 +130,28 @@ impl InsertFeed for Feed {
             sleep(MAX_POLL_DELAY).await;
             for (tail, table) in &mut self.tails {
                 let rows = table.read_entries(tail.poll(table).await?, Projection::Inserted);
-                self.unread.push((table.name.clone(), rows));
+                self.unread.push((table.clone(), rows));
             }
         }
-        while self.buffer.is_empty()
-            && let Some((name, rows)) = self.unread.last_mut()
-        {
+        while let Some((table, rows)) = self.unread.last_mut() {
+            if let Some(record) = self.buffer.pop_front() {
+                return Ok(Some(Insert {
+                    position: Position(record.count(column::ID)),
+                    #[cfg(feature = "sidecar")]
+                    collection: table.name.clone(),
+                    #[cfg(feature = "sidecar")]
+                    summary: super::inspect::summary::summarize(&record),
+                    #[cfg(feature = "sidecar")]
+                    is_row: true,
+                    row: table.decode(record),
+                }));
+            }
             match rows.next().await? {
-                Some(rows) => self.buffer.extend(rows.into_iter().map(|(id, row)| Insert {
-                    collection: name.clone(),
-                    row,
-                    position: Position(id.unsigned_abs()),
-                })),
+                Some(records) => self.buffer = records.into(),
                 None => drop(self.unread.pop()),
             }
         }
-        Ok(self.buffer.pop_front())
+        Ok(None)
     }
 }
 

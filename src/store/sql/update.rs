@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use backon::Retryable;
-use bson::Bson;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -24,7 +23,7 @@ use crate::{
         row::{Date, RowRef},
         transition::{REGISTRY_MAX_AGE, RegisteredRoutes, Transition, reference::RowState},
     },
-    store::retry_delays,
+    store::{StoredId, retry_delays},
 };
 
 const OPERATION: &str = "updating delivery state";
@@ -65,7 +64,7 @@ impl Table {
 
     pub(super) async fn transition(
         &self,
-        rows: &[RowRef<Bson>],
+        rows: &[RowRef<StoredId>],
         transition: &Transition<'_>,
     ) -> Result<u64> {
         if let Transition::Publish { registry } = transition {
@@ -86,7 +85,7 @@ impl Table {
     }
 
     /// Like every other transition, this locks rows in the order of the index on `event_id`.
-    async fn publish(&self, rows: &[RowRef<Bson>], registry: &RegisteredRoutes) -> Result<u64> {
+    async fn publish(&self, rows: &[RowRef<StoredId>], registry: &RegisteredRoutes) -> Result<u64> {
         let (mut params, now) = (Params::default(), self.dialect().now());
         // PostgreSQL 18 parses the generated columns again for each row, unless one is affected.
         let touch = match self.dialect() {
@@ -114,7 +113,7 @@ impl Table {
     pub(super) async fn lock_rows(
         &self,
         session: &mut Session,
-        rows: &[RowRef<Bson>],
+        rows: &[RowRef<StoredId>],
     ) -> Result<Vec<Record>> {
         let (sql, params) = self.select_rows(rows, Projection::Summary);
         let sql = self.apply_hints(&sql);
@@ -127,7 +126,7 @@ impl Table {
     pub(super) async fn transition_in(
         &self,
         session: &mut Session,
-        rows: &[RowRef<Bson>],
+        rows: &[RowRef<StoredId>],
         transition: &Transition<'_>,
     ) -> Result<u64> {
         let records = self.lock_rows(session, rows).await?;
@@ -138,7 +137,7 @@ impl Table {
         let now = Date(now.first().map_or(0, |record| record.int(0)));
         let (mut matched, mut changed) = (0, Vec::new());
         for record in &records {
-            let before = row::parse_state(&row::to_document(record, false));
+            let before = row::parse_state(record);
             if let Some(after) = transition.apply(&before, now) {
                 matched += 1;
                 changed.extend((after != before).then_some((record, after)));
@@ -156,7 +155,7 @@ impl Table {
     async fn write_rows(&self, session: &mut Session, rows: &[(&Record, RowState)]) -> Result<()> {
         let (mut params, mut cases) = (Params::default(), <[String; 3]>::default());
         for (record, row) in rows {
-            let before = row::parse_state(&row::to_document(record, false));
+            let before = row::parse_state(record);
             let (state, delivery) = row::encode_state(row, &before, record.text(column::DELIVERY));
             let values = [
                 state.to_string(),

@@ -193,7 +193,7 @@ impl Writer {
             (row.key.as_deref(), row.headers.as_deref(), Params::binary());
         let digest = row
             .has_digest
-            .then(|| row::digest(&row.name, key, headers, &row.payload));
+            .then(|| row::digest(&row.name, key, headers, &[row.payload.as_bytes()]));
         let mut text = |value: Option<&str>| {
             or_null(value.map(|value| self.dialect.decode(&params.bind(value))))
         };

@@ -2,14 +2,12 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use bson::RawDocument;
-
 use super::keys::{Found, Loaded};
 use crate::{
     error::Result,
     model::{row::Row, transition::PendingDelivery},
     relay::{dispatcher::Dispatcher, in_flight::Attempts, lease::Lease},
-    store::{RemainingRoutes, read_sequence},
+    store::{Fetched, RemainingRoutes},
 };
 
 /// The range of the number of rows that one lookup reads.
@@ -67,24 +65,27 @@ impl Lookup {
         let (mut runs, mut last_key) = (HashMap::<Arc<str>, Run>::new(), None);
         let (mut rows, mut useful, mut read_bytes, mut queued_bytes) = (0, 0, 0, 0);
         while read_bytes < self.max_bytes
-            && let Some(batch) = batches.next_batch().await?
+            && let Some(mut batch) = batches.next_batch().await?
         {
             let now = dispatcher.registry.now();
             read_bytes += batch.size();
-            for raw in batch.documents() {
+            for fetched in batch.rows() {
                 if queued_bytes >= self.max_bytes {
                     break;
                 }
                 rows += 1;
-                let Some(sequence) = read_sequence(raw) else {
+                let (sequence, bytes) = match &fetched {
+                    Ok((row, _)) => (row.sequence.clone(), row.event.size()),
+                    Err(malformed) => (malformed.sequence.clone(), 0),
+                };
+                let Some(sequence) = sequence else {
                     continue;
                 };
                 let run = runs.entry(sequence.key.clone()).or_default();
                 last_key = Some(sequence.key);
-                let bytes = raw.as_bytes().len();
                 run.has_more |= !run.rows.is_empty() && run.bytes + bytes > MAX_KEY_BYTES;
                 if !run.has_more {
-                    run.push(sequence.number, self.decode(dispatcher, raw, now));
+                    run.push(sequence.number, self.to_sendable(dispatcher, fetched, now));
                     (useful, queued_bytes) = (useful + 1, queued_bytes + bytes);
                 }
             }
@@ -102,13 +103,13 @@ impl Lookup {
     }
 
     /// Returns the row and `true` if all of its deliveries are due, or why none of them is.
-    fn decode(
+    fn to_sendable(
         &self,
         dispatcher: &Dispatcher,
-        raw: &RawDocument,
+        fetched: Fetched,
         now: i64,
     ) -> Result<(Sendable, bool), String> {
-        let (row, remaining) = dispatcher.store.decode(raw).map_err(|malformed| {
+        let (row, remaining) = fetched.map_err(|malformed| {
             dispatcher.report_malformed(&malformed);
             format!("row {}: {}", malformed.id, malformed.problem)
         })?;
@@ -133,7 +134,7 @@ impl Lookup {
             return Err(format!("row {}: {reason}", row.id));
         }
         let sendable = Sendable {
-            row: Arc::new(row),
+            row,
             attempts,
             lease: self.lease.clone(),
         };

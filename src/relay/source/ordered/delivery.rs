@@ -446,9 +446,9 @@ impl<'a> DeliveryLoop<'a> {
             None => stall.row.clone(),
         };
         let has_changed = match stream.cursors.reload(&row, &routes).await? {
-            StoredRow::Unpublished(raw) => {
+            StoredRow::Unpublished(row) => {
                 let token = head.token.clone();
-                head.update(stream.build_item(head.phase, &raw, token, &self.owner.deadline))
+                head.update(stream.build_item(head.phase, row, token, &self.owner.deadline))
             }
             StoredRow::Unrouted => false,
             StoredRow::Published => head.update(empty),

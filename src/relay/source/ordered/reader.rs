@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bson::{Bson, RawDocument};
+use bson::Bson;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::{OrderedStream, StopReason, item::Item};
@@ -12,14 +12,14 @@ use crate::{
     relay::{completer::EventKey, worker::add_message},
     sink::Outcome,
     store::{
-        Attempt,
+        Attempt, Defect, Fetched,
         cursors::{Cursor, FeedOptions, Phase, token_position},
-        read_ref,
+        fetched_ref,
     },
     telemetry::metrics::FailureKind,
 };
 
-/// The total raw size of the rows that a stream holds.
+/// The total size of the rows that a stream holds.
 const MAX_BYTES: u32 = 8 * 1024 * 1024;
 
 /// The most that one row counts towards [`MAX_BYTES`], so that the head and a neighbour always fit.
@@ -57,9 +57,9 @@ impl OrderedStream {
                     return Ok(());
                 }
             }
-            let item = match &entry.row {
+            let item = match entry.row {
                 Some(row) => Item {
-                    permit: reserve(&budget, row).await,
+                    permit: reserve(&budget, &row).await,
                     ..self.build_item(entry.phase, row, entry.token, &deadline)
                 },
                 None => Item::new(entry.phase, None, entry.token),
@@ -73,16 +73,18 @@ impl OrderedStream {
     pub(super) fn build_item(
         &self,
         phase: Phase,
-        raw: &RawDocument,
+        fetched: Fetched,
         token: Option<Bson>,
         deadline: &LeaseDeadline,
     ) -> Item {
-        let mut item = Item::new(phase, read_ref(raw), token);
+        let mut item = Item::new(phase, fetched_ref(&fetched), token);
         let (metrics, dead_letters) = (&self.sink.metrics, self.policy().dead_letters());
-        let (row, remaining) = match self.dispatcher.store.decode(raw) {
+        let (row, remaining) = match fetched {
             Ok(decoded) => decoded,
             // Skip the row. The scan finds it once it is fixed, unless its id is unsupported.
-            Err(malformed) if dead_letters || item.row.is_none() || malformed.is_toa_managed => {
+            Err(malformed)
+                if dead_letters || item.row.is_none() || malformed.defect == Defect::ToaManaged =>
+            {
                 self.dispatcher.report_malformed(&malformed);
                 return item;
             }
@@ -94,7 +96,7 @@ impl OrderedStream {
         };
         let event = EventKey::new(&row.event);
         (item.created_at, item.event) = (Some(row.created_at()), Some(event));
-        let (row, full_row) = (Arc::new(row), self.order.full_event);
+        let full_row = self.order.full_event;
         let position: Option<Arc<str>> =
             item.token.as_ref().and_then(token_position).map(Arc::from);
         // The pump handles deliveries that have a `nextAttemptAt`.
@@ -132,9 +134,10 @@ impl OrderedStream {
     }
 }
 
-/// Waits until `raw` fits in the stream's byte budget.
-async fn reserve(budget: &Arc<Semaphore>, raw: &RawDocument) -> Option<OwnedSemaphorePermit> {
-    let bytes = raw.as_bytes().len().min(MAX_ROW_BYTES as usize) as u32;
+/// Waits until `row` fits in the stream's byte budget.
+async fn reserve(budget: &Arc<Semaphore>, row: &Fetched) -> Option<OwnedSemaphorePermit> {
+    let bytes = row.as_ref().map_or(0, |(row, _)| row.event.size());
+    let bytes = bytes.min(MAX_ROW_BYTES as usize) as u32;
     // Cannot fail, because the semaphore is never closed.
     budget.clone().acquire_many_owned(bytes).await.ok()
 }

@@ -7,9 +7,8 @@ use crate::{
     model::{route::RouteId, row::Date},
     store::{
         backlog::RowFilter,
-        codec,
         inspect::{FailureStats, MAX_LABELS, MAX_REASONS},
-        mongo::{MongoStore, timed},
+        mongo::{MongoStore, codec, timed},
     },
 };
 

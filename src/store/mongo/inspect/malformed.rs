@@ -2,21 +2,35 @@
 
 use std::time::Instant;
 
-use bson::{Document, doc};
+use bson::{Document, RawDocument, doc};
 use mongodb::options::FindOptions;
 
+use super::summary::display_id;
 use crate::{
     error::{MAX_TIME_EXPIRED, Result},
     model::route::RouteId,
     store::{
         backlog::RowFilter,
-        codec,
         inspect::{
-            MAX_UNREADABLE, SAMPLE_ROWS, SCAN_TIMEOUT, ScanDepth, UnreadableReport, display_id,
+            Diagnosis, MAX_UNREADABLE, SAMPLE_ROWS, SCAN_TIMEOUT, ScanDepth, UnreadableReport,
+            state_problem,
         },
-        mongo::{MongoStore, migrate, timed},
+        mongo::{MongoStore, codec, migrate, timed, update::MAX_ROW_BYTES},
     },
 };
+
+const NO_ROOM: &str =
+    "it is too large: within 16 MiB, there may be no room to record the result of a delivery";
+
+/// Returns the problem that hides a row from polling, if there is one.
+fn hiding_problem(raw: &RawDocument) -> Option<&'static str> {
+    let Ok(is_published) = raw.get_bool("published") else {
+        return Some("published is not a boolean, so the row is never polled");
+    };
+    let is_fractional = raw.get_f64("lane").is_ok_and(|lane| lane.fract() != 0.0);
+    state_problem(is_published, raw.get_datetime("publishedAt").is_ok(), raw)
+        .or(is_fractional.then_some("lane is not an integer, so the row is never polled"))
+}
 
 /// Selects all unpublished rows. Only the client can verify a digest, or tell whether text is UTF-8.
 fn unpublished_filters() -> [(Document, Option<&'static str>); 2] {
@@ -24,6 +38,16 @@ fn unpublished_filters() -> [(Document, Option<&'static str>); 2] {
 }
 
 impl MongoStore {
+    /// Returns why the row cannot be delivered, if it cannot.
+    pub(super) fn diagnose(&self, raw: &RawDocument) -> Option<Diagnosis> {
+        let fetched = self.decode(raw);
+        let is_stuck = fetched.is_ok()
+            && raw.as_bytes().len() > MAX_ROW_BYTES
+            && !raw.get_bool("published").unwrap_or(false);
+        let problem = hiding_problem(raw).or(is_stuck.then_some(NO_ROOM));
+        Diagnosis::new(&display_id(raw), problem, &fetched)
+    }
+
     /// Returns filters for possibly undeliverable rows, each with its index. No index covers rows
     /// whose `published` is not a boolean, so they are included only with `full_scan`.
     pub(super) fn suspect_filters(full_scan: bool) -> Vec<(Document, Option<&'static str>)> {
@@ -59,7 +83,9 @@ impl MongoStore {
                     if started.elapsed() > depth.timeout() || report.count() >= MAX_UNREADABLE {
                         return Ok(false);
                     }
-                    report.add(self, rows.current());
+                    if let Some(diagnosis) = self.diagnose(rows.current()) {
+                        report.add(diagnosis);
+                    }
                     scanned += 1;
                 }
                 is_complete &= Some(scanned) != limit;
@@ -112,5 +138,35 @@ impl MongoStore {
             Some((RouteId::parse(group.get_str("_id").ok()?)?, rows))
         };
         Ok(groups.iter().filter_map(route).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bson::{Bson, RawDocumentBuf};
+
+    use super::*;
+
+    #[test]
+    fn problem_names_invalid_field() {
+        let problem = |row: &Document| {
+            let raw = RawDocumentBuf::try_from(row).unwrap();
+            let fetched = codec::decode(&raw, false);
+            Diagnosis::new(&display_id(&raw), hiding_problem(&raw), &fetched).map(|it| it.message)
+        };
+        let row = doc! { "_id": "x", "lane": 1, "published": false, "pending": 1, "event": { "state": {} } };
+        assert_eq!(problem(&row), None);
+        for (field, value) in [
+            ("published", Bson::Null),
+            ("published", true.into()),
+            ("lane", 1.5.into()),
+            ("lane", 128.into()),
+            ("pending", "now".into()),
+        ] {
+            let mut invalid = row.clone();
+            invalid.insert(field, value);
+            let text = problem(&invalid).unwrap();
+            assert!(text.starts_with("row x") && text.contains(field), "{text}");
+        }
     }
 }

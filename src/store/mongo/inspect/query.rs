@@ -8,7 +8,7 @@ use futures::{
 };
 use mongodb::options::AggregateOptions;
 
-use super::{event_key_expr, summary_projection};
+use super::{EVENT_KEY_PATHS, event_key_expr, summary_projection};
 use crate::{
     error::Result,
     model::{
@@ -19,14 +19,16 @@ use crate::{
     },
     routing::routes::matches_name,
     store::{
+        StoredId,
         backlog::RowFilter,
-        inspect::{EVENT_KEY_PATHS, Filter, RowMatch, SCAN_WINDOW, StateFilter, id_candidates},
+        inspect::{Filter, RowMatch, SCAN_WINDOW, StateFilter},
         mongo::{
             MongoStore,
             migrate::{ID_INDEX, TTL_INDEX},
             opaque, timed,
             update::has_entry,
         },
+        value_candidates,
     },
 };
 
@@ -266,7 +268,11 @@ impl Filter {
         // Named rows take one lookup by `_id`. Without further conditions it also finds rows that
         // are too malformed for any scan.
         let is_any = state == StateFilter::All && self.since.or(self.until).is_none();
-        let ids: Vec<Bson> = self.ids.iter().flat_map(|id| id_candidates(id)).collect();
+        let ids: Vec<Bson> = self
+            .ids
+            .iter()
+            .flat_map(|id| value_candidates(id))
+            .collect();
         let branches = scans
             .iter()
             .map(|scan| doc! { "$and": [&scan.base, &scan.residual] })
@@ -325,7 +331,7 @@ impl Filter {
             stages.push(doc! { "$match": { "skipped.partition": partition } });
         }
         if let Some(key) = &self.key {
-            let values = id_candidates(key);
+            let values = value_candidates(key);
             let by_event = |path| doc! { format!("event.{path}"): { "$in": &values } };
             let mut branches = Vec::from(EVENT_KEY_PATHS.map(by_event));
             branches.push(doc! { "key": key });
@@ -378,7 +384,7 @@ impl MongoStore {
             let (index, stages) = (scan.index.unwrap_or(ID_INDEX), filter.pipeline(scan));
             let cursor = self.aggregate(&stages, index, options.clone());
             let mut cursors = vec![timed(&self.rows(), "querying rows", cursor).await?];
-            let ids = Vec::from_iter(filter.ids.iter().flat_map(|id| id_candidates(id)));
+            let ids = Vec::from_iter(filter.ids.iter().flat_map(|id| StoredId::candidates(id)));
             for id_filter in ids.iter().filter_map(opaque::id_filter) {
                 // The first stage selects the ids.
                 let cursor = self.aggregate_opaque(id_filter, &stages[1..]);
@@ -395,7 +401,9 @@ impl MongoStore {
                 Ok(next.map(|row| (row, cursor)))
             });
             let rows = rows.try_filter_map(move |raw| {
-                let matched = RowMatch::new(self, &component, &raw, &routes, needs_validation);
+                let matched = self
+                    .to_match(&component, &raw, needs_validation)
+                    .with_routes(&routes);
                 let is_match = state != StateFilter::Unreadable || matched.problem.is_some();
                 ready(Ok(is_match.then_some(matched)))
             });

@@ -16,7 +16,7 @@ use crate::{
         row::{Date, now_millis},
         transition::reference::RowState,
     },
-    store::{Store, mongo::MongoStore, state::*},
+    store::{Store, any_rows, mongo::MongoStore, state::*},
 };
 
 const SEEDS: u64 = 40;
@@ -328,7 +328,10 @@ async fn transitions_match_their_definition() {
             );
 
             let matched = store
-                .apply(&codec::any_rows(&ids), &transition)
+                .apply_stored(
+                    &any_rows(ids.iter().cloned().map(StoredId::from_bson)),
+                    &transition,
+                )
                 .await
                 .unwrap();
 

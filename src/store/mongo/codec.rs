@@ -1,32 +1,27 @@
 //! Converts rows to and from BSON. Decoding also accepts the variations that other writers produce.
 
+use std::sync::Arc;
+
 use bson::{
-    Bson, Document, RawBson, RawBsonRef, RawDocument, RawDocumentBuf,
-    raw::{CStr, cstr},
+    Bson, Document, RawBson, RawBsonRef, RawDocument, RawDocumentBuf, raw::cstr,
     spec::BinarySubtype,
 };
 
+pub(super) use crate::store::state::get_i64;
 use crate::{
     error::Result,
     model::{
-        canonical, extended_json,
+        canonical,
         lane::LANES,
         raw_event::{RawEvent, validate},
-        row::{MAX_KEY_LEN, Row, RowId, RowRef, Sequence, Stamp},
+        row::{MAX_KEY_LEN, Row, RowRef, Sequence, Stamp},
+    },
+    store::{
+        Defect, Fetched, Malformed, StoredId,
+        fetched::{DIGEST_MISMATCH, DIGEST_MISSING, NOT_UTF8},
+        id, state,
     },
 };
-
-/// A row that cannot be decoded, and therefore cannot be delivered.
-#[derive(Debug, thiserror::Error)]
-#[error("row {id} cannot be published: {problem}")]
-pub(crate) struct Malformed {
-    pub(crate) id: String,
-    pub(crate) problem: String,
-    /// The row is valid, but [only Toa can deliver it](is_toa_managed).
-    pub(crate) is_toa_managed: bool,
-    #[cfg(feature = "sidecar")]
-    pub(super) is_altered: bool,
-}
 
 /// The array in which newer versions of Toa list the destinations that still need a row.
 pub(super) const OUTSTANDING_FIELD: &str = "outstanding";
@@ -49,15 +44,6 @@ pub(super) const DIGEST_FIELD: &str = "digest";
 /// The digest of a row that was discarded without room to keep its event.
 pub(super) const EVENT_REMOVED: &str = "removed";
 
-/// Marks the stand-in for an id that is not UTF-8, which [`Bson`] cannot represent. Only the store
-/// that returned it knows what its bytes mean.
-const OPAQUE: BinarySubtype = BinarySubtype::UserDefined(0x80);
-
-pub(super) const NOT_UTF8: &str = "it contains text that is not UTF-8";
-
-/// The field that a store adds to a row to set its [`Stamp`]. It is never stored.
-pub(super) const STAMP_FIELD: &CStr = cstr!("_toaStamp");
-
 pub(super) const REQUIRED_FIELDS: [&str; 4] = ["lane", "published", "pending", "event"];
 
 pub(crate) fn encode_with_digest(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
@@ -74,7 +60,7 @@ pub(crate) fn encode_with_digest(row: &Row) -> Result<RawDocumentBuf, bson::erro
 /// Encodes a new row.
 pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
     let mut raw = RawDocumentBuf::new();
-    raw.append(cstr!("_id"), RawBson::try_from(id(&row.id))?);
+    raw.append(cstr!("_id"), RawBson::try_from(id::to_bson(&row.id))?);
     raw.append(cstr!("lane"), i32::from(row.lane));
     raw.append(cstr!("published"), false);
     raw.append(cstr!("pending"), row.pending);
@@ -93,117 +79,81 @@ pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
     Ok(raw)
 }
 
-pub(crate) fn id(id: &RowId) -> Bson {
-    match id {
-        RowId::Uuid(uuid) => bson::Uuid::from_bytes(*uuid.as_bytes()).into(),
-        RowId::ObjectId(id) => (*id).into(),
-        RowId::Text(text) => text.as_str().into(),
-    }
-}
-
-pub(crate) fn refs(rows: &[RowRef]) -> Vec<RowRef<Bson>> {
-    let encode = |row: &RowRef| RowRef {
-        id: id(&row.id),
-        stamp: row.stamp,
-    };
-    rows.iter().map(encode).collect()
-}
-
-/// Refers to whichever rows have these ids; see [`RowRef::any`].
-pub(crate) fn any_rows(ids: &[Bson]) -> Vec<RowRef<Bson>> {
-    ids.iter().cloned().map(RowRef::any).collect()
-}
-
-/// Encodes a reference as a document that [`read_ref`] accepts.
-pub(crate) fn ref_document(row: &RowRef) -> Document {
-    bson::doc! { "_id": id(&row.id), STAMP_FIELD.as_str(): row.stamp.map(|it| it.0) }
-}
-
 /// Decodes a row, and verifies its digest if it has one.
-pub(crate) fn decode(raw: &RawDocument) -> Result<Row, Malformed> {
-    let id = raw.get("_id").ok().flatten();
-    let is_toa_managed = is_toa_managed(raw);
-    let malformed = |problem: &str| Malformed {
-        id: display_field(raw, "_id").unwrap_or_else(|| "without _id".into()),
-        // The server validates everything else, and a field that cannot be read looks missing.
-        problem: validate(RawBsonRef::Document(raw))
-            .map_or(NOT_UTF8, |()| problem)
-            .into(),
-        is_toa_managed,
-        #[cfg(feature = "sidecar")]
-        is_altered: false,
+pub(crate) fn decode(raw: &RawDocument, require_digest: bool) -> Fetched {
+    let malformed = |defect, problem: &str| {
+        Box::new(Malformed {
+            id: display_field(raw, "_id").unwrap_or_else(|| "without _id".into()),
+            // The server validates everything else, and a field that cannot be read looks missing.
+            problem: validate(RawBsonRef::Document(raw))
+                .map_or(NOT_UTF8, |()| problem)
+                .into(),
+            defect,
+            row: read_ref(raw),
+            sequence: read_sequence(raw),
+        })
     };
-    if is_toa_managed {
-        return Err(malformed(
-            "it has an `outstanding` array of Toa destinations",
-        ));
+    let invalid = |problem: &str| malformed(Defect::Invalid, problem);
+    if is_toa_managed(raw) {
+        let problem = "it has an `outstanding` array of Toa destinations";
+        return Err(malformed(Defect::ToaManaged, problem));
     }
-    let pending = get_i64(raw, "pending").ok_or_else(|| malformed("pending is not a number"))?;
-    let not_before = decode_not_before(raw, pending).map_err(malformed)?;
-    let sequence = decode_sequence(raw).map_err(malformed)?;
+    let pending = get_i64(raw, "pending").ok_or_else(|| invalid("pending is not a number"))?;
+    let not_before = decode_not_before(raw, pending).map_err(invalid)?;
+    let sequence = decode_sequence(raw).map_err(invalid)?;
     let row = Row {
-        id: id
-            .and_then(parse_row_id)
-            .ok_or_else(|| malformed("_id is not a UUID, ObjectId or string"))?,
-        lane: decode_lane(raw).ok_or_else(|| malformed("lane is not an integer from 0 to 127"))?,
+        id: stored_id(raw)
+            .and_then(StoredId::into_valid)
+            .ok_or_else(|| invalid("_id is not a UUID, ObjectId or string"))?,
+        lane: decode_lane(raw).ok_or_else(|| invalid("lane is not an integer from 0 to 127"))?,
         pending,
         sequence: sequence.filter(|_| not_before.is_none()),
         not_before,
-        stamp: raw.get_i64(STAMP_FIELD).ok().map(Stamp),
-        event: decode_event(raw).map_err(|problem| malformed(&problem))?,
+        stamp: None,
+        event: decode_event(raw).map_err(|problem| invalid(&problem))?,
     };
-    if is_altered(raw, &row.event) {
-        let problem = match raw.get_str(DIGEST_FIELD) {
-            Ok(EVENT_REMOVED) => "its event was removed to make room when it was discarded",
-            _ => DIGEST_MISMATCH,
-        };
-        Err(Malformed {
-            #[cfg(feature = "sidecar")]
-            is_altered: true,
-            ..malformed(problem)
-        })
-    } else {
-        Ok(row)
+    let problem = match raw.get(DIGEST_FIELD) {
+        Ok(None | Some(RawBsonRef::Null)) if require_digest => return Err(invalid(DIGEST_MISSING)),
+        Ok(None | Some(RawBsonRef::Null)) => None,
+        Ok(Some(RawBsonRef::Binary(digest))) if has_digest(&row.event, digest.bytes) => None,
+        Ok(Some(RawBsonRef::String(EVENT_REMOVED))) => {
+            Some("its event was removed to make room when it was discarded")
+        }
+        _ => Some(DIGEST_MISMATCH),
+    };
+    if let Some(problem) = problem {
+        return Err(malformed(Defect::Altered, problem));
     }
+    let remaining = state::parse_remaining(raw).map_err(invalid)?;
+    Ok((Arc::new(row), remaining))
 }
 
-pub(super) fn lacks_digest(raw: &RawDocument) -> bool {
-    matches!(raw.get(DIGEST_FIELD), Ok(None | Some(RawBsonRef::Null)))
-}
-
-const DIGEST_MISMATCH: &str = "event does not match its digest: it was modified after insertion";
-
-fn is_altered(raw: &RawDocument, event: &RawEvent) -> bool {
-    let Ok(Some(RawBsonRef::Binary(stored))) = raw.get(DIGEST_FIELD) else {
-        return !lacks_digest(raw);
-    };
+fn has_digest(event: &RawEvent, digest: &[u8]) -> bool {
     let encoded = canonical::encode_event(&event.decoded());
-    encoded.map_or(true, |bytes| canonical::digest(&bytes) != stored.bytes)
+    encoded.is_ok_and(|bytes| canonical::digest(&bytes) == digest)
 }
 
-pub(super) fn raw_id(raw: &RawDocument) -> Option<Bson> {
-    Bson::try_from(raw.get("_id").ok()??).ok()
+/// Returns `true` if the row has a `notBefore` and lists no deliveries. Only a poll may send it: it
+/// may not be due, and the oplog's copy does not show that it was cancelled.
+pub(super) fn is_scheduled(raw: &RawDocument) -> bool {
+    raw.get_datetime("notBefore").is_ok() && raw.get_array("deliveries").is_err()
 }
 
-pub(super) fn opaque_id(bytes: Vec<u8>) -> bson::Binary {
-    bson::Binary {
-        subtype: OPAQUE,
-        bytes,
-    }
+#[cfg(feature = "sidecar")]
+pub(super) fn is_row(document: &RawDocument) -> bool {
+    let mut fields = REQUIRED_FIELDS.into_iter();
+    fields.all(|field| matches!(document.get(field), Ok(Some(_))))
 }
 
-/// Returns the bytes that were passed to [`opaque_id`].
-#[cfg(any(feature = "sidecar", feature = "sql"))]
-pub(super) fn opaque_bytes(id: &Bson) -> Option<&[u8]> {
-    match id {
-        Bson::Binary(binary) if binary.subtype == OPAQUE => Some(&binary.bytes),
-        _ => None,
-    }
+/// Returns `None` if `_id` is missing or not UTF-8.
+pub(super) fn stored_id(raw: &RawDocument) -> Option<StoredId> {
+    let id = Bson::try_from(raw.get("_id").ok()??).ok()?;
+    Some(StoredId::from_bson(id))
 }
 
-/// Reads a field that holds an id. If that is not UTF-8, returns an [opaque](opaque_id) one that
-/// consists of its BSON type and its encoded value.
-pub(super) fn read_id(raw: &RawDocument, field: &str) -> Option<Bson> {
+/// Reads a field that holds an id. If that is not UTF-8, returns an opaque one that consists of
+/// its BSON type and its encoded value.
+pub(super) fn read_id(raw: &RawDocument, field: &str) -> Option<StoredId> {
     // A document starts with its length, and an element with its type and NUL-terminated key.
     let mut start = size_of::<i32>();
     for element in raw.iter_elements() {
@@ -211,57 +161,30 @@ pub(super) fn read_id(raw: &RawDocument, field: &str) -> Option<Bson> {
         start += element.key().len() + 2;
         let value = raw.as_bytes().get(start..start + element.size())?;
         if element.key().as_str() == field {
-            let opaque = [&[element.element_type() as u8], value].concat();
-            return Some(Bson::try_from(element).unwrap_or_else(|_| opaque_id(opaque).into()));
+            let element_type = element.element_type() as u8;
+            let opaque = |_| StoredId::Opaque([&[element_type], value].concat());
+            return Some(Bson::try_from(element).map_or_else(opaque, StoredId::from_bson));
         }
         start += value.len();
     }
     None
 }
 
-/// Formats a field that holds an id, like [`display_value`].
+/// Formats a field that holds an id.
 pub(super) fn display_field(raw: &RawDocument, field: &str) -> Option<String> {
-    let id = RawBson::try_from(read_id(raw, field)?).ok()?;
-    Some(display_value(id.as_raw_bson_ref()))
+    Some(read_id(raw, field)?.to_string())
 }
 
 /// Returns `None` if `_id` is missing or has an unsupported type.
-pub(crate) fn read_ref(raw: &RawDocument) -> Option<RowRef> {
+pub(super) fn read_ref(raw: &RawDocument) -> Option<RowRef> {
     Some(RowRef {
-        id: parse_row_id(raw.get("_id").ok()??)?,
+        id: stored_id(raw)?.into_valid()?,
         stamp: read_stamp(raw),
     })
 }
 
 pub(super) fn read_stamp(raw: &RawDocument) -> Option<Stamp> {
-    match raw.get_i64(STAMP_FIELD) {
-        Ok(stamp) => Some(Stamp(stamp)),
-        Err(_) => Stamp::derive(get_i64(raw, "pending")?, decode_lane(raw)?),
-    }
-}
-
-fn parse_row_id(id: RawBsonRef<'_>) -> Option<RowId> {
-    match id {
-        RawBsonRef::Binary(binary) if binary.subtype == BinarySubtype::Uuid => {
-            uuid::Uuid::from_slice(binary.bytes).ok().map(RowId::Uuid)
-        }
-        RawBsonRef::ObjectId(id) => Some(RowId::ObjectId(id)),
-        RawBsonRef::String(text) => Some(RowId::Text(text.to_owned())),
-        _ => None,
-    }
-}
-
-pub(super) fn decode_id(id: &Bson) -> Option<RowId> {
-    parse_row_id(RawBson::try_from(id.clone()).ok()?.as_raw_bson_ref())
-}
-
-/// Formats an id or other value so that an operator can pass it back as an argument.
-pub(super) fn display_value(value: RawBsonRef<'_>) -> String {
-    if let Some(id) = parse_row_id(value) {
-        return id.to_string();
-    }
-    let value = Bson::try_from(value).unwrap_or(Bson::Null);
-    extended_json::relaxed(value).to_string()
+    Stamp::derive(get_i64(raw, "pending")?, decode_lane(raw)?)
 }
 
 fn decode_not_before(raw: &RawDocument, pending: i64) -> Result<Option<i64>, &'static str> {
@@ -289,7 +212,7 @@ pub(super) fn decode_sequence(raw: &RawDocument) -> Result<Option<Sequence>, &'s
 }
 
 /// Returns the position of a numbered row, even if it is malformed.
-pub(crate) fn read_sequence(raw: &RawDocument) -> Option<Sequence> {
+pub(super) fn read_sequence(raw: &RawDocument) -> Option<Sequence> {
     Some(Sequence {
         key: raw.get_str("key").ok()?.into(),
         number: get_i64(raw, "seq").unwrap_or(i64::MAX),
@@ -306,19 +229,6 @@ pub(super) fn decode_lane(raw: &RawDocument) -> Option<u8> {
     (is_integer && lane < LANES).then_some(lane)
 }
 
-pub(super) fn get_i64(raw: &RawDocument, field: &str) -> Option<i64> {
-    match raw.get(field).ok()?? {
-        RawBsonRef::Int32(number) => Some(number.into()),
-        RawBsonRef::Int64(number) => Some(number),
-        RawBsonRef::Double(number) if number.is_finite() => Some(number as i64),
-        RawBsonRef::Decimal128(number) => {
-            let number: f64 = number.to_string().parse().ok()?;
-            number.is_finite().then_some(number as i64)
-        }
-        _ => None,
-    }
-}
-
 fn decode_event(raw: &RawDocument) -> Result<RawEvent, String> {
     let event = raw
         .get_document("event")
@@ -333,8 +243,12 @@ fn decode_event(raw: &RawDocument) -> Result<RawEvent, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::row::{Change, EventData, NamedEvent};
+    use crate::model::row::{Change, EventData, NamedEvent, RowId};
     use bson::{doc, oid::ObjectId};
+
+    fn decode(raw: &RawDocument) -> Result<Row, Box<Malformed>> {
+        Ok(Arc::unwrap_or_clone(super::decode(raw, false)?.0))
+    }
 
     fn decode_doc(document: Document) -> Result<Row, String> {
         let raw = RawDocumentBuf::try_from(&document).unwrap();
@@ -394,7 +308,7 @@ mod tests {
             Bson::from(bson::Uuid::new()),
         ] {
             let row = decode_doc(row(id.clone())).unwrap();
-            assert_eq!(super::id(&row.id), id);
+            assert_eq!(id::to_bson(&row.id), id);
         }
     }
 

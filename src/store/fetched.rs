@@ -1,0 +1,68 @@
+//! Rows as a store returns them.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+
+use super::RemainingRoutes;
+use crate::{
+    error::Result,
+    model::row::{Row, RowRef, Sequence},
+};
+
+pub(super) const NOT_UTF8: &str = "it contains text that is not UTF-8";
+pub(super) const DIGEST_MISSING: &str = "digest is missing, but `integrity = true` requires one";
+pub(super) const DIGEST_MISMATCH: &str =
+    "event does not match its digest: it was modified after insertion";
+
+/// A row and the routes that it is outstanding on. Its digest, if it has one, is verified.
+pub(crate) type Fetched = Result<(Arc<Row>, RemainingRoutes), Box<Malformed>>;
+
+/// A row that cannot be decoded, and therefore cannot be delivered.
+#[derive(Debug, thiserror::Error)]
+#[error("row {id} cannot be published: {problem}")]
+pub(crate) struct Malformed {
+    /// The id as it is displayed.
+    pub(crate) id: String,
+    pub(crate) problem: String,
+    pub(crate) defect: Defect,
+    /// `None` if the id is invalid.
+    pub(crate) row: Option<RowRef>,
+    /// The position at which the row blocks its key, if it has one.
+    pub(crate) sequence: Option<Sequence>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Defect {
+    /// A field is missing or invalid.
+    Invalid,
+    /// The event does not match its digest.
+    Altered,
+    /// The row is valid, but lists destinations that only Toa serves.
+    ToaManaged,
+}
+
+/// Refers to a row, even if it is malformed. Returns `None` if its id is invalid.
+pub(crate) fn fetched_ref(fetched: &Fetched) -> Option<RowRef> {
+    match fetched {
+        Ok((row, _)) => Some(row.to_ref()),
+        Err(malformed) => malformed.row.clone(),
+    }
+}
+
+/// The result of a query, read in batches.
+#[async_trait]
+pub(crate) trait RowCursor: Send {
+    /// Returns `None` after the last batch. Not cancel safe.
+    async fn next_batch(&mut self) -> Result<Option<Box<dyn RowBatch>>>;
+}
+
+/// Rows in the buffer that they were read into.
+pub(crate) trait RowBatch: Send + Sync {
+    /// Decodes each row when it is reached, so a waiting reader holds only the buffer. Call this
+    /// once.
+    fn rows(&mut self) -> Box<dyn Iterator<Item = Fetched> + Send + '_>;
+
+    /// Returns the size of the buffer in bytes.
+    fn size(&self) -> usize;
+}

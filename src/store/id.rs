@@ -1,0 +1,173 @@
+//! The ids of stored rows, and their BSON and text forms.
+
+use std::fmt;
+
+use bson::{Bson, Document, doc, spec::BinarySubtype};
+
+use crate::model::{
+    extended_json,
+    row::{RowId, RowRef, Stamp},
+};
+
+/// Marks the BSON stand-in for an [opaque](StoredId::Opaque) id.
+const OPAQUE: BinarySubtype = BinarySubtype::UserDefined(0x80);
+
+/// The id of any stored row. Operators and cleanup must also reach rows with an invalid one.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum StoredId {
+    Valid(RowId),
+    /// It contains text that is not UTF-8. Only the store that returned it knows what the bytes
+    /// mean.
+    Opaque(Vec<u8>),
+    /// A MongoDB `_id` of an unsupported type.
+    Unsupported(Box<Bson>),
+}
+
+impl StoredId {
+    /// Returns every id that `text` may denote.
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn candidates(text: &str) -> Vec<Self> {
+        let values = value_candidates(text).into_iter();
+        values.map(Self::from_bson).collect()
+    }
+
+    pub(super) fn from_bson(id: Bson) -> Self {
+        match id {
+            Bson::String(text) => Self::Valid(RowId::Text(text)),
+            Bson::ObjectId(id) => Self::Valid(RowId::ObjectId(id)),
+            Bson::Binary(binary) => match (binary.subtype, uuid::Uuid::from_slice(&binary.bytes)) {
+                (BinarySubtype::Uuid, Ok(id)) => Self::Valid(RowId::Uuid(id)),
+                (OPAQUE, _) => Self::Opaque(binary.bytes),
+                _ => Self::Unsupported(Box::new(binary.into())),
+            },
+            other => Self::Unsupported(Box::new(other)),
+        }
+    }
+
+    pub(super) fn to_bson(&self) -> Bson {
+        match self {
+            Self::Valid(id) => to_bson(id),
+            Self::Opaque(bytes) => Bson::Binary(bson::Binary {
+                subtype: OPAQUE,
+                bytes: bytes.clone(),
+            }),
+            Self::Unsupported(id) => (**id).clone(),
+        }
+    }
+
+    pub(super) fn into_valid(self) -> Option<RowId> {
+        match self {
+            Self::Valid(id) => Some(id),
+            Self::Opaque(_) | Self::Unsupported(_) => None,
+        }
+    }
+}
+
+impl From<RowId> for StoredId {
+    fn from(id: RowId) -> Self {
+        Self::Valid(id)
+    }
+}
+
+/// Formats the id so that an operator can pass it back as an argument.
+impl fmt::Display for StoredId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Valid(id) => id.fmt(f),
+            _ => extended_json::relaxed(self.to_bson()).fmt(f),
+        }
+    }
+}
+
+pub(super) fn to_bson(id: &RowId) -> Bson {
+    match id {
+        RowId::Uuid(uuid) => bson::Uuid::from_bytes(*uuid.as_bytes()).into(),
+        RowId::ObjectId(id) => (*id).into(),
+        RowId::Text(text) => text.as_str().into(),
+    }
+}
+
+pub(super) fn stored_refs(rows: &[RowRef]) -> Vec<RowRef<StoredId>> {
+    let convert = |row: &RowRef| RowRef {
+        id: row.id.clone().into(),
+        stamp: row.stamp,
+    };
+    rows.iter().map(convert).collect()
+}
+
+/// Refers to whichever rows have these ids; see [`RowRef::any`].
+pub(crate) fn any_rows(ids: impl IntoIterator<Item = StoredId>) -> Vec<RowRef<StoredId>> {
+    ids.into_iter().map(RowRef::any).collect()
+}
+
+/// Serializes a reference, for [`decode_ref`].
+pub(crate) fn encode_ref(row: &RowRef) -> Document {
+    doc! { "id": to_bson(&row.id), "stamp": row.stamp.map(|it| it.0) }
+}
+
+pub(crate) fn decode_ref(mut document: Document) -> Option<RowRef> {
+    Some(RowRef {
+        id: StoredId::from_bson(document.remove("id")?).into_valid()?,
+        stamp: document.get_i64("stamp").ok().map(Stamp),
+    })
+}
+
+/// Returns every BSON value that `text` may denote as an `_id` or a key.
+#[cfg(feature = "sidecar")]
+pub(crate) fn value_candidates(text: &str) -> Vec<Bson> {
+    use serde_json::Value;
+
+    let mut values = vec![Bson::from(text)];
+    if let Ok(uuid) = uuid::Uuid::try_parse(text) {
+        values.push(bson::Uuid::from_bytes(*uuid.as_bytes()).into());
+        values.push(uuid.to_string().into());
+        values.push(uuid.simple().to_string().into());
+    }
+    if let Ok(id) = bson::oid::ObjectId::parse_str(text) {
+        values.push(id.into());
+    }
+    if let Ok(number) = text.parse::<i64>() {
+        values.push(number.into());
+    } else if let Ok(value @ (Value::Object(_) | Value::Number(_) | Value::Bool(_))) =
+        serde_json::from_str(text)
+    {
+        values.extend(Bson::try_from(value));
+    }
+    values
+}
+
+#[cfg(all(test, feature = "sidecar"))]
+mod tests {
+    use bson::oid::ObjectId;
+
+    use super::*;
+
+    #[test]
+    fn displayed_id_round_trips() {
+        let uuid = bson::Uuid::new();
+        for value in [
+            Bson::from(uuid),
+            Bson::from(uuid.to_string()),
+            Bson::from("0190163d8694739b8f0c1d3a9d2b6c11"),
+            Bson::from(ObjectId::new()),
+            Bson::from("anything at all"),
+            Bson::Int64(7),
+            Bson::Double(1.5),
+            Bson::Boolean(true),
+            Bson::from(bson::DateTime::from_millis(1_700_000_000_000)),
+            StoredId::Opaque(vec![0xff]).to_bson(),
+        ] {
+            let id = StoredId::from_bson(value.clone());
+            assert_eq!(id.to_bson(), value);
+            assert!(StoredId::candidates(&id.to_string()).contains(&id), "{id}");
+        }
+    }
+
+    #[test]
+    fn uuid_matches_with_or_without_hyphens() {
+        let uuid = bson::Uuid::new();
+        let simple = uuid.to_string().replace('-', "");
+        assert!(value_candidates(&simple).contains(&uuid.into()));
+        assert!(value_candidates(&uuid.to_string()).contains(&simple.into()));
+    }
+}

@@ -1,0 +1,81 @@
+//! The entry points for an outbox's indexes, validator, shard key and privileges.
+
+use async_trait::async_trait;
+
+use super::{
+    MongoStore,
+    access::{self, WriteKind},
+    keys::KeyCounters,
+};
+#[cfg(feature = "sidecar")]
+use crate::store::{InitOptions, check::Drift};
+use crate::{
+    error::Result,
+    model::{retention::Retention, settings::Settings},
+    store::{History, RelayRole, Schema, Store},
+};
+
+#[async_trait]
+impl Schema for MongoStore {
+    async fn check_access(&self, role: RelayRole) -> Result<()> {
+        let write = match role {
+            RelayRole::Embedded => WriteKind::Upsert,
+            RelayRole::Declaring | RelayRole::Discovering => WriteKind::Update,
+        };
+        access::check(&self.database(), self.collection(), write).await
+    }
+
+    async fn ensure_keys(&self, settings: &Settings) -> Result<()> {
+        KeyCounters::new(self).prepare(settings).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn init(&self, options: InitOptions) -> Result<()> {
+        self.create().await?;
+        if options.ordered {
+            KeyCounters::new(self).create().await?;
+        }
+        self.raise_counters().await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn shard(&self, ordered_sink: Option<&str>, with_keys: bool) -> Result<()> {
+        self.shard_by_id(ordered_sink).await?;
+        if with_keys {
+            KeyCounters::new(self).shard().await?;
+        }
+        Ok(())
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>> {
+        let drift = self.schema_drift(retention).await?;
+        let drift = drift.iter().map(|it| it.report(self.collection()));
+        Ok(drift.chain(self.counter_drift().await?).collect())
+    }
+
+    async fn check_sharding(&self, ordered_sink: Option<&str>) -> Result<()> {
+        Self::check_sharding(self, ordered_sink).await
+    }
+
+    async fn is_outdated(&self) -> Result<bool> {
+        self.has_first_validator().await
+    }
+
+    async fn ensure_schema(&self, settings: &Settings, _: RelayRole) -> Result<()> {
+        Self::ensure_schema(self, settings.auto_migrate).await
+    }
+
+    async fn history(&self) -> Result<History> {
+        self.read_history().await
+    }
+
+    async fn set_retention(&self, retention: Retention) -> Result<()> {
+        self.update_ttl_index(retention).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn check_schema(&self) -> Result<()> {
+        self.check_index_conflicts().await
+    }
+}

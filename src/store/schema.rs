@@ -1,0 +1,123 @@
+//! The tables, indexes and privileges of an outbox.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use super::RelayRole;
+#[cfg(feature = "sidecar")]
+use super::{
+    check::{Drift, Writers},
+    migration,
+};
+use crate::{
+    error::Result,
+    model::{retention::Retention, settings::Settings},
+};
+
+/// Creates, migrates and verifies one outbox.
+#[async_trait]
+pub(crate) trait Schema: Send + Sync {
+    /// Fails if the user lacks a privilege that `role` needs on the outbox, which may not exist.
+    async fn check_access(&self, role: RelayRole) -> Result<()>;
+
+    /// Fails if the outbox is sharded in a way that the relay does not support. `ordered_sink` is
+    /// one of its sinks with commit or audit order. Call this only if the database
+    /// [is sharded](super::Database::is_sharded).
+    async fn check_sharding(&self, _ordered_sink: Option<&str>) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns `true` if the outbox exists and lacks a [migration](super::migration).
+    async fn is_outdated(&self) -> Result<bool>;
+
+    /// Prepares the outbox at startup. With `auto_migrate`, creates it and any missing indexes,
+    /// except that discovery runs no DDL on SQL. Safe to run concurrently. Missing privileges are
+    /// logged as a warning rather than returned.
+    async fn ensure_schema(&self, settings: &Settings, role: RelayRole) -> Result<()>;
+
+    /// Fails if [`ensure_schema`](Self::ensure_schema) would, or might. Changes nothing.
+    #[cfg(feature = "sidecar")]
+    async fn check_schema(&self) -> Result<()>;
+
+    /// Prepares the key counters for the writer of an ordered outbox. Runs before
+    /// [`ensure_schema`](Self::ensure_schema), so the outbox may not exist yet.
+    async fn ensure_keys(&self, settings: &Settings) -> Result<()>;
+
+    /// Gives the outbox the schema of the latest [migration], creating it if needed. Idempotent.
+    /// Fails if its name is taken by something that is not an outbox.
+    #[cfg(feature = "sidecar")]
+    async fn init(&self, options: InitOptions) -> Result<()>;
+
+    /// Returns who can write to the outbox, if the database can tell.
+    #[cfg(feature = "sidecar")]
+    async fn writers(&self) -> Result<Option<Writers>> {
+        Ok(None)
+    }
+
+    /// Returns the account that must be kept, because every insert runs triggers as that account.
+    #[cfg(feature = "sidecar")]
+    async fn definer(&self) -> Result<Option<String>> {
+        Ok(None)
+    }
+
+    /// Shards the outbox and, if `with_keys`, its key counters. Otherwise like
+    /// [`check_sharding`](Self::check_sharding).
+    #[cfg(feature = "sidecar")]
+    async fn shard(&self, _ordered_sink: Option<&str>, _with_keys: bool) -> Result<()> {
+        Ok(())
+    }
+
+    /// Compares the outbox with what [`init`](Self::init) creates. A `retention` of `None` accepts
+    /// any that the server applies.
+    #[cfg(feature = "sidecar")]
+    async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>>;
+
+    /// Looks for what an outbox without a manifest has retained.
+    async fn history(&self) -> Result<History>;
+
+    /// Makes the server delete finished rows after `retention`, if it can do that itself.
+    async fn set_retention(&self, _retention: Retention) -> Result<()> {
+        Ok(())
+    }
+
+    /// Compares the index of deliveries with the rows, unless the server maintains it. Returns the
+    /// number of rows that it repaired, and waits for `pause` after each page that needed no repair.
+    async fn repair_index(&self, _pause: Duration) -> Result<usize> {
+        Ok(0)
+    }
+}
+
+/// What an outbox without a manifest reveals about its retention.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum History {
+    /// It has no finished rows.
+    None,
+    /// The server deletes its finished rows already.
+    Expiring(Retention),
+    /// It may have finished rows, which nothing deletes.
+    Retained,
+}
+
+/// What the DDL for a migration tool includes.
+#[cfg(feature = "sidecar")]
+#[cfg_attr(not(feature = "sql"), expect(dead_code, reason = "only SQL has DDL"))]
+pub(crate) struct DdlOptions<'a> {
+    pub(crate) migrations: &'a [migration::Migration],
+    pub(crate) ordered: bool,
+    /// The name for an outbox that has none yet. It must be
+    /// [valid](crate::routing::naming::is_valid_name).
+    pub(crate) name: Option<&'a str>,
+    /// `None` keeps the current retention, or uses the default for a new outbox.
+    pub(crate) retention: Option<Retention>,
+}
+
+#[cfg(feature = "sidecar")]
+#[derive(Clone, Copy)]
+pub(crate) struct InitOptions {
+    /// Whether to create the key counters too.
+    pub(crate) ordered: bool,
+    /// The limit on the size of the unfinished rows, if the database
+    /// [enforces one](super::Database::can_limit_size). `u64::MAX` removes it, and `None` keeps it.
+    pub(crate) max_size: Option<u64>,
+}
