@@ -43,6 +43,11 @@ export interface Message extends EventOptions {
   /** The message body: any BSON value or Mongoose document. Defaults to null. */
   payload?: unknown
   /**
+   * The media type of a binary payload, such as `application/x-protobuf`. `payload` must then be a
+   * `Buffer`, `Uint8Array` or `ArrayBuffer`, and is delivered byte for byte.
+   */
+  contentType?: string
+  /**
    * The id of the entity the event refers to, such as `order._id`. Defaults to null. In an ordered
    * outbox, it must be a string of 1 to 255 bytes, an ObjectId, a UUID or an integer.
    */
@@ -90,6 +95,7 @@ export class Outbox {
    * @returns The event id. Consumers receive its string form as `message_id`.
    * @throws TypeError if the session is not in a transaction or the event is invalid, for example
    * if it contains a promise. Nothing is written.
+   * @throws Error if the payload is binary, and the outbox has not been migrated for that.
    * @throws IdTaken if the outbox has a different event with the same `id`.
    */
   emit<Id extends EventId>(session: Session, event: (Message | Change) & { id: Id }): Promise<Id>

@@ -13,15 +13,23 @@ export type Pool = { readonly totalCount: number } | { getConnection(): Promise<
 export interface Message {
   /** 1 to 128 characters, without whitespace, `*` or `/`. */
   name: string
-  /** A JSON value, nested at most 100 levels deep. `toJSON` methods apply. Defaults to null. */
+  /**
+   * A JSON value, nested at most 100 levels deep. `toJSON` methods apply. Defaults to null. Together
+   * with the headers, at most 16 MiB.
+   */
   payload?: unknown
+  /**
+   * The media type of a binary payload, such as `application/x-protobuf`. `payload` must then be a
+   * `Buffer`, `Uint8Array` or `ArrayBuffer`, and is delivered byte for byte.
+   */
+  contentType?: string
   /** The id of the entity, and the ordering key if the table is ordered: 1 to 255 bytes or an integer. */
   key?: string | number | bigint | null
   /** Attached to every message, along with the current OpenTelemetry trace context. */
   headers?: MessageHeaders
   /**
    * 1 to 255 bytes. Defaults to a new UUIDv7. While the outbox retains a row with this id and the
-   * same name, key and payload, nothing is written.
+   * same name, key, payload and content type, nothing is written.
    */
   id?: string
   /** The earliest time of delivery. Makes the event unordered. */
@@ -35,6 +43,7 @@ export interface Message {
  * @param options.integrity Stores a digest, so that the relay rejects the row if it is modified.
  * @returns The event id, which consumers receive as `message_id`.
  * @throws TypeError if there is no transaction or an argument is invalid. Nothing is written.
+ * @throws Error if the payload is binary, and the table has not been migrated for that.
  * @throws IdTaken if the outbox has a different event with the same `id`.
  */
 export function emit(connection: Connection, event: Message, options?: { table?: string; integrity?: boolean }): Promise<string>

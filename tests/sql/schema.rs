@@ -15,10 +15,10 @@ async fn printed_schema_works_without_auto_migrate() {
     };
     let ddl = fixture.run(&["init", "--print", "--ordered"]).await.stdout;
     let insert = "INSERT INTO outbox (name, payload, msg_key) VALUES ('placed', '1', 'k')";
-    for _ in 0..2 {
-        fixture.database.execute(&ddl).await;
-        fixture.database.execute(insert).await;
-    }
+    fixture.database.execute(&ddl).await;
+    fixture.database.execute(insert).await;
+    fixture.database.repeat_ddl(&ddl).await;
+    fixture.database.execute(insert).await;
 
     fixture.url = fixture.database.url.clone();
     fixture.add_sink("keyed", "order = 'key'");

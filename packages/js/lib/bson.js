@@ -4,6 +4,8 @@
 // own and Mongoose's, and each rejects the BSON values of other major versions. So types are
 // recognized by `_bsontype`, int64 values are bigints, and UUIDs come from the session's driver.
 
+const { isAnyArrayBuffer } = require('node:util/types')
+
 const BSON_VERSION = Symbol.for('@@mdb.bson.version')
 const UUID_SUBTYPE = 4
 
@@ -44,6 +46,7 @@ function requireStorable(input, path, session, ancestors = new Set()) {
     if (value[BSON_VERSION] === session.id.id[BSON_VERSION]) return
     reject(`this ${value._bsontype} is from another version of the MongoDB driver. With Mongoose, use mongoose.Types`)
   }
+  if (isAnyArrayBuffer(value)) reject('BSON has no ArrayBuffer type. Wrap it in a Uint8Array, or pass a contentType')
   const isCollection = Array.isArray(value) || value instanceof Map
   if (!isCollection && (Symbol.iterator in value || Symbol.asyncIterator in value)) {
     reject(`BSON has no ${value.constructor?.name || 'iterator'} type. Convert it to an array`)

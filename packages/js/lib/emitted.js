@@ -1,6 +1,7 @@
 'use strict'
 
 const { isUuid } = require('./bson')
+const { validateBinary } = require('./event')
 const { uuid7 } = require('./uuid')
 
 const PRIMARY = { readPreference: 'primary' }
@@ -24,9 +25,11 @@ function toEvent({ event, headers, notBefore }) {
   return result
 }
 
-function toMessage({ name, payload, key }) {
+function toMessage({ name, payload, contentType, key }) {
   const message = { name }
   if (payload !== null) message.payload = payload
+  // Depending on the client's options, the bytes are a Binary or a Buffer.
+  if (contentType) Object.assign(message, { payload: validateBinary(payload, contentType), contentType })
   if (key !== null) message.key = key
   return message
 }

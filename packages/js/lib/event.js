@@ -8,12 +8,17 @@ const { isObjectId, isUuid, unwrap } = require('./bson')
 const MAX_KEY_BYTES = 255
 const MAX_ID_BYTES = 255
 
-function buildEvent({ name, payload, key, before, after, ...rest }) {
+function buildEvent({ name, payload, contentType, key, before, after, ...rest }) {
   const [unknown] = Object.keys(rest)
   if (unknown) throw invalidArgument(`unknown field ${unknown}`)
-  if (before === undefined && after === undefined) return buildMessage(name, payload, key)
+  if (before === undefined && after === undefined) {
+    const message = buildMessage(name, payload, key)
+    if (contentType == null) return message
+    // This state makes relays of format version 1 leave the row for a newer one.
+    return { ...message, payload: validateBinary(payload, contentType), contentType, state: 'binary' }
+  }
 
-  const extra = Object.entries({ name, payload, key }).find(([, value]) => value != null)
+  const extra = Object.entries({ name, payload, contentType, key }).find(([, value]) => value != null)
   if (extra) {
     throw invalidArgument(`${extra[0]} cannot be combined with before and after. To write both a named event and a change, call emit twice`)
   }
@@ -27,6 +32,26 @@ function buildMessage(name, payload = null, key = null) {
   }
   if (typeof payload === 'function') throw invalidArgument('payload is a function. Pass its result')
   return { name, payload, key }
+}
+
+/** Returns a copy of a binary payload, so that the caller can reuse its memory at once. */
+function validateBinary(payload, contentType) {
+  if (typeof contentType !== 'string' || !/^(?=.*\/)[ -~]{1,255}$/.test(contentType)) {
+    const rule = "1 to 255 printable ASCII characters with a '/', such as 'application/x-protobuf'"
+    throw invalidArgument(`contentType must be ${rule}, but is ${describe(contentType)}`)
+  }
+  if (payload?._bsontype === 'Binary') return Buffer.from(payload.buffer.subarray(0, payload.length()))
+  if (isBytes(payload)) return Buffer.from(types.isUint8Array(payload) ? payload : new Uint8Array(payload))
+  const actual = typeof payload === 'string' ? 'a string' : describe(payload)
+  throw invalidArgument(`with a contentType, payload must be a Buffer, Uint8Array or ArrayBuffer, but is ${actual}. Serialize it, or omit contentType`)
+}
+
+function isBytes(value) {
+  return types.isUint8Array(value) || types.isAnyArrayBuffer(value)
+}
+
+function needsMigration(outbox, cause) {
+  return new Error(`Cannot emit event: ${outbox} does not accept binary payloads yet. Migrate it with \`toa-outbox init ${outbox}\``, { cause })
 }
 
 function buildChange(before, after) {
@@ -97,4 +122,4 @@ function invalidArgument(reason) {
   return new TypeError(`Cannot emit event: ${reason}`)
 }
 
-module.exports = { buildEvent, buildMessage, describe, formatKey, invalidArgument, isShortString, orderingKey, validateHeaders, validateId, validateNotBefore }
+module.exports = { buildEvent, buildMessage, describe, formatKey, invalidArgument, isBytes, isShortString, needsMigration, orderingKey, validateBinary, validateHeaders, validateId, validateNotBefore }

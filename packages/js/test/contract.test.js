@@ -23,7 +23,7 @@ test('emit', async (t) => {
   const rows = db.collection('orders_outbox')
   let last = ''
 
-  for (const { case: name, input, event, headers, error: expectedError } of contract.emit) {
+  for (const { case: name, input, event, headers, error: expectedError } of [...contract.emit, ...contract.binary]) {
     await t.test(name, async () => {
       const count = await rows.countDocuments()
       const emitting = transaction(db, (session) => outbox.emit(session, input))

@@ -7,7 +7,7 @@ const { AsyncLocalStorageContextManager } = require('@opentelemetry/context-asyn
 const { CompositePropagator, W3CBaggagePropagator, W3CTraceContextPropagator } = require('@opentelemetry/core')
 const { Decimal128, Double, Long, ObjectId } = require('mongodb')
 
-const { emitted, Outbox } = require('toa-outbox')
+const { emitted, IdTaken, Outbox } = require('toa-outbox')
 const { database, transaction } = require('./support')
 
 const db = database()
@@ -24,6 +24,23 @@ const emit = (event) => transaction(db, (session) => outbox.emit(session, event)
 test('concurrent opens of a new outbox succeed', async () => {
   await Promise.all(Array.from({ length: 20 }, () => Outbox.open(db, 'cups', { outbox: 'cup_events' })))
   assert.equal((await db.listCollections({ name: 'cup_events' }).toArray()).length, 1)
+})
+
+test('bytes of any type are one binary payload', async () => {
+  const event = { name: 'placed', payload: Buffer.of(0, 255), contentType: 'a/b', id: 'a' }
+  const events = await emitted(outbox, async () => {
+    for (const payload of [Uint8Array.of(0, 255).buffer, Uint8Array.of(1, 0, 255, 2).subarray(1, 3), event.payload]) await emit({ ...event, payload })
+  })
+  assert.deepEqual(events, [event])
+  for (const change of [{ payload: Buffer.of(0) }, { contentType: 'a/c' }, { contentType: undefined }]) await assert.rejects(emit({ ...event, ...change }), IdTaken)
+  await assert.rejects(emit({ name: 'placed', payload: new ArrayBuffer(1) }), /contentType/)
+  await assert.rejects(emit({ before: null, after: {}, contentType: 'a/b' }), /contentType cannot be combined/)
+})
+
+test('a binary payload needs a migrated outbox', async () => {
+  await db.createCollection('old_outbox', { validator: { 'event.state': null } })
+  outbox = await Outbox.open(db, 'old')
+  await assert.rejects(emit({ name: 'placed', payload: Buffer.of(1), contentType: 'a/b' }), /toa-outbox init old_outbox/)
 })
 
 test('open rejects a collection name that is not a string', async () => {

@@ -21,6 +21,10 @@ except ImportError:
     trace = None
 
 UNAUTHORIZED = 13
+CASES = [
+    {**case, "input": {field.replace("contentType", "content_type"): value for field, value in case["input"].items()}}
+    for case in CONTRACT["emit"] + CONTRACT["binary"]
+]
 
 
 def after(**delay):
@@ -61,7 +65,7 @@ class Emit(Writer):
         if BINARY:
             # `init` installs the schema validator, so MongoDB rejects malformed rows.
             run_command(self.db.name, "init", "orders_outbox")
-        for case in CONTRACT["emit"]:
+        for case in CASES:
             with self.subTest(case["case"]):
                 await self.call(self.outbox.rows.delete_many, {})
                 if "error" in case:
@@ -73,6 +77,21 @@ class Emit(Writer):
                 [row] = await self.rows()
                 self.assertEqual(row["event"], case["event"])
                 self.assertEqual(row.get("headers"), case.get("headers"))
+
+    async def test_bytes_of_any_type_are_one_binary_payload(self):
+        for payload in memoryview(b"\x00a\xff")[::2], bytearray(b"\x00\xff"), b"\x00\xff":
+            await self.emit("placed", payload, content_type="a/b", id="a")
+        self.assertEqual([row["event"]["payload"] for row in await self.rows()], [b"\x00\xff"])
+        for payload, content_type in (b"\x00", "a/b"), (b"\x00\xff", "a/c"), (b"\x00\xff", None):
+            with self.assertRaises(IdTaken):
+                await self.emit("placed", payload, content_type=content_type, id="a")
+        with self.assertRaisesRegex(ValueError, "content_type cannot be combined"):
+            await self.emit(before=None, after={}, content_type="a/b")
+
+    async def test_binary_payload_needs_a_migrated_outbox(self):
+        await self.call(self.db.command, "collMod", "orders_outbox", validator={"event.state": None})
+        with self.assertRaisesRegex(RuntimeError, "toa-outbox init orders_outbox"):
+            await self.emit("placed", b"a", content_type="a/b")
 
     async def test_row_has_required_fields(self):
         for _ in range(20):
@@ -154,7 +173,7 @@ class Emit(Writer):
         self.assertEqual(await self.rows(), [])
 
     async def test_emitted_returns_emit_arguments_in_order(self):
-        inputs = [case["input"] for case in CONTRACT["emit"] if "event" in case]
+        inputs = [case["input"] for case in CASES if "event" in case]
         inputs += [{"name": "placed", "id": row_id} for row_id in ("b", "a", ObjectId(), UUID(int=1))]
         inputs.append({"name": "due", "not_before": after(hours=1)})
         await self.emit("before", id=UUID(int=2**128 - 1))

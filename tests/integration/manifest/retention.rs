@@ -122,7 +122,8 @@ async fn printed_ddl_stores_name_and_retention() {
     ])
     .await;
     print(&["--retention", "forever"]).await;
-    print(&[]).await;
+    let ddl = fixture.run(&["init", OUTBOX, "--print"]).await.stdout;
+    fixture.sql().repeat_ddl(&ddl).await;
     fixture.insert(OUTBOX, 5).await;
     fixture.finish_long_ago(OUTBOX).await;
 
@@ -174,7 +175,7 @@ async fn running_relay_restores_the_manifest() {
     fixture.lose_metadata().await;
     if let Store::Sql(database) = &fixture.store {
         database
-            .execute(&fixture.run(&["init", OUTBOX, "--print"]).await.stdout)
+            .repeat_ddl(&fixture.run(&["init", OUTBOX, "--print"]).await.stdout)
             .await;
     }
     fixture.run(&["init", OUTBOX]).await;

@@ -17,6 +17,9 @@ const NO_ACTIVE_SQL_TRANSACTION = '25P01'
 
 class PostgresTable {
   dialect = 'postgres'
+  /** The `payload` of a binary row. Relays of format version 1 cannot parse it, and leave the row for a newer one. */
+  binaryMarker = '{"payload_bytes":1e999}'
+  missingColumnCode = '42703'
   now = '(floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint)'
 
   constructor(source, name) {
@@ -77,6 +80,8 @@ const FOUND_ID = `nullif(${FOUND}, 0)`
 
 class MysqlTable {
   dialect = 'mysql'
+  binaryMarker = '{"\\u0000":"payload_bytes"}'
+  missingColumnCode = 'ER_BAD_FIELD_ERROR'
   now = "(timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(3)) DIV 1000)"
 
   constructor(source, name) {
@@ -160,10 +165,11 @@ class MysqlTable {
 }
 
 /**
- * Encodes text in base64, which no character set, `sql_mode` or `queryFormat` alters. Binding it on
- * the server instead would leave prepared statements in the session.
+ * Encodes text and bytes in base64, which no character set, `sql_mode` or `queryFormat` alters.
+ * Binding them on the server instead would leave prepared statements in the session.
  */
 function toMysqlLiteral(value) {
+  if (Buffer.isBuffer(value)) return `from_base64('${value.toString('base64')}')`
   if (typeof value !== 'string') return String(value)
   return `CONVERT(from_base64('${Buffer.from(value).toString('base64')}') USING utf8mb4)`
 }

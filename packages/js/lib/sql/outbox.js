@@ -2,27 +2,38 @@
 
 const { createHash } = require('node:crypto')
 const { isDeepStrictEqual, types } = require('node:util')
-const { buildMessage, describe, formatKey, invalidArgument, isShortString, validateHeaders, validateNotBefore } = require('../event')
+const { buildMessage, describe, formatKey, invalidArgument, isBytes, isShortString, needsMigration, validateBinary, validateHeaders, validateNotBefore } = require('../event')
 const { IdTaken } = require('../outbox')
 const { withTrace } = require('../trace')
 const { uuid7 } = require('../uuid')
 const { isStorable, openTable, rejectUnknownOptions } = require('./database')
 
+const MAX_BYTES = 16 << 20
 const MAX_DEPTH = 100
 const MAX_IDENTIFIER_BYTES = 255
 
 async function emit(connection, event = {}, { table = 'outbox', integrity = false, ...rest } = {}) {
   rejectUnknownOptions('emit', rest)
   const outbox = openTable(connection, table)
-  const row = buildRow(event, integrity)
+  const row = buildRow(event, integrity, outbox.binaryMarker)
+  try {
+    return await writeEvent(outbox, row, event.id != null)
+  } catch (error) {
+    throw row.payload_bytes && error.code === outbox.missingColumnCode ? needsMigration(table, error) : error
+  }
+}
+
+async function writeEvent(outbox, row, hasOwnId) {
   let duplicate = null
-  if (event.id != null) duplicate = await outbox.insertEventOnce(row)
+  if (hasOwnId) duplicate = await outbox.insertEventOnce(row)
   else if (!(await outbox.insert(row))) duplicate = ['event_id', row.event_id]
   if (!duplicate) return row.event_id
-  const stored = await readEvent(outbox, ...duplicate)
+  // A JSON event does not name the binary columns, which a table of format version 1 lacks.
+  const columns = ['name', 'msg_key', ...(row.payload_bytes ? ['content_type', 'payload_bytes'] : ['payload'])]
+  const stored = await readEvent(outbox, columns, ...duplicate)
   // Inserting again is not safe, because the caller may have queued a ROLLBACK in the meantime.
   if (!stored) throw new Error(`Cannot emit event: the event with id ${row.event_id} was deleted concurrently. Retry the transaction`)
-  if (isDeepStrictEqual(stored, [row.name, row.msg_key, JSON.parse(row.payload)])) return row.event_id
+  if (isDeepStrictEqual(stored, columns.map((name) => canonical(name, row[name])))) return row.event_id
   throw new IdTaken(row.event_id)
 }
 
@@ -35,19 +46,26 @@ async function cancel(connection, id, { table = 'outbox', ...rest } = {}) {
   return isDeleted ? 'cancelled' : 'may-be-delivered'
 }
 
-async function readEvent(outbox, column, value) {
+async function readEvent(outbox, columns, key, value) {
   const isMysql = outbox.dialect === 'mysql'
   // Read bytes, which the connection's character set cannot alter.
-  const toBytes = (name) => (isMysql ? `CAST(${name} AS binary)` : `encode(convert_to(${name}::text, 'UTF8'), 'hex')`)
-  const toText = (bytes) => bytes && (isMysql ? bytes : Buffer.from(bytes, 'hex')).toString()
-  const select = `SELECT ${['name', 'msg_key', 'payload'].map(toBytes)}, not_before FROM ${outbox.quoted} WHERE ${column} = ?`
+  const toBytea = (name) => (name === 'payload_bytes' ? name : `convert_to(${name}::text, 'UTF8')`)
+  const toBytes = (name) => (isMysql ? `CAST(${name} AS binary)` : `encode(${toBytea(name)}, 'hex')`)
+  const toBuffer = (bytes) => (isMysql || bytes === null ? bytes : Buffer.from(bytes, 'hex'))
+  const select = `SELECT ${columns.map(toBytes)}, not_before FROM ${outbox.quoted} WHERE ${key} = ?`
   let { rows } = await outbox.query(select, [value])
   // On MySQL, only a locking read sees an insert or a cancellation after the transaction's snapshot.
-  if (isMysql && rows[0]?.[3] !== null) rows = (await outbox.query(`${select} LOCK IN SHARE MODE`, [value])).rows
-  return rows.map(([name, key, payload]) => [toText(name), toText(key), JSON.parse(toText(payload))])[0]
+  if (isMysql && rows[0]?.at(-1) !== null) rows = (await outbox.query(`${select} LOCK IN SHARE MODE`, [value])).rows
+  return rows.map((row) => columns.map((name, index) => canonical(name, toBuffer(row[index]))))[0]
 }
 
-function buildRow({ name, payload, key, headers, id, notBefore, ...rest }, integrity) {
+/** Returns the form in which a column's text or bytes are compared. */
+function canonical(column, value) {
+  if (value === null) return null
+  return column === 'payload' ? JSON.parse(value.toString()) : Buffer.from(value)
+}
+
+function buildRow({ name, payload, contentType, key, headers, id, notBefore, ...rest }, integrity, binaryMarker) {
   const [unknown] = Object.keys(rest)
   if (unknown) throw invalidArgument(`unknown field ${unknown}`)
   const message = buildMessage(name, payload)
@@ -58,14 +76,31 @@ function buildRow({ name, payload, key, headers, id, notBefore, ...rest }, integ
     name,
     msg_key: key == null ? null : validateIdentifier(formatKey(key) ?? key, 'A non-integer key'),
     headers: Object.keys(merged).length ? encode(merged, 'headers') : null,
-    payload: encode(message.payload, 'payload'),
+    ...encodePayload(message.payload, contentType),
+  }
+  const json = content.payload ?? binaryMarker
+  if ([json, content.headers, content.payload_bytes].reduce((size, part) => size + Buffer.byteLength(part ?? ''), 0) > MAX_BYTES) {
+    throw invalidArgument('payload and headers are larger than 16 MiB. Store the data elsewhere, and emit its id')
   }
   return {
     ...content,
-    digest: integrity ? createHash('sha256').update(Object.values(content).join('\n')).digest('hex') : null,
+    payload: json,
+    digest: integrity ? digest(Object.values(content)) : null,
     not_before: notBefore == null ? null : validateNotBefore(notBefore).getTime(),
     event_id: id == null ? uuid7().toString('hex').replace(/(.{8})(.{4})(.{4})(.{4})/, '$1-$2-$3-$4-') : validateIdentifier(id, 'The event id'),
   }
+}
+
+function encodePayload(payload, contentType) {
+  if (contentType != null) return { content_type: contentType, payload_bytes: validateBinary(payload, contentType) }
+  if (isBytes(payload)) throw invalidArgument("a payload of bytes needs a contentType, such as 'application/x-protobuf'")
+  return { payload: encode(payload, 'payload') }
+}
+
+function digest([first, ...others]) {
+  const hash = createHash('sha256').update(first)
+  for (const value of others) hash.update('\n').update(value ?? '')
+  return hash.digest('hex')
 }
 
 function validateIdentifier(value, subject) {

@@ -1,6 +1,7 @@
 'use strict'
 
 const assert = require('node:assert/strict')
+const { execFileSync } = require('node:child_process')
 const { createHash, randomUUID } = require('node:crypto')
 const { readFileSync } = require('node:fs')
 const { after, beforeEach, test } = require('node:test')
@@ -54,6 +55,41 @@ test('a repeated id writes nothing and takes no sequence number', async () => {
     await emit(db, { ...event, id: 'A' })
   })
   assert.deepEqual(await committed('event_id, seq'), ['a1', 'A2'])
+})
+
+test('binary payloads follow the contract', async () => {
+  for (const { input, digest, error } of require('../../../contract/cases.json').binary) {
+    const payload = input.payload?.$binary ? Buffer.from(input.payload.$binary.base64, 'base64') : input.payload
+    const emitting = transaction((db) => emit(db, { ...input, payload }, { integrity: true }))
+    if (error) await assert.rejects(emitting, new RegExp(`TypeError: .*${error}`))
+    else assert.deepEqual(await query(`SELECT content_type, payload_bytes, digest FROM outbox WHERE event_id = '${await emitting}'`), [[input.contentType, payload, digest]])
+  }
+})
+
+test('bytes of any type are one binary payload', async () => {
+  const event = { name: 'placed', payload: Buffer.of(0, 255), contentType: 'a/b', id: 'a' }
+  const empty = { ...event, payload: Buffer.of(), id: 'b' }
+  await transaction(async (db) => {
+    for (const payload of [Uint8Array.of(0, 255).buffer, Uint8Array.of(1, 0, 255, 2).subarray(1, 3), event.payload]) await emit(db, { ...event, payload })
+    for (const repeated of [empty, empty, { name: 'placed', id: 'c' }]) await emit(db, repeated)
+    for (const change of [{ payload: Buffer.of(0) }, { contentType: 'a/c' }, { payload: null, contentType: null }, { id: 'c' }]) {
+      await assert.rejects(emit(db, { ...event, ...change }), IdTaken)
+    }
+    await assert.rejects(emit(db, { name: 'placed', payload: event.payload }), /TypeError: .*needs a contentType/)
+    for (const large of [{ ...event, payload: Buffer.alloc(16 << 20) }, { name: 'placed', payload: 'a'.repeat(16 << 20) }]) {
+      await assert.rejects(emit(db, large), /TypeError: .*16 MiB/)
+    }
+  })
+  assert.deepEqual(await committed(), ['a', 'b', 'c'])
+})
+
+test('a table of format version 1 accepts only JSON', async () => {
+  const ddl = execFileSync('toa-outbox', ['init', 'js_outbox', '--print', '--migration', '1'], { encoding: 'utf8' })
+  await query(ddl.match(/CREATE TABLE IF NOT EXISTS .js_outbox.*?;\n(CREATE UNIQUE.*?;)?/s)[0])
+  const write = (event) => transaction((db) => emit(db, { name: 'placed', id: 'a', ...event }, { table: 'js_outbox' }))
+  for (const id of [await write({}), await write({}), undefined]) {
+    await assert.rejects(write({ id, payload: Buffer.of(1), contentType: 'a/b' }), /toa-outbox init js_outbox/)
+  }
 })
 
 test('pools and idle connections are refused', async () => {

@@ -7,6 +7,7 @@ declare const pgPool: pg.Pool
 declare const mysqlPool: mysql.Pool
 
 const id: string = await emit(connection, { name: 'placed', key: 7, notBefore: new Date() }, { integrity: true })
+await emit(connection, { name: 'placed', payload: new Uint8Array(1), contentType: 'application/avro' })
 const result: Cancellation = await cancel(connection, id, { table: 'shop.outbox' })
 const inbox = await Inbox.open(pgPool)
 const isNew: boolean = await inbox.claim(connection, 'billing', { row: id, label: 'placed' })

@@ -14,6 +14,8 @@ except ImportError:
 
 Document = Mapping[str, Any]
 
+BYTES = (bytes, bytearray, memoryview)
+
 # Sentinel for an omitted argument, because `before=None` means an insert.
 MISSING: Any = type("Missing", (), {"__repr__": lambda self: "missing"})()
 
@@ -45,6 +47,25 @@ def validate_name(name: str | None) -> str:
         return name
     rule = '1 to 128 characters without whitespace, "*" or "/", such as "order.placed"'
     raise invalid_argument(f"name must be {rule}, but is {'missing' if name is None else describe(name)}.")
+
+
+def validate_binary(payload: object, content_type: object) -> bytes:
+    """Returns the bytes of a binary payload."""
+    if not isinstance(content_type, str) or not re.fullmatch(r"(?=.*/)[ -~]{1,255}", content_type):
+        rule = '1 to 255 printable ASCII characters with a "/", such as "application/x-protobuf"'
+        raise invalid_argument(f"content_type must be {rule}, but is {describe(content_type)}.")
+    if not isinstance(payload, BYTES):
+        raise invalid_argument(
+            f"with a content_type, payload must be bytes, but is of type {type(payload).__name__}. "
+            "Serialize it, or omit content_type."
+        )
+    return bytes(payload)
+
+
+def needs_migration(outbox: str) -> RuntimeError:
+    return RuntimeError(
+        f"Cannot emit event: {outbox} does not accept binary payloads yet. Migrate it with `toa-outbox init {outbox}`."
+    )
 
 
 def with_trace(headers: Document | None) -> Document:

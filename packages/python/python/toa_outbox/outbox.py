@@ -17,7 +17,7 @@ from pymongo.collection import Collection
 from pymongo.database import Database
 from pymongo.errors import OperationFailure
 
-from .arguments import MISSING, Document, describe
+from .arguments import MISSING, Document, describe, needs_migration
 from .cancellation import DEFAULT_LIMIT_SECONDS, LIMIT_PARAMETER, Cancellation, deletions
 from .guard import TransactionGuard
 from .ids import uuid7
@@ -26,6 +26,7 @@ from .transactions import require_async, require_sync, require_transactions
 
 _UNAUTHORIZED = 13
 _NAMESPACE_EXISTS = 48
+_DOCUMENT_VALIDATION_FAILURE = 121
 
 # Unauthorized, CommandNotFound, InvalidOptions (mongos), CommandNotSupported, APIStrictError and
 # AtlasError (shared tiers).
@@ -91,6 +92,7 @@ class Outbox:
         name: str,
         payload: Any = None,
         *,
+        content_type: str | None = None,
         key: Any = None,
         headers: Document | None = None,
         id: EventId | None = None,
@@ -115,6 +117,7 @@ class Outbox:
         name: str | None = None,
         payload: Any = None,
         *,
+        content_type: str | None = None,
         key: Any = None,
         before: Document | None = MISSING,
         after: Document = MISSING,
@@ -132,6 +135,9 @@ class Outbox:
         - An entity change: `emit(session, before=old, after=new)`. For an insert, `before` is None.
           For a delete, `after` is the last state with `_deleted` set to the deletion date. It is
           published as `created`, `updated` or `deleted`, and under custom labels.
+
+        With a `content_type`, such as "application/x-protobuf", the payload of a named event must be
+        `bytes`, a `bytearray` or a `memoryview`. It is delivered byte for byte.
 
         `headers` (strings, numbers and booleans) are attached to every message published for the
         event. If OpenTelemetry is installed, the current trace context is added. Explicit headers
@@ -154,10 +160,11 @@ class Outbox:
         Raises:
             IdTaken: A different event has this `id`. The transaction can continue.
             InvalidOperation: `session` is not in a transaction, or that ends during the call.
+            RuntimeError: The payload is binary, and the outbox has not been migrated for that.
             TypeError: An argument is a coroutine or a future, so an `await` is missing.
             ValueError: An argument is invalid.
         """
-        event, row_id = build_event(name, payload, key, before, after), uuid7() if id is None else id
+        event, row_id = build_event(name, payload, content_type, key, before, after), uuid7() if id is None else id
         row = build_row(row_id, event, headers, not_before, self.rows.codec_options)
         with TransactionGuard(session, "emit") as guard:
             if id is not None:
@@ -172,7 +179,8 @@ class Outbox:
                 counter = self.keys.find_one_and_update({"_id": key}, **increment, **guard.options())
                 assert counter is not None  # an upsert always returns a document
                 row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
-            self.rows.insert_one(row, **guard.options())
+            with _explain_rejection(event, self.rows.name):
+                self.rows.insert_one(row, **guard.options())
         return row_id
 
     def cancel(self, session: ClientSession, id: EventId) -> Cancellation:
@@ -257,6 +265,7 @@ class AsyncOutbox:
         name: str,
         payload: Any = None,
         *,
+        content_type: str | None = None,
         key: Any = None,
         headers: Document | None = None,
         id: EventId | None = None,
@@ -281,6 +290,7 @@ class AsyncOutbox:
         name: str | None = None,
         payload: Any = None,
         *,
+        content_type: str | None = None,
         key: Any = None,
         before: Document | None = MISSING,
         after: Document = MISSING,
@@ -289,7 +299,7 @@ class AsyncOutbox:
         not_before: datetime | None = None,
     ) -> EventId:
         """See `Outbox.emit`."""
-        event, row_id = build_event(name, payload, key, before, after), uuid7() if id is None else id
+        event, row_id = build_event(name, payload, content_type, key, before, after), uuid7() if id is None else id
         row = build_row(row_id, event, headers, not_before, self.rows.codec_options)
         with TransactionGuard(session, "emit") as guard:
             if id is not None:
@@ -304,7 +314,8 @@ class AsyncOutbox:
                 counter = await self.keys.find_one_and_update({"_id": key}, **increment, **guard.options())
                 assert counter is not None  # an upsert always returns a document
                 row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
-            await self.rows.insert_one(row, **guard.options())
+            with _explain_rejection(event, self.rows.name):
+                await self.rows.insert_one(row, **guard.options())
         return row_id
 
     async def cancel(self, session: AsyncClientSession, id: EventId) -> Cancellation:
@@ -345,6 +356,17 @@ def _ignore_exists_or_unauthorized() -> Iterator[None]:
     except OperationFailure as error:
         if error.code not in (_NAMESPACE_EXISTS, _UNAUTHORIZED):
             raise
+
+
+@contextmanager
+def _explain_rejection(event: Document, collection: str) -> Iterator[None]:
+    """The validator of format version 1 rejects binary rows."""
+    try:
+        yield
+    except OperationFailure as error:
+        if error.code == _DOCUMENT_VALIDATION_FAILURE and "contentType" in event:
+            raise needs_migration(collection) from error
+        raise
 
 
 def _increment(lane: int) -> dict[str, Any]:

@@ -23,6 +23,7 @@ from .arguments import (
     describe_size,
     id_taken,
     invalid_argument,
+    validate_binary,
     validate_name,
     validate_not_before,
     with_trace,
@@ -38,15 +39,21 @@ _MAX_KEY_BYTES = 255
 LOSSLESS: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS)
 
 
-def build_event(name: str | None, payload: Any, key: Any, before: Document | None, after: Document) -> Document:
+def build_event(
+    name: str | None, payload: Any, content_type: str | None, key: Any, before: Document | None, after: Document
+) -> Document:
     for field, value in {"payload": payload, "key": key, "before": before, "after": after}.items():
         if inspect.isawaitable(value) or isinstance(value, Future):
             raise TypeError(f"Cannot emit event: {field} is {describe(value)}. Await it and pass the result.")
     if before is MISSING and after is MISSING:
         # Like an id, a UUID key does not depend on the client's `uuidRepresentation`.
         key = Binary.from_uuid(key) if isinstance(key, UUID) else key
-        return {"name": validate_name(name), "payload": payload, "key": key}
-    for field, value in {"name": name, "payload": payload, "key": key}.items():
+        event = {"name": validate_name(name), "payload": payload, "key": key}
+        if content_type is not None:
+            # This state makes relays of format version 1 leave the row for a newer one.
+            event.update(payload=validate_binary(payload, content_type), contentType=content_type, state="binary")
+        return event
+    for field, value in {"name": name, "payload": payload, "content_type": content_type, "key": key}.items():
         if value is not None:
             raise invalid_argument(
                 f"{field} cannot be combined with before and after. "

@@ -69,6 +69,8 @@ def _to_event(row: Mapping[str, Any]) -> dict[str, Any]:
         fields = {"before": event["origin"], "after": event["state"]}
     else:
         fields = {field: event[field] for field in ("name", "payload", "key") if event[field] is not None}
+    if "contentType" in event:
+        fields["content_type"] = event["contentType"]
     if "headers" in row:
         fields["headers"] = row["headers"]
     row_id = row["_id"].as_uuid() if isinstance(row["_id"], Binary) else row["_id"]

@@ -1,7 +1,9 @@
 import asyncio
+import base64
 import hashlib
 import json
 import re
+import subprocess
 import sys
 import unittest
 from concurrent.futures import ThreadPoolExecutor
@@ -82,12 +84,23 @@ class Sql(unittest.TestCase):
             emit(source, "paid", key=7, id="A")
             later = emit(source, "due", not_before=datetime.now(timezone.utc) + timedelta(days=1))
             self.assertIs(cancel(source, UUID(later)), Cancellation.CANCELLED)
+            self.assert_binary_is_idempotent(source)
             claims = [Inbox.open(source).claim(source, name, MESSAGE) for name in ("billing", "billing", "mail")]
             self.assertEqual(claims, [True, False, True])
             self.assertEqual(self.inbox.prune(source), 0)
             self.assertEqual(self.committed(), [])
             end()
         self.assertEqual(self.committed("event_id, seq"), [("a", 1), ("A", 2)])
+
+    def assert_binary_is_idempotent(self, source):
+        options = {"id": "b", "not_before": TOMORROW}
+        for data in b"\x00\xff", b"":
+            for payload in memoryview(data), bytearray(data), data:
+                emit(source, "due", payload, content_type="a/b", **options)
+            for payload, content_type in (b"\x00", "a/b"), (data, "a/c"), (None, None):
+                self.assertRaises(IdTaken, emit, source, "due", payload, content_type=content_type, **options)
+            self.assertIs(cancel(source, "b"), Cancellation.CANCELLED)
+        self.assertRaises(IdTaken, emit, source, "paid", b"", content_type="a/b", key=7, id="A")
 
     def assert_refused(self, error, source):
         self.assertRaises(error, emit, source, "placed")
@@ -97,6 +110,38 @@ class Sql(unittest.TestCase):
 
     def test_connection(self):
         self.assert_transactional(self.db)
+
+    def test_binary_payloads_follow_the_contract(self):
+        for case in json.loads((Path(__file__).parents[3] / "contract/cases.json").read_bytes())["binary"]:
+            name, payload, content_type, key = map(case["input"].get, ("name", "payload", "contentType", "key"))
+            if "$binary" in (payload or ""):
+                payload = base64.b64decode(payload["$binary"]["base64"])
+            options = {"content_type": content_type, "key": key, "integrity": True}
+            if "error" in case:
+                self.assertRaisesRegex(ValueError, case["error"], emit, self.db, name, payload, **options)
+                continue
+            emit(self.db, name, payload, **options)
+            self.db.commit()
+            stored = self.committed("content_type, payload_bytes, digest")[-1]
+            self.assertEqual(stored, (content_type, payload, case["digest"]))
+
+    def test_bytes_need_a_content_type_and_payloads_are_limited(self):
+        self.assertRaisesRegex(ValueError, "needs a content_type", emit, self.db, "placed", b"a")
+        for payload, content_type in (bytes(16 << 20), "a/b"), ("a" * (16 << 20), None):
+            self.assertRaisesRegex(ValueError, "16 MiB", emit, self.db, "placed", payload, content_type=content_type)
+
+    def test_table_of_format_version_1_accepts_only_json(self):
+        ddl = subprocess.check_output(["toa-outbox", "init", "py_outbox", "--print", "--migration", "1"], text=True)
+        create = re.search(r"(?s)(CREATE TABLE IF NOT EXISTS .py_outbox.*?);\n(CREATE UNIQUE.*?;)?", ddl)
+        for statement in filter(None, create.groups()):
+            self.admin.cursor().execute(statement)
+        with self.engine().connect() as connection:
+            for source in self.db, connection:
+                for _ in range(2):
+                    emit(source, "placed", id="a", table="py_outbox")
+                with self.assertRaisesRegex(RuntimeError, "toa-outbox init py_outbox"):
+                    emit(source, "placed", b"a", content_type="a/b", id="a", table="py_outbox")
+                source.rollback()
 
     def test_cursor_keeps_its_results(self):
         cursor = self.db.cursor()

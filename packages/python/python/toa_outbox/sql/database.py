@@ -26,11 +26,12 @@ _NOW = {
     "sqlite": "(CAST(round((julianday('now') - 2440587.5) * 86400000) AS integer))",
 }
 
-# The connection's character set could alter non-ASCII text, so that is sent in base64.
+# The connection's character set could alter non-ASCII text and bytes, so those are sent in base64.
 _DECODE = {
     "postgres": "convert_from(decode(?, 'base64'), 'UTF8')",
     "mysql": "CONVERT(from_base64(?) USING utf8mb4)",
 }
+_DECODE_BYTES = {"postgres": "decode(?, 'base64')", "mysql": "from_base64(?)"}
 
 # This setting ends with the transaction. A write that is conditional on it cannot autocommit, even
 # if the driver's status is stale, or another thread or task rolls back in between.
@@ -48,6 +49,8 @@ _MAY_BE_NEW = (
 
 _JSON_COLUMNS = ("headers", "payload")
 
+_UNDEFINED_COLUMN = "42703"
+_ER_BAD_FIELD_ERROR = 1054
 _ER_DUP_ENTRY = 1062
 _ER_SP_DOES_NOT_EXIST = 1305
 # HANDLER is not supported (1031, 1064, 1235), or not with column privileges (1142), an index of
@@ -177,7 +180,7 @@ class Table:
 
     def _execute(self, statement: str, values: tuple[object, ...]) -> Any:
         if self.dialect in _DECODE:
-            statement, values = _bind_as_ascii(statement, values, _DECODE[self.dialect])
+            statement, values = _bind_as_ascii(statement, values, self.dialect)
         if self._is_sqlalchemy:
             from sqlalchemy import text
 
@@ -195,13 +198,15 @@ def _to_tuple(row: Any) -> tuple[Any, ...]:
     return tuple(row.values() if isinstance(row, Mapping) else row)
 
 
-def _bind_as_ascii(statement: str, values: tuple[object, ...], decode: str) -> tuple[str, tuple[object, ...]]:
-    """Encodes the non-ASCII values in base64, and replaces their placeholders with `decode`."""
+def _bind_as_ascii(statement: str, values: tuple[object, ...], dialect: str) -> tuple[str, tuple[object, ...]]:
+    """Encodes bytes and non-ASCII text in base64, and makes their placeholders decode them."""
     marks, bound = [], []
     for value in values:
-        is_encoded = isinstance(value, str) and not value.isascii()
-        marks.append(decode if is_encoded else "?")
-        bound.append(base64.b64encode(str(value).encode()).decode() if is_encoded else value)
+        mark = _DECODE_BYTES[dialect] if isinstance(value, bytes) else "?"
+        if isinstance(value, str) and not value.isascii():
+            mark, value = _DECODE[dialect], value.encode()
+        marks.append(mark)
+        bound.append(base64.b64encode(value).decode() if isinstance(value, bytes) else value)
     return re.sub(r"\?", lambda _: marks.pop(0), statement), tuple(bound)
 
 
@@ -236,10 +241,23 @@ def ignore_mysql_error(*codes: int) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        # SQLAlchemy keeps the driver's error in `orig`.
-        cause = getattr(error, "orig", None) or error
-        if not any(code in codes for code in (*cause.args[:1], getattr(cause, "errno", None))):
+        if not any(code in codes for code in _error_codes(error)):
             raise
+
+
+def is_missing_column(error: Exception) -> bool:
+    # SQLite has only a message for this.
+    return any(
+        code in (_UNDEFINED_COLUMN, _ER_BAD_FIELD_ERROR) or " has no column named " in str(code)
+        for code in _error_codes(error)
+    )
+
+
+def _error_codes(error: Exception) -> tuple[object, ...]:
+    """Returns the values in which the various drivers identify an error."""
+    # SQLAlchemy keeps the driver's error in `orig`.
+    cause = getattr(error, "orig", None) or error
+    return (*cause.args[:1], *(getattr(cause, name, None) for name in ("errno", "sqlstate", "pgcode")))
 
 
 def is_storable(text: str) -> bool:
