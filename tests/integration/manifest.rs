@@ -3,6 +3,7 @@
 pub mod fixture;
 mod formats;
 mod ids;
+mod migration;
 mod names;
 mod retention;
 mod v1;

@@ -34,7 +34,7 @@ kind = "stdout"
 struct Package {
     dir: &'static str,
     suite: &'static [&'static str],
-    /// Writes the events `tampered`, `bare` and `full` to `tea_pots_outbox`, with digests.
+    /// Writes the events `tampered`, `bare`, `full` and `packed` to `tea_pots_outbox`, with digests.
     writer: &'static [&'static str],
 }
 
@@ -63,8 +63,8 @@ async fn assert_package_works(package: Package, engine: Engine) {
         .await;
 
     let messages = deliver(&database).await;
-    let [bare, full] = &messages[..] else {
-        panic!("expected two messages: {messages:?}");
+    let [bare, full, packed] = &messages[..] else {
+        panic!("expected three messages: {messages:?}");
     };
     assert_eq!(bare["row"], "bare");
     assert_eq!(bare["body"], Value::Null);
@@ -73,6 +73,8 @@ async fn assert_package_works(package: Package, engine: Engine) {
     assert_eq!(full["key"], "7");
     assert_eq!(full["headers"]["tenant"], "t1");
     assert_eq!(full["body"], json!({ "tea": "thé 🍵\n", "cups": 2.5 }));
+    assert_eq!(packed["content_type"], "application/x-protobuf");
+    assert_eq!(packed["body_base64"], "AP8K");
 }
 
 /// Runs the relay until it has handled the writer's events. Returns the messages sorted by row id.
@@ -94,7 +96,7 @@ async fn deliver(database: &TestDatabase) -> Vec<Value> {
         let is_rejected = log.contains("tampered") && log.contains("digest");
         let finished =
             "SELECT count(*) FROM tea_pots_outbox WHERE state = 3 AND event_id <> 'tampered'";
-        (is_rejected && database.count(finished).await == 2)
+        (is_rejected && database.count(finished).await == 3)
             .then_some(())
             .ok_or(log)
     })

@@ -9,7 +9,12 @@ use test_support::{TIMEOUT, eventually, sql::Engine, store_test};
 
 use super::fixture::{Fixture, OUTBOX, Store};
 
-async fn load(fixture: &Fixture) {
+/// Returns a version 1 database, and a configuration with its sinks.
+pub async fn load() -> Fixture {
+    let mut fixture = Fixture::empty().await;
+    fixture.config.clear();
+    fixture.add_sink("billing", "");
+    fixture.add_sink("shipping", "order = 'key'");
     match &fixture.store {
         Store::Mongo(database) => {
             let commands: Vec<Document> =
@@ -28,6 +33,7 @@ async fn load(fixture: &Fixture) {
             database.execute(dump).await;
         }
     }
+    fixture
 }
 
 async fn list(fixture: &Fixture, state: &str) -> Vec<String> {
@@ -44,11 +50,7 @@ async fn list(fixture: &Fixture, state: &str) -> Vec<String> {
 #[store_test(mongodb, sql)]
 #[tokio::test]
 async fn rows_in_every_state_are_delivered() {
-    let mut fixture = Fixture::empty().await;
-    load(&fixture).await;
-    fixture.config.clear();
-    fixture.add_sink("billing", "");
-    fixture.add_sink("shipping", "order = 'key'");
+    let fixture = load().await;
     fixture.run(&["init", OUTBOX, "--ordered"]).await;
 
     // Long leases, because the test counts deliveries.
