@@ -74,7 +74,7 @@ async fn assert_package_works(package: Package, engine: Engine) {
     assert_eq!(full["headers"]["tenant"], "t1");
     assert_eq!(full["body"], json!({ "tea": "thé 🍵\n", "cups": 2.5 }));
     assert_eq!(packed["content_type"], "application/x-protobuf");
-    assert_eq!(packed["body_base64"], "AP8K");
+    assert_eq!(packed["body"], "AP8K");
 }
 
 /// Runs the relay until it has handled the writer's events. Returns the messages sorted by row id.

@@ -180,7 +180,9 @@ async fn declaring_relay_migrates_while_writers_run() {
 async fn discovery_and_commands_ask_for_the_migration() {
     let fixture = v1::load().await;
     let before = schema(&fixture).await;
-    for command in ["run", "check", "status", "list"] {
+    let sidecar = fixture.start();
+    sidecar.wait_for_log(&format!("{INIT} {OUTBOX}")).await;
+    for command in ["check", "status", "list"] {
         let output = fixture.try_run(&[command]).await;
         assert_ne!(output.code, Some(0), "{command}: {output:#?}");
         let text = output.stdout + &output.stderr;
@@ -190,10 +192,14 @@ async fn discovery_and_commands_ask_for_the_migration() {
         (schema(&fixture).await, version(&fixture).await),
         (before, 1)
     );
+
+    fixture.run(&["init", OUTBOX]).await;
+    fixture.wait_received("billing", &["new".into()]).await;
 }
 
+#[store_test(mongodb)]
 #[tokio::test]
-async fn mongodb_is_served_without_the_migration() {
+async fn outbox_is_served_without_the_migration() {
     let fixture = v1::load().await;
     let _sidecar = fixture.start_with(&[("AUTO_MIGRATE", "false")]);
     fixture.wait_received("billing", &["new".into()]).await;

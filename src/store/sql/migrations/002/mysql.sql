@@ -4,9 +4,9 @@
 SET @toa_outbox_timeout = @@lock_wait_timeout, SESSION lock_wait_timeout = 1;
 -- The payload of a binary row is JSON that relays of version 1 cannot parse, so they leave the row
 -- for a newer one. The default cannot depend on other columns, which are unset if there is a
--- trigger. 92 is a backslash in every SQL mode.
+-- trigger. 5c is a backslash in every SQL mode.
 ALTER TABLE {schema}`{table}` ALGORITHM = INSTANT, ALTER COLUMN payload
-    SET DEFAULT (concat('{"', char(92 USING utf8mb4), 'u0000":"payload_bytes"}'));
+    SET DEFAULT (concat('{"', CONVERT(unhex('5c') USING utf8mb4), 'u0000":"payload_bytes"}'));
 -- MySQL has no ADD COLUMN IF NOT EXISTS.
 SET @toa_outbox_ddl = (
     SELECT concat('ALTER TABLE {schema}`{table}` ALGORITHM = INSTANT',
