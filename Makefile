@@ -75,7 +75,7 @@ packages: ## build and check the archive and the npm and PyPI packages for this 
 	@packages/build.sh
 	@packages/check.sh
 
-bench_servers := $(if $(filter postgres,$(or $(BENCH),postgres)),sql)
+bench_servers := $(if $(filter pg-%,$(or $(BENCH),pg-drain)),sql)
 
 bench: ## compare with the bare clients, and with Debezium if it is installed; BENCH=drain runs one
 	@$(support)/install.sh rust $(bench_servers)

@@ -6,9 +6,10 @@ use tokio::time::sleep;
 
 use crate::{
     Scale,
-    fixture::{Fixture, row},
+    mongo::{Mongo, published, row},
     report::Metric,
     sidecar::Launch,
+    store::{Db, Store},
 };
 
 const COMPONENTS: usize = 200;
@@ -34,20 +35,24 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
 }
 
 async fn measure(size: &Scale, components: usize) -> Stats {
-    let fixture = Fixture::new().await;
-    let db = fixture.create_db().await;
-    let entities: Vec<String> = (0..components).map(|n| format!("pots-{n}")).collect();
-    for entity in &entities {
-        db.prepare(entity).await;
-        let exchange = format!("{}.{entity}.created", db.namespace);
-        fixture.declare_queue(&exchange).await;
+    let store = Mongo::start().await;
+    let db = store.create_db(&Launch::new()).await;
+    let entities = Vec::from_iter((0..components).map(|n| format!("orders-{n}")));
+    let outboxes = Vec::from_iter(entities.iter().map(|entity| db.rows_of(entity)));
+    let names = Vec::from_iter(outboxes.iter().map(|rows| rows.name()));
+    Launch::new().init(db.url(), &names).await;
+    for (entity, rows) in entities.iter().zip(&outboxes) {
+        // Discovery skips an outbox until it contains a row.
+        rows.insert_one(published(row())).await.unwrap();
+        let component = format!("{}.{entity}", db.database.name());
+        db.queue().bind(&component).await;
     }
     // The first instance on a database waits out a lease period. Exclude it from the timing.
-    let first = Launch::new().start(&fixture, &db);
+    let first = Launch::new().start(db.url()).await;
     first.wait_for_lanes().await;
     first.stop().await;
     let start = Instant::now();
-    let sidecar = Launch::new().start(&fixture, &db);
+    let sidecar = Launch::new().start(db.url()).await;
     sidecar.wait_for_lanes().await;
     let startup = start.elapsed();
     let seconds = size.seconds(20, 60);
@@ -57,14 +62,15 @@ async fn measure(size: &Scale, components: usize) -> Stats {
     sidecar.stop().await;
 
     let rows = size.rows(20_000, 100_000);
-    for entity in &entities {
+    for outbox in &outboxes {
         let chunk = (0..rows / components).map(|_| row());
-        db.entity_rows(entity).insert_many(chunk).await.unwrap();
+        outbox.insert_many(chunk).await.unwrap();
     }
-    let sidecar = Launch::new().pump_only().start(&fixture, &db);
+    let sidecar = Launch::new().start(db.url()).await;
     sidecar.wait_for_lanes().await;
     let start = Instant::now();
     let end = sidecar.wait_completed(rows / components * components).await;
+    db.queue().delete().await;
     Stats {
         startup,
         idle,

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bson::{DateTime, Document, doc};
+use bson::doc;
 use test_support::{eventually, ports, state};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -16,10 +16,11 @@ use tokio::{
 };
 
 use crate::{
-    Scale,
-    fixture::{BenchDb, Fixture, TIMEOUT, row},
+    Scale, TIMEOUT,
+    mongo::{Mongo, MongoDb, published, row},
     report::{Goal, Metric, Samples},
     sidecar::Launch,
+    store::{Db, Store},
 };
 
 const PAGES: [&str; 20] = [
@@ -35,7 +36,7 @@ const PAGES: [&str; 20] = [
     "/rows?state=all",
     "/rows?state=all&key=missing",
     "/rows?state=outstanding&label=missing",
-    "/rows?state=delivered&field=payload.country&value=fr",
+    "/rows?state=delivered&field=payload.customer.address.country&value=fr",
     "/rows?state=dead&key=missing&older_than=1s",
     "/rows?state=delivered&older_than=1s",
     "/row?id=example",
@@ -48,21 +49,21 @@ const PAGES: [&str; 20] = [
 const DEAD_ROWS: usize = 10_000;
 
 pub async fn pages(size: &Scale) -> Vec<Metric> {
-    let fixture = Fixture::new().await;
-    let db = seed(&fixture, size.rows(100_000, 1_000_000)).await;
+    let store = Mongo::start().await;
+    let db = seed(&store, size.rows(100_000, 1_000_000)).await;
     vec![page_latency(&db, size).await]
 }
 
 pub async fn drain(size: &Scale) -> Vec<Metric> {
-    let fixture = Fixture::new().await;
+    let store = Mongo::start().await;
     let rows = size.rows(100_000, 1_000_000);
-    let db = seed(&fixture, rows).await;
+    let db = seed(&store, rows).await;
     let mut pairs = Vec::new();
     for _ in 0..size.pairs() {
         let mut rates = [0.0; 2];
         for (slot, is_watched) in rates.iter_mut().zip([true, false]) {
             refill(&db, rows).await;
-            *slot = drain_rate(&fixture, &db, rows / 4, is_watched).await;
+            *slot = drain_rate(&db, rows / 4, is_watched).await;
         }
         pairs.push((rates[0], rates[1]));
     }
@@ -71,46 +72,32 @@ pub async fn drain(size: &Scale) -> Vec<Metric> {
 
 /// Creates an outbox with `rows` published rows, `rows` outstanding rows and `DEAD_ROWS` dead
 /// letters.
-async fn seed(fixture: &Fixture, rows: usize) -> BenchDb {
-    let db = fixture.create_db().await;
+async fn seed(store: &Mongo, rows: usize) -> MongoDb {
+    let db = store.create_db(&Launch::new()).await;
     // Register the sink, because pages count each sink's backlog.
     let mut example = row();
     example.insert("_id", "example");
     db.rows().insert_one(example).await.unwrap();
-    let sidecar = Launch::new().start(fixture, &db);
+    let sidecar = Launch::new().start(db.url()).await;
     sidecar.wait_completed(1).await;
     sidecar.stop().await;
 
-    let done = state::published_fields(DateTime::now());
-    let mark_done = |row| {
-        let mut row = shrink(row);
-        row.extend(done.clone());
-        row
-    };
-    db.seed_with(rows, mark_done).await;
-    db.seed_with(rows, shrink).await;
-    let dead = (0..DEAD_ROWS).map(|_| shrink(row())).collect();
+    db.seed_with(rows, published).await;
+    db.seed(rows).await;
+    let dead = (0..DEAD_ROWS).map(|_| row()).collect();
     state::insert_dead(&db.rows(), dead, "amqp/*").await;
     db
 }
 
-fn shrink(mut row: Document) -> Document {
-    row.insert(
-        "event",
-        doc! { "name": "placed", "payload": { "country": "de" } },
-    );
-    row
-}
-
 /// Tops the backlog up to `rows` unpublished rows.
-async fn refill(db: &BenchDb, rows: usize) {
+async fn refill(db: &MongoDb, rows: usize) {
     let filter = doc! { "published": false };
     let backlog = db.rows().count_documents(filter).await.unwrap();
-    db.seed_with(rows - backlog as usize, shrink).await;
+    db.seed(rows - backlog as usize).await;
 }
 
 /// Measures the slowest page of each round. Every request goes to a new process, with empty caches.
-async fn page_latency(db: &BenchDb, size: &Scale) -> Metric {
+async fn page_latency(db: &MongoDb, size: &Scale) -> Metric {
     let mut rounds = vec![[0.0; PAGES.len()]; size.pairs()];
     for round in &mut rounds {
         for (page, millis) in PAGES.iter().zip(round) {
@@ -118,8 +105,8 @@ async fn page_latency(db: &BenchDb, size: &Scale) -> Metric {
             let mut command = Command::new(Launch::new().binary);
             command.args([
                 "console",
-                "--mongodb",
-                &db.uri,
+                "--store",
+                db.url(),
                 "--listen",
                 &port.to_string(),
             ]);
@@ -147,11 +134,11 @@ async fn page_latency(db: &BenchDb, size: &Scale) -> Metric {
 }
 
 /// Returns the drain rate in rows per second, with all `PAGES` open if `is_watched`.
-async fn drain_rate(fixture: &Fixture, db: &BenchDb, rows: usize, is_watched: bool) -> f64 {
+async fn drain_rate(db: &MongoDb, rows: usize, is_watched: bool) -> f64 {
     let port = ports::allocate(1);
-    let mut launch = Launch::new().pump_only();
+    let mut launch = Launch::new();
     launch.settings.push(("LISTEN", port.to_string()));
-    let sidecar = launch.start(fixture, db);
+    let sidecar = launch.start(db.url()).await;
     wait_listening(port).await;
     let mut watchers = JoinSet::new();
     if is_watched {

@@ -1,25 +1,26 @@
-//! Debezium as a baseline for draining a backlog.
+//! Debezium, streaming a conventional outbox from the oplog or a `pgoutput` replication slot.
 //!
-//! Debezium runs embedded with its outbox event router and publishes to RabbitMQ in confirmed
-//! batches. It stores a log offset and does not update rows.
+//! It runs embedded, with its outbox event router. It stores a log offset and does not update rows.
+//! One JVM serves all rounds, so that it stays warm, and is suspended between them. It has its own
+//! database server, because it would otherwise read past the writes of the other relays.
 
 use std::{
-    fs::{self, File},
-    io::{BufRead, BufReader},
     path::Path,
-    process::{Child, Command, Stdio},
-    thread::{self, JoinHandle},
+    process::{Child, Command},
+    time::Duration,
 };
 
-use bson::{Document, doc};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use test_support::{eventually, peak_memory};
+use test_support::eventually;
+use tokio::time::sleep;
 
 use crate::{
-    env_text,
-    fixture::{BenchDb, Fixture, TIMEOUT, state},
-    progress::Progress,
+    TIMEOUT,
+    broker::broker,
+    meter::{Meter, Run},
+    store::{Db, Store},
+    workload::Event,
 };
 
 /// The JARs that `install.sh debezium` installs if a JDK is available.
@@ -27,11 +28,9 @@ const LIB_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/.servers/debezium");
 
 const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/debezium/Relay.java");
 
-/// Returns why Debezium is left out, if it is.
+/// Returns why Debezium cannot run, if it cannot.
 pub fn skip_reason() -> Option<&'static str> {
-    if env_text("DEBEZIUM").as_deref() == Some("0") {
-        Some("DEBEZIUM=0")
-    } else if !Path::new(LIB_DIR).exists() {
+    if !Path::new(LIB_DIR).exists() {
         Some("run `tests/support/install.sh debezium`, which needs a JDK")
     } else if Command::new("javac").arg("-version").output().is_err() {
         Some("no JDK is on the PATH")
@@ -40,99 +39,83 @@ pub fn skip_reason() -> Option<&'static str> {
     }
 }
 
-/// Writes `rows` events to MongoDB and returns the rate of their snapshot, in rows per second.
-pub async fn snapshot(fixture: &Fixture, db: &BenchDb, rows: usize) -> f64 {
-    write(db, rows).await;
-    let settings = [
-        "connector.class=io.debezium.connector.mongodb.MongoDbConnector",
-        &format!("mongodb.connection.string={}", db.uri),
-        &format!("collection.include.list={}.events", db.database.name()),
-        "transforms.outbox.type=io.debezium.connector.mongodb.transforms.outbox.MongoEventRouter",
-        "transforms.outbox.collection.expand.json.payload=true",
-    ];
-    let debezium = Debezium::start(&fixture.rabbit.uri(), &db.exchange, &settings);
-    debezium.drain(rows).await
-}
-
 /// A JVM that runs one connector. It is killed when dropped.
-pub struct Debezium {
+pub struct Debezium<S: Store> {
     child: Child,
-    published: Progress,
-    /// Finishes when the process exits.
-    reader: JoinHandle<()>,
-    /// Holds the offsets and the log.
-    dir: TempDir,
+    db: S::Db,
+    store: S,
+    _offsets: TempDir,
 }
 
-impl Debezium {
-    /// Starts the connector that `settings` describe, each as `name=value`.
-    pub fn start(amqp: &str, exchange: &str, settings: &[&str]) -> Self {
-        let dir = TempDir::new().unwrap();
+impl<S: Store> Debezium<S> {
+    /// Starts the server and the connector, and suspends the connector once it streams.
+    pub async fn start() -> Self {
+        let store = S::start_for_debezium().await;
+        let (db, offsets) = (
+            store.create_conventional_db().await,
+            TempDir::new().unwrap(),
+        );
         // A suspended process ignores Ctrl-C, so it must die with the benchmark.
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "java"]);
         command.args(["-Xmx1g", "-cp", &format!("{LIB_DIR}/*"), SOURCE]);
-        command.args([amqp, exchange]);
-        command.arg(dir.path().join("offsets")).args(settings);
-        command.stdout(Stdio::piped());
-        command.stderr(File::create(dir.path().join("log")).unwrap());
-        let mut child = command.spawn().expect("setpriv");
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let published = Progress::default();
-        let shared = published.clone();
-        let reader = thread::spawn(move || {
-            for line in lines.map_while(Result::ok) {
-                if let Some(count) = line.strip_prefix("published ") {
-                    shared.add(count.parse().expect("a number"));
-                }
-            }
-        });
-        Self {
-            child,
-            published,
-            reader,
-            dir,
-        }
+        command.args([&broker().await.rabbit.uri(), &db.queue().component]);
+        command.arg(offsets.path().join("offsets"));
+        command.args(store.debezium_settings(&db).await);
+        let mut debezium = Self {
+            child: command.spawn().expect("setpriv"),
+            db,
+            store,
+            _offsets: offsets,
+        };
+        debezium.wait_streaming().await;
+        debezium.signal(Signal::STOP);
+        debezium
     }
 
-    /// Waits until the next `rows` rows are published, and returns their rate per second.
-    pub async fn drain(&self, rows: usize) -> f64 {
-        eventually(TIMEOUT, "Debezium publishes all rows", async || {
-            let log = || fs::read_to_string(self.dir.path().join("log")).unwrap();
-            assert!(!self.reader.is_finished(), "Debezium has exited: {}", log());
-            self.published.total() >= rows
+    /// There is no snapshot, so only the events that are written after the stream opens arrive.
+    async fn wait_streaming(&mut self) {
+        let queue = self.db.queue();
+        eventually(TIMEOUT, "Debezium streams", async || {
+            assert!(self.child.try_wait().unwrap().is_none(), "Debezium exited");
+            self.db.write(&Event::next()).await;
+            sleep(Duration::from_millis(200)).await;
+            queue.purge().await > 0
         })
         .await;
-        let rate = self.published.rate(rows);
-        self.published.clear();
-        rate
+        eventually(TIMEOUT, "Debezium is idle", async || {
+            sleep(Duration::from_secs(1)).await;
+            queue.purge().await == 0
+        })
+        .await;
     }
 
-    pub fn signal(&self, signal: Signal) {
+    /// Seeds `rows` rows and drains them. The queue is then left as it is.
+    pub async fn drain(&self, rows: usize) -> Run {
+        let queue = self.db.queue();
+        queue.purge().await;
+        self.db.seed(rows).await;
+        self.signal(Signal::CONT);
+        let meter = Meter::new(&self.store, queue, self.child.id());
+        let run = meter.drain(rows).await;
+        meter.wait_for(rows).await;
+        self.signal(Signal::STOP);
+        run
+    }
+
+    pub fn db(&self) -> &S::Db {
+        &self.db
+    }
+
+    fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
-    }
-
-    /// Returns the peak resident memory in MiB.
-    pub fn peak_memory(&self) -> f64 {
-        peak_memory(self.child.id()) as f64 / 1024.0
     }
 }
 
-impl Drop for Debezium {
+impl<S: Store> Drop for Debezium<S> {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
-    }
-}
-
-/// Inserts events in the format that Debezium's outbox event router expects.
-async fn write(db: &BenchDb, rows: usize) {
-    let events = db.database.collection::<Document>("events");
-    for first in (0..rows).step_by(5000) {
-        let chunk = (first..rows.min(first + 5000)).map(|number| {
-            doc! { "aggregatetype": "pots", "aggregateid": number.to_string(), "type": "created", "payload": state() }
-        });
-        events.insert_many(chunk).await.unwrap();
     }
 }

@@ -8,31 +8,34 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     Scale,
-    fixture::{BenchDb, Fixture},
+    broker::broker,
+    mongo::{Mongo, MongoDb, integer, published},
     report::Metric,
     sidecar::Launch,
+    store::{Db, Store},
 };
 
 /// Measures CPU usage and the documents that polls examine when all rows are published.
 pub async fn run(size: &Scale) -> Vec<Metric> {
-    let fixture = Fixture::new().await;
-    let db = fixture.create_db().await;
+    let store = Mongo::start().await;
+    let db = store.create_db(&Launch::new()).await;
     let rows = size.rows(100_000, 2_000_000);
-    let published = |mut row: Document| {
-        row.extend(doc! { "published": true, "publishedAt": bson::DateTime::now() });
-        row
-    };
+    let rabbit = &broker().await.rabbit;
+    let cpu_time = || [store.server.cpu_time(), rabbit.cpu_time()];
     db.seed_with(rows, published).await;
-    let sidecar = Launch::new().start(&fixture, &db);
+    let sidecar = Launch::new().start(db.url()).await;
     sidecar.wait_for_lanes().await;
     profile(&db, 2).await;
-    let (before, own_cpu) = (fixture.cpu_time(), sidecar.cpu_time());
+    let (before, own_cpu) = (cpu_time(), sidecar.cpu_time());
     let window = Duration::from_secs(size.seconds(20, 60));
     sleep(window).await;
-    let (after, own_cpu) = (fixture.cpu_time(), sidecar.cpu_time() - own_cpu);
+    let (after, own_cpu) = (cpu_time(), sidecar.cpu_time() - own_cpu);
     profile(&db, 0).await;
     let reads = profiled_reads(&db).await;
-    let examined: i64 = reads.iter().map(|read| get_int(read, "docsExamined")).sum();
+    let examined: i64 = reads
+        .iter()
+        .map(|read| integer(read, &["docsExamined"]))
+        .sum();
     let percent = |cpu: Duration| cpu.as_secs_f64() / window.as_secs_f64() * 100.0;
     let metric = Metric::from_samples("idle", "% of a core", vec![percent(own_cpu)]);
     vec![metric.note(format!(
@@ -53,10 +56,10 @@ pub async fn after_drain(size: &Scale) -> Vec<Metric> {
     };
     let mut metrics = Vec::new();
     for &rows in backlogs {
-        let fixture = Fixture::new().await;
-        let db = fixture.create_db().await;
+        let store = Mongo::start().await;
+        let db = store.create_db(&Launch::new()).await;
         db.seed(rows).await;
-        let sidecar = Launch::new().pump_only().start(&fixture, &db);
+        let sidecar = Launch::new().start(db.url()).await;
         sidecar.wait_completed(rows).await;
         profile(&db, 2).await;
         let start = Instant::now();
@@ -65,7 +68,7 @@ pub async fn after_drain(size: &Scale) -> Vec<Metric> {
         let millis: Vec<f64> = profiled_reads(&db)
             .await
             .iter()
-            .map(|read| get_int(read, "millis") as f64)
+            .map(|read| integer(read, &["millis"]) as f64)
             .collect();
         let max = millis.iter().copied().fold(0.0, f64::max);
         let metric =
@@ -76,24 +79,16 @@ pub async fn after_drain(size: &Scale) -> Vec<Metric> {
 }
 
 /// Sets the MongoDB profiler level: 2 records every operation and 0 disables it.
-async fn profile(db: &BenchDb, level: i32) {
+async fn profile(db: &MongoDb, level: i32) {
     let command = doc! { "profile": level };
     db.database.run_command(command).await.unwrap();
 }
 
 /// Returns the profiler entries for queries on the outbox.
-async fn profiled_reads(db: &BenchDb) -> Vec<Document> {
+async fn profiled_reads(db: &MongoDb) -> Vec<Document> {
     let namespace = db.rows().namespace().to_string();
     let profile = db.database.collection::<Document>("system.profile");
     let filter = doc! { "ns": namespace, "op": "query" };
     let cursor = profile.find(filter).await.unwrap();
     cursor.try_collect().await.unwrap()
-}
-
-fn get_int(read: &Document, field: &str) -> i64 {
-    let value = read.get(field).expect(field);
-    value
-        .as_i64()
-        .or(value.as_i32().map(i64::from))
-        .expect(field)
 }

@@ -11,49 +11,44 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bson::{Document, RawDocumentBuf, oid::ObjectId};
-use futures::StreamExt;
+use bson::{Document, RawDocumentBuf};
+use futures::{StreamExt, future::try_join_all};
 use hdrhistogram::Histogram;
-use lapin::options::*;
-use mongodb::Collection;
-use test_support::unique;
-use toa_outbox::{Event, Outbox, Settings};
-use tokio::sync::mpsc;
 
 use crate::{
     Scale,
-    fixture::{self, BenchDb, Fixture, row, state},
-    raw,
+    broker::{Arrivals, Publisher, broker, consume},
+    mongo::{self, Mongo, MongoDb},
+    postgres::{Postgres, PostgresDb},
     report::{Goal, Metric},
     sidecar::Launch,
+    store::{Db, Store},
+    workload::Event,
     write,
 };
 
 /// Variants measured in one run: ours, the baseline, and an optional second reference.
 const SIDES: usize = 3;
 
-pub const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
+const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Rounds excluded from the results while connections open and caches warm up.
 pub const WARMUP: usize = 400;
 
-pub type Arrivals = mpsc::UnboundedReceiver<(String, Instant)>;
-
 /// Compares the library's latency with a raw publish, one message at a time.
 ///
 /// The raw publish does not compete with a commit for CPU and disk, so a note also reports a raw
 /// publish that directly follows a commit.
 pub async fn library(size: &Scale) -> Vec<Metric> {
-    let fixture = Fixture::new().await;
-    let db = fixture.create_db().await;
-    let baseline = unique("raw");
-    fixture.declare_queue(&baseline).await;
-    let mut arrivals = consume(&fixture, &[&db.exchange, &baseline]).await;
-    let outbox = write::open(&fixture, &db, Settings::default()).await;
+    let store = Mongo::start().await;
+    let db = store.create_db(&Launch::new()).await;
+    let raw = store.create_db(&Launch::new()).await;
+    let mut arrivals = consume([db.queue(), raw.queue()]).await;
+    let outbox = write::open(&db, |builder| builder).await;
     let (rounds, mut latencies) = (round_count(size), Latencies::new(size));
-    let (channel, writer, manual_db) = (fixture.channel.clone(), outbox.clone(), db.clone());
+    let (publisher, writer) = (Publisher::new(raw.queue()).await, outbox.clone());
     // Write from a runtime worker thread, as a service would.
     let task = tokio::spawn(async move {
         let mut ticks = tokio::time::interval(COMMIT_INTERVAL);
@@ -62,15 +57,16 @@ pub async fn library(size: &Scale) -> Vec<Metric> {
             let side = round % SIDES;
             let start = match side {
                 0 => {
-                    commit(&writer).await;
+                    write::emit(&writer, Event::next()).await;
                     Instant::now()
                 }
                 _ => {
                     if side == 2 {
-                        write::manual_write(&manual_db).await.unwrap();
+                        raw.write(&Event::next()).await;
                     }
+                    let message = Event::next().into();
                     let start = Instant::now();
-                    raw::publish_one(&channel, &baseline, &ObjectId::new().to_hex()).await;
+                    publisher.publish(message).await;
                     start
                 }
             };
@@ -101,76 +97,88 @@ pub async fn library(size: &Scale) -> Vec<Metric> {
 
 /// Compares the sidecar's latency with that of a minimal change stream relay, and of `BASELINE`.
 pub async fn sidecar(size: &Scale) -> Vec<Metric> {
-    let fixture = Fixture::new().await;
-    let db = fixture.create_db().await;
-    let raw = unique("raw");
-    fixture.declare_queue(&raw).await;
-    db.database.create_collection(&raw).await.unwrap();
-    let relay = RawRelay::start(&fixture, &db, &raw);
-    let mut sidecars = vec![Launch::new().start(&fixture, &db)];
-    let mut sides: Vec<Collection<Document>> = vec![db.rows(), db.database.collection(&raw)];
-    let mut queues = vec![db.exchange, raw];
-    if let Some(launch) = Launch::baseline() {
-        let db = fixture.create_db().await;
-        sidecars.push(launch.start(&fixture, &db));
-        sides.push(db.rows());
-        queues.push(db.exchange);
-    }
-    let queues: Vec<&str> = queues.iter().map(String::as_str).collect();
-    let mut arrivals = consume(&fixture, &queues).await;
-    for sidecar in &sidecars {
+    let store = Mongo::start().await;
+    let raw = store.create_db(&Launch::new()).await;
+    let _relay = RawRelay::start(&raw).await;
+    let (mut sides, mut sidecars) = (vec![raw], Vec::new());
+    for launch in [Launch::new()].into_iter().chain(Launch::baseline()) {
+        let db = store.create_db(&launch).await;
+        let sidecar = launch.start(db.url()).await;
         sidecar.wait_for_lanes().await;
+        sidecars.push(sidecar);
+        sides.push(db);
     }
+    let mut arrivals = consume(sides.iter().map(Db::queue)).await;
     // Deliver one row on each side first, to give the change streams time to open.
-    for rows in &sides {
-        insert(rows).await;
+    for db in &sides {
+        db.insert().await;
         next(&mut arrivals).await;
     }
-
-    let (rounds, mut latencies) = (round_count(size), Latencies::new(size));
-    let mut ticks = tokio::time::interval(COMMIT_INTERVAL);
-    let (committed, mut commits) = mpsc::unbounded_channel();
-    for round in 0..WARMUP + rounds {
-        ticks.tick().await;
-        let (rows, committed) = (sides[round % sides.len()].clone(), committed.clone());
-        tokio::spawn(async move {
-            let (id, committed_at) = insert(&rows).await;
-            let _ = committed.send((id, round, committed_at));
-        });
-    }
-    drop(committed);
-    let mut arrived = HashMap::new();
-    while let Some((id, round, committed_at)) = commits.recv().await {
-        while !arrived.contains_key(&id) {
-            let (id, arrived_at) = next(&mut arrivals).await;
-            arrived.insert(id, arrived_at);
-        }
-        if round >= WARMUP {
-            // A message can arrive before the writer receives the commit acknowledgement.
-            let elapsed = arrived[&id].saturating_duration_since(committed_at);
-            latencies.record(round % sides.len(), round - WARMUP, rounds, elapsed);
-        }
-    }
-    drop(relay);
-    let mut metrics = vec![latencies.metric("latency", 0, 1).goal(Goal::AtMost(1.2))];
+    let latencies = measure(size, &mut arrivals, &sides, |db| async move {
+        db.insert().await
+    })
+    .await;
+    let mut metrics = vec![latencies.metric("latency", 1, 0).goal(Goal::AtMost(1.2))];
     if sidecars.len() > 1 {
-        let metric = latencies.metric("latency-baseline", 0, 2);
+        let metric = latencies.metric("latency-baseline", 1, 2);
         metrics.push(metric.goal(Goal::AtMost(1.0)));
     }
     metrics
 }
 
-pub fn round_count(size: &Scale) -> usize {
-    size.pairs() * size.seconds(600, 2000) as usize
+/// Measures the latency of the sidecar, and of `BASELINE`, from PostgreSQL. A poller's latency
+/// depends on the rate, so they run one after the other.
+pub async fn postgres(size: &Scale) -> Vec<Metric> {
+    let (store, mut metrics) = (Postgres::start().await, Vec::new());
+    let baseline = Launch::baseline().map(|launch| ("pg-latency-baseline", launch));
+    for (name, launch) in [("pg-latency", Launch::new())].into_iter().chain(baseline) {
+        let db = store.create_db(&launch).await;
+        let mut arrivals = consume([db.queue()]).await;
+        let _sidecar = launch.start(db.url()).await;
+        db.insert().await;
+        next(&mut arrivals).await;
+        let insert = |db: PostgresDb| async move { (db.insert().await, Instant::now()) };
+        let latencies = measure(size, &mut arrivals, &[db], insert).await.merged(0);
+        let [p50, p99] = [0.5, 0.99].map(|quantile| quantile_ms(&latencies, quantile));
+        let metric = Metric::from_samples(name, "ms, p50", vec![p50]).goal(Goal::AtMost(25.0));
+        metrics.push(metric.note(format!("p99: {p99:.2} ms")));
+    }
+    metrics
 }
 
-pub async fn commit(outbox: &Outbox) {
-    let future = outbox.transaction(async move |tx| {
-        let pot = state();
-        tx.entities().insert_one(&pot).session(tx.session()).await?;
-        tx.emit(Event::created(pot)).await
-    });
-    future.await.unwrap();
+/// Commits to each of `sides` in turn. `insert` returns the event's id and its commit time.
+async fn measure<D: Clone, F>(
+    size: &Scale,
+    arrivals: &mut Arrivals,
+    sides: &[D],
+    insert: impl Fn(D) -> F,
+) -> Latencies
+where
+    F: Future<Output = (String, Instant)> + Send + 'static,
+{
+    let (rounds, mut commits) = (round_count(size), Vec::new());
+    let mut ticks = tokio::time::interval(COMMIT_INTERVAL);
+    for db in sides.iter().cycle().take(WARMUP + rounds) {
+        ticks.tick().await;
+        // A slow commit must not delay the next one.
+        commits.push(tokio::spawn(insert(db.clone())));
+    }
+    let (mut arrived, mut latencies) = (HashMap::new(), Latencies::new(size));
+    let commits = try_join_all(commits).await.unwrap().into_iter().enumerate();
+    for (round, (id, committed_at)) in commits.skip(WARMUP) {
+        while !arrived.contains_key(&id) {
+            let (id, arrived_at) = next(arrivals).await;
+            arrived.entry(id).or_insert(arrived_at);
+        }
+        // A message can arrive before the writer receives the commit acknowledgement.
+        let elapsed = arrived[&id].saturating_duration_since(committed_at);
+        latencies.record(round % sides.len(), round - WARMUP, rounds, elapsed);
+    }
+    latencies
+}
+
+pub fn round_count(size: &Scale) -> usize {
+    size.pairs() * size.seconds(600, 2000) as usize
 }
 
 /// Latency histograms for each side, split into consecutive periods that each yield one ratio.
@@ -213,11 +221,11 @@ impl Latencies {
     }
 }
 
-pub fn histogram() -> Histogram<u64> {
+fn histogram() -> Histogram<u64> {
     Histogram::new(3).expect("3 significant digits are supported")
 }
 
-pub fn quantile_ms(histogram: &Histogram<u64>, quantile: f64) -> f64 {
+fn quantile_ms(histogram: &Histogram<u64>, quantile: f64) -> f64 {
     histogram.value_at_quantile(quantile) as f64 / 1000.0
 }
 
@@ -227,34 +235,6 @@ pub async fn next(arrivals: &mut Arrivals) -> (String, Instant) {
     arrival.expect("a message should arrive").unwrap()
 }
 
-/// Consumes `queues` and yields the id and arrival time of each message.
-pub async fn consume<S>(fixture: &Fixture<S>, queues: &[&str]) -> Arrivals {
-    let (sender, arrivals) = mpsc::unbounded_channel();
-    for queue in queues {
-        let options = BasicConsumeOptions {
-            no_ack: true,
-            ..Default::default()
-        };
-        let request =
-            fixture
-                .channel
-                .basic_consume((*queue).into(), "".into(), options, Default::default());
-        let mut consumer = request.await.unwrap();
-        let sender = sender.clone();
-        tokio::spawn(async move {
-            while let Some(Ok(delivery)) = consumer.next().await {
-                let id = delivery
-                    .properties
-                    .message_id()
-                    .as_ref()
-                    .map(ToString::to_string);
-                let _ = sender.send((id.expect("an id"), Instant::now()));
-            }
-        });
-    }
-    arrivals
-}
-
 /// A minimal relay that only publishes a change stream. Like the sidecar, it is a separate process.
 struct RawRelay(Child);
 
@@ -262,8 +242,9 @@ struct RawRelay(Child);
 const RELAY_VAR: &str = "BENCH_RELAY";
 
 impl RawRelay {
-    fn start(fixture: &Fixture, db: &BenchDb, collection: &str) -> Self {
-        let settings = [&db.uri, &fixture.rabbit.uri(), collection].join(" ");
+    async fn start(db: &MongoDb) -> Self {
+        let (amqp, rows) = (broker().await.rabbit.uri(), db.rows());
+        let settings = [db.url(), rows.name(), &amqp, &db.queue().component].join(" ");
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.env(RELAY_VAR, settings).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
@@ -288,35 +269,17 @@ pub async fn run_raw_relay() {
         return;
     };
     let settings: Vec<&str> = settings.split(' ').collect();
-    let [mongodb, amqp, collection] = settings[..] else {
+    let [mongodb, collection, amqp, component] = settings[..] else {
         panic!("invalid {RELAY_VAR}: {settings:?}");
     };
     let client = mongodb::Client::with_uri_str(mongodb).await.unwrap();
     let database = client.default_database().unwrap();
-    let (_connection, channel) = fixture::connect(amqp).await;
+    let publisher = Publisher::connect(amqp, component).await;
     let stream = database.collection::<Document>(collection).watch().await;
     let mut stream = stream.unwrap().with_type::<RawDocumentBuf>();
     println!("watching");
     while let Some(Ok(event)) = stream.next().await {
         let row = event.get_document("fullDocument").unwrap();
-        let id = row.get_binary("_id").unwrap();
-        let id = uuid::Uuid::from_slice(id.bytes).unwrap();
-        let event = row.get_document("event").unwrap();
-        let state: Document = event.get_document("state").unwrap().try_into().unwrap();
-        let body = serde_json::to_vec(&state).unwrap();
-        let target = raw::Target::new(&channel, collection);
-        let confirm = target.send(&id.to_string(), &body).await;
-        tokio::spawn(confirm);
+        tokio::spawn(publisher.send(mongo::message(row)).await);
     }
-}
-
-pub async fn insert(rows: &Collection<Document>) -> (String, Instant) {
-    let row = row();
-    let id = row.get("_id").cloned().unwrap();
-    rows.insert_one(row).await.unwrap();
-    let committed_at = Instant::now();
-    let bson::Bson::Binary(id) = id else {
-        unreachable!("a UUID")
-    };
-    (id.to_uuid().unwrap().to_string(), committed_at)
 }

@@ -4,32 +4,41 @@
 //! Absolute numbers vary between machines and over time, so compare the ratios.
 //! `docs/performance.md` lists the benchmarks and the environment variables that control them.
 //!
-//! Each result is the median over pairs of runs, with a confidence interval. Messages are 1 KB and
-//! persistent, and go to a durable fanout exchange with one durable queue. Each benchmark starts
-//! new servers.
+//! Each result is the median over rounds, with a confidence interval. Every benchmark uses the
+//! [standard workload](workload) and starts its own database server.
 
+mod broker;
 mod components;
 mod console;
 mod debezium;
 mod drain;
-mod fixture;
 mod idle;
-mod keyed;
 mod listener;
 mod live;
+mod meter;
+mod mongo;
 mod postgres;
 mod progress;
-mod raw;
 mod report;
 mod sharded;
 mod sidecar;
 mod sink_outage;
 mod sinks;
+mod store;
 mod takeover;
 mod webhook;
+mod workload;
 mod write;
 
+use std::time::Duration;
+
 use futures::future::LocalBoxFuture;
+
+use mongo::Mongo;
+use postgres::Postgres;
+
+/// Upper bound on any wait in a benchmark.
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Selects the quick or full workload size. `ROWS` and `PAIRS` in the environment override it.
 pub struct Scale {
@@ -94,15 +103,22 @@ const fn full(
 }
 
 const BENCHES: &[Bench] = &[
-    quick("drain", |size| Box::pin(drain::run(size))),
-    quick("webhook", |size| Box::pin(webhook::run(size))),
+    quick("drain", |size| {
+        Box::pin(drain::run::<Mongo>(size, size.rows(30_000, 100_000)))
+    }),
+    quick("pg-drain", |size| {
+        Box::pin(drain::run::<Postgres>(size, size.rows(40_000, 100_000)))
+    }),
+    quick("write", |size| Box::pin(write::mongo(size))),
+    quick("pg-write", |size| Box::pin(write::postgres(size))),
     quick("latency", |size| Box::pin(live::sidecar(size))),
+    quick("pg-latency", |size| Box::pin(live::postgres(size))),
     quick("latency-library", |size| Box::pin(live::library(size))),
-    quick("write", |size| Box::pin(write::run(size))),
-    quick("postgres", |size| Box::pin(postgres::run(size))),
-    full("growth", |size| Box::pin(drain::growth(size))),
-    full("keyed", |size| Box::pin(keyed::run(size))),
-    full("keyed-write", |size| Box::pin(write::ordered(size))),
+    quick("webhook", |size| Box::pin(webhook::run(size))),
+    full("growth", |size| Box::pin(drain::growth::<Mongo>(size))),
+    full("pg-growth", |size| {
+        Box::pin(drain::growth::<Postgres>(size))
+    }),
     full("outage-write", |size| Box::pin(write::outage(size))),
     full("sharded", |size| Box::pin(sharded::run(size))),
     full("tail", |size| Box::pin(listener::run(size))),

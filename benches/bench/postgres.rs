@@ -1,177 +1,255 @@
-//! Drain throughput, latency and memory of the sidecar, from PostgreSQL to RabbitMQ.
-//!
-//! The sidecar and PostgreSQL run with their default settings, so every commit is flushed to disk.
+//! PostgreSQL with its default durability, so every commit is flushed to disk.
 
-mod baselines;
-mod connector;
-mod table;
+mod pollers;
 
-use std::{collections::HashMap, time::Instant};
+use std::{fs, time::Duration};
 
-use futures::future::try_join_all;
-use test_support::{
-    Rabbit,
-    sql::{Engine, SqlServer},
-};
+use sqlx::{AssertSqlSafe, PgPool, Postgres as Driver, Transaction, postgres::PgConnectOptions};
+use test_support::sql::{Engine, SqlServer, TestDatabase};
 
 use crate::{
-    Scale, debezium,
-    drain::{Run, compare, peak},
-    fixture::Fixture,
-    live::{self, COMMIT_INTERVAL, WARMUP},
-    raw::Target,
-    report::{Goal, Metric},
+    broker::{Message, Queue, broker},
+    progress::Progress,
     sidecar::Launch,
+    store::{BATCH_SIZE, Db, Store, Usage, database_name},
+    workload::Event,
 };
-use connector::Connector;
-use table::Table;
+use pollers::Poller;
 
-/// Something that drains a backlog to RabbitMQ.
-enum Relay<'a> {
-    Sidecar,
-    /// The sidecar that `BASELINE` names.
-    Baseline(Launch),
-    /// See [`baselines::pump`].
-    Pump,
-    /// See [`baselines::skip_locked`].
-    SkipLocked {
-        loops: usize,
-    },
-    Debezium(&'a Connector),
+const CREATE_ORDERS: &str = "CREATE TABLE orders (
+    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    customer text NOT NULL,
+    total float8 NOT NULL
+)";
+
+/// The payload is `json` like ours, which is cheaper to insert and to read than `jsonb`.
+const CREATE_CONVENTIONAL: &str = "CREATE TABLE outbox (
+    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    name text NOT NULL,
+    msg_key text,
+    payload json NOT NULL
+)";
+
+/// An existing group spares the sidecar the wait for the leases of a lost one.
+const CREATE_GROUP: &str = r#"INSERT INTO outbox_meta (kind, name, body) VALUES ('members', '{sink}',
+    '{"_id": "{sink}", "protocol": 1, "members": [],
+      "epoch": {"number": {"$numberLong": "1"}, "nonce": "x"}}')"#;
+
+const INSERT: &str = "INSERT INTO outbox (name, msg_key, payload) VALUES ($1, $2, $3::json)";
+
+const USAGE: &str = "SELECT
+    (SELECT coalesce(sum(calls), 0) FROM pg_stat_statements
+        WHERE query NOT LIKE 'SELECT set_config(%')::bigint,
+    (pg_current_wal_insert_lsn() - '0/0')::bigint";
+
+pub struct Postgres {
+    server: SqlServer,
+    /// A database that has `pg_stat_statements`.
+    admin: TestDatabase,
+    pid: u32,
 }
 
-pub async fn run(size: &Scale) -> Vec<Metric> {
-    // Debezium sends no heartbeats while it is suspended.
-    let rabbit = Rabbit::start_with(&["heartbeat = 0"]);
-    let (postgres, rabbit) = tokio::join!(SqlServer::start(Engine::Postgres), rabbit);
-    let fixture = Fixture::with_servers(postgres, rabbit).await;
-    let mut metrics = drain(&fixture, size).await;
-    let [p50, p99] = latency(&fixture, Launch::new(), size).await;
-    metrics.push(Metric::from_samples("pg-latency", "ms, p50", vec![p50]).goal(Goal::AtMost(25.0)));
-    metrics.push(Metric::from_samples("pg-latency-p99", "ms, p99", vec![p99]));
-    if let Some(launch) = Launch::baseline() {
-        let [p50, p99] = latency(&fixture, launch, size).await;
-        let metric = Metric::from_samples("pg-latency-baseline", "ms, p50", vec![p50]);
-        metrics.push(metric.note(format!("p99: {p99:.2} ms")));
+impl Postgres {
+    async fn start_with(args: &[&str]) -> Self {
+        let statistics = [
+            "--shared_preload_libraries=pg_stat_statements",
+            "--pg_stat_statements.track_utility=off",
+        ];
+        let args = [&statistics, args].concat();
+        let (server, _) = tokio::join!(SqlServer::start_with(Engine::Postgres, &args), broker());
+        let admin = server.database("admin").await;
+        admin.execute("CREATE EXTENSION pg_stat_statements").await;
+        let pid = r"SELECT split_part(pg_read_file('postmaster.pid'), E'\n', 1)::bigint";
+        let pid = admin.count(pid).await as u32;
+        Self { server, admin, pid }
     }
-    metrics
+
+    /// Creates a database without an outbox.
+    async fn create_empty_db(&self) -> PostgresDb {
+        // The counts of statements that are evicted from a full table would be lost.
+        let reset = "SELECT 1 FROM pg_stat_statements_reset()";
+        self.admin.execute(reset).await;
+        let database = self.server.database(&database_name()).await;
+        database.execute(CREATE_ORDERS).await;
+        // Like the relay, the pollers keep the planner on the indexes.
+        let planner = ["enable_seqscan", "enable_sort", "jit"].map(|name| (name, "off"));
+        let options: PgConnectOptions = database.url.parse().unwrap();
+        PostgresDb {
+            pool: PgPool::connect_lazy_with(options.options(planner)),
+            queue: Queue::declare(format!("{}.orders", database.name)).await,
+            database,
+        }
+    }
+
+    /// Returns the CPU time of the server and of its running and ended backends. See proc(5).
+    fn cpu_time(&self) -> Duration {
+        let pid = self.pid.to_string();
+        let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
+        let ticks = children
+            .split_whitespace()
+            .chain([&*pid])
+            .filter_map(|pid| {
+                // A backend may have just ended. The server, which is read last, then has its time.
+                let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+                // utime, stime, cutime and cstime, in ticks of 10 ms.
+                let times = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(4);
+                Some(times.map(|it| it.parse::<u64>().unwrap()).sum::<u64>())
+            });
+        Duration::from_millis(ticks.sum::<u64>() * 10)
+    }
 }
 
-async fn drain(fixture: &Fixture<SqlServer>, size: &Scale) -> Vec<Metric> {
-    let rows = size.rows(30_000, 100_000);
-    let mut relays = vec![
-        ("ours", Relay::Sidecar),
-        ("pump", Relay::Pump),
-        ("skip-locked", Relay::SkipLocked { loops: 1 }),
-        ("skip-locked-4", Relay::SkipLocked { loops: 4 }),
+impl Store for Postgres {
+    const PREFIX: &str = "pg-";
+    const DEBEZIUM_GOAL: f64 = 1.1;
+
+    type Db = PostgresDb;
+
+    async fn start() -> Self {
+        Self::start_with(&[]).await
+    }
+
+    async fn start_for_debezium() -> Self {
+        Self::start_with(&["--wal_level=logical", "--wal_sender_timeout=0"]).await
+    }
+
+    fn port(&self) -> u16 {
+        self.server.port().expect("a server")
+    }
+
+    async fn usage(&self) -> Usage {
+        let counters = sqlx::query_as(USAGE).fetch_one(&self.admin.pool).await;
+        let (statements, log_bytes) = counters.unwrap();
+        Usage {
+            statements,
+            cpu: self.cpu_time(),
+            log_bytes,
+        }
+    }
+
+    async fn create_db(&self, launch: &Launch) -> PostgresDb {
+        let db = self.create_empty_db().await;
+        launch
+            .init(db.url(), &["--name", &db.queue.component])
+            .await;
+        for sink in launch.sink_names() {
+            let statement = CREATE_GROUP.replace("{sink}", sink);
+            db.database.execute(&statement).await;
+        }
+        db
+    }
+
+    async fn create_conventional_db(&self) -> PostgresDb {
+        let db = self.create_empty_db().await;
+        db.database.execute(CREATE_CONVENTIONAL).await;
+        db
+    }
+
+    async fn debezium_settings(&self, db: &PostgresDb) -> Vec<String> {
+        let publish = "CREATE PUBLICATION dbz_publication FOR TABLE outbox WITH (publish = insert)";
+        db.database.execute(publish).await;
+        vec![
+            "connector.class=io.debezium.connector.postgresql.PostgresConnector".into(),
+            "plugin.name=pgoutput".into(),
+            "database.hostname=127.0.0.1".into(),
+            format!("database.port={}", self.port()),
+            "database.user=postgres".into(),
+            format!("database.dbname={}", db.database.name),
+            "table.include.list=public.outbox".into(),
+            "transforms.outbox.type=io.debezium.transforms.outbox.EventRouter".into(),
+            "transforms.outbox.table.field.event.key=msg_key".into(),
+            // The process may be suspended during a flush.
+            "lsn.flush.timeout.ms=3600000".into(),
+        ]
+    }
+}
+
+#[derive(Clone)]
+pub struct PostgresDb {
+    database: TestDatabase,
+    pub pool: PgPool,
+    queue: Queue,
+}
+
+impl PostgresDb {
+    /// Begins a transaction, and inserts the business row for `event`.
+    pub async fn begin(&self, event: &Event) -> Transaction<'static, Driver> {
+        let mut tx = self.pool.begin().await.unwrap();
+        let insert = sqlx::query("INSERT INTO orders (customer, total) VALUES ($1, $2)");
+        let order = &event.order;
+        let insert = insert.bind(&order.customer.email).bind(order.total);
+        insert.execute(&mut *tx).await.unwrap();
+        tx
+    }
+
+    /// Commits one event, and returns its id.
+    pub async fn insert(&self) -> String {
+        let event = Event::next();
+        let insert = AssertSqlSafe(format!("{INSERT} RETURNING event_id::text"));
+        let insert = sqlx::query_scalar(insert).bind(event.name).bind(&event.key);
+        let id = insert.bind(event.json()).fetch_one(&self.pool).await;
+        id.unwrap()
+    }
+}
+
+impl Db for PostgresDb {
+    type Poller = Poller;
+
+    const POLLERS: &[(&str, Poller)] = &[
+        ("pump", Poller::Pump),
+        ("skip-locked", Poller::SkipLocked { loops: 1 }),
+        ("skip-locked-4", Poller::SkipLocked { loops: 4 }),
     ];
-    relays.extend(Launch::baseline().map(|launch| ("baseline", Relay::Baseline(launch))));
-    let connector;
-    if let Some(reason) = debezium::skip_reason() {
-        println!("Debezium is skipped: {reason}");
-    } else {
-        connector = Connector::start(fixture).await;
-        // A JVM reaches its full speed only after tens of thousands of rows.
-        connector.drain(fixture, 2 * rows).await;
-        relays.push(("debezium", Relay::Debezium(&connector)));
-    }
-    // Warm up the servers.
-    measure(fixture, &Relay::Pump, rows.div_ceil(6)).await;
-    let mut runs = vec![Vec::new(); relays.len()];
-    for round in 0..size.pairs() {
-        // Rotate the order, to cancel its effects.
-        for index in (0..relays.len()).map(|index| (index + round) % relays.len()) {
-            let (name, relay) = &relays[index];
-            let run = measure(fixture, relay, rows).await;
-            eprintln!("  round {round}, {name}: {:.0} rows/s", run.rate);
-            runs[index].push(run);
-        }
+
+    fn queue(&self) -> &Queue {
+        &self.queue
     }
 
-    let ours = &runs[0];
-    let metrics = relays.iter().zip(&runs).map(|((name, relay), runs)| {
-        let metric = || compare(&format!("pg-{name}"), ours, runs);
-        match relay {
-            Relay::Sidecar => {
-                Metric::from_samples("pg-memory", "MiB", vec![peak(runs)]).goal(Goal::AtMost(100.0))
-            }
-            Relay::Baseline(_) => metric(),
-            Relay::Pump => metric().goal(Goal::AtLeast(0.85)),
-            Relay::SkipLocked { loops: 1 } => metric().goal(Goal::AtLeast(1.0)),
-            Relay::SkipLocked { loops } => metric().note(format!("{loops} concurrent loops")),
-            Relay::Debezium(_) => metric()
-                .goal(Goal::AtLeast(1.0))
-                .note(format!("Debezium's peak memory: {:.0} MiB", peak(runs))),
-        }
-    });
-    metrics.collect()
-}
+    fn url(&self) -> &str {
+        &self.database.url
+    }
 
-async fn measure(fixture: &Fixture<SqlServer>, relay: &Relay<'_>, rows: usize) -> Run {
-    if let Relay::Debezium(connector) = relay {
-        return connector.drain(fixture, rows).await;
+    fn url_via(&self, proxy_port: u16) -> String {
+        self.database.url_via(proxy_port)
     }
-    let table = Table::create(fixture).await;
-    table.seed(rows).await;
-    let target = Target::new(&fixture.channel, &table.exchange);
-    let mut run = Run::default();
-    let progress = match relay {
-        Relay::Pump => baselines::pump(&table.pool, &target).await,
-        Relay::SkipLocked { loops } => baselines::skip_locked(&table.pool, &target, *loops).await,
-        _ => {
-            let launch = match relay {
-                Relay::Baseline(launch) => launch.clone(),
-                _ => Launch::new(),
-            };
-            let sidecar = launch.start_with(fixture, &["--store", &table.db.url]);
-            sidecar.wait_completed(rows).await;
-            table.wait_finished().await;
-            run.peak = sidecar.peak_memory();
-            sidecar.completed().clone()
-        }
-    };
-    let updates = progress.total();
-    if updates > rows {
-        println!("warning: {updates} updates for {rows} rows, so the rate is overstated");
-    }
-    run.rate = progress.rate(rows);
-    table.verify_queue(fixture, rows).await;
-    table.drop(fixture).await;
-    run
-}
 
-/// Times each event from the acknowledgement of its commit to the consumer, at 200 events/s.
-/// Returns the median and the 99th percentile, in milliseconds.
-async fn latency(fixture: &Fixture<SqlServer>, launch: Launch, size: &Scale) -> [f64; 2] {
-    let table = Table::create(fixture).await;
-    let mut arrivals = live::consume(fixture, &[&table.exchange]).await;
-    // Deliver one row first, so that the sidecar has discovered the outbox before timing starts.
-    table.insert(0..1).await;
-    let sidecar = launch.start_with(fixture, &["--store", &table.db.url]);
-    sidecar.wait_completed(1).await;
-    live::next(&mut arrivals).await;
-
-    let mut ticks = tokio::time::interval(COMMIT_INTERVAL);
-    let mut commits = Vec::new();
-    for _ in 0..WARMUP + live::round_count(size) {
-        ticks.tick().await;
-        // A slow commit must not delay the next one.
-        let table = table.clone();
-        commits.push(tokio::spawn(async move {
-            (table.insert(0..1).await.remove(0), Instant::now())
-        }));
-    }
-    let (mut arrived, mut latencies) = (HashMap::new(), live::histogram());
-    for (id, committed_at) in &try_join_all(commits).await.unwrap()[WARMUP..] {
-        while !arrived.contains_key(id) {
-            let (id, arrived_at) = live::next(&mut arrivals).await;
-            arrived.entry(id).or_insert(arrived_at);
+    async fn seed(&self, count: usize) {
+        let insert = "INSERT INTO outbox (name, msg_key, payload)
+            SELECT * FROM unnest($1::text[], $2::text[], $3::text[]::json[])";
+        for first in (0..count).step_by(BATCH_SIZE) {
+            let events = Vec::from_iter((first..count.min(first + BATCH_SIZE)).map(Event::new));
+            let query = sqlx::query(insert)
+                .bind(Vec::from_iter(events.iter().map(|event| event.name)))
+                .bind(Vec::from_iter(events.iter().map(|event| &*event.key)))
+                .bind(Vec::from_iter(events.iter().map(Event::json)));
+            query.execute(&self.pool).await.unwrap();
         }
-        // A message can arrive before the writer receives the commit acknowledgement.
-        let micros = arrived[id]
-            .saturating_duration_since(*committed_at)
-            .as_micros();
-        latencies.record(micros as u64).expect("auto-resizes");
+        // Keeps the maintenance of these writes from competing with a drain.
+        self.database.execute("VACUUM ANALYZE outbox").await;
+        self.database.execute("CHECKPOINT").await;
     }
-    [0.5, 0.99].map(|quantile| live::quantile_ms(&latencies, quantile))
+
+    async fn write(&self, event: &Event) {
+        let mut tx = self.begin(event).await;
+        let insert = sqlx::query(INSERT).bind(event.name).bind(&event.key);
+        insert.bind(event.json()).execute(&mut *tx).await.unwrap();
+        tx.commit().await.unwrap();
+    }
+
+    async fn poll(
+        &self,
+        poller: Poller,
+        concurrency: usize,
+        send: impl AsyncFn(Message),
+        marked: &Progress,
+    ) {
+        poller.run(&self.pool, concurrency, &send, marked).await;
+    }
+
+    async fn delete(self) {
+        self.queue.delete().await;
+        // Dropping the database would force a checkpoint.
+        self.database.execute("DROP SCHEMA public CASCADE").await;
+        tokio::join!(self.pool.close(), self.database.pool.close());
+    }
 }

@@ -1,4 +1,4 @@
-//! Measures the rate of a drain in the same way for every relay.
+//! Counts finished rows over time.
 
 use std::{
     sync::{Arc, Mutex},
@@ -15,10 +15,6 @@ impl Progress {
         let mut samples = self.0.lock().unwrap();
         let total = samples.last().map_or(0, |(_, total)| *total) + rows;
         samples.push((Instant::now(), total));
-    }
-
-    pub fn clear(&self) {
-        self.0.lock().unwrap().clear();
     }
 
     pub fn total(&self) -> usize {

@@ -113,8 +113,8 @@ impl Metric {
         }
     }
 
-    pub fn goal(mut self, goal: Goal) -> Self {
-        self.goal = Some(goal);
+    pub fn goal(mut self, goal: impl Into<Option<Goal>>) -> Self {
+        self.goal = goal.into();
         self
     }
 
@@ -169,7 +169,7 @@ impl Metric {
             Some(false) => "no",
         };
         println!(
-            "{:<18} {:>9} {:>9} {:>7} {:>12} {:>7} {:<4} {}",
+            "{:<22} {:>9} {:>9} {:>7} {:>12} {:>7} {:<4} {}",
             self.name,
             format_number(self.ours.median()),
             format_number(self.baseline.median()),
@@ -205,7 +205,7 @@ impl Metric {
 
 pub fn print_header() {
     println!(
-        "{:<18} {:>9} {:>9} {:>7} {:>12} {:>7} {:<4} unit",
+        "{:<22} {:>9} {:>9} {:>7} {:>12} {:>7} {:<4} unit",
         "name", "ours", "baseline", "ratio", "interval", "goal", "met"
     );
 }

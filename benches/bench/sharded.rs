@@ -5,35 +5,36 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use test_support::{ShardedCluster, unique};
+use test_support::ShardedCluster;
 
 use crate::{
     Scale,
-    fixture::Fixture,
-    live::{Latencies, consume, insert, next},
+    broker::consume,
+    live::{Latencies, next},
+    mongo::{Mongo, MongoDb},
     report::Metric,
     sidecar::Launch,
+    store::{Db, Store, database_name},
 };
 
 /// Not a divisor of the poll interval, so that commits fall on all its phases.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(23);
 
 pub async fn run(size: &Scale) -> Vec<Metric> {
-    let (fixture, cluster) = tokio::join!(Fixture::new(), ShardedCluster::start());
-    // A namespace ends at the first `_`.
-    let name = unique("bench").replace('_', "");
+    let (store, cluster) = tokio::join!(Mongo::start(), ShardedCluster::start());
+    let (name, launch) = (database_name(), Launch::new());
     cluster.create_database(&name, 0).await;
     let database = cluster.client().await.database(&name);
-    let dbs = [
-        fixture.prepare_db(database, cluster.uri(&name)).await,
-        fixture.create_db().await,
-    ];
-    let mut arrivals = consume(&fixture, &[&dbs[0].exchange, &dbs[1].exchange]).await;
-    let sidecars = dbs.each_ref().map(|db| Launch::new().start(&fixture, db));
-    for (sidecar, db) in sidecars.iter().zip(&dbs) {
+    let routed = MongoDb::conventional(database, cluster.uri(&name)).await;
+    let dbs = [routed.init(&launch).await, store.create_db(&launch).await];
+    let mut arrivals = consume(dbs.iter().map(Db::queue)).await;
+    let mut sidecars = Vec::new();
+    for db in &dbs {
+        let sidecar = launch.start(db.url()).await;
         sidecar.wait_for_lanes().await;
+        sidecars.push(sidecar);
         // Gives the change stream time to open.
-        insert(&db.rows()).await;
+        db.insert().await;
         next(&mut arrivals).await;
     }
 
@@ -42,7 +43,7 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     let mut commits = Vec::new();
     for round in 0..rounds {
         ticks.tick().await;
-        commits.push(insert(&dbs[round % dbs.len()].rows()).await);
+        commits.push(dbs[round % dbs.len()].insert().await);
     }
     let (mut latencies, mut arrived) = (Latencies::new(size), HashMap::new());
     for (round, (id, committed_at)) in commits.into_iter().enumerate() {

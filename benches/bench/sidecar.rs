@@ -14,23 +14,45 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::NamedTempFile;
 use test_support::{cpu_time, eventually, memory, peak_memory};
 
-use crate::{
-    env_text,
-    fixture::{BenchDb, Fixture, TIMEOUT},
-    progress::Progress,
-};
+use crate::{TIMEOUT, broker::broker, env_text, progress::Progress};
 
 /// Enables only the log lines that are parsed, because logging affects the measurement.
 const LOG_FILTER: &str = "warn,toa_outbox::relay::lease=info,\
     toa_outbox::relay::completer=debug";
 
+#[derive(Clone)]
+pub enum Sink {
+    /// The default sink, which needs no configuration file.
+    Amqp,
+    /// The default sink with an `order`.
+    OrderedAmqp(&'static str),
+    /// A webhook with this URL.
+    Hook(String),
+}
+
+impl Sink {
+    fn name(&self) -> &'static str {
+        match self {
+            Self::Amqp | Self::OrderedAmqp(_) => "amqp",
+            Self::Hook(_) => "hook",
+        }
+    }
+
+    fn config(&self) -> String {
+        let settings = match self {
+            Self::Amqp => return String::new(),
+            Self::OrderedAmqp(order) => format!("kind = 'amqp'\norder = '{order}'"),
+            Self::Hook(url) => format!("kind = 'http'\nurl = '{url}'"),
+        };
+        format!("[[sink]]\nname = '{}'\n{settings}\n", self.name())
+    }
+}
+
 /// How to start a sidecar. It also inherits the `TOA_OUTBOX_*` variables of this process.
 #[derive(Clone)]
 pub struct Launch {
     pub binary: PathBuf,
-    /// The content of the configuration file.
-    pub config: String,
-    pub has_broker: bool,
+    sinks: Vec<Sink>,
     /// Environment variables, named without `TOA_OUTBOX_`.
     pub settings: Vec<(&'static str, String)>,
 }
@@ -38,15 +60,14 @@ pub struct Launch {
 impl Launch {
     /// Returns the binary under test with default settings.
     pub fn new() -> Self {
-        let binary = env_text("SIDECAR");
+        Self::with_sinks(vec![Sink::Amqp])
+    }
+
+    pub fn with_sinks(sinks: Vec<Sink>) -> Self {
+        let built = env!("CARGO_BIN_EXE_toa-outbox");
         Self {
-            binary: PathBuf::from(
-                binary
-                    .as_deref()
-                    .unwrap_or(env!("CARGO_BIN_EXE_toa-outbox")),
-            ),
-            config: String::new(),
-            has_broker: true,
+            binary: env_text("SIDECAR").as_deref().unwrap_or(built).into(),
+            sinks,
             settings: Vec::new(),
         }
     }
@@ -59,33 +80,56 @@ impl Launch {
         })
     }
 
-    /// Disables the change stream, unless `TOA_OUTBOX_DEFER` is set.
-    pub fn pump_only(mut self) -> Self {
-        let defer = env_text("TOA_OUTBOX_DEFER").unwrap_or_else(|| "1".into());
-        self.settings.push(("DEFER", defer));
-        self
+    pub fn sink_names(&self) -> impl Iterator<Item = &'static str> {
+        self.sinks.iter().map(Sink::name)
     }
 
-    pub fn start(&self, fixture: &Fixture, db: &BenchDb) -> Sidecar {
-        self.start_with(fixture, &["--mongodb", &db.uri])
+    pub fn order(&self) -> Option<&'static str> {
+        self.sinks.iter().find_map(|sink| match sink {
+            Sink::OrderedAmqp(order) => Some(*order),
+            Sink::Amqp | Sink::Hook(_) => None,
+        })
     }
 
-    /// Starts `run` with `args`, which must select a store.
-    pub fn start_with<S>(&self, fixture: &Fixture<S>, args: &[&str]) -> Sidecar {
-        let config = NamedTempFile::new().unwrap();
-        fs::write(&config, &self.config).unwrap();
+    /// Returns `true` if the rows of each key must have sequence numbers.
+    pub fn needs_numbering(&self) -> bool {
+        self.order() == Some("key")
+    }
+
+    /// Runs `init`, so that each binary gets the schema of its own version.
+    pub async fn init(&self, url: &str, args: &[&str]) {
+        let mut command = self.command("init", url);
+        command.args(args);
+        command.args(self.needs_numbering().then_some("--ordered"));
+        let output = tokio::process::Command::from(command).output().await;
+        let output = output.unwrap_or_else(|error| panic!("{:?}: {error}", self.binary));
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    fn command(&self, name: &str, url: &str) -> Command {
         let mut command = Command::new(&self.binary);
-        command.arg("run").args(args);
+        command.args([name, "--store", url]);
+        for (name, value) in &self.settings {
+            command.env(format!("TOA_OUTBOX_{name}"), value);
+        }
+        command
+    }
+
+    pub async fn start(&self, url: &str) -> Sidecar {
+        let config = NamedTempFile::new().unwrap();
+        fs::write(
+            &config,
+            String::from_iter(self.sinks.iter().map(Sink::config)),
+        )
+        .unwrap();
+        let mut command = self.command("run", url);
         command.env("TOA_OUTBOX_CONFIG", config.path());
         command.env("TOA_OUTBOX_LOG_LEVEL", LOG_FILTER);
         command.env("NO_PROXY", "127.0.0.1");
-        if self.has_broker {
-            command.env("TOA_OUTBOX_AMQP", fixture.rabbit.uri());
+        if self.sink_names().any(|name| name == "amqp") {
+            command.env("TOA_OUTBOX_AMQP", broker().await.rabbit.uri());
         } else {
             command.env_remove("TOA_OUTBOX_AMQP");
-        }
-        for (name, value) in &self.settings {
-            command.env(format!("TOA_OUTBOX_{name}"), value);
         }
         command.stdin(Stdio::null()).stdout(Stdio::null());
         let child = command.stderr(Stdio::piped()).spawn();
@@ -150,13 +194,17 @@ impl Sidecar {
         assert!(!self.reader.is_finished(), "the sidecar has exited");
     }
 
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
     pub fn cpu_time(&self) -> Duration {
-        cpu_time(self.child.id())
+        cpu_time(self.pid())
     }
 
     /// Returns the current resident memory in MiB.
     pub fn memory(&self) -> f64 {
-        memory(self.child.id()) as f64 / 1024.0
+        memory(self.pid()) as f64 / 1024.0
     }
 
     /// Sends `SIGTERM` and waits for the process to exit.
@@ -168,7 +216,7 @@ impl Sidecar {
 
     /// Returns the peak resident memory in MiB.
     pub fn peak_memory(&self) -> f64 {
-        peak_memory(self.child.id()) as f64 / 1024.0
+        peak_memory(self.pid()) as f64 / 1024.0
     }
 }
 

@@ -17,16 +17,17 @@ use axum::{
     http::{HeaderMap, StatusCode},
     routing::post,
 };
-use test_support::{eventually, state};
+use test_support::eventually;
 use tokio::{net::TcpListener, task::AbortHandle};
 
 use crate::{
-    Scale,
-    fixture::{BenchDb, Fixture, TIMEOUT},
+    Scale, TIMEOUT,
+    broker::consume,
     live::{self, Latencies, WARMUP},
-    raw,
+    mongo::{Mongo, MongoDb},
     report::{Goal, Metric},
-    sidecar::{Launch, Sidecar},
+    sidecar::{Launch, Sidecar, Sink},
+    store::{Db, Store},
 };
 
 /// Number of chunks the rows are written in. Each chunk yields one sample.
@@ -36,27 +37,24 @@ const CHUNKS: usize = 10;
 const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 
 pub async fn run(size: &Scale) -> Vec<Metric> {
-    let fixture = Fixture::new().await;
+    let store = Mongo::start().await;
     let chunk_rows = size.rows(100_000, 1_000_000) / CHUNKS;
     let rate = |elapsed: Duration| chunk_rows as f64 / elapsed.as_secs_f64();
-    let (mut hook, hook_db) = (Hook::new().await, fixture.create_db().await);
-    let sidecar = hook.start_sidecar(&fixture, &hook_db).await;
-    let plain_db = fixture.create_db().await;
-    let plain_sidecar = Launch::new().start(&fixture, &plain_db);
+    let mut hook = Hook::new().await;
+    let (hook_db, sidecar) = hook.start_sidecar(&store).await;
+    let plain_db = store.create_db(&Launch::new()).await;
+    let plain_sidecar = Launch::new().start(plain_db.url()).await;
     plain_sidecar.wait_for_lanes().await;
-    time_delivery(&fixture, &plain_db, 1).await;
+    time_delivery(&plain_db, 1).await;
 
     let mut memory = vec![sidecar.memory()];
     let mut rates = Vec::new();
     for _ in 0..CHUNKS {
-        let ours = rate(time_delivery(&fixture, &hook_db, chunk_rows).await);
+        let ours = rate(time_delivery(&hook_db, chunk_rows).await);
         memory.push(sidecar.memory());
-        rates.push((
-            ours,
-            rate(time_delivery(&fixture, &plain_db, chunk_rows).await),
-        ));
+        rates.push((ours, rate(time_delivery(&plain_db, chunk_rows).await)));
     }
-    let (latency, extra_rows) = measure_latency(&fixture, [&hook_db, &plain_db], size).await;
+    let (latency, extra_rows) = measure_latency([&hook_db, &plain_db], size).await;
     drop(plain_sidecar);
 
     let rows = 1 + CHUNKS * chunk_rows + extra_rows;
@@ -65,9 +63,9 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     drop(sidecar);
 
     // Baseline: the catch-up rate after a short outage.
-    let (mut hook, db) = (Hook::new().await, fixture.create_db().await);
-    let _sidecar = hook.start_sidecar(&fixture, &db).await;
-    time_delivery(&fixture, &db, chunk_rows).await;
+    let mut hook = Hook::new().await;
+    let (db, _sidecar) = hook.start_sidecar(&store).await;
+    time_delivery(&db, chunk_rows).await;
     let short_outage = hook.catch_up_rate(1 + chunk_rows).await;
 
     let memory: Vec<String> = memory.iter().map(|mib| format!("{mib:.0}")).collect();
@@ -85,26 +83,25 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
 }
 
 /// Inserts `rows` rows at full speed and returns the time until all are in the RabbitMQ queue.
-async fn time_delivery(fixture: &Fixture, db: &BenchDb, rows: usize) -> Duration {
+async fn time_delivery(db: &MongoDb, rows: usize) -> Duration {
     let start = Instant::now();
     let wait = eventually(TIMEOUT, "all messages are in the queue", async || {
-        (fixture.queue_len(&db.exchange).await >= rows).then(Instant::now)
+        (db.queue().len().await >= rows).then(Instant::now)
     });
-    let ((), arrived) = tokio::join!(raw::insert(db, rows), wait);
-    assert_eq!(fixture.purge(&db.exchange).await, rows);
+    let ((), arrived) = tokio::join!(db.seed(rows), wait);
+    assert_eq!(db.queue().purge().await, rows);
     arrived - start
 }
 
 /// Measures commit-to-consumer latency, alternating between the two databases. Also returns the
 /// number of rows written to the first.
-async fn measure_latency(fixture: &Fixture, sides: [&BenchDb; 2], size: &Scale) -> (Metric, usize) {
-    let exchanges = sides.map(|db| db.exchange.as_str());
-    let mut arrivals = live::consume(fixture, &exchanges).await;
+async fn measure_latency(sides: [&MongoDb; 2], size: &Scale) -> (Metric, usize) {
+    let mut arrivals = consume(sides.map(Db::queue)).await;
     let rounds = live::round_count(size);
     let (mut latencies, mut ticks) = (Latencies::new(size), tokio::time::interval(COMMIT_INTERVAL));
     for round in 0..WARMUP + rounds {
         ticks.tick().await;
-        let (_, committed) = live::insert(&sides[round % 2].rows()).await;
+        let (_, committed) = sides[round % 2].insert().await;
         let (_, arrived) = live::next(&mut arrivals).await;
         if round >= WARMUP {
             let elapsed = arrived.saturating_duration_since(committed);
@@ -144,17 +141,14 @@ impl Hook {
     }
 
     /// Starts a sidecar with this webhook and RabbitMQ as sinks, and sends one row to RabbitMQ.
-    async fn start_sidecar(&self, fixture: &Fixture, db: &BenchDb) -> Sidecar {
-        state::create_groups(&db.database, ["hook"]).await;
-        let url = format!("http://{}/", self.address);
-        let launch = Launch {
-            config: format!("[[sink]]\nname = 'hook'\nkind = 'http'\nurl = '{url}'\n"),
-            ..Launch::new()
-        };
-        let sidecar = launch.start(fixture, db);
+    async fn start_sidecar(&self, store: &Mongo) -> (MongoDb, Sidecar) {
+        let hook = Sink::Hook(format!("http://{}/", self.address));
+        let launch = Launch::with_sinks(vec![Sink::Amqp, hook]);
+        let db = store.create_db(&launch).await;
+        let sidecar = launch.start(db.url()).await;
         sidecar.wait_for_lanes().await;
-        time_delivery(fixture, db, 1).await;
-        sidecar
+        time_delivery(&db, 1).await;
+        (db, sidecar)
     }
 
     /// Starts the server, waits for `rows` distinct rows, and returns the rate in rows per second.

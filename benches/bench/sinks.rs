@@ -6,13 +6,17 @@
 
 use std::time::{Duration, Instant};
 
-use toa_outbox::{BatchError, Builder, Message, Outcome, Settings, Sink};
+use toa_outbox::{BatchError, Builder, Message, Outcome, Sink};
 
 use crate::{
     Scale,
-    fixture::Fixture,
-    live::{Latencies, WARMUP, commit, consume, next, round_count},
+    broker::consume,
+    live::{Latencies, WARMUP, next, round_count},
+    mongo::Mongo,
     report::{Goal, Metric},
+    sidecar::Launch,
+    store::{Db, Store},
+    workload::Event,
     write,
 };
 
@@ -43,15 +47,14 @@ const EXTRA_SINKS: [fn(Builder) -> Builder; 3] = [
 ];
 
 pub async fn run(size: &Scale) -> Vec<Metric> {
-    let fixture = Fixture::new().await;
+    let store = Mongo::start().await;
     let (mut dbs, mut outboxes) = (Vec::new(), Vec::new());
     for configure in EXTRA_SINKS {
-        let db = fixture.create_db().await;
-        outboxes.push(write::open_with(&fixture, &db, Settings::default(), configure).await);
+        let db = store.create_db(&Launch::new()).await;
+        outboxes.push(write::open(&db, configure).await);
         dbs.push(db);
     }
-    let exchanges: Vec<&str> = dbs.iter().map(|db| db.exchange.as_str()).collect();
-    let mut arrivals = consume(&fixture, &exchanges).await;
+    let mut arrivals = consume(dbs.iter().map(Db::queue)).await;
     let (rounds, mut latencies) = (round_count(size), Latencies::new(size));
     let writers = outboxes.clone();
     // Write from a runtime worker thread, as a service would.
@@ -60,7 +63,7 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
         for round in 0..WARMUP + rounds {
             ticks.tick().await;
             let side = round % writers.len();
-            commit(&writers[side]).await;
+            write::emit(&writers[side], Event::next()).await;
             let start = Instant::now();
             let (_, arrived) = next(&mut arrivals).await;
             if round >= WARMUP {

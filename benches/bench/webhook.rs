@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use axum::{Router, body::Bytes, http::StatusCode, routing::post};
 use rustls::{ClientConfig, RootCertStore, crypto::aws_lc_rs};
-use test_support::state;
 use tokio::{net::TcpListener, task::JoinSet};
 
 use crate::{
     Scale,
-    drain::{Run, compare, costs, run_pump, run_sidecar},
-    fixture::Fixture,
+    broker::Message,
+    mongo::Mongo,
     progress::Progress,
-    raw,
     report::{Goal, Metric},
-    sidecar::Launch,
+    sidecar::{Launch, Sink},
+    store::{Db, Store},
+    workload::Event,
 };
 
 /// The default `concurrency` of a webhook sink.
@@ -27,7 +27,7 @@ const CONCURRENCY: usize = 32;
 const DELAY: Duration = Duration::from_millis(20);
 
 pub async fn run(size: &Scale) -> Vec<Metric> {
-    let (fixture, rows) = (Fixture::new().await, size.rows(32_000, 100_000));
+    let (store, rows) = (Mongo::start().await, size.rows(20_000, 100_000));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let router = Router::new()
@@ -36,27 +36,27 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     let server = tokio::spawn(async move { axum::serve(listener, router).await });
     let [instant, slow] = ["instant", "slow"].map(|path| format!("http://{address}/{path}"));
 
-    let mut runs: [Vec<Run>; 5] = Default::default();
+    let mut rounds = Vec::new();
     for round in 0..size.pairs() {
-        let results = [
+        let rates = [
             bare(&instant, rows).await,
-            pump(&fixture, &instant, rows).await,
-            sidecar(&fixture, &instant, rows).await,
+            pump(&store, &instant, rows).await,
+            sidecar(&store, &instant, rows).await,
             bare(&slow, rows / 4).await,
-            sidecar(&fixture, &slow, rows / 4).await,
+            sidecar(&store, &slow, rows / 4).await,
         ];
-        let rates = results.map(|run| run.rate);
         eprintln!("  round {round}, instant reqwest/pump/ours, slow reqwest/ours: {rates:.0?}");
-        for (runs, run) in runs.iter_mut().zip(results) {
-            runs.push(run);
-        }
+        rounds.push(rates);
     }
     server.abort();
-    let [bare, pump, ours, slow_bare, slow_ours] = runs;
+    let compare = |name, pair: fn([f64; 5]) -> (f64, f64)| {
+        let pairs = Vec::from_iter(rounds.iter().copied().map(pair));
+        Metric::from_pairs(name, "events/s", &pairs)
+    };
     vec![
-        compare("webhook-20ms", &slow_ours, &slow_bare).goal(Goal::AtLeast(0.85)),
-        compare("webhook-instant", &ours, &bare).goal(Goal::AtLeast(0.85)),
-        compare("webhook-pump", &ours, &pump).note(costs("ours", &ours)),
+        compare("webhook-20ms", |[.., bare, ours]| (ours, bare)).goal(Goal::AtLeast(0.85)),
+        compare("webhook-instant", |[bare, _, ours, ..]| (ours, bare)).goal(Goal::AtLeast(0.85)),
+        compare("webhook-pump", |[_, pump, ours, ..]| (ours, pump)),
     ]
 }
 
@@ -69,45 +69,46 @@ async fn respond_slowly(body: Bytes) -> StatusCode {
     respond(body).await
 }
 
-async fn sidecar(fixture: &Fixture, url: &str, rows: usize) -> Run {
-    let db = fixture.create_db().await;
-    state::create_groups(&db.database, ["hook"]).await;
-    let launch = Launch {
-        config: format!("[[sink]]\nname = 'hook'\nkind = 'http'\nurl = '{url}'\n"),
-        has_broker: false,
-        ..Launch::new().pump_only()
-    };
-    let run = run_sidecar(fixture, &db, &launch, rows).await;
-    db.drop().await;
-    run
+async fn sidecar(store: &Mongo, url: &str, rows: usize) -> f64 {
+    let launch = Launch::with_sinks(vec![Sink::Hook(url.into())]);
+    let db = store.create_db(&launch).await;
+    db.seed(rows).await;
+    let sidecar = launch.start(db.url()).await;
+    sidecar.wait_completed(rows).await;
+    let rate = sidecar.completed().rate(rows);
+    drop(sidecar);
+    db.delete().await;
+    rate
 }
 
-async fn pump(fixture: &Fixture, url: &str, rows: usize) -> Run {
-    let (db, client) = (fixture.create_db().await, client());
-    let send = async |id: String, body: Vec<u8>| send(&client, url, id, body).await;
-    let run = run_pump(fixture, &db, rows, CONCURRENCY, send).await;
-    db.drop().await;
-    run
+async fn pump(store: &Mongo, url: &str, rows: usize) -> f64 {
+    let db = store.create_db(&Launch::new()).await;
+    db.seed(rows).await;
+    let (client, marked) = (client(), Progress::default());
+    let send = async |message| send(&client, url, message).await;
+    db.poll((), CONCURRENCY, send, &marked).await;
+    db.delete().await;
+    marked.rate(rows)
 }
 
 /// Sends `rows` requests from [`CONCURRENCY`] tasks.
-async fn bare(url: &str, rows: usize) -> Run {
+async fn bare(url: &str, rows: usize) -> f64 {
     let (client, progress, mut tasks) = (client(), Progress::default(), JoinSet::new());
-    for first in 0..CONCURRENCY {
-        let (client, progress) = (client.clone(), progress.clone());
-        let (url, body) = (url.to_owned(), raw::body());
+    let shares = Vec::from_iter((0..CONCURRENCY).map(|first| {
+        let events = (first..rows).step_by(CONCURRENCY).map(Event::new);
+        Vec::from_iter(events.map(Message::from))
+    }));
+    for messages in shares {
+        let (client, progress, url) = (client.clone(), progress.clone(), url.to_owned());
         tasks.spawn(async move {
-            for id in (first..rows).step_by(CONCURRENCY) {
-                send(&client, &url, id.to_string(), body.clone()).await;
+            for message in messages {
+                send(&client, &url, message).await;
                 progress.add(1);
             }
         });
     }
     tasks.join_all().await;
-    Run {
-        rate: progress.rate(rows),
-        ..Run::default()
-    }
+    progress.rate(rows)
 }
 
 fn client() -> reqwest::Client {
@@ -121,7 +122,7 @@ fn client() -> reqwest::Client {
     builder.no_proxy().build().unwrap()
 }
 
-async fn send(client: &reqwest::Client, url: &str, id: String, body: Vec<u8>) {
+async fn send(client: &reqwest::Client, url: &str, Message { id, body, .. }: Message) {
     let request = client.post(url).header("content-type", "application/json");
     let response = request.header("webhook-id", id).body(body).send().await;
     assert_eq!(response.unwrap().status(), 204);

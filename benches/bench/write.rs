@@ -1,143 +1,112 @@
-//! Write overhead: inserts an entity and its row in a transaction, through the library and
-//! through the bare driver.
+//! The rate of transactions that insert one business row and one event.
 
 use std::time::{Duration, Instant};
 
-use bson::{Document, oid::ObjectId};
-use futures::future::try_join_all;
-use mongodb::Collection;
-use toa_outbox::{Builder, Component, Event, Label, Outbox, Settings};
+use futures::future::{LocalBoxFuture, join_all};
+use toa_outbox::{Builder, Component, Outbox, Settings, SqlOutbox};
 
 use crate::{
     Scale,
-    fixture::{BenchDb, Fixture, own_cpu_time, row, state},
-    report::{Goal, Metric},
+    broker::broker,
+    mongo::{Mongo, MongoDb, business_row},
+    postgres::Postgres,
+    report::{Goal, Metric, Samples},
+    sidecar::Launch,
+    store::{Db, Store},
+    workload::Event,
 };
 
 /// Number of concurrent writers.
-const TASKS: usize = 8;
+const WRITERS: usize = 8;
 
-/// A poll interval longer than any run, so deferred rows are never published.
-const NEVER: Duration = Duration::from_secs(3600);
+/// The goal for the rate, relative to a conventional outbox.
+const GOAL: Goal = Goal::AtLeast(0.85);
 
-/// Measures writes alone, with delivery deferred indefinitely.
-pub async fn run(size: &Scale) -> Vec<Metric> {
-    let settings = Settings {
-        defer: true,
-        interval: NEVER,
+/// A way to commit a business row and an event.
+type Write<'a> = &'a dyn Fn(Event) -> LocalBoxFuture<'a, ()>;
+
+/// Compares plain inserts and the library with inserts into a conventional outbox. Nothing is
+/// delivered.
+pub async fn mongo(size: &Scale) -> Vec<Metric> {
+    let (store, launch) = (Mongo::start().await, Launch::new());
+    let conventional = store.create_conventional_db().await;
+    let plain = store.create_db(&launch).await;
+    let mut outboxes = Vec::new();
+    for is_ordered in [false, true] {
+        // Without a sink, the library would write no rows. These settings keep it from sending.
+        let settings = Settings {
+            defer: true,
+            interval: Duration::from_secs(3600),
+            ..broker_settings().await
+        };
+        let db = store.create_db(&launch).await;
+        let component = db.component().ordered(is_ordered);
+        let outbox = Outbox::open(&db.database, component, settings).await;
+        outboxes.push(outbox.unwrap());
+    }
+    let (library, ordered) = (&outboxes[0], &outboxes[1]);
+    let sides: [(_, _, Write); 4] = [
+        ("conventional", None, &|it| write(&conventional, it)),
+        ("write", Some(GOAL), &|it| write(&plain, it)),
+        ("write-library", Some(GOAL), &|it| {
+            Box::pin(emit(library, it))
+        }),
+        ("write-ordered", None, &|it| Box::pin(emit(ordered, it))),
+    ];
+    let metrics = compare(&store, size, &sides).await;
+    join_all(outboxes.iter().map(Outbox::shutdown)).await;
+    metrics
+}
+
+/// Like [`mongo`]. Also measures the table that `BASELINE` creates.
+pub async fn postgres(size: &Scale) -> Vec<Metric> {
+    let (store, launch) = (Postgres::start().await, Launch::new());
+    let conventional = store.create_conventional_db().await;
+    let plain = store.create_db(&launch).await;
+    let db = &store.create_db(&launch).await;
+    let (namespace, name) = db.queue().component.split_once('.').expect("a component");
+    let component = Component::new(namespace, name);
+    let outbox = SqlOutbox::writer(&db.pool, component, Settings::default()).await;
+    let outbox = &outbox.unwrap();
+    let emit = async |event: Event| {
+        let mut tx = db.begin(&event).await;
+        outbox.emit(&mut tx, event.to_library()).await.unwrap();
+        tx.commit().await.unwrap();
+    };
+    let mut baseline = None;
+    if let Some(launch) = Launch::baseline() {
+        baseline = Some(store.create_db(&launch).await);
+    }
+    let write_baseline = baseline.as_ref().map(|db| |it| write(db, it));
+    let sides: [(_, _, Write); 3] = [
+        ("conventional", None, &|it| write(&conventional, it)),
+        ("write", Some(GOAL), &|it| write(&plain, it)),
+        ("write-library", Some(GOAL), &|it| Box::pin(emit(it))),
+    ];
+    let mut sides = sides.to_vec();
+    if let Some(write) = &write_baseline {
+        sides.push(("write-baseline", None, write));
+    }
+    compare(&store, size, &sides).await
+}
+
+/// Compares the library's writes while the broker is unreachable with those while it is up.
+pub async fn outage(size: &Scale) -> Vec<Metric> {
+    let (store, mut pairs) = (Mongo::start().await, Vec::new());
+    let closed_port = Settings {
+        amqp: vec!["amqp://127.0.0.1:1".into()],
         ..Settings::default()
     };
-    let fixture = Fixture::new().await;
-    let db = fixture.create_db().await;
-    // Create the baseline's outbox with the same indexes, and all collections ahead of the writes.
-    db.prepare("manual").await;
-    for entities in ["pots", "manual"] {
-        let name = format!("{}_{entities}", db.namespace);
-        db.database.create_collection(name).await.unwrap();
-    }
-    let outbox = open(&fixture, &db, settings).await;
-    let seconds = size.seconds(4, 10);
-    let (mut pairs, mut costs) = (Vec::new(), [[Duration::ZERO; 3]; 2]);
-    let mut counts = [0.0; 2];
-    for round in 0..=size.pairs() {
-        let mut rates = [0.0; 2];
-        for side in 0..2 {
-            let ([mongo, broker], own_cpu) = (fixture.cpu_time(), own_cpu_time());
-            let (count, elapsed) = match side {
-                0 => run_writers(seconds, async || library_write(&outbox, state()).await).await,
-                _ => run_writers(seconds, async || manual_write(&db).await).await,
-            };
-            rates[side] = count as f64 / elapsed.as_secs_f64();
-            let ([mongo_after, broker_after], own_after) = (fixture.cpu_time(), own_cpu_time());
-            let cpu = [
-                mongo_after - mongo,
-                broker_after - broker,
-                own_after - own_cpu,
-            ];
-            (0..3).for_each(|index| costs[side][index] += cpu[index]);
-            counts[side] += count as f64;
-        }
-        // Round 0 is a warm-up.
-        if round > 0 {
-            pairs.push((rates[0], rates[1]));
-        }
-    }
-    let cost = |side: usize| {
-        let micros = costs[side].map(|cpu| cpu.as_secs_f64() * 1e6 / counts[side]);
-        format!(
-            "MongoDB {:.0}, broker {:.0}, client {:.0}",
-            micros[0], micros[1], micros[2]
-        )
-    };
-    outbox.shutdown().await;
-    let metric = Metric::from_pairs("write", "tx/s", &pairs)
-        .goal(Goal::AtLeast(0.95))
-        .note(format!("CPU µs per transaction: {}", cost(0)))
-        .note(format!("baseline: {}", cost(1)));
-    vec![metric]
-}
-
-/// Compares an ordered outbox with an unordered one. Every transaction writes a new key.
-pub async fn ordered(size: &Scale) -> Vec<Metric> {
-    let fixture = Fixture::new().await;
-    let mut outboxes = Vec::new();
-    for is_ordered in [true, false] {
-        let db = fixture.create_db().await;
-        let settings = Settings {
-            amqp: vec![fixture.rabbit.uri()],
-            defer: true,
-            interval: NEVER,
-            ..Settings::default()
-        };
-        let component = Component::new(&db.namespace, "pots").ordered(is_ordered);
-        let outbox = Outbox::open(&db.database, component, settings);
-        let outbox = outbox.await.unwrap();
-        outbox.run_once().await.unwrap();
-        outboxes.push(outbox);
-    }
-    let mut pairs = Vec::new();
     for _ in 0..=size.pairs() {
         let mut rates = Vec::new();
-        for outbox in &outboxes {
-            let write = async || {
-                let mut pot = state();
-                pot.insert("_id", ObjectId::new());
-                library_write(outbox, pot).await
-            };
-            let (count, elapsed) = run_writers(size.seconds(4, 10), write).await;
-            rates.push(count as f64 / elapsed.as_secs_f64());
-        }
-        pairs.push((rates[0], rates[1]));
-    }
-    for outbox in &outboxes {
-        outbox.shutdown().await;
-    }
-    // The first round is a warm-up.
-    vec![Metric::from_pairs("keyed-write", "tx/s", &pairs[1..])]
-}
-
-/// Compares writes while the broker is unreachable with writes while it is up.
-pub async fn outage(size: &Scale) -> Vec<Metric> {
-    let fixture = Fixture::new().await;
-    let mut pairs = Vec::new();
-    for _ in 0..=size.pairs() {
-        let mut rates = Vec::new();
-        // The first URI names a closed port.
-        for uri in ["amqp://127.0.0.1:1".to_owned(), fixture.rabbit.uri()] {
-            let db = fixture.create_db().await;
-            let entities = format!("{}_pots", db.namespace);
-            db.database.create_collection(entities).await.unwrap();
-            let settings = Settings {
-                amqp: vec![uri],
-                ..Settings::default()
-            };
-            let component = Component::new(&db.namespace, "pots").labels([Label::created()]);
-            let outbox = Outbox::open(&db.database, component, settings);
-            let outbox = outbox.await.unwrap();
-            let write = async || library_write(&outbox, state()).await;
-            let (count, elapsed) = run_writers(size.seconds(4, 10), write).await;
+        for settings in [closed_port.clone(), broker_settings().await] {
+            let db = store.create_db(&Launch::new()).await;
+            let outbox = Outbox::open(&db.database, db.component(), settings).await;
+            let (outbox, duration) = (outbox.unwrap(), Duration::from_secs(size.seconds(4, 10)));
+            let (count, elapsed) = run_writers(duration, async |it| emit(&outbox, it).await).await;
             rates.push(count as f64 / elapsed.as_secs_f64());
             outbox.shutdown().await;
+            db.delete().await;
         }
         pairs.push((rates[0], rates[1]));
     }
@@ -145,64 +114,89 @@ pub async fn outage(size: &Scale) -> Vec<Metric> {
     vec![Metric::from_pairs("outage-write", "tx/s", &pairs[1..]).goal(Goal::AtLeast(0.5))]
 }
 
-/// Opens the `pots` outbox and waits until it owns all lanes.
-pub async fn open(fixture: &Fixture, db: &BenchDb, settings: Settings) -> Outbox {
-    open_with(fixture, db, settings, |builder| builder).await
+/// Runs the sides in turn, and compares each of the others with the first.
+async fn compare<S: Store>(
+    store: &S,
+    size: &Scale,
+    sides: &[(&str, Option<Goal>, Write<'_>)],
+) -> Vec<Metric> {
+    // Warm up the server and the connection pools.
+    for (.., write) in sides {
+        run_writers(Duration::from_millis(500), async |it| write(it).await).await;
+    }
+    // For each side and round: the rate, and the database's CPU µs and log bytes per transaction.
+    let mut runs = vec![Vec::new(); sides.len()];
+    let duration = Duration::from_secs(size.seconds(2, 10));
+    for round in 0..size.pairs() {
+        // Rotate the order, to cancel its effects.
+        for index in (0..sides.len()).map(|index| (index + round) % sides.len()) {
+            let ((.., write), before) = (sides[index], store.usage().await);
+            let (count, elapsed) = run_writers(duration, async |it| write(it).await).await;
+            let (count, after) = (count as f64, store.usage().await);
+            runs[index].push([
+                count / elapsed.as_secs_f64(),
+                after.cpu.saturating_sub(before.cpu).as_secs_f64() * 1e6 / count,
+                (after.log_bytes - before.log_bytes) as f64 / count,
+            ]);
+        }
+    }
+    let costs = |runs: &[[f64; 3]]| {
+        let median = |at| Samples::from(Vec::from_iter(runs.iter().map(|run| run[at]))).median();
+        let [cpu, bytes] = [1, 2].map(median);
+        format!("{cpu:.0} µs of database CPU and {bytes:.0} log bytes")
+    };
+    let conventional = &runs[0];
+    let metrics = sides.iter().zip(&runs).skip(1).map(|(side, own)| {
+        let (name, goal, _) = *side;
+        let pairs = Vec::from_iter(own.iter().zip(conventional).map(|(a, b)| (a[0], b[0])));
+        let note = format!("{}, against {}", costs(own), costs(conventional));
+        let metric = Metric::from_pairs(format!("{}{name}", S::PREFIX), "tx/s", &pairs);
+        metric.goal(goal).note(note)
+    });
+    metrics.collect()
 }
 
-/// Like [`open`], but `configure` can add sinks to the builder.
-pub async fn open_with(
-    fixture: &Fixture,
-    db: &BenchDb,
-    settings: Settings,
-    configure: impl FnOnce(Builder) -> Builder,
-) -> Outbox {
-    let settings = Settings {
-        amqp: vec![fixture.rabbit.uri()],
-        ..settings
-    };
-    let component = Component::new(&db.namespace, "pots").labels([Label::created()]);
-    let builder = Outbox::builder(&db.database, component, settings);
+/// Runs [`WRITERS`] writers for `duration`. Returns the number of events and the elapsed time.
+pub async fn run_writers(duration: Duration, write: impl AsyncFn(Event)) -> (usize, Duration) {
+    let start = Instant::now();
+    let writers = (0..WRITERS).map(|_| async {
+        let mut count = 0;
+        while start.elapsed() < duration {
+            write(Event::next()).await;
+            count += 1;
+        }
+        count
+    });
+    let counts: Vec<usize> = join_all(writers).await;
+    (counts.iter().sum(), start.elapsed())
+}
+
+fn write(db: &impl Db, event: Event) -> LocalBoxFuture<'_, ()> {
+    Box::pin(async move { db.write(&event).await })
+}
+
+/// Commits a business row and `event` with the library.
+pub async fn emit(outbox: &Outbox, event: Event) {
+    let transaction = outbox.transaction(async move |tx| {
+        let (entities, row) = (tx.entities(), business_row(&event));
+        entities.insert_one(row).session(tx.session()).await?;
+        tx.emit(event.to_library()).await
+    });
+    transaction.await.unwrap();
+}
+
+/// Opens the outbox with a relay to the broker, and waits until it owns all lanes. `configure` can
+/// add sinks.
+pub async fn open(db: &MongoDb, configure: impl FnOnce(Builder) -> Builder) -> Outbox {
+    let builder = Outbox::builder(&db.database, db.component(), broker_settings().await);
     let outbox = configure(builder).open().await.unwrap();
     outbox.run_once().await.unwrap();
     outbox
 }
 
-/// Runs `TASKS` writers for `seconds`, and returns the transaction count and the elapsed time.
-async fn run_writers(
-    seconds: u64,
-    write: impl AsyncFn() -> mongodb::error::Result<()>,
-) -> (usize, Duration) {
-    let start = Instant::now();
-    let deadline = start + Duration::from_secs(seconds);
-    let tasks = (0..TASKS).map(|_| async {
-        let mut count = 0;
-        while Instant::now() < deadline {
-            write().await?;
-            count += 1;
-        }
-        Ok::<_, mongodb::error::Error>(count)
-    });
-    let counts: Vec<usize> = try_join_all(tasks).await.unwrap();
-    (counts.iter().sum(), start.elapsed())
-}
-
-async fn library_write(outbox: &Outbox, pot: Document) -> mongodb::error::Result<()> {
-    let future = outbox.transaction(async move |tx| {
-        tx.entities().insert_one(&pot).session(tx.session()).await?;
-        tx.emit(Event::created(&pot)).await
-    });
-    future.await.map_err(mongodb::error::Error::custom)
-}
-
-/// Performs the same two inserts as [`library_write`] with the bare driver.
-pub async fn manual_write(db: &BenchDb) -> mongodb::error::Result<()> {
-    let name = format!("{}_manual", db.namespace);
-    let entities: Collection<Document> = db.database.collection(&name);
-    let rows: Collection<Document> = db.database.collection(&format!("{name}_outbox"));
-    let mut session = db.database.client().start_session().await?;
-    session.start_transaction().await?;
-    entities.insert_one(state()).session(&mut session).await?;
-    rows.insert_one(row()).session(&mut session).await?;
-    session.commit_transaction().await
+async fn broker_settings() -> Settings {
+    Settings {
+        amqp: vec![broker().await.rabbit.uri()],
+        ..Settings::default()
+    }
 }

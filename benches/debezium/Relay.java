@@ -1,32 +1,38 @@
 import com.rabbitmq.client.AMQP;
+import com.rabbitmq.client.Channel;
 import com.rabbitmq.client.ConnectionFactory;
-import io.debezium.engine.ChangeEvent;
+import io.debezium.embedded.Connect;
 import io.debezium.engine.DebeziumEngine;
-import io.debezium.engine.format.Json;
+import java.io.IOException;
 import java.nio.charset.StandardCharsets;
+import java.util.Date;
 import java.util.Properties;
+import org.apache.kafka.connect.source.SourceRecord;
 
 /**
- * Relays an outbox to RabbitMQ with embedded Debezium and its outbox event router. Prints the
- * number of messages published in each batch.
+ * Relays an outbox to RabbitMQ with embedded Debezium and its outbox event router.
+ *
+ * <p>Like the RabbitMQ sink of Debezium Server, it publishes a batch and then waits for the
+ * confirms. It uses no converter, so the payload is sent as the text that the router yields.
  */
 public class Relay {
-    /** Arguments: RabbitMQ URI, exchange, offsets file, and settings as {@code name=value}. */
+    /** Arguments: RabbitMQ URI, component, offsets file, and settings as {@code name=value}. */
     public static void main(String[] args) throws Exception {
         Properties settings = new Properties();
         String[][] all = {
             {"name", "relay"},
             {"topic.prefix", "bench"},
+            {"snapshot.mode", "no_data"},
             {"skipped.operations", "u,d,t"},
             {"offset.storage", "org.apache.kafka.connect.storage.FileOffsetBackingStore"},
             {"offset.storage.file.filename", args[2]},
             {"offset.flush.interval.ms", "1000"},
-            {"max.batch.size", "2048"},
-            {"max.queue.size", "8192"},
+            // The process may be suspended during a flush.
+            {"offset.flush.timeout.ms", "3600000"},
             {"poll.interval.ms", "5"},
             {"transforms", "outbox"},
-            {"key.converter.schemas.enable", "false"},
-            {"value.converter.schemas.enable", "false"},
+            {"transforms.outbox.route.by.field", "name"},
+            {"transforms.outbox.route.topic.replacement", "${routedByValue}"},
         };
         for (String[] setting : all) {
             settings.setProperty(setting[0], setting[1]);
@@ -37,39 +43,45 @@ public class Relay {
         }
         ConnectionFactory factory = new ConnectionFactory();
         factory.setUri(args[0]);
-        // The benchmark may suspend this process.
         factory.setRequestedHeartbeat(0);
         var channel = factory.newConnection().createChannel();
         channel.confirmSelect();
-        var properties = new AMQP.BasicProperties.Builder().deliveryMode(2).contentType("application/json").build();
-        var engine = DebeziumEngine.create(Json.class)
+        var engine = DebeziumEngine.create(Connect.class)
             .using(settings)
             .using((DebeziumEngine.CompletionCallback) (success, message, error) -> System.err.println(message))
             .notifying((batch, committer) -> {
-                int published = 0;
-                for (ChangeEvent<String, String> event : batch) {
-                    if (event.value() != null) {
-                        byte[] body = event.value().getBytes(StandardCharsets.UTF_8);
-                        try {
-                            channel.basicPublish(args[1], "", properties, body);
-                        } catch (java.io.IOException error) {
-                            throw new RuntimeException(error);
-                        }
-                        published++;
-                    }
-                    committer.markProcessed(event);
-                }
                 try {
-                    channel.waitForConfirmsOrDie(60000);
-                } catch (java.io.IOException | java.util.concurrent.TimeoutException error) {
+                    for (var event : batch) {
+                        publish(channel, args[1], event.value());
+                        committer.markProcessed(event);
+                    }
+                    channel.waitForConfirmsOrDie();
+                } catch (IOException error) {
                     throw new RuntimeException(error);
                 }
                 committer.markBatchFinished();
-                System.out.println("published " + published);
             })
             .build();
         engine.run();
         // The RabbitMQ connection would keep the process alive after a failure.
         System.exit(1);
+    }
+
+    /** Publishes to the exchange for the event's name, with the same properties as toa-outbox. */
+    static void publish(Channel channel, String component, SourceRecord record) throws IOException {
+        // A heartbeat has no payload.
+        if (!(record.value() instanceof String payload)) {
+            return;
+        }
+        var properties = new AMQP.BasicProperties.Builder()
+            .deliveryMode(2)
+            .contentType("application/json")
+            .messageId(record.headers().lastWithName("id").value().toString())
+            .type(record.topic())
+            .appId(component)
+            .timestamp(new Date())
+            .build();
+        byte[] body = payload.getBytes(StandardCharsets.UTF_8);
+        channel.basicPublish(component + "." + record.topic(), "", true, properties, body);
     }
 }

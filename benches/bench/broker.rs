@@ -1,0 +1,227 @@
+//! The RabbitMQ broker that all benchmarks share, and the bare client as a baseline.
+
+use std::{collections::BTreeSet, time::Instant};
+
+use futures::{StreamExt, future::join_all};
+use lapin::{
+    BasicProperties, Channel, Connection, Consumer, ExchangeKind, PublisherConfirm, options::*,
+    types::FieldTable,
+};
+use test_support::Rabbit;
+use tokio::sync::{OnceCell, mpsc};
+
+use crate::workload::{Event, NAMES, Order};
+
+/// Maximum number of unconfirmed messages. A larger window does not improve throughput.
+pub const MAX_UNCONFIRMED: usize = 1000;
+
+/// The id and arrival time of each message.
+pub type Arrivals = mpsc::UnboundedReceiver<(String, Instant)>;
+
+pub struct Broker {
+    pub rabbit: Rabbit,
+    /// Publishes nothing, so that its requests do not wait behind messages.
+    channel: Channel,
+    _connection: Connection,
+}
+
+/// Returns the broker, starting it on first use.
+pub async fn broker() -> &'static Broker {
+    static BROKER: OnceCell<Broker> = OnceCell::const_new();
+    let start = async || {
+        // Debezium sends no heartbeats while it is suspended.
+        let rabbit = Rabbit::start_with(&["heartbeat = 0"]).await;
+        let (_connection, channel) = connect(&rabbit.uri()).await;
+        Broker {
+            rabbit,
+            channel,
+            _connection,
+        }
+    };
+    BROKER.get_or_init(start).await
+}
+
+async fn connect(uri: &str) -> (Connection, Channel) {
+    let connection = Connection::connect(uri, Default::default()).await.unwrap();
+    let channel = connection.create_channel().await.unwrap();
+    (connection, channel)
+}
+
+/// A durable queue that is bound to one durable fanout exchange per event name.
+#[derive(Clone)]
+pub struct Queue {
+    /// The name of the queue, and the prefix of its exchanges.
+    pub component: String,
+    channel: &'static Channel,
+}
+
+impl Queue {
+    pub async fn declare(component: String) -> Self {
+        let channel = &broker().await.channel;
+        let options = QueueDeclareOptions::durable();
+        let request = channel.queue_declare((*component).into(), options, FieldTable::default());
+        request.await.unwrap();
+        let queue = Self { component, channel };
+        queue.bind(&queue.component).await;
+        queue
+    }
+
+    /// Declares the exchanges of `component`, and binds the queue to them.
+    pub async fn bind(&self, component: &str) {
+        let (channel, no_args) = (self.channel, FieldTable::default);
+        let durable = ExchangeDeclareOptions {
+            durable: true,
+            ..Default::default()
+        };
+        for name in NAMES {
+            let (queue, exchange) = (&*self.component, &*exchange(component, name));
+            let kind = ExchangeKind::Fanout;
+            let declare = channel.exchange_declare(exchange.into(), kind, durable, no_args());
+            declare.await.unwrap();
+            let (key, options) = ("".into(), QueueBindOptions::default());
+            let bind = channel.queue_bind(queue.into(), exchange.into(), key, options, no_args());
+            bind.await.unwrap();
+        }
+    }
+
+    pub async fn len(&self) -> usize {
+        let passive = QueueDeclareOptions {
+            passive: true,
+            ..Default::default()
+        };
+        let (name, no_args) = ((*self.component).into(), FieldTable::default());
+        let queue = self.channel.queue_declare(name, passive, no_args).await;
+        queue.unwrap().message_count() as usize
+    }
+
+    /// Returns the number of messages removed.
+    pub async fn purge(&self) -> usize {
+        let (name, options) = ((*self.component).into(), QueuePurgeOptions::default());
+        self.channel.queue_purge(name, options).await.unwrap() as usize
+    }
+
+    pub async fn delete(&self) {
+        let (name, options) = ((*self.component).into(), QueueDeleteOptions::default());
+        self.channel.queue_delete(name, options).await.unwrap();
+    }
+
+    /// Empties the queue. Panics unless it held the first `count` events of the workload, each
+    /// persistent, unchanged and from the exchange for its name.
+    pub async fn verify(&self, count: usize) {
+        let queued = self.len().await;
+        let (connection, channel) = connect(&broker().await.rabbit.uri()).await;
+        let mut messages = self.consumer(&channel).await.take(queued);
+        let mut numbers = BTreeSet::new();
+        while let Some(message) = messages.next().await {
+            let message = message.unwrap();
+            let order: Order = serde_json::from_slice(&message.data).unwrap();
+            let number = order.number as usize;
+            let event = Event::new(number);
+            assert_eq!(order, event.order);
+            let expected = exchange(&self.component, event.name);
+            assert_eq!(message.exchange.as_str(), expected);
+            assert_eq!(*message.properties.delivery_mode(), Some(2));
+            numbers.insert(number);
+        }
+        connection.close(200, "OK".into()).await.unwrap();
+        assert!(numbers.into_iter().eq(0..count), "events were lost");
+    }
+
+    async fn consumer(&self, channel: &Channel) -> Consumer {
+        let options = BasicConsumeOptions {
+            no_ack: true,
+            ..Default::default()
+        };
+        let (name, no_args) = ((*self.component).into(), FieldTable::default());
+        let request = channel.basic_consume(name, "".into(), options, no_args);
+        request.await.unwrap()
+    }
+}
+
+fn exchange(component: &str, name: &str) -> String {
+    format!("{component}.{name}")
+}
+
+/// Consumes `queues` until they are deleted.
+pub async fn consume<'a>(queues: impl IntoIterator<Item = &'a Queue>) -> Arrivals {
+    let (sender, arrivals) = mpsc::unbounded_channel();
+    let consumers = queues
+        .into_iter()
+        .map(|queue| queue.consumer(queue.channel));
+    for mut consumer in join_all(consumers).await {
+        let sender = sender.clone();
+        tokio::spawn(async move {
+            while let Some(Ok(delivery)) = consumer.next().await {
+                let id = delivery.properties.message_id().as_ref().expect("an id");
+                let _ = sender.send((id.to_string(), Instant::now()));
+            }
+        });
+    }
+    arrivals
+}
+
+/// An event as a baseline sends it.
+pub struct Message {
+    pub id: String,
+    pub name: String,
+    pub body: Vec<u8>,
+}
+
+impl From<Event> for Message {
+    fn from(event: Event) -> Self {
+        Self {
+            id: uuid::Uuid::now_v7().to_string(),
+            name: event.name.into(),
+            body: event.json().into(),
+        }
+    }
+}
+
+/// Publishes the events of one component with the bare client, on a connection of its own.
+pub struct Publisher {
+    component: String,
+    channel: Channel,
+    _connection: Connection,
+}
+
+impl Publisher {
+    pub async fn new(queue: &Queue) -> Self {
+        Self::connect(&broker().await.rabbit.uri(), &queue.component).await
+    }
+
+    pub async fn connect(uri: &str, component: &str) -> Self {
+        let (_connection, channel) = connect(uri).await;
+        channel.confirm_select(Default::default()).await.unwrap();
+        Self {
+            component: component.into(),
+            channel,
+            _connection,
+        }
+    }
+
+    /// Publishes a message and waits for its confirm.
+    pub async fn publish(&self, message: Message) {
+        assert!(self.send(message).await.await.unwrap().is_ack());
+    }
+
+    /// Publishes a message and returns a future for its confirm.
+    pub async fn send(&self, Message { id, name, body }: Message) -> PublisherConfirm {
+        let exchange = exchange(&self.component, &name).into();
+        // Set the same options and properties as the relay, because each costs the broker time.
+        let options = BasicPublishOptions {
+            mandatory: true,
+            immediate: false,
+        };
+        let properties = BasicProperties::default()
+            .with_delivery_mode(2)
+            .with_content_type("application/json".into())
+            .with_headers(FieldTable::default())
+            .with_message_id(id.into())
+            .with_type(name.into())
+            .with_app_id((*self.component).into())
+            .with_timestamp(1_700_000_000);
+        let channel = &self.channel;
+        let publish = channel.basic_publish(exchange, "".into(), options, &body, properties);
+        publish.await.unwrap()
+    }
+}

@@ -1,0 +1,164 @@
+//! Measures the rate and the costs of a relay, in the same way for every relay.
+
+use std::time::{Duration, Instant};
+
+use test_support::{cpu_time, eventually, peak_memory};
+use tokio::time::sleep;
+
+use crate::{
+    TIMEOUT,
+    broker::{Queue, broker},
+    progress::Progress,
+    report::Samples,
+    store::{Store, Usage},
+};
+
+/// The longest that a slow drain runs before it is measured.
+const MAX_STARTUP: Duration = Duration::from_secs(2);
+
+/// The longest that a drain is measured.
+const MAX_DURATION: Duration = Duration::from_secs(8);
+
+/// One measurement.
+#[derive(Clone, Copy)]
+pub struct Run {
+    /// Events per second.
+    pub rate: f64,
+    /// Statements per 1,000 events.
+    statements: f64,
+    /// Bytes of WAL or oplog per event.
+    log_bytes: f64,
+    /// CPU microseconds per event.
+    database_cpu: f64,
+    broker_cpu: f64,
+    relay_cpu: f64,
+    /// Peak resident memory of the relay's process, in MiB.
+    pub peak_memory: f64,
+    /// Whether the measurement ended at [`MAX_DURATION`].
+    pub is_cut_off: bool,
+}
+
+/// Formats the median costs of `runs`.
+pub fn costs(runs: &[Run]) -> String {
+    let median =
+        |get: fn(&Run) -> f64| Samples::from(Vec::from_iter(runs.iter().map(get))).median();
+    format!(
+        "{:.1} statements per 1,000 events; per event {:.0} log bytes, \
+         CPU µs: database {:.0}, broker {:.0}, relay {:.1}",
+        median(|run| run.statements),
+        median(|run| run.log_bytes),
+        median(|run| run.database_cpu),
+        median(|run| run.broker_cpu),
+        median(|run| run.relay_cpu),
+    )
+}
+
+/// Watches the process `pid` relay events from `store` to `queue`.
+pub struct Meter<'a, S> {
+    store: &'a S,
+    queue: &'a Queue,
+    pid: u32,
+    marked: Option<&'a Progress>,
+}
+
+/// The counters at one time.
+struct Reading {
+    at: Instant,
+    events: usize,
+    database: Usage,
+    broker_cpu: Duration,
+    relay_cpu: Duration,
+}
+
+impl<'a, S: Store> Meter<'a, S> {
+    pub fn new(store: &'a S, queue: &'a Queue, pid: u32) -> Self {
+        Self {
+            store,
+            queue,
+            pid,
+            marked: None,
+        }
+    }
+
+    /// Counts an event only once it is also marked in the database. Otherwise a relay that sends
+    /// ahead of its updates would seem faster than it can stay.
+    pub fn marked(mut self, marked: &'a Progress) -> Self {
+        self.marked = Some(marked);
+        self
+    }
+
+    /// Measures from 10 % to 90 % of a backlog of `rows`, which excludes startup and the final
+    /// batch. The rate is NaN if one batch spans both.
+    pub async fn drain(&self, rows: usize) -> Run {
+        self.wait_for(1).await;
+        let start = self.read_at(rows / 10, MAX_STARTUP).await;
+        let target = rows * 9 / 10;
+        let end = self.read_at(target, MAX_DURATION).await;
+        Run {
+            is_cut_off: end.events < target,
+            ..self.between(&start, &end)
+        }
+    }
+
+    /// Measures for `duration`.
+    pub async fn during(&self, duration: Duration) -> Run {
+        let start = self.read(self.events().await).await;
+        sleep(duration).await;
+        self.between(&start, &self.read(self.events().await).await)
+    }
+
+    pub async fn wait_for(&self, events: usize) {
+        eventually(TIMEOUT, "the events are delivered", async || {
+            self.events().await >= events
+        })
+        .await;
+    }
+
+    async fn events(&self) -> usize {
+        let queued = self.queue.len().await;
+        self.marked.map_or(queued, |it| queued.min(it.total()))
+    }
+
+    /// Reads the counters once `events` are delivered, or at the first delivery after `limit`.
+    async fn read_at(&self, events: usize, limit: Duration) -> Reading {
+        let (start, mut previous) = (Instant::now(), usize::MAX);
+        loop {
+            let current = self.events().await;
+            if current >= events || (start.elapsed() > limit && current > previous) {
+                return self.read(current).await;
+            }
+            assert!(start.elapsed() < TIMEOUT, "stalled at {current} events");
+            previous = current;
+            sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    async fn read(&self, events: usize) -> Reading {
+        Reading {
+            at: Instant::now(),
+            events,
+            broker_cpu: broker().await.rabbit.cpu_time(),
+            relay_cpu: cpu_time(self.pid),
+            database: self.store.usage().await,
+        }
+    }
+
+    fn between(&self, start: &Reading, end: &Reading) -> Run {
+        let events = match end.events - start.events {
+            0 => f64::NAN,
+            events => events as f64,
+        };
+        let micros = |start, end: Duration| end.saturating_sub(start).as_secs_f64() * 1e6 / events;
+        let (before, after) = (&start.database, &end.database);
+        Run {
+            rate: events / (end.at - start.at).as_secs_f64(),
+            statements: (after.statements - before.statements) as f64 * 1000.0 / events,
+            log_bytes: (after.log_bytes - before.log_bytes) as f64 / events,
+            database_cpu: micros(before.cpu, after.cpu),
+            broker_cpu: micros(start.broker_cpu, end.broker_cpu),
+            relay_cpu: micros(start.relay_cpu, end.relay_cpu),
+            peak_memory: peak_memory(self.pid) as f64 / 1024.0,
+            is_cut_off: false,
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! What a benchmark needs from a database in order to run on both MongoDB and PostgreSQL.
+
+use std::time::Duration;
+
+use crate::{
+    broker::{Message, Queue},
+    progress::Progress,
+    sidecar::Launch,
+    workload::Event,
+};
+
+/// The number of rows in one bulk insert, and in one read or update of a poller.
+pub const BATCH_SIZE: usize = 1000;
+
+/// A server's cumulative counters.
+pub struct Usage {
+    /// SQL statements other than transaction control and settings, or MongoDB commands.
+    pub statements: i64,
+    pub cpu: Duration,
+    /// Bytes of WAL or oplog.
+    pub log_bytes: i64,
+}
+
+/// A private database server.
+pub trait Store: Sized {
+    /// Starts the names of this store's results.
+    const PREFIX: &str;
+
+    /// The goal for the drain rate, relative to Debezium's.
+    const DEBEZIUM_GOAL: f64;
+
+    type Db: Db;
+
+    async fn start() -> Self;
+
+    /// Starts a server that Debezium can stream from.
+    async fn start_for_debezium() -> Self;
+
+    fn port(&self) -> u16;
+
+    async fn usage(&self) -> Usage;
+
+    /// Creates a database whose outbox is created by the binary of `launch`.
+    async fn create_db(&self, launch: &Launch) -> Self::Db;
+
+    /// Creates a database with a conventional outbox: only an id, a name, a key and a payload.
+    async fn create_conventional_db(&self) -> Self::Db;
+
+    /// Prepares a conventional outbox for Debezium, and returns the connector's settings.
+    async fn debezium_settings(&self, db: &Self::Db) -> Vec<String>;
+}
+
+/// A database with business rows and an outbox, and the queue that receives its events.
+pub trait Db: Sized {
+    /// A handwritten relay that uses the driver directly.
+    type Poller: Copy + 'static;
+
+    /// The pollers with their names. The first is the *bare pump*: it reads with one cursor and
+    /// marks rows in batches, and buffers let reading, sending and marking overlap.
+    const POLLERS: &[(&str, Self::Poller)];
+
+    fn queue(&self) -> &Queue;
+
+    fn url(&self) -> &str;
+
+    fn url_via(&self, proxy_port: u16) -> String;
+
+    /// Inserts the first `count` events of the workload in bulk.
+    async fn seed(&self, count: usize);
+
+    /// Commits one business row and `event` with the bare driver.
+    async fn write(&self, event: &Event);
+
+    /// Passes the backlog to `send`, `concurrency` rows at a time, and marks the rows as finished.
+    async fn poll(
+        &self,
+        poller: Self::Poller,
+        concurrency: usize,
+        send: impl AsyncFn(Message),
+        marked: &Progress,
+    );
+
+    /// Deletes the outbox and the queue, so that they do not affect later runs.
+    async fn delete(self);
+}
+
+/// Returns a unique database name, which is also the namespace of its component.
+pub fn database_name() -> String {
+    // A namespace ends at the first `_`.
+    test_support::unique("bench").replace('_', "")
+}
