@@ -1,4 +1,4 @@
-//! Microbenchmarks of the in-process steps of delivering a row.
+//! Microbenchmarks of the in-process steps of delivering a row of the standard workload.
 //!
 //! Measures wall-clock time or instruction counts. The counts are unaffected by machine load.
 //!
@@ -7,10 +7,14 @@
 //! make instructions  instructions per step (callgrind), and the change since the last run
 //! ```
 
+#[expect(dead_code, reason = "one event is enough here")]
+#[path = "bench/workload.rs"]
+mod workload;
+
 use std::{collections::BTreeMap, env, fs, path::Path, process::Command};
 
 use criterion::Criterion;
-use toa_outbox::micro::steps;
+use toa_outbox::micro::{self, Step};
 
 /// Iterations of the shorter run. Subtracting it from a run twice as long cancels the startup cost.
 const ROUNDS: u64 = 5000;
@@ -29,6 +33,11 @@ fn main() {
     } else {
         run_criterion();
     }
+}
+
+fn steps() -> Vec<(&'static str, Step)> {
+    let event = workload::Event::new(0);
+    micro::steps(event.name, &event.key, event.bson())
 }
 
 fn run_criterion() {

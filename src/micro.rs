@@ -2,12 +2,12 @@
 
 use std::{collections::HashSet, hint::black_box};
 
-use bson::doc;
+use bson::Document;
 
 use crate::{
     model::{
         raw_event::RawEvent,
-        row::{Change, Row, RowId, RowRef},
+        row::{EventData, NamedEvent, Row, RowId, RowRef},
     },
     relay::in_flight::{Attempts, InFlight, Source},
     routing::{label::Encoding, routes::RouteSet},
@@ -17,31 +17,36 @@ use crate::{
 /// Runs one benchmark iteration per call.
 pub type Step = Box<dyn FnMut()>;
 
-/// Returns each benchmark with its name.
-pub fn steps() -> Vec<(&'static str, Step)> {
+/// Returns each benchmark with its name. They work on a named event with the given parts.
+pub fn steps(name: &str, key: &str, payload: Document) -> Vec<(&'static str, Step)> {
+    let event = EventData::Named(NamedEvent {
+        name: name.into(),
+        payload: payload.into(),
+        content_type: None,
+        key: key.into(),
+        headers: Document::new(),
+    });
     vec![
-        ("encode", encode_step()),
-        ("decode", decode_step()),
-        ("render", render_step()),
+        ("encode", encode_step(row(&event), event.clone())),
+        ("decode", decode_step(&row(&event))),
+        ("render", render_step(row(&event))),
         ("in flight", in_flight_step()),
     ]
 }
 
-fn encode_step() -> Step {
-    let (mut row, event) = (row(), change().into());
+fn encode_step(mut row: Row, event: EventData) -> Step {
     Box::new(move || {
         row.event = RawEvent::encode(black_box(&event)).expect("the sample is valid BSON");
         drop(black_box(encode(&row)));
     })
 }
 
-fn decode_step() -> Step {
-    let raw = encode(&row()).expect("the sample row is valid BSON");
+fn decode_step(row: &Row) -> Step {
+    let raw = encode(row).expect("the sample row is valid BSON");
     Box::new(move || drop(black_box(decode(black_box(&raw), false))))
 }
 
-fn render_step() -> Step {
-    let row = row();
+fn render_step(row: Row) -> Step {
     Box::new(move || {
         let event = &black_box(&row).event;
         drop(black_box(Encoding::Json.encode_payload(event)));
@@ -63,7 +68,7 @@ fn in_flight_step() -> Step {
     })
 }
 
-fn row() -> Row {
+fn row(event: &EventData) -> Row {
     Row {
         id: RowId::new(),
         lane: 42,
@@ -71,27 +76,6 @@ fn row() -> Row {
         sequence: None,
         not_before: None,
         stamp: None,
-        event: RawEvent::encode(&change().into()).expect("the sample is valid BSON"),
-    }
-}
-
-/// Returns a change of about 1 KB with a mix of field types.
-fn change() -> Change {
-    let state = |volume: i64| {
-        doc! {
-            "_id": bson::oid::ObjectId::from_bytes([7; 12]),
-            "_version": 3,
-            "material": "porcelain",
-            "volume": volume,
-            "boiled": true,
-            "temperature": 97.5,
-            "made": bson::DateTime::from_millis(1_700_000_000_000),
-            "owner": { "name": "Ada", "tags": ["kitchen", "guests"] },
-            "story": "x".repeat(300),
-        }
-    };
-    Change {
-        input: doc! { "pour": 250, "by": "Ada" }.into(),
-        ..Change::changed(state(500), state(750))
+        event: RawEvent::encode(event).expect("the sample is valid BSON"),
     }
 }
