@@ -90,7 +90,8 @@ pub(crate) use handler::{Consumer, Handler};
 /// }
 /// ```
 pub trait Sink: Send + Sync + 'static {
-    /// Delivers a non-empty batch from one partition and returns one outcome per message, in order.
+    /// Delivers a non-empty batch and returns one outcome per message, in order. The messages
+    /// belong to one partition, unless the sink [mixes them](Limits::mixes_partitions).
     ///
     /// # Errors
     ///
@@ -145,7 +146,8 @@ pub trait Sink: Send + Sync + 'static {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum messages per batch. Defaults to 100. The relay never waits for a batch to fill.
+    /// Maximum messages per batch. Defaults to 100. The relay waits for a batch to fill only under
+    /// load, for up to 10 ms, and only while its named partition has another batch in flight.
     pub batch_size: usize,
     /// Maximum total size of the bodies in a batch, in bytes. Defaults to 4 MiB. A larger message
     /// is sent alone.
@@ -156,6 +158,10 @@ pub struct Limits {
     /// Timeout for one call. The default, `None`, uses
     /// [`Settings::sink_timeout`](crate::Settings::sink_timeout).
     pub timeout: Option<Duration>,
+    /// Whether a batch in commit order may span partitions, rather than end at each change of the
+    /// partition. Defaults to `false`. The sink must keep the order within such a batch. If the
+    /// batch fails, its messages are sent again one partition at a time.
+    pub mixes_partitions: bool,
 }
 
 impl Default for Limits {
@@ -165,6 +171,7 @@ impl Default for Limits {
             batch_bytes: 4 * 1024 * 1024,
             concurrency: 1,
             timeout: None,
+            mixes_partitions: false,
         }
     }
 }

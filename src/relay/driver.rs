@@ -7,6 +7,9 @@
 //!
 //! The driver holds no messages. It bisects a failed batch by lowering the partition's batch size
 //! and telling the caller to offer the messages again.
+//!
+//! A *mixed* batch spans partitions, and uses the capacity of the first. Its failure counts for no
+//! breaker. Instead, its partitions get separate batches until one of those has succeeded.
 
 mod breaker;
 mod call;
@@ -257,8 +260,16 @@ impl Driver {
         partition.is_some_and(|it| it.is_suspect(message))
     }
 
-    /// Reserves a slot for as many of the leading `messages` as fit in one batch. They must belong
-    /// to the partition `name`, and there must be at least one.
+    /// Returns `true` if the partition `name` has a batch in flight, and `messages` would not fill
+    /// another.
+    pub(super) fn can_fill_batch(&self, name: &str, messages: usize) -> bool {
+        let state = lock(&self.state);
+        let partition = state.partitions.get(name).filter(|_| name != WHOLE_SINK);
+        partition.is_some_and(|it| it.messages > 0 && messages < it.batch_size)
+    }
+
+    /// Reserves a slot in the partition `name` for as many of the leading `messages` as fit in one
+    /// batch. They must be allowed to share one, and there must be at least one.
     pub(super) fn try_acquire<'m>(
         &self,
         name: &str,
@@ -325,8 +336,8 @@ impl Driver {
     pub(super) async fn acquire(&self, messages: &[impl std::borrow::Borrow<Message>]) -> Slot<'_> {
         let (name, mut changes) = (self.partition(messages[0].borrow()), self.changes());
         loop {
-            let prefix = messages.iter().map(|it| it.borrow());
-            let prefix = prefix.take_while(|it| self.partition(it) == name);
+            let prefix = &messages[..self.count_batchable(name, messages)];
+            let prefix = prefix.iter().map(|it| it.borrow());
             let retry_at = match self.try_acquire(name, prefix) {
                 Ok(slot) => return slot,
                 Err(Blocked::Open(until) | Blocked::RateLimited(until)) => Some(until),
@@ -335,6 +346,38 @@ impl Driver {
             tokio::select! {
                 _ = changes.changed() => {}
                 () = sleep_until_opt(retry_at) => {}
+            }
+        }
+    }
+
+    /// Returns how many of the leading `messages` may share a batch of the partition `name`.
+    fn count_batchable(&self, name: &str, messages: &[impl std::borrow::Borrow<Message>]) -> usize {
+        let state = lock(&self.state);
+        let is_proven = |name: &str| {
+            let partition = state.partitions.get(name);
+            partition.is_some_and(|it| it.is_proven && it.breaker.opened_at().is_none())
+        };
+        let may_mix = self.limits.mixes_partitions && is_proven(name);
+        let names = messages.iter().map(|it| self.partition(it.borrow()));
+        names
+            .take_while(|&it| it == name || may_mix && is_proven(it))
+            .count()
+    }
+
+    /// Records which partitions of `batch` have succeeded, and which of them have a consumer.
+    /// `outcomes` is empty if the batch failed as a whole.
+    fn record_partitions(&self, state: &mut State, batch: &[Message], outcomes: &[Outcome]) {
+        let is_success = !outcomes.is_empty() && outcomes.iter().all(|it| it.error().is_none());
+        let mut outcomes = outcomes.iter();
+        for run in batch.chunk_by(|a, b| self.partition(a) == self.partition(b)) {
+            let name = self.partition(&run[0]);
+            if let Some(partition) = state.partitions.get_mut(name) {
+                partition.is_proven = is_success;
+            }
+            let outcomes = outcomes.by_ref().take(run.len());
+            let delivered = outcomes.filter(|it| **it == Outcome::Delivered).count();
+            if name != WHOLE_SINK && delivered > 0 && state.consumers.insert(name) {
+                self.consumer_found.notify_one();
             }
         }
     }
@@ -558,9 +601,12 @@ impl Slot<'_> {
         let driver = self.driver;
         // The caller may have held the slot for a while.
         self.ticket.request.sent_at = Instant::now();
-        let consumers = lock(&driver.state).consumers.state(&self.partition);
-        for message in &mut *batch {
-            (message.mandatory, message.consumers) = (driver.mandatory, consumers);
+        {
+            let consumers = &lock(&driver.state).consumers;
+            for message in &mut *batch {
+                message.consumers = consumers.state(driver.partition(message));
+                message.mandatory = driver.mandatory;
+            }
         }
         let result = tokio::select! {
             biased;
@@ -603,7 +649,23 @@ impl Slot<'_> {
             )))
         };
         let result = result.unwrap_or_else(timed_out);
-        let cause = partition.adapt(request, batch, &result, is_timeout, now);
+        let is_mixed = batch.iter().any(|it| driver.partition(it) != name);
+        let cause = match &result {
+            Err(
+                BatchError::Unavailable(reason)
+                | BatchError::Overloaded(reason)
+                | BatchError::Failed(reason),
+            ) if is_mixed => {
+                tracing::debug!(
+                    sink = driver.name(),
+                    reason,
+                    "mixed batch failed, splitting it"
+                );
+                driver.record_partitions(state, batch, &[]);
+                return Err(BatchError::Failed(reason.clone()));
+            }
+            _ => partition.adapt(request, batch, &result, is_timeout, now),
+        };
         if partition.concurrency.limit() != limit {
             metrics::set_concurrency_limit(&driver.name, name, partition.concurrency.limit());
         }
@@ -623,7 +685,9 @@ impl Slot<'_> {
             result => result,
         };
         let outcomes = result.as_deref().unwrap_or_default();
-        let signal = if is_current {
+        let signal = if is_mixed {
+            Signal::None
+        } else if is_current {
             partition.observe(request, batch, &result, cause, now)
         } else {
             // The breaker already knows of the outage, but must still honor a longer delay.
@@ -653,12 +717,7 @@ impl Slot<'_> {
                 (now - request.sent_at).div_duration_f64(timeout),
             );
         }
-        if name != WHOLE_SINK
-            && outcomes.contains(&Outcome::Delivered)
-            && state.consumers.insert(name)
-        {
-            driver.consumer_found.notify_one();
-        }
+        driver.record_partitions(state, batch, outcomes);
         for outcome in outcomes {
             if let Outcome::Pause {
                 reason,

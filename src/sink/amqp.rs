@@ -159,6 +159,7 @@ impl Sink for Amqp {
             concurrency: self.concurrency,
             // The confirm timeout applies instead, which does not run while the broker blocks.
             timeout: Some(Duration::MAX),
+            mixes_partitions: true,
             ..Limits::default()
         }
     }

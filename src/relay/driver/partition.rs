@@ -44,6 +44,8 @@ pub(super) struct Partition {
     pub(super) progress_at: Instant,
     /// Whether the breaker is open for an outage, as opposed to one request to slow down.
     pub(super) is_outage: bool,
+    /// Whether its latest batch succeeded completely. Only then may it share a batch with others.
+    pub(super) is_proven: bool,
     /// Why messages are waiting, and when that stops being reported.
     issue: Option<(String, Instant)>,
 }
@@ -84,6 +86,7 @@ impl Partition {
             memory: 0,
             progress_at: now,
             is_outage: false,
+            is_proven: false,
             issue: None,
         }
     }

@@ -25,6 +25,11 @@ const MAX_PARTITION_WAIT: Duration = Duration::from_secs(3);
 /// How long to collect messages before choosing a probe among them.
 const PROBE_DELAY: Duration = Duration::from_millis(50);
 
+/// From this many messages in flight, a partition lets a further batch fill for up to
+/// [`FILL_DELAY`]. Many partitions would otherwise split the load into batches of a few messages.
+const BUSY_MESSAGES: usize = 200;
+const FILL_DELAY: Duration = Duration::from_millis(10);
+
 /// Lease expiry sends no notification, so the queues are checked at this interval.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -76,6 +81,8 @@ pub(super) struct Queues<'a> {
     driver: &'a Driver,
     by_partition: HashMap<String, Queue>,
     check_leases_at: Instant,
+    /// The number of messages in the batches that have started and not finished.
+    in_flight: usize,
 }
 
 #[derive(Default)]
@@ -87,6 +94,7 @@ impl<'a> Queues<'a> {
             driver,
             by_partition: HashMap::new(),
             check_leases_at: Instant::now(),
+            in_flight: 0,
         }
     }
 
@@ -128,7 +136,13 @@ impl<'a> Queues<'a> {
         let mut queues: Vec<_> = self.by_partition.iter_mut().collect();
         queues.sort_by_key(|(_, queue)| queue.0.front().map(|entry| entry.queued_at));
         for (partition, queue) in queues {
-            let retry_at = queue.start_batches(self.driver, partition, is_stopping, &mut start);
+            let is_busy = self.in_flight >= BUSY_MESSAGES;
+            let mut start = |batch: Batch<'a>| {
+                self.in_flight += batch.messages.len();
+                start(batch);
+            };
+            let retry_at =
+                queue.start_batches(self.driver, partition, is_stopping, is_busy, &mut start);
             wake_at = wake_at.min(retry_at.unwrap_or(wake_at));
         }
         self.by_partition.retain(|_, queue| !queue.0.is_empty());
@@ -137,6 +151,7 @@ impl<'a> Queues<'a> {
 
     /// Reports the outcomes of a batch, or queues its messages again for bisection.
     pub(super) fn finish(&mut self, batch: FinishedBatch) {
+        self.in_flight -= batch.messages.len();
         let entries = batch.messages.into_iter().zip(batch.replies);
         match batch.result {
             BatchResult::Outcomes(outcomes) => {
@@ -188,11 +203,16 @@ impl Queue {
         driver: &'a Driver,
         partition: &str,
         is_stopping: bool,
+        is_busy: bool,
         start: &mut impl FnMut(Batch<'a>),
     ) -> Option<Instant> {
         let now = Instant::now();
         loop {
             let queued_at = self.0.front()?.queued_at;
+            let fill_until = queued_at + FILL_DELAY;
+            if is_busy && now < fill_until && driver.can_fill_batch(partition, self.0.len()) {
+                return Some(fill_until);
+            }
             if driver.needs_probe(partition) {
                 if now < queued_at + PROBE_DELAY {
                     return Some(queued_at + PROBE_DELAY);

@@ -36,6 +36,7 @@ use crate::{
 };
 
 const CONFIRM_TIMED_OUT: &str = "publisher confirm timed out";
+const ISOLATED: &str = "an exchange of the batch needs its own connection";
 const NO_BINDING: &str =
     "no queue is bound for its routing key or headers (returned by the broker)";
 
@@ -73,6 +74,15 @@ impl Shared {
         let session =
             session.ok_or_else(|| BatchError::unavailable("not connected to the broker"))?;
         let route = &*batch[0].message_type;
+        let runs = || batch.chunk_by(|a, b| a.message_type.exchange == b.message_type.exchange);
+        let is_mixed = runs().nth(1).is_some();
+        let is_isolated = |run: &[Message]| {
+            let exchange = &run[0].message_type.exchange;
+            self.isolation.connection(exchange, false).is_some()
+        };
+        if is_mixed && runs().any(is_isolated) {
+            return Err(BatchError::Failed(ISOLATED.into()));
+        }
         let is_retry = batch.iter().any(|message| message.attempt > 1);
         let isolated = self.isolation.connection(&route.exchange, is_retry);
         let result = match &isolated {
@@ -87,13 +97,25 @@ impl Shared {
         };
         let reason = match result {
             Ok(outcomes) => {
-                if outcomes.contains(&Outcome::Delivered) {
-                    lock(&self.lost).remove(&route.exchange);
-                }
-                if batch[0].mandatory != Some(false) {
-                    self.unrouted.observe(route, &outcomes);
+                let mut remaining = &outcomes[..];
+                for run in runs() {
+                    let (route, (outcomes, rest)) =
+                        (&*run[0].message_type, remaining.split_at(run.len()));
+                    remaining = rest;
+                    if outcomes.contains(&Outcome::Delivered) {
+                        lock(&self.lost).remove(&route.exchange);
+                    }
+                    if run[0].mandatory != Some(false) {
+                        self.unrouted.observe(route, outcomes);
+                    }
                 }
                 return Ok(outcomes);
+            }
+            // Separate batches will show which exchange is at fault.
+            Err(PublishError::Missing(reason) | PublishError::ChannelClosed(reason))
+                if is_mixed =>
+            {
+                return Err(BatchError::Failed(reason));
             }
             Err(PublishError::Missing(mut reason)) => {
                 lock(&self.declared).remove(&route.exchange);
@@ -146,9 +168,17 @@ impl Shared {
         batch: &[Message],
     ) -> Result<Vec<Outcome>, PublishError> {
         let route = &*batch[0].message_type;
-        let exchange = match Envelope::exchange(route) {
-            Ok(exchange) => exchange,
-            Err(reason) => return Ok(vec![Outcome::Reject(reason); batch.len()]),
+        let exchanges = batch.iter().map(|it| Envelope::exchange(&it.message_type));
+        let exchanges: Vec<ShortString> = match exchanges.collect() {
+            Ok(exchanges) => exchanges,
+            Err(reason)
+                if batch
+                    .iter()
+                    .all(|it| it.message_type.exchange == route.exchange) =>
+            {
+                return Ok(vec![Outcome::Reject(reason); batch.len()]);
+            }
+            Err(reason) => return Err(PublishError::Invalid(reason)),
         };
         let frame_max = session.frame_max();
         let envelopes = batch.iter().map(|it| Envelope::new(it, frame_max));
@@ -164,18 +194,22 @@ impl Shared {
             .await
             .ok_or(PublishError::ConnectionLost)?;
         let channel = self.open_channel(session).await?;
-        self.declare(session, &channel, &exchange, &batch[0])
-            .await?;
+        for (index, exchange) in exchanges.iter().enumerate() {
+            if index == 0 || *exchange != exchanges[index - 1] {
+                self.declare(session, &channel, exchange, &batch[index])
+                    .await?;
+            }
+        }
 
         let sent_at = Instant::now();
         let mut publishes = Vec::with_capacity(batch.len());
-        for (index, (message, Envelope { key, properties })) in
-            batch.iter().zip(envelopes).enumerate()
+        for (index, ((message, exchange), Envelope { key, properties })) in
+            batch.iter().zip(exchanges).zip(envelopes).enumerate()
         {
             if !message.deadline.is_valid() {
                 continue;
             }
-            let (exchange, body) = (exchange.clone(), message.body());
+            let body = message.body();
             let publish = channel.basic_publish(exchange, key, OPTIONS, body, properties);
             let mut publish = Box::pin(maybe_done(publish.try_flatten()));
             // The first poll queues the frames.
@@ -336,17 +370,19 @@ impl Shared {
         let returns: Vec<_> = returns.collect();
         let retry_later = |reason: &str| Outcome::throttled(reason, Some(self.retry_delay));
         // An exchange that has come back may not have its bindings yet.
-        let first = &batch[0];
-        let is_lost = || lock(&self.lost).contains(&first.message_type.exchange);
-        let is_kept = first
-            .mandatory
-            .unwrap_or_else(|| first.consumers == ConsumerState::Known && is_lost());
+        let is_kept = |message: &Message| {
+            let is_lost = || lock(&self.lost).contains(&message.message_type.exchange);
+            let has_consumers = message.consumers == ConsumerState::Known;
+            message
+                .mandatory
+                .unwrap_or_else(|| has_consumers && is_lost())
+        };
         let mut outcomes = vec![None; batch.len()];
         for (index, response) in responses {
             let (message, route) = (&batch[*index], &batch[*index].message_type);
             let is_returned = returns.iter().any(|it| is_return_of(it, message));
             outcomes[*index] = Some(match response {
-                _ if is_returned && !is_kept => Outcome::Unroutable,
+                _ if is_returned && !is_kept(message) => Outcome::Unroutable,
                 // A fanout that returns one message returns all of them.
                 _ if is_returned && route.exchange_type == ExchangeType::Fanout => {
                     retry_later("it has no queue (returned by the broker)")

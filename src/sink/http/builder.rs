@@ -190,6 +190,7 @@ impl HttpBuilder {
                 batch_bytes: BATCH_BYTES,
                 concurrency: self.concurrency,
                 timeout: Some(self.timeout),
+                ..Limits::default()
             },
             captures_response: self.captures_response,
             credentials: Arc::new(credentials),
