@@ -48,7 +48,7 @@ use crate::{
         route::RouteId,
         row::{Row, RowRef, Sequence},
         sink::Order,
-        transition::Transition,
+        transition::{Transition, UpdateGroup},
     },
 };
 use backlog::Backlog;
@@ -205,6 +205,12 @@ pub(crate) trait Store: Send + Sync {
         rows: &[RowRef<StoredId>],
         transition: &Transition<'_>,
     ) -> Result<u64>;
+
+    /// Applies each group's [`Transition::Complete`], with no more statements than one group takes.
+    /// No id may occur twice.
+    ///
+    /// Returns `false` if an update matched no row, which may mean that `registry` was stale.
+    async fn complete(&self, groups: &[UpdateGroup], registry: &RegisteredRoutes) -> Result<bool>;
 
     /// Returns `true` if [`delete_expired`](Self::delete_expired) may find a row.
     async fn has_expired(&self, _retention: Duration) -> Result<bool> {

@@ -24,7 +24,10 @@ use std::{sync::Arc, time::Duration};
 
 use serde::{Serialize, Serializer};
 
-use super::{route::RouteId, row::Date};
+use super::{
+    route::RouteId,
+    row::{Date, RowRef},
+};
 
 /// How long a registry snapshot may be used to complete rows, by the server's clock.
 pub(crate) const REGISTRY_MAX_AGE: Duration = if cfg!(test) {
@@ -108,6 +111,13 @@ pub(crate) enum Transition<'a> {
     /// keeps its schedule, or one that an ordered sink's cursor schedules.
     #[cfg(feature = "sidecar")]
     ClearBackoff(&'a RouteId),
+}
+
+/// Rows that get the same [`Transition::Complete`].
+#[derive(Debug)]
+pub(crate) struct UpdateGroup {
+    pub(crate) rows: Vec<RowRef>,
+    pub(crate) updates: Vec<(RouteId, DeliveryUpdate)>,
 }
 
 /// Identifies one attempt of a delivery. Later attempts compare greater.

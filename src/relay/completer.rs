@@ -1,7 +1,8 @@
 //! Writes delivery outcomes to the rows of one outbox, in batches.
 //!
 //! A row first waits for its remaining outcomes, so that it needs only one update. It then lingers
-//! to share that update with other rows that have the same outcome.
+//! to share that update with other rows. A batch takes at most two updates, whatever its event
+//! names and outcomes are: a cheap one for the rows that every sink accepted, and one for the rest.
 //!
 //! The server refuses an update based on a stale registry snapshot. This looks the same as rows
 //! that another instance has completed: nothing matches. So if the snapshot may have expired, the
@@ -12,7 +13,7 @@
 //! [in flight](super::in_flight), which applies backpressure to the sources.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     mem,
     pin::pin,
     sync::Arc,
@@ -41,7 +42,7 @@ use crate::{
         raw_event::RawEvent,
         route::RouteId,
         row::{EventKind, Row, RowRef},
-        transition::{RegisteredRoute, SkipCause, Transition},
+        transition::{RegisteredRoute, SkipCause, Transition, UpdateGroup},
     },
     routing::routes::{RouteSet, Routes, matches_name},
     store::{
@@ -96,6 +97,8 @@ pub(crate) struct Completion {
     /// Set by a sender that waits for the update to keep an order. The update is then written
     /// without lingering. Dropped if nothing will be written.
     pub(super) ack: Option<oneshot::Sender<Written>>,
+    /// Whether the sender submits nothing more until this is written, so lingering is pointless.
+    pub(super) ends_batch: bool,
 }
 
 /// The state of a completion's routes after its update.
@@ -153,6 +156,7 @@ impl Completion {
             outcome: RowOutcome::default(),
             unreported: RouteSet::default(),
             ack: None,
+            ends_batch: false,
         }
     }
 
@@ -203,8 +207,8 @@ impl Completion {
     }
 }
 
-/// The update for a row. Rows with equal outcomes are written together.
-#[derive(Clone, Default, PartialEq)]
+/// What happened to a row. The registry snapshot determines the update that follows from it.
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub(super) struct RowOutcome {
     pub(super) done: RouteSet,
     pub(super) failures: Vec<(usize, DeliveryUpdate)>,
@@ -291,6 +295,8 @@ struct Batch {
     ready_since: Option<Instant>,
     /// Whether a sender is waiting for one of the `ready` completions.
     is_awaited: bool,
+    /// Whether one of the `ready` completions [ends the batch](Completion::ends_batch).
+    has_ended: bool,
     /// Rows that await more outcomes, with the arrival time of the latest one.
     partial: HashMap<RowRef, (Instant, Completion)>,
     /// No later than the earliest time in `partial`, which therefore needs no scan per completion.
@@ -371,14 +377,6 @@ impl Completer {
 
     /// Writes the completions, retrying transient errors indefinitely.
     async fn write(&self, completions: Vec<Completion>) {
-        let mut groups: Vec<(&RowOutcome, Vec<RowRef>)> = Vec::new();
-        // Preserve the read order, which is the server's order.
-        for Completion { row, outcome, .. } in &completions {
-            match groups.iter_mut().rev().find(|(key, _)| *key == outcome) {
-                Some((_, ids)) => ids.push(row.clone()),
-                None => groups.push((outcome, vec![row.clone()])),
-            }
-        }
         self.operation.expect_within(Duration::ZERO);
         let mut backoff = retry_delays();
         while let Err(error) = self.registry.sync_routes(self.store.collection()).await {
@@ -387,14 +385,12 @@ impl Completer {
             tokio::time::sleep(backoff.next().unwrap_or_default()).await;
         }
         let mut refused = HashSet::new();
-        // Groups run in sequence, because a row can be in several of them.
-        for (outcome, ids) in groups {
-            let chunks = ids.chunks(BATCH_SIZE);
-            let updates = chunks.map(|chunk| self.complete(chunk, outcome));
+        for round in rounds(&completions) {
+            let updates = round.chunks(BATCH_SIZE).map(|chunk| self.complete(chunk));
             refused.extend(join_all(updates).await.into_iter().flatten());
             self.operation.set_error(None);
             self.operation.expect_within(Duration::ZERO);
-            tracing::debug!(rows = ids.len(), "completed");
+            tracing::debug!(rows = round.len(), "completed");
         }
         self.operation.set_idle();
         for sink in &self.sinks {
@@ -424,17 +420,17 @@ impl Completer {
         }
     }
 
-    /// Writes one outcome to all `ids`. If the server rejects the update permanently, bisects the
-    /// batch and returns the rows that cause the rejection.
+    /// Writes a part of one of the [`rounds`]. If the server rejects the update permanently,
+    /// bisects the batch and returns the rows that cause the rejection.
     ///
     /// Sets the operation's error on a transient failure. The caller must clear it.
-    async fn complete(&self, ids: &[RowRef], outcome: &RowOutcome) -> Vec<RowRef> {
-        let (mut chunks, mut refused, mut backoff) = (vec![ids], Vec::new(), retry_delays());
+    async fn complete(&self, batch: &[&Completion]) -> Vec<RowRef> {
+        let (mut chunks, mut refused, mut backoff) = (vec![batch], Vec::new(), retry_delays());
         while let Some(chunk) = chunks.pop() {
-            match (self.try_complete(chunk, outcome).await, chunk) {
+            match (self.try_complete(chunk).await, chunk) {
                 (Ok(true), _) => {}
                 (Ok(false), _) => chunks.push(chunk),
-                (Err(error), [row]) if error.is_rejected_write() => {
+                (Err(error), [Completion { row, .. }]) if error.is_rejected_write() => {
                     tracing::error!(
                         %row, %error,
                         "row update rejected, the row will be redelivered after a restart; run `toa-outbox discard {row}`"
@@ -453,7 +449,7 @@ impl Completer {
                 }
             }
         }
-        for (_, update) in &outcome.failures {
+        for (_, update) in batch.iter().flat_map(|it| &it.outcome.failures) {
             if let DeliveryUpdate::Failed { delay, .. } | DeliveryUpdate::Postponed { delay, .. } =
                 update
             {
@@ -463,38 +459,65 @@ impl Completer {
         refused
     }
 
-    /// Runs the update. Returns `false` if the server may have refused it for a stale snapshot.
-    async fn try_complete(&self, ids: &[RowRef], outcome: &RowOutcome) -> Result<bool> {
-        let snapshot = self.registry.fresh_snapshot().await?;
+    /// Runs the updates. Returns `false` if the server may have refused them for a stale snapshot.
+    async fn try_complete(&self, batch: &[&Completion]) -> Result<bool> {
+        let (collection, snapshot) = (
+            self.store.collection(),
+            self.registry.fresh_snapshot().await?,
+        );
+        let mut registry = snapshot.registered_routes(collection, &self.routes);
+        if batch.iter().all(|it| it.outcome.by_writer) {
+            registry = registry.for_writer(|route| self.routes.index_of(route).is_some());
+        }
         // If a declaration has taken over a route, this instance may have sent its messages to the
         // wrong place. They stay outstanding for the instances that follow the declaration.
-        let outcome = &outcome.restrict(snapshot.served(self.store.collection(), &self.routes));
-        if outcome.routes().is_empty() {
-            return Ok(true);
+        let served = snapshot.served(collection, &self.routes);
+        let (mut finished, mut groups) = self.group(batch, served, &registry);
+        let rows = Vec::from_iter(finished.iter().flat_map(|it| it.rows.iter().cloned()));
+        let publish = Transition::Publish {
+            registry: &registry,
+        };
+        if !rows.is_empty() && self.store.apply(&rows, &publish).await? < rows.len() as u64 {
+            // Some of them list deliveries. Completing those publishes them too.
+            groups.append(&mut finished);
         }
-        let mut registrations = snapshot.registered_routes(self.store.collection(), &self.routes);
-        if outcome.by_writer {
-            registrations = registrations.for_writer(|route| self.routes.index_of(route).is_some());
-        }
-        let mut registered = registrations.routes.iter().map(|entry| &entry.route);
-        if outcome.failures.is_empty() && registered.all(|route| self.is_done(outcome, route)) {
-            let transition = Transition::Publish {
-                registry: &registrations,
-            };
-            let published = self.store.apply(ids, &transition).await?;
-            if published == ids.len() as u64 {
-                return Ok(true);
+        // Any match proves that the server accepted the update, however late it was acknowledged.
+        Ok(groups.is_empty()
+            || self.store.complete(&groups, &registry).await?
+            || snapshot.is_fresh())
+    }
+
+    /// Groups the rows by their updates on the `served` routes. Returns the groups that finish
+    /// every registered route, and the others.
+    fn group(
+        &self,
+        batch: &[&Completion],
+        served: RouteSet,
+        registry: &RegisteredRoutes,
+    ) -> (Vec<UpdateGroup>, Vec<UpdateGroup>) {
+        let (mut by_outcome, mut by_updates) = (HashMap::new(), HashMap::new());
+        let mut groups: Vec<(bool, UpdateGroup)> = Vec::new();
+        for Completion { row, outcome, .. } in batch {
+            let index = by_outcome.entry(outcome).or_insert_with(|| {
+                let outcome =
+                    Some(outcome.restrict(served)).filter(|it| !it.routes().is_empty())?;
+                let mut registered = registry.routes.iter();
+                let is_finished = outcome.failures.is_empty()
+                    && registered.all(|entry| self.is_done(&outcome, &entry.route));
+                let key = (is_finished, self.route_updates(&outcome, registry));
+                Some(*by_updates.entry(key).or_insert_with_key(|(_, updates)| {
+                    let (rows, updates) = (Vec::new(), updates.clone());
+                    groups.push((is_finished, UpdateGroup { rows, updates }));
+                    groups.len() - 1
+                }))
+            });
+            if let Some(index) = *index {
+                groups[index].1.rows.push(row.clone());
             }
         }
-        // This also publishes rows that have no outstanding deliveries left.
-        let updates = self.route_updates(outcome, &registrations);
-        let transition = Transition::Complete {
-            registry: &registrations,
-            updates: &updates,
-        };
-        let matched = self.store.apply(ids, &transition).await?;
-        // Any match proves that the server accepted the update, however late it was acknowledged.
-        Ok(matched > 0 || snapshot.is_fresh())
+        let finished = groups.extract_if(.., |(is_finished, _)| *is_finished);
+        let finished = finished.map(|(_, group)| group).collect();
+        (finished, groups.into_iter().map(|it| it.1).collect())
     }
 
     /// Returns `true` if `route` was delivered or does not match the event.
@@ -543,6 +566,19 @@ impl Completer {
     }
 }
 
+/// Splits `completions` into rounds that must be written in sequence. A round has each id at most
+/// once, and a single value of [`by_writer`](RowOutcome::by_writer), which affects the routing.
+fn rounds(completions: &[Completion]) -> Vec<Vec<&Completion>> {
+    let (mut rounds, mut counts) = (BTreeMap::<_, Vec<_>>::new(), HashMap::<_, usize>::new());
+    for completion in completions {
+        let count = counts.entry(&completion.row.id).or_default();
+        let round = rounds.entry((*count, completion.outcome.by_writer));
+        round.or_default().push(completion);
+        *count += 1;
+    }
+    rounds.into_values().collect()
+}
+
 impl Batch {
     fn push_ready(&mut self, completion: Completion) {
         let outcome = &completion.outcome;
@@ -552,6 +588,7 @@ impl Batch {
         }
         self.ready_since.get_or_insert_with(Instant::now);
         self.is_awaited |= completion.ack.is_some();
+        self.has_ended |= completion.ends_batch;
         self.ready.push(completion);
     }
 
@@ -574,13 +611,14 @@ impl Batch {
         let is_due = self
             .ready_since
             .is_some_and(|since| since.elapsed() >= batch_linger);
-        if !is_due && self.ready.len() < BATCH_SIZE {
+        if !is_due && !self.has_ended && self.ready.len() < BATCH_SIZE {
             return None;
         }
         let count = self.ready.len().min(CONCURRENCY * BATCH_SIZE);
         let completions = self.ready.drain(..count).collect();
         self.ready_since = (!self.ready.is_empty()).then(Instant::now);
         self.is_awaited = self.ready.iter().any(|completion| completion.ack.is_some());
+        self.has_ended = self.ready.iter().any(|completion| completion.ends_batch);
         Some(completions)
     }
 

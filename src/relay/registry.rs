@@ -52,6 +52,9 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time per refresh for expiring routes, so a large backlog cannot delay pauses and renewals.
 const CLEANUP_BUDGET: Duration = Duration::from_secs(1);
 
+/// The least time between writes of newly found consumers, so that many exchanges share one.
+const CONSUMER_WRITE_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Number of poll intervals between deletions of expired dead letters.
 const PRUNE_INTERVALS: u32 = 12;
 
@@ -205,7 +208,12 @@ impl RegistryMaintainer {
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut tick = ticker(refresh_interval(self.settings.interval));
         let mut snapshots = self.cache.snapshot.subscribe();
+        let mut store_consumers_at = Instant::now();
         while !stop.is_cancelled() {
+            let consumers_due = async {
+                sleep_until(store_consumers_at).await;
+                consumer_found(&self.dispatchers.workers).await;
+            };
             let pause_due = async {
                 pause_requested(&self.dispatchers.workers).await;
                 if let Some((_, retry_at)) = self.pause_backoff {
@@ -215,8 +223,9 @@ impl RegistryMaintainer {
             tokio::select! {
                 () = stop.cancelled() => {}
                 _ = tick.tick() => {}
-                // Store it at once, so that a crash is unlikely to lose it.
-                () = consumer_found(&self.dispatchers.workers) => {
+                // Store it promptly, so that a crash is unlikely to lose it.
+                () = consumers_due => {
+                    store_consumers_at = Instant::now() + CONSUMER_WRITE_INTERVAL;
                     if let Some(Err(error)) = stop.run_until_cancelled(self.store_consumers()).await {
                         tracing::debug!(%error, "cannot store consumers, retrying at the next refresh");
                     }

@@ -51,7 +51,8 @@ pub(crate) trait CursorStore: Send + Sync {
 
     /// Makes every existing row outstanding for the sink, so that retention cannot delete it, and
     /// ends the `snapshot` phase. Does nothing in other phases. Rows that are scheduled for later
-    /// stay unrouted.
+    /// stay unrouted, and so do all new rows if it is the
+    /// [only sink](registry::RegistrySnapshot::is_only_sink).
     ///
     /// Each batch must check the phase in its transaction. Once any instance has finished the
     /// snapshot, a slower one then cannot reopen rows that the sink has received since.
@@ -191,6 +192,9 @@ pub(crate) struct FeedEntry {
     pub(crate) phase: Phase,
     /// Never a new row with `notBefore`.
     pub(crate) row: Option<Fetched>,
+    /// When the delivery state of `row` was read, if that is known. In Unix milliseconds by the
+    /// local clock.
+    pub(crate) read_at: Option<i64>,
     /// The resume token after this entry, if the feed has positions.
     pub(crate) token: Option<Bson>,
     /// Due rows that may be outstanding, but that neither this entry nor a later one returns:

@@ -193,14 +193,22 @@ async fn orphaned_route_expires_under_constant_writes() {
     assert_eq!(rows.count_documents(filter).await.unwrap(), 1);
 }
 
+#[test]
+fn completions_of_one_id_are_written_in_sequence() {
+    let completions = ["a", "b", "a", "c", "a", "b"]
+        .map(|id| Completion::new(&RowRef::any(RowId::Text(id.into())), Attempts::default()));
+    let ids = |round: &Vec<&Completion>| round.iter().map(|it| it.row.to_string()).collect();
+    let rounds: Vec<String> = rounds(&completions).iter().map(ids).collect();
+    assert_eq!(rounds, ["abc", "ab", "a"]);
+}
+
 /// Marks the first route of row `x` as delivered.
 async fn complete(completer: &Completer) {
-    let outcome = RowOutcome {
-        done: RouteSet::single(0),
-        ..RowOutcome::default()
-    };
-    let row = [RowRef::any(RowId::Text("x".into()))];
-    let result = completer.complete(&row, &outcome);
+    let row = RowRef::any(RowId::Text("x".into()));
+    let mut completion = Completion::new(&row, Attempts::first(RouteSet::single(0)));
+    completion.record(0, Some(DeliveryUpdate::Delivered));
+    let batch = [&completion];
+    let result = completer.complete(&batch);
     let result = tokio::time::timeout(Duration::from_secs(10), result).await;
     assert!(result.is_ok(), "update was retried indefinitely");
 }

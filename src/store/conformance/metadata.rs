@@ -86,6 +86,34 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
 
 #[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
+async fn registry_of_one_outbox_has_only_what_decides_its_routes() {
+    let fixture = Fixture::new().await;
+    let database = &fixture.database;
+    let needed = [
+        doc! { "collection": OUTBOX, "sink": "a" },
+        doc! { "collection": OUTBOX, "sink": "x".repeat(600) },
+        doc! { "collection": null, "sink": "b" },
+        doc! { "outbox": OUTBOX },
+    ];
+    let others = [
+        doc! { "collection": format!("{OUTBOX}2"), "sink": "a" },
+        doc! { "outbox": "other" },
+        doc! { "health": "a", "instance": "i" },
+    ];
+    for id in needed.iter().chain(&others) {
+        let record = doc! { "_id": id };
+        let swap = database.swap_record(OPERATION, id, None, Some(&record), FUTURE);
+        swap.await.unwrap();
+    }
+    let (records, _) = database
+        .read_registry(OPERATION, Some(OUTBOX))
+        .await
+        .unwrap();
+    assert_eq!(sorted(records.iter().map(|it| &it["_id"])), sorted(&needed));
+}
+
+#[store_test(mongodb, sql, pgbouncer)]
+#[tokio::test]
 async fn contended_swap_has_one_winner() {
     let fixture = Fixture::new().await;
     let (database, id) = (&fixture.database, &doc! { "sink": "a" });

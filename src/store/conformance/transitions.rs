@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     model::{
         row::{EventKind, Row},
-        transition::{DeadDelivery, PendingDelivery, reference::RowState},
+        transition::{DeadDelivery, PendingDelivery, UpdateGroup, reference::RowState},
     },
     store::RemainingRoutes,
 };
@@ -548,6 +548,48 @@ async fn stale_snapshot_matches_nothing() {
             !model.step(&fixture, &sorted(ids), transition).await,
             "{transition:?}"
         );
+    }
+}
+
+#[store_test(mongodb, sql, pgbouncer)]
+#[tokio::test]
+async fn each_group_gets_its_own_updates() {
+    let fixture = Fixture::new().await;
+    let (store, ids) = (&*fixture.store, fixture.fill(60).await);
+    let (mut model, rng) = (
+        Model::load(store, &ids).await,
+        &mut StdRng::seed_from_u64(1),
+    );
+    for count in [7, 1, 2, 30, 7] {
+        let mut registry = Arguments::new(rng, &model).registry;
+        registry.read_at = FUTURE;
+        let mut groups = Vec::from_iter((0..count).map(|_| UpdateGroup {
+            rows: Vec::new(),
+            updates: Arguments::new(rng, &model).updates,
+        }));
+        for (row, _) in subset(rng, 0.7, &model.0) {
+            groups[rng.random_range(0..count)].rows.push(row.to_ref());
+        }
+
+        let started = now_millis();
+        assert!(store.complete(&groups, &registry).await.unwrap());
+        let times = started - CLOCK_MARGIN..=now_millis() + CLOCK_MARGIN;
+
+        let next = Model::load(store, &ids).await;
+        for ((row, before), (_, after)) in model.0.iter().zip(&next.0) {
+            let group = groups.iter().find(|it| it.rows.contains(&row.to_ref()));
+            let apply = |now| {
+                let (registry, updates) = (&registry, &group?.updates);
+                Transition::Complete { registry, updates }.apply(before, Date(now))
+            };
+            let mut expected = times.clone().map(|now| apply(now).map(normalize));
+            let is_explained = expected.any(|it| it.as_ref().unwrap_or(before) == after);
+            assert!(is_explained, "{before:?}\nbecame {after:?}\nwith {group:?}");
+        }
+        model = next;
+        model.check_counts(store, SINKS[0]).await;
+        registry.read_at = PAST;
+        assert!(!store.complete(&groups, &registry).await.unwrap());
     }
 }
 

@@ -59,7 +59,14 @@ impl MongoCursor {
         let published = (doc! { "published": true }, doc! { "publishedAt": 1 });
         let has_route = |route: &RouteId| doc! { "deliveries": { "$elemMatch": { "sink": &*route.sink, "label": &*route.label } } };
         let conditions: Vec<Document> = sink_routes.iter().map(has_route).collect();
-        let remaining = (doc! { "$nor": [{ "$and": conditions }] }, doc! { "_id": 1 });
+        let mut excluded = vec![doc! { "$and": conditions }];
+        let collection = self.outbox.collection();
+        let registry = Registry::new(&MongoDatabase::shared(&self.outbox.database()));
+        let registry = registry.load_routes(collection).await?;
+        if registry.is_only_sink(collection, &self.sink) {
+            excluded.push(doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } });
+        }
+        let remaining = (doc! { "$nor": excluded }, doc! { "_id": 1 });
         self.renew_ttl().await?;
         let mut scan = self.scan_ids(vec![published, remaining]);
         while let Some(ids) = scan.next_batch(codec::stored_id).await? {

@@ -63,6 +63,7 @@ impl OrderedFeed for Feed<'_> {
                 .backlog
                 .as_ref()
                 .map(|rows| self.store.outbox.decode(rows.current())),
+            read_at: None,
             token: None,
             passed_rows: Vec::new(),
         })
@@ -168,6 +169,7 @@ impl<'a> Feed<'a> {
         Ok(FeedEntry {
             phase: self.cursor.phase,
             row: row.map(|raw| outbox.decode(raw)),
+            read_at: None,
             token,
             passed_rows: reached.map(|(rows, _)| rows).unwrap_or_default(),
         })

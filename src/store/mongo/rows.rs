@@ -34,7 +34,7 @@ use crate::{
         route::RouteId,
         row::{RowRef, Sequence},
         sink::Order,
-        transition::{PARKED, Transition},
+        transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
     store::{
         BATCH_SIZE, Fetched, RowBatch, RowCursor, RowPredicate, Schema, Store, StoredId,
@@ -197,11 +197,6 @@ impl Store for MongoStore {
     ) -> Result<u64> {
         self.ensure_unique_ids().await?;
         let update = RowUpdate::new(rows, transition);
-        #[cfg(test)]
-        let update = match &self.interceptor {
-            Some(interceptor) => interceptor(update).await,
-            None => update,
-        };
         #[cfg(feature = "sidecar")]
         if let [row] = rows
             && let Some(filter) = opaque::id_filter(&row.id)
@@ -218,6 +213,15 @@ impl Store for MongoStore {
             }
             (result, _) => result,
         }
+    }
+
+    async fn complete(&self, groups: &[UpdateGroup], registry: &RegisteredRoutes) -> Result<bool> {
+        self.ensure_unique_ids().await?;
+        let mut has_matched = true;
+        for update in RowUpdate::complete(groups, registry) {
+            has_matched &= self.update_rows(update).await? > 0;
+        }
+        Ok(has_matched)
     }
 
     async fn watch(&self) -> Result<Box<dyn InsertFeed>> {
@@ -255,6 +259,11 @@ impl Store for MongoStore {
 
 impl MongoStore {
     async fn update_rows(&self, update: RowUpdate) -> Result<u64> {
+        #[cfg(test)]
+        let update = match &self.interceptor {
+            Some(interceptor) => interceptor(update).await,
+            None => update,
+        };
         let operation = "updating delivery state";
         let modifications = bson::serialize_to_bson(&update.update);
         let modifications = modifications.map_err(|error| self.error(operation, error.into()))?;

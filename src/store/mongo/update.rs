@@ -3,7 +3,10 @@
 #[cfg(all(test, feature = "sidecar"))]
 mod property_tests;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bson::{Bson, DateTime, Document, doc};
 use mongodb::options::UpdateModifications;
@@ -18,16 +21,22 @@ use crate::{
         row::{EventKind, RowRef},
         transition::{
             Attempt, DeliveryUpdate, ORPHANED, PARKED, REGISTRY_MAX_AGE, RegisteredRoute,
-            RegisteredRoutes, SkipCause, Transition,
+            RegisteredRoutes, SkipCause, Transition, UpdateGroup,
         },
     },
-    store::StoredId,
+    store::{StoredId, id::stored_refs},
 };
 
 /// A larger row may have no room for its delivery state within MongoDB's limit of 16 MiB.
 pub(super) const MAX_ROW_BYTES: usize = (16 << 20) - (4 << 10);
 
 const LISTS: [&str; 4] = ["deliveries", "dead", "skipped", "reopened"];
+
+/// The size of the changes at which an update ends, to stay within the size limit of a command.
+const MAX_CHANGES_BYTES: usize = 8 << 20;
+
+/// Holds the index of a row's [`UpdateGroup`] during an update. It is never stored.
+const GROUP_FIELD: &str = "_toaOutboxGroup";
 
 /// A [`Transition`] of some rows, as a MongoDB filter and update.
 #[derive(Clone)]
@@ -62,6 +71,38 @@ impl RowUpdate {
             filter: codec::exclude_toa_managed(filter),
             update: to_update(transition),
         }
+    }
+
+    /// Returns the updates that complete `groups`: one, unless it would be too large.
+    pub(super) fn complete(groups: &[UpdateGroup], registry: &RegisteredRoutes) -> Vec<Self> {
+        let (mut updates, mut remaining) = (Vec::new(), groups);
+        while let Some(first) = remaining.first() {
+            let (mut rows, mut indexes, mut changes) = (Vec::new(), Vec::new(), Vec::new());
+            let mut bytes = 0;
+            for (index, group) in (0..).zip(remaining) {
+                let stages = complete(&group.updates);
+                let sizes = stages.iter().flat_map(Document::to_vec).map(|it| it.len());
+                bytes += sizes.sum::<usize>();
+                changes.push(stages);
+                rows.extend(stored_refs(&group.rows));
+                indexes.resize(rows.len(), index);
+                if bytes >= MAX_CHANGES_BYTES {
+                    break;
+                }
+            }
+            remaining = &remaining[changes.len()..];
+            // The filter is the same for all groups.
+            let transition = Transition::Complete {
+                registry,
+                updates: &first.updates,
+            };
+            let mut update = Self::new(&rows, &transition);
+            if changes.len() > 1 {
+                update.update = pipeline(Some(registry), by_group(&rows, indexes, changes));
+            }
+            updates.push(update);
+        }
+        updates
     }
 }
 
@@ -332,6 +373,10 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             (None, vec![update_deliveries(&matches_route(route), &due)])
         }
     };
+    pipeline(registry, changes)
+}
+
+fn pipeline(registry: Option<&RegisteredRoutes>, changes: Vec<Document>) -> UpdateModifications {
     let stages = [expand(registry)]
         .into_iter()
         .chain(changes)
@@ -341,6 +386,39 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
 }
 
 // The functions below that change a row return the fields of one `$set` stage.
+
+/// Merges the `changes` of several groups into stages that give each row those of its own group.
+/// `indexes` has the group of each of `rows`.
+fn by_group(
+    rows: &[RowRef<StoredId>],
+    mut indexes: Vec<i32>,
+    changes: Vec<Vec<Document>>,
+) -> Vec<Document> {
+    let mut branches = BTreeMap::<usize, BTreeMap<String, Vec<Document>>>::new();
+    for (group, stages) in (0_i32..).zip(changes) {
+        let is_member = doc! { "$eq": [format!("${GROUP_FIELD}"), group] };
+        for (stage, fields) in stages.into_iter().enumerate() {
+            for (field, value) in fields {
+                let branches = branches.entry(stage).or_default().entry(field).or_default();
+                branches.push(doc! { "case": &is_member, "then": value });
+            }
+        }
+    }
+    let switch = |(field, branches): (String, Vec<Document>)| {
+        let value = doc! { "$switch": { "branches": branches, "default": format!("${field}") } };
+        (field, Bson::from(value))
+    };
+    // An id that is not found has the position -1, which selects the last element.
+    indexes.push(-1);
+    let ids = Vec::from_iter(rows.iter().map(|row| row.id.to_bson()));
+    let position = doc! { "$indexOfArray": [{ "$literal": ids }, "$_id"] };
+    let group = doc! { "$arrayElemAt": [{ "$literal": indexes }, position] };
+    let mut stages = vec![doc! { GROUP_FIELD: group }];
+    let branches = branches.into_values();
+    stages.extend(branches.map(|fields| Document::from_iter(fields.into_iter().map(switch))));
+    stages.push(doc! { GROUP_FIELD: "$$REMOVE" });
+    stages
+}
 
 fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
     let (mut delivered, mut changes) = (Vec::new(), Vec::new());

@@ -220,6 +220,14 @@ impl RegistrySnapshot {
         records.iter().any(|sink| !sink.is_removed())
     }
 
+    /// Returns `true` if `sink` is registered for `collection`, and no other sink is.
+    ///
+    /// Every instance that can complete a row then knows the sink, so a new row stays outstanding
+    /// for it. Otherwise, an update that was prepared before the registration may still arrive.
+    pub(crate) fn is_only_sink(&self, collection: &str, sink: &str) -> bool {
+        matches!(&*self.records(collection), [only] if only.sink == sink && only.removed.is_empty())
+    }
+
     /// Returns those of the local `routes` that this instance may send and complete.
     pub(crate) fn served(&self, collection: &str, routes: &Routes) -> RouteSet {
         if self.newer_format(collection).is_some() {

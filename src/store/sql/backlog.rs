@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use async_trait::async_trait;
 
 use super::{
-    NO_PARAMS, Params, Table,
+    NO_PARAMS, Params, Record, Table,
     row::{DEAD, NEW, PARTIAL},
     scan::Scan,
 };
@@ -85,25 +85,54 @@ impl Table {
         }
         Ok((rows, bytes))
     }
+
+    /// Returns the row id, due time, error and label of the first `max` outstanding deliveries of
+    /// `sink`, among the labels that compare to `label` as `operator` says.
+    async fn list_outstanding(
+        &self,
+        sink: &str,
+        operator: &str,
+        label: &str,
+        max: u64,
+    ) -> Result<Vec<Record>> {
+        let mut params = Params::default();
+        // A replay has been due only since it was requested, however old its row is.
+        let sql = format!(
+            "SELECT row_id, CASE WHEN replays > 0 AND attempts = 0 THEN due ELSE {} END, \
+             CASE WHEN attempts > 0 THEN error END, label FROM {} WHERE due IS NOT NULL \
+             AND sink = {} AND label {operator} {} AND {} ORDER BY label, due, row_id LIMIT {}",
+            self.lookup("pending", "TRUE"),
+            self.dialect().indexed(&self.deliveries(), "due"),
+            params.bind(sink),
+            params.bind(label),
+            self.is_live(),
+            i64::try_from(max).unwrap_or(i64::MAX),
+        );
+        self.fetch(OPERATION, &sql, &params).await
+    }
 }
 
 #[async_trait]
 impl Backlog for Table {
     async fn stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats> {
-        let (scans, mut stats) = (self.scans(kind).await?, BacklogStats::default());
+        let mut stats = BacklogStats::default();
         // The due times and ids of the rows that may be the oldest.
         let mut candidates = Vec::new();
-        if let RowFilter::OutstandingFor(_) = kind {
-            // A replay has been due only since it was requested, however old its row is.
-            let columns = format!(
-                "row_id, CASE WHEN replays > 0 AND attempts = 0 THEN due ELSE {} END, \
-                 CASE WHEN attempts > 0 THEN error END",
-                self.lookup("pending", "TRUE"),
-            );
-            for scan in &scans {
-                let records = self
-                    .fetch(OPERATION, &scan.select(&columns, max), &scan.params)
-                    .await?;
+        if let RowFilter::OutstandingFor(sink) = kind {
+            let mut start = Some((">=", String::new()));
+            while let Some((operator, label)) = start.take() {
+                let mut records = self.list_outstanding(sink, operator, &label, max).await?;
+                let label_of = |record: &Record| record.text(3).unwrap_or_default().to_owned();
+                // Each label counts with up to `max` entries, so read one that was cut off again.
+                if let Some(last) = records.last().filter(|_| records.len() as u64 >= max) {
+                    let last = label_of(last);
+                    start = Some(if label_of(&records[0]) == last {
+                        (">", last)
+                    } else {
+                        records.retain(|it| it.text(3) != Some(&last));
+                        (">=", last)
+                    });
+                }
                 candidates.extend(records.iter().map(|it| (it.int(1), it.int(0))));
                 let errors = records.iter().filter_map(|it| it.text(2));
                 stats.failed += errors.clone().count() as u64;
@@ -113,6 +142,7 @@ impl Backlog for Table {
             stats.rows = max.min(ids.len() as u64);
             stats.failed_truncated = stats.failed > 0 && stats.rows >= max;
         } else {
+            let scans = self.scans(kind).await?;
             stats.rows = self.measure(&scans, max).await?.0;
             for scan in scans.iter().filter(|_| stats.rows > 0) {
                 let records = self

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bson::{Bson, Document, oid::ObjectId};
+use bson::{Bson, Document, doc, oid::ObjectId};
 
 use super::{
     Dialect, NO_PARAMS, Params, SqlDatabase,
@@ -25,6 +25,7 @@ use crate::{
     store::{
         members::codec::{self, RequestError},
         metadata::Metadata,
+        registry,
         stats::{self, SinkMinute},
     },
 };
@@ -50,6 +51,18 @@ pub(super) fn record_name(id: &Document) -> String {
     } else {
         hex::encode(canonical::digest(name.as_bytes()))
     }
+}
+
+/// Returns the condition for the registry documents that decide the routes of `collection`.
+fn decides_routes(collection: &str, params: &mut Params) -> String {
+    let [declared, discovered] = [Some(collection), None].map(|scope| {
+        let prefix = record_name(&doc! { "collection": scope }).replace('}', ",");
+        let length = prefix.chars().count();
+        format!("substr(name, 1, {length}) = {}", params.bind(prefix))
+    });
+    let outbox = params.bind(record_name(&registry::outbox_id(collection)));
+    // A name that is a digest may belong to any document.
+    format!("AND ({declared} OR {discovered} OR name = {outbox} OR substr(name, 1, 1) <> '{{')")
 }
 
 pub(super) fn parse_document(json: &str) -> Option<Document> {
@@ -101,10 +114,11 @@ impl SqlDatabase {
         &self,
         operation: &'static str,
         kind: &str,
-        order: &str,
+        clauses: &str,
+        params: &Params,
     ) -> Result<(Vec<Document>, i64)> {
         let mut session = self.session(operation, META).await?;
-        let result = self.select(&mut session, operation, (kind, order), NO_PARAMS);
+        let result = self.select(&mut session, operation, (kind, clauses), params);
         let result = result.await;
         drop(session);
         let (documents, now) = self.explain(result).await?;
@@ -299,9 +313,12 @@ impl Metadata for SqlDatabase {
     async fn read_registry(
         &self,
         operation: &'static str,
-        _: Option<&str>,
+        collection: Option<&str>,
     ) -> Result<(Vec<Document>, i64)> {
-        self.read_all(operation, REGISTRY, "").await
+        let mut params = Params::default();
+        let condition = collection.map_or_else(String::new, |it| decides_routes(it, &mut params));
+        self.read_all(operation, REGISTRY, &condition, &params)
+            .await
     }
 
     async fn get_record(
@@ -357,7 +374,8 @@ impl Metadata for SqlDatabase {
     }
 
     async fn read_groups(&self) -> Result<(Vec<Document>, i64)> {
-        self.read_all("reading group membership", MEMBERS, "").await
+        self.read_all("reading group membership", MEMBERS, "", NO_PARAMS)
+            .await
     }
 
     async fn write_stats(&self, instance: ObjectId, entry: &SinkMinute) -> Result<()> {
@@ -386,7 +404,7 @@ impl Metadata for SqlDatabase {
     #[cfg(feature = "sidecar")]
     async fn read_stats(&self, _: i64) -> Result<Vec<SinkMinute>> {
         let (documents, _) = self
-            .read_all("reading delivery statistics", STATS, "")
+            .read_all("reading delivery statistics", STATS, "", NO_PARAMS)
             .await?;
         Ok(documents
             .into_iter()
@@ -424,7 +442,9 @@ impl Metadata for SqlDatabase {
             return Ok(Vec::from_iter(self.get(operation, ACTIONS, id).await?.0));
         }
         let latest = format!("ORDER BY expires_at DESC LIMIT {limit}");
-        let (mut entries, _) = self.read_all(operation, ACTIONS, &latest).await?;
+        let (mut entries, _) = self
+            .read_all(operation, ACTIONS, &latest, NO_PARAMS)
+            .await?;
         entries.sort_by_key(|entry| std::cmp::Reverse(entry.get_datetime("at").ok().copied()));
         Ok(entries)
     }

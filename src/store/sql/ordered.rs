@@ -19,7 +19,7 @@ use super::{
     BATCH_SIZE, NO_PARAMS, Params, Record, Table,
     database::{MAX_POLL_DELAY, MIN_POLL_DELAY},
     metadata::{REGISTRY, parse_document, record_name},
-    row::{self, Projection, SIZE, STAMP, UNSCHEDULED, column},
+    row::{self, NEW, Projection, SIZE, STAMP, UNSCHEDULED, column},
     scan::Rows,
     schema::META,
 };
@@ -28,7 +28,7 @@ use crate::{
     model::{
         clock::next_tick,
         route::RouteId,
-        row::{EventKind, RowRef, Stamp},
+        row::{EventKind, RowRef, Stamp, now_millis},
         transition::Transition,
     },
     routing::routes::Routes,
@@ -46,6 +46,8 @@ use crate::{
 
 const OPERATION: &str = "saving the cursor of an ordered sink";
 
+const BATCHES_PER_POLL: usize = 8;
+
 pub(super) struct SqlCursor {
     table: Table,
     sink: String,
@@ -55,7 +57,7 @@ pub(super) struct SqlCursor {
 impl Table {
     async fn load_registry(&self) -> Result<RegistrySnapshot> {
         let database: DatabaseRef = Arc::new(self.database.clone());
-        Registry::new(&database).load().await
+        Registry::new(&database).load_routes(&self.name).await
     }
 
     /// Returns `true` while a new ordered sink has yet to claim the finished rows.
@@ -197,9 +199,12 @@ impl CursorStore for SqlCursor {
             return Ok(());
         }
         let (table, mut after, max_id) = (&self.table, 0, self.table.max_id().await?);
+        let registry = table.load_registry().await?;
+        let skips_new = registry.is_only_sink(&table.name, &self.sink);
         loop {
             let sql = format!(
-                "SELECT id, event_id FROM {} WHERE id > {after} AND id <= {max_id} ORDER BY id LIMIT {BATCH_SIZE}",
+                "SELECT id, event_id, state FROM {} WHERE id > {after} AND id <= {max_id} \
+                 ORDER BY id LIMIT {BATCH_SIZE}",
                 table.quoted(),
             );
             let records = table
@@ -209,11 +214,13 @@ impl CursorStore for SqlCursor {
                 return self.end_snapshot().await;
             };
             after = last.int(0);
-            let ids = records.iter().filter_map(|record| record.event_id(1));
+            let records = records.iter().filter(|it| !skips_new || it.int(2) != NEW);
+            let ids = records.filter_map(|record| record.event_id(1));
             let rows = any_rows(ids.filter(|id| matches!(id, StoredId::Valid(_))));
-            if !table
-                .write_batch(|| self.snapshot_batch(&rows, routes))
-                .await?
+            if !rows.is_empty()
+                && !table
+                    .write_batch(|| self.snapshot_batch(&rows, routes))
+                    .await?
             {
                 return Ok(());
             }
@@ -235,6 +242,7 @@ impl CursorStore for SqlCursor {
             options,
             unread: None,
             buffer: VecDeque::new(),
+            read_at: 0,
             returned: BTreeMap::new(),
             delay: Duration::ZERO,
             bypassing: None,
@@ -285,6 +293,8 @@ struct Feed<'a> {
     /// The rest of the last poll.
     unread: Option<Rows>,
     buffer: VecDeque<Record>,
+    /// When `buffer` was read, in Unix milliseconds.
+    read_at: i64,
     /// The rows that were returned, and that were still outstanding at the last poll.
     returned: BTreeMap<i64, Option<RowRef>>,
     delay: Duration,
@@ -299,7 +309,8 @@ impl Feed<'_> {
     /// This must be one statement, or a row could be missed as it moves from new to routed.
     async fn poll(&mut self) -> Result<Rows> {
         let (table, started) = (self.table, Instant::now());
-        let limit = self.returned.len() + self.options.batch_size as usize;
+        // Each poll lists the returned rows again, so it covers several of the sink's batches.
+        let limit = self.returned.len() + self.options.batch_size as usize * BATCHES_PER_POLL;
         let mut params = Params::default();
         let mut queries = vec![
             table
@@ -387,6 +398,7 @@ impl OrderedFeed for Feed<'_> {
         let mut entry = FeedEntry {
             phase: Phase::Stream,
             row: None,
+            read_at: None,
             token: None,
             passed_rows: Vec::new(),
         };
@@ -397,6 +409,7 @@ impl OrderedFeed for Feed<'_> {
                 // An operator may have discarded the row since it was listed.
                 entry.row =
                     is_queued(&record, &self.options.routes).then(|| self.table.decode(record));
+                entry.read_at = Some(self.read_at);
                 return Ok(entry);
             }
             let mut unread = match take(&mut self.unread) {
@@ -406,6 +419,7 @@ impl OrderedFeed for Feed<'_> {
                     self.poll().await?
                 }
             };
+            self.read_at = now_millis();
             let Some(rows) = unread.next().await? else {
                 entry.passed_rows = self.passed_rows().await?;
                 return Ok(entry);

@@ -70,6 +70,16 @@ impl Scan {
         )
     }
 
+    /// Like [`select_entries`](Self::select_entries), but continues after the previous page.
+    fn select_page(&self, dialect: Dialect, limit: usize) -> String {
+        let operator = if self.is_descending { '<' } else { '>' };
+        let is_later = self
+            .after
+            .map(|it| dialect.compare(self.order, operator, it));
+        let page = is_later.into_iter().fold(self.clone(), Self::and);
+        page.select_entries(limit)
+    }
+
     /// Returns a query for the id, size and time of the first `limit` entries.
     pub(super) fn select_entries(&self, limit: impl TryInto<i64>) -> String {
         let (time, id) = self.order;
@@ -183,6 +193,7 @@ impl Table {
         Rows {
             table: self.clone(),
             scans: scans.into_iter().collect(),
+            shared_params: None,
             listed: VecDeque::new(),
             projection,
             batch_size: BATCH_SIZE as usize,
@@ -208,6 +219,8 @@ impl Table {
 pub(super) struct Rows {
     table: Table,
     scans: VecDeque<Scan>,
+    /// Set if the scans run [side by side](Self::side_by_side).
+    shared_params: Option<Params>,
     listed: VecDeque<Entry>,
     projection: Projection,
     batch_size: usize,
@@ -219,6 +232,15 @@ impl Rows {
     pub(super) fn batch_size(self, batch_size: u32) -> Self {
         Self {
             batch_size: batch_size as usize,
+            ..self
+        }
+    }
+
+    /// Lists a page of every scan in one statement, rather than each scan in turn. The scans must
+    /// be ascending, and use `params` instead of their own.
+    pub(super) fn side_by_side(self, params: Params) -> Self {
+        Self {
+            shared_params: Some(params),
             ..self
         }
     }
@@ -241,10 +263,10 @@ impl Rows {
     /// Returns the next rows, or `None` at the end. May return no rows.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Record>>> {
         while self.listed.is_empty() {
-            let Some(scan) = self.scans.pop_front() else {
+            if self.scans.is_empty() {
                 return Ok(None);
-            };
-            self.list_page(scan).await?;
+            }
+            self.list_page().await?;
         }
         let mut bytes = 0;
         let fitting = self
@@ -278,22 +300,34 @@ impl Rows {
         ))
     }
 
-    async fn list_page(&mut self, mut scan: Scan) -> Result<()> {
-        let mut page = scan.clone();
-        if let Some(after) = scan.after {
-            let operator = if scan.is_descending { '<' } else { '>' };
-            page = page.and(self.table.dialect().compare(scan.order, operator, after));
+    /// Lists the next entries. There must be a scan left.
+    async fn list_page(&mut self) -> Result<()> {
+        let count = self.shared_params.as_ref().map_or(1, |_| self.scans.len());
+        let scans = Vec::from_iter(self.scans.drain(..count));
+        let limit = (BATCH_SIZE as usize).div_ceil(count);
+        let page = |scan: &Scan| scan.select_page(self.table.dialect(), limit);
+        let sql = if let [scan] = &scans[..] {
+            page(scan)
+        } else {
+            let pages = scans.iter().map(page).enumerate();
+            let pages = pages.map(|(index, it)| format!("SELECT part.*, {index} FROM ({it}) part"));
+            Vec::from_iter(pages).join(" UNION ALL ")
+        };
+        let params = self.shared_params.as_ref().unwrap_or(&scans[0].params);
+        let mut records = self.table.poll("listing rows", &sql, params).await?;
+        if count > 1 {
+            records.sort_by_key(|it| (it.int(2), it.int(0)));
         }
-        let sql = page.select_entries(BATCH_SIZE);
-        let records = self.table.poll("listing rows", &sql, &page.params).await?;
-        self.listed.extend(
-            records
-                .iter()
-                .filter_map(|it| Some((it.int(0), it.int_opt(1)?))),
-        );
-        if let Some(last) = records.get(BATCH_SIZE as usize - 1) {
-            scan.after = Some((last.int(2), last.int(0)));
-            self.scans.push_front(scan);
+        let entries = records.iter();
+        self.listed
+            .extend(entries.filter_map(|it| Some((it.int(0), it.int_opt(1)?))));
+        for (index, mut scan) in scans.into_iter().enumerate() {
+            // A single page has no index column, which reads as 0.
+            let mut page = records.iter().filter(|it| it.count(3) == index as u64);
+            if let Some(last) = page.nth(limit - 1) {
+                scan.after = Some((last.int(2), last.int(0)));
+                self.scans.push_front(scan);
+            }
         }
         Ok(())
     }

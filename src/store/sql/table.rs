@@ -24,7 +24,7 @@ use crate::{
         row::{RowId, RowRef, Sequence},
         settings::Settings,
         sink::Order,
-        transition::{PARKED, Transition},
+        transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
     store::{
         Fetched, History, RelayRole, RowCursor, RowPredicate, Schema, Store, StoredId,
@@ -331,9 +331,11 @@ impl Store for Table {
         } else {
             0
         };
-        let mut scans = Vec::new();
+        let (mut scans, mut params) = (Vec::new(), Params::default());
+        let sink = params.bind(sink);
         for label in named(labels) {
-            let route = self.scan_route(sink, label, &in_lanes(lanes));
+            let is_route = format!("sink = {sink} AND label = {}", params.bind(label));
+            let route = self.scan_outstanding(&in_lanes(lanes)).and(is_route);
             scans.push(route.clone().starting_at(earliest).and_time("<=", now));
             scans.extend(
                 order
@@ -342,6 +344,7 @@ impl Store for Table {
             );
         }
         let rows = self.read(scans, Projection::Full).batch_size(batch_size);
+        let rows = rows.side_by_side(params);
         Ok(Box::new(rows.matching(format!("state + 0 = {PARTIAL}"))))
     }
 
@@ -500,6 +503,11 @@ impl Store for Table {
             return Ok(0);
         }
         self.write_batch(|| self.transition(rows, transition)).await
+    }
+
+    async fn complete(&self, groups: &[UpdateGroup], registry: &RegisteredRoutes) -> Result<bool> {
+        let matched = self.write_batch(|| self.complete_groups(groups, registry));
+        Ok(matched.await? > 0)
     }
 
     async fn has_expired(&self, retention: Duration) -> Result<bool> {

@@ -3,7 +3,7 @@
 //! A transition locks its rows, evaluates its pure definition and writes the result, all in one
 //! transaction. The common case, [`Transition::Publish`], is a single statement.
 
-use std::time::Duration;
+use std::{collections::HashMap, time::Duration};
 
 use backon::Retryable;
 use tokio::time::{Instant, sleep_until};
@@ -21,15 +21,15 @@ use crate::{
     model::{
         clock::millis,
         row::{Date, RowRef},
-        transition::{REGISTRY_MAX_AGE, RegisteredRoutes, Transition, reference::RowState},
+        transition::{REGISTRY_MAX_AGE, RegisteredRoutes, Transition, UpdateGroup},
     },
-    store::{StoredId, retry_delays},
+    store::{StoredId, id::stored_refs, retry_delays},
 };
 
 const OPERATION: &str = "updating delivery state";
 
-/// Rows per `UPDATE`. The cost of its `CASE` expressions grows quadratically.
-const WRITE_SIZE: usize = 100;
+/// The most delivery state in one `UPDATE`, in bytes. MySQL limits the size of a statement.
+const WRITE_BYTES: usize = 2 << 20;
 
 /// Longer than the interval at which the busy handler of SQLite tries again.
 const MAX_PAUSE: Duration = Duration::from_millis(150);
@@ -42,6 +42,44 @@ pub(super) async fn retry_conflicts<T, F: Future<Output = Result<T>>>(
 ) -> Result<T> {
     let retry = request.retry(retry_delays().take(MAX_RETRIES));
     retry.when(|error| error.is_sql(SqlFailure::Conflict)).await
+}
+
+/// A row's `id` and stamp. A table that is partitioned by time cannot enforce that `id` is unique.
+type Key = (i64, i64);
+
+/// The new `state`, `delivery` and `done_at` of a row.
+type Columns = (i64, String, Option<i64>);
+
+/// Returns an expression for the value of the current row. `values` is sorted by key and not empty.
+fn select_value<T: Copy + PartialEq>(
+    values: impl Iterator<Item = (Key, T)>,
+    mut to_sql: impl FnMut(T) -> String,
+) -> String {
+    let (mut runs, mut previous) = (Vec::new(), None);
+    for ((id, stamp), value) in values {
+        let (last_id, last_value) = previous.replace((id, value)).unzip();
+        if last_value == Some(value) {
+            continue;
+        }
+        let is_earlier = if last_id == Some(id) {
+            format!("id < {id} OR id = {id} AND {STAMP} < {stamp}")
+        } else {
+            format!("id < {id}")
+        };
+        runs.push((is_earlier, to_sql(value)));
+    }
+    search(&runs)
+}
+
+/// Returns a binary search among `runs` of rows, each with the condition that a row precedes it and
+/// its value. A flat `CASE` takes quadratic time, and the plan of a join depends on statistics.
+fn search(runs: &[(String, String)]) -> String {
+    if let [(_, value)] = runs {
+        return value.clone();
+    }
+    let (earlier, later) = runs.split_at(runs.len() / 2);
+    let (is_earlier, earlier, later) = (&later[0].0, search(earlier), search(later));
+    format!("CASE WHEN {is_earlier} THEN {earlier} ELSE {later} END")
 }
 
 impl Table {
@@ -76,6 +114,30 @@ impl Table {
         Ok(matched)
     }
 
+    pub(super) async fn complete_groups(
+        &self,
+        groups: &[UpdateGroup],
+        registry: &RegisteredRoutes,
+    ) -> Result<u64> {
+        let (mut rows, mut transitions) = (Vec::new(), HashMap::new());
+        for group in groups {
+            let updates = &group.updates;
+            let transition = Transition::Complete { registry, updates };
+            transitions.extend(
+                group
+                    .rows
+                    .iter()
+                    .map(|row| (row.id.to_string(), transition)),
+            );
+            rows.extend(stored_refs(&group.rows));
+        }
+        let select = |record: &Record| transitions.get(record.text(column::EVENT_ID)?).copied();
+        let mut session = self.begin().await?;
+        let matched = self.rewrite(&mut session, &rows, select).await?;
+        session.commit().await?;
+        Ok(matched)
+    }
+
     pub(super) async fn begin(&self) -> Result<Session> {
         // This takes a connection of its own, so do not wait for one in the transaction.
         self.load_hints().await?;
@@ -84,14 +146,18 @@ impl Table {
         Ok(session)
     }
 
-    /// Like every other transition, this locks rows in the order of the index on `event_id`.
-    async fn publish(&self, rows: &[RowRef<StoredId>], registry: &RegisteredRoutes) -> Result<u64> {
-        let (mut params, now) = (Params::default(), self.dialect().now());
-        // PostgreSQL 18 parses the generated columns again for each row, unless one is affected.
-        let touch = match self.dialect() {
+    /// Returns an assignment without effect. PostgreSQL 18 parses the generated columns again for
+    /// each row, unless one is affected.
+    fn touch(&self) -> &'static str {
+        match self.dialect() {
             Dialect::Postgres => ", created_at = created_at",
             Dialect::MySql | Dialect::Sqlite => "",
-        };
+        }
+    }
+
+    /// Like every other transition, this locks rows in the order of the index on `event_id`.
+    async fn publish(&self, rows: &[RowRef<StoredId>], registry: &RegisteredRoutes) -> Result<u64> {
+        let (mut params, now, touch) = (Params::default(), self.dialect().now(), self.touch());
         let sql = format!(
             "UPDATE {} SET state = {FINISHED}, done_at = {now}, delivery = {}{touch} \
              WHERE {} AND state + 0 = {NEW} AND delivery IS NULL \
@@ -129,52 +195,64 @@ impl Table {
         rows: &[RowRef<StoredId>],
         transition: &Transition<'_>,
     ) -> Result<u64> {
+        self.rewrite(session, rows, |_| Some(*transition)).await
+    }
+
+    /// Applies to each of `rows` the transition that `select` returns for it.
+    async fn rewrite<'a>(
+        &self,
+        session: &mut Session,
+        rows: &[RowRef<StoredId>],
+        select: impl Fn(&Record) -> Option<Transition<'a>>,
+    ) -> Result<u64> {
         let records = self.lock_rows(session, rows).await?;
         // Read after the locks are held, so that a long wait makes the registry snapshot stale.
         let now = session
             .query(&format!("SELECT {}", self.dialect().now()), NO_PARAMS)
             .await?;
         let now = Date(now.first().map_or(0, |record| record.int(0)));
-        let (mut matched, mut changed) = (0, Vec::new());
+        let (mut matched, mut changed, mut columns) = (0, Vec::new(), Vec::new());
         for record in &records {
             let before = row::parse_state(record);
-            if let Some(after) = transition.apply(&before, now) {
-                matched += 1;
-                changed.extend((after != before).then_some((record, after)));
+            let Some(after) = select(record).and_then(|it| it.apply(&before, now)) else {
+                continue;
+            };
+            matched += 1;
+            if after != before {
+                let stored = record.text(column::DELIVERY);
+                let (state, delivery) = row::encode_state(&after, &before, stored);
+                let key = (record.int(column::ID), record.int(column::STAMP));
+                columns.push((key, (state, delivery, after.published_at.map(|at| at.0))));
+                changed.push((record, after));
             }
         }
-        for rows in changed.chunks(WRITE_SIZE) {
-            self.write_rows(session, rows).await?;
-        }
-        if !changed.is_empty() {
+        let sizes = columns.iter().map(|(_, (_, delivery, _))| delivery.len());
+        if let Some(largest) = sizes.max() {
+            columns.sort_unstable_by_key(|(key, _)| *key);
+            for rows in columns.chunks(WRITE_BYTES.div_ceil(largest.max(1))) {
+                self.write_rows(session, rows).await?;
+            }
             self.write_index(session, &changed).await?;
         }
         Ok(matched)
     }
 
-    async fn write_rows(&self, session: &mut Session, rows: &[(&Record, RowState)]) -> Result<()> {
-        let (mut params, mut cases) = (Params::default(), <[String; 3]>::default());
-        for (record, row) in rows {
-            let before = row::parse_state(record);
-            let (state, delivery) = row::encode_state(row, &before, record.text(column::DELIVERY));
-            let values = [
-                state.to_string(),
-                params.bind(delivery),
-                or_null(row.published_at.map(|at| at.0)),
-            ];
-            // A table that is partitioned by time cannot enforce that `id` is unique.
-            let (id, stamp) = (record.int(column::ID), record.int(column::STAMP));
-            for (case, value) in cases.iter_mut().zip(values) {
-                *case += &format!(" WHEN id = {id} AND {STAMP} = {stamp} THEN {value}");
-            }
-        }
-        let [state, delivery, done_at] = cases;
+    /// Updates `rows`, which are sorted by key.
+    async fn write_rows(&self, session: &mut Session, rows: &[(Key, Columns)]) -> Result<()> {
+        let mut params = Params::default();
+        let states = rows.iter().map(|(key, it)| (*key, it.0));
+        let deliveries = rows.iter().map(|(key, it)| (*key, &it.1));
+        let done_at = rows.iter().map(|(key, it)| (*key, it.2));
         let sql = format!(
-            "UPDATE {} SET state = CASE{state} ELSE state END, \
-             delivery = CASE{delivery} ELSE delivery END, \
-             done_at = CASE{done_at} ELSE done_at END WHERE id IN ({})",
+            "UPDATE {} SET state = {}, delivery = {}, done_at = {}{} \
+             WHERE id IN ({}) AND {STAMP} IN ({})",
             self.dialect().by_primary_key(&self.name),
-            list(rows.iter().map(|(record, _)| record.int(column::ID))),
+            select_value(states, |it| it.to_string()),
+            select_value(deliveries, |it| params.bind(it)),
+            select_value(done_at, or_null),
+            self.touch(),
+            list(rows.iter().map(|((id, _), _)| id)),
+            list(rows.iter().map(|((_, stamp), _)| stamp)),
         );
         session.update(&sql, &params).await.map(drop)
     }
@@ -214,5 +292,24 @@ impl Table {
             .await?;
 
         Ok(deleted == BATCH_SIZE.unsigned_abs())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn search_merges_runs_and_compares_stamps_of_equal_ids() {
+        let select =
+            |values: &[(Key, i64)]| select_value(values.iter().copied(), |it| it.to_string());
+        assert_eq!(select(&[((1, 10), 7), ((2, 20), 7)]), "7");
+        assert_eq!(
+            select(&[((1, 10), 7), ((2, 20), 7), ((2, 21), 8), ((3, 30), 9)]),
+            format!(
+                "CASE WHEN id < 2 OR id = 2 AND {STAMP} < 21 THEN 7 \
+                 ELSE CASE WHEN id < 3 THEN 8 ELSE 9 END END"
+            )
+        );
     }
 }

@@ -30,6 +30,16 @@ const MAX_DELAY: Duration = Duration::from_millis(250);
 /// How often to save an idle cursor, so that its resume token stays within the oplog.
 const IDLE_SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
+/// How often a busy stream saves a cursor that has no position, to learn of a newer owner.
+const FENCE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The latest time at which the cursor advanced.
+pub(super) struct LastSave {
+    pub(super) at: Instant,
+    /// Whether the stored cursor may have a failure, which only a save clears.
+    pub(super) has_failure: bool,
+}
+
 /// Progress that is not recorded yet.
 #[derive(Default)]
 pub(super) struct Checkpoint {
@@ -80,13 +90,13 @@ impl Checkpoint {
             .get_or_insert_with(|| Instant::now() + MAX_DELAY);
     }
 
-    /// Writes and resets the checkpoint. `saved_at` is the time at which the cursor last advanced.
+    /// Writes and resets the checkpoint.
     pub(super) async fn write(
         &mut self,
         owner: &Owner<'_>,
         queue: &VecDeque<Item>,
         cursor: &mut Cursor,
-        saved_at: &mut Instant,
+        last_save: &mut LastSave,
     ) -> Result<(), StopReason> {
         let mut this = take(self);
         owner.complete(take(&mut this.completions)).await?;
@@ -103,11 +113,18 @@ impl Checkpoint {
             owner.reschedule(&this.passed_rows).await?;
         }
         let phase = this.phase.unwrap_or(cursor.phase);
-        let is_stale = this.token.is_some() && saved_at.elapsed() >= IDLE_SAVE_INTERVAL;
-        if this.row.is_none() && phase == cursor.phase && !is_stale {
+        let (age, has_row) = (last_save.at.elapsed(), this.row.is_some());
+        let is_due = match (phase, &this.token) {
+            (_, Some(_)) => has_row || age >= IDLE_SAVE_INTERVAL,
+            // The feed has no positions, so the rows already record all progress.
+            (Phase::Stream, None) => has_row && (last_save.has_failure || age >= FENCE_INTERVAL),
+            (Phase::Snapshot | Phase::Backlog, None) => has_row,
+        };
+        if !is_due && phase == cursor.phase {
             return Ok(());
         }
-        (cursor.phase, *saved_at) = (phase, Instant::now());
+        (cursor.phase, last_save.at) = (phase, Instant::now());
+        last_save.has_failure &= !has_row;
         let (row, token) = (this.row.as_ref(), this.token.as_ref());
         let mut backoff = retry_delays();
         loop {
@@ -125,7 +142,10 @@ impl Checkpoint {
 
 impl Owner<'_> {
     /// Sends completions to the completer and waits until they are written.
-    async fn complete(&self, completions: Vec<Completion>) -> Result<(), StopReason> {
+    async fn complete(&self, mut completions: Vec<Completion>) -> Result<(), StopReason> {
+        if let Some(last) = completions.last_mut() {
+            last.ends_batch = true;
+        }
         let acks = completions.into_iter().map(|mut completion| {
             let (ack, receiver) = oneshot::channel();
             completion.ack = Some(ack);

@@ -11,7 +11,7 @@ use tokio::{
 
 use super::{
     Owner, RETRY_DELAY, StopReason, check_saved,
-    checkpoint::Checkpoint,
+    checkpoint::{Checkpoint, LastSave},
     item::Item,
     policy::{Decision, HeadPolicy, Step},
     reader::MAX_ROW_BYTES,
@@ -49,7 +49,7 @@ pub(super) struct DeliveryLoop<'a> {
     /// Until when to wait for a batch to fill.
     linger_until: Instant,
     checkpoint: Checkpoint,
-    saved_at: Instant,
+    last_save: LastSave,
 }
 
 struct Stall {
@@ -84,6 +84,10 @@ impl<'a> DeliveryLoop<'a> {
         let (reader, deadline) = (stream.clone(), owner.deadline.clone());
         let mut reader_task = JoinSet::new();
         reader_task.spawn(reader.read(cursor.clone(), deadline, sender));
+        let last_save = LastSave {
+            at: Instant::now(),
+            has_failure: cursor.failure.is_some(),
+        };
         Self {
             owner,
             cursor,
@@ -95,7 +99,7 @@ impl<'a> DeliveryLoop<'a> {
             retry_requests: stream.driver().retry_requests(),
             linger_until: Instant::now(),
             checkpoint: Checkpoint::default(),
-            saved_at: Instant::now(),
+            last_save,
         }
     }
 
@@ -215,10 +219,10 @@ impl<'a> DeliveryLoop<'a> {
     }
 
     async fn write_checkpoint(&mut self) -> Result<(), StopReason> {
-        let (queue, saved_at) = (&self.queue, &mut self.saved_at);
+        let (queue, last_save) = (&self.queue, &mut self.last_save);
         let write = self
             .checkpoint
-            .write(self.owner, queue, self.cursor, saved_at);
+            .write(self.owner, queue, self.cursor, last_save);
         write.await
     }
 
@@ -425,6 +429,7 @@ impl<'a> DeliveryLoop<'a> {
                 "ordered delivery is blocked on a row, later rows are waiting"
             );
         });
+        self.last_save.has_failure = true;
         let save = stream
             .cursors
             .record_failure(self.cursor, &row, failures, reason);

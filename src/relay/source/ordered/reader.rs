@@ -60,6 +60,7 @@ impl OrderedStream {
             let item = match entry.row {
                 Some(row) => Item {
                     permit: reserve(&budget, &row).await,
+                    checked_at: entry.read_at,
                     ..self.build_item(entry.phase, row, entry.token, &deadline)
                 },
                 None => Item::new(entry.phase, None, entry.token),
