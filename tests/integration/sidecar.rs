@@ -22,6 +22,7 @@ mod malformed;
 mod membership;
 mod memory;
 mod monitoring;
+mod names;
 mod offline;
 mod ordered;
 mod ordered_history;
