@@ -122,13 +122,16 @@ pub enum Error {
         limit: String,
     },
 
-    /// A value cannot be encoded as BSON, or an event's name, id or ordering key is invalid.
-    #[error("cannot encode {field} of {component} as BSON: {reason}")]
+    /// A value cannot be stored or redacted, or an event's name, id, content type or ordering key is
+    /// invalid.
+    #[error("cannot encode {field} of {component} as {format}: {reason}")]
     Unencodable {
         /// The part that failed, such as `the state`.
         field: &'static str,
         /// The component, as `<namespace>.<name>`.
         component: String,
+        /// `BSON` or `a SQL row`.
+        format: &'static str,
         /// The encoder's error message.
         reason: String,
     },

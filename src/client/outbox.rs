@@ -9,6 +9,7 @@ mod event;
 pub(super) mod key;
 pub(super) mod subscription;
 mod transaction;
+pub(super) mod value;
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,7 +19,7 @@ use tokio::sync::OnceCell;
 use tokio_util::sync::DropGuard;
 
 use crate::{
-    error::{Error, Result},
+    error::{BoxError, Error, Result},
     model::{
         clock::millis,
         raw_event::RawEvent,
@@ -37,6 +38,7 @@ use crate::{
     telemetry::trace,
 };
 use backlog::BacklogLimiter;
+use event::Content;
 use key::ordering_key;
 use subscription::SubscriptionHub;
 
@@ -388,24 +390,19 @@ impl Outbox {
     }
 }
 
-/// Adds the trace context to the headers and applies redactions.
-pub(super) fn prepare_content(
-    component: &Component,
-    content: Result<EventData, String>,
-) -> Result<EventData> {
-    let mut content = content.map_err(|reason| encode_error(component, "the event", reason))?;
-    trace::inject(content.headers_mut());
-    Redact::apply(&component.redactions, content)
+/// Converts an event to BSON, adds the trace context to its headers and applies redactions.
+fn prepare_content(component: &Component, content: Result<Content, String>) -> Result<EventData> {
+    let data = content.map_err(BoxError::from).and_then(Content::into_bson);
+    let mut data = data.map_err(|reason| encode_error(component, "the event", reason))?;
+    trace::inject(data.headers_mut());
+    Redact::apply(&component.redactions, data)
         .map_err(|error| encode_error(component, "the event", error))
 }
 
-pub(super) fn encode_error(
-    component: &Component,
-    subject: &'static str,
-    reason: impl ToString,
-) -> Error {
+fn encode_error(component: &Component, subject: &'static str, reason: impl ToString) -> Error {
     Error::Unencodable {
         field: subject,
+        format: "BSON",
         component: component.id(),
         reason: reason.to_string(),
     }

@@ -4,30 +4,31 @@ mod inbox;
 
 use std::{marker::PhantomData, sync::Arc};
 
+use bson::Bson;
 use sqlx::{Pool, Transaction};
 
 use super::outbox::{
     Builder, Cancellation, Event, Subscription,
     backlog::BacklogLimiter,
     builder::StartedRelay,
-    encode_error,
     key::ordering_key,
-    prepare_content,
     subscription::{SubscriptionHub, check_pattern},
+    value::Value,
 };
 use crate::{
-    error::{Error, Result},
+    error::{BoxError, Error, Result},
     model::{
         row::{EventData, RowId},
         settings::Settings,
     },
     relay::ShutdownReport,
-    routing::{component::Component, label::Encoding},
+    routing::{component::Component, redact::Redact},
     store::{
         DatabaseRef, StoreOptions,
         registry::{Author, Registry},
-        sql::{self, Driver, NewRow, TableName, Writer},
+        sql::{self, Dialect, Driver, NewPayload, NewRow, TableName, Writer},
     },
+    telemetry::trace,
 };
 
 pub use inbox::SqlInbox;
@@ -192,7 +193,8 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
 
     /// Writes `event` in `transaction` and returns its id, as [`RowId::Text`].
     ///
-    /// The payload and the headers are stored as [plain JSON](Encoding::Json), and the key as text.
+    /// The payload and the headers are stored as [JSON](Event::named), and the key as text. A
+    /// [binary](Event::binary) payload needs a table that has been migrated to format version 2.
     /// With [commit order](crate::SinkOptions::commit_order), update the entity before emitting.
     ///
     /// End the transaction through its methods. sqlx does not notice a raw `COMMIT` or `ROLLBACK`,
@@ -209,9 +211,9 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
     /// - [`Error::Store`] if the database fails. Its source is a [`sqlx::Error`].
     pub async fn emit(&self, transaction: &mut Transaction<'_, DB>, event: Event) -> Result<RowId> {
         let (writer, connection) = (&self.inner.writer, DB::erase(transaction));
-        let row = self.inner.build_row(event)?;
+        let row = self.inner.build_row(event, DB::DIALECT)?;
         let admission = match &self.inner.limiter {
-            Some(limiter) => limiter.admit(row.size()).await,
+            Some(limiter) => limiter.admit(row.size(DB::DIALECT)).await,
             None => Ok(()),
         };
         let is_stored = match admission {
@@ -313,17 +315,33 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
 }
 
 impl Inner {
-    fn build_row(&self, event: Event) -> Result<NewRow> {
+    fn build_row(&self, event: Event, dialect: Dialect) -> Result<NewRow> {
         let component = &self.component;
-        let EventData::Named(named) = prepare_content(component, event.content)? else {
+        let mut content = event
+            .content
+            .map_err(|reason| encode_error(component, "the event", reason))?;
+        trace::inject(content.data.headers_mut());
+        let data = Redact::apply(&component.redactions, content.data);
+        let data = data.map_err(|reason| encode_error(component, "the event", reason))?;
+        let EventData::Named(named) = data else {
             let problem = "a SQL outbox holds only named events; use `Event::named`";
             return Err(Error::unsupported(&self.writer.name, problem));
         };
-        let to_json = |value: bson::Bson| {
-            let json = Encoding::Json
-                .encode(&value)
-                .and_then(|json| Ok(String::from_utf8(json)?));
-            json.map_err(|error| encode_error(component, "the event", error))
+        let to_json = |field, value: Result<Value, BoxError>| {
+            let json = value.and_then(|value| value.to_json());
+            json.map_err(|error| encode_error(component, field, error))
+        };
+        let payload = match (content.payload, named.payload, named.content_type) {
+            (Some(mut value), ..) => {
+                let value = value.redact(&component.redactions).map(|()| value);
+                NewPayload::Json(to_json("the payload", value)?)
+            }
+            (None, Bson::Binary(binary), Some(content_type)) => NewPayload::Binary {
+                content_type,
+                data: binary.bytes.into(),
+            },
+            // A binary payload that was redacted as a whole.
+            (None, value, _) => NewPayload::Json(to_json("the payload", Value::new(value))?),
         };
         let key = ordering_key(&named.key)
             .map_err(|reason| encode_error(component, "the key", reason))?;
@@ -333,20 +351,31 @@ impl Inner {
             id: event.id.unwrap_or_default().to_string(),
             name: named.name,
             key: key.map(|key| key.to_string()),
-            payload: to_json(named.payload)?,
-            headers: headers.map(|headers| to_json(headers.into())).transpose()?,
+            payload,
+            headers: headers
+                .map(|headers| to_json("the headers", Value::new(headers)))
+                .transpose()?,
             not_before: event.not_before,
             has_digest: component.integrity,
         };
-        if row.size() > NewRow::MAX_BYTES {
+        if row.size(dialect) > NewRow::MAX_BYTES {
             return Err(Error::TooLarge {
                 component: component.id(),
-                size: row.size(),
+                size: row.size(dialect),
                 limit: NewRow::MAX_BYTES,
             });
         }
         row.validate()
             .map_err(|reason| encode_error(component, "the event", reason))?;
         Ok(row)
+    }
+}
+
+fn encode_error(component: &Component, field: &'static str, reason: impl ToString) -> Error {
+    Error::Unencodable {
+        field,
+        component: component.id(),
+        format: "a SQL row",
+        reason: reason.to_string(),
     }
 }

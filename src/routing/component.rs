@@ -207,6 +207,7 @@ impl Component {
     ///
     /// - It has exactly `{ input, origin, state, trailers }` for a change, or `{ key, name,
     ///   payload }` for a named event, with null for absent values, plus `headers` if not empty.
+    ///   A binary payload has subtype 0, and adds `contentType`.
     /// - Keys are unique and sorted by their UTF-8 bytes at every depth, including inside arrays
     ///   and code scopes. Arrays keep their order.
     /// - Values are not normalized. Equal int32, int64, double and decimal values all differ, as do

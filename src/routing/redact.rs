@@ -5,10 +5,13 @@ use std::fmt;
 use aws_lc_rs::hmac;
 use bson::{Bson, Document, error::Result};
 
-use crate::model::{
-    canonical,
-    entity_fields::EntityFields,
-    row::{EVENT_FIELDS, EventData},
+use crate::{
+    error::BoxError,
+    model::{
+        canonical,
+        entity_fields::EntityFields,
+        row::{EVENT_FIELDS, EventData},
+    },
 };
 
 /// In bytes. A shorter key could be brute-forced.
@@ -21,6 +24,9 @@ const MIN_KEY_LEN: usize = 16;
 /// its name cannot be addressed.
 ///
 /// A rule for `state` also applies to `origin` and vice versa, except with [`only`](Self::only).
+///
+/// A [binary payload](crate::Event::binary) can only be redacted as a whole. If a rule names a
+/// field of `payload`, emitting one fails.
 #[derive(Clone)]
 pub struct Redact {
     path: String,
@@ -117,8 +123,7 @@ impl Redact {
             ["state", name] => fields.id == *name,
             _ => false,
         };
-        let removes_key =
-            |rule: &&Self| matches!(rule.method, Method::Remove) && rule.paths().iter().any(is_key);
+        let removes_key = |rule: &&Self| rule.is_removal() && rule.paths().iter().any(is_key);
         let rule = rules.iter().find(removes_key)?;
         Some(&rule.path)
     }
@@ -165,8 +170,42 @@ impl Redact {
         vec![path, mirror]
     }
 
-    pub(crate) fn apply(rules: &[Self], mut event: EventData) -> Result<EventData> {
+    pub(crate) fn is_removal(&self) -> bool {
+        matches!(self.method, Method::Remove)
+    }
+
+    /// Returns the path within the payload of a named event, if the rule applies to that.
+    pub(crate) fn payload_path(&self) -> Option<Vec<&str>> {
+        let mut names = self.path.split('.');
+        (names.next() == Some("payload")).then(|| names.collect())
+    }
+
+    /// Returns the hash of `value`, or null for a removal.
+    #[cfg(feature = "sql")]
+    pub(crate) fn replacement(&self, value: &Bson) -> Result<Bson> {
+        self.method.replacement(value)
+    }
+
+    pub(crate) fn apply(
+        rules: &[Self],
+        mut event: EventData,
+    ) -> std::result::Result<EventData, BoxError> {
         for rule in rules {
+            if let EventData::Named(named) = &mut event
+                && named.content_type.is_some()
+                && let Some(path) = rule.payload_path()
+            {
+                if !path.is_empty() {
+                    return Err(format!(
+                        "cannot redact {:?} in a binary payload; redact it before encoding, and \
+                         emit the event through a component without that rule",
+                        rule.path
+                    )
+                    .into());
+                }
+                // The bytes are about to become a hash or null.
+                named.content_type = None;
+            }
             for path in rule.paths() {
                 rule.method.redact(&mut event, &path)?;
             }
@@ -224,7 +263,12 @@ impl Method {
                 _ => Ok(()),
             };
         }
-        *value = match self {
+        *value = self.replacement(value)?;
+        Ok(())
+    }
+
+    fn replacement(&self, value: &Bson) -> Result<Bson> {
+        Ok(match self {
             Self::Remove => Bson::Null,
             Self::Hash => {
                 let digest = canonical::digest(&canonical::encode_value(value)?);
@@ -234,8 +278,7 @@ impl Method {
                 let digest = hmac::sign(key, &canonical::encode_value(value)?);
                 format!("hmac-sha256:{}", hex::encode(digest)).into()
             }
-        };
-        Ok(())
+        })
     }
 }
 

@@ -47,7 +47,7 @@ pub(crate) use database::SqlDatabase;
 pub(crate) use dialect::Dialect;
 pub(crate) use driver::Driver;
 pub(crate) use schema::TableName;
-pub(crate) use writer::{Inserted, NewRow, Writer};
+pub(crate) use writer::{Inserted, NewPayload, NewRow, Writer};
 
 use super::{BATCH_SIZE, StoreOptions};
 use driver::{NO_PARAMS, Params, Record, list};

@@ -2,15 +2,16 @@
 
 use std::time::SystemTime;
 
-use bson::{Bson, DateTime, Document};
+use bson::{Binary, Bson, DateTime, Document, spec::BinarySubtype};
 use mongodb::ClientSession;
 use serde::Serialize;
 
-use super::{Outbox, StagedRow};
+use super::{Outbox, StagedRow, value::Value};
 use crate::{
-    error::{Error, Result},
+    error::{BoxError, Error, Result},
     model::{
         canonical,
+        payload::check_content_type,
         row::{Change, EventData, NamedEvent, RowId, event_name_error, now_millis},
     },
     store::Store,
@@ -37,10 +38,26 @@ const MAX_ID_LEN: usize = 255;
 #[derive(Clone, Debug)]
 pub struct Event {
     /// Errors are deferred until the event is emitted.
-    pub(in crate::client) content: Result<EventData, String>,
+    pub(in crate::client) content: Result<Content, String>,
     pub(in crate::client) id: Option<RowId>,
     /// In Unix milliseconds.
     pub(in crate::client) not_before: Option<i64>,
+}
+
+#[derive(Clone, Debug)]
+pub(in crate::client) struct Content {
+    pub(in crate::client) data: EventData,
+    /// The payload of [`Event::named`], which is null in `data` until the store is known.
+    pub(in crate::client) payload: Option<Value>,
+}
+
+impl Content {
+    pub(super) fn into_bson(mut self) -> Result<EventData, BoxError> {
+        if let (EventData::Named(named), Some(payload)) = (&mut self.data, self.payload) {
+            named.payload = payload.into_bson()?;
+        }
+        Ok(self.data)
+    }
 }
 
 impl From<Change> for Event {
@@ -74,25 +91,56 @@ impl Event {
     /// The name acts as the label: `placed` in the component `shop.orders` goes to the exchange
     /// `shop.orders.placed` and to sinks with a matching pattern. It must have 1 to 128 characters
     /// and no whitespace, `*` or `/`.
+    ///
+    /// The payload is stored as BSON on MongoDB, and as JSON on SQL. An `f32` keeps its decimal
+    /// digits, map keys become strings, and keys such as `$date` have no special meaning. Emitting
+    /// fails on what the store cannot represent: NaN or infinity on SQL, and an integer beyond
+    /// `i64` on MongoDB. On SQL, bytes and BSON types become [plain values](crate::Encoding).
     pub fn named(name: impl Into<String>, payload: impl Serialize) -> Self {
         let name = name.into();
-        if let Some(problem) = event_name_error(&name) {
-            return Self::from_content(Err(format!("invalid event name {name:?}: {problem}")));
-        }
-        let payload = bson::serialize_to_bson(&payload);
-        let payload = payload.map_err(|error| format!("invalid payload of {name}: {error}"));
-        Self::from_content(payload.map(|payload| {
-            EventData::Named(NamedEvent {
-                name,
-                payload,
-                content_type: None,
-                key: Bson::Null,
-                headers: Document::new(),
-            })
+        let payload =
+            Value::new(payload).map_err(|error| format!("invalid payload of {name}: {error}"));
+        Self::new(named_data(name, Bson::Null, None).and_then(|data| {
+            let payload = Some(payload?);
+            Ok(Content { data, payload })
         }))
     }
 
-    fn from_content(content: Result<EventData, String>) -> Self {
+    /// Creates a named event whose payload is opaque bytes, such as Protobuf or Avro.
+    ///
+    /// The bytes arrive unchanged with this content type, whatever the component's
+    /// [encoding](crate::Encoding), or as base64 inside a JSON envelope. The content type must have
+    /// 1 to 255 printable ASCII characters, including a `/`. See [`named`](Self::named) for names.
+    ///
+    /// Emitting fails if the component [redacts](crate::Component::redact) a field of `payload`.
+    ///
+    /// ```
+    /// use toa_outbox::Event;
+    ///
+    /// let placed = Event::binary("placed", "application/x-protobuf", [0x08, 0x07]).key(7);
+    /// ```
+    pub fn binary(
+        name: impl Into<String>,
+        content_type: impl Into<String>,
+        data: impl Into<Vec<u8>>,
+    ) -> Self {
+        let (subtype, bytes, content_type) =
+            (BinarySubtype::Generic, data.into(), content_type.into());
+        let payload = Binary { subtype, bytes }.into();
+        let is_valid = check_content_type(&content_type);
+        Self::from_content(
+            is_valid.and_then(|()| named_data(name.into(), payload, Some(content_type))),
+        )
+    }
+
+    fn from_content(data: Result<EventData, String>) -> Self {
+        Self::new(data.map(|data| Content {
+            data,
+            payload: None,
+        }))
+    }
+
+    fn new(content: Result<Content, String>) -> Self {
         Self {
             content,
             id: None,
@@ -100,11 +148,15 @@ impl Event {
         }
     }
 
+    fn data_mut(&mut self) -> Option<&mut EventData> {
+        self.content.as_mut().ok().map(|content| &mut content.data)
+    }
+
     /// Sets the entity id of a named event. Ignored for changes, which use the state's `_id`.
     ///
     /// An [ordered](crate::Component::ordered) outbox numbers the events of each key.
     pub fn key(mut self, key: impl Into<Bson>) -> Self {
-        if let Ok(EventData::Named(named)) = &mut self.content {
+        if let Some(EventData::Named(named)) = self.data_mut() {
             named.key = key.into();
         }
         self
@@ -112,7 +164,7 @@ impl Event {
 
     /// Attaches the input of the operation for labels to use. Ignored for named events.
     pub fn input(mut self, input: impl Into<Bson>) -> Self {
-        if let Ok(EventData::Change(change)) = &mut self.content {
+        if let Some(EventData::Change(change)) = self.data_mut() {
             change.input = input.into();
         }
         self
@@ -120,7 +172,7 @@ impl Event {
 
     /// Attaches metadata about the change for labels to use. Ignored for named events.
     pub fn trailers(mut self, trailers: impl Into<Bson>) -> Self {
-        if let Ok(EventData::Change(change)) = &mut self.content {
+        if let Some(EventData::Change(change)) = self.data_mut() {
             change.trailers = trailers.into();
         }
         self
@@ -130,9 +182,15 @@ impl Event {
     ///
     /// Replaces any header with the same name. Null is omitted, and values other than strings,
     /// numbers and booleans are sent as JSON.
-    pub fn header(mut self, name: impl Into<String>, value: impl Into<Bson>) -> Self {
-        if let Ok(content) = &mut self.content {
-            content.headers_mut().insert(name.into(), value.into());
+    pub fn header(mut self, name: impl Into<String>, value: impl Serialize) -> Self {
+        let name = name.into();
+        match (
+            self.data_mut(),
+            Value::new(value).and_then(Value::into_bson),
+        ) {
+            (Some(data), Ok(value)) => drop(data.headers_mut().insert(name, value)),
+            (Some(_), Err(error)) => self.content = Err(format!("invalid header {name}: {error}")),
+            (None, _) => {}
         }
         self
     }
@@ -175,9 +233,32 @@ impl Event {
     }
 }
 
+fn named_data(
+    name: String,
+    payload: Bson,
+    content_type: Option<String>,
+) -> Result<EventData, String> {
+    if let Some(problem) = event_name_error(&name) {
+        return Err(format!("invalid event name {name:?}: {problem}"));
+    }
+    Ok(EventData::Named(NamedEvent {
+        name,
+        payload,
+        content_type,
+        key: Bson::Null,
+        headers: Document::new(),
+    }))
+}
+
 fn to_document(subject: &str, value: impl Serialize) -> Result<Document, String> {
-    bson::serialize_to_document(&value)
-        .map_err(|error| format!("{subject} is not a document: {error}"))
+    match Value::new(value).and_then(Value::into_bson) {
+        Ok(Bson::Document(document)) => Ok(document),
+        Ok(other) => Err(format!(
+            "{subject} is not a document: found {:?}",
+            other.element_type()
+        )),
+        Err(error) => Err(format!("{subject} is not a document: {error}")),
+    }
 }
 
 impl Outbox {
@@ -217,9 +298,13 @@ fn is_same_event(a: &EventData, b: &EventData) -> bool {
 mod tests {
     use std::time::Duration;
 
-    use bson::{Binary, DateTime, Decimal128, Timestamp, doc, oid::ObjectId, spec::BinarySubtype};
+    use bson::{Decimal128, Timestamp, doc, oid::ObjectId};
 
     use super::*;
+
+    fn stored(event: Event) -> Result<EventData, BoxError> {
+        event.content?.into_bson()
+    }
 
     #[test]
     fn only_future_not_before_delays() {
@@ -243,11 +328,11 @@ mod tests {
             "double": 0.5, "price": "9.99".parse::<Decimal128>().unwrap(), "stamp": Timestamp { time: 7, increment: 8 },
             "null": null, "list": [1, "a", { "deep": true }],
         };
-        let Ok(EventData::Change(change)) = Event::created(&document).content else {
+        let Ok(EventData::Change(change)) = stored(Event::created(&document)) else {
             panic!("expected a change event");
         };
         assert_eq!(change.state, document);
-        let Ok(EventData::Named(named)) = Event::named("placed", &document).content else {
+        let Ok(EventData::Named(named)) = stored(Event::named("placed", &document)) else {
             panic!("expected a named event");
         };
         assert_eq!(named.payload, document.into());
@@ -258,6 +343,9 @@ mod tests {
         for (event, expected) in [
             (Event::created(7), "the state is not a document"),
             (Event::named("order placed", 7), "invalid event name"),
+            (Event::binary("a b", "a/b", []), "invalid event name"),
+            (Event::binary("a", "protobuf", []), "invalid content type"),
+            (Event::binary("a", "a/b\r\n", []), "invalid content type"),
             (
                 Event::named("a", 7).id(RowId::Text("".into())),
                 "invalid id",

@@ -2,7 +2,7 @@
 //!
 //! A change provides `origin`, `state`, `trailers`, `input` and `headers`, plus `payload` (its
 //! `state`) and `key` (its identity field, by default `state._id`). A named event provides
-//! `payload`, `key` and `headers`.
+//! `payload`, `key` and `headers`. Reading a binary `payload` is an error, even in `has`.
 //!
 //! A plain path such as `state._id` keeps its BSON type and field order, even inside a map, list or
 //! conditional. Computed values are converted to CEL and back:

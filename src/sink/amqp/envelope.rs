@@ -41,8 +41,13 @@ const FRAME_OVERHEAD: usize = 2048;
 impl Envelope {
     /// Evaluates the message's address. The error is the outcome of a message that cannot be sent.
     pub(super) fn new(message: &Message, frame_max: usize) -> Result<Self, Outcome> {
-        let address = message.address();
-        let address = address.map_err(|error| Outcome::Retry(error.to_string()))?;
+        let address = message.address().map_err(|error| {
+            // A rule that reads fields can never succeed on opaque bytes.
+            match message.row.event.payload().content_type() {
+                Some(_) => Outcome::Reject(error.to_string()),
+                None => Outcome::Retry(error.to_string()),
+            }
+        })?;
         Self::encode(message, &address, frame_max).map_err(Outcome::Reject)
     }
 

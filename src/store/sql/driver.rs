@@ -5,16 +5,23 @@
 use std::{borrow::Cow, path::PathBuf, sync::Arc};
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures::{FutureExt, TryStreamExt, future::BoxFuture};
 use sqlx::{AssertSqlSafe, ConnectOptions, Either, Executor, Row, TypeInfo, ValueRef};
 
 use super::Dialect;
 use crate::{model::row::RowId, store::StoredId};
 
-/// The text parameters of a statement. Integers are written into the SQL.
+#[derive(Clone, Debug, PartialEq)]
+enum Param {
+    Text(String),
+    Bytes(Bytes),
+}
+
+/// The parameters of a statement. Integers are written into the SQL.
 #[derive(Clone, Default)]
 pub struct Params {
-    values: Vec<String>,
+    values: Vec<Param>,
     /// Whether the connection keeps the statement prepared. By default it is planned each time.
     pub(super) is_cached: bool,
     is_binary: bool,
@@ -38,7 +45,15 @@ impl Params {
 
     /// Returns a placeholder for `value`, which may be used any number of times, in any order.
     pub(super) fn bind(&mut self, value: impl Into<String>) -> String {
-        self.values.push(value.into());
+        self.push(Param::Text(value.into()))
+    }
+
+    pub(super) fn bind_bytes(&mut self, value: Bytes) -> String {
+        self.push(Param::Bytes(value))
+    }
+
+    fn push(&mut self, value: Param) -> String {
+        self.values.push(value);
         format!("${}$", self.values.len() - 1)
     }
 
@@ -58,7 +73,7 @@ impl Params {
             ..*self
         };
         let sql = self.substitute(sql, |value| {
-            params.values.push(value.to_owned());
+            params.values.push(value.clone());
             match dialect {
                 Dialect::Postgres => format!("${}", params.values.len()),
                 Dialect::MySql | Dialect::Sqlite => "?".to_owned(),
@@ -69,13 +84,15 @@ impl Params {
 
     /// Returns `sql` with the values as literals. Not for SQLite, which has no round trips to save.
     pub(super) fn inline(&self, sql: &str, dialect: Dialect) -> String {
-        self.substitute(sql, |value| match dialect {
-            Dialect::MySql => format!("_utf8mb4 x'{}'", hex::encode(value)),
-            Dialect::Postgres | Dialect::Sqlite => postgres_literal(value),
+        self.substitute(sql, |value| match (value, dialect) {
+            (Param::Text(text), Dialect::MySql) => format!("_utf8mb4 x'{}'", hex::encode(text)),
+            (Param::Text(text), _) => postgres_literal(text),
+            (Param::Bytes(bytes), Dialect::MySql) => format!("x'{}'", hex::encode(bytes)),
+            (Param::Bytes(bytes), _) => format!("decode('{}', 'hex')", hex::encode(bytes)),
         })
     }
 
-    fn substitute(&self, sql: &str, mut replace: impl FnMut(&str) -> String) -> String {
+    fn substitute(&self, sql: &str, mut replace: impl FnMut(&Param) -> String) -> String {
         // Only DDL has dollar signs of its own, and it has no parameters.
         if self.values.is_empty() {
             return sql.to_owned();
@@ -372,14 +389,16 @@ where
     &'a [u8]: sqlx::Encode<'a, DB> + sqlx::Type<DB>,
 {
     let query = sqlx::query(sql).persistent(params.is_cached);
-    params.values.iter().fold(query, |query, value| {
-        // SQLite has no sessions, and would store bytes as a blob.
-        if params.is_binary && DB::DIALECT != Dialect::Sqlite {
-            query.bind(value.as_bytes())
-        } else {
-            query.bind(value.as_str())
-        }
-    })
+    // SQLite has no sessions, and would store bytes as a blob.
+    let is_binary = params.is_binary && DB::DIALECT != Dialect::Sqlite;
+    params
+        .values
+        .iter()
+        .fold(query, |query, value| match value {
+            Param::Text(text) if is_binary => query.bind(text.as_bytes()),
+            Param::Text(text) => query.bind(text.as_str()),
+            Param::Bytes(bytes) => query.bind(&bytes[..]),
+        })
 }
 
 fn to_record<'a, R: Row>(
@@ -420,7 +439,10 @@ mod tests {
         let sql = format!("{c} < {a} OR {c}");
         let postgres = params.prepare(&sql, Dialect::Postgres);
         assert_eq!(postgres.sql, "$1 < $2 OR $3");
-        assert_eq!(postgres.params.values, ["'?", "$1$", "'?"]);
+        assert_eq!(
+            postgres.params.values,
+            ["'?", "$1$", "'?"].map(|text| Param::Text(text.into()))
+        );
         assert_eq!(params.prepare(&sql, Dialect::MySql).sql, "? < ? OR ?");
         assert_eq!(
             params.inline(&sql, Dialect::Postgres),

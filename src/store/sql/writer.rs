@@ -4,15 +4,18 @@
 
 use std::time::Duration;
 
+use bson::Bson;
+use bytes::Bytes;
+
 use super::{
     Dialect, NO_PARAMS, Params, SqlDatabase, TableName,
     driver::{Connection, list, or_null},
     row::{self, NEW},
-    schema::{META, Presence, Section},
+    schema::{META, Presence, Section, binary_marker},
 };
 use crate::{
     error::{Error, Result, SqlFailure},
-    model::{clock::millis, json},
+    model::{canonical, clock::millis, json},
 };
 
 /// The SQLSTATE of `ER_SP_DOES_NOT_EXIST`.
@@ -26,14 +29,23 @@ fn has_code(error: &sqlx::Error, code: &str) -> bool {
     actual.is_some_and(|actual| actual == code)
 }
 
-/// The columns that a writer sets. `payload` and `headers` are JSON.
+pub(crate) enum NewPayload {
+    Json(String),
+    /// Needs the columns of format version 2, which no statement for JSON may mention.
+    Binary {
+        content_type: String,
+        data: Bytes,
+    },
+}
+
+/// The columns that a writer sets. `headers` is JSON.
 pub(crate) struct NewRow {
     pub(crate) id: String,
     /// Whether the caller chose the id, so that it may be stored already.
     pub(crate) has_own_id: bool,
     pub(crate) name: String,
     pub(crate) key: Option<String>,
-    pub(crate) payload: String,
+    pub(crate) payload: NewPayload,
     pub(crate) headers: Option<String>,
     pub(crate) not_before: Option<i64>,
     pub(crate) has_digest: bool,
@@ -42,8 +54,12 @@ pub(crate) struct NewRow {
 impl NewRow {
     pub(crate) const MAX_BYTES: usize = row::MAX_BYTES;
 
-    pub(crate) fn size(&self) -> usize {
-        self.payload.len() + self.headers.as_ref().map_or(0, String::len)
+    pub(crate) fn size(&self, dialect: Dialect) -> usize {
+        let payload = match &self.payload {
+            NewPayload::Json(json) => json.len(),
+            NewPayload::Binary { data, .. } => data.len() + binary_marker(dialect).len(),
+        };
+        payload + self.headers.as_ref().map_or(0, String::len)
     }
 
     /// Fails if a database would reject the row, or the relay could not read it.
@@ -55,7 +71,11 @@ impl NewRow {
         {
             return Err("its id, name or key contains a null character".into());
         }
-        let mut texts = [&self.payload].into_iter().chain(&self.headers);
+        let payload = match &self.payload {
+            NewPayload::Json(json) => Some(json),
+            NewPayload::Binary { .. } => None,
+        };
+        let mut texts = payload.into_iter().chain(&self.headers);
         texts.try_for_each(|text| json::validate(text).map_err(|error| error.to_string()))
     }
 }
@@ -191,23 +211,30 @@ impl Writer {
     async fn insert_row(&self, connection: &mut dyn Connection, row: &NewRow) -> Result<Inserted> {
         let (key, headers, mut params) =
             (row.key.as_deref(), row.headers.as_deref(), Params::binary());
+        let (payload, content): (&str, &[&[u8]]) = match &row.payload {
+            NewPayload::Json(json) => (json, &[json.as_bytes()]),
+            NewPayload::Binary { content_type, data } => (
+                binary_marker(self.dialect),
+                &[content_type.as_bytes(), data],
+            ),
+        };
         let digest = row
             .has_digest
-            .then(|| row::digest(&row.name, key, headers, &[row.payload.as_bytes()]));
+            .then(|| row::digest(&row.name, key, headers, content));
         let mut text = |value: Option<&str>| {
             or_null(value.map(|value| self.dialect.decode(&params.bind(value))))
         };
-        let values = [
+        let mut values = vec![
             text(Some(&row.id)),
             text(Some(&row.name)),
-            self.dialect.cast(&text(Some(&row.payload)), "json"),
+            self.dialect.cast(&text(Some(payload)), "json"),
             self.dialect.cast(&text(headers), "json"),
             text(key),
             or_null(row.not_before),
             text(digest.as_deref()),
         ];
         params.is_cached = row.not_before.is_none() && self.may_cache(connection);
-        let columns = [
+        let mut columns = vec![
             "event_id",
             "name",
             "payload",
@@ -216,6 +243,11 @@ impl Writer {
             "not_before",
             "digest",
         ];
+        if let NewPayload::Binary { content_type, data } = &row.payload {
+            columns.extend(["content_type", "payload_bytes"]);
+            values.push(self.dialect.decode(&params.bind(content_type)));
+            values.push(params.bind_bytes(data.clone()));
+        }
         let mut source = format!("VALUES ({})", values.join(", "));
         if self.dialect == Dialect::Postgres && row.has_own_id {
             // Where it is harmless, the lookup keeps a repeat from taking a number and locking its
@@ -306,9 +338,17 @@ impl Writer {
         }
         let mut params = Params::binary();
         let to_error = |error| Error::store("reading a row", &self.name, error);
+        let content = match &row.payload {
+            NewPayload::Json(_) => self.dialect.encode("payload"),
+            NewPayload::Binary { data, .. } => format!(
+                "CASE WHEN payload_bytes = {} THEN {} END",
+                params.bind_bytes(data.clone()),
+                self.dialect.encode("content_type")
+            ),
+        };
         let sql = format!(
-            "SELECT {}, not_before FROM {} WHERE {}",
-            list(["name", "msg_key", "payload"].map(|column| self.dialect.encode(column))),
+            "SELECT {}, {content}, not_before FROM {} WHERE {}",
+            list(["name", "msg_key"].map(|column| self.dialect.encode(column))),
             self.table,
             self.dialect.equals("event_id", &params.bind(&row.id))
         );
@@ -320,10 +360,13 @@ impl Writer {
             let sql = format!("{sql} LOCK IN SHARE MODE");
             records = connection.query(&sql, &params).await.map_err(to_error)?;
         }
-        let parse = |json: &str| serde_json::from_str::<serde_json::Value>(json).ok();
+        let is_same = |stored: &str| match &row.payload {
+            NewPayload::Json(json) => is_same_json(stored, json),
+            NewPayload::Binary { content_type, .. } => stored == content_type,
+        };
         Ok(records.first().map(|it| {
             (it.text(0), it.text(1)) == (Some(&*row.name), row.key.as_deref())
-                && it.text(2).and_then(parse) == parse(&row.payload)
+                && it.text(2).is_some_and(is_same)
         }))
     }
 
@@ -369,6 +412,15 @@ impl Writer {
         let deleted = connection.update(&sql, NO_PARAMS).await;
         deleted.map_err(|error| Error::store("pruning the inbox", &self.name, error))
     }
+}
+
+/// Ignores whitespace and the order of fields, but no digit of a number.
+fn is_same_json(a: &str, b: &str) -> bool {
+    let encode = |text: &str| {
+        let value = Bson::try_from(json::parse(text.as_bytes()).ok()?).ok()?;
+        canonical::encode_value(&value).ok()
+    };
+    a == b || encode(a).is_some_and(|a| Some(a) == encode(b))
 }
 
 impl SqlDatabase {

@@ -1,6 +1,9 @@
 //! Parses and evaluates a CEL expression.
 
-use std::thread;
+use std::{
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    thread,
+};
 
 use bson::{Bson, Document};
 use cel::{
@@ -27,6 +30,8 @@ const PARSER_STACK_SIZE: usize = 256 << 20;
 
 /// In characters. CEL errors can include entire values.
 const MAX_ERROR_LEN: usize = 200;
+
+const BINARY_PAYLOAD: &str = "the payload is binary, so an expression cannot read it; put the value in the event's key or headers";
 
 pub(super) fn parse(text: &str) -> Result<IdedExpr, String> {
     if text.len() > MAX_LEN {
@@ -65,9 +70,16 @@ pub(super) fn eval_constant(expression: &IdedExpr) -> Result<Option<Bson>, Strin
 }
 
 pub(super) fn evaluate(expression: &IdedExpr, variables: &Variables<'_>) -> Result<Bson, String> {
+    let resolver = Resolver {
+        variables,
+        needs_binary: AtomicBool::new(false),
+    };
     let mut context = Context::with_env(STDLIB.clone());
-    context.set_variable_resolver(variables);
+    context.set_variable_resolver(&resolver);
     let result = Value::resolve_val(expression, &context);
+    if resolver.needs_binary.load(Relaxed) {
+        return Err(BINARY_PAYLOAD.into());
+    }
     let result = result.map_err(|error| format_execution_error(&error))?;
     value::to_bson(result.as_ref())
 }
@@ -78,14 +90,32 @@ pub(super) struct Variables<'a> {
     pub(super) fields: &'a EntityFields,
 }
 
+impl Variables<'_> {
+    pub(super) fn has_binary_payload(&self) -> bool {
+        matches!(self.event, EventData::Named(named) if named.content_type.is_some())
+    }
+}
+
+struct Resolver<'a> {
+    variables: &'a Variables<'a>,
+    /// Set once a binary payload is looked up. An error would not do, because `||` and `&&` can
+    /// absorb it, and the expression would take the other operand's value.
+    needs_binary: AtomicBool,
+}
+
 /// CEL tries the longest path first (`state.a.b`, then `state.a`), so only referenced values are
 /// converted. On `None`, it falls back to a shorter path and reports the missing field.
-impl VariableResolver for Variables<'_> {
+impl VariableResolver for Resolver<'_> {
     fn resolve<'b>(&'b self, name: &str) -> Option<CowVal<'b, 'b>> {
-        Some(CowVal::Owned(match FieldRef::from_path(self, name)? {
-            FieldRef::Value(value) => value::from_bson(value),
-            FieldRef::Document(document) => value::from_document(document),
-        }))
+        if self.variables.has_binary_payload() && name.split('.').next() == Some("payload") {
+            self.needs_binary.store(true, Relaxed);
+        }
+        Some(CowVal::Owned(
+            match FieldRef::from_path(self.variables, name)? {
+                FieldRef::Value(value) => value::from_bson(value),
+                FieldRef::Document(document) => value::from_document(document),
+            },
+        ))
     }
 }
 
@@ -130,6 +160,7 @@ impl<'a> FieldRef<'a> {
                 Self::Value(id.unwrap_or(&Bson::Null))
             }
             (_, "headers") => Self::Document(event.headers()),
+            (_, "payload") if variables.has_binary_payload() => return None,
             (EventData::Named(named), "payload") => Self::Value(&named.payload),
             // `payload` aliases `state`, so one template works for changes and named events.
             (EventData::Change(change), "state" | "payload") => Self::Document(&change.state),

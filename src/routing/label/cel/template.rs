@@ -114,7 +114,7 @@ impl Segment {
 fn missing_field_hint(source: &str, variables: &Variables<'_>) -> Option<String> {
     let is_path = |c: char| c.is_alphanumeric() || "_.".contains(c);
     let (variable, path) = source.split_once('.')?;
-    if !source.chars().all(is_path) {
+    if !source.chars().all(is_path) || variable == "payload" && variables.has_binary_payload() {
         return None;
     }
     if FieldRef::from_path(variables, variable).is_none() {
@@ -162,6 +162,7 @@ mod tests {
     use super::*;
     use crate::{
         model::{
+            payload::Payload,
             raw_event::RawEvent,
             row::{Change, EventData, NamedEvent},
         },
@@ -256,6 +257,29 @@ mod tests {
         let template = Template::parse("orders.{state.country}", &[]).unwrap();
         let error = template.render(&placed).unwrap_err();
         assert!(error.contains("{payload.country}"), "{error}");
+    }
+
+    #[test]
+    fn reading_a_binary_payload_fails() {
+        let payload = Payload::binary("application/json", br#"{"a":1}"#.into()).unwrap();
+        let placed = message(RawEvent::named("placed", Some("k"), payload, None).unwrap());
+        let render = |source| Template::parse(source, &[]).unwrap().render(&placed);
+        for source in [
+            "{payload}",
+            "{payload.a}",
+            "{payload['a']}",
+            "{has(payload.a)}",
+            "{'a' in payload}",
+            "{payload.?a.orValue(0)}",
+            "{payload.a == 1 || true}",
+            "{[1].exists(n, has(payload.a))}",
+            "{has(payload.a) ? payload.a : 'none'}",
+        ] {
+            let error = render(source).unwrap_err();
+            assert!(error.contains("the payload is binary"), "{source}: {error}");
+        }
+        let guarded = "{key}.{has(headers.json) ? payload.a : 'none'}";
+        assert_eq!(render(guarded).as_deref(), Ok("k.none"));
     }
 
     #[test]
