@@ -35,10 +35,10 @@ const CHUNK_SIZE: u64 = 64 * 1024;
 /// {"row":"0193…","label":"created","component":"tea.pots","entity":7,"time":"2026-01-02T03:04:05.000Z","body":{"_id":7}}
 /// ```
 ///
-/// `entity` and `time` are null if unknown. A binary or other non-JSON body is base64 encoded, and
-/// only then does the line have a `content_type`. A row with a [sequence number](Message::sequence)
-/// also has `key` and `seq`. A batch is acknowledged once it is synced to disk. A crash can cause
-/// duplicate lines.
+/// `entity` and `time` are null if unknown, and a non-JSON body is base64 encoded. So is a binary
+/// payload, and only its line has a `content_type`. A row with a [sequence
+/// number](Message::sequence) also has `key` and `seq`. A batch is acknowledged once it is synced
+/// to disk. A crash can cause duplicate lines.
 ///
 /// Give each instance its own path. Exclusive access is enforced with `<path>.lock`, which is never
 /// deleted. Tools such as `logrotate` may rename, truncate or delete the file at any time, and the

@@ -28,7 +28,7 @@ pub(super) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
         line.add_entity(message)?;
         line.add_sequence(message)?;
         line.add_headers(message)?;
-        if !has_json_body(message) {
+        if message.is_binary() {
             line.add("content_type", message.content_type())?;
         }
         line.add_body(message, "body", "body")?;
@@ -36,11 +36,6 @@ pub(super) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
         lines.push(b'\n');
     }
     Ok(lines)
-}
-
-/// A binary payload is never embedded, because it may not be what its content type says.
-fn has_json_body(message: &Message) -> bool {
-    !message.is_binary() && message.content_type() == Encoding::Json.content_type()
 }
 
 #[derive(Default)]
@@ -80,7 +75,8 @@ impl ObjectWriter {
         json_key: &str,
         base64_key: &str,
     ) -> Result<(), BoxError> {
-        if has_json_body(message) {
+        // A binary payload is never embedded, because it may not be what its content type says.
+        if !message.is_binary() && message.content_type() == Encoding::Json.content_type() {
             self.add_json(json_key, message.body());
             return Ok(());
         }

@@ -27,6 +27,7 @@ mod offline;
 mod ordered;
 mod ordered_history;
 mod ownership;
+mod payloads;
 mod privileges;
 mod quickstart;
 mod registry;
