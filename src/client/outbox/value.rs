@@ -11,6 +11,8 @@ use std::borrow::Cow;
 use bson::{Bson, Document, RawBson};
 use serde::Serialize;
 
+#[cfg(feature = "sql")]
+use crate::routing::redact::Redact;
 use crate::{error::BoxError, model::json, routing::label::Encoding};
 use serializer::ValueSerializer;
 
@@ -97,7 +99,7 @@ impl Value {
 
     /// Applies the rules for `payload` as they apply to BSON, and leaves other values as they are.
     #[cfg(feature = "sql")]
-    pub(in crate::client) fn redact(&mut self, rules: &[crate::Redact]) -> Result<(), BoxError> {
+    pub(in crate::client) fn redact(&mut self, rules: &[Redact]) -> Result<(), BoxError> {
         for rule in rules {
             // Null marks an absent payload, so it is not hashed.
             if let Some(path) = rule.payload_path()
@@ -110,7 +112,7 @@ impl Value {
     }
 
     #[cfg(feature = "sql")]
-    fn redact_path(&mut self, rule: &crate::Redact, path: &[&str]) -> Result<(), BoxError> {
+    fn redact_path(&mut self, rule: &Redact, path: &[&str]) -> Result<(), BoxError> {
         match (&mut *self, path) {
             (_, []) => {
                 // Hash the JSON, so that equal numbers have equal hashes whatever their Rust type.

@@ -105,7 +105,7 @@ async fn bytes_arrive_unchanged_in_every_sink() {
     }
     let _sidecar = store.start();
     consumer.wait_for(3, TIMEOUT).await;
-    store.wait_listed("--state published", 3).await;
+    store.wait_listed("--state delivered", 3).await;
 
     let lines = std::fs::read_to_string(path).unwrap();
     let lines = Vec::from_iter(lines.lines().map(|line| line.parse().unwrap()));
