@@ -91,6 +91,8 @@ impl Store for Mongo {
             format!("capture.target={}", db.rows().namespace()),
             format!("transforms.outbox.type={router}"),
             "transforms.outbox.collection.field.event.key=key".into(),
+            // Without this, the body is Extended JSON, with numbers such as `{"$numberInt": "5"}`.
+            "transforms.outbox.collection.expand.json.payload=true".into(),
         ]
     }
 }

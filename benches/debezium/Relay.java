@@ -6,16 +6,20 @@ import io.debezium.engine.DebeziumEngine;
 import java.io.IOException;
 import java.nio.charset.StandardCharsets;
 import java.util.Date;
+import java.util.Map;
 import java.util.Properties;
+import org.apache.kafka.connect.json.JsonConverter;
 import org.apache.kafka.connect.source.SourceRecord;
 
 /**
  * Relays an outbox to RabbitMQ with embedded Debezium and its outbox event router.
  *
  * <p>Like the RabbitMQ sink of Debezium Server, it publishes a batch and then waits for the
- * confirms. It uses no converter, so the payload is sent as the text that the router yields.
+ * confirms. A payload that the router yields as text is sent as it is, without a converter.
  */
 public class Relay {
+    static final JsonConverter CONVERTER = new JsonConverter();
+
     /** Arguments: RabbitMQ URI, component, offsets file, and settings as {@code name=value}. */
     public static void main(String[] args) throws Exception {
         Properties settings = new Properties();
@@ -41,6 +45,7 @@ public class Relay {
             String[] setting = args[index].split("=", 2);
             settings.setProperty(setting[0], setting[1]);
         }
+        CONVERTER.configure(Map.of("schemas.enable", "false"), false);
         ConnectionFactory factory = new ConnectionFactory();
         factory.setUri(args[0]);
         factory.setRequestedHeartbeat(0);
@@ -69,19 +74,22 @@ public class Relay {
 
     /** Publishes to the exchange for the event's name, with the same properties as toa-outbox. */
     static void publish(Channel channel, String component, SourceRecord record) throws IOException {
-        // A heartbeat has no payload.
-        if (!(record.value() instanceof String payload)) {
+        var id = record.headers().lastWithName("id");
+        // A heartbeat has no id.
+        if (id == null) {
             return;
         }
         var properties = new AMQP.BasicProperties.Builder()
             .deliveryMode(2)
             .contentType("application/json")
-            .messageId(record.headers().lastWithName("id").value().toString())
+            .messageId(id.value().toString())
             .type(record.topic())
             .appId(component)
             .timestamp(new Date())
             .build();
-        byte[] body = payload.getBytes(StandardCharsets.UTF_8);
+        byte[] body = record.value() instanceof String text
+            ? text.getBytes(StandardCharsets.UTF_8)
+            : CONVERTER.fromConnectData(record.topic(), record.valueSchema(), record.value());
         channel.basicPublish(component + "." + record.topic(), "", true, properties, body);
     }
 }
