@@ -21,6 +21,13 @@ fn parse_event(input: &Value) -> Option<Event> {
     let fields = input.as_object().unwrap();
     let has = |field: &str| fields.contains_key(field);
     let event = match (has("name"), has("before"), has("after")) {
+        (true, false, false) if has("contentType") => {
+            let Bson::Binary(data) = to_bson(&input["payload"]) else {
+                return None;
+            };
+            let (name, content_type) = (input["name"].as_str()?, input["contentType"].as_str()?);
+            Event::binary(name, content_type, data.bytes).key(to_bson(&input["key"]))
+        }
         (true, false, false) => {
             let event = Event::named(input["name"].as_str()?, to_bson(&input["payload"]));
             event.key(to_bson(&input["key"]))
@@ -46,7 +53,7 @@ async fn emitted_rows_match_contract() {
     let fixture = Fixture::shared().await;
     let outbox = fixture.open().await;
     let mut written = 0;
-    for case in cases("emit") {
+    for case in [cases("emit"), cases("binary")].concat() {
         let Some(event) = parse_event(&case["input"]) else {
             continue;
         };
