@@ -143,8 +143,8 @@ async fn statements_of_ordered_sinks_do_not_depend_on_names() {
     }
 }
 
-/// One sink fails some messages once, with an error per name. Another has a pattern per name, and is
-/// down until the first has all messages.
+/// One sink fails some messages once, with an error per name. Another has a pattern per name, and
+/// is down until the first has all messages.
 #[store_test(mongodb, sql)]
 #[tokio::test]
 async fn statements_of_failing_sinks_do_not_depend_on_names() {

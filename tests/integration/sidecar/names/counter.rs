@@ -89,8 +89,8 @@ impl Counter {
             Self::Proxy(counts) => return *counts.lock().unwrap(),
             Self::File(path) => format!("{path}-shm"),
         };
-        // This is `iChange` in <https://www.sqlite.org/walformat.html#the_wal_index_header>. Another
-        // process has to read it, because closing the file would release our locks on it.
+        // This is `iChange` in <https://www.sqlite.org/walformat.html#the_wal_index_header>.
+        // Another process reads it, because closing the file would release our locks on it.
         let output = Command::new("od")
             .args(["-An", "-tu4", "-j8", "-N4", &path])
             .output();
