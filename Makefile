@@ -49,8 +49,10 @@ lint: lint-release ## check formatting, clippy, licenses, module layering, docs,
 	@if command -v docker-compose >/dev/null; then docker-compose --profile sidecar config -q; fi
 
 lint-features:
-	cargo clippy --no-default-features --features amqp,opentelemetry --all-targets -- -D warnings
+	cargo clippy --no-default-features --features mongodb,amqp,opentelemetry --all-targets -- -D warnings
 	cargo clippy --no-default-features --features sqlite -- -D warnings
+	cargo clippy --no-default-features --features sidecar,postgres -- -D warnings
+	@! cargo tree --no-default-features --features sidecar,postgres --edges normal --prefix none | grep '^mongodb ' || { echo 'only the mongodb feature may depend on the MongoDB driver'; exit 1; }
 	cargo clippy --no-default-features -- -D warnings
 
 chart := examples/deploy/helm

@@ -1,10 +1,14 @@
 //! The crate's error type, and classification of database errors as transient or permanent.
 
+#[cfg(feature = "mongodb")]
+mod mongo;
 #[cfg(feature = "sql")]
 mod sql;
 
 use std::{borrow::Cow, error::Error as StdError, ops::Deref, path::PathBuf};
 
+#[cfg(feature = "mongodb")]
+pub(crate) use mongo::{DUPLICATE_KEY, MAX_TIME_EXPIRED, NAMESPACE_NOT_FOUND, UNAUTHORIZED, code};
 #[cfg(feature = "sql")]
 pub(crate) use sql::{SqlFailure, SqlRefusal};
 
@@ -56,7 +60,7 @@ pub enum Error {
         operation: &'static str,
         /// The collection, as `<database>.<collection>`.
         collection: String,
-        /// The driver error. With MongoDB, it downcasts to [`mongodb::error::Error`].
+        /// The driver error. With MongoDB, it downcasts to `mongodb::error::Error`.
         source: BoxError,
     },
 
@@ -79,6 +83,7 @@ pub enum Error {
     },
 
     /// A driver operation in the transaction body failed.
+    #[cfg(feature = "mongodb")]
     #[error("transaction body failed: {}", .0.kind)]
     Driver(#[source] Box<mongodb::error::Error>),
 
@@ -87,6 +92,7 @@ pub enum Error {
     Aborted(BoxError),
 
     /// The commit was not acknowledged before the timeout. If it succeeded, its rows are delivered.
+    #[cfg(feature = "mongodb")]
     #[error(
         "commit on {collection}: outcome unknown after {seconds} s: {}; read the entity to check whether it committed",
         .source.kind
@@ -210,17 +216,6 @@ impl Error {
         Self::setting(setting, "text", input, format!("expected {expected}"))
     }
 
-    /// Reports a feature that needs a replica set. `reason` continues "a standalone server ...".
-    pub(crate) fn standalone(database: &mongodb::Database, reason: &str) -> Self {
-        Self::Unsupported {
-            database: database.name().to_owned(),
-            problem: format!(
-                "a standalone server {reason}; run MongoDB as a replica set (one member is enough): \
-                 mongod --replSet rs0, then rs.initiate()"
-            ),
-        }
-    }
-
     /// Returns `true` if retrying the same call later may succeed. A retry after
     /// [`OutcomeUnknown`](Self::OutcomeUnknown) may apply the change twice.
     pub fn is_retryable(&self) -> bool {
@@ -235,14 +230,16 @@ impl Error {
             | Self::Unencodable { .. }
             | Self::IdTaken { .. }
             | Self::NotFound { .. } => false,
-            Self::Conflict { .. }
-            | Self::OutcomeUnknown { .. }
-            | Self::BacklogFull { .. }
-            | Self::NotPublished { .. } => true,
+            Self::Conflict { .. } | Self::BacklogFull { .. } | Self::NotPublished { .. } => true,
             #[cfg(feature = "sql")]
             Self::Store { .. } if self.sql_failure().is_some_and(SqlFailure::is_permanent) => false,
-            Self::Store { .. } => !self.mongo_source().is_some_and(is_permanent),
-            Self::Driver(source) => !is_permanent(source),
+            #[cfg(feature = "mongodb")]
+            Self::Store { .. } if self.mongo_source().is_some_and(mongo::is_permanent) => false,
+            Self::Store { .. } => true,
+            #[cfg(feature = "mongodb")]
+            Self::OutcomeUnknown { .. } => true,
+            #[cfg(feature = "mongodb")]
+            Self::Driver(source) => !mongo::is_permanent(source),
         }
     }
 
@@ -265,14 +262,6 @@ impl Error {
         }
     }
 
-    /// Returns the source of an [`Error::Store`] that comes from MongoDB.
-    pub(crate) fn mongo_source(&self) -> Option<&mongodb::error::Error> {
-        match self {
-            Self::Store { source, .. } => source.downcast_ref(),
-            _ => None,
-        }
-    }
-
     /// Returns `true` if the database is unreachable or overloaded, as opposed to misconfigured.
     #[cfg(any(feature = "sidecar", feature = "sql"))]
     pub(crate) fn is_outage(&self) -> bool {
@@ -280,13 +269,11 @@ impl Error {
         if let Some(failure) = self.sql_failure() {
             return failure.is_outage();
         }
-        self.mongo_source().is_some_and(|source| {
-            let is_misconfigured = matches!(
-                *source.kind,
-                mongodb::error::ErrorKind::InvalidTlsConfig { .. }
-            );
-            !is_permanent(source) && !is_misconfigured
-        })
+        #[cfg(feature = "mongodb")]
+        if self.mongo_source().is_some_and(mongo::is_outage) {
+            return true;
+        }
+        false
     }
 
     pub(crate) fn is_missing_table(&self) -> bool {
@@ -302,12 +289,11 @@ impl Error {
         if self.is_sql(SqlFailure::Unauthorized) {
             return true;
         }
-        self.has_code(UNAUTHORIZED)
-    }
-
-    /// Returns `true` if the server cancelled a query that exceeded its time limit.
-    pub(crate) fn is_timeout(&self) -> bool {
-        self.has_code(MAX_TIME_EXPIRED)
+        #[cfg(feature = "mongodb")]
+        if self.has_code(UNAUTHORIZED) {
+            return true;
+        }
+        false
     }
 
     /// Returns `true` if a write failed permanently because a document is too large or invalid.
@@ -316,50 +302,21 @@ impl Error {
         if self.is_sql(SqlFailure::InvalidData) {
             return true;
         }
-        self.mongo_source().is_some_and(|source| {
-            write_code(source).is_some_and(|code| BAD_DOCUMENT_CODES.contains(&code))
-        })
+        #[cfg(feature = "mongodb")]
+        if self.mongo_source().is_some_and(mongo::is_bad_document) {
+            return true;
+        }
+        false
     }
 
     /// Returns `true` if an update would make a MongoDB document exceed the size limit.
     #[cfg(feature = "sidecar")]
     pub(crate) fn is_too_large(&self) -> bool {
-        let code = self.mongo_source().and_then(write_code);
-        code.is_some_and(|code| code != VALIDATION_FAILURE && BAD_DOCUMENT_CODES.contains(&code))
-    }
-
-    pub(crate) fn is_duplicate(&self) -> bool {
-        self.mongo_source()
-            .is_some_and(|source| write_code(source).or(code(source)) == Some(DUPLICATE_KEY))
-    }
-
-    /// Returns `true` if a change stream cannot resume from its position.
-    pub(crate) fn is_history_lost(&self) -> bool {
-        self.mongo_source().is_some_and(|source| {
-            code(source).is_some_and(|code| HISTORY_LOST_CODES.contains(&code))
-        })
-    }
-
-    pub(crate) fn has_code(&self, expected: i32) -> bool {
-        self.mongo_source()
-            .is_some_and(|source| code(source) == Some(expected))
-    }
-
-    /// Returns `true` if the whole transaction can be retried.
-    pub(crate) fn is_transient(&self) -> bool {
-        use mongodb::error::TRANSIENT_TRANSACTION_ERROR as LABEL;
-        match self {
-            Self::Driver(source) => source.contains_label(LABEL),
-            _ => self
-                .mongo_source()
-                .is_some_and(|it| it.contains_label(LABEL)),
+        #[cfg(feature = "mongodb")]
+        if self.mongo_source().is_some_and(mongo::is_too_large) {
+            return true;
         }
-    }
-}
-
-impl From<mongodb::error::Error> for Error {
-    fn from(source: mongodb::error::Error) -> Self {
-        Self::Driver(Box::new(source))
+        false
     }
 }
 
@@ -396,82 +353,16 @@ impl<E: Deref<Target = dyn StdError + Send + Sync>> AsStdError<marker::Deref> fo
     }
 }
 
-// MongoDB error codes.
-pub(crate) const UNAUTHORIZED: i32 = 13;
-pub(crate) const NAMESPACE_NOT_FOUND: i32 = 26;
-pub(crate) const DUPLICATE_KEY: i32 = 11000;
-pub(crate) const MAX_TIME_EXPIRED: i32 = 50;
-
-/// `ChangeStreamHistoryLost`, `OplogQueryMinTsMissing`, `ChangeStreamFatalError`,
-/// `InvalidResumeToken`, `FailedToParse`, two resume token decoding errors, `BSONObjectTooLarge`.
-const HISTORY_LOST_CODES: [i32; 8] = [286, 326, 280, 260, 9, 40649, 50811, 10334];
-
-const VALIDATION_FAILURE: i32 = 121;
-
-/// `DocumentValidationFailure`, and three codes for an oversized document.
-const BAD_DOCUMENT_CODES: [i32; 4] = [VALIDATION_FAILURE, 10334, 17419, 17420];
-
-/// `BadValue`, `FailedToParse`, `TypeMismatch`, `PathNotViable`, `ConflictingUpdateOperators`,
-/// `DollarPrefixedFieldName`, `ImmutableField`, `DuplicateKey`.
-const BAD_UPDATE_CODES: [i32; 8] = [2, 9, 14, 28, 40, 52, 66, DUPLICATE_KEY];
-
-/// Returns the code of a command error.
-pub(crate) fn code(error: &mongodb::error::Error) -> Option<i32> {
-    match error.kind.as_ref() {
-        mongodb::error::ErrorKind::Command(failure) => Some(failure.code),
-        _ => None,
-    }
-}
-
-/// Returns the code of a per-document write error, which does not fail the command itself.
-fn write_code(error: &mongodb::error::Error) -> Option<i32> {
-    use mongodb::error::{ErrorKind::Write, WriteFailure::WriteError};
-    match error.kind.as_ref() {
-        Write(WriteError(failure)) => Some(failure.code),
-        _ => None,
-    }
-}
-
-fn is_permanent(error: &mongodb::error::Error) -> bool {
-    use mongodb::error::ErrorKind::{Authentication, Bson, InvalidArgument};
-    match error.kind.as_ref() {
-        Authentication { .. } | Bson(_) | InvalidArgument { .. } => true,
-        // `findAndModify` reports write errors as command errors.
-        _ => {
-            write_code(error).is_some()
-                || code(error).is_some_and(|code| {
-                    code == UNAUTHORIZED
-                        || BAD_UPDATE_CODES.contains(&code)
-                        || BAD_DOCUMENT_CODES.contains(&code)
-                })
-        }
-    }
-}
-
 fn describe(source: &BoxError) -> String {
     #[cfg(feature = "sql")]
     if let Some(error) = source.downcast_ref() {
         return sql::describe(error);
     }
-    match source.downcast_ref() {
-        Some(error) => format!("{}{}", cause(error), privilege_hint(error)),
-        None => source.to_string(),
+    #[cfg(feature = "mongodb")]
+    if let Some(error) = source.downcast_ref() {
+        return mongo::describe(error);
     }
-}
-
-/// Describes a driver error without the raw server reply, which its `Display` includes.
-fn cause(error: &mongodb::error::Error) -> String {
-    let custom = error.get_custom::<String>().cloned();
-    custom.unwrap_or_else(|| error.kind.to_string())
-}
-
-/// Returns the fix for an `Unauthorized` error, whose own text names the refused command.
-fn privilege_hint(error: &mongodb::error::Error) -> &'static str {
-    if code(error) != Some(UNAUTHORIZED) {
-        return "";
-    }
-    "; check that the connection string has credentials, and grant that user the privileges for \
-     this operation with db.grantPrivilegesToRole (see examples/deploy/role.js)"
+    source.to_string()
 }
 
 /// Shows the rejected value of a setting, unless it is empty or withheld.

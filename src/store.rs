@@ -10,7 +10,7 @@ pub(crate) mod backlog;
 pub(crate) mod change_stream;
 #[cfg(feature = "sidecar")]
 pub(crate) mod check;
-#[cfg(all(test, feature = "sidecar", feature = "sql"))]
+#[cfg(all(test, feature = "sidecar", feature = "mongodb", feature = "sql"))]
 mod conformance;
 #[cfg(feature = "sidecar")]
 mod connect;
@@ -25,6 +25,7 @@ pub(crate) mod inspect;
 pub(crate) mod members;
 pub(crate) mod metadata;
 pub(crate) mod migration;
+#[cfg(feature = "mongodb")]
 pub(crate) mod mongo;
 pub(crate) mod registry;
 mod schema;
@@ -73,6 +74,7 @@ pub(crate) use fetched::{Defect, Fetched, Malformed, RowBatch, RowCursor, fetche
 #[cfg(feature = "sidecar")]
 pub(crate) use id::value_candidates;
 pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref};
+#[cfg(feature = "mongodb")]
 pub use mongo::init;
 #[cfg(feature = "sidecar")]
 pub(crate) use schema::{DdlOptions, InitOptions};

@@ -2,16 +2,23 @@
 
 use std::{path::PathBuf, sync::Arc};
 
+#[cfg(feature = "mongodb")]
+use super::mongo;
 #[cfg(feature = "sql")]
 use super::sql::{
     self, TableName,
     connect::{Target, dialect},
 };
-use super::{DatabaseRef, DdlOptions, mongo, url_file};
+use super::{DatabaseRef, DdlOptions, url_file};
 use crate::error::{Error, Result};
 
 const UNKNOWN_SCHEME: &str = "expected a URL that starts with mongodb://, postgres://, mysql:// or \
     sqlite:, such as postgres://user:password@host/database or sqlite:PATH";
+
+pub(super) const MONGODB: &str = "mongodb";
+
+#[cfg(not(feature = "mongodb"))]
+const NO_MONGODB: &str = "this binary was built without MongoDB; enable the `mongodb` feature";
 
 #[derive(Clone)]
 pub(crate) struct ConnectOptions {
@@ -62,7 +69,7 @@ impl ConnectError {
 
 /// Returns `true` if a process must [`connect`] only once, and use that pool for every purpose.
 pub(crate) fn has_one_pool(url: &str) -> bool {
-    url_kind(url) != mongo::KIND
+    url_kind(url) != MONGODB
 }
 
 /// Creates a connection pool, without checking that a server responds.
@@ -93,7 +100,10 @@ async fn open(url: &str, options: &ConnectOptions) -> Result<DatabaseRef, Connec
         let problem = "MongoDB has no schemas; unset `schema`";
         return Err(ConnectError::InvalidUrl(problem.into()));
     }
-    Ok(Arc::new(mongo::connect::connect(url, options).await?))
+    #[cfg(feature = "mongodb")]
+    return Ok(Arc::new(mongo::connect::connect(url, options).await?));
+    #[cfg(not(feature = "mongodb"))]
+    Err(ConnectError::InvalidUrl(NO_MONGODB.into()))
 }
 
 /// Checks `url` without connecting. A schema in the URL sets `schema`.
@@ -112,10 +122,13 @@ pub(crate) fn validate_url(url: &str, schema: &mut Option<String>) -> Result<(),
         }
         return Ok(());
     }
-    if !url.starts_with("mongodb") {
+    if !url.starts_with(MONGODB) {
         return Err(ConnectError::InvalidUrl(UNKNOWN_SCHEME.into()));
     }
-    mongo::connect::validate_url(url)
+    #[cfg(feature = "mongodb")]
+    return mongo::connect::validate_url(url);
+    #[cfg(not(feature = "mongodb"))]
+    Err(ConnectError::InvalidUrl(NO_MONGODB.into()))
 }
 
 /// Returns the [kind](super::Database::kind) of the database that a valid URL names.
@@ -128,7 +141,7 @@ pub(crate) fn url_kind(url: &str) -> &'static str {
     if let Some(dialect) = dialect(url) {
         return dialect.name();
     }
-    mongo::KIND
+    MONGODB
 }
 
 /// Validates the name of an outbox, and returns it as the registry knows it. A qualified table
@@ -178,5 +191,9 @@ pub(crate) fn ddl(
 
 /// Formats `error`, adding a remedy for common driver errors.
 pub(crate) fn describe_error(error: &Error) -> String {
-    mongo::connect::describe_error(error).unwrap_or_else(|| error.to_string())
+    #[cfg(feature = "mongodb")]
+    if let Some(description) = mongo::connect::describe_error(error) {
+        return description;
+    }
+    error.to_string()
 }

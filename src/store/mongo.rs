@@ -65,9 +65,6 @@ use update::RowUpdate;
 pub(crate) use database::MongoDatabase;
 pub use migrate::init;
 
-#[cfg(feature = "sidecar")]
-pub(super) const KIND: &str = "mongodb";
-
 /// The client-side timeout of one request. The server ends a read once its connection is closed.
 /// For reads, `maxTimeMS` is unsuitable: it accumulates over the life of a cursor, and would abort
 /// a long drain.

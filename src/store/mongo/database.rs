@@ -160,7 +160,7 @@ impl Database for MongoDatabase {
 
     #[cfg(feature = "sidecar")]
     fn kind(&self) -> &'static str {
-        super::KIND
+        crate::store::connect::MONGODB
     }
 
     #[cfg(feature = "sidecar")]
