@@ -43,9 +43,10 @@
 //! # Feature flags
 //!
 //! - `sidecar` (default): the `toa-outbox` binary. Enables `amqp` and `http`. Set
-//!   `default-features = false` if you only need the library.
+//!   `default-features = false` and name your database if you only need the library.
 //! - `amqp`: the RabbitMQ sink, `Amqp`.
 //! - `http`: the webhook sink, `Http`.
+//! - `mongodb` (default): [`Outbox`] and [`Inbox`], and the MongoDB driver.
 //! - `postgres`, `mysql`, `sqlite` (default): `SqlOutbox` and `SqlInbox` for these databases.
 //! - `opentelemetry`: propagates the current trace context through events.
 //!
@@ -62,6 +63,13 @@
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
+#![cfg_attr(
+    not(feature = "mongodb"),
+    expect(
+        dead_code,
+        reason = "only MongoDB uses the relay's commit hook, change streams and BSON events"
+    )
+)]
 // Users copy imports from examples, and doctests allow unused ones by default.
 #![doc(test(attr(allow(unused), deny(unused_imports))))]
 
@@ -87,11 +95,15 @@ mod telemetry;
 #[cfg(feature = "sql")]
 pub use client::sql::{SqlDatabase, SqlInbox, SqlOutbox};
 pub use client::{
-    inbox::{Inbox, InboxMessage},
-    outbox::{
-        Builder, Cancellation, Event, Outbox, StagedRow, Subscription, SubscriptionEvent,
-        Transaction,
-    },
+    builder::Builder,
+    dedup::InboxMessage,
+    event::{Cancellation, Event},
+    subscription::{Subscription, SubscriptionEvent},
+};
+#[cfg(feature = "mongodb")]
+pub use client::{
+    inbox::Inbox,
+    outbox::{Outbox, StagedRow, Transaction},
 };
 pub use error::{AsStdError, BoxError, Error, Result};
 pub use model::{
@@ -120,10 +132,11 @@ pub use sink::amqp::Amqp;
 #[cfg(feature = "http")]
 pub use sink::http::{Http, HttpBuilder};
 pub use sink::{BatchError, Limits, Outcome, Sink, file::JsonLines, stdout::Stdout};
+#[cfg(feature = "mongodb")]
 pub use store::init;
 
 /// Compiles the examples in the README and `docs/` as doctests.
-#[cfg(all(doctest, feature = "http"))]
+#[cfg(all(doctest, feature = "http", feature = "mongodb"))]
 mod documentation {
     macro_rules! pages {
         ($($page:ident: $path:literal),* $(,)?) => {

@@ -33,6 +33,7 @@ mod reporter;
 mod retention;
 mod sharding;
 mod source;
+#[cfg(feature = "mongodb")]
 pub(crate) mod standalone;
 pub(crate) mod stats;
 mod supervisor;

@@ -187,7 +187,10 @@ pub async fn emit(outbox: &Outbox, event: Event) {
 
 /// Opens the outbox with a relay to the broker, and waits until it owns all lanes. `configure` can
 /// add sinks.
-pub async fn open(db: &MongoDb, configure: impl FnOnce(Builder) -> Builder) -> Outbox {
+pub async fn open(
+    db: &MongoDb,
+    configure: impl FnOnce(Builder<mongodb::Database>) -> Builder<mongodb::Database>,
+) -> Outbox {
     let builder = Outbox::builder(&db.database, db.component(), broker_settings().await);
     let outbox = configure(builder).open().await.unwrap();
     outbox.run_once().await.unwrap();

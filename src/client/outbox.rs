@@ -1,15 +1,10 @@
 //! [`Outbox`], the entry point for writing events.
 
-pub(super) mod backlog;
-pub(super) mod builder;
 mod cancel;
 pub(crate) mod commit;
 mod entity;
-mod event;
-pub(super) mod key;
-pub(super) mod subscription;
+pub(super) mod open;
 mod transaction;
-pub(super) mod value;
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,9 +13,17 @@ use mongodb::{ClientSession, Collection, Database};
 use tokio::sync::OnceCell;
 use tokio_util::sync::DropGuard;
 
+use super::{
+    backlog::BacklogLimiter,
+    builder::Builder,
+    event::{Content, Event},
+    key::ordering_key,
+    subscription::{self, Subscription, SubscriptionHub},
+};
 use crate::{
     error::{BoxError, Error, Result},
     model::{
+        canonical,
         clock::millis,
         raw_event::RawEvent,
         row::{EventData, Row, RowId, Sequence, now_millis, random_lane},
@@ -32,20 +35,16 @@ use crate::{
     },
     routing::{component::Component, redact::Redact, routes::Routes},
     store::{
-        mongo::codec::{encode, encode_with_digest},
-        mongo::{MongoStore, keys::KeyCounters},
+        Store,
+        mongo::{
+            MongoStore,
+            codec::{encode, encode_with_digest},
+            keys::KeyCounters,
+        },
     },
     telemetry::trace,
 };
-use backlog::BacklogLimiter;
-use event::Content;
-use key::ordering_key;
-use subscription::SubscriptionHub;
 
-pub use builder::Builder;
-pub use cancel::Cancellation;
-pub use event::Event;
-pub use subscription::{Subscription, SubscriptionEvent};
 pub use transaction::Transaction;
 
 /// MongoDB's document size limit, minus 16 KiB for the delivery state that the relay adds.
@@ -133,7 +132,11 @@ impl Outbox {
     ///     .await?;
     /// # Ok(()) }
     /// ```
-    pub fn builder(database: &Database, component: Component, settings: Settings) -> Builder {
+    pub fn builder(
+        database: &Database,
+        component: Component,
+        settings: Settings,
+    ) -> Builder<Database> {
         Builder::new(database, component, settings)
     }
 
@@ -341,6 +344,31 @@ impl Outbox {
         }))
     }
 
+    /// Looks up a caller-supplied id first, because a duplicate key would abort the transaction.
+    async fn find_duplicate(
+        &self,
+        session: &mut ClientSession,
+        id: &RowId,
+        event: &EventData,
+    ) -> Result<Option<StagedRow>> {
+        let store = &self.inner.store;
+        let Some(stored) = store.find_by_id(session, id).await? else {
+            return Ok(None);
+        };
+        match stored {
+            // The original writer publishes it.
+            Ok((row, _)) if is_same_event(&row.event.decoded(), event) => Ok(Some(StagedRow {
+                row,
+                publish_now: false,
+                guard: None,
+            })),
+            _ => Err(Error::IdTaken {
+                id: id.to_string(),
+                collection: store.name(),
+            }),
+        }
+    }
+
     /// Returns the key under which `row` must be numbered, if any.
     fn key_of(&self, row: &Row) -> Result<Option<Arc<str>>> {
         if !self.inner.component.ordered || row.not_before.is_some() {
@@ -397,6 +425,12 @@ fn prepare_content(component: &Component, content: Result<Content, String>) -> R
     trace::inject(data.headers_mut());
     Redact::apply(&component.redactions, data)
         .map_err(|error| encode_error(component, "the event", error))
+}
+
+/// Compares events, ignoring headers and field order. Numbers of different BSON types differ.
+fn is_same_event(a: &EventData, b: &EventData) -> bool {
+    let encode = canonical::encode_without_headers;
+    matches!((encode(a), encode(b)), (Ok(a), Ok(b)) if a == b)
 }
 
 fn encode_error(component: &Component, subject: &'static str, reason: impl ToString) -> Error {

@@ -7,12 +7,12 @@ use std::{marker::PhantomData, sync::Arc};
 use bson::Bson;
 use sqlx::{Pool, Transaction};
 
-use super::outbox::{
-    Builder, Cancellation, Event, Subscription,
+use super::{
     backlog::BacklogLimiter,
-    builder::StartedRelay,
+    builder::{Builder, StartedRelay},
+    event::{Cancellation, Event},
     key::ordering_key,
-    subscription::{SubscriptionHub, check_pattern},
+    subscription::{Subscription, SubscriptionHub, check_pattern},
     value::Value,
 };
 use crate::{

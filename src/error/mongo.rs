@@ -85,7 +85,7 @@ impl From<DriverError> for Error {
 /// Returns the code of a command error.
 pub(crate) fn code(error: &DriverError) -> Option<i32> {
     match error.kind.as_ref() {
-        DriverErrorKind::Command(failure) => Some(failure.code),
+        mongodb::error::ErrorKind::Command(failure) => Some(failure.code),
         _ => None,
     }
 }
@@ -100,7 +100,7 @@ fn write_code(error: &DriverError) -> Option<i32> {
 }
 
 pub(super) fn is_permanent(error: &DriverError) -> bool {
-    use DriverErrorKind::{Authentication, Bson, InvalidArgument};
+    use mongodb::error::ErrorKind::{Authentication, Bson, InvalidArgument};
     match error.kind.as_ref() {
         Authentication { .. } | Bson(_) | InvalidArgument { .. } => true,
         // `findAndModify` reports write errors as command errors.
@@ -117,7 +117,7 @@ pub(super) fn is_permanent(error: &DriverError) -> bool {
 
 #[cfg(any(feature = "sidecar", feature = "sql"))]
 pub(super) fn is_outage(error: &DriverError) -> bool {
-    use DriverErrorKind::InvalidTlsConfig;
+    use mongodb::error::ErrorKind::InvalidTlsConfig;
     !is_permanent(error) && !matches!(*error.kind, InvalidTlsConfig { .. })
 }
 

@@ -769,7 +769,7 @@ pub(crate) async fn prune_dead(
     }
 }
 
-#[cfg(all(test, feature = "sidecar"))]
+#[cfg(all(test, feature = "sidecar", feature = "mongodb"))]
 mod property_tests;
-#[cfg(test)]
+#[cfg(all(test, feature = "mongodb"))]
 mod tests;

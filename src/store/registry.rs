@@ -23,7 +23,7 @@ mod records;
 mod recovery;
 mod removal;
 mod snapshot;
-#[cfg(test)]
+#[cfg(all(test, feature = "mongodb"))]
 mod tests;
 
 use std::{fmt::Display, time::Duration};

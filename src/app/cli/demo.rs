@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     app::config::Config,
-    client::{outbox::Event, sql::SqlOutbox},
+    client::{event::Event, sql::SqlOutbox},
     model::settings::{Settings, layer::Layer},
     routing::component::Component,
 };

@@ -6,19 +6,10 @@ use mongodb::ClientSession;
 
 use super::{Mode, Outbox, commit::require_transaction};
 use crate::{
+    client::event::Cancellation,
     error::{Error, Result},
     model::row::RowId,
 };
-
-/// The result of [cancelling](crate::Transaction::cancel) a scheduled event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cancellation {
-    /// The event is never delivered, provided that the transaction commits.
-    Cancelled,
-    /// The event is due soon or already, is not scheduled, or is unknown. Consumers may receive it,
-    /// or may have received it.
-    MayBeDelivered,
-}
 
 impl Outbox {
     /// Cancels a scheduled event in the transaction that the caller has started on `session`.

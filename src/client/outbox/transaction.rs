@@ -10,10 +10,11 @@ use futures::{
 use mongodb::{ClientSession, Collection, Database};
 
 use super::{
-    Cancellation, Event, Mode, Outbox, StagedRow,
+    Mode, Outbox, StagedRow,
     commit::{Session, TransactionContext, run_transaction, start_session},
 };
 use crate::{
+    client::event::{Cancellation, Event},
     error::{AsStdError, Error, Result},
     model::row::{Row, RowId},
     relay::standalone,

@@ -8,8 +8,8 @@ use sqlx::{Pool, Transaction};
 use super::SqlDatabase;
 use crate::{
     client::{
-        inbox::{InboxMessage, dedup_key},
-        outbox::Builder,
+        builder::Builder,
+        dedup::{InboxMessage, dedup_key},
     },
     error::{BoxError, Error, Result},
     model::settings::MIN_CONNECTIONS,

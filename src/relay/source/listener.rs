@@ -317,7 +317,6 @@ impl FenceTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::{NewRows, mongo::MongoDatabase};
 
     /// With a busy server, the stream can be empty and still behind.
     #[test]
@@ -333,8 +332,11 @@ mod tests {
         assert_eq!(fences.active, None);
     }
 
+    #[cfg(feature = "mongodb")]
     #[tokio::test(start_paused = true)]
     async fn listener_without_lanes_rechecks_periodically() {
+        use crate::store::{NewRows, mongo::MongoDatabase};
+
         // No server is needed, because the listener sends no request.
         let client = mongodb::Client::with_uri_str("mongodb://localhost").await;
         let database = MongoDatabase::shared(&client.unwrap().database("tea"));

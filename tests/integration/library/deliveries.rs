@@ -39,7 +39,8 @@ impl Sink for RejectingSink {
 #[tokio::test]
 async fn poll_skips_undeliverable_rows() {
     let fixture = Fixture::shared().await.with_long_lease();
-    let with_sink = |builder: Builder| builder.sink("well", ["*"], AcceptingSink);
+    let with_sink =
+        |builder: Builder<mongodb::Database>| builder.sink("well", ["*"], AcceptingSink);
     let outbox = fixture.open_manual(with_sink).await;
     let tomorrow = DateTime::from_millis(DateTime::now().timestamp_millis() + 86_400_000);
     let count = if is_soak() { 500_000 } else { 20_000 };

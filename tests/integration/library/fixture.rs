@@ -166,7 +166,10 @@ impl Fixture {
 
     /// Opens an outbox with a one-hour poll interval, so that tests can drive it with `run_once`.
     /// `configure` may add sinks besides the broker.
-    pub async fn open_manual(&self, configure: impl FnOnce(Builder) -> Builder) -> Outbox {
+    pub async fn open_manual(
+        &self,
+        configure: impl FnOnce(Builder<mongodb::Database>) -> Builder<mongodb::Database>,
+    ) -> Outbox {
         let settings = Settings {
             interval: Duration::from_secs(3600),
             ..self.settings.clone()

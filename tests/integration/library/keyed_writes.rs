@@ -25,7 +25,7 @@ async fn ordered_fixture() -> Fixture {
     fixture
 }
 
-fn builder(fixture: &Fixture) -> Builder {
+fn builder(fixture: &Fixture) -> Builder<mongodb::Database> {
     let (component, settings) = (fixture.component.clone(), fixture.settings.clone());
     Outbox::builder(&fixture.database, component, settings)
 }

@@ -141,7 +141,7 @@ async fn wait_notified(notify: &Notify) {
 async fn poll_skips_backlog_of_throttled_sink() {
     let fixture = Fixture::shared().await;
     let called = Arc::new(Notify::new());
-    let add_sink = |builder: Builder| {
+    let add_sink = |builder: Builder<mongodb::Database>| {
         builder.sink_with(
             "throttled",
             ["*"],

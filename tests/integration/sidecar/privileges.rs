@@ -451,7 +451,7 @@ async fn unprivileged_inbox_requires_existing_index() {
 
 impl AuthFixture {
     /// Returns a builder for the embedded relay of `tea.pots`.
-    fn service(&self, database: &Database) -> Builder {
+    fn service(&self, database: &Database) -> Builder<mongodb::Database> {
         let component = Component::new("tea", "pots").labels(Label::defaults());
         let settings = Settings {
             amqp: vec![self.amqp.clone()],

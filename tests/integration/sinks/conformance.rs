@@ -76,7 +76,12 @@ impl SinkHarness for Webhook {
         Behavior::Unavailable,
     ];
 
-    async fn add_sink(&self, builder: Builder, name: &str, labels: &str) -> Builder {
+    async fn add_sink(
+        &self,
+        builder: Builder<mongodb::Database>,
+        name: &str,
+        labels: &str,
+    ) -> Builder<mongodb::Database> {
         let sink = short_timeout(self.server.url(PATH)).batch_size(self.batch_size);
         builder.sink(name, [labels], sink.build().unwrap())
     }
@@ -125,7 +130,12 @@ struct Broker {
 impl SinkHarness for Broker {
     const BEHAVIORS: &[Behavior] = &[Behavior::Hangs, Behavior::Unavailable];
 
-    async fn add_sink(&self, builder: Builder, name: &str, labels: &str) -> Builder {
+    async fn add_sink(
+        &self,
+        builder: Builder<mongodb::Database>,
+        name: &str,
+        labels: &str,
+    ) -> Builder<mongodb::Database> {
         let consumer = TestConsumer::bind(&self.uri, &labels.replace('*', "created")).await;
         self.consumer.get_or_init(|| consumer);
         let settings = Settings {
@@ -160,7 +170,12 @@ struct Files {
 impl SinkHarness for Files {
     const BEHAVIORS: &[Behavior] = &[Behavior::Fails];
 
-    async fn add_sink(&self, builder: Builder, name: &str, labels: &str) -> Builder {
+    async fn add_sink(
+        &self,
+        builder: Builder<mongodb::Database>,
+        name: &str,
+        labels: &str,
+    ) -> Builder<mongodb::Database> {
         let sink = JsonLines::new(self.active.join("events"));
         builder.sink(name, [labels], sink.rotate(1, 1000))
     }

@@ -52,7 +52,12 @@ pub trait SinkHarness {
     const BEHAVIORS: &[Behavior];
 
     /// Adds the sink under test to `builder`.
-    async fn add_sink(&self, builder: Builder, name: &str, label_pattern: &str) -> Builder;
+    async fn add_sink(
+        &self,
+        builder: Builder<mongodb::Database>,
+        name: &str,
+        label_pattern: &str,
+    ) -> Builder<mongodb::Database>;
 
     async fn set_behavior(&self, behavior: Behavior);
 
@@ -192,7 +197,7 @@ impl SinkFixture {
         name
     }
 
-    pub fn builder(&self) -> Builder {
+    pub fn builder(&self) -> Builder<mongodb::Database> {
         Outbox::builder(
             &self.database,
             self.component.clone(),
@@ -321,7 +326,12 @@ impl SinkHarness for MockSink {
         Behavior::Unavailable,
     ];
 
-    async fn add_sink(&self, builder: Builder, name: &str, label_pattern: &str) -> Builder {
+    async fn add_sink(
+        &self,
+        builder: Builder<mongodb::Database>,
+        name: &str,
+        label_pattern: &str,
+    ) -> Builder<mongodb::Database> {
         builder.sink(name, [label_pattern], self.clone())
     }
 
@@ -370,7 +380,12 @@ impl SinkHarness for MockHandler {
         Behavior::Unavailable,
     ];
 
-    async fn add_sink(&self, builder: Builder, name: &str, label_pattern: &str) -> Builder {
+    async fn add_sink(
+        &self,
+        builder: Builder<mongodb::Database>,
+        name: &str,
+        label_pattern: &str,
+    ) -> Builder<mongodb::Database> {
         let sink = self.0.clone();
         builder.consume(name, label_pattern, move |message| {
             let sink = sink.clone();

@@ -61,7 +61,12 @@ struct Output(PathBuf);
 impl SinkHarness for Output {
     const BEHAVIORS: &[Behavior] = &[];
 
-    async fn add_sink(&self, builder: Builder, name: &str, labels: &str) -> Builder {
+    async fn add_sink(
+        &self,
+        builder: Builder<mongodb::Database>,
+        name: &str,
+        labels: &str,
+    ) -> Builder<mongodb::Database> {
         builder.sink(name, [labels], Stdout::new())
     }
 

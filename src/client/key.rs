@@ -11,7 +11,7 @@ use crate::model::row::MAX_KEY_LEN;
 const MAX_EXACT_DOUBLE: f64 = 9_007_199_254_740_992.0;
 
 /// Returns `None` for null. The error omits the value, which may be sensitive.
-pub(in crate::client) fn ordering_key(entity_id: &Bson) -> Result<Option<Arc<str>>, String> {
+pub(super) fn ordering_key(entity_id: &Bson) -> Result<Option<Arc<str>>, String> {
     let key = match entity_id {
         Bson::Null => return Ok(None),
         Bson::String(text) => Some(text.clone()),

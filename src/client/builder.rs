@@ -1,25 +1,15 @@
-//! Configures sinks and handlers, and starts an [`Outbox`].
+//! Configures sinks and handlers, and starts the relay of an outbox.
 
 use std::{
     collections::{HashMap, HashSet},
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::Arc,
 };
 
-use futures::{FutureExt, future::BoxFuture};
-use mongodb::Database;
-use tokio::sync::{OnceCell, watch};
+use futures::FutureExt;
 
-use super::{
-    Inner, Mode, Outbox, Transaction, backlog::BacklogLimiter, commit::transient_label,
-    subscription::SubscriptionHub,
-};
 #[cfg(feature = "amqp")]
 use crate::sink::amqp::Amqp;
 use crate::{
-    client::inbox::Inbox,
     error::{BoxError, Error, Result},
     model::{
         retry::{RetryPolicy, SinkOptions},
@@ -34,14 +24,12 @@ use crate::{
             RegistryCache, omit_window,
             startup::{self, Activation},
         },
-        stats::StatsWriter,
         worker::Workers,
     },
     routing::{component::Component, message::Message, routes::Routes},
-    sink::{BatchError, Consumer, DynSink, Handler, Sink, name_error},
+    sink::{Consumer, DynSink, Handler, Sink, name_error},
     store::{
-        DatabaseRef, RelayRole, StoreOptions, StoreRef,
-        mongo::{MongoDatabase, MongoStore, keys::KeyCounters},
+        DatabaseRef, RelayRole, StoreRef,
         registry::{Author, Registry, RegistrySnapshot},
     },
     telemetry::metrics,
@@ -49,22 +37,23 @@ use crate::{
 
 const MAX_HANDLER_ATTEMPTS: u32 = 10;
 
-/// Configures an [`Outbox`]; see [`Outbox::builder`]. Sinks cannot be changed after opening.
-pub struct Builder<D = Database> {
-    pub(in crate::client) database: D,
-    pub(in crate::client) component: Component,
-    pub(in crate::client) settings: Settings,
+/// Configures an outbox in `D`, a `mongodb::Database` or a sqlx pool; see
+/// [`Outbox::builder`](crate::Outbox::builder). Sinks cannot be changed after opening.
+pub struct Builder<D> {
+    pub(super) database: D,
+    pub(super) component: Component,
+    pub(super) settings: Settings,
     #[cfg(feature = "amqp")]
     amqp: Option<Amqp>,
     #[cfg(feature = "amqp")]
     amqp_options: Option<SinkOptions>,
     #[cfg(feature = "sql")]
-    pub(in crate::client) needs_inbox: bool,
+    pub(super) needs_inbox: bool,
     sinks: Vec<SinkSpec>,
     handlers: Vec<HandlerSpec>,
     handler_options: HashMap<String, SinkOptions>,
-    /// Passes the opened outbox to `consume_once` handlers. Weak, because the outbox owns them.
-    context: watch::Sender<Option<(Weak<Inner>, Inbox)>>,
+    #[cfg(feature = "mongodb")]
+    pub(super) context: super::outbox::open::HandlerContext,
 }
 
 struct HandlerSpec {
@@ -80,16 +69,16 @@ struct SinkSpec {
     options: SinkOptions,
 }
 
-pub(in crate::client) struct StartedRelay {
-    pub(in crate::client) relay: Relay,
-    pub(in crate::client) outbox: Arc<AttachedOutbox>,
-    pub(in crate::client) routes: Arc<Routes>,
+pub(super) struct StartedRelay {
+    pub(super) relay: Relay,
+    pub(super) outbox: Arc<AttachedOutbox>,
+    pub(super) routes: Arc<Routes>,
     /// Wait for this before returning the outbox to the application.
-    pub(in crate::client) activation: Activation,
+    pub(super) activation: Activation,
 }
 
 impl<D> Builder<D> {
-    pub(in crate::client) fn new(database: &D, component: Component, settings: Settings) -> Self
+    pub(super) fn new(database: &D, component: Component, settings: Settings) -> Self
     where
         D: Clone,
     {
@@ -106,7 +95,8 @@ impl<D> Builder<D> {
             sinks: Vec::new(),
             handlers: Vec::new(),
             handler_options: HashMap::new(),
-            context: watch::Sender::new(None),
+            #[cfg(feature = "mongodb")]
+            context: Default::default(),
         }
     }
 
@@ -128,7 +118,8 @@ impl<D> Builder<D> {
         self
     }
 
-    /// Adds a sink for the messages that match any of `patterns`, as in [`Outbox::subscribe`].
+    /// Adds a sink for the messages that match any of `patterns`, as in
+    /// [`Outbox::subscribe`](crate::Outbox::subscribe).
     ///
     /// `name` is 1 to 100 ASCII letters, digits or `. _ - @`. Delivery state is stored under it, so
     /// renaming a sink creates a new one. [`Settings::events`] does not apply.
@@ -236,7 +227,7 @@ impl<D> Builder<D> {
     }
 
     /// Validates the configuration and returns the routes. Call this once, before starting.
-    pub(in crate::client) fn routes(&mut self) -> Result<Routes> {
+    pub(super) fn routes(&mut self) -> Result<Routes> {
         self.settings.validate("builder")?;
         self.group_handlers()?;
         self.build_routes()
@@ -351,7 +342,7 @@ impl<D> Builder<D> {
         Ok(())
     }
 
-    fn build_workers(&mut self, routes: &Routes) -> Result<Workers> {
+    pub(super) fn build_workers(&mut self, routes: &Routes) -> Result<Workers> {
         let mut workers = Workers::default();
         if !routes.for_sink(AMQP).is_empty() {
             #[cfg(feature = "amqp")]
@@ -380,10 +371,7 @@ impl<D> Builder<D> {
 
     /// Points the component at its outbox, and returns the registry as far as the user can read it.
     /// Fails if the outbox has the format of a newer release.
-    pub(in crate::client) async fn locate(
-        &mut self,
-        database: &DatabaseRef,
-    ) -> Result<RegistrySnapshot> {
+    pub(super) async fn locate(&mut self, database: &DatabaseRef) -> Result<RegistrySnapshot> {
         let registry = Registry::new(database);
         let snapshot = registry.load_optional().await?;
         self.component = registry.locate(self.component.clone(), &snapshot).await?;
@@ -394,7 +382,7 @@ impl<D> Builder<D> {
     /// Registers the routes and starts the relay. A widened pattern also serves its earlier routes.
     ///
     /// `always_listens` is for writers without a commit hook. It has no effect with `defer`.
-    pub(in crate::client) async fn start_relay(
+    pub(super) async fn start_relay(
         &mut self,
         database: &DatabaseRef,
         store: StoreRef,
@@ -478,186 +466,4 @@ impl<D> Builder<D> {
             activation,
         })
     }
-}
-
-impl Builder<Database> {
-    /// Adds a handler like [`consume`](Self::consume) whose database writes take effect only once.
-    ///
-    /// Its writes and events commit together with an [`Inbox`] record of the message. Write
-    /// conflicts are retried. Failing to commit within [`Settings::transaction_timeout`] counts as
-    /// a failed attempt, unless MongoDB is unreachable.
-    ///
-    /// ```no_run
-    /// # use toa_outbox::{Component, Event, Outbox, Result, Settings};
-    /// # async fn example(shop: mongodb::Database) -> Result<()> {
-    /// let bills = shop.collection::<bson::Document>("bills");
-    /// let orders = Component::new("shop", "orders");
-    /// let orders = Outbox::builder(&shop, orders, Settings::from_env()?)
-    ///     .consume_once("billing", "shop.orders.placed", move |tx, message| {
-    ///         let bills = bills.clone();
-    ///         Box::pin(async move {
-    ///             let bill = bson::doc! { "order": message.entity_id() };
-    ///             bills.insert_one(&bill).session(tx.session()).await?;
-    ///             tx.emit(Event::named("billed", bill)).await?;
-    ///             Ok(())
-    ///         })
-    ///     })
-    ///     .open()
-    ///     .await?;
-    /// # Ok(()) }
-    /// ```
-    pub fn consume_once(
-        self,
-        name: impl Into<String>,
-        pattern: impl Into<String>,
-        handler: impl for<'a> Fn(&'a mut Transaction, Message) -> BoxFuture<'a, Result<(), BoxError>>
-        + Send
-        + Sync
-        + 'static,
-    ) -> Self {
-        let (name, handler, context) = (name.into(), Arc::new(handler), self.context.subscribe());
-        let consumer = name.clone();
-        self.consume(name, pattern, move |message| {
-            let (consumer, handler) = (consumer.clone(), handler.clone());
-            let mut context = context.clone();
-            async move {
-                let context = context.wait_for(Option::is_some).await;
-                let context = context.ok().and_then(|context| context.clone());
-                let context = context.and_then(|(outbox, inbox)| Some((outbox.upgrade()?, inbox)));
-                let Some((inner, inbox)) = context else {
-                    return Err(BatchError::unavailable("the outbox is closed").into());
-                };
-                let has_run = Arc::new(AtomicBool::new(false));
-                let (tx_inbox, ran) = (inbox.clone(), has_run.clone());
-                let body = async move |tx: &mut Transaction| -> Result<(), BoxError> {
-                    let is_new = tx_inbox.mark_handled(tx.session(), &consumer, &message);
-                    if !is_new.await? {
-                        return Ok(());
-                    }
-                    ran.store(true, Relaxed);
-                    tx.bypass_limit = true;
-                    handler(tx, message.clone()).await
-                };
-                let Err(error) = Outbox { inner }.transaction(body).await else {
-                    return Ok(());
-                };
-                if is_handler_error(&error, has_run.load(Relaxed), &inbox).await {
-                    Err(error)
-                } else {
-                    Err(BatchError::unavailable(error).into())
-                }
-            }
-        })
-    }
-
-    /// Creates the outbox collection and indexes if needed, and starts the relay.
-    ///
-    /// Returns once the sinks are active: from then on, no instance completes or omits a row
-    /// without knowing them. That is immediate, unless a sink is new and the outbox has had a
-    /// writer without sinks, which gets up to 6 seconds to notice.
-    ///
-    /// Must be called within a Tokio runtime. An unreachable broker is retried in the background.
-    ///
-    /// # Errors
-    ///
-    /// - [`Error::Component`] or [`Error::Setting`] if the configuration is invalid.
-    /// - [`Error::Unsupported`] for an ordered sink or `consume_once` on a standalone server,
-    ///   for a shard key other than `_id`, and for commit or audit order on a sharded outbox. Also
-    ///   if the outbox has the format of a newer release.
-    /// - [`Error::Store`] if MongoDB is unreachable or the user lacks a privilege.
-    pub async fn open(mut self) -> Result<Outbox> {
-        // Reject an invalid configuration before connecting.
-        self.routes()?;
-        let database = MongoDatabase::new(&self.database);
-        let has_transactions = database.topology().await?.supports_transactions();
-        let database: DatabaseRef = Arc::new(database);
-        if has_transactions {
-            self.locate(&database).await?;
-        }
-        let routes = self.routes()?;
-        // Only `consume_once` handlers subscribe to the context.
-        let inbox = match self.context.receiver_count() {
-            0 => None,
-            _ => Some(Inbox::open(&self.database).await?),
-        };
-        let options = StoreOptions {
-            gap: self.settings.gap(),
-            ..StoreOptions::default()
-        };
-        let store = MongoStore::new(&self.database, &self.component.outbox_collection())
-            .with_options(options);
-        let shared: StoreRef = Arc::new(store.clone());
-        let (routes, mode, activation) = if has_transactions {
-            let started = self
-                .start_relay(&database, shared.clone(), routes, false)
-                .await?;
-            let mode = Mode::Relayed(Box::new(started.relay), started.outbox);
-            (started.routes, mode, started.activation)
-        } else {
-            let (routes, mode) = self.start_inline(&database, routes)?;
-            (routes, mode, Activation::default())
-        };
-        let limit = self.settings.backlog_limit;
-        let inner = Arc::new(Inner {
-            limiter: limit.map(|limit| BacklogLimiter::new(limit, shared)),
-            entities: self
-                .database
-                .collection(&self.component.entity_collection()),
-            entities_created: OnceCell::new(),
-            counters: KeyCounters::new(&store),
-            cancel_margin: OnceCell::new(),
-            store,
-            component: self.component,
-            database: self.database,
-            routes,
-            settings: self.settings,
-            mode,
-            subscriptions: SubscriptionHub::default(),
-        });
-        if let Some(inbox) = inbox {
-            let outbox = Arc::downgrade(&inner);
-            self.context.send_replace(Some((outbox, inbox)));
-        }
-        activation.wait().await;
-        Ok(Outbox { inner })
-    }
-
-    fn start_inline(
-        &mut self,
-        database: &DatabaseRef,
-        routes: Routes,
-    ) -> Result<(Arc<Routes>, Mode)> {
-        let workers = self.build_workers(&routes)?;
-        let stats = StatsWriter::new(database, workers.stats.clone());
-        let (workers, _shutdown_guard) = workers.detach();
-        if let Some(worker) = workers.iter().find(|it| it.options.order != Order::None) {
-            let reason = format!(
-                "has no change streams, which the ordered sink {:?} needs",
-                worker.name
-            );
-            return Err(Error::standalone(&self.database, &reason));
-        }
-        tracing::warn!(
-            component = self.component.id(),
-            "standalone server has no transactions, so events are published inline and a crash can \
-             lose them; run MongoDB as a replica set (one member is enough)"
-        );
-        let mode = Mode::Inline {
-            workers,
-            stats: stats.detach(),
-            _shutdown_guard,
-        };
-        Ok((Arc::new(routes), mode))
-    }
-}
-
-/// Returns `true` if the failure is specific to this message rather than a database outage.
-async fn is_handler_error(error: &BoxError, has_run: bool, inbox: &Inbox) -> bool {
-    // Safe to retry: if the commit succeeded, the inbox skips the redelivery.
-    if matches!(error.downcast_ref(), Some(Error::OutcomeUnknown { .. })) {
-        return false;
-    }
-    // Persistent transient errors with MongoDB reachable mean that the handler swallows a driver
-    // error, or conflicts with its own write outside the transaction.
-    transient_label(error.as_ref()) != Some(true) || has_run && inbox.is_reachable().await
 }

@@ -1,20 +1,19 @@
-//! [`Event`], and deduplication of events with a caller-supplied id.
+//! [`Event`], and the result of cancelling one.
 
 use std::time::SystemTime;
 
 use bson::{Binary, Bson, DateTime, Document, spec::BinarySubtype};
-use mongodb::ClientSession;
 use serde::Serialize;
 
-use super::{Outbox, StagedRow, value::Value};
+use super::value::Value;
+#[cfg(feature = "mongodb")]
+use crate::{error::BoxError, model::row::now_millis};
 use crate::{
-    error::{BoxError, Error, Result},
+    error::Result,
     model::{
-        canonical,
         payload::check_content_type,
-        row::{Change, EventData, NamedEvent, RowId, event_name_error, now_millis},
+        row::{Change, EventData, NamedEvent, RowId, event_name_error},
     },
-    store::Store,
 };
 
 /// In bytes, the limit of an AMQP `message_id`.
@@ -23,7 +22,8 @@ const MAX_ID_LEN: usize = 255;
 /// An event to write to the outbox: either an entity change or a named payload.
 ///
 /// States and payloads can be any [`Serialize`] type, including [`Document`]. Encoding errors are
-/// returned as [`Error::Unencodable`] when the event is [emitted](crate::Transaction::emit).
+/// returned as [`Error::Unencodable`](crate::Error::Unencodable) when the event is
+/// [emitted](crate::Transaction::emit).
 ///
 /// ```
 /// use toa_outbox::Event;
@@ -38,19 +38,30 @@ const MAX_ID_LEN: usize = 255;
 #[derive(Clone, Debug)]
 pub struct Event {
     /// Errors are deferred until the event is emitted.
-    pub(in crate::client) content: Result<Content, String>,
-    pub(in crate::client) id: Option<RowId>,
+    pub(super) content: Result<Content, String>,
+    pub(super) id: Option<RowId>,
     /// In Unix milliseconds.
-    pub(in crate::client) not_before: Option<i64>,
+    pub(super) not_before: Option<i64>,
+}
+
+/// The result of [cancelling](crate::Transaction::cancel) a scheduled event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cancellation {
+    /// The event is never delivered, provided that the transaction commits.
+    Cancelled,
+    /// The event is due soon or already, is not scheduled, or is unknown. Consumers may receive it,
+    /// or may have received it.
+    MayBeDelivered,
 }
 
 #[derive(Clone, Debug)]
-pub(in crate::client) struct Content {
-    pub(in crate::client) data: EventData,
+pub(super) struct Content {
+    pub(super) data: EventData,
     /// The payload of [`Event::named`], which is null in `data` until the store is known.
-    pub(in crate::client) payload: Option<Value>,
+    pub(super) payload: Option<Value>,
 }
 
+#[cfg(feature = "mongodb")]
 impl Content {
     pub(super) fn into_bson(mut self) -> Result<EventData, BoxError> {
         if let (EventData::Named(named), Some(payload)) = (&mut self.data, self.payload) {
@@ -199,8 +210,9 @@ impl Event {
     /// [retained](crate::Settings::retention).
     ///
     /// If the row exists with the same event, ignoring headers, schedule and field order, nothing
-    /// is written. If its event differs, emitting fails with [`Error::IdTaken`], after which the
-    /// transaction can continue. A text id must have 1 to 255 bytes.
+    /// is written. If its event differs, emitting fails with
+    /// [`Error::IdTaken`](crate::Error::IdTaken), after which the transaction can continue. A text
+    /// id must have 1 to 255 bytes.
     pub fn id(mut self, id: RowId) -> Self {
         if let RowId::Text(text) = &id
             && !(1..=MAX_ID_LEN).contains(&text.len())
@@ -228,6 +240,7 @@ impl Event {
     }
 
     /// Returns `true` if the event is scheduled for the future.
+    #[cfg(feature = "mongodb")]
     pub(super) fn is_delayed(&self) -> bool {
         self.not_before.is_some_and(|time| time > now_millis())
     }
@@ -261,40 +274,7 @@ fn to_document(subject: &str, value: impl Serialize) -> Result<Document, String>
     }
 }
 
-impl Outbox {
-    /// Looks up a caller-supplied id first, because a duplicate key would abort the transaction.
-    pub(super) async fn find_duplicate(
-        &self,
-        session: &mut ClientSession,
-        id: &RowId,
-        event: &EventData,
-    ) -> Result<Option<StagedRow>> {
-        let store = &self.inner.store;
-        let Some(stored) = store.find_by_id(session, id).await? else {
-            return Ok(None);
-        };
-        match stored {
-            // The original writer publishes it.
-            Ok((row, _)) if is_same_event(&row.event.decoded(), event) => Ok(Some(StagedRow {
-                row,
-                publish_now: false,
-                guard: None,
-            })),
-            _ => Err(Error::IdTaken {
-                id: id.to_string(),
-                collection: store.name(),
-            }),
-        }
-    }
-}
-
-/// Compares events, ignoring headers and field order. Numbers of different BSON types differ.
-fn is_same_event(a: &EventData, b: &EventData) -> bool {
-    let encode = canonical::encode_without_headers;
-    matches!((encode(a), encode(b)), (Ok(a), Ok(b)) if a == b)
-}
-
-#[cfg(test)]
+#[cfg(all(test, feature = "mongodb"))]
 mod tests {
     use std::time::Duration;
 

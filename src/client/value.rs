@@ -1,6 +1,6 @@
 //! Serialized payloads, before it is known whether they will be stored as JSON or as BSON.
 //!
-//! An [`Event`](super::Event) borrows nothing and does not know its store, and neither format can
+//! An [`Event`](crate::Event) borrows nothing and does not know its store, and neither format can
 //! stand in for the other. The `bson` crate widens `f32`, interprets keys such as `$numberLong`,
 //! and rejects integer keys. `serde_json` writes NaN as null, and a date as Extended JSON.
 
@@ -18,7 +18,7 @@ use serializer::ValueSerializer;
 
 /// What a [`Serialize`] type wrote, without loss.
 #[derive(Clone, Debug)]
-pub(in crate::client) enum Value {
+pub(super) enum Value {
     /// Anything but a document or an array.
     Scalar(RawBson),
     /// The digits of an integer that does not fit in an `i64`.
@@ -30,12 +30,12 @@ pub(in crate::client) enum Value {
 }
 
 impl Value {
-    pub(in crate::client) fn new(value: impl Serialize) -> Result<Self, BoxError> {
+    pub(super) fn new(value: impl Serialize) -> Result<Self, BoxError> {
         Ok(value.serialize(ValueSerializer)?)
     }
 
     /// Fails on an integer that does not fit in an `i64`.
-    pub(in crate::client) fn into_bson(self) -> Result<Bson, BoxError> {
+    pub(super) fn into_bson(self) -> Result<Bson, BoxError> {
         Ok(match self {
             Self::Scalar(value) => value.try_into()?,
             Self::BigInteger(_) => {
@@ -60,7 +60,7 @@ impl Value {
 
     /// Writes what `serde_json` would, except that bytes and BSON types become [plain
     /// values](Encoding), and that a non-finite number is an error.
-    pub(in crate::client) fn to_json(&self) -> Result<String, BoxError> {
+    pub(super) fn to_json(&self) -> Result<String, BoxError> {
         let mut json = Vec::new();
         self.write_json(&mut json)?;
         Ok(String::from_utf8(json)?)
@@ -99,7 +99,7 @@ impl Value {
 
     /// Applies the rules for `payload` as they apply to BSON, and leaves other values as they are.
     #[cfg(feature = "sql")]
-    pub(in crate::client) fn redact(&mut self, rules: &[Redact]) -> Result<(), BoxError> {
+    pub(super) fn redact(&mut self, rules: &[Redact]) -> Result<(), BoxError> {
         for rule in rules {
             // Null marks an absent payload, so it is not hashed.
             if let Some(path) = rule.payload_path()

@@ -26,7 +26,7 @@ const COUNT_INTERVAL_WHEN_FULL: Duration = Duration::from_millis(100);
 const SLOW_COUNT_FACTOR: u32 = 10;
 
 /// Rejects writes while the estimated backlog is at its limit.
-pub(in crate::client) struct BacklogLimiter {
+pub(super) struct BacklogLimiter {
     limit: BacklogLimit,
     store: StoreRef,
     estimate: Mutex<BacklogEstimate>,
@@ -35,7 +35,7 @@ pub(in crate::client) struct BacklogLimiter {
 }
 
 impl BacklogLimiter {
-    pub(in crate::client) fn new(limit: BacklogLimit, store: StoreRef) -> Self {
+    pub(super) fn new(limit: BacklogLimit, store: StoreRef) -> Self {
         Self {
             limit,
             store,
@@ -45,7 +45,7 @@ impl BacklogLimiter {
     }
 
     /// Adds a row of `size` bytes to the estimate, recounting first if it is stale. Cancel safe.
-    pub(in crate::client) async fn admit(&self, size: usize) -> Result<()> {
+    pub(super) async fn admit(&self, size: usize) -> Result<()> {
         let weight = self.limit.weight(size);
         let is_stale = || lock(&self.estimate).is_stale(weight, Instant::now());
         if is_stale() {
@@ -71,7 +71,7 @@ impl BacklogLimiter {
     }
 
     /// Adds a row of `size` bytes to the estimate without checking the limit.
-    pub(in crate::client) fn record(&self, size: usize) {
+    pub(super) fn record(&self, size: usize) {
         lock(&self.estimate).written += self.limit.weight(size);
     }
 

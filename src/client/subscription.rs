@@ -121,11 +121,7 @@ impl Subscriber {
 }
 
 /// Fails if a subscription to `pattern` could never receive a message.
-pub(in crate::client) fn check_pattern(
-    component: &Component,
-    routes: &Routes,
-    pattern: &str,
-) -> Result<()> {
+pub(super) fn check_pattern(component: &Component, routes: &Routes, pattern: &str) -> Result<()> {
     let invalid = |expected: &str| Error::setting("pattern", "subscribe", pattern, expected);
     if let Some(problem) = component.pattern_error(pattern) {
         return Err(invalid(&problem));
@@ -138,11 +134,11 @@ pub(in crate::client) fn check_pattern(
 
 /// A weak handle to the running [`Broadcaster`], so that subscriptions end when its task does.
 #[derive(Default)]
-pub(in crate::client) struct SubscriptionHub(tokio::sync::Mutex<Weak<Broadcaster>>);
+pub(super) struct SubscriptionHub(tokio::sync::Mutex<Weak<Broadcaster>>);
 
 impl SubscriptionHub {
     /// Subscribes to rows committed from now on, opening the change stream if necessary.
-    pub(in crate::client) async fn subscribe(
+    pub(super) async fn subscribe(
         &self,
         relay: &Relay,
         outbox: &AttachedOutbox,

@@ -1,0 +1,213 @@
+//! Starts an [`Outbox`], with its transactional handlers.
+
+use std::sync::{
+    Arc, Weak,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use futures::future::BoxFuture;
+use mongodb::Database;
+use tokio::sync::{OnceCell, watch};
+
+use super::{Inner, Mode, Outbox, Transaction, commit::transient_label};
+use crate::{
+    client::{
+        backlog::BacklogLimiter, builder::Builder, inbox::Inbox, subscription::SubscriptionHub,
+    },
+    error::{BoxError, Error, Result},
+    model::sink::Order,
+    relay::{registry::startup::Activation, stats::StatsWriter},
+    routing::{message::Message, routes::Routes},
+    sink::BatchError,
+    store::{
+        DatabaseRef, StoreOptions, StoreRef,
+        mongo::{MongoDatabase, MongoStore, keys::KeyCounters},
+    },
+};
+
+/// Passes the opened outbox to `consume_once` handlers. Weak, because the outbox owns them.
+#[derive(Default)]
+pub(in crate::client) struct HandlerContext(watch::Sender<Option<(Weak<Inner>, Inbox)>>);
+
+impl Builder<Database> {
+    /// Adds a handler like [`consume`](Self::consume) whose database writes take effect only once.
+    ///
+    /// Its writes and events commit together with an [`Inbox`] record of the message. Write
+    /// conflicts are retried. Failing to commit within
+    /// [`transaction_timeout`](crate::Settings::transaction_timeout) counts as a failed attempt,
+    /// unless MongoDB is unreachable.
+    ///
+    /// ```no_run
+    /// # use toa_outbox::{Component, Event, Outbox, Result, Settings};
+    /// # async fn example(shop: mongodb::Database) -> Result<()> {
+    /// let bills = shop.collection::<bson::Document>("bills");
+    /// let orders = Component::new("shop", "orders");
+    /// let orders = Outbox::builder(&shop, orders, Settings::from_env()?)
+    ///     .consume_once("billing", "shop.orders.placed", move |tx, message| {
+    ///         let bills = bills.clone();
+    ///         Box::pin(async move {
+    ///             let bill = bson::doc! { "order": message.entity_id() };
+    ///             bills.insert_one(&bill).session(tx.session()).await?;
+    ///             tx.emit(Event::named("billed", bill)).await?;
+    ///             Ok(())
+    ///         })
+    ///     })
+    ///     .open()
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn consume_once(
+        self,
+        name: impl Into<String>,
+        pattern: impl Into<String>,
+        handler: impl for<'a> Fn(&'a mut Transaction, Message) -> BoxFuture<'a, Result<(), BoxError>>
+        + Send
+        + Sync
+        + 'static,
+    ) -> Self {
+        let (name, handler, context) = (name.into(), Arc::new(handler), self.context.0.subscribe());
+        let consumer = name.clone();
+        self.consume(name, pattern, move |message| {
+            let (consumer, handler) = (consumer.clone(), handler.clone());
+            let mut context = context.clone();
+            async move {
+                let context = context.wait_for(Option::is_some).await;
+                let context = context.ok().and_then(|context| context.clone());
+                let context = context.and_then(|(outbox, inbox)| Some((outbox.upgrade()?, inbox)));
+                let Some((inner, inbox)) = context else {
+                    return Err(BatchError::unavailable("the outbox is closed").into());
+                };
+                let has_run = Arc::new(AtomicBool::new(false));
+                let (tx_inbox, ran) = (inbox.clone(), has_run.clone());
+                let body = async move |tx: &mut Transaction| -> Result<(), BoxError> {
+                    let is_new = tx_inbox.mark_handled(tx.session(), &consumer, &message);
+                    if !is_new.await? {
+                        return Ok(());
+                    }
+                    ran.store(true, Relaxed);
+                    tx.bypass_limit = true;
+                    handler(tx, message.clone()).await
+                };
+                let Err(error) = Outbox { inner }.transaction(body).await else {
+                    return Ok(());
+                };
+                if is_handler_error(&error, has_run.load(Relaxed), &inbox).await {
+                    Err(error)
+                } else {
+                    Err(BatchError::unavailable(error).into())
+                }
+            }
+        })
+    }
+
+    /// Creates the outbox collection and indexes if needed, and starts the relay.
+    ///
+    /// Returns once the sinks are active: from then on, no instance completes or omits a row
+    /// without knowing them. That is immediate, unless a sink is new and the outbox has had a
+    /// writer without sinks, which gets up to 6 seconds to notice.
+    ///
+    /// Must be called within a Tokio runtime. An unreachable broker is retried in the background.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Component`] or [`Error::Setting`] if the configuration is invalid.
+    /// - [`Error::Unsupported`] for an ordered sink or `consume_once` on a standalone server,
+    ///   for a shard key other than `_id`, and for commit or audit order on a sharded outbox. Also
+    ///   if the outbox has the format of a newer release.
+    /// - [`Error::Store`] if MongoDB is unreachable or the user lacks a privilege.
+    pub async fn open(mut self) -> Result<Outbox> {
+        // Reject an invalid configuration before connecting.
+        self.routes()?;
+        let database = MongoDatabase::new(&self.database);
+        let has_transactions = database.topology().await?.supports_transactions();
+        let database: DatabaseRef = Arc::new(database);
+        if has_transactions {
+            self.locate(&database).await?;
+        }
+        let routes = self.routes()?;
+        // Only `consume_once` handlers subscribe to the context.
+        let inbox = match self.context.0.receiver_count() {
+            0 => None,
+            _ => Some(Inbox::open(&self.database).await?),
+        };
+        let options = StoreOptions {
+            gap: self.settings.gap(),
+            ..StoreOptions::default()
+        };
+        let store = MongoStore::new(&self.database, &self.component.outbox_collection())
+            .with_options(options);
+        let shared: StoreRef = Arc::new(store.clone());
+        let (routes, mode, activation) = if has_transactions {
+            let started = self
+                .start_relay(&database, shared.clone(), routes, false)
+                .await?;
+            let mode = Mode::Relayed(Box::new(started.relay), started.outbox);
+            (started.routes, mode, started.activation)
+        } else {
+            let (routes, mode) = self.start_inline(&database, routes)?;
+            (routes, mode, Activation::default())
+        };
+        let limit = self.settings.backlog_limit;
+        let inner = Arc::new(Inner {
+            limiter: limit.map(|limit| BacklogLimiter::new(limit, shared)),
+            entities: self
+                .database
+                .collection(&self.component.entity_collection()),
+            entities_created: OnceCell::new(),
+            counters: KeyCounters::new(&store),
+            cancel_margin: OnceCell::new(),
+            store,
+            component: self.component,
+            database: self.database,
+            routes,
+            settings: self.settings,
+            mode,
+            subscriptions: SubscriptionHub::default(),
+        });
+        if let Some(inbox) = inbox {
+            let outbox = Arc::downgrade(&inner);
+            self.context.0.send_replace(Some((outbox, inbox)));
+        }
+        activation.wait().await;
+        Ok(Outbox { inner })
+    }
+
+    fn start_inline(
+        &mut self,
+        database: &DatabaseRef,
+        routes: Routes,
+    ) -> Result<(Arc<Routes>, Mode)> {
+        let workers = self.build_workers(&routes)?;
+        let stats = StatsWriter::new(database, workers.stats.clone());
+        let (workers, _shutdown_guard) = workers.detach();
+        if let Some(worker) = workers.iter().find(|it| it.options.order != Order::None) {
+            let reason = format!(
+                "has no change streams, which the ordered sink {:?} needs",
+                worker.name
+            );
+            return Err(Error::standalone(&self.database, &reason));
+        }
+        tracing::warn!(
+            component = self.component.id(),
+            "standalone server has no transactions, so events are published inline and a crash can \
+             lose them; run MongoDB as a replica set (one member is enough)"
+        );
+        let mode = Mode::Inline {
+            workers,
+            stats: stats.detach(),
+            _shutdown_guard,
+        };
+        Ok((Arc::new(routes), mode))
+    }
+}
+
+/// Returns `true` if the failure is specific to this message rather than a database outage.
+async fn is_handler_error(error: &BoxError, has_run: bool, inbox: &Inbox) -> bool {
+    // Safe to retry: if the commit succeeded, the inbox skips the redelivery.
+    if matches!(error.downcast_ref(), Some(Error::OutcomeUnknown { .. })) {
+        return false;
+    }
+    // Persistent transient errors with MongoDB reachable mean that the handler swallows a driver
+    // error, or conflicts with its own write outside the transaction.
+    transient_label(error.as_ref()) != Some(true) || has_run && inbox.is_reachable().await
+}
