@@ -40,7 +40,7 @@ impl Sink for HangingSink {
 }
 
 /// Adds the extra sink to each outbox. Index 1 is the baseline.
-const EXTRA_SINKS: [fn(Builder) -> Builder<mongodb::Database>; 3] = [
+const EXTRA_SINKS: [fn(Builder<mongodb::Database>) -> Builder<mongodb::Database>; 3] = [
     |builder| builder.sink("broken", ["*"], FailingSink),
     |builder| builder,
     |builder| builder.sink("broken", ["*"], HangingSink),

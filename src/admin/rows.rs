@@ -530,7 +530,9 @@ pub(crate) fn message_properties(delivery: &Delivery, message: &Message) -> Valu
     properties
 }
 
-/// Returns the body as JSON, or as a base64 string if it is not valid JSON.
+/// Returns the body as JSON, or as a base64 string if it is binary or not valid JSON.
 pub(crate) fn body_json(message: &Message) -> Value {
-    serde_json::from_slice(&message.body).unwrap_or_else(|_| BASE64.encode(&message.body).into())
+    let json = (!message.is_binary()).then(|| serde_json::from_slice(&message.body).ok());
+    json.flatten()
+        .unwrap_or_else(|| BASE64.encode(&message.body).into())
 }
