@@ -47,12 +47,14 @@ impl InsertStream {
         lanes: &[u8],
     ) -> Result<Self> {
         let lanes: Vec<i32> = lanes.iter().map(|&lane| lane.into()).collect();
-        let mut filter = insert_filter(collections);
-        filter.extend(doc! {
-            "fullDocument.published": false,
-            "fullDocument.lane": { "$in": lanes },
-        });
-        Self::open_with(database, database.watch(), filter, None).await
+        let filter =
+            doc! { "fullDocument.published": false, "fullDocument.lane": { "$in": lanes } };
+        Self::open_with(
+            database,
+            database.watch(),
+            inserts_into(collections, filter),
+        )
+        .await
     }
 
     /// Watches all inserts, including malformed rows. Empties `event` unless `with_payload` is set.
@@ -69,19 +71,18 @@ impl InsertStream {
             "key": super::inspect::event_key_expr("$fullDocument.event"),
         };
         let event = doc! { "$cond": [has_event, summary, "$$REMOVE"] };
-        let strip_payload =
-            (!with_payload).then(|| doc! { "$set": { "fullDocument.event": event } });
-        let filter = insert_filter(collections);
-        Self::open_with(database, database.watch(), filter, strip_payload).await
+        let mut pipeline = inserts_into(collections, doc! {});
+        pipeline.extend((!with_payload).then(|| doc! { "$set": { "fullDocument.event": event } }));
+        Self::open_with(database, database.watch(), pipeline).await
     }
 
     /// Watches unpublished rows inserted into one outbox. Ends if the collection is dropped.
     pub(crate) async fn open_outbox(store: &MongoStore) -> Result<Self> {
-        let filter = doc! { "operationType": "insert", "fullDocument.published": false };
+        let filter = doc! { "fullDocument.published": false };
         let rows = store.stream_rows();
         Ok(Self {
             require_digest: store.require_digest,
-            ..Self::open_with(&store.database(), rows.watch(), filter, None).await?
+            ..Self::open_with(&store.database(), rows.watch(), vec![inserts(filter)]).await?
         })
     }
 
@@ -92,24 +93,23 @@ impl InsertStream {
         start: Timestamp,
         after: Option<ResumeToken>,
     ) -> Result<Self> {
-        let filter = doc! { "operationType": "insert", "fullDocument.published": { "$ne": true } };
+        let filter = doc! { "fullDocument.published": { "$ne": true } };
         let rows = store.stream_rows();
         let stream = match after {
             Some(token) => rows.watch().resume_after(token),
             None => rows.watch().start_at_operation_time(start),
         };
-        Self::open_with(&store.database(), stream, filter, None).await
+        Self::open_with(&store.database(), stream, vec![inserts(filter)]).await
     }
 
     async fn open_with(
         database: &Database,
         stream: Watch<'_>,
-        filter: Document,
-        stage: Option<Document>,
+        pipeline: Vec<Document>,
     ) -> Result<Self> {
         let name = database.name().to_owned();
         let request = stream
-            .pipeline([doc! { "$match": filter }].into_iter().chain(stage))
+            .pipeline(pipeline)
             .max_await_time(MAX_AWAIT)
             .batch_size(BATCH_SIZE)
             // The server refuses every other level.
@@ -286,10 +286,26 @@ fn timeout_error() -> DriverError {
     ))
 }
 
-fn insert_filter(collections: &Collections) -> Document {
-    let collections = match collections {
-        Collections::Only(names) => doc! { "$in": names },
-        Collections::All => doc! { "$regex": OUTBOX_PATTERN },
-    };
-    doc! { "operationType": "insert", "ns.coll": collections }
+/// Returns the stage that selects the inserts which match `filter`.
+fn inserts(mut filter: Document) -> Document {
+    filter.insert("operationType", "insert");
+    doc! { "$match": filter }
+}
+
+/// Like [`inserts`], for a stream of the whole database.
+fn inserts_into(collections: &Collections, mut filter: Document) -> Vec<Document> {
+    match collections {
+        Collections::Only(names) => {
+            filter.insert("ns.coll", doc! { "$in": names });
+            vec![inserts(filter)]
+        }
+        // The server would push a `$match` down into its oplog scan, and there compile the pattern
+        // anew for every write, including our own updates.
+        Collections::All => {
+            let is_outbox =
+                doc! { "$regexMatch": { "input": "$ns.coll", "regex": OUTBOX_PATTERN } };
+            let keep = doc! { "$redact": { "$cond": [is_outbox, "$$KEEP", "$$PRUNE"] } };
+            vec![inserts(filter), keep]
+        }
+    }
 }
