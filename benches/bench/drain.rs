@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use test_support::Proxy;
+use test_support::{Proxy, eventually};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use crate::{
-    Scale,
+    Scale, TIMEOUT,
     broker::{MAX_UNCONFIRMED, Publisher, Queue},
     debezium::{self, Debezium},
     env_text,
@@ -195,7 +195,16 @@ async fn drain_with_sidecar<S: Store>(
     // Register the sinks. A new ordered sink would otherwise read the backlog in another way.
     let sidecar = launch.start(db.url()).await;
     sidecar.wait_for_lanes().await;
+    if matches!(launch.order(), Some("commit" | "audit")) {
+        // Once a message has arrived, new rows are past the sink's initial backlog.
+        for (rows, queued) in [(1, 1), (2, 3)] {
+            db.seed(rows).await;
+            let has_arrived = async || db.queue().len().await >= queued;
+            eventually(TIMEOUT, "the sink has started", has_arrived).await;
+        }
+    }
     sidecar.stop().await;
+    db.queue().purge().await;
     db.seed(rows).await;
 
     let sidecar = launch.start(url).await;
