@@ -214,7 +214,7 @@ pub(super) fn describe(error: &sqlx::Error) -> String {
         SqlFailure::Unauthorized => "; grant this user the privileges that docs/sql.md lists",
         SqlFailure::MissingDatabase => "; correct the name, or create the database",
         SqlFailure::MissingTable => "; create it with `toa-outbox init`",
-        SqlFailure::MissingColumn => "; migrate the table with `toa-outbox init TABLE`",
+        SqlFailure::MissingColumn => "; to migrate a table, pass its name to `toa-outbox init`",
         _ => "",
     };
     explain(error) + remedy

@@ -249,7 +249,7 @@ pub(super) fn index(keys: Document, options: IndexOptions) -> IndexModel {
 /// Returns the collection validator.
 pub(super) fn validator() -> Document {
     let binary = doc! {
-        "required": ["name", "payload", "contentType"],
+        "required": ["name", "payload", "contentType", "state"],
         "properties": {
             "name": event_name(),
             "payload": { "bsonType": "binData" },
@@ -257,7 +257,14 @@ pub(super) fn validator() -> Document {
             "state": { "enum": ["binary"] },
         },
     };
-    validator_with([entity_change(), named_event(), binary])
+    // Without its `state`, a relay of version 1 would deliver a binary payload as JSON.
+    let mut named = named_event();
+    let unmarked = doc! {
+        "required": ["payload", "contentType"],
+        "properties": { "payload": { "bsonType": "binData" } },
+    };
+    named.insert("not", unmarked);
+    validator_with([entity_change(), named, binary])
 }
 
 /// Returns the validator of format version 1.

@@ -96,7 +96,8 @@ impl Projection {
         .map(|value| format!("CASE WHEN {SIZE} <= {MAX_BYTES} THEN {value} END"));
         format!(
             "{summary}, {payload}, {headers}, substr(digest, 1, 65), \
-             substr(content_type, 1, 256), {bytes}"
+             substr({}, 1, 256), {bytes}",
+            dialect.cast("content_type", "text"),
         )
     }
 }
@@ -192,8 +193,8 @@ fn try_decode(
     .map(|column| record.text(column));
     let name = name.ok_or("name is null")?;
     let content: &[&[u8]] = match (&bytes, content_type) {
-        (None, None) => &[json.as_bytes()],
-        (None, Some(_)) => return Err("content_type is set, but payload_bytes is null".into()),
+        // Some tables had a `content_type` of their own before migration 2.
+        (None, _) => &[json.as_bytes()],
         (Some(_), None) => return Err("payload_bytes is set, but content_type is null".into()),
         (Some(_), Some(_)) if json != "null" && !is_binary_marker(&json) => {
             return Err("both payload and payload_bytes are set".into());

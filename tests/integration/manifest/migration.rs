@@ -218,6 +218,10 @@ async fn inconsistent_rows_are_refused() {
             "payload, payload_bytes, content_type",
             "'1', {bytes}, 'a/b'",
         ),
+        (
+            "payload, payload_bytes, content_type",
+            "'null', {bytes}, 'protobuf'",
+        ),
         ("content_type", "'a/b'"),
         ("payload, event_id", "'1', ''"),
         ("payload, msg_key", "'1', ''"),
@@ -235,6 +239,42 @@ async fn inconsistent_rows_are_refused() {
         let error = query.execute(&fixture.sql().pool).await.unwrap_err();
         assert!(!error.to_string().contains("syntax"), "{error}");
     }
+}
+
+#[store_test(mongodb)]
+#[tokio::test]
+async fn unmarked_binary_row_is_refused() {
+    let fixture = v1::load().await;
+    fixture.run(&["init", OUTBOX]).await;
+    let Store::Mongo(database) = &fixture.store else {
+        unreachable!("the test runs on MongoDB");
+    };
+    let (subtype, bytes) = (BinarySubtype::Generic, vec![0]);
+    let event = doc! { "name": "placed", "payload": Binary { subtype, bytes }, "contentType": CONTENT_TYPE };
+    let mut row = test_support::row(doc! {});
+    row.insert("event", event);
+    let error = collection(database, OUTBOX)
+        .insert_one(row)
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("failed validation"), "{error}");
+}
+
+#[store_test(sql)]
+#[tokio::test]
+async fn existing_content_type_column_is_kept() {
+    let fixture = v1::load().await;
+    let alter = format!(
+        "ALTER TABLE {OUTBOX} ADD COLUMN content_type text; \
+         UPDATE {OUTBOX} SET content_type = 'application/json'"
+    );
+    fixture.sql().execute(&alter).await;
+    fixture.run(&["init", OUTBOX]).await;
+    insert_binary(&fixture, "binary", &[0]).await;
+    let _sidecar = fixture.start();
+    fixture
+        .wait_received("billing", &["new".into(), "binary".into()])
+        .await;
 }
 
 #[store_test(sqlite)]

@@ -27,8 +27,11 @@ BEGIN
             RAISE check_violation USING MESSAGE = 'invalid lane or state; leave them to the relay';
         ELSIF NEW.payload_bytes IS NULL THEN
             RETURN NEW;
-        ELSIF NEW.content_type IS NULL OR NEW.payload::text NOT IN ('null', '{marker}') THEN
-            RAISE check_violation USING MESSAGE = 'payload_bytes needs content_type and no payload';
+        ELSIF NEW.content_type IS NULL OR NEW.content_type::text !~ '^(?=.*/)[ -~]{1,255}$' THEN
+            RAISE check_violation USING
+                MESSAGE = 'payload_bytes needs a content_type such as application/x-protobuf';
+        ELSIF NEW.payload::text NOT IN ('null', '{marker}') THEN
+            RAISE check_violation USING MESSAGE = 'set either payload or payload_bytes, not both';
         END IF;
         -- Relays of version 1 cannot parse this JSON, so they leave the row for a newer one.
         NEW.payload := '{marker}';

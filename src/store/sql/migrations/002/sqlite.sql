@@ -5,9 +5,11 @@ ALTER TABLE "{table}" ADD COLUMN payload_bytes blob;
 
 DROP TRIGGER IF EXISTS {table}_inserted;
 CREATE TRIGGER {table}_inserted AFTER INSERT ON "{table}" WHEN NEW.state < 3 BEGIN
-    SELECT RAISE(ABORT, 'payload_bytes needs a content_type, and the payload ''null''')
-    WHERE NEW.payload_bytes IS NOT NULL
-        AND (NEW.content_type IS NULL OR NEW.payload NOT IN ('null', '{marker}'));
+    SELECT RAISE(ABORT, 'payload_bytes needs a content_type such as application/x-protobuf')
+    WHERE NEW.payload_bytes IS NOT NULL AND (coalesce(NEW.content_type, '') NOT GLOB '*/*'
+        OR NEW.content_type GLOB '*[^ -~]*' OR length(NEW.content_type) > 255);
+    SELECT RAISE(ABORT, 'with payload_bytes, set payload to ''null''')
+    WHERE NEW.payload_bytes IS NOT NULL AND NEW.payload NOT IN ('null', '{marker}');
     -- The payload of a binary row is JSON that relays of version 1 cannot parse, so they leave the
     -- row for a newer one.
     UPDATE "{table}" SET payload = '{marker}'
