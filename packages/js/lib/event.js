@@ -13,7 +13,10 @@ function buildEvent({ name, payload, contentType, key, before, after, ...rest })
   if (unknown) throw invalidArgument(`unknown field ${unknown}`)
   if (before === undefined && after === undefined) {
     const message = buildMessage(name, payload, key)
-    if (contentType == null) return message
+    if (contentType == null) {
+      rejectBytes(payload)
+      return message
+    }
     // This state makes relays of format version 1 leave the row for a newer one.
     return { ...message, payload: validateBinary(payload, contentType), contentType, state: 'binary' }
   }
@@ -44,6 +47,11 @@ function validateBinary(payload, contentType) {
   if (isBytes(payload)) return Buffer.from(types.isUint8Array(payload) ? payload : new Uint8Array(payload))
   const actual = typeof payload === 'string' ? 'a string' : describe(payload)
   throw invalidArgument(`with a contentType, payload must be a Buffer, Uint8Array or ArrayBuffer, but is ${actual}. Serialize it, or omit contentType`)
+}
+
+/** Throws for bytes without a content type, which would arrive as base64. */
+function rejectBytes(payload) {
+  if (isBytes(payload)) throw invalidArgument("a payload of bytes needs a contentType, such as 'application/x-protobuf'")
 }
 
 function isBytes(value) {
@@ -122,4 +130,4 @@ function invalidArgument(reason) {
   return new TypeError(`Cannot emit event: ${reason}`)
 }
 
-module.exports = { buildEvent, buildMessage, describe, formatKey, invalidArgument, isBytes, isShortString, needsMigration, orderingKey, validateBinary, validateHeaders, validateId, validateNotBefore }
+module.exports = { buildEvent, buildMessage, describe, formatKey, invalidArgument, isShortString, needsMigration, orderingKey, rejectBytes, validateBinary, validateHeaders, validateId, validateNotBefore }

@@ -32,8 +32,8 @@ test('bytes of any type are one binary payload', async () => {
     for (const payload of [Uint8Array.of(0, 255).buffer, Uint8Array.of(1, 0, 255, 2).subarray(1, 3), event.payload]) await emit({ ...event, payload })
   })
   assert.deepEqual(events, [event])
-  for (const change of [{ payload: Buffer.of(0) }, { contentType: 'a/c' }, { contentType: undefined }]) await assert.rejects(emit({ ...event, ...change }), IdTaken)
-  await assert.rejects(emit({ name: 'placed', payload: new ArrayBuffer(1) }), /contentType/)
+  for (const change of [{ payload: Buffer.of(0) }, { contentType: 'a/c' }, { payload: [0, 255], contentType: undefined }]) await assert.rejects(emit({ ...event, ...change }), IdTaken)
+  for (const payload of [new ArrayBuffer(1), Buffer.of(1)]) await assert.rejects(emit({ name: 'placed', payload }), /needs a contentType/)
   await assert.rejects(emit({ before: null, after: {}, contentType: 'a/b' }), /contentType cannot be combined/)
 })
 

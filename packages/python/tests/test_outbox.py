@@ -82,9 +82,11 @@ class Emit(Writer):
         for payload in memoryview(b"\x00a\xff")[::2], bytearray(b"\x00\xff"), b"\x00\xff":
             await self.emit("placed", payload, content_type="a/b", id="a")
         self.assertEqual([row["event"]["payload"] for row in await self.rows()], [b"\x00\xff"])
-        for payload, content_type in (b"\x00", "a/b"), (b"\x00\xff", "a/c"), (b"\x00\xff", None):
+        for payload, content_type in (b"\x00", "a/b"), (b"\x00\xff", "a/c"), ([0, 255], None):
             with self.assertRaises(IdTaken):
                 await self.emit("placed", payload, content_type=content_type, id="a")
+        with self.assertRaisesRegex(ValueError, "needs a content_type"):
+            await self.emit("placed", b"a")
         with self.assertRaisesRegex(ValueError, "content_type cannot be combined"):
             await self.emit(before=None, after={}, content_type="a/b")
 

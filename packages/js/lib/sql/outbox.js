@@ -2,7 +2,7 @@
 
 const { createHash } = require('node:crypto')
 const { isDeepStrictEqual, types } = require('node:util')
-const { buildMessage, describe, formatKey, invalidArgument, isBytes, isShortString, needsMigration, validateBinary, validateHeaders, validateNotBefore } = require('../event')
+const { buildMessage, describe, formatKey, invalidArgument, isShortString, needsMigration, rejectBytes, validateBinary, validateHeaders, validateNotBefore } = require('../event')
 const { IdTaken } = require('../outbox')
 const { withTrace } = require('../trace')
 const { uuid7 } = require('../uuid')
@@ -93,7 +93,7 @@ function buildRow({ name, payload, contentType, key, headers, id, notBefore, ...
 
 function encodePayload(payload, contentType) {
   if (contentType != null) return { content_type: contentType, payload_bytes: validateBinary(payload, contentType) }
-  if (isBytes(payload)) throw invalidArgument("a payload of bytes needs a contentType, such as 'application/x-protobuf'")
+  rejectBytes(payload)
   return { payload: encode(payload, 'payload') }
 }
 

@@ -49,6 +49,12 @@ def validate_name(name: str | None) -> str:
     raise invalid_argument(f"name must be {rule}, but is {'missing' if name is None else describe(name)}.")
 
 
+def reject_bytes(payload: object) -> None:
+    """Raises for bytes without a content type, which would arrive as base64. A UUID is not bytes."""
+    if isinstance(payload, BYTES) and getattr(payload, "subtype", 0) == 0:
+        raise invalid_argument('a payload of bytes needs a content_type, such as "application/x-protobuf".')
+
+
 def validate_binary(payload: object, content_type: object) -> bytes:
     """Returns the bytes of a binary payload."""
     if not isinstance(content_type, str) or not re.fullmatch(r"(?=.*/)[ -~]{1,255}", content_type):

@@ -23,6 +23,7 @@ from .arguments import (
     describe_size,
     id_taken,
     invalid_argument,
+    reject_bytes,
     validate_binary,
     validate_name,
     validate_not_before,
@@ -52,6 +53,8 @@ def build_event(
         if content_type is not None:
             # This state makes relays of format version 1 leave the row for a newer one.
             event.update(payload=validate_binary(payload, content_type), contentType=content_type, state="binary")
+        else:
+            reject_bytes(payload)
         return event
     for field, value in {"name": name, "payload": payload, "content_type": content_type, "key": key}.items():
         if value is not None:

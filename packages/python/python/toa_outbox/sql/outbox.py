@@ -11,12 +11,12 @@ from typing import Any
 from uuid import UUID
 
 from ..arguments import (
-    BYTES,
     Document,
     describe,
     id_taken,
     invalid_argument,
     needs_migration,
+    reject_bytes,
     validate_binary,
     validate_name,
     validate_not_before,
@@ -200,8 +200,7 @@ def _identifier(value: object, subject: str) -> str:
 def _encode_payload(payload: object, content_type: str | None) -> dict[str, Any]:
     if content_type is not None:
         return {"content_type": content_type, "payload_bytes": validate_binary(payload, content_type)}
-    if isinstance(payload, BYTES):
-        raise invalid_argument('a payload of bytes needs a content_type, such as "application/x-protobuf".')
+    reject_bytes(payload)
     return {"payload": _encode(payload, "payload")}
 
 
