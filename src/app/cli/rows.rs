@@ -195,10 +195,11 @@ fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
                 let exchange =
                     amqp_exchange(delivery, message).map(|name| format!(": to exchange {name}"));
                 format!(
-                    "{}\n{:#}\n{:#}",
+                    "{}\n{:#}\n{:#}{}",
                     exchange.unwrap_or_default(),
                     message_properties(delivery, message),
-                    body_json(message)
+                    body_json(message),
+                    if message.is_binary() { " (base64)" } else { "" },
                 )
             }
         };

@@ -218,7 +218,7 @@ fn render_message(delivery: &Delivery, rendered: &Rendered) -> Markup {
         @match rendered {
             Rendered::Message(message) => details {
                 summary { (name) @if let Some(exchange) = amqp_exchange(delivery, message) { ", exchange " (exchange) } }
-                pre { (format!("{:#}", body_json(message))) }
+                pre { (format!("{:#}", body_json(message))) @if message.is_binary() { " (base64)" } }
                 pre { (format!("{:#}", message_properties(delivery, message))) }
             },
             Rendered::Failed(problem) => p.error { (name) " failed to render: " (problem) },
