@@ -357,7 +357,9 @@ impl Driver {
             let partition = state.partitions.get(name);
             partition.is_some_and(|it| it.is_proven && it.breaker.opened_at().is_none())
         };
-        let may_mix = self.limits.mixes_partitions && is_proven(name);
+        // With `mandatory`, any partition may return a message, which the others would overtake.
+        let may_mix =
+            self.limits.mixes_partitions && self.mandatory != Some(true) && is_proven(name);
         let names = messages.iter().map(|it| self.partition(it.borrow()));
         names
             .take_while(|&it| it == name || may_mix && is_proven(it))
