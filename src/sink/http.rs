@@ -17,7 +17,7 @@ use std::{
 
 use reqwest::{
     Method, Request, StatusCode, Url,
-    header::{CONTENT_TYPE, HeaderName, HeaderValue},
+    header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue},
 };
 
 use self::{
@@ -167,6 +167,8 @@ impl Http {
         };
         let content_type = HeaderValue::from_str(content_type)?;
         headers.entry(CONTENT_TYPE).or_insert(content_type);
+        // The client would omit this header for an empty body, which some servers refuse.
+        headers.insert(CONTENT_LENGTH, body.len().into());
         let timestamp = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
         let attempt = batch.iter().map(Message::attempt).max().unwrap_or(1);
         let replay = batch.iter().find(|message| message.is_replay());
