@@ -111,6 +111,9 @@ impl RawEvent {
         };
         let binary = name.and_then(|_| get(fields, "payload").as_binary());
         let (payload, key) = match binary.map(|it| (it.bytes, get(fields, "contentType"))) {
+            Some((_, RawBsonRef::String(_))) if !is_marked => {
+                return Err("a binary payload needs event.state to be \"binary\"".into());
+            }
             Some((data, RawBsonRef::String(content_type))) => {
                 let payload = Payload::binary(content_type, data.to_vec())?;
                 (payload, get(fields, "key").into())

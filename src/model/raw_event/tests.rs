@@ -43,18 +43,19 @@ fn only_bytes_with_a_content_type_are_binary() {
         let event = RawEvent::parse(&RawDocumentBuf::try_from(fields).unwrap(), None);
         event.ok().map(|it| it.payload().content_type().is_some())
     };
+    let binary = |content_type: bson::Bson| {
+        doc! { "payload": bytes(), "contentType": content_type, "state": "binary" }
+    };
     for (fields, expected) in [
-        (
-            doc! { "payload": bytes(), "contentType": "a/b" },
-            Some(true),
-        ),
+        (binary("a/b".into()), Some(true)),
+        (doc! { "payload": bytes(), "contentType": "a/b" }, None),
         (doc! { "payload": bytes() }, Some(false)),
         (
             doc! { "payload": "text", "contentType": "a/b" },
             Some(false),
         ),
-        (doc! { "payload": bytes(), "contentType": "a/b\n" }, None),
-        (doc! { "payload": bytes(), "contentType": 7 }, None),
+        (binary("a/b\n".into()), None),
+        (binary(7.into()), None),
         (doc! { "payload": bytes(), "state": "binary" }, None),
         (
             doc! { "payload": "text", "contentType": "a/b", "state": "binary" },

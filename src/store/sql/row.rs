@@ -196,8 +196,9 @@ fn try_decode(
         // Some tables had a `content_type` of their own before migration 2.
         (None, _) => &[json.as_bytes()],
         (Some(_), None) => return Err("payload_bytes is set, but content_type is null".into()),
-        (Some(_), Some(_)) if json != "null" && !is_binary_marker(&json) => {
-            return Err("both payload and payload_bytes are set".into());
+        // Without the marker, a relay of version 1 would deliver `payload` instead.
+        (Some(_), Some(_)) if !is_binary_marker(&json) => {
+            return Err("both payload and payload_bytes are set; leave payload out".into());
         }
         (Some(bytes), Some(content_type)) => &[content_type.as_bytes(), bytes],
     };

@@ -46,13 +46,15 @@ async fn insert_binary(store: &AnyStore, id: &str, content_type: &str, bytes: &[
             rows.insert_one(row).await.unwrap();
         }
         Rows::Sql(database) => {
-            let bytes = match database.engine {
-                Engine::Postgres => format!("decode('{}', 'hex')", hex::encode(bytes)),
-                _ => format!("x'{}'", hex::encode(bytes)),
+            let hex = hex::encode(bytes);
+            let (columns, values) = match database.engine {
+                Engine::Postgres => ("payload_bytes", format!("decode('{hex}', 'hex')")),
+                Engine::MySql | Engine::MariaDb => ("payload_bytes", format!("x'{hex}'")),
+                Engine::Sqlite => ("payload_bytes, payload", format!("x'{hex}', 'null'")),
             };
             let insert = format!(
-                "INSERT INTO {OUTBOX} (event_id, name, msg_key, payload, content_type, payload_bytes) \
-                 VALUES ('{id}', 'placed', 'k', 'null', '{content_type}', {bytes})"
+                "INSERT INTO {OUTBOX} (event_id, name, msg_key, content_type, {columns}) \
+                 VALUES ('{id}', 'placed', 'k', '{content_type}', {values})"
             );
             database.execute(&insert).await;
         }
@@ -120,6 +122,7 @@ async fn bytes_arrive_unchanged_in_every_sink() {
 
         let raw = requests(&hook, "raw");
         let raw = raw.iter().find(|it| it.header("toa-row") == id).unwrap();
+        assert_eq!(raw.header("content-length"), bytes.len().to_string());
         assert_eq!(
             (raw.header("content-type"), &raw.body),
             (content_type, &bytes)
