@@ -59,6 +59,8 @@ pub(crate) struct SqlDatabase {
     pub(super) renewals: Arc<RenewalLog>,
     /// See [`Table::write_batch`].
     pub(super) next_batch_at: Arc<Mutex<Instant>>,
+    /// See [`migrate`](Self::migrate).
+    pub(super) next_migration_at: Arc<Mutex<Instant>>,
 }
 
 impl SqlDatabase {
@@ -116,6 +118,7 @@ impl SqlDatabase {
             priority: Priority::Normal,
             renewals: Arc::default(),
             next_batch_at: Arc::new(Mutex::new(Instant::now())),
+            next_migration_at: Arc::new(Mutex::new(Instant::now())),
         })
     }
 

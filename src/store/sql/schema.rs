@@ -2,6 +2,10 @@
 //!
 //! A relay runs DDL only for what is missing, because even DDL without effect blocks inserts.
 
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+
 use super::{
     Dialect, NO_PARAMS, Params, SqlDatabase, indexes::without_indexes, numbering::Numbering,
     session::Session,
@@ -34,6 +38,9 @@ const DDL_LOCK: i64 = i64::from_be_bytes(*b"toa-outb");
 
 /// How long to wait for another process that runs the same DDL on MySQL.
 const DDL_LOCK_SECONDS: u32 = 10;
+
+/// The time between failed attempts of a relay to migrate an outbox on MySQL.
+const MIGRATION_PAUSE: Duration = Duration::from_secs(20);
 
 /// A validated table name. Only lowercase is allowed, because the databases fold case differently
 /// and the registry must know a table under one name.
@@ -339,10 +346,10 @@ impl SqlDatabase {
         // Building an index of an existing outbox blocks its writers, so that is left to `init`.
         let is_cheap = !matches!(presence, Presence::Broken(_)) || section != Section::Outbox;
         if presence != Presence::Complete && may_create && is_cheap {
-            match self.create(section, table).await {
-                // Only the owner may alter a table, so the remedy is `init` rather than a grant.
-                Err(error) if presence == Presence::Outdated && error.is_unauthorized() => {}
-                result => result?,
+            if presence == Presence::Outdated {
+                self.migrate(table).await?;
+            } else {
+                self.create(section, table).await?;
             }
             presence = self.presence(section, table).await?;
         }
@@ -383,6 +390,39 @@ impl SqlDatabase {
         let missing = self.missing_columns(table, OUTBOX_COLUMNS).await?;
         Ok(missing.is_some_and(|missing| missing.is_empty())
             && (!is_ordered || self.presence(Section::Keys, table).await? == Presence::Complete))
+    }
+
+    /// Migrates an outbox without an operator, if the user is allowed to.
+    async fn migrate(&self, table: &str) -> Result<()> {
+        let result = if self.dialect == Dialect::MySql {
+            // Each attempt that waits for an open transaction blocks inserts for a whole second.
+            let mut next_at = self.next_migration_at.lock().await;
+            sleep_until(*next_at).await;
+            let result = self.try_create(Section::Outbox, table).await;
+            result.inspect_err(|_| *next_at = Instant::now() + MIGRATION_PAUSE)
+        } else {
+            self.create(Section::Outbox, table).await
+        };
+        match result {
+            // Only the owner may alter a table, so the remedy is `init` rather than a grant.
+            Err(error) if error.is_unauthorized() => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Returns `true` if a PostgreSQL outbox has lost the trigger that validates inserts.
+    #[cfg(feature = "sidecar")]
+    pub(super) async fn lacks_insert_trigger(&self, table: &str) -> Result<bool> {
+        if self.dialect != Dialect::Postgres {
+            return Ok(false);
+        }
+        let mut params = Params::default();
+        let sql = format!(
+            "SELECT tgname::text FROM pg_trigger WHERE tgrelid = to_regclass({}) \
+             AND tgname = 'toa_outbox_check' AND tgenabled <> 'D'",
+            params.bind(table)
+        );
+        Ok(self.catalog(&params, &sql).await?.is_empty())
     }
 
     /// Runs the section's DDL. Idempotent, and safe to run concurrently.

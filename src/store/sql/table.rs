@@ -595,7 +595,9 @@ impl Schema for Table {
         // Check every name before creating anything.
         let mut incomplete = Vec::new();
         for (section, name) in sections {
-            if database.presence(section, name).await? != Presence::Complete {
+            if database.presence(section, name).await? != Presence::Complete
+                || section == Section::Outbox && database.lacks_insert_trigger(name).await?
+            {
                 incomplete.push((section, name));
             }
         }
@@ -640,6 +642,11 @@ impl Schema for Table {
             Presence::Missing => add(DriftKind::Missing, "the table does not exist".into(), init),
             Presence::Broken(problem) => add(DriftKind::Broken, problem, init),
             Presence::Outdated => add(DriftKind::Broken, super::schema::OUTDATED.into(), init),
+            Presence::Complete if database.lacks_insert_trigger(name).await? => {
+                let message = "the trigger toa_outbox_check is missing or disabled, so malformed \
+                               rows may be accepted and binary ones refused";
+                add(DriftKind::Validator, message.into(), init);
+            }
             Presence::Complete => {}
         }
         match database.numbering(name).await? {

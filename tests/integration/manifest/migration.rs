@@ -277,6 +277,29 @@ async fn existing_content_type_column_is_kept() {
         .await;
 }
 
+#[store_test(postgres)]
+#[tokio::test]
+async fn missing_trigger_is_reported_and_restored() {
+    let fixture = v1::load().await;
+    fixture.run(&["init", OUTBOX]).await;
+    let drop = format!("DROP TRIGGER toa_outbox_check ON {OUTBOX}");
+    fixture.sql().execute(&drop).await;
+    let report = fixture.try_run(&["check"]).await.stdout;
+    assert!(report.contains("toa_outbox_check"), "{report}");
+    fixture.run(&["init", OUTBOX]).await;
+    insert_binary(&fixture, "binary", &[0]).await;
+}
+
+#[store_test(mysql, mariadb)]
+#[tokio::test]
+async fn compressed_table_is_migrated() {
+    let fixture = v1::load().await;
+    let compress = format!("ALTER TABLE {OUTBOX} ROW_FORMAT = COMPRESSED");
+    fixture.sql().execute(&compress).await;
+    fixture.run(&["init", OUTBOX]).await;
+    insert_binary(&fixture, "binary", &[0]).await;
+}
+
 #[store_test(sqlite)]
 #[tokio::test]
 async fn usage_counts_binary_payloads() {

@@ -1,5 +1,5 @@
 -- section: outbox
--- Nothing here reads or rewrites rows. Inserts queue behind a statement that waits for its lock, so
+-- Only a compressed table is rewritten. Inserts queue behind a statement that waits for its lock, so
 -- the wait is limited.
 SET @toa_outbox_timeout = @@lock_wait_timeout, SESSION lock_wait_timeout = 1;
 -- The payload of a binary row is JSON that relays of version 1 cannot parse, so they leave the row
@@ -7,9 +7,14 @@ SET @toa_outbox_timeout = @@lock_wait_timeout, SESSION lock_wait_timeout = 1;
 -- trigger. 5c is a backslash in every SQL mode.
 ALTER TABLE {schema}`{table}` ALGORITHM = INSTANT, ALTER COLUMN payload
     SET DEFAULT (concat('{"', CONVERT(unhex('5c') USING utf8mb4), 'u0000":"payload_bytes"}'));
+-- Only an online rebuild can add a column to a compressed table.
+SET @toa_outbox_method = (
+    SELECT IF(row_format = 'Compressed', 'LOCK = NONE', 'ALGORITHM = INSTANT')
+    FROM information_schema.tables WHERE table_schema = {database} AND table_name = '{table}'
+);
 -- MySQL has no ADD COLUMN IF NOT EXISTS.
 SET @toa_outbox_ddl = (
-    SELECT concat('ALTER TABLE {schema}`{table}` ALGORITHM = INSTANT',
+    SELECT concat('ALTER TABLE {schema}`{table}` ', @toa_outbox_method,
         IF(sum(column_name = 'content_type'), '', ', ADD COLUMN content_type text'),
         IF(sum(column_name = 'payload_bytes'), '', ', ADD COLUMN payload_bytes longblob'))
     FROM information_schema.columns WHERE table_schema = {database} AND table_name = '{table}'

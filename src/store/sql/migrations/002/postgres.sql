@@ -13,7 +13,8 @@ BEGIN
         ADD COLUMN IF NOT EXISTS content_type text,
         ADD COLUMN IF NOT EXISTS payload_bytes bytea;
 
-    -- A trigger replaces the CHECK constraints, which the server parses again for each statement.
+    -- A trigger replaces CHECK constraints, which the server parses again for each statement. Those
+    -- on `state` stay, because an UPDATE that broke them would hide the row from the relay.
     CREATE OR REPLACE FUNCTION {schema}toa_outbox_check_{table}() RETURNS trigger
     LANGUAGE plpgsql AS $$
     BEGIN
@@ -21,10 +22,8 @@ BEGIN
             OR octet_length(NEW.msg_key) NOT BETWEEN 1 AND 255
         THEN
             RAISE check_violation USING MESSAGE = 'event_id and msg_key must have 1 to 255 bytes';
-        ELSIF NEW.lane NOT BETWEEN 0 AND 127 OR NEW.state NOT BETWEEN 0 AND 3
-            OR NEW.state > 0 AND NEW.delivery IS NULL
-        THEN
-            RAISE check_violation USING MESSAGE = 'invalid lane or state; leave them to the relay';
+        ELSIF NEW.lane NOT BETWEEN 0 AND 127 THEN
+            RAISE check_violation USING MESSAGE = 'lane must be between 0 and 127';
         ELSIF NEW.payload_bytes IS NULL THEN
             RETURN NEW;
         ELSIF NEW.content_type IS NULL OR NEW.content_type::text !~ '^(?=.*/)[ -~]{1,255}$' THEN
@@ -44,9 +43,7 @@ BEGIN
         WHERE conrelid = outbox_id AND pg_get_expr(conbin, conrelid, true) IN (
             'octet_length(event_id::text) >= 1 AND octet_length(event_id::text) <= 255',
             'octet_length(msg_key::text) >= 1 AND octet_length(msg_key::text) <= 255',
-            'lane >= 0 AND lane <= 127',
-            'state >= 0 AND state <= 3',
-            'state = 0 OR delivery IS NOT NULL')
+            'lane >= 0 AND lane <= 127')
     LOOP
         EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', outbox_id, replaced);
     END LOOP;
