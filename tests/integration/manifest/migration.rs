@@ -270,7 +270,7 @@ async fn existing_content_type_column_is_kept() {
     );
     fixture.sql().execute(&alter).await;
     fixture.run(&["init", OUTBOX]).await;
-    insert_binary(&fixture, "binary", &[0]).await;
+    insert_binary(&fixture, "binary", b"{}").await;
     let _sidecar = fixture.start();
     fixture
         .wait_received("billing", &["new".into(), "binary".into()])
