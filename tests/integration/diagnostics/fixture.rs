@@ -193,7 +193,7 @@ impl Fixture {
             (keeps_running || is_fatal) && expected.iter().all(|part| line.contains(part))
         });
         let found = found.await;
-        let code = if keeps_running {
+        let code = if keeps_running || !found {
             process
                 .child
                 .try_wait()

@@ -5,20 +5,21 @@ use test_support::{Mongo, unique};
 
 use crate::diagnostics::fixture::fixture;
 
+/// The relay waits for a server that it cannot reach, and exits on any other error.
 #[tokio::test]
 async fn mongodb_errors_are_actionable() {
     let table = r#"
 -MONGODB => 2 | `TOA_OUTBOX_STORE` (not set) | pass --store
 -DATABASE --mongodb mongodb://me:hunter2@127.0.0.1:{MONGO} => 2 | `TOA_OUTBOX_DATABASE` (not set) | pass --database | name it in the URI
---mongodb mongodb://me:hunter2@127.0.0.1:1/?{LONG_TIMEOUT} => 1 | 127.0.0.1:1 | Connection refused | check hosts | TOA_OUTBOX_STORE
---mongodb mongodb://me:hunter2@nowhere.invalid/?{SHORT_TIMEOUT} => 1 | nowhere.invalid | check hosts | TOA_OUTBOX_STORE
---mongodb mongodb+srv://me:hunter2@nowhere.invalid/?{SHORT_TIMEOUT} => 1 | nowhere.invalid | check hosts | TOA_OUTBOX_STORE
---mongodb mongodb://127.0.0.1:{MONGO}/?{SHORT_TIMEOUT}&replicaSet=rs7 => 1 | Server selection timeout | check hosts, replicaSet | TOA_OUTBOX_STORE
---mongodb mongodb://127.0.0.1:{RABBIT}/?{SHORT_TIMEOUT} => 1 | 127.0.0.1:{RABBIT} | check hosts | TOA_OUTBOX_STORE
---mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT} => 1 | 127.0.0.1:{MONGO_TLS} | tls | TOA_OUTBOX_STORE
---mongodb mongodb://127.0.0.1:{MONGO}/?{SHORT_TIMEOUT}&tls=true => 1 | 127.0.0.1:{MONGO} | tls | TOA_OUTBOX_STORE
---mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{LONG_TIMEOUT}&tls=true => 1 | 127.0.0.1:{MONGO_TLS} | UnknownIssuer | tls | TOA_OUTBOX_STORE
---mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT}&tls=true&tlsCAFile={CA} => 1 | 127.0.0.1:{MONGO_TLS} | tls | TOA_OUTBOX_STORE
+--mongodb mongodb://me:hunter2@127.0.0.1:1/?{LONG_TIMEOUT} => running | 127.0.0.1:1 | Connection refused | check hosts | TOA_OUTBOX_STORE
+--mongodb mongodb://me:hunter2@nowhere.invalid/?{SHORT_TIMEOUT} => running | nowhere.invalid | check hosts | TOA_OUTBOX_STORE
+--mongodb mongodb+srv://me:hunter2@nowhere.invalid/?{SHORT_TIMEOUT} => running | nowhere.invalid | check hosts | TOA_OUTBOX_STORE
+--mongodb mongodb://127.0.0.1:{MONGO}/?{SHORT_TIMEOUT}&replicaSet=rs7 => running | Server selection timeout | check hosts, replicaSet | TOA_OUTBOX_STORE
+--mongodb mongodb://127.0.0.1:{RABBIT}/?{SHORT_TIMEOUT} => running | 127.0.0.1:{RABBIT} | check hosts | TOA_OUTBOX_STORE
+--mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT} => running | 127.0.0.1:{MONGO_TLS} | tls | TOA_OUTBOX_STORE
+--mongodb mongodb://127.0.0.1:{MONGO}/?{SHORT_TIMEOUT}&tls=true => running | 127.0.0.1:{MONGO} | tls | TOA_OUTBOX_STORE
+--mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{LONG_TIMEOUT}&tls=true => running | 127.0.0.1:{MONGO_TLS} | UnknownIssuer | tls | TOA_OUTBOX_STORE
+--mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT}&tls=true&tlsCAFile={CA} => running | 127.0.0.1:{MONGO_TLS} | tls | TOA_OUTBOX_STORE
 --mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT}&tls=true&tlsCAFile=/nowhere/ca.pem => 1 | /nowhere/ca.pem | check that tlsCAFile | TOA_OUTBOX_STORE
 --mongodb mongodb://127.0.0.1:{MONGO_TLS}/?{SHORT_TIMEOUT}&tls=true&tlsCertificateKeyFile={EMPTY} => 1 | {EMPTY} | tlsCertificateKeyFile | TOA_OUTBOX_STORE
 --mongodb mongodb://me:hunter22@127.0.0.1:{MONGO_AUTH}/?authSource=tea => 1 | Authentication failed | check user, password and authSource | TOA_OUTBOX_STORE
@@ -104,12 +105,12 @@ async fn wrong_exchange_type_is_logged_with_hint() {
 #[tokio::test]
 async fn fatal_error_is_json_in_json_log() {
     let fixture = fixture().await;
-    let args = "--log-format json --mongodb mongodb://me:hunter2@127.0.0.1:1/?{SHORT_TIMEOUT}";
+    let args = "--log-format json --mongodb mongodb://you:hunter2@127.0.0.1:{MONGO_AUTH}/";
     let mut process = fixture.sidecar("tea", args);
     process.wait_for_log(|_| false).await;
     let last = process.log.last().unwrap();
     let last: serde_json::Value = serde_json::from_str(last).expect(last);
     assert_eq!(last["level"], "ERROR");
     let message = last["message"].as_str().unwrap();
-    assert!(message.contains("check hosts"), "{message}");
+    assert!(message.contains("check user, password"), "{message}");
 }
