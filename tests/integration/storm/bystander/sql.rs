@@ -102,8 +102,9 @@ pub async fn install(database: &TestDatabase, url: &str) -> Vec<Login> {
 impl Login {
     fn begin(&self) -> String {
         match self.engine {
-            // The worker that logs in as the relays' user gives up its privileges.
-            Engine::Postgres => format!("BEGIN; SET LOCAL ROLE {ROLE}"),
+            // The worker that logs in as the relays' user gives up its privileges. `DO` loads
+            // PL/pgSQL, whose settings would otherwise appear only once a trigger has run.
+            Engine::Postgres => format!("BEGIN; SET LOCAL ROLE {ROLE}; DO 'BEGIN END'"),
             Engine::MySql | Engine::MariaDb => "BEGIN".into(),
             // A transaction that reads first cannot wait for a relay that is recording results.
             Engine::Sqlite => "BEGIN IMMEDIATE".into(),
