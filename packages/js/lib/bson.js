@@ -46,7 +46,7 @@ function requireStorable(input, path, session, ancestors = new Set()) {
     if (value[BSON_VERSION] === session.id.id[BSON_VERSION]) return
     reject(`this ${value._bsontype} is from another version of the MongoDB driver. With Mongoose, use mongoose.Types`)
   }
-  if (isAnyArrayBuffer(value)) reject('BSON has no ArrayBuffer type. Wrap it in a Uint8Array, or pass a contentType')
+  if (isAnyArrayBuffer(value)) reject('BSON has no ArrayBuffer type. Wrap it in a Uint8Array')
   const isCollection = Array.isArray(value) || value instanceof Map
   if (!isCollection && (Symbol.iterator in value || Symbol.asyncIterator in value)) {
     reject(`BSON has no ${value.constructor?.name || 'iterator'} type. Convert it to an array`)

@@ -13,10 +13,7 @@ function buildEvent({ name, payload, contentType, key, before, after, ...rest })
   if (unknown) throw invalidArgument(`unknown field ${unknown}`)
   if (before === undefined && after === undefined) {
     const message = buildMessage(name, payload, key)
-    if (contentType == null) {
-      rejectBytes(payload)
-      return message
-    }
+    if (contentType == null) return message
     // This state makes relays of format version 1 leave the row for a newer one.
     return { ...message, payload: validateBinary(payload, contentType), contentType, state: 'binary' }
   }

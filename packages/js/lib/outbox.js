@@ -4,7 +4,7 @@ const { randomInt } = require('node:crypto')
 const { isDeepStrictEqual } = require('node:util')
 const { requireStorable, toUuid } = require('./bson')
 const { openDatabase } = require('./database')
-const { buildEvent, describe, needsMigration, orderingKey, validateHeaders, validateId, validateNotBefore } = require('./event')
+const { buildEvent, describe, needsMigration, orderingKey, rejectBytes, validateHeaders, validateId, validateNotBefore } = require('./event')
 const { withTrace } = require('./trace')
 const { inTransaction } = require('./transaction')
 const { uuid7 } = require('./uuid')
@@ -65,6 +65,7 @@ class Outbox {
   async #emit(session, input) {
     const { headers, id, notBefore, ...content } = input
     const isBinary = content.contentType != null
+    if (!isBinary) rejectBytes(content.payload)
     for (const [field, value] of Object.entries(input)) {
       if (field !== 'payload' || !isBinary) requireStorable(value, field, session)
     }
