@@ -67,10 +67,14 @@ pub(crate) use connect::{
     ConnectError, ConnectOptions, Purpose, connect, ddl, describe_error, has_one_pool,
     resolve_name, url_kind, validate_url,
 };
-pub(crate) use database::{Database, DatabaseRef, NewRows, RelayGuard, RelayRole, StoreOptions};
+#[cfg(any(feature = "mongodb", feature = "sql", feature = "sidecar"))]
+pub(crate) use database::{Database, StoreOptions};
+pub(crate) use database::{DatabaseRef, NewRows, RelayGuard, RelayRole};
 #[cfg(feature = "sidecar")]
 pub(crate) use discover::{Candidate, NameFilter, SkipReason, discover, undeclared_outboxes};
-pub(crate) use fetched::{Defect, Fetched, Malformed, RowBatch, RowCursor, fetched_ref};
+#[cfg(any(feature = "mongodb", feature = "sql"))]
+pub(crate) use fetched::RowBatch;
+pub(crate) use fetched::{Defect, Fetched, Malformed, RowCursor, fetched_ref};
 #[cfg(feature = "sidecar")]
 pub(crate) use id::value_candidates;
 pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref};
