@@ -26,7 +26,7 @@ use crate::{
         routes::Routes,
     },
     store::{
-        DEFAULT_RETENTION, DatabaseRef, History, SkipReason, StoreOptions, StoreRef, discover,
+        DEFAULT_RETENTION, DatabaseRef, FinishedRows, SkipReason, StoreOptions, StoreRef, discover,
         registry::{Registry, RegistrySnapshot},
         undeclared_outboxes,
     },
@@ -263,11 +263,11 @@ impl OutboxHandle {
         if let Some(manifest) = registry.manifest(self.name()).filter(|it| it.is_settled()) {
             return manifest.retention();
         }
-        match self.store.schema().history().await {
-            Ok(History::Retained) => None,
-            Ok(History::Expiring(retention)) => Some(retention),
+        match self.store.schema().finished_rows().await {
+            Ok(FinishedRows::Retained) => None,
+            Ok(FinishedRows::Expiring(retention)) => Some(retention),
             // Counting the rows fails too, which reports the error.
-            Ok(History::None) | Err(_) => Some(DEFAULT_RETENTION),
+            Ok(FinishedRows::None) | Err(_) => Some(DEFAULT_RETENTION),
         }
     }
 

@@ -82,7 +82,7 @@ pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref};
 pub use mongo::init;
 #[cfg(feature = "sidecar")]
 pub(crate) use schema::{DdlOptions, InitOptions};
-pub(crate) use schema::{History, Schema};
+pub(crate) use schema::{FinishedRows, Schema};
 pub(crate) use state::{
     Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error,
 };

@@ -35,7 +35,7 @@ pub(crate) enum SqlFailure {
 
 /// Why we do not use a database, although its driver reports no error.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SqlRefusal {
+pub(crate) enum ConnectionError {
     #[error("{product} {actual} is too old; upgrade it to {minimum} or later")]
     Version {
         product: &'static str,
@@ -64,7 +64,7 @@ pub(crate) enum SqlRefusal {
     Replaced(PathBuf),
 }
 
-impl SqlRefusal {
+impl ConnectionError {
     /// Combines the failures of several hosts, by index, unless one shows a mistake in the URL.
     pub(crate) fn for_hosts(mut failures: Vec<(usize, BoxError)>) -> BoxError {
         failures.sort_by_key(|(index, _)| *index);
@@ -96,15 +96,17 @@ impl Error {
 }
 
 impl SqlFailure {
-    /// Returns `None` unless `error` comes from sqlx or is a [`SqlRefusal`].
+    /// Returns `None` unless `error` comes from sqlx or is a [`ConnectionError`].
     pub(crate) fn of_any(error: &BoxError) -> Option<Self> {
         let Some(refusal) = error.downcast_ref() else {
             return error.downcast_ref().map(Self::of);
         };
         Some(match refusal {
-            SqlRefusal::Version { .. } | SqlRefusal::Replaced(_) => Self::Incompatible,
-            SqlRefusal::ReadOnly => Self::ReadOnly,
-            SqlRefusal::NoPrimary(_) | SqlRefusal::Stalled | SqlRefusal::Busy => Self::Unreachable,
+            ConnectionError::Version { .. } | ConnectionError::Replaced(_) => Self::Incompatible,
+            ConnectionError::ReadOnly => Self::ReadOnly,
+            ConnectionError::NoPrimary(_) | ConnectionError::Stalled | ConnectionError::Busy => {
+                Self::Unreachable
+            }
         })
     }
 

@@ -9,13 +9,13 @@ const NULL_IN_KEY: &str = "a key contains a null character";
 
 /// Fails if [`parse`] would fail.
 pub(crate) fn validate(json: &str) -> serde_json::Result<()> {
-    serde_json::from_str(json).map(|Checked { .. }| ())
+    serde_json::from_str(json).map(|ValidValue { .. }| ())
 }
 
 /// Converts JSON to BSON without rounding. See [`parse_number`].
 pub(crate) fn parse(json: &[u8]) -> serde_json::Result<RawBson> {
     let mut input = serde_json::Deserializer::from_slice(json);
-    let value = Numbers(json).deserialize(&mut input)?;
+    let value = BsonSeed(json).deserialize(&mut input)?;
     input.end()?;
     Ok(value)
 }
@@ -87,20 +87,20 @@ fn is_printed_as(double: f64, text: &str) -> bool {
             && digits(&format!("{double:.*e}", expected.len() - 1)) == expected
 }
 
-/// Any value that BSON can represent.
+/// Any value that BSON can represent. Its contents are discarded.
 #[derive(Default)]
-struct Checked {
+struct ValidValue {
     /// Whether the value is a string with a null character, which cannot be a key.
     has_null: bool,
 }
 
-impl<'de> Deserialize<'de> for Checked {
+impl<'de> Deserialize<'de> for ValidValue {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         input.deserialize_any(Self::default())
     }
 }
 
-impl<'de> Visitor<'de> for Checked {
+impl<'de> Visitor<'de> for ValidValue {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -152,11 +152,12 @@ impl<'de> Visitor<'de> for Checked {
     }
 }
 
-/// The input after the last number that was visited. serde rounds numbers, so we read their text.
-struct Numbers<'a>(&'a [u8]);
+/// Builds BSON. serde rounds numbers, so their text is read from the input, of which this holds the
+/// part after the last number visited.
+struct BsonSeed<'a>(&'a [u8]);
 
-impl Numbers<'_> {
-    fn take(&mut self) -> RawBson {
+impl BsonSeed<'_> {
+    fn next_number(&mut self) -> RawBson {
         let range = find_number(self.0);
         let text = String::from_utf8_lossy(&self.0[range.clone()]);
         self.0 = &self.0[range.end..];
@@ -164,7 +165,7 @@ impl Numbers<'_> {
     }
 }
 
-impl<'de> DeserializeSeed<'de> for &mut Numbers<'_> {
+impl<'de> DeserializeSeed<'de> for &mut BsonSeed<'_> {
     type Value = RawBson;
 
     fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<RawBson, D::Error> {
@@ -172,7 +173,7 @@ impl<'de> DeserializeSeed<'de> for &mut Numbers<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for &mut Numbers<'_> {
+impl<'de> Visitor<'de> for &mut BsonSeed<'_> {
     type Value = RawBson;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -188,15 +189,15 @@ impl<'de> Visitor<'de> for &mut Numbers<'_> {
     }
 
     fn visit_i64<E>(self, _: i64) -> Result<RawBson, E> {
-        Ok(self.take())
+        Ok(self.next_number())
     }
 
     fn visit_u64<E>(self, _: u64) -> Result<RawBson, E> {
-        Ok(self.take())
+        Ok(self.next_number())
     }
 
     fn visit_f64<E>(self, _: f64) -> Result<RawBson, E> {
-        Ok(self.take())
+        Ok(self.next_number())
     }
 
     fn visit_str<E>(self, value: &str) -> Result<RawBson, E> {

@@ -20,7 +20,7 @@ use futures::{TryStreamExt, future::join_all};
 use test_support::{eventually, store_test};
 
 use super::{
-    BATCH_SIZE, Fetched, History, InitOptions, RowCursor, Store, StoreOptions, StoredId,
+    BATCH_SIZE, Fetched, FinishedRows, InitOptions, RowCursor, Store, StoreOptions, StoredId,
     backlog::RowFilter,
     cursors::{Cursor, FeedOptions, OrderedFeed, Start},
     fetched_ref,

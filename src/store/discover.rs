@@ -6,7 +6,7 @@ use futures::{StreamExt, stream};
 
 #[cfg(feature = "sidecar")]
 use super::{
-    DatabaseRef, History, StoreOptions,
+    DatabaseRef, FinishedRows, StoreOptions,
     registry::{Registry, RegistrySnapshot},
 };
 #[cfg(feature = "sidecar")]
@@ -195,7 +195,7 @@ impl Candidate {
             return Ok(self);
         }
         let store = database.store(&collection, StoreOptions::default());
-        if store.schema().history().await? != History::None {
+        if store.schema().finished_rows().await? != FinishedRows::None {
             let vacant = vacant.to_vec();
             self.skip_reason = Some(SkipReason::Renamed { collection, vacant });
             self.sidecar_skip_reason = self.skip_reason.clone();

@@ -74,7 +74,7 @@ pub(crate) trait Schema: Send + Sync {
     async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>>;
 
     /// Looks for what an outbox without a manifest has retained.
-    async fn history(&self) -> Result<History>;
+    async fn finished_rows(&self) -> Result<FinishedRows>;
 
     /// Makes the server delete finished rows after `retention`, if it can do that itself.
     async fn set_retention(&self, _retention: Retention) -> Result<()> {
@@ -90,7 +90,7 @@ pub(crate) trait Schema: Send + Sync {
 
 /// What an outbox without a manifest reveals about its retention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum History {
+pub(crate) enum FinishedRows {
     /// It has no finished rows.
     None,
     /// The server deletes its finished rows already.

@@ -37,7 +37,7 @@ const INSTANCES: u64 = 5;
 
 /// A deliberately injected bug that the simulation must detect.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Defect {
+enum Mutation {
     None,
     /// The server does not check the age of the registry snapshot.
     NoTimeCheck,
@@ -74,12 +74,12 @@ struct Simulation {
     attempts: AtomicU64,
     stop: AtomicBool,
     is_frozen: AtomicBool,
-    defect: Defect,
+    mutation: Mutation,
 }
 
 /// Delays every update and duplicates some.
 fn flaky_network(
-    defect: Defect,
+    mutation: Mutation,
     rows: Collection<Document>,
     seed: u64,
 ) -> crate::store::mongo::Interceptor {
@@ -87,7 +87,7 @@ fn flaky_network(
     Arc::new(move |transition: RowUpdate| {
         let (rows, rng) = (rows.clone(), rng.clone());
         Box::pin(async move {
-            let transition = inject_defect(transition, defect);
+            let transition = mutate(transition, mutation);
             let (delay, duplicate) = {
                 let mut rng = rng.lock().unwrap();
                 let is_frozen = rng.random_bool(0.03);
@@ -111,11 +111,11 @@ fn flaky_network(
     })
 }
 
-fn inject_defect(mut transition: RowUpdate, defect: Defect) -> RowUpdate {
-    match defect {
-        Defect::None => {}
-        Defect::NoTimeCheck => drop(transition.filter.remove("$expr")),
-        Defect::NoAttempts => {
+fn mutate(mut transition: RowUpdate, mutation: Mutation) -> RowUpdate {
+    match mutation {
+        Mutation::None => {}
+        Mutation::NoTimeCheck => drop(transition.filter.remove("$expr")),
+        Mutation::NoAttempts => {
             if let UpdateModifications::Pipeline(stages) = &mut transition.update {
                 for stage in stages {
                     let stripped = strip_checks(Bson::from(stage.clone()));
@@ -186,7 +186,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
     let mut rng = StdRng::seed_from_u64(seed * 100 + number);
     let rows: Collection<Document> = sim.database.collection(COLLECTION);
     let store = MongoStore::new(&sim.database, COLLECTION).with_interceptor(flaky_network(
-        sim.defect,
+        sim.mutation,
         rows.clone(),
         seed * 1000 + number,
     ));
@@ -252,9 +252,9 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
             }),
         }
         // `NoTimeCheck` shows on rows that succeed at once, `NoAttempts` on rows that fail.
-        let succeeds = rng.random_bool(match sim.defect {
-            Defect::NoTimeCheck => 0.6,
-            Defect::None | Defect::NoAttempts => 0.4,
+        let succeeds = rng.random_bool(match sim.mutation {
+            Mutation::NoTimeCheck => 0.6,
+            Mutation::None | Mutation::NoAttempts => 0.4,
         });
         let claimed = in_flight.claim(
             &row.to_ref(),
@@ -453,7 +453,11 @@ impl Simulation {
     }
 }
 
-async fn simulate(seconds: f64, seed: u64, defect: Defect) -> HashMap<&'static str, Vec<String>> {
+async fn simulate(
+    seconds: f64,
+    seed: u64,
+    mutation: Mutation,
+) -> HashMap<&'static str, Vec<String>> {
     static SERVER: tokio::sync::OnceCell<ReplicaSet> = tokio::sync::OnceCell::const_new();
     let server = SERVER.get_or_init(|| ReplicaSet::start(1)).await;
     let database = server.client().await.database(&unique("storm"));
@@ -466,7 +470,7 @@ async fn simulate(seconds: f64, seed: u64, defect: Defect) -> HashMap<&'static s
         attempts: AtomicU64::new(0),
         stop: AtomicBool::new(false),
         is_frozen: AtomicBool::new(false),
-        defect,
+        mutation,
     });
     let base = ["hook", "ware", "amqp2"];
     // Register the sinks before any row is written.
@@ -507,7 +511,7 @@ async fn simulate(seconds: f64, seed: u64, defect: Defect) -> HashMap<&'static s
         .iter()
         .map(|(kind, examples)| (kind, examples.len(), examples.first()))
         .collect();
-    println!("{defect:?}, seed {seed}: {attempts} attempts; violations: {summary:?}");
+    println!("{mutation:?}, seed {seed}: {attempts} attempts; violations: {summary:?}");
     violations
 }
 
@@ -521,24 +525,24 @@ fn env_or<T: std::str::FromStr>(name: &str, default: T) -> T {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs MongoDB"]
 async fn concurrent_completions_lose_no_delivery() {
-    let violations = simulate(env_or("STORM", 6.0), env_or("SEED", 1), Defect::None).await;
+    let violations = simulate(env_or("STORM", 6.0), env_or("SEED", 1), Mutation::None).await;
     assert!(violations.is_empty(), "{violations:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs MongoDB"]
-async fn simulation_detects_injected_defects() {
-    for (defect, expected) in [
-        (Defect::NoTimeCheck, "lost"),
-        (Defect::NoAttempts, "replay undone by an earlier attempt"),
+async fn simulation_detects_mutations() {
+    for (mutation, expected) in [
+        (Mutation::NoTimeCheck, "lost"),
+        (Mutation::NoAttempts, "replay undone by an earlier attempt"),
     ] {
         // Each simulation has a fixed duration, so a busy machine needs more seeds.
         let mut seeds = 1..=30;
-        let detects = async |seed| simulate(6.0, seed, defect).await.contains_key(expected);
+        let detects = async |seed| simulate(6.0, seed, mutation).await.contains_key(expected);
         let mut found = false;
         while let (false, Some(seed)) = (found, seeds.next()) {
             found = detects(seed).await;
         }
-        assert!(found, "{defect:?} was not detected");
+        assert!(found, "{mutation:?} was not detected");
     }
 }

@@ -89,7 +89,8 @@ impl Encoding {
                 Ok(data.clone())
             }
             (payload, _) => {
-                let encode = |value: RawBsonRef<'_>| self.encode_from(value, Source::of(payload));
+                let encode =
+                    |value: RawBsonRef<'_>| self.encode_from(value, StoredFormat::of(payload));
                 event.with_bson_payload(encode).map(to_shared)
             }
         }
@@ -98,8 +99,8 @@ impl Encoding {
     /// Encodes all fields of an event except its headers.
     pub(crate) fn encode_full_event(self, event: &RawEvent) -> Result<Vec<u8>, BoxError> {
         let (Payload::Json(payload), Self::Json) = (event.payload(), self) else {
-            let source = Source::of(event.payload());
-            return self.encode_from(RawBsonRef::Document(&event.to_document()), source);
+            let format = StoredFormat::of(event.payload());
+            return self.encode_from(RawBsonRef::Document(&event.to_document()), format);
         };
         let name = serde_json::to_vec(&event.name().map(|name| &**name))?;
         let key = self.encode_raw(event.key())?;
@@ -116,15 +117,15 @@ impl Encoding {
     }
 
     pub(crate) fn encode_raw(self, value: RawBsonRef<'_>) -> Result<Vec<u8>, BoxError> {
-        self.encode_from(value, Source::Bson)
+        self.encode_from(value, StoredFormat::Bson)
     }
 
-    fn encode_from(self, value: RawBsonRef<'_>, source: Source) -> Result<Vec<u8>, BoxError> {
+    fn encode_from(self, value: RawBsonRef<'_>, format: StoredFormat) -> Result<Vec<u8>, BoxError> {
         let document = value.as_document().map(|document| document.as_bytes());
         let mut body = Vec::with_capacity(document.map_or(0, <[u8]>::len));
         match self {
-            Self::Json => serde_json::to_writer(&mut body, &PlainValue(value, source))?,
-            Self::MessagePack => rmp_serde::encode::write(&mut body, &PlainValue(value, source))?,
+            Self::Json => serde_json::to_writer(&mut body, &PlainValue(value, format))?,
+            Self::MessagePack => rmp_serde::encode::write(&mut body, &PlainValue(value, format))?,
             Self::RelaxedJson => {
                 serde_json::to_writer(&mut body, &extended_json::relaxed(Bson::try_from(value)?))?;
             }
@@ -153,7 +154,10 @@ pub(crate) fn to_text(value: &Bson) -> Result<String, BoxError> {
         _ => {}
     }
     Ok(
-        match serde_json::to_value(PlainValue(to_raw(value)?.as_raw_bson_ref(), Source::Bson))? {
+        match serde_json::to_value(PlainValue(
+            to_raw(value)?.as_raw_bson_ref(),
+            StoredFormat::Bson,
+        ))? {
             serde_json::Value::String(text) => text,
             other => other.to_string(),
         },
@@ -162,13 +166,13 @@ pub(crate) fn to_text(value: &Bson) -> Result<String, BoxError> {
 
 /// The format in which a value was written.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Source {
+enum StoredFormat {
     Bson,
     /// A decimal then stands for a number that no other BSON type holds exactly.
     Json,
 }
 
-impl Source {
+impl StoredFormat {
     fn of(payload: &Payload) -> Self {
         match payload {
             Payload::Json(_) => Self::Json,
@@ -178,7 +182,7 @@ impl Source {
 }
 
 /// Serializes BSON as plain values. `is_human_readable` distinguishes JSON from MessagePack.
-struct PlainValue<'a>(RawBsonRef<'a>, Source);
+struct PlainValue<'a>(RawBsonRef<'a>, StoredFormat);
 
 impl Serialize for PlainValue<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -226,7 +230,9 @@ impl Serialize for PlainValue<'_> {
             RawBsonRef::Decimal128(value) => {
                 let text = value.to_string();
                 match text.parse() {
-                    Ok(integer) if self.1 == Source::Json => serializer.serialize_u64(integer),
+                    Ok(integer) if self.1 == StoredFormat::Json => {
+                        serializer.serialize_u64(integer)
+                    }
                     _ => serializer.serialize_str(&text),
                 }
             }

@@ -67,7 +67,10 @@ async fn schema_is_created_concurrently_and_discovered() {
     ));
     fixture.insert(&[row("kept")]).await;
 
-    assert_eq!(store.schema().history().await.unwrap(), History::None);
+    assert_eq!(
+        store.schema().finished_rows().await.unwrap(),
+        FinishedRows::None
+    );
     let hour = Retention::For(Duration::from_secs(3600));
     store.schema().set_retention(hour).await.unwrap();
     store.schema().init(INIT).await.unwrap();
@@ -415,7 +418,10 @@ async fn retention_deletes_only_finished_rows() {
         .set_retention(Retention::Forever)
         .await
         .unwrap();
-    assert_eq!(store.schema().history().await.unwrap(), History::Retained);
+    assert_eq!(
+        store.schema().finished_rows().await.unwrap(),
+        FinishedRows::Retained
+    );
     let (hour, second) = (Duration::from_secs(3600), Duration::from_secs(1));
     assert!(!store.has_expired(hour).await.unwrap());
     assert!(!store.delete_expired(hour).await.unwrap());

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     error::{Result, UNAUTHORIZED, code},
     model::retention::Retention,
-    store::{History, Store},
+    store::{FinishedRows, Store},
 };
 
 /// A MongoDB error code.
@@ -23,7 +23,7 @@ const INDEX_OPTIONS_CONFLICT: i32 = 85;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl MongoStore {
-    pub(super) async fn read_history(&self) -> Result<History> {
+    pub(super) async fn read_finished_rows(&self) -> Result<FinishedRows> {
         let collection = &self.rows();
         let indexes = match self.indexes().await {
             Err(error) if code(&error) == Some(UNAUTHORIZED) => Vec::new(),
@@ -33,7 +33,7 @@ impl MongoStore {
         if let Some(retention) = expiries.min().map(Retention::For)
             && retention.is_valid()
         {
-            return Ok(History::Expiring(retention));
+            return Ok(FinishedRows::Expiring(retention));
         }
         let query = collection.find_one(doc! { "published": true });
         let query = query.projection(doc! { "_id": 1 }).max_time(SCAN_TIMEOUT);
@@ -41,9 +41,9 @@ impl MongoStore {
             .await
             .map_err(|error| self.error("looking for finished rows", error))
         {
-            Ok(None) => Ok(History::None),
+            Ok(None) => Ok(FinishedRows::None),
             Err(error) if !error.is_timeout() => Err(error),
-            Ok(Some(_)) | Err(_) => Ok(History::Retained),
+            Ok(Some(_)) | Err(_) => Ok(FinishedRows::Retained),
         }
     }
 

@@ -12,7 +12,7 @@ use crate::store::{InitOptions, check::Drift};
 use crate::{
     error::Result,
     model::{retention::Retention, settings::Settings},
-    store::{History, RelayRole, Schema, Store},
+    store::{FinishedRows, RelayRole, Schema, Store},
 };
 
 #[async_trait]
@@ -66,8 +66,8 @@ impl Schema for MongoStore {
         Self::ensure_schema(self, settings.auto_migrate).await
     }
 
-    async fn history(&self) -> Result<History> {
-        self.read_history().await
+    async fn finished_rows(&self) -> Result<FinishedRows> {
+        self.read_finished_rows().await
     }
 
     async fn set_retention(&self, retention: Retention) -> Result<()> {

@@ -19,7 +19,7 @@ use crate::{
     model::{retention::Retention, settings::Settings},
     routing::{component::Component, naming::Naming},
     store::{
-        DEFAULT_RETENTION, History, Store,
+        DEFAULT_RETENTION, FinishedRows, Store,
         discover::Contents,
         migration::{LATEST, MIGRATIONS, Migration},
     },
@@ -53,7 +53,7 @@ impl Manifest {
         self.retention.or(default)
     }
 
-    /// Returns `false` if the retention still depends on the outbox's [`History`].
+    /// Returns `false` if the retention still depends on the outbox's [`FinishedRows`].
     pub(crate) fn is_settled(&self) -> bool {
         self.adopted.is_some()
     }
@@ -152,7 +152,7 @@ struct Update<'a> {
     derived_names: Vec<String>,
     namespace: String,
     /// `None` if the outbox had a settled manifest, so that its rows were not looked at.
-    history: Option<History>,
+    finished_rows: Option<FinishedRows>,
     /// `false` if no sink can have rows outstanding under the derived name.
     is_in_use: bool,
     /// The format version of the outbox's schema.
@@ -194,9 +194,12 @@ impl Update<'_> {
     }
 
     fn apply_retention(&self, record: &mut Document) {
-        if let Some(history) = self.history.filter(|_| !record.contains_key("adopted")) {
-            record.insert("adopted", history == History::None);
-            if let History::Expiring(retention) = history {
+        if let Some(finished_rows) = self
+            .finished_rows
+            .filter(|_| !record.contains_key("adopted"))
+        {
+            record.insert("adopted", finished_rows == FinishedRows::None);
+            if let FinishedRows::Expiring(retention) = finished_rows {
                 record.insert("retention", retention.to_string());
             }
         }
@@ -454,9 +457,9 @@ impl Registry {
         retention: Option<Retention>,
     ) -> Result<Manifest> {
         let collection = store.collection();
-        let history = match snapshot.manifest(collection) {
+        let finished_rows = match snapshot.manifest(collection) {
             Some(manifest) if manifest.is_settled() => None,
-            _ => Some(store.schema().history().await?),
+            _ => Some(store.schema().finished_rows().await?),
         };
         let format = match snapshot.manifest(collection) {
             Some(manifest) if manifest.version >= LATEST.version => LATEST,
@@ -468,7 +471,7 @@ impl Registry {
             retention,
             derived_names: snapshot.derived_names(collection),
             namespace: snapshot.namespaces()[0].to_owned(),
-            history,
+            finished_rows,
             is_in_use: !matches!(author, Author::Init { .. }) || store.has_rows().await?,
             format,
         };
@@ -501,13 +504,17 @@ mod tests {
         is_chosen: true,
     };
 
-    fn update(author: Author<'_>, retention: Option<Retention>, history: History) -> Update<'_> {
+    fn update(
+        author: Author<'_>,
+        retention: Option<Retention>,
+        finished_rows: FinishedRows,
+    ) -> Update<'_> {
         Update {
             author,
             retention,
             derived_names: vec!["tea.pots".into()],
             namespace: "tea".into(),
-            history: Some(history),
+            finished_rows: Some(finished_rows),
             is_in_use: true,
             format: LATEST,
         }
@@ -528,28 +535,37 @@ mod tests {
     #[test]
     fn history_expires_only_once_adopted() {
         let retention = |updates: &[Update<'_>]| parse(&written(updates)).retention();
-        let discovered = |history| update(Author::Discovery, Some(HOUR), history);
-        let declared = |setting| update(Author::Declaration("a.b"), setting, History::Retained);
-        assert_eq!(retention(&[discovered(History::None)]), Some(HOUR));
-        assert_eq!(retention(&[discovered(History::Retained)]), None);
+        let discovered = |finished_rows| update(Author::Discovery, Some(HOUR), finished_rows);
+        let declared =
+            |setting| update(Author::Declaration("a.b"), setting, FinishedRows::Retained);
+        assert_eq!(retention(&[discovered(FinishedRows::None)]), Some(HOUR));
+        assert_eq!(retention(&[discovered(FinishedRows::Retained)]), None);
         assert_eq!(retention(&[declared(None)]), None);
         assert_eq!(retention(&[declared(Some(HOUR))]), Some(HOUR));
-        let emptied = [discovered(History::Retained), discovered(History::None)];
+        let emptied = [
+            discovered(FinishedRows::Retained),
+            discovered(FinishedRows::None),
+        ];
         assert_eq!(retention(&emptied), None);
-        let init = |setting| [declared(None), update(INIT, setting, History::Retained)];
+        let init = |setting| {
+            [
+                declared(None),
+                update(INIT, setting, FinishedRows::Retained),
+            ]
+        };
         assert_eq!(retention(&init(None)), None);
         assert_eq!(retention(&init(Some(HOUR))), Some(HOUR));
-        let new = update(INIT, None, History::None);
+        let new = update(INIT, None, FinishedRows::None);
         assert_eq!(retention(&[new]), Some(DEFAULT_RETENTION));
-        let indexed = update(INIT, None, History::Expiring(HOUR));
+        let indexed = update(INIT, None, FinishedRows::Expiring(HOUR));
         assert_eq!(retention(&[indexed]), Some(HOUR));
-        let copy = discovered(History::Expiring(DEFAULT_RETENTION));
+        let copy = discovered(FinishedRows::Expiring(DEFAULT_RETENTION));
         assert_eq!(retention(&[copy]), Some(DEFAULT_RETENTION));
     }
 
     #[test]
     fn only_init_replaces_a_name() {
-        let by = |author| update(author, None, History::None);
+        let by = |author| update(author, None, FinishedRows::None);
         let record = written(&[by(Author::Discovery), by(Author::Declaration("a.b"))]);
         assert_eq!(parse(&record).name.unwrap(), "tea.pots");
         let (name, is_chosen) = (Some("a.b"), true);
@@ -563,10 +579,10 @@ mod tests {
 
     #[test]
     fn restore_replaces_defaults_that_were_written_meanwhile() {
-        let chosen = update(Author::Declaration("a.b"), Some(HOUR), History::None);
+        let chosen = update(Author::Declaration("a.b"), Some(HOUR), FinishedRows::None);
         let (old, mut record) = (
             parse(&written(&[chosen])),
-            written(&[update(INIT, None, History::Retained)]),
+            written(&[update(INIT, None, FinishedRows::Retained)]),
         );
         assert!(old.is_lost_in(&parse(&record), &[]));
         old.restore(&mut record, &[]).unwrap();

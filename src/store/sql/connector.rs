@@ -19,7 +19,7 @@ use super::{
     settings::{self, PostgresDefaults},
 };
 use crate::{
-    error::{BoxError, SqlRefusal},
+    error::{BoxError, ConnectionError},
     model::lock::lock,
 };
 
@@ -42,7 +42,7 @@ pub(super) struct Connector {
 }
 
 /// An open connection. Dropping it closes the connection.
-pub(super) struct Link {
+pub(super) struct PhysicalConnection {
     connection: Option<Box<dyn Connection>>,
     /// The database that a MySQL session has selected with `USE`.
     pub(super) database: Option<String>,
@@ -80,7 +80,7 @@ impl Connector {
 
     /// Connects to the first host that accepts writes. A single host may be read-only, unless a
     /// primary is [required](Self::require_primary).
-    pub(super) async fn connect(&self) -> Result<Link, BoxError> {
+    pub(super) async fn connect(&self) -> Result<PhysicalConnection, BoxError> {
         let hosts = lock(&self.hosts).clone();
         if let [host] = &hosts[..] {
             return self.open(host, self.needs_primary()).await;
@@ -88,29 +88,29 @@ impl Connector {
         let (first, mut failures) = (self.primary.load(Relaxed), Vec::new());
         for index in (0..hosts.len()).map(|offset| (first + offset) % hosts.len()) {
             match self.open(&hosts[index], true).await {
-                Ok(link) => {
+                Ok(physical) => {
                     self.primary.store(index, Relaxed);
-                    return Ok(link);
+                    return Ok(physical);
                 }
                 Err(error) => failures.push((index, error)),
             }
         }
-        Err(SqlRefusal::for_hosts(failures))
+        Err(ConnectionError::for_hosts(failures))
     }
 
-    async fn open(&self, host: &Host, must_write: bool) -> Result<Link, BoxError> {
+    async fn open(&self, host: &Host, must_write: bool) -> Result<PhysicalConnection, BoxError> {
         let handshake = async {
             if let Some(file) = &self.file {
                 file.verify()?;
             }
-            let mut link = Link {
+            let mut physical = PhysicalConnection {
                 connection: Some(host().await?),
                 database: None,
                 defaults: PostgresDefaults::default(),
                 files: None,
             };
-            self.greet(&mut link, must_write).await?;
-            Ok(link)
+            self.greet(&mut physical, must_write).await?;
+            Ok(physical)
         };
         // SQLite may have to wait for a lock.
         let limit = match self.dialect {
@@ -127,23 +127,27 @@ impl Connector {
         })
     }
 
-    async fn greet(&self, link: &mut Link, must_write: bool) -> Result<(), BoxError> {
+    async fn greet(
+        &self,
+        physical: &mut PhysicalConnection,
+        must_write: bool,
+    ) -> Result<(), BoxError> {
         let greeting = settings::greeting(self.dialect);
-        let server = link.connection().run(&greeting).await?.records().pop();
+        let server = physical.connection().run(&greeting).await?.records().pop();
         let server = server.unwrap_or_default();
         if let Some(file) = &self.file {
-            link.files = Some(file.opened());
+            physical.files = Some(file.opened());
             return Ok(());
         }
         check_version(self.dialect, server.text(0).unwrap_or_default())?;
         if must_write && server.int(1) != 0 {
-            return Err(SqlRefusal::ReadOnly.into());
+            return Err(ConnectionError::ReadOnly.into());
         }
         if self.dialect == Dialect::Postgres {
-            link.defaults = self.read_defaults(&server);
+            physical.defaults = self.read_defaults(&server);
         }
-        if self.needs_primary() && has_stalled_commits(self.dialect, link).await {
-            return Err(SqlRefusal::Stalled.into());
+        if self.needs_primary() && has_stalled_commits(self.dialect, physical).await {
+            return Err(ConnectionError::Stalled.into());
         }
         Ok(())
     }
@@ -163,7 +167,7 @@ impl Connector {
 ///
 /// No timeout ends that wait, and neither does closing the socket. If we replaced each connection
 /// that is stuck in it, we would use up all those of the server.
-async fn has_stalled_commits(dialect: Dialect, link: &mut Link) -> bool {
+async fn has_stalled_commits(dialect: Dialect, physical: &mut PhysicalConnection) -> bool {
     let sql = if dialect == Dialect::Postgres {
         format!(
             "SELECT 1 FROM pg_catalog.pg_stat_activity WHERE usename = session_user \
@@ -177,11 +181,11 @@ async fn has_stalled_commits(dialect: Dialect, link: &mut Link) -> bool {
         )
     };
     // Not every compatible server has these views.
-    let stalled = link.connection().run(&sql).await;
+    let stalled = physical.connection().run(&sql).await;
     stalled.is_ok_and(|output| !output.records().is_empty())
 }
 
-fn check_version(dialect: Dialect, version: &str) -> Result<(), SqlRefusal> {
+fn check_version(dialect: Dialect, version: &str) -> Result<(), ConnectionError> {
     let (product, minimum) = match dialect {
         // `CREATE OR REPLACE TRIGGER`.
         Dialect::Postgres => ("PostgreSQL", "14"),
@@ -196,21 +200,21 @@ fn check_version(dialect: Dialect, version: &str) -> Result<(), SqlRefusal> {
     if numbers(version) >= numbers(minimum) {
         return Ok(());
     }
-    Err(SqlRefusal::Version {
+    Err(ConnectionError::Version {
         product,
         actual: version.to_owned(),
         minimum,
     })
 }
 
-impl Link {
+impl PhysicalConnection {
     pub(super) fn connection(&mut self) -> &mut dyn Connection {
         let connection = self.connection.as_deref_mut();
         connection.expect("taken only on drop")
     }
 }
 
-impl Drop for Link {
+impl Drop for PhysicalConnection {
     fn drop(&mut self) {
         let Some(connection) = self.connection.take() else {
             return;

@@ -20,7 +20,7 @@ use super::{
     schema::{META, Presence, Section},
 };
 use crate::{
-    error::{Error, Result, SqlFailure, SqlRefusal},
+    error::{ConnectionError, Error, Result, SqlFailure},
     model::{issue::IssueKind, lock::lock, settings::Settings},
     routing::naming::Naming,
     store::{Database, NewRows, RelayGuard, RelayRole, StoreRef, discover::Contents},
@@ -256,7 +256,7 @@ impl SqlDatabase {
     /// Retires all connections, because new ones may reach the new primary.
     pub(super) fn read_only_error(&self, operation: &'static str) -> Error {
         self.pool.retire_all();
-        Error::store(operation, &self.name, SqlRefusal::ReadOnly)
+        Error::store(operation, &self.name, ConnectionError::ReadOnly)
     }
 }
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{SqlDatabase, database::MAX_POLL_DELAY};
 use crate::{
-    error::{Error, Result, SqlRefusal},
+    error::{ConnectionError, Error, Result},
     model::file_lock::FileLock,
 };
 
@@ -74,19 +74,19 @@ impl DatabaseFile {
     }
 
     /// Fails if the path no longer names the file that was opened.
-    pub(super) fn verify(&self) -> Result<(), SqlRefusal> {
+    pub(super) fn verify(&self) -> Result<(), ConnectionError> {
         if self.id.get().is_some_and(|id| *id != identify(&self.path)) {
             self.is_replaced.store(true, Relaxed);
         }
         if self.is_replaced.load(Relaxed) {
-            return Err(SqlRefusal::Replaced(self.path.clone()));
+            return Err(ConnectionError::Replaced(self.path.clone()));
         }
         Ok(())
     }
 }
 
 impl OpenFiles {
-    pub(super) fn verify(&self) -> Result<(), SqlRefusal> {
+    pub(super) fn verify(&self) -> Result<(), ConnectionError> {
         // Copying over the database keeps its inode, but a restore also deletes the log.
         if let Some((path, id)) = &self.wal
             && identify(path) != Some(*id)

@@ -19,12 +19,12 @@ use tokio::{
 
 use super::{
     Dialect,
-    connector::{CONNECT_TIMEOUT, Connector, Link},
+    connector::{CONNECT_TIMEOUT, Connector, PhysicalConnection},
     idle::IdlePolls,
     session::REQUEST_TIMEOUT,
 };
 use crate::{
-    error::{BoxError, SqlFailure, SqlRefusal},
+    error::{BoxError, ConnectionError, SqlFailure},
     model::lock::lock,
 };
 
@@ -73,7 +73,7 @@ struct State {
 }
 
 struct Pooled {
-    link: Link,
+    physical: PhysicalConnection,
     opened_at: Instant,
     used_at: Instant,
     _open: Arc<()>,
@@ -136,7 +136,7 @@ impl Pool {
     ) -> Result<Checkout, BoxError> {
         let started = Instant::now();
         let Ok(Ok(permits)) = timeout(REQUEST_TIMEOUT, self.acquire(priority, table)).await else {
-            return Err(SqlRefusal::Busy.into());
+            return Err(ConnectionError::Busy.into());
         };
         let pooled = loop {
             if let Some(pooled) = self.reuse(priority).await {
@@ -197,7 +197,7 @@ impl Pool {
         // Taken first, so that this connection is retired if that happens while it is opened.
         let opened_at = Instant::now();
         Ok(Pooled {
-            link: self.connector.connect().await?,
+            physical: self.connector.connect().await?,
             opened_at,
             used_at: Instant::now(),
             _open: self.open.clone(),
@@ -211,7 +211,7 @@ impl Pool {
             if pooled.used_at.elapsed() < PING_AFTER {
                 return Some(pooled);
             }
-            match timeout(CONNECT_TIMEOUT, pooled.link.connection().ping()).await {
+            match timeout(CONNECT_TIMEOUT, pooled.physical.connection().ping()).await {
                 Ok(Ok(())) => return Some(pooled),
                 Ok(Err(_)) => {}
                 Err(_) => self.retire_all(),
@@ -272,9 +272,9 @@ impl Checkout {
         &self.pool
     }
 
-    pub(super) fn link(&mut self) -> &mut Link {
+    pub(super) fn physical(&mut self) -> &mut PhysicalConnection {
         let pooled = self.pooled.as_mut();
-        &mut pooled.expect("taken only on drop").link
+        &mut pooled.expect("taken only on drop").physical
     }
 }
 

@@ -46,11 +46,11 @@ impl SqlDatabase {
             )),
             _ => Error::store("opening a connection", &self.name, error),
         })?;
-        let link = checkout.link();
+        let physical = checkout.physical();
         let prelude = (self.dialect == Dialect::Postgres)
-            .then(|| postgres_prelude(self.current_schema(), link.defaults));
+            .then(|| postgres_prelude(self.current_schema(), physical.defaults));
         let needs_database =
-            self.dialect == Dialect::MySql && link.database.as_ref() != Some(&self.name);
+            self.dialect == Dialect::MySql && physical.database.as_ref() != Some(&self.name);
         let mut session = Session {
             checkout: Some(checkout),
             dialect: self.dialect,
@@ -115,7 +115,7 @@ impl Session {
         self.script(&format!("USE `{}`", name.replace('`', "``")))
             .await?;
         if let Some(checkout) = &mut self.checkout {
-            checkout.link().database = Some(name.to_owned());
+            checkout.physical().database = Some(name.to_owned());
         }
         Ok(())
     }
@@ -156,11 +156,11 @@ impl Session {
 }
 
 async fn send(checkout: &mut Checkout, statement: Statement) -> Result<Output, BoxError> {
-    let link = checkout.link();
-    if let Some(files) = &link.files {
+    let physical = checkout.physical();
+    if let Some(files) = &physical.files {
         files.verify()?;
     }
-    let Ok(result) = timeout(REQUEST_TIMEOUT, link.connection().send(statement)).await else {
+    let Ok(result) = timeout(REQUEST_TIMEOUT, physical.connection().send(statement)).await else {
         let problem = format!("no response within {REQUEST_TIMEOUT:?}");
         return Err(sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, problem)).into());
     };

@@ -27,7 +27,7 @@ use crate::{
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
     store::{
-        Fetched, History, RelayRole, RowCursor, RowPredicate, Schema, Store, StoredId,
+        Fetched, FinishedRows, RelayRole, RowCursor, RowPredicate, Schema, Store, StoredId,
         backlog::Backlog,
         cursors::CursorStore,
         feed::{InsertFeed, Position},
@@ -533,16 +533,16 @@ impl Store for Table {
 
 #[async_trait]
 impl Schema for Table {
-    async fn history(&self) -> Result<History> {
+    async fn finished_rows(&self) -> Result<FinishedRows> {
         let sql = format!(
             "SELECT id FROM {} WHERE state = {FINISHED} LIMIT 1",
             self.quoted()
         );
         let finished = self.fetch("looking for finished rows", &sql, NO_PARAMS);
         Ok(if finished.await?.is_empty() {
-            History::None
+            FinishedRows::None
         } else {
-            History::Retained
+            FinishedRows::Retained
         })
     }
 

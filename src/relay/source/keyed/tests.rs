@@ -12,7 +12,7 @@ const SEEDS: u64 = 300;
 
 /// A precaution that the simulated relay omits.
 #[derive(Clone, Copy, PartialEq)]
-enum Defect {
+enum Mutation {
     /// Continues with a key before the result of its row is stored.
     EarlyAck,
     /// Reads no snapshot, and misses a row that is routed during the lookup.
@@ -38,7 +38,7 @@ enum State {
 
 struct Simulation {
     rng: StdRng,
-    defect: Option<Defect>,
+    mutation: Option<Mutation>,
     /// By key, then by sequence number minus one.
     rows: [Vec<State>; KEYS],
     /// The highest number that the sink has accepted, by key.
@@ -56,10 +56,10 @@ fn name(key: usize) -> Arc<str> {
 }
 
 impl Simulation {
-    fn run(seed: u64, defect: Option<Defect>) -> Result<(), Violation> {
+    fn run(seed: u64, mutation: Option<Mutation>) -> Result<(), Violation> {
         let mut simulation = Self {
             rng: StdRng::seed_from_u64(seed),
-            defect,
+            mutation,
             rows: Default::default(),
             received: [0; KEYS],
             keys: Keys::default(),
@@ -90,7 +90,7 @@ impl Simulation {
                 self.lookup.clear();
                 self.results.clear();
             }
-            9 if self.defect != Some(Defect::NoScan) => self.scan(),
+            9 if self.mutation != Some(Mutation::NoScan) => self.scan(),
             10..13 => self.poll(key),
             13..15 => self.park(),
             15..22 => self.look_up(),
@@ -157,7 +157,7 @@ impl Simulation {
         if self.rng.random_ratio(1, 8) {
             return Found::Unreached;
         }
-        let is_torn = self.defect == Some(Defect::TornRead) && self.rng.random_ratio(1, 20);
+        let is_torn = self.mutation == Some(Mutation::TornRead) && self.rng.random_ratio(1, 20);
         let rows = (1..).zip(&self.rows[key.parse::<usize>().unwrap()]);
         let outstanding = rows.filter(|(_, state)| **state != State::Delivered);
         let outstanding = Vec::from_iter(outstanding.skip(is_torn.into()));
@@ -192,7 +192,7 @@ impl Simulation {
         }
         self.received[key] = number;
         self.results.push_back((key, number, State::Delivered));
-        if self.defect == Some(Defect::EarlyAck) {
+        if self.mutation == Some(Mutation::EarlyAck) {
             self.keys.finished(name);
         }
         Ok(())
@@ -205,7 +205,7 @@ impl Simulation {
         self.rows[key][number - 1] = state;
         if state != State::Delivered {
             self.keys.reload(name(key));
-        } else if self.defect != Some(Defect::EarlyAck) {
+        } else if self.mutation != Some(Mutation::EarlyAck) {
             self.keys.finished(name(key));
         }
     }
@@ -220,12 +220,12 @@ fn every_row_arrives_in_order() {
 
 #[test]
 fn simulation_detects_each_missing_precaution() {
-    for (defect, violation) in [
-        (Defect::EarlyAck, Violation::LateRepeat),
-        (Defect::TornRead, Violation::Overtake),
-        (Defect::NoScan, Violation::Stranded),
+    for (mutation, violation) in [
+        (Mutation::EarlyAck, Violation::LateRepeat),
+        (Mutation::TornRead, Violation::Overtake),
+        (Mutation::NoScan, Violation::Stranded),
     ] {
-        let is_detected = |seed| Simulation::run(seed, Some(defect)) == Err(violation);
+        let is_detected = |seed| Simulation::run(seed, Some(mutation)) == Err(violation);
         assert!((0..SEEDS).any(is_detected), "{violation:?}");
     }
 }
