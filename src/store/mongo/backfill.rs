@@ -124,7 +124,7 @@ impl MongoCursor {
         let registry = Registry::new(&MongoDatabase::shared(&self.outbox.database()));
         let mut delays = retry_delays();
         loop {
-            let snapshot = registry.load().await?;
+            let snapshot = registry.load_routes(self.outbox.collection()).await?;
             let registrations = snapshot.registered_routes(self.outbox.collection(), routes);
             let attempt = self.try_snapshot_batch(rows, sink_routes, &registrations);
             match attempt.await {
