@@ -36,6 +36,9 @@ pub(crate) struct CommittedRow {
     pub(crate) key: Option<String>,
     /// The entity's new state or the named event's payload, if requested.
     pub(crate) state: Option<Value>,
+    /// The content type of `state`, if that is a binary payload.
+    #[serde(rename = "contentType", skip_serializing_if = "Option::is_none")]
+    pub(crate) content_type: Option<String>,
 }
 
 impl RowTail {
@@ -82,10 +85,10 @@ impl RowTail {
             }
             None => return Ok(None),
         };
-        let payload = || {
-            let (row, _) = inserted.row.ok()?;
-            Some(row.event.payload_value())
-        };
+        let decoded = inserted.row.ok().filter(|_| self.with_state);
+        let event = decoded.as_ref().map(|(row, _)| &row.event);
+        let payload = event.map(|it| it.payload_value()).unwrap_or_default();
+        let content_type = event.and_then(|it| it.payload().content_type());
         let row = inserted.summary;
         Ok(Some(CommittedRow {
             id: row.id,
@@ -94,9 +97,8 @@ impl RowTail {
             pending: row.pending,
             name: row.name,
             key: row.key,
-            state: self
-                .with_state
-                .then(|| extended_json::relaxed(payload().unwrap_or_default())),
+            state: self.with_state.then(|| extended_json::relaxed(payload)),
+            content_type: content_type.map(str::to_owned),
         }))
     }
 }

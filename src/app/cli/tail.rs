@@ -81,8 +81,10 @@ fn print_row(output: &mut Output, row: &CommittedRow) -> std::io::Result<()> {
     let key = or_dash(row.key.as_ref());
     let state = row.state.as_ref();
     let state = state.map(|state| format!("\t{state}")).unwrap_or_default();
+    let content_type = row.content_type.as_ref().map(|it| format!("\t{it}"));
+    let content_type = content_type.unwrap_or_default();
     let text = format!(
-        "{}\t{}\t{lane}\t{pending}\t{name}\t{key}{state}",
+        "{}\t{}\t{lane}\t{pending}\t{name}\t{key}{state}{content_type}",
         row.id, row.component
     );
     output.print(row, text)

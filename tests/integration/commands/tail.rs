@@ -2,7 +2,7 @@
 
 use std::{process::Stdio, time::Duration};
 
-use bson::doc;
+use bson::{Binary, doc, spec::BinarySubtype};
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::Mongo;
 use tokio::{
@@ -61,6 +61,19 @@ async fn tail_streams_rows_until_interrupted() {
     assert_eq!((&first["id"], &first["lane"]), (&"first".into(), &3.into()));
     assert_eq!(first["component"], fixture.component());
     assert_eq!(first["state"]["material"], "clay");
+    assert_eq!(first.get("contentType"), None);
+
+    let (subtype, bytes) = (BinarySubtype::Generic, vec![0xff]);
+    let payload = Binary { subtype, bytes };
+    let event =
+        doc! { "name": "placed", "payload": payload, "contentType": "a/b", "state": "binary" };
+    fixture
+        .insert([with(row("bytes", 0), "event", event)])
+        .await;
+    let binary: serde_json::Value = serde_json::from_str(&next_row(&mut rows).await).unwrap();
+    assert_eq!(binary["contentType"], "a/b");
+    assert_eq!(binary["state"]["$binary"]["base64"], "/w==");
+
     let pid = Pid::from_raw(child.id().unwrap() as i32).unwrap();
     kill_process(pid, Signal::INT).unwrap();
     assert_eq!(exit_code(child).await, Some(0));
