@@ -66,7 +66,14 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
             output.json(&json!({ "collection": collection, "skipReason": reason.to_string() }))?;
         }
     } else {
-        print_tables(&mut output, &collections, &health, &failures, &broker)?;
+        if !collections.is_empty() {
+            output.table(&COMPONENT_COLUMNS, &collections)?;
+        } else if is_complete {
+            output.line("no outbox to report on yet")?;
+        } else {
+            output.line("the backlog cannot be read; see the errors below")?;
+        }
+        print_details(&mut output, &collections, &health, &failures, &broker)?;
         let uses_default_sink = if health.sinks.is_empty() {
             topology.has_default_routes
         } else {
@@ -198,18 +205,13 @@ const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [
     ("ERROR", |failure| failure.reason.error.clone()),
 ];
 
-fn print_tables(
+fn print_details(
     output: &mut Output,
     collections: &[CollectionStatus],
     health: &Report,
     failures: &[FailureSummary],
     broker: &[BrokerNode],
 ) -> std::io::Result<()> {
-    if collections.is_empty() {
-        output.line("no outbox to report on yet")?;
-    } else {
-        output.table(&COMPONENT_COLUMNS, collections)?;
-    }
     let instances = instance_statuses(collections);
     if !instances.is_empty() {
         output.line("")?;
