@@ -593,6 +593,25 @@ async fn each_group_gets_its_own_updates() {
     }
 }
 
+#[store_test(mongodb)]
+#[tokio::test]
+async fn groups_may_exceed_the_size_of_a_command() {
+    let fixture = Fixture::new().await;
+    let (store, ids) = (&*fixture.store, fixture.fill(40).await);
+    let error = |row: &Row| format!("{}{}", row.to_ref(), " ".repeat(512 << 10));
+    let model = Model::load(store, &ids).await;
+    let groups = Vec::from_iter(model.0.iter().map(|(row, _)| UpdateGroup {
+        rows: vec![row.to_ref()],
+        updates: vec![(route("a"), dead(&error(row)))],
+    }));
+
+    assert!(store.complete(&groups, &registry(&["a"])).await.unwrap());
+
+    for (row, state) in Model::load(store, &ids).await.0 {
+        assert!(state.dead[0].error == error(&row), "{}", row.to_ref());
+    }
+}
+
 #[store_test(mongodb, sql, pgbouncer)]
 #[tokio::test]
 async fn concurrent_transitions_lose_no_update() {

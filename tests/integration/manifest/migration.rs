@@ -1,8 +1,12 @@
 //! Migrates the [version 1 databases](super::v1) while they are in use.
 
-use std::cell::{Cell, RefCell};
+use std::{
+    cell::{Cell, RefCell},
+    time::{Duration, Instant},
+};
 
 use bson::{Binary, doc, spec::BinarySubtype};
+use sqlx::Executor;
 use test_support::{TIMEOUT, eventually, sql::Engine, store_test};
 
 use super::{
@@ -92,7 +96,7 @@ async fn while_writing(fixture: &Fixture, migrate: impl Future<Output = ()>) -> 
             let inserted = fixture.insert(OUTBOX, 1).await;
             ids.borrow_mut().extend(inserted);
             // SQLite's lock is not fair, and every row has to be delivered.
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     let wait_for_rows = async || {
@@ -175,6 +179,30 @@ async fn declaring_relay_migrates_while_writers_run() {
     assert_migrated(&fixture, &written).await;
 }
 
+/// Inserts queue behind each attempt, so a quick retry would block them for most of the time.
+#[store_test(mysql, mariadb)]
+#[tokio::test]
+async fn relay_pauses_after_a_blocked_migration() {
+    const PAUSE: Duration = Duration::from_secs(20);
+    let mut fixture = v1::load().await;
+    fixture.declare("shop.orders");
+    let mut open = fixture.sql().pool.begin().await.unwrap();
+    let insert =
+        "INSERT INTO orders_outbox (event_id, name, payload) VALUES ('open', 'placed', '1')";
+    open.execute(insert).await.unwrap();
+
+    let (started, sidecar) = (Instant::now(), fixture.start());
+    sidecar.wait_for_log("Lock wait timeout").await;
+    let mut written = fixture.insert(OUTBOX, 1).await;
+    open.commit().await.unwrap();
+    written.push("open".into());
+
+    let is_migrated = async || version(&fixture).await == 2;
+    eventually(PAUSE + TIMEOUT, "the outbox is migrated", is_migrated).await;
+    assert!(started.elapsed() >= PAUSE, "{:?}", started.elapsed());
+    assert_migrated(&fixture, &written).await;
+}
+
 #[store_test(sql)]
 #[tokio::test]
 async fn discovery_and_commands_ask_for_the_migration() {
@@ -187,6 +215,7 @@ async fn discovery_and_commands_ask_for_the_migration() {
         assert_ne!(output.code, Some(0), "{command}: {output:#?}");
         let text = output.stdout + &output.stderr;
         assert!(text.contains(INIT), "{command}: {text}");
+        assert!(!text.contains("no outbox"), "{command}: {text}");
     }
     assert_eq!(
         (schema(&fixture).await, version(&fixture).await),
