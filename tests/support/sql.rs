@@ -302,6 +302,17 @@ impl TestDatabase {
         }
     }
 
+    /// Returns a command that runs a PostgreSQL client, such as `pg_dump`, on this database.
+    pub fn postgres_tool(&self, name: &str) -> tokio::process::Command {
+        let dir = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../.servers/postgresql-18/bin"
+        );
+        let mut command = tokio::process::Command::new(format!("{dir}/{name}"));
+        command.args(["--dbname", &self.url]).kill_on_drop(true);
+        command
+    }
+
     /// Runs one or more statements without parameters.
     pub async fn execute(&self, sql: &str) {
         let result = self.pool.execute(AssertSqlSafe(sql.to_owned())).await;

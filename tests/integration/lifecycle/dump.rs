@@ -3,10 +3,7 @@
 //! PostgreSQL's come from `pg_dump`. The other engines are installed without such a tool, so this
 //! module writes the statements that `mysqldump` and SQLite's `.dump` would.
 
-use std::{
-    io::{Seek, Write},
-    path::Path,
-};
+use std::io::{Seek, Write};
 
 use sqlx::{AnyConnection, AssertSqlSafe, Executor, Row};
 use test_support::{
@@ -24,7 +21,7 @@ impl Dump {
     /// Dumps one snapshot of the tables whose names start with `prefix`.
     pub async fn take(database: &TestDatabase, prefix: &str) -> Self {
         if database.engine == Engine::Postgres {
-            let mut command = postgres_tool("pg_dump", database);
+            let mut command = database.postgres_tool("pg_dump");
             command.args(["--clean", "--if-exists"]);
             if !prefix.is_empty() {
                 command.arg(format!("--table={prefix}*"));
@@ -51,8 +48,13 @@ impl Dump {
     }
 
     /// Renames a table, along with everything that is named after it.
+    ///
+    /// A PostgreSQL dump of tables has no functions, so this leaves out the trigger that calls one,
+    /// as `psql` does by default when the statement fails.
     pub fn rename(self, from: &str, to: &str) -> Self {
-        Self(self.0.replace(from, to))
+        let lines = self.0.split_inclusive('\n');
+        let lines = lines.filter(|line| !line.starts_with("CREATE TRIGGER toa_outbox_check "));
+        Self(String::from_iter(lines).replace(from, to))
     }
 
     /// Runs the script. Except on MySQL and MariaDB, it is one transaction.
@@ -65,7 +67,7 @@ impl Dump {
             let mut input = tempfile::tempfile().unwrap();
             input.write_all(self.0.as_bytes()).unwrap();
             input.rewind().unwrap();
-            let mut command = postgres_tool("psql", database);
+            let mut command = database.postgres_tool("psql");
             command.args(["--no-psqlrc", "--single-transaction", "--file=-"]);
             command.arg("--set=ON_ERROR_STOP=1").stdin(input);
             output(command).await
@@ -126,13 +128,6 @@ async fn dump_table(connection: &mut AnyConnection, table: &str, is_sqlite: bool
         );
     }
     format!("DROP TABLE IF EXISTS {table}; {};\n", statements.join(";"))
-}
-
-fn postgres_tool(name: &str, database: &TestDatabase) -> Command {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join(".servers/postgresql-18/bin");
-    let mut command = Command::new(dir.join(name));
-    command.args(["--dbname", &database.url]).kill_on_drop(true);
-    command
 }
 
 /// Returns the standard output, or the standard error if the command fails.

@@ -24,6 +24,47 @@ async fn name_survives_a_restore_under_another_name() {
         .await;
 }
 
+/// Follows "Only the outbox" in `docs/backup.md`.
+#[store_test(postgres)]
+#[tokio::test]
+async fn table_is_moved_without_its_functions() {
+    let (source, mut target) = (Fixture::empty().await, Fixture::empty().await);
+    source.run(&["init", OUTBOX, "--ordered"]).await;
+    let insert = |id| {
+        format!(
+            "INSERT INTO {OUTBOX} (event_id, name, msg_key, content_type, payload_bytes) \
+             VALUES ('{id}', 'placed', 'key', 'a/b', '\\x00')"
+        )
+    };
+    source.sql().execute(&insert("before")).await;
+
+    let dump = tempfile::NamedTempFile::new().unwrap();
+    for (fixture, tool, argument) in [
+        (&source, "pg_dump", format!("--table={OUTBOX}")),
+        (&target, "psql", "--no-psqlrc".into()),
+    ] {
+        let mut command = fixture.sql().postgres_tool(tool);
+        command.arg(argument).arg("--file").arg(dump.path());
+        let output = command.output().await.unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    target.add_sink("keyed", "order = 'key'");
+    let adopt = ["init", OUTBOX, "--ordered", "--name", "shop.orders"];
+    target.run(&adopt).await;
+    target.sql().execute(&insert("after")).await;
+
+    let _sidecar = target.start();
+    let received = eventually(TIMEOUT, "both rows arrive", async || {
+        let mut requests = target.hook.requests();
+        requests.retain(|it| it.request_line.contains("/keyed"));
+        let ids = Vec::from_iter(requests.iter().map(|it| it.header("toa-row").to_owned()));
+        (ids.len() >= 2).then_some(ids)
+    });
+    assert_eq!(received.await, ["before", "after"]);
+    let second = format!("SELECT seq FROM {OUTBOX} WHERE event_id = 'after'");
+    assert_eq!(target.sql().count(&second).await, 2);
+}
+
 #[store_test(mongodb, sql)]
 #[tokio::test]
 async fn outbox_created_after_a_restore_is_named_like_the_others() {
