@@ -23,8 +23,7 @@ pub(crate) trait Metadata: Send + Sync {
 
     /// Reads the durable registry documents, possibly without fields that a snapshot ignores.
     ///
-    /// With a `collection`, the result may be limited to the documents that decide its routes, and
-    /// the time may be zero if there are none.
+    /// With a `collection`, the result may be limited to the documents that decide its routes.
     async fn read_registry(
         &self,
         operation: &'static str,

@@ -89,6 +89,8 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
 async fn registry_of_one_outbox_has_only_what_decides_its_routes() {
     let fixture = Fixture::new().await;
     let database = &fixture.database;
+    let empty = database.read_registry(OPERATION, Some("absent")).await;
+    assert!(empty.unwrap().1 > PAST, "an empty result has no time");
     let needed = [
         doc! { "collection": OUTBOX, "sink": "a" },
         doc! { "collection": OUTBOX, "sink": "x".repeat(600) },

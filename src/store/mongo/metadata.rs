@@ -106,7 +106,6 @@ impl Metadata for MongoDatabase {
         let documents = fetch_all(&sinks, operation, query).await?;
         let now = match documents.last().and_then(query_time) {
             Some(now) => now,
-            None if collection.is_some() => 0,
             None => self.fetch_time(operation).await?,
         };
         Ok((documents, now))
