@@ -13,23 +13,23 @@ exclude_docs: |
   hooks.py
   __pycache__/
 nav:
-  - Quickstart: quickstart.md
-  - Architecture: architecture.md
-  - Writing events: writing.md
-  - Consuming events: consuming.md
+  - Quickstart: start/quickstart.md
+  - Architecture: internals/architecture.md
+  - Writing events: guides/writing.md
+  - Consuming events: guides/consuming.md
   - Client packages:
       - Node.js: node.md
       - Python: python.md
-  - SQL databases: sql.md
-  - Sinks: sinks.md
-  - Ordering: ordering.md
-  - Configuration: configuration.md
-  - Deployment: deployment.md
-  - Scaling: scaling.md
-  - Sharded clusters: sharding.md
-  - Operations: operations.md
-  - Backup and restore: backup.md
-  - Upgrading: upgrading.md
-  - Console: console.md
-  - Toa compatibility: toa.md
-  - Performance: performance.md
+  - SQL databases: stores/sql.md
+  - Sinks: sinks/overview.md
+  - Ordering: guides/ordering.md
+  - Configuration: reference/configuration.md
+  - Deployment: operations/deployment.md
+  - Scaling: operations/scaling.md
+  - Sharded clusters: stores/sharding.md
+  - Operations: operations/troubleshooting.md
+  - Backup and restore: operations/backup.md
+  - Upgrading: operations/upgrading.md
+  - Console: operations/console.md
+  - Toa compatibility: reference/toa.md
+  - Performance: internals/performance.md

@@ -213,7 +213,9 @@ pub(super) fn describe(error: &sqlx::Error) -> String {
             "; check the host, port and TLS options in the URL, and that the database is running",
         ),
         SqlFailure::Authentication => "; check the user and password in the URL",
-        SqlFailure::Unauthorized => "; grant this user the privileges that docs/sql.md lists",
+        SqlFailure::Unauthorized => {
+            "; grant this user the privileges that docs/stores/sql.md lists"
+        }
         SqlFailure::MissingDatabase => "; correct the name, or create the database",
         SqlFailure::MissingTable => "; create it with `toa-outbox init`",
         SqlFailure::MissingColumn => "; to migrate a table, pass its name to `toa-outbox init`",

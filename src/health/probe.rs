@@ -320,7 +320,7 @@ impl OutboxProbe {
                 IssueKind::Sharding,
                 name,
                 format!("transactions that span shards can reach sink {sink} out of order"),
-                "keep the entities on the outbox's shard, or open the outbox as ordered in every writer; see docs/sharding.md",
+                "keep the entities on the outbox's shard, or open the outbox as ordered in every writer; see docs/stores/sharding.md",
             ));
         }
         for drift in &self.drift {
@@ -341,7 +341,7 @@ impl OutboxProbe {
                 IssueKind::Privileges,
                 name,
                 format!("{} can forge or delete events", writers.public.join(", ")),
-                "revoke that access, or move the outbox to a private schema; see docs/sql.md",
+                "revoke that access, or move the outbox to a private schema; see docs/stores/sql.md",
             ));
         }
         if let Some(id) = &self.postdated {
@@ -428,7 +428,7 @@ impl UnreadableProbe {
             issue(
                 &unreadable.toa_managed,
                 "can only be delivered by Toa",
-                "; let Toa publish them, or take them over as docs/toa.md describes",
+                "; let Toa publish them, or take them over as docs/reference/toa.md describes",
             ),
         ];
         issues.into_iter().flatten().map(|issue| Issue {

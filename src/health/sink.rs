@@ -525,7 +525,7 @@ pub(super) fn reported(sink: &str, scope: &IssueScope, reason: &str) -> Issue {
         IssueScope::Outbox(_) => (IssueKind::PollFailing, RESUMES),
         IssueScope::Results(_) => (IssueKind::RecordingFailing, RESUMES),
         IssueScope::Partition(_) => (IssueKind::PartitionFailing, RESUMES),
-        IssueScope::Sharding(_) => (IssueKind::Sharding, "see docs/sharding.md"),
+        IssueScope::Sharding(_) => (IssueKind::Sharding, "see docs/stores/sharding.md"),
         IssueScope::Dropping(_) => (
             IssueKind::Dropping,
             &format!(

@@ -332,7 +332,7 @@ impl Dispatcher {
                 tracing::warn!(
                     collection = self.store.name(),
                     count,
-                    "{malformed}; such rows are left untouched; docs/toa.md describes how to take them over"
+                    "{malformed}; such rows are left untouched; docs/reference/toa.md describes how to take them over"
                 );
             });
         }

@@ -1,6 +1,6 @@
 """Checks that each top-level module imports only from lower layers.
 
-The layers are those of docs/architecture.md. Modules in the same layer may not import each other,
+The layers are those of docs/internals/architecture.md. Modules in the same layer may not import each other,
 so a passing check also rules out cycles. Tests and comments are not checked.
 """
 

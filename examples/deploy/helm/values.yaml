@@ -48,7 +48,7 @@ metrics:
     # Labels that the Prometheus resource selects PodMonitors by.
     labels: {}
 
-# To size the memory limit for large events and several sinks, see Memory in docs/deployment.md.
+# To size the memory limit for large events and several sinks, see Memory in docs/operations/deployment.md.
 # Do not set a CPU limit: an instance that is throttled for a few seconds loses its lease.
 resources:
   requests: { cpu: 100m, memory: 64Mi }

@@ -39,8 +39,8 @@ class Readme(unittest.TestCase):
         for page, snippet in (
             ("README.md", SERVICE),
             ("README.md", CONSUMER),
-            ("docs/writing.md", SERVICE),
-            ("docs/consuming.md", CONSUMER),
+            ("docs/guides/writing.md", SERVICE),
+            ("docs/guides/consuming.md", CONSUMER),
         ):
             self.assertTrue(snippet in (ROOT / page).read_text("utf-8"), f"{page} differs from the package README")
 
@@ -126,7 +126,7 @@ class Readme(unittest.TestCase):
 @unittest.skipUnless(pika and AMQP, "pika or RabbitMQ is missing")
 class QuorumQueue(unittest.TestCase):
     def test_documented_queue_survives_more_than_20_redeliveries(self):
-        page = (ROOT / "docs/scaling.md").read_text("utf-8")
+        page = (ROOT / "docs/operations/scaling.md").read_text("utf-8")
         declare = re.search(r"```python\n(channel\.queue_declare.*?)```", page, re.DOTALL)[1]
         name = unique_name()
         connection = pika.BlockingConnection(pika.URLParameters(AMQP))

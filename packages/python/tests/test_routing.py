@@ -1,4 +1,4 @@
-"""Runs the routing example in docs/consuming.md with pika, amqplib and comq consumers."""
+"""Runs the routing example in docs/guides/consuming.md with pika, amqplib and comq consumers."""
 
 import json
 import re
@@ -36,7 +36,7 @@ const report = (body, { type, headers }) => console.log(JSON.stringify([body, ty
 
 def documented_example():
     """Returns the configuration and the service code from the "Routing" section."""
-    _, section = (ROOT / "docs/consuming.md").read_text("utf-8").split("\n## Routing\n")
+    _, section = (ROOT / "docs/guides/consuming.md").read_text("utf-8").split("\n## Routing\n")
     config, service = (re.search(rf"```{kind}\n(.*?)```", section, re.DOTALL)[1] for kind in ("toml", "python"))
     return config, service
 

@@ -276,7 +276,10 @@ mod tests {
 
     #[test]
     fn documentation_lists_every_setting() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/configuration.md");
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/docs/reference/configuration.md"
+        );
         let page = std::fs::read_to_string(path).unwrap();
         let (before, rest) = page.split_once(BEGIN).unwrap();
         let (actual, after) = rest.split_once(END).unwrap();
@@ -286,7 +289,7 @@ mod tests {
         } else {
             assert_eq!(
                 actual, table,
-                "docs/configuration.md is out of date; rerun with UPDATE_DOCS=1"
+                "docs/reference/configuration.md is out of date; rerun with UPDATE_DOCS=1"
             );
         }
     }

@@ -190,13 +190,13 @@ mod tests {
 
     /// The documents that contain configuration snippets.
     const PAGES: [&str; 7] = [
-        include_str!("../../../docs/configuration.md"),
-        include_str!("../../../docs/consuming.md"),
-        include_str!("../../../docs/ordering.md"),
-        include_str!("../../../docs/sinks.md"),
-        include_str!("../../../docs/scaling.md"),
-        include_str!("../../../docs/console.md"),
-        include_str!("../../../docs/toa.md"),
+        include_str!("../../../docs/reference/configuration.md"),
+        include_str!("../../../docs/guides/consuming.md"),
+        include_str!("../../../docs/guides/ordering.md"),
+        include_str!("../../../docs/sinks/overview.md"),
+        include_str!("../../../docs/operations/scaling.md"),
+        include_str!("../../../docs/operations/console.md"),
+        include_str!("../../../docs/reference/toa.md"),
     ];
 
     fn validate(text: &str) -> Result<()> {

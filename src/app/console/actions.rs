@@ -124,7 +124,7 @@ fn parse_search(
 ) -> Result<Search, AdminError> {
     // Ignoring a misspelled filter or an unsupported limit would widen the action.
     if let Some((name, _)) = fields.iter().find(|(name, _)| !kind.accepts(name)) {
-        let problem = "this action has no such parameter; see docs/console.md";
+        let problem = "this action has no such parameter; see docs/operations/console.md";
         return Err(invalid_arg(name, "", problem).into());
     }
     let states: &[&str] = match kind {

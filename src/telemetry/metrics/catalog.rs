@@ -93,7 +93,7 @@ catalog! {
 mod tests {
     #[test]
     fn every_metric_is_documented_with_its_type() {
-        let page = include_str!("../../../docs/operations.md");
+        let page = include_str!("../../../docs/operations/troubleshooting.md");
         let lines = include_str!("catalog.rs").lines();
         let entries = lines.filter_map(|line| line.strip_prefix("    describe_"));
         let mut count = 0;

@@ -24,7 +24,7 @@ async fn name_survives_a_restore_under_another_name() {
         .await;
 }
 
-/// Follows "Only the outbox" in `docs/backup.md`.
+/// Follows "Only the outbox" in `docs/operations/backup.md`.
 #[store_test(postgres)]
 #[tokio::test]
 async fn table_is_moved_without_its_functions() {

@@ -1,4 +1,4 @@
-//! The topology of "Keeping the order with several consumers" in docs/consuming.md.
+//! The topology of "Keeping the order with several consumers" in docs/guides/consuming.md.
 
 use std::collections::{HashMap, HashSet};
 

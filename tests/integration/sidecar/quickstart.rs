@@ -1,4 +1,4 @@
-//! Runs the commands in `docs/quickstart.md` verbatim.
+//! Runs the commands in `docs/start/quickstart.md` verbatim.
 
 use std::{path::Path, process::Stdio};
 
@@ -8,7 +8,7 @@ use tokio::process::Command;
 
 /// Concatenates the page's shell blocks.
 fn commands() -> String {
-    let blocks = include_str!("../../../docs/quickstart.md")
+    let blocks = include_str!("../../../docs/start/quickstart.md")
         .split("```sh\n")
         .skip(1);
     blocks

@@ -135,7 +135,7 @@ async fn rows_with_outstanding_array_are_untouched_and_reported() {
     }
 }
 
-/// Follows "Taking over a backlog" in docs/toa.md, for a discovered and a declared outbox.
+/// Follows "Taking over a backlog" in docs/reference/toa.md, for a discovered and a declared outbox.
 #[tokio::test]
 async fn toa_deletion_is_published_as_deleted() {
     const FIELDS: &str = "entity_fields = 'id VERSION DELETED'";
