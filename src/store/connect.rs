@@ -176,10 +176,10 @@ pub(crate) fn ddl(
     schema: Option<&str>,
     names: &[String],
     options: &DdlOptions<'_>,
-) -> Result<String> {
+) -> Result<Vec<String>> {
     #[cfg(feature = "sql")]
     if let Some(dialect) = dialect(url) {
-        return sql::connect::ddl(dialect, schema, names, options);
+        return sql::ddl::statements(dialect, schema, names, options);
     }
     Err(Error::setting(
         "--print",

@@ -105,6 +105,8 @@ pub(crate) enum FinishedRows {
 pub(crate) struct DdlOptions<'a> {
     pub(crate) migrations: &'a [migration::Migration],
     pub(crate) ordered: bool,
+    /// The inbox table, as `[schema.]table`. Its default schema is that of the outboxes.
+    pub(crate) inbox: Option<&'a str>,
     /// The name for an outbox that has none yet. It must be
     /// [valid](crate::routing::naming::is_valid_name).
     pub(crate) name: Option<&'a str>,

@@ -15,6 +15,8 @@ pub(super) mod connect;
 mod connector;
 mod counters;
 mod database;
+#[cfg(feature = "sidecar")]
+pub(super) mod ddl;
 mod deliveries;
 mod dialect;
 mod driver;

@@ -1,6 +1,7 @@
 //! Creating, naming and discovering tables.
 
-use sqlx::Row;
+use serde_json::{Value, json};
+use sqlx::{AssertSqlSafe, Row};
 use test_support::{sql::Engine, store_test, unique};
 
 use crate::fixture::{Fixture, component, count, engine, insert_into, wait_count};
@@ -31,6 +32,56 @@ async fn printed_schema_works_without_auto_migrate() {
         .collect();
     assert_eq!(numbers, ["1", "2"]);
     fixture.run(&["check"]).await;
+}
+
+#[store_test(sql)]
+#[tokio::test]
+async fn printed_statements_run_one_at_a_time() {
+    let fixture = Fixture::empty().await;
+    let print = ["init", "--print", "--ordered", "--json"];
+    let script = fixture.run(&print[..3]).await.stdout;
+    let json: Value = fixture.run(&print).await.stdout.parse().unwrap();
+    let statements = script.trim().split("\n-- --> statement-breakpoint\n");
+    let statements: Vec<_> = statements.collect();
+    assert_eq!(json["statements"], json!(statements));
+
+    let mut connection = fixture.database.pool.acquire().await.unwrap();
+    for statement in statements {
+        // PostgreSQL prepares only single statements. MySQL cannot prepare all of ours.
+        let sql = AssertSqlSafe(statement);
+        let result = match engine() {
+            Engine::Postgres => sqlx::query(sql).execute(&mut *connection).await,
+            _ => sqlx::raw_sql(sql).execute(&mut *connection).await,
+        };
+        result.expect(statement);
+        let code = statement.lines().filter(|it| !it.trim().starts_with("--"));
+        let ends = code.filter(|it| it.ends_with(';')).count();
+        assert!(ends == 1 || statement.contains("\nEND"), "{statement}");
+    }
+    drop(connection);
+    assert_eq!(count(&fixture.database, "inbox").await, 0);
+    let insert = "INSERT INTO outbox (name, payload, msg_key) VALUES ('placed', '1', 'k')";
+    fixture.database.execute(insert).await;
+    assert_eq!(count(&fixture.database, "outbox WHERE seq = 1").await, 1);
+}
+
+#[store_test(sqlite)]
+#[tokio::test]
+async fn printed_inbox_can_be_renamed_or_omitted() {
+    let fixture = Fixture::empty().await;
+    let print = async |args: &[&str]| {
+        let output = fixture.run(&[&["init", "--print"], args].concat()).await;
+        output.stdout
+    };
+    let renamed = print(&["--inbox", "handled"]).await;
+    assert!(renamed.contains("EXISTS \"handled\"") && !renamed.contains("inbox"));
+    for args in [["--inbox", "none"], ["--migration", "2"]] {
+        assert!(!print(&args).await.contains("message_key"), "{args:?}");
+    }
+    for (name, error) in [("outbox", "an outbox has this name"), ("a;b", "a-z")] {
+        let args = ["init", "--print", "--inbox", name];
+        fixture.assert_fails(&args, error).await;
+    }
 }
 
 #[store_test(sql)]

@@ -26,7 +26,11 @@ use crate::{
     },
 };
 
-/// Create, upgrade or repair outbox collections or tables, and store their name and retention.
+/// Separates printed statements. Drizzle splits a migration at the arrow, and the first two dashes
+/// make the line a comment on MySQL too.
+const BREAKPOINT: &str = "\n-- --> statement-breakpoint\n";
+
+/// Create, upgrade or repair outboxes, and store their name and retention.
 ///
 /// Run it as a privileged user if the service lacks the privileges to do this itself. Retention
 /// comes from TOA_OUTBOX_RETENTION. The command is idempotent.
@@ -36,24 +40,33 @@ use crate::{
   toa-outbox init --store postgres://localhost/tea --name tea.pots
   toa-outbox init --store postgres://localhost/tea --ordered --print")]
 pub(super) struct Init {
-    /// The collections or tables, such as tea_pots_outbox [default: those of all components, or
-    /// else the table outbox]
-    #[arg(value_name = "COLLECTION")]
-    collections: Vec<String>,
+    /// The outboxes, such as tea_pots_outbox [default: those of all components, or else the table
+    /// outbox]
+    #[arg(value_name = "OUTBOX")]
+    outboxes: Vec<String>,
     /// The component name that the outbox's events start with, such as shop.orders [default: the
     /// stored one, or else derived from the names of the database and the outbox]
     #[arg(long, value_name = "NS.NAME", value_parser = parse_name)]
     name: Option<String>,
-    /// Also create the key counters, COLLECTION_keys, which the writers of an ordered outbox need.
+    /// Also create the key counters, OUTBOX_keys, which the writers of an ordered outbox need.
     /// On SQL databases, also create or repair the triggers that use them
     #[arg(long)]
     ordered: bool,
-    /// Print the SQL statements for a migration tool instead of running them
+    /// Print the SQL statements for a migration tool instead of running them. They are separated
+    /// by the line `-- --> statement-breakpoint`; --json prints them as an array
     #[arg(long, conflicts_with_all = ["shard", "clear_embedded", "max_size", "names"])]
     print: bool,
     /// With --print, print only the migration to this format version
     #[arg(long, value_name = "VERSION", requires = "print", value_parser = parse_migration)]
     migration: Option<Migration>,
+    /// With --print, the table in which consumers deduplicate messages, or `none`
+    #[arg(
+        long,
+        value_name = "TABLE",
+        requires = "print",
+        default_value = "inbox"
+    )]
+    inbox: String,
     /// Make SQLite refuse inserts once the undelivered rows have this size, such as 64MiB, or `none`
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     max_size: Option<u64>,
@@ -62,7 +75,7 @@ pub(super) struct Init {
     shard: bool,
     /// Also let discovering sidecars take over these outboxes from a retired service that relayed
     /// them itself
-    #[arg(long, requires = "collections")]
+    #[arg(long, requires = "outboxes")]
     clear_embedded: bool,
     #[command(flatten)]
     target: Target,
@@ -79,12 +92,13 @@ impl Init {
     pub(super) async fn run(mut self, options: &Options) -> CliResult {
         let mut config = options.load_config()?;
         let url = config.store_url()?.to_owned();
-        for name in &mut self.collections {
+        for name in &mut self.outboxes {
             *name = store::resolve_name(&url, name, &mut config.process.schema)?;
         }
         if self.print {
-            let ddl = self.ddl(&url, &config)?;
-            return Ok(Output::new(options.json).print(&json!({ "sql": ddl }), &ddl)?);
+            let statements = self.ddl(&url, &config)?;
+            let json = json!({ "statements": statements });
+            return Ok(Output::new(options.json).print(&json, statements.join(BREAKPOINT))?);
         }
         config.process.may_create = true;
         let database = config.connect().await?;
@@ -104,7 +118,7 @@ impl Init {
         let outboxes = self.select(&config, &database, &snapshot).await?;
         if outboxes.is_empty() {
             return Err(CliError::Failed(format!(
-                "no component is configured and database {} has no outbox collection; pass a name such as tea_pots_outbox",
+                "no component is configured and database {} has no outbox; pass a name such as tea_pots_outbox",
                 database.name()
             )));
         }
@@ -121,8 +135,8 @@ impl Init {
         Ok(())
     }
 
-    fn ddl(&self, url: &str, config: &Config) -> Result<String, Error> {
-        let mut tables = self.collections.clone();
+    fn ddl(&self, url: &str, config: &Config) -> Result<Vec<String>, Error> {
+        let mut tables = self.outboxes.clone();
         if tables.is_empty() {
             let mut schema = config.process.schema.clone();
             for name in config.components.iter().map(Component::outbox_collection) {
@@ -136,6 +150,7 @@ impl Init {
                 .as_ref()
                 .map_or(&MIGRATIONS, std::slice::from_ref),
             ordered: self.ordered,
+            inbox: Some(self.inbox.as_str()).filter(|name| *name != "none"),
             name: self.name.as_deref(),
             retention: config.settings.retention,
         };
@@ -191,7 +206,7 @@ impl Init {
         snapshot: &RegistrySnapshot,
     ) -> Result<Vec<Selected>, Error> {
         let declared = locate_all(database, &config.components, snapshot).await?;
-        let (mut names, is_filtered) = (self.collections.clone(), self.target.is_filtered());
+        let (mut names, is_filtered) = (self.outboxes.clone(), self.target.is_filtered());
         if names.is_empty() && !is_filtered {
             names.extend(declared.iter().map(Component::outbox_collection));
         }
@@ -296,7 +311,7 @@ impl Init {
             .map(|drift| format!("{}; {}", drift.message, drift.remedy))
             .collect();
         let mut json = json!({
-            "collection": collection,
+            "outbox": collection,
             "name": name,
             "retention": retention.map(|it| it.to_string()),
             "version": manifest.version,
@@ -351,7 +366,7 @@ fn find_component(
     let expected = format!(
         "neither declared in a [[component]] nor named like an outbox; did you mean {suggestion}?"
     );
-    Err(invalid_arg("COLLECTION", name, expected))
+    Err(invalid_arg("OUTBOX", name, expected))
 }
 
 /// Echoes only plain names, so that a misplaced connection string is not leaked.

@@ -12,19 +12,14 @@ mod sqlite;
 
 use std::str::FromStr;
 
-use serde_json::json;
-
 use super::{
-    Dialect, Driver, SqlDatabase, TableName,
-    database::DEFAULT_OUTBOX,
+    Dialect, Driver, SqlDatabase,
     driver::{self, Options},
-    metadata::record_name,
-    schema::{META, Section, render},
 };
 use crate::{
     error::Result,
     model::settings::query::Query,
-    store::{ConnectError, ConnectOptions, DdlOptions, migration::Migration, registry::outbox_id},
+    store::{ConnectError, ConnectOptions},
 };
 
 const INVALID_URL: &str = "expected a URL such as postgres://user:password@host/database, \
@@ -199,60 +194,4 @@ fn parse_options<T: FromStr>(query: &Query<'_>) -> Result<T, &'static str> {
     // sqlx logs `schema`, which it does not know, and malformed lines of the password file.
     let _quiet = tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::new());
     query.to_url().parse().map_err(|_| INVALID_URL)
-}
-
-/// Returns the DDL that `init` runs for `tables`, or for the default outbox if there are none.
-pub(in crate::store) fn ddl(
-    dialect: Dialect,
-    schema: Option<&str>,
-    tables: &[String],
-    options: &DdlOptions<'_>,
-) -> Result<String> {
-    schema
-        .map(|name| TableName::check_schema(name, dialect))
-        .transpose()?;
-    let names = tables.iter().map(String::as_str);
-    let tables: Vec<_> = names
-        .chain(tables.is_empty().then_some(DEFAULT_OUTBOX))
-        .collect();
-    let mut parts = Vec::new();
-    for migration in options.migrations {
-        let ddl = |section: Section, table| section.ddl(migration, dialect, schema, table);
-        parts.push(format!(
-            "-- toa-outbox migration {}: {}",
-            migration.version, migration.summary
-        ));
-        parts.extend(ddl(Section::Meta, META));
-        for table in &tables {
-            parts.extend(ddl(Section::Outbox, table));
-            parts.extend(ddl(Section::Keys, table).filter(|_| options.ordered));
-            let manifest = render("manifest", migration, dialect, schema, table);
-            parts.extend(manifest.map(|sql| fill_manifest(&sql, migration, table, options)));
-        }
-    }
-    Ok(parts.join("\n\n"))
-}
-
-/// Fills in the statement that merges a manifest's `{defaults}` and `{overrides}` into the record.
-fn fill_manifest(
-    sql: &str,
-    migration: &Migration,
-    table: &str,
-    options: &DdlOptions<'_>,
-) -> String {
-    let mut defaults = json!({
-        "_id": { "outbox": table },
-        "version": migration.version,
-        "minVersion": migration.min_version,
-    });
-    if let Some(name) = options.name {
-        defaults["name"] = name.into();
-    }
-    let overrides = match options.retention {
-        Some(retention) => json!({ "adopted": true, "retention": retention.to_string() }),
-        None => json!({}),
-    };
-    sql.replace("{record}", &record_name(&outbox_id(table)))
-        .replace("{defaults}", &defaults.to_string())
-        .replace("{overrides}", &overrides.to_string())
 }
