@@ -1,8 +1,10 @@
-"""A transactional outbox for MongoDB.
+"""A transactional outbox and idempotent inbox.
 
-`Outbox` writes events in the same transaction as your data, and the `toa-outbox` sidecar delivers
-them. `Inbox` deduplicates received messages. `verify` checks webhook signatures, and `emitted`
-captures events in tests. For PostgreSQL, MySQL and SQLite, see `toa_outbox.sql`.
+`Outbox` writes events to MongoDB in the same transaction as your data, and the `toa-outbox` sidecar
+delivers them. `Inbox` deduplicates received messages. Both need `toa-outbox[mongodb]`. For
+PostgreSQL, MySQL and SQLite, see `toa_outbox.sql` and `toa_outbox.django`.
+
+On every database, `verify` checks webhook signatures, and `emitted` and `reset` help with tests.
 """
 
 from importlib import import_module
@@ -11,13 +13,13 @@ from typing import TYPE_CHECKING
 from .arguments import IdTaken
 from .cancellation import Cancellation
 from .identity import MissingId
+from .testing import emitted, reset, reset_async
 from .webhooks import InvalidSignature, verify
 
 if TYPE_CHECKING:
     from .inbox import AsyncInbox, Inbox
     from .outbox import AsyncOutbox, Outbox
     from .rows import EventId
-    from .testing import emitted
 else:
     # These are imported on first use, so that the rest of the package works without pymongo.
     _MONGODB_EXPORTS = {
@@ -26,13 +28,20 @@ else:
         "EventId": ".rows",
         "Inbox": ".inbox",
         "Outbox": ".outbox",
-        "emitted": ".testing",
     }
 
     def __getattr__(name):
         if name not in _MONGODB_EXPORTS:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module(_MONGODB_EXPORTS[name], __name__), name)
+        try:
+            return getattr(import_module(_MONGODB_EXPORTS[name], __name__), name)
+        except ImportError as error:
+            if (error.name or "").partition(".")[0] not in ("bson", "pymongo"):
+                raise
+            raise ImportError(
+                f"toa_outbox.{name} is for MongoDB and needs pymongo 4.17 or later: pip install 'toa-outbox[mongodb]'. "
+                "For PostgreSQL, MySQL and SQLite, use toa_outbox.sql."
+            ) from error
 
     def __dir__():
         return [*globals(), *_MONGODB_EXPORTS]
@@ -49,5 +58,7 @@ __all__ = [
     "MissingId",
     "Outbox",
     "emitted",
+    "reset",
+    "reset_async",
     "verify",
 ]

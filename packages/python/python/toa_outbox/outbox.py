@@ -131,7 +131,8 @@ class Outbox:
 
         - A named event: `emit(session, "placed", order, key=order["_id"])`. The name is 1 to 128
           characters, without whitespace, `*` or `/`, and consumers receive it as the message's
-          `type`. The payload is any BSON value. The key is the id of the entity it refers to.
+          `type`. The payload is any BSON value, which can also contain UUIDs, decimals, dates,
+          enums, dataclasses and Pydantic models. The key is the id of the entity it refers to.
         - An entity change: `emit(session, before=old, after=new)`. For an insert, `before` is None.
           For a delete, `after` is the last state with `_deleted` set to the deletion date. It is
           published as `created`, `updated` or `deleted`, and under custom labels.
@@ -164,8 +165,9 @@ class Outbox:
             TypeError: An argument is a coroutine or a future, so an `await` is missing.
             ValueError: An argument is invalid.
         """
-        event, row_id = build_event(name, payload, content_type, key, before, after), uuid7() if id is None else id
-        row = build_row(row_id, event, headers, not_before, self.rows.codec_options)
+        codec, row_id = self.rows.codec_options, uuid7() if id is None else id
+        event = build_event(name, payload, content_type, key, before, after, codec)
+        row = build_row(row_id, event, headers, not_before, codec)
         with TransactionGuard(session, "emit") as guard:
             if id is not None:
                 # Look it up first, because a duplicate key error would abort the transaction.
@@ -173,7 +175,6 @@ class Outbox:
                 if stored := rows.find_one({"_id": row["_id"]}, {"event": True}, **guard.options()):
                     require_same_event(id, row, stored, self.rows.name)
                     return id
-            codec = self.rows.codec_options
             if self.keys is not None and not_before is None and (key := ordering_key(event, self._id_field, codec)):
                 increment = _increment(row["lane"])
                 counter = self.keys.find_one_and_update({"_id": key}, **increment, **guard.options())
@@ -299,8 +300,9 @@ class AsyncOutbox:
         not_before: datetime | None = None,
     ) -> EventId:
         """See `Outbox.emit`."""
-        event, row_id = build_event(name, payload, content_type, key, before, after), uuid7() if id is None else id
-        row = build_row(row_id, event, headers, not_before, self.rows.codec_options)
+        codec, row_id = self.rows.codec_options, uuid7() if id is None else id
+        event = build_event(name, payload, content_type, key, before, after, codec)
+        row = build_row(row_id, event, headers, not_before, codec)
         with TransactionGuard(session, "emit") as guard:
             if id is not None:
                 # Look it up first, because a duplicate key error would abort the transaction.
@@ -308,7 +310,6 @@ class AsyncOutbox:
                 if stored := await rows.find_one({"_id": row["_id"]}, {"event": True}, **guard.options()):
                     require_same_event(id, row, stored, self.rows.name)
                     return id
-            codec = self.rows.codec_options
             if self.keys is not None and not_before is None and (key := ordering_key(event, self._id_field, codec)):
                 increment = _increment(row["lane"])
                 counter = await self.keys.find_one_and_update({"_id": key}, **increment, **guard.options())

@@ -29,6 +29,7 @@ from .arguments import (
     validate_not_before,
     with_trace,
 )
+from .bson_values import to_bson
 
 EventId = Union[str, UUID, ObjectId]
 
@@ -41,20 +42,25 @@ LOSSLESS: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=Dateti
 
 
 def build_event(
-    name: str | None, payload: Any, content_type: str | None, key: Any, before: Document | None, after: Document
+    name: str | None,
+    payload: Any,
+    content_type: str | None,
+    key: Any,
+    before: Any,
+    after: Any,
+    codec: CodecOptions[Any],
 ) -> Document:
     for field, value in {"payload": payload, "key": key, "before": before, "after": after}.items():
         if inspect.isawaitable(value) or isinstance(value, Future):
             raise TypeError(f"Cannot emit event: {field} is {describe(value)}. Await it and pass the result.")
     if before is MISSING and after is MISSING:
-        # Like an id, a UUID key does not depend on the client's `uuidRepresentation`.
-        key = Binary.from_uuid(key) if isinstance(key, UUID) else key
-        event = {"name": validate_name(name), "payload": payload, "key": key}
+        event = {"name": validate_name(name), "payload": payload, "key": to_bson(key, "key", codec)}
         if content_type is not None:
             # This state makes relays of format version 1 leave the row for a newer one.
             event.update(payload=validate_binary(payload, content_type), contentType=content_type, state="binary")
         else:
             reject_bytes(payload)
+            event["payload"] = to_bson(payload, "payload", codec)
         return event
     for field, value in {"name": name, "payload": payload, "content_type": content_type, "key": key}.items():
         if value is not None:
@@ -62,6 +68,7 @@ def build_event(
                 f"{field} cannot be combined with before and after. "
                 "To write both a named event and a change, call emit twice."
             )
+    before, after = to_bson(before, "before", codec), to_bson(after, "after", codec)
     if not isinstance(before, (Mapping, type(None))):
         raise invalid_argument(f"before must be a document, or None for an insert, but is {describe(before)}.")
     if not isinstance(after, Mapping):
@@ -88,7 +95,7 @@ def build_row(
     }
     headers = with_trace(headers)
     if headers:
-        row["headers"] = RawBSONDocument(bson.encode(headers, codec_options=codec))
+        row["headers"] = RawBSONDocument(bson.encode(to_bson(headers, "headers", codec), codec_options=codec))
     if not_before is not None:
         due = DatetimeMS(validate_not_before(not_before))
         row.update(notBefore=due, pending=Int64(max(row["pending"], int(due))))

@@ -132,7 +132,7 @@ class Sql(unittest.TestCase):
 
     def test_table_of_format_version_1_accepts_only_json(self):
         ddl = subprocess.check_output(["toa-outbox", "init", "py_outbox", "--print", "--migration", "1"], text=True)
-        create = re.search(r"(?s)(CREATE TABLE IF NOT EXISTS .py_outbox.*?);\n(CREATE UNIQUE.*?;)?", ddl)
+        create = re.search(r"(?s)(CREATE TABLE IF NOT EXISTS .py_outbox.*?);\n(?:--.*?\n)?(CREATE UNIQUE.*?;)?", ddl)
         for statement in filter(None, create.groups()):
             self.admin.cursor().execute(statement)
         with self.engine().connect() as connection:
@@ -285,7 +285,7 @@ class Sql(unittest.TestCase):
         unstorable = ["a\0", "\ud800"]
         invalid = {
             "name": ["", "a b", "a/b", "a" * 129, None, *unstorable],
-            "payload": [[float("nan")], float("inf"), nested(101), {1: 1}, {"\0": 1}, {1}, b"", *unstorable],
+            "payload": [[float("nan")], float("inf"), nested(101), {1: 1, "1": 1}, {1.5: 1}, {"\0": 1}, {1}, b"", *unstorable],
             "key": ["", "é" * 128, 1.5, True, *unstorable],
             "id": ["", "é" * 128, 1, *unstorable],
             "headers": [[], {"a": "\0"}],

@@ -1,10 +1,18 @@
 """The outbox and inbox for PostgreSQL, MySQL and SQLite.
 
-Every function takes your `connection`, and never commits or rolls back. It can be:
+Every function takes your `connection`, and leaves the commit or rollback to you. `emit`, `cancel`
+and `Inbox` take:
 
-- A connection or cursor of sqlite3, psycopg, psycopg2, PyMySQL or mysqlclient, or a connection of
-  MySQL Connector.
-- A SQLAlchemy `Connection` or `Session`. With asyncio, use `await session.run_sync(emit, ...)`.
+- A connection or cursor of sqlite3, psycopg, psycopg2, PyMySQL or mysqlclient, a connection of
+  MySQL Connector, or a psycopg `Transaction`.
+- A SQLAlchemy `Session` or `Connection`, or the transaction that their `begin` returns.
+- A Django connection. `toa_outbox.django` looks it up by alias.
+
+`emit_async`, `cancel_async` and `AsyncInbox` take:
+
+- An asyncpg connection.
+- A psycopg `AsyncConnection`, `AsyncCursor` or `AsyncTransaction`.
+- A SQLAlchemy `AsyncSession` or `AsyncConnection`, or the transaction that their `begin` returns.
 
 Anything else, such as a pool or an `Engine`, raises `TypeError`.
 """
@@ -12,7 +20,17 @@ Anything else, such as a pool or an `Engine`, raises `TypeError`.
 from ..arguments import IdTaken
 from ..cancellation import Cancellation
 from ..identity import MissingId
-from .inbox import Inbox
-from .outbox import cancel, emit
+from .inbox import AsyncInbox, Inbox
+from .outbox import cancel, cancel_async, emit, emit_async
 
-__all__ = ["Cancellation", "IdTaken", "Inbox", "MissingId", "cancel", "emit"]
+__all__ = [
+    "AsyncInbox",
+    "Cancellation",
+    "IdTaken",
+    "Inbox",
+    "MissingId",
+    "cancel",
+    "cancel_async",
+    "emit",
+    "emit_async",
+]

@@ -1,23 +1,18 @@
-"""Runs statements on the caller's connection, without importing its driver."""
+"""Builds the statements for each dialect, and runs them through an adapter."""
 
 from __future__ import annotations
 
 import base64
-import inspect
 import itertools
 import re
-from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from ..arguments import describe
-
-# Keyed by the driver's top-level module, or by the name of the SQLAlchemy dialect.
-_DIALECTS = {
-    **dict.fromkeys(["postgresql", "psycopg", "psycopg2"], "postgres"),
-    **dict.fromkeys(["mysql", "mariadb", "pymysql", "MySQLdb"], "mysql"),
-    **dict.fromkeys(["sqlite", "sqlite3"], "sqlite"),
-}
+from .adapters.base import Adapter, Result, no_transaction
+from .errors import ignore_mysql_error
+from .status import would_mysql_autocommit
 
 # The database's clock, in Unix milliseconds.
 _NOW = {
@@ -33,10 +28,21 @@ _DECODE = {
 }
 _DECODE_BYTES = {"postgres": "decode(?, 'base64')", "mysql": "from_base64(?)"}
 
-# This setting ends with the transaction. A write that is conditional on it cannot autocommit, even
-# if the driver's status is stale, or another thread or task rolls back in between.
-_MARK_TRANSACTION = "SELECT set_config('toa_outbox.in_transaction', 'on', true)"
-_IS_MARKED = "current_setting('toa_outbox.in_transaction', true) = 'on'"
+# Reads a column as UTF-8 bytes if the connection has a character set, which could alter text. This
+# also bypasses the connection's JSON codecs.
+_SELECT_TEXT = {
+    "postgres": "convert_to(CAST({} AS text), 'UTF8')",
+    "mysql": "CAST({} AS binary)",
+    "sqlite": "{}",
+}
+
+# Each call raises this setting to its own number. The end of the transaction, or a rollback to an
+# earlier savepoint, undoes that. So a write that is conditional on it cannot outlive either, even if
+# the driver's status is stale, or another thread or task rolls back in between.
+_LATEST_CALL = "CAST(nullif(current_setting('toa_outbox.call', true), '') AS bigint)"
+_MARK_CALL = f"SELECT set_config('toa_outbox.call', CAST(greatest({_LATEST_CALL}, ?) AS text), true)"
+_IS_MARKED = f"{_LATEST_CALL} >= ?"
+_call_numbers = itertools.count(1)
 
 # Skips a repeated event before PostgreSQL's trigger numbers it, and before ON CONFLICT can fail on a
 # row that the relay updated after the snapshot. Under SERIALIZABLE, the subquery does not run: its
@@ -48,11 +54,10 @@ _MAY_BE_NEW = (
 )
 
 _JSON_COLUMNS = ("headers", "payload")
+# As a json parameter, the text would be encoded again by the connection's JSON codec.
+_AS_JSON = "CAST(CAST(? AS text) AS json)"
 
-_UNDEFINED_COLUMN = "42703"
-_ER_BAD_FIELD_ERROR = 1054
 _ER_DUP_ENTRY = 1062
-_ER_SP_DOES_NOT_EXIST = 1305
 # HANDLER is not supported (1031, 1064, 1235), or not with column privileges (1142), an index of
 # another name (1176), locked tables (1192) or a view (1347).
 _HANDLER_UNAVAILABLE = (1031, 1064, 1142, 1176, 1192, 1235, 1347)
@@ -61,141 +66,110 @@ _HANDLER_UNAVAILABLE = (1031, 1064, 1142, 1176, 1192, 1235, 1347)
 class Table:
     """A table on a connection. Statements use `?` placeholders."""
 
-    def __init__(self, connection: Any, name: str) -> None:
+    def __init__(self, adapter: Adapter, name: str) -> None:
         if not isinstance(name, str) or not re.fullmatch(r"([a-z_][a-z0-9_]{0,62}\.)?[a-z_][a-z0-9_]{0,39}", name):
             raise ValueError(
                 "table must be [schema.]table in lowercase letters, digits and underscores, not starting with a "
                 f"digit, with at most 63 and 40 characters, but is {describe(name)}."
             )
-        self._connection, self.dialect = _resolve(connection)
-        self._is_sqlalchemy = hasattr(self._connection, "exec_driver_sql")
+        self._adapter, self.dialect = adapter, adapter.dialect
         if self.dialect == "sqlite" and "." in name:
             raise ValueError(f"table must not have a schema on SQLite, but is {name!r}.")
-        quote = "`" if self.dialect == "mysql" else '"'
-        self.quoted = ".".join(quote + part + quote for part in name.split("."))
+        self.quoted = quote(name, self.dialect)
         self.unqualified = name.rpartition(".")[2]
         self.now = _NOW[self.dialect]
+        self._call_number = next(_call_numbers)
 
-    def require_transaction(self) -> None:
+    async def require_transaction(self) -> None:
         """Must precede `insert` and `delete`. On PostgreSQL, they complete the check."""
         if self.dialect == "postgres":
-            self.write(_MARK_TRANSACTION)
-        elif self._would_autocommit():
-            raise _no_transaction()
+            await self.write(_MARK_CALL, self._call_number)
+        elif self.dialect == "mysql":
+            if await would_mysql_autocommit(self._adapter):
+                raise no_transaction()
+        elif not self._adapter.driver.in_transaction:
+            # Whether sqlite3 begins one before a write depends on several settings, so try it.
+            await self.write(f"DELETE FROM {self.quoted} WHERE false")
+            if not self._adapter.driver.in_transaction:
+                raise no_transaction()
 
-    def _would_autocommit(self) -> bool:
-        dbapi = driver = self._connection
-        if self._is_sqlalchemy:
-            # These differ for async drivers, which SQLAlchemy wraps in a DB-API adapter.
-            dbapi, driver = dbapi.connection.dbapi_connection, dbapi.connection.driver_connection
-        if self.dialect == "sqlite":
-            # aiosqlite keeps the sqlite3 connection in `_conn`.
-            mode = getattr(getattr(driver, "_conn", driver), "autocommit", None)
-            if mode is False:
-                # This mode does not begin another transaction after SQLite rolls back on an error.
-                return not driver.in_transaction
-            is_autocommit = mode is True or driver.isolation_level is None
-        else:
-            is_autocommit = driver.get_autocommit() if hasattr(driver, "get_autocommit") else driver.autocommit
-        if not is_autocommit:
-            return False
-        if dbapi is not driver:
-            raise RuntimeError(
-                "An async MySQL or SQLite connection must not be in autocommit mode, even after BEGIN, because "
-                "another task could roll back just before the write. Use the driver's default isolation level, "
-                "or autocommit=False."
-            )
-        if self.dialect == "sqlite":
-            return not driver.in_transaction
-        # Not every driver reports the status. Outside a transaction, MySQL discards the savepoint.
-        with ignore_mysql_error(_ER_SP_DOES_NOT_EXIST):
-            self.query("SAVEPOINT toa_outbox")
-            self.query("RELEASE SAVEPOINT toa_outbox")
-            return False
-        return True
+    def as_bytes(self, column: str) -> str:
+        """Selects a text or JSON column for `to_bytes`."""
+        return f"{_SELECT_TEXT[self.dialect].format(column)} AS {column}"
 
-    def query(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
-        """Returns the rows as tuples, whatever the connection's row factory is."""
-        with closing(self._execute(statement, values)) as result:
-            rows = result.fetchall() if statement.startswith(("SELECT", "SHOW")) else []
-            return [_to_tuple(row) for row in rows]
+    async def query(self, statement: str, *values: object) -> Sequence[tuple[Any, ...]]:
+        return (await self._execute(statement, values)).rows
 
-    def write(self, statement: str, *values: object) -> int:
+    async def write(self, statement: str, *values: object) -> int:
         """Returns the number of affected rows."""
-        with closing(self._execute(statement, values)) as result:
-            if result.rowcount < 0:
-                raise RuntimeError("The driver reported no row count. Pipeline mode is not supported.")
-            return int(result.rowcount)
+        count = (await self._execute(statement, values)).row_count
+        if count < 0:
+            raise RuntimeError("The driver reported no row count. Pipeline mode is not supported.")
+        return count
 
-    def find_event(self, event_id: str, condition: str = "true") -> int | None:
+    async def find_event(self, event_id: str, condition: str = "true") -> int | None:
         """Returns the primary key of the event if it matches `condition`. For MySQL.
 
         Under SERIALIZABLE, a SELECT of a missing id locks the gap and blocks other inserts, and no
         variable shows the level of the current transaction. HANDLER reads lock nothing at any level.
         """
         with ignore_mysql_error(*_HANDLER_UNAVAILABLE):
-            self.query(f"HANDLER {self.quoted} OPEN AS toa_outbox")
+            await self.query(f"HANDLER {self.quoted} OPEN AS toa_outbox")
             try:
                 read = f"HANDLER toa_outbox READ `{self.unqualified}_by_event` = (?) WHERE {condition}"
-                return self._read_id(read, event_id)
+                return await self._read_id(read, event_id)
             finally:
                 # This fails only if the connection is lost, which must not hide the first error.
                 with suppress(Exception):
-                    self.query("HANDLER toa_outbox CLOSE")
-        return self._read_id(f"SELECT id FROM {self.quoted} WHERE event_id = ? AND {condition}", event_id)
+                    await self.query("HANDLER toa_outbox CLOSE")
+        return await self._read_id(f"SELECT id FROM {self.quoted} WHERE event_id = ? AND {condition}", event_id)
 
-    def _read_id(self, statement: str, *values: object) -> int | None:
-        with closing(self._execute(statement, values)) as result:
-            names = [*result.keys()] if self._is_sqlalchemy else [column[0] for column in result.description]
-            return next((int(_to_tuple(row)[names.index("id")]) for row in result.fetchall()), None)
+    async def _read_id(self, statement: str, *values: object) -> int | None:
+        result = await self._execute(statement, values)
+        return next((int(row[result.columns.index("id")]) for row in result.rows), None)
 
-    def insert(self, row: Mapping[str, object], unique: str | None = None) -> bool:
+    async def insert(self, row: Mapping[str, object], unique: str | None = None) -> bool:
         """Returns False if the value of column `unique` is taken. The transaction stays usable."""
         insert, values = f"INSERT INTO {self.quoted} ({', '.join(row)})", [*row.values()]
         is_postgres = self.dialect == "postgres"
-        marks = ", ".join("CAST(? AS json)" if is_postgres and column in _JSON_COLUMNS else "?" for column in row)
+        marks = ", ".join(_AS_JSON if is_postgres and column in _JSON_COLUMNS else "?" for column in row)
         if self.dialect == "mysql":
             with ignore_mysql_error(_ER_DUP_ENTRY):
-                return self.write(f"{insert} VALUES ({marks})", *values) > 0
+                return await self.write(f"{insert} VALUES ({marks})", *values) > 0
             return False
         condition = "true"
         if is_postgres and unique == "event_id":
             condition = _MAY_BE_NEW.format(table=self.quoted)
             values.append(row[unique])
-        if unique:
-            condition += f" ON CONFLICT ({unique}) DO NOTHING"
-        return self._write_where(f"{insert} SELECT {marks}", condition, *values)
+        on_conflict = f" ON CONFLICT ({unique}) DO NOTHING" if unique else ""
+        return await self._write_marked(f"{insert} SELECT {marks} WHERE {condition}", values, on_conflict)
 
-    def delete(self, condition: str, *values: object) -> bool:
+    async def delete(self, condition: str, *values: object) -> bool:
         """Returns True if a row matched."""
-        return self._write_where(f"DELETE FROM {self.quoted}", condition, *values)
+        return await self._write_marked(f"DELETE FROM {self.quoted} WHERE {condition}", values)
 
-    def _write_where(self, statement: str, condition: str, *values: object) -> bool:
+    async def _write_marked(self, statement: str, values: Sequence[object], suffix: str = "") -> bool:
+        """Runs a statement that ends in a WHERE clause, if the call's transaction is still open."""
         if self.dialect != "postgres":
-            return self.write(f"{statement} WHERE {condition}", *values) > 0
-        is_written = self.write(f"{statement} WHERE {_IS_MARKED} AND {condition}", *values) > 0
-        if not is_written and not self.query(f"SELECT 1 WHERE {_IS_MARKED}"):
-            raise _no_transaction()
+            return await self.write(statement + suffix, *values) > 0
+        is_written = await self.write(f"{statement} AND {_IS_MARKED}{suffix}", *values, self._call_number) > 0
+        if not is_written and not await self.query(f"SELECT 1 WHERE {_IS_MARKED}", self._call_number):
+            raise no_transaction()
         return is_written
 
-    def _execute(self, statement: str, values: tuple[object, ...]) -> Any:
+    async def _execute(self, statement: str, values: tuple[object, ...]) -> Result:
         if self.dialect in _DECODE:
             statement, values = _bind_as_ascii(statement, values, self.dialect)
-        if self._is_sqlalchemy:
-            from sqlalchemy import text
-
-            numbers = itertools.count()
-            statement = re.sub(r"\?", lambda _: f":p{next(numbers)}", statement)
-            return self._connection.execute(text(statement), {f"p{n}": value for n, value in enumerate(values)})
-        cursor = self._connection.cursor()
-        # psycopg would leave frequent statements prepared. A custom cursor may lack the option.
-        options = {"prepare": False} if type(cursor).__module__.partition(".")[0] == "psycopg" else {}
-        cursor.execute(statement if self.dialect == "sqlite" else statement.replace("?", "%s"), values, **options)
-        return cursor
+        return await self._adapter.execute(statement, values)
 
 
-def _to_tuple(row: Any) -> tuple[Any, ...]:
-    return tuple(row.values() if isinstance(row, Mapping) else row)
+def quote(name: str, dialect: str) -> str:
+    mark = "`" if dialect == "mysql" else '"'
+    return ".".join(mark + part + mark for part in name.split("."))
+
+
+def to_bytes(value: Any) -> bytes:
+    return value.encode() if isinstance(value, str) else bytes(value or b"")
 
 
 def _bind_as_ascii(statement: str, values: tuple[object, ...], dialect: str) -> tuple[str, tuple[object, ...]]:
@@ -208,58 +182,3 @@ def _bind_as_ascii(statement: str, values: tuple[object, ...], dialect: str) -> 
         marks.append(mark)
         bound.append(base64.b64encode(value).decode() if isinstance(value, bytes) else value)
     return re.sub(r"\?", lambda _: marks.pop(0), statement), tuple(bound)
-
-
-def _no_transaction() -> RuntimeError:
-    return RuntimeError(
-        "The connection is not in a transaction, so the write could not be rolled back. Turn autocommit off "
-        "or begin a transaction, and do not end it before the call returns."
-    )
-
-
-def _resolve(source: Any) -> tuple[Any, str]:
-    """Returns the connection behind a cursor or session, and its dialect."""
-    connection = source
-    if hasattr(source, "fetchone"):
-        connection = getattr(source, "connection", None)
-    elif hasattr(source, "get_bind") and not inspect.iscoroutinefunction(source.commit):
-        connection = source.connection()
-    if hasattr(connection, "commit") and not inspect.iscoroutinefunction(connection.commit):
-        modules = [base.__module__.partition(".")[0] for base in type(connection).__mro__]
-        for name in [connection.dialect.name] if hasattr(connection, "exec_driver_sql") else modules:
-            if name in _DIALECTS:
-                return connection, _DIALECTS[name]
-    raise TypeError(
-        "Expected a DB-API connection or cursor, or a SQLAlchemy Connection or Session, for PostgreSQL, MySQL or "
-        f"SQLite, got {type(source).__name__}. A pool or an Engine would run outside your transaction. "
-        "With async SQLAlchemy, use run_sync."
-    )
-
-
-@contextmanager
-def ignore_mysql_error(*codes: int) -> Iterator[None]:
-    try:
-        yield
-    except Exception as error:
-        if not any(code in codes for code in _error_codes(error)):
-            raise
-
-
-def is_missing_column(error: Exception) -> bool:
-    # SQLite has only a message for this.
-    return any(
-        code in (_UNDEFINED_COLUMN, _ER_BAD_FIELD_ERROR) or " has no column named " in str(code)
-        for code in _error_codes(error)
-    )
-
-
-def _error_codes(error: Exception) -> tuple[object, ...]:
-    """Returns the values in which the various drivers identify an error."""
-    # SQLAlchemy keeps the driver's error in `orig`.
-    cause = getattr(error, "orig", None) or error
-    return (*cause.args[:1], *(getattr(cause, name, None) for name in ("errno", "sqlstate", "pgcode")))
-
-
-def is_storable(text: str) -> bool:
-    """PostgreSQL rejects NUL, and UTF-8 cannot encode surrogates."""
-    return not re.search(r"[\0\ud800-\udfff]", text)

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Coroutine
 from typing import Any
 
 from ..identity import record_id
-from .database import Table, ignore_mysql_error, is_storable
+from ..payloads import is_storable
+from .adapters.base import Adapter, Operation
+from .calls import call, call_async
+from .database import Table, to_bytes
+from .errors import ignore_mysql_error
+from .status import is_mysql_idle
+
+COLUMNS = frozenset({"message_key", "handled_at"})
 
 _MAX_KEY_BYTES = 768
 _MS_PER_DAY = 86_400_000
 _ER_NO_SUCH_TABLE = 1146
-_ER_CANT_CHANGE_TX_CHARACTERISTICS = 1568
 
-_COLUMNS = {
+_LIST_COLUMNS = {
     "postgres": "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass('{table}') "
     "AND attnum > 0 AND NOT attisdropped",
     "mysql": "SHOW COLUMNS FROM {table}",
@@ -46,9 +53,12 @@ _CREATE = {
 
 
 class Inbox:
-    """Deduplicates messages, so that each consumer processes a message once."""
+    """Deduplicates messages, so that each consumer processes a message once.
 
-    def __init__(self, table: str) -> None:
+    If a migration creates the table, `Inbox()` needs no `open`. With asyncio, use `AsyncInbox`.
+    """
+
+    def __init__(self, table: str = "inbox") -> None:
         self.table = table
         """The inbox table, with one row per consumer and processed message."""
 
@@ -60,21 +70,7 @@ class Inbox:
             RuntimeError: The table is missing, and creating it would commit a MySQL transaction.
             ValueError: The name is invalid, or the table exists and is not an inbox.
         """
-        inbox = Table(connection, table)
-        names = {"table": inbox.quoted, "name": inbox.unqualified, "now": inbox.now}
-        columns = set()
-        with ignore_mysql_error(_ER_NO_SUCH_TABLE):
-            columns = {row[0] for row in inbox.query(_COLUMNS[inbox.dialect].format(**names))}
-        if not columns:
-            if inbox.dialect == "mysql":
-                _require_no_transaction(inbox)
-            for statement in _CREATE[inbox.dialect]:
-                inbox.query(statement.format(**names))
-        elif columns != {"message_key", "handled_at"}:
-            raise ValueError(
-                f"Table {table} cannot be the inbox because it has other columns. "
-                'Choose another name: Inbox.open(connection, table="handled").'
-            )
+        call(connection, _create(table), instead="AsyncInbox.open", in_transaction=False)
         return cls(table)
 
     def claim(self, connection: Any, consumer: str, message: Any) -> bool:
@@ -88,25 +84,82 @@ class Inbox:
             RuntimeError: The connection is not in a transaction.
             ValueError: The consumer name is invalid, or the key cannot be stored.
         """
-        key = record_id(consumer, message)
-        if not is_storable(key) or len(key.encode()) > _MAX_KEY_BYTES:
-            raise ValueError(f"The inbox key must be at most {_MAX_KEY_BYTES} bytes, without NUL or surrogates.")
-        inbox = Table(connection, self.table)
-        inbox.require_transaction()
-        return inbox.insert({"message_key": key}, unique="message_key")
+        return call(connection, _claim(self.table, consumer, message), instead="AsyncInbox.claim")
 
     def prune(self, connection: Any, *, keep_days: float = 30) -> int:
         """Deletes the records older than `keep_days` (at least 1), and returns their number."""
-        if not 1 <= keep_days < math.inf:
-            raise ValueError(f"keep_days must be finite and at least 1, got {keep_days}.")
-        inbox = Table(connection, self.table)
+        return call(connection, _prune(self.table, keep_days), instead="AsyncInbox.prune", in_transaction=False)
+
+
+class AsyncInbox:
+    """`Inbox` for async connections."""
+
+    def __init__(self, table: str = "inbox") -> None:
+        self.table = table
+        """The inbox table, with one row per consumer and processed message."""
+
+    @classmethod
+    async def open(cls, connection: Any, *, table: str = "inbox") -> AsyncInbox:
+        """See `Inbox.open`."""
+        await call_async(connection, _create(table), instead="Inbox.open", what="AsyncInbox.open", in_transaction=False)
+        return cls(table)
+
+    def claim(self, connection: Any, consumer: str, message: Any) -> Coroutine[Any, Any, bool]:
+        """See `Inbox.claim`. As for `emit_async`, the transaction must have begun."""
+        operation = _claim(self.table, consumer, message)
+        return call_async(connection, operation, instead="Inbox.claim", what="AsyncInbox.claim")
+
+    def prune(self, connection: Any, *, keep_days: float = 30) -> Coroutine[Any, Any, int]:
+        """See `Inbox.prune`."""
+        operation = _prune(self.table, keep_days)
+        return call_async(connection, operation, instead="Inbox.prune", what="AsyncInbox.prune", in_transaction=False)
+
+
+def _create(table: str) -> Operation[None]:
+    async def operation(adapter: Adapter) -> None:
+        inbox = Table(adapter, table)
+        names = {"table": inbox.quoted, "name": inbox.unqualified, "now": inbox.now}
+        columns = set()
+        with ignore_mysql_error(_ER_NO_SUCH_TABLE):
+            rows = await inbox.query(_LIST_COLUMNS[inbox.dialect].format(**names))
+            columns = {to_bytes(row[0]).decode() for row in rows}
+        if not columns:
+            if inbox.dialect == "mysql" and not await is_mysql_idle(adapter):
+                raise RuntimeError(
+                    "Cannot create the inbox in a transaction, which MySQL would commit. Call Inbox.open first."
+                )
+            for statement in _CREATE[inbox.dialect]:
+                await inbox.query(statement.format(**names))
+        elif columns != COLUMNS:
+            raise ValueError(
+                f"Table {table} cannot be the inbox because it has other columns. "
+                'Choose another name: Inbox.open(connection, table="handled").'
+            )
+
+    return operation
+
+
+def _claim(table: str, consumer: str, message: Any) -> Operation[bool]:
+    key = record_id(consumer, message)
+    if not is_storable(key) or len(key.encode()) > _MAX_KEY_BYTES:
+        raise ValueError(f"The inbox key must be at most {_MAX_KEY_BYTES} bytes, without NUL or surrogates.")
+
+    async def operation(adapter: Adapter) -> bool:
+        inbox = Table(adapter, table)
+        await inbox.require_transaction()
+        return await inbox.insert({"message_key": key}, unique="message_key")
+
+    return operation
+
+
+def _prune(table: str, keep_days: float) -> Operation[int]:
+    if not 1 <= keep_days < math.inf:
+        raise ValueError(f"keep_days must be finite and at least 1, got {keep_days}.")
+
+    async def operation(adapter: Adapter) -> int:
+        inbox = Table(adapter, table)
         # The subquery is evaluated once, which lets PostgreSQL use the index.
         cutoff = f"(SELECT {inbox.now} - {round(keep_days * _MS_PER_DAY)})"
-        return inbox.write(f"DELETE FROM {inbox.quoted} WHERE handled_at < {cutoff}")
+        return await inbox.write(f"DELETE FROM {inbox.quoted} WHERE handled_at < {cutoff}")
 
-
-def _require_no_transaction(inbox: Table) -> None:
-    with ignore_mysql_error(_ER_CANT_CHANGE_TX_CHARACTERISTICS):
-        inbox.query("SET TRANSACTION READ WRITE")  # fails if a transaction is in progress
-        return
-    raise RuntimeError("Cannot create the inbox in a transaction, which MySQL would commit. Call Inbox.open first.")
+    return operation

@@ -1,0 +1,38 @@
+"""Extends `flush`, which `TransactionTestCase` runs after each test and which knows only models.
+
+A `post_migrate` receiver would not do: `migrate` sends that signal too, and a test with
+`available_apps` or `serialized_rollback` suppresses it.
+"""
+
+from os.path import splitext
+from typing import Any
+
+from django.core import mail
+from django.core.management.commands import flush
+from django.db import connections
+
+from ... import reset
+
+
+class Command(flush.Command):
+    def handle(self, **options: Any) -> None:
+        super().handle(**options)
+        alias = options["database"]
+        # An interactive flush may have been declined.
+        if not options["interactive"] and _is_test_run() and _is_test_database(connections[alias]):
+            reset(using=alias)
+
+
+def _is_test_run() -> bool:
+    """Django documents `mail.outbox` as existing only in its test environment."""
+    return hasattr(mail, "outbox")
+
+
+def _is_test_database(connection: Any) -> bool:
+    """Follows the test runner's naming rules. Parallel runs append a suffix to the name."""
+    if connection.vendor not in ("postgresql", "mysql", "sqlite"):
+        return False
+    if connection.vendor == "sqlite" and connection.is_in_memory_db():
+        return True
+    test_name = connection.settings_dict["TEST"]["NAME"]
+    return str(connection.settings_dict["NAME"]).startswith(splitext(test_name)[0] if test_name else "test_")
