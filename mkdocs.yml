@@ -12,24 +12,57 @@ hooks: [docs/hooks.py]
 exclude_docs: |
   hooks.py
   __pycache__/
+# Links to examples/ leave the site. tests/support/links.py checks them.
+validation:
+  links:
+    not_found: info
 nav:
-  - Quickstart: start/quickstart.md
-  - Architecture: internals/architecture.md
-  - Writing events: guides/writing.md
-  - Consuming events: guides/consuming.md
-  - Client packages:
-      - Node.js: node.md
-      - Python: python.md
-  - SQL databases: stores/sql.md
-  - Sinks: sinks/overview.md
-  - Ordering: guides/ordering.md
-  - Configuration: reference/configuration.md
-  - Deployment: operations/deployment.md
-  - Scaling: operations/scaling.md
-  - Sharded clusters: stores/sharding.md
-  - Operations: operations/troubleshooting.md
-  - Backup and restore: operations/backup.md
-  - Upgrading: operations/upgrading.md
-  - Console: operations/console.md
-  - Toa compatibility: reference/toa.md
-  - Performance: internals/performance.md
+  - Start:
+      - Contents: README.md
+      - Quickstart: start/quickstart.md
+      - Quickstart for SQL: start/sql.md
+      - How it works: start/concepts.md
+  - Guides:
+      - Writing events: guides/writing.md
+      - Consuming events: guides/consuming.md
+      - Ordering: guides/ordering.md
+      - Routing: guides/routing.md
+      - Migration tools: guides/migration-tools.md
+      - Python: guides/python.md
+      - Node.js: guides/node.md
+      - Rust: guides/rust.md
+      - Other languages: guides/other-languages.md
+  - Stores:
+      - Overview: stores/overview.md
+      - MongoDB: stores/mongodb.md
+      - MongoDB entity changes: stores/entity-changes.md
+      - Sharded MongoDB clusters: stores/sharding.md
+      - SQL databases: stores/sql.md
+      - PostgreSQL: stores/postgresql.md
+      - MySQL and MariaDB: stores/mysql.md
+      - SQLite: stores/sqlite.md
+  - Sinks:
+      - Overview: sinks/overview.md
+      - RabbitMQ: sinks/rabbitmq.md
+      - Webhooks: sinks/webhooks.md
+      - Files and handlers: sinks/files-and-handlers.md
+  - Operations:
+      - Deployment: operations/deployment.md
+      - Monitoring: operations/monitoring.md
+      - Troubleshooting: operations/troubleshooting.md
+      - Console: operations/console.md
+      - Changing sinks: operations/changing-sinks.md
+      - Scaling: operations/scaling.md
+      - Backup and restore: operations/backup.md
+      - Upgrading: operations/upgrading.md
+  - Reference:
+      - Configuration: reference/configuration.md
+      - Commands: reference/commands.md
+      - Metrics: reference/metrics.md
+      - Row format: reference/row-format.md
+      - Limitations: reference/limitations.md
+      - Toa compatibility: reference/toa.md
+      - Changelog: reference/changelog.md
+  - Internals:
+      - Architecture: internals/architecture.md
+      - Performance: internals/performance.md

@@ -4,7 +4,7 @@ Usage: cost.py SIDECAR
 
 Starts private servers on ports 29400 to 29412. Prints the median and range of each figure. CPU time
 is in microseconds per event, less idle use, or in milliseconds per second for the `idle` lines.
-docs/operations/scaling.md explains the workloads.
+"MongoDB deployments" in docs/internals/performance.md has the results.
 """
 
 import os

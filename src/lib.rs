@@ -145,17 +145,10 @@ mod documentation {
     }
     pages! {
         Readme: "../README.md",
+        Routing: "../docs/guides/routing.md",
+        Rust: "../docs/guides/rust.md",
+        Handlers: "../docs/sinks/files-and-handlers.md",
+        Webhooks: "../docs/sinks/webhooks.md",
         Console: "../docs/operations/console.md",
-        Consuming: "../docs/guides/consuming.md",
-        Scaling: "../docs/operations/scaling.md",
-        Operations: "../docs/operations/troubleshooting.md",
-        Ordering: "../docs/guides/ordering.md",
-        Deployment: "../docs/operations/deployment.md",
-        Sinks: "../docs/sinks/overview.md",
-        Sql: "../docs/stores/sql.md",
-        Performance: "../docs/internals/performance.md",
-        Quickstart: "../docs/start/quickstart.md",
-        Architecture: "../docs/internals/architecture.md",
-        Writing: "../docs/guides/writing.md",
     }
 }

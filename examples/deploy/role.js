@@ -11,7 +11,7 @@
 //   db.grantRolesToUser('toa-outbox', [{ role: 'read', db: 'config' }])
 
 // This role is for the sidecar, which needs no access to the key counters of an ordered outbox
-// (`tea_pots_outbox_keys`). For the privileges of writers, see docs/operations/deployment.md.
+// (`tea_pots_outbox_keys`). For the privileges of writers, see docs/stores/mongodb.md.
 
 const outboxes = ['tea_pots_outbox'] // to add one later, use db.updateRole('toaOutbox', …)
 

@@ -126,7 +126,7 @@ class Readme(unittest.TestCase):
 @unittest.skipUnless(pika and AMQP, "pika or RabbitMQ is missing")
 class QuorumQueue(unittest.TestCase):
     def test_documented_queue_survives_more_than_20_redeliveries(self):
-        page = (ROOT / "docs/operations/scaling.md").read_text("utf-8")
+        page = (ROOT / "docs/guides/consuming.md").read_text("utf-8")
         declare = re.search(r"```python\n(channel\.queue_declare.*?)```", page, re.DOTALL)[1]
         name = unique_name()
         connection = pika.BlockingConnection(pika.URLParameters(AMQP))

@@ -1,4 +1,4 @@
-"""Runs the routing example in docs/guides/consuming.md with pika, amqplib and comq consumers."""
+"""Runs the routing example in docs/guides/routing.md with pika, amqplib and comq consumers."""
 
 import json
 import re
@@ -35,9 +35,9 @@ const report = (body, { type, headers }) => console.log(JSON.stringify([body, ty
 
 
 def documented_example():
-    """Returns the configuration and the service code from the "Routing" section."""
-    _, section = (ROOT / "docs/guides/consuming.md").read_text("utf-8").split("\n## Routing\n")
-    config, service = (re.search(rf"```{kind}\n(.*?)```", section, re.DOTALL)[1] for kind in ("toml", "python"))
+    """Returns the configuration and the service code from the guide."""
+    page = (ROOT / "docs/guides/routing.md").read_text("utf-8")
+    config, service = (re.search(rf"```{kind}\n(.*?)```", page, re.DOTALL)[1] for kind in ("toml", "python"))
     return config, service
 
 

@@ -189,12 +189,17 @@ mod tests {
     };
 
     /// The documents that contain configuration snippets.
-    const PAGES: [&str; 7] = [
+    const PAGES: [&str; 12] = [
         include_str!("../../../docs/reference/configuration.md"),
-        include_str!("../../../docs/guides/consuming.md"),
+        include_str!("../../../docs/start/sql.md"),
         include_str!("../../../docs/guides/ordering.md"),
+        include_str!("../../../docs/guides/routing.md"),
+        include_str!("../../../docs/stores/entity-changes.md"),
+        include_str!("../../../docs/stores/sql.md"),
         include_str!("../../../docs/sinks/overview.md"),
-        include_str!("../../../docs/operations/scaling.md"),
+        include_str!("../../../docs/sinks/rabbitmq.md"),
+        include_str!("../../../docs/sinks/webhooks.md"),
+        include_str!("../../../docs/sinks/files-and-handlers.md"),
         include_str!("../../../docs/operations/console.md"),
         include_str!("../../../docs/reference/toa.md"),
     ];

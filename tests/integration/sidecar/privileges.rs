@@ -344,9 +344,9 @@ async fn revoked_privilege_fails_readiness_and_completes_no_row() {
     assert!(sidecar.stop().await.success());
 }
 
-/// Parses the privileges per collection from the table in `docs/operations/deployment.md`.
+/// Parses the privileges per collection from the table in `docs/stores/mongodb.md`.
 fn documented_privileges() -> Vec<(String, Vec<String>)> {
-    let page = include_str!("../../../docs/operations/deployment.md").lines();
+    let page = include_str!("../../../docs/stores/mongodb.md").lines();
     let rows = page
         .skip_while(|line| !line.starts_with("| `tea_pots_outbox` |"))
         .take_while(|line| line.starts_with('|'));

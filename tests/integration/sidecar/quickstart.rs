@@ -1,71 +1,78 @@
-//! Runs the commands in `docs/start/quickstart.md` verbatim.
+//! Follows `docs/start/quickstart.md` verbatim, except for the installation and the servers.
 
-use std::{path::Path, process::Stdio};
+use std::{fs, path::Path, process::Stdio};
 
 use serde_json::Value;
-use test_support::ports;
+use test_support::servers;
 use tokio::process::Command;
 
-/// Concatenates the page's shell blocks.
-fn commands() -> String {
-    let blocks = include_str!("../../../docs/start/quickstart.md")
-        .split("```sh\n")
-        .skip(1);
-    blocks
-        .map(|block| block.split("```").next().unwrap())
-        .collect()
+use crate::sidecar::fixture::Fixture;
+
+const PAGE: &str = include_str!("../../../docs/start/quickstart.md");
+
+/// Returns the page's code blocks in `language`.
+fn blocks(language: &str) -> Vec<&'static str> {
+    let fenced = PAGE.split("```").skip(1).step_by(2);
+    let code = |block: &'static str| block.strip_prefix(language)?.strip_prefix('\n');
+    fenced.filter_map(code).collect()
 }
 
-/// Builds a script that runs the commands in a scratch directory with symlinks to the project. The
-/// binary under test replaces `cargo install`.
+/// Builds a script of the steps that follow the installation and the start of the servers.
 fn script() -> String {
-    let commands = commands();
-    let install = "cargo install --locked --path .\n";
-    assert!(commands.contains(install));
-    let commands = commands.replace(install, "");
+    let blocks = blocks("sh");
+    let [install, start_servers, steps @ ..] = blocks.as_slice() else {
+        panic!("the page has too few shell blocks");
+    };
+    assert!(install.starts_with("cargo install"), "{install}");
+    for variable in ["TOA_OUTBOX_STORE", "TOA_OUTBOX_AMQP"] {
+        assert!(start_servers.contains(&format!("export {variable}=")));
+    }
     let binary = Path::new(env!("CARGO_BIN_EXE_toa-outbox"));
     let dir = binary.parent().unwrap().display();
-    let project = env!("CARGO_MANIFEST_DIR");
+    let steps = steps.concat();
+    // The consumer would wait forever for an event that does not arrive.
     format!(
         "set -eu\n\
          export PATH={dir}:$PATH\n\
-         ln -s {project}/{{Makefile,examples,tests,.servers}} .\n\
-         trap 'set +e; kill %1; wait %1; make down' EXIT\n\
-         {commands}"
+         python3() {{ timeout 120 python3 \"$@\"; }}\n\
+         trap 'kill %1; wait; cat relay.log >&2' EXIT\n\
+         {steps}"
     )
 }
 
 #[tokio::test]
-async fn quickstart_delivers_first_events() {
+async fn quickstart_delivers_an_event_to_the_consumer() {
+    let servers = servers().await;
+    let vhost = servers.rabbit.create_vhost().await;
+    let fixture = Fixture::with_servers(servers.mongo, &vhost).await;
     let dir = tempfile::tempdir().unwrap();
-    let base_port = ports::allocate(8);
+    for (name, code) in ["service.py", "consumer.py"].iter().zip(blocks("python")) {
+        fs::write(dir.path().join(name), code).unwrap();
+    }
+    let project = env!("CARGO_MANIFEST_DIR");
+    let packages = format!("{project}/packages/python/python:{project}/.servers/python");
     let output = Command::new("bash")
         .arg("-c")
         .arg(script())
         .current_dir(dir.path())
-        .env("UP_FOLDER", dir.path().join("up"))
-        .env("UP_MONGODB_PORT", base_port.to_string())
-        .env("UP_RABBITMQ_PORT", (base_port + 1).to_string())
-        // A nested make would print "Entering directory" to stdout.
-        .env_remove("MAKEFLAGS")
-        .env_remove("MAKELEVEL")
+        .env("PYTHONPATH", packages)
+        .env("TOA_OUTBOX_STORE", &fixture.mongodb)
+        .env("TOA_OUTBOX_AMQP", &fixture.amqp)
+        .env_remove("TOA_OUTBOX_MONGODB")
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output()
         .await
         .unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{stderr}");
-    for log in ["comq.log", "pika.log", "amqplib.log"] {
-        let log = std::fs::read_to_string(dir.path().join(log)).unwrap();
-        let messages: Vec<Value> = log
-            .lines()
-            .skip(1)
-            .map(|line| serde_json::from_str(line).unwrap())
-            .collect();
-        assert!(messages.len() >= 2000, "{stderr}");
-        let is_expected =
-            |message: &Value| message["type"] == "created" && message["body"]["temperature"] == 20;
-        assert!(messages.iter().all(is_expected), "{:?}", messages.first());
-    }
+    assert!(output.status.success(), "{stdout}\n{stderr}");
+
+    let order = |output: &str| {
+        let body = output.lines().last().unwrap().strip_prefix("placed ");
+        let mut order: Value = serde_json::from_str(body.expect(output)).unwrap();
+        assert!(order["_id"].take().is_string(), "{output}");
+        order
+    };
+    assert_eq!(order(&stdout), order(blocks("text")[0]));
 }

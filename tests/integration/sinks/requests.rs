@@ -50,7 +50,7 @@ for secret in secrets:
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn documented_secrets_verify_with_the_official_library() {
-    let words = include_str!("../../../docs/sinks/overview.md").split('"');
+    let words = include_str!("../../../docs/sinks/webhooks.md").split('"');
     let secrets = Vec::from_iter(words.filter(|word| word.starts_with("whsec_")));
     assert!(secrets.len() >= 2, "the page shows a rotation");
     let mut requests = Vec::new();
