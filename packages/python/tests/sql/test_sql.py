@@ -13,7 +13,7 @@ from importlib import import_module
 from pathlib import Path
 from uuid import UUID, uuid4
 
-from drivers import DIALECT, URL, connect
+from drivers import DIALECT, URL, connect, engine_arguments, run
 from opentelemetry import trace
 from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
@@ -26,25 +26,9 @@ TOMORROW = datetime.now(timezone.utc) + timedelta(days=1)
 LEVELS = "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"
 
 
-def run(connection, statement):
-    cursor = connection.cursor()
-    cursor.execute(statement)
-    return list(cursor.fetchall()) if cursor.description else None
-
-
 def begin(connection, level):
     """Sets the level for one transaction. MySQL's variables do not show it."""
     run(connection, f"SET TRANSACTION ISOLATION LEVEL {level}")
-
-
-def asyncpg_engine():
-    """Returns an engine that works through a transaction pooler."""
-    options = {
-        "statement_cache_size": 0,
-        "prepared_statement_cache_size": 0,
-        "prepared_statement_name_func": lambda: str(uuid4()),
-    }
-    return create_async_engine(URL.replace("postgres", "postgresql+asyncpg", 1), connect_args=options)
 
 
 def nested(depth):
@@ -168,9 +152,9 @@ class Sql(unittest.TestCase):
             self.assert_transactional(session)
 
     @unittest.skipUnless(DIALECT == "postgres", "uses asyncpg")
-    def test_async_sqlalchemy_requires_run_sync(self):
+    def test_sync_functions_work_through_run_sync(self):
         async def main():
-            engine = asyncpg_engine()
+            engine = create_async_engine(**engine_arguments("asyncpg"))
             async with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
                 self.assert_refused(TypeError, connection)
                 await connection.run_sync(lambda source: self.assert_refused(RuntimeError, source))
@@ -224,7 +208,7 @@ class Sql(unittest.TestCase):
     @unittest.skipUnless(DIALECT == "postgres", "uses asyncpg")
     def test_driver_that_missed_a_rollback_is_refused(self):
         async def main():
-            engine = asyncpg_engine()
+            engine = create_async_engine(**engine_arguments("asyncpg"))
             async with engine.connect() as connection:
                 await connection.exec_driver_sql("ROLLBACK")
                 await connection.run_sync(lambda source: self.assert_refused(RuntimeError, source))

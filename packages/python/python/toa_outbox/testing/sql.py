@@ -44,7 +44,9 @@ class SqlStore:
     def __init__(self, source: Any, table: str | None) -> None:
         self._source, self._table = source, table
         pools = (_POOLS[base.__name__] for base in type(source).__mro__ if base.__name__ in _POOLS)
-        self._lend, self.is_async = next(pools, None) or (None, adapt(source).is_async)
+        pool = next(pools, None)
+        self._lend = pool[0] if pool else None
+        self.is_async = pool[1] if pool else adapt(source).is_async
 
     async def row_ids(self) -> set[Any]:
         async def operation(adapter: Adapter) -> set[Any]:

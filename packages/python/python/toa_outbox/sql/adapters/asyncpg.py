@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
-import asyncpg
+from asyncpg import Record
+from asyncpg.exceptions import InterfaceError
 
 from .base import Adapter, Operation, Result, T, no_transaction, number_placeholders
 
@@ -28,7 +29,7 @@ class AsyncpgAdapter(Adapter):
     async def execute(self, statement: str, values: Sequence[object] = ()) -> Result:
         statement = number_placeholders(statement, "$")
         if statement.startswith("SELECT"):
-            rows = await self.driver.fetch(statement, *values, record_class=asyncpg.Record)
+            rows = await self.driver.fetch(statement, *values, record_class=Record)
             return Result(len(rows), [*rows[0].keys()] if rows else [], [tuple(row) for row in rows])
         count = (await self.driver.execute(statement, *values)).rpartition(" ")[2]
         return Result(int(count) if count.isdigit() else -1)
@@ -49,7 +50,7 @@ class AsyncpgAdapter(Adapter):
                     raise no_transaction(_REMEDY)
 
     def _observe(self, logged: Any) -> None:
-        if isinstance(logged.exception, asyncpg.InterfaceError):
+        if isinstance(logged.exception, InterfaceError):
             statement = logged.query.strip()
             if statement.upper().startswith("ROLLBACK"):
                 self._missed_rollback = statement

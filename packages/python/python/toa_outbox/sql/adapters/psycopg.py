@@ -48,8 +48,7 @@ class AsyncPsycopgAdapter(Adapter):
 
     def pin(self) -> None:
         self._is_pinned = True
-        if error := self._refusal():
-            raise error
+        self._require_transaction()
 
     async def execute(self, statement: str, values: Sequence[object] = ()) -> Result:
         async with self.driver.cursor(row_factory=tuple_row) as cursor:
@@ -67,23 +66,23 @@ class AsyncPsycopgAdapter(Adapter):
 
         async def check() -> None:
             async with self.driver.lock:
-                if error := self._refusal():
+                try:
+                    self._require_transaction()
+                except RuntimeError:
                     sending.cancel()
-                    raise error
+                    raise
 
+        self._require_transaction()
         checking = asyncio.create_task(check())
         sending = asyncio.create_task(cursor.execute(statement, values, **_options(cursor)))
         for outcome in await asyncio.gather(checking, sending, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome
 
-    def _refusal(self) -> RuntimeError | None:
-        if self._is_pinned and (self._is_idle() or _has_ended(self._transaction)):
-            return no_transaction("Make the call inside `async with connection.transaction()`")
-        return None
-
-    def _is_idle(self) -> bool:
-        return bool(self.driver.info.transaction_status == TransactionStatus.IDLE)
+    def _require_transaction(self) -> None:
+        is_idle = self.driver.info.transaction_status == TransactionStatus.IDLE
+        if self._is_pinned and (is_idle or _has_ended(self._transaction)):
+            raise no_transaction("Make the call inside `async with connection.transaction()`")
 
     async def run_and_commit(self, operation: Operation[T]) -> T:
         async with self.driver.transaction():

@@ -11,7 +11,7 @@ from sqlalchemy import Connection, Transaction, event, text
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from .base import Adapter, Operation, Result, T, complete, dialect_named, no_transaction, number_placeholders
-from .sqlalchemy_gate import REMEDY, Gate, open_transactions
+from .sqlalchemy_gate import REMEDY, hold, open_transactions
 
 
 def adapt_sqlalchemy(source: Any) -> Adapter | None:
@@ -66,11 +66,7 @@ class SqlAlchemyAdapter(Adapter):
         if self.dialect == "sqlite" and connection.in_nested_transaction():
             if not event.contains(connection, "release_savepoint", _keep_transaction_open):
                 event.listen(connection, "release_savepoint", _keep_transaction_open)
-        with Gate.hold(connection) if connection.dialect.is_async else nullcontext():
-            if connection.dialect.is_async and self.dialect != "postgres":
-                # A rollback may have been under way before the gate existed. Once this returns, it
-                # has finished. On PostgreSQL, no call begins with a write anyway.
-                await self.execute("SELECT 1")
+        with hold(connection) if connection.dialect.is_async else nullcontext():
             return await operation(self)
 
     async def run_and_commit(self, operation: Operation[T]) -> T:
