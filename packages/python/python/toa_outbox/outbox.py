@@ -216,10 +216,9 @@ class Outbox:
     def _read_limit_seconds(self) -> int:
         client = self.rows.database.client
         # Without its own session, the command would join a transaction bound with `session.bind`.
-        with client.start_session() as session:
-            with _ignore_unreadable_limit():
-                reply = client.admin.command({"getParameter": 1, LIMIT_PARAMETER: 1}, session=session)
-                return int(reply.get(LIMIT_PARAMETER, DEFAULT_LIMIT_SECONDS))
+        with client.start_session() as session, _ignore_unreadable_limit():
+            reply = client.admin.command({"getParameter": 1, LIMIT_PARAMETER: 1}, session=session)
+            return int(reply.get(LIMIT_PARAMETER, DEFAULT_LIMIT_SECONDS))
         return DEFAULT_LIMIT_SECONDS
 
 

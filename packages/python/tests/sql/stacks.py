@@ -270,7 +270,7 @@ class Django(Stack):
 
     async def open_autocommit(self):
         self.cleanup.enter_context(transaction.atomic(using="other"))
-        return None  # the default alias
+        return "default"
 
     async def pools(self):
         return []

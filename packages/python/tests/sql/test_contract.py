@@ -220,6 +220,7 @@ class AsyncContract(Contract):
         # A driver may also reject the rollback, because the connection is busy.
         with suppress(Exception):
             async with block as source:
+                # SQLAlchemy cannot roll back while it connects. `test_adapters` covers that.
                 await self.stack.query()
                 tasks = [asyncio.create_task(branch(*part)) for part in ((-ticks, lambda: call(source)), (ticks, fail))]
                 await asyncio.gather(*tasks)

@@ -269,7 +269,17 @@ class Sql(unittest.TestCase):
         unstorable = ["a\0", "\ud800"]
         invalid = {
             "name": ["", "a b", "a/b", "a" * 129, None, *unstorable],
-            "payload": [[float("nan")], float("inf"), nested(101), {1: 1, "1": 1}, {1.5: 1}, {"\0": 1}, {1}, b"", *unstorable],
+            "payload": [
+                [float("nan")],
+                float("inf"),
+                nested(101),
+                {1: 1, "1": 1},
+                {1.5: 1},
+                {"\0": 1},
+                {1},
+                b"",
+                *unstorable,
+            ],
             "key": ["", "é" * 128, 1.5, True, *unstorable],
             "id": ["", "é" * 128, 1, *unstorable],
             "headers": [[], {"a": "\0"}],

@@ -63,9 +63,9 @@ class SqlAlchemyAdapter(Adapter):
         self._require_active()
         self._connection = connection = self._owner.connection() if isinstance(self._owner, Session) else self._owner
         self.dialect, self.driver = dialect_named(connection.dialect.name), connection.connection.driver_connection
-        if self.dialect == "sqlite" and connection.in_nested_transaction():
-            if not event.contains(connection, "release_savepoint", _keep_transaction_open):
-                event.listen(connection, "release_savepoint", _keep_transaction_open)
+        in_sqlite_savepoint = self.dialect == "sqlite" and connection.in_nested_transaction()
+        if in_sqlite_savepoint and not event.contains(connection, "release_savepoint", _keep_transaction_open):
+            event.listen(connection, "release_savepoint", _keep_transaction_open)
         with hold(connection) if connection.dialect.is_async else nullcontext():
             return await operation(self)
 

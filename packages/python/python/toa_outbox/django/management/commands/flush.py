@@ -16,7 +16,7 @@ from ... import reset
 
 class Command(flush.Command):
     def handle(self, **options: Any) -> None:
-        super().handle(**options)
+        super().handle(**options)  # type: ignore[no-untyped-call]
         alias = options["database"]
         # An interactive flush may have been declined.
         if not options["interactive"] and _is_test_run() and _is_test_database(connections[alias]):
