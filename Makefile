@@ -68,7 +68,7 @@ lint-release:
 		$(release_tools)/helm template $(chart) --values $$values >/dev/null; \
 	done
 
-docs: ## build the documentation site: target/site/docs/quickstart.html
+docs: ## build the documentation site: target/site/docs/index.html
 	@test -d .servers/mkdocs || python3 -m pip install --quiet --disable-pip-version-check --no-warn-conflicts --root-user-action ignore --target .servers/mkdocs mkdocs
 	PYTHONPATH=.servers/mkdocs python3 -m mkdocs build --quiet --strict
 	@cp -r examples target/site/

@@ -213,8 +213,8 @@ fn retain_named(
         });
         let ids: Vec<String> = components.iter().map(Component::id).collect();
         let expected = match (skip, ids.as_slice()) {
-            (Some((_, reason)), _) => format!("the collection is skipped: {reason}"),
-            (None, []) => format!("database {} has no outbox collection", database.name()),
+            (Some((_, reason)), _) => format!("the outbox is skipped: {reason}"),
+            (None, []) => format!("database {} has no outbox", database.name()),
             (None, ids) => format!("unknown component; expected one of {}", ids.join(", ")),
         };
         return Err(invalid_arg("--component", unknown, expected));

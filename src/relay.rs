@@ -239,7 +239,7 @@ impl Relay {
                 worker: worker.clone(),
                 all_routes: routes.clone(),
                 routes: routes.for_sink(&worker.name),
-                metrics: routes.metrics(&worker.name),
+                metrics: routes.metrics(&worker.name, self.database.has_entities()),
                 completions: completions.clone(),
             };
             let sinks = self.dispatchers.workers.iter().map(new_handle);

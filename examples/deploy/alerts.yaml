@@ -51,11 +51,11 @@ groups:
           description: 'Check that an instance is running and that Prometheus can scrape it.'
 
       - alert: ToaOutboxCollectionFailed
-        expr: max(toa_outbox_failed_collections) > 0
+        expr: max(toa_outbox_failed_outboxes) > 0
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: '{{ $value }} outbox collections cannot be relayed'
+          summary: '{{ $value }} outboxes cannot be relayed'
           description: 'Their events are not being delivered. See /readyz for the cause, or run: toa-outbox check'
 
       - alert: ToaOutboxDeadLetters
@@ -78,7 +78,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: 'No instance serves sink {{ $labels.sink }} or one of its labels'
+          summary: 'No instance serves sink {{ $labels.sink }} or one of its routes'
           description: 'Its backlog is dead-lettered when the registration expires. Start an instance with this sink, or remove the sink.'
 
       - alert: ToaOutboxMalformedRows

@@ -118,7 +118,7 @@ fn blocking_reasons(sink: &SinkStatus) -> Vec<(LikelyCause, FailureStats)> {
         is_dead: false,
         deliveries: sink.outstanding,
         was_attempted: false,
-        labels: sink.labels.iter().cloned().collect(),
+        labels: sink.events.clone(),
         since,
         last: None,
         row: sink.oldest.as_ref().map(|oldest| oldest.row.clone()),

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     error::Result,
-    health::sink::OrphanedLabel,
+    health::sink::OrphanedRoute,
     model::{
         route::RouteId,
         row::RowRef,
@@ -70,7 +70,9 @@ enum Step {
 pub(crate) enum SkipReason {
     #[error("already outstanding; it is not due yet, or its sink is paused or has no relay")]
     Outstanding,
-    #[error("the sink no longer has this label; start a relay that has it, then replay again")]
+    #[error(
+        "the sink no longer receives this event; start a relay that serves it, then replay again"
+    )]
     Orphaned,
     #[error("the row is unreadable: {0}")]
     Unreadable(String),
@@ -451,7 +453,7 @@ impl<'a> Plan<'a> {
                     "sink {sink} is paused ({reason}); its deliveries wait until it is resumed"
                 ));
             } else if registration.is_none_or(|registration| {
-                OrphanedLabel::detect(registration, collection, &membership).is_some()
+                OrphanedRoute::detect(registration, collection, &membership).is_some()
             }) {
                 warnings.insert(format!("no relay is running for sink {sink} of {collection}; its deliveries wait until one starts"));
             }

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     error::Result,
-    health::sink::OrphanedLabel,
+    health::sink::OrphanedRoute,
     model::{
         clock::LeaseDeadline,
         extended_json,
@@ -232,9 +232,9 @@ impl Delivery {
         let details = match skipped.cause {
             SkipCause::Discarded => "an operator discarded it",
             SkipCause::Expired => "the dead letter outlived its retention",
-            SkipCause::Cancelled => "an operator removed the sink or label",
+            SkipCause::Cancelled => "an operator removed the sink or route",
             SkipCause::Unroutable => "no queue was bound, so the broker dropped the message",
-            SkipCause::BeforeStart => "the row predates the sink or label",
+            SkipCause::BeforeStart => "the row predates the sink or route",
         };
         let reason = skipped.cause.as_str();
         let attempt = Attempt {
@@ -332,7 +332,7 @@ fn describe_row(
             if delivery.state == DeliveryState::Outstanding
                 && let Some(registration) = registration
             {
-                let orphan = OrphanedLabel::detect(registration, name, membership);
+                let orphan = OrphanedRoute::detect(registration, name, membership);
                 delivery.dead_in_seconds = orphan.map(|orphan| orphan.dead_in_seconds);
             }
             delivery.route = summary.display_route(&route);
@@ -489,7 +489,7 @@ impl RowDetails {
         let messages = self.routes.iter().map(message);
         json!({
             "component": self.component,
-            "collection": self.collection,
+            "outbox": self.collection,
             "row": self.row,
             "problem": self.problem,
             "messages": messages.collect::<Vec<_>>(),

@@ -317,11 +317,11 @@ impl Resumption<'_> {
 pub(crate) struct RemoveArgs {
     /// The sink name, as printed by `status`
     pub(crate) name: String,
-    /// Remove the sink only from this outbox collection, such as tea_pots_outbox
-    #[arg(long, value_name = "NAME")]
+    /// Remove the sink only from this outbox, such as tea_pots_outbox
+    #[arg(long = "outbox", value_name = "NAME")]
     pub(crate) collection: Option<String>,
-    /// Remove only this label
-    #[arg(long, value_name = "LABEL", conflicts_with = "discard_dead")]
+    /// Remove only this route, as printed by `status`: an entity label, `*` or `*:PATTERN`
+    #[arg(long = "route", value_name = "ROUTE", conflicts_with = "discard_dead")]
     pub(crate) label: Option<String>,
     /// Remove only a discovering sidecar's earlier `events` setting that lists this pattern
     #[arg(long, value_name = "PATTERN", conflicts_with_all = ["collection", "label", "discard_dead"])]
@@ -345,6 +345,7 @@ pub(crate) struct RemoveArgs {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RemovalReport {
     pub(crate) sink: String,
+    #[serde(rename = "outbox")]
     pub(crate) collection: String,
     pub(crate) outstanding: u64,
     pub(crate) outstanding_more: bool,
@@ -353,7 +354,7 @@ pub(crate) struct RemovalReport {
     pub(crate) done: bool,
 }
 
-/// Removes a sink, or one of its labels, and drops its outstanding deliveries.
+/// Removes a sink, or one of its routes, and drops its outstanding deliveries.
 ///
 /// Removing only a declaration hands the outbox to discovering sidecars with the same sink, and
 /// keeps the deliveries that they can send. Instances with a stale registry snapshot may still
@@ -437,11 +438,8 @@ pub(crate) async fn remove(
         let expected = format!("sink {name} has no matching route; see `toa-outbox status`");
         let (option, value) = match (&args.events, &args.label) {
             (Some(pattern), _) => ("--events", &**pattern),
-            (None, Some(label)) => ("--label", &**label),
-            (None, None) => (
-                "--collection",
-                args.collection.as_deref().unwrap_or_default(),
-            ),
+            (None, Some(label)) => ("--route", &**label),
+            (None, None) => ("--outbox", args.collection.as_deref().unwrap_or_default()),
         };
         return Err(invalid_arg(option, value, expected).into());
     }
@@ -509,9 +507,8 @@ impl RemoveArgs {
 
     /// Fails if a live instance serves one of `routes`, because it would register the route again.
     fn check_orphaned(&self, routes: &[RouteId], sink: &SinkStatus) -> Result<(), AdminError> {
-        let orphaned = sink.orphaned_labels();
-        let is_orphaned = |route: &RouteId| orphaned.contains(&&*route.label);
-        if self.force || routes.iter().all(is_orphaned) {
+        let is_served = |route: &RouteId| sink.served_routes.iter().any(|it| **it == *route.label);
+        if self.force || !routes.iter().any(is_served) {
             return Ok(());
         }
         let target = format!("{} from {}", sink.sink, sink.collection);

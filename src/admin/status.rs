@@ -43,6 +43,7 @@ pub(crate) struct Status {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct CollectionStatus {
     pub(crate) component: String,
+    #[serde(rename = "outbox")]
     pub(crate) collection: String,
     /// Whether the service that writes the outbox relays it, which excludes it from discovery.
     pub(crate) embedded: bool,

@@ -7,6 +7,7 @@ mod console;
 #[cfg(feature = "sqlite")]
 mod demo;
 mod failure;
+mod help;
 mod init;
 mod log;
 mod options;
@@ -21,7 +22,7 @@ mod target;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand, error::ErrorKind};
+use clap::{FromArgMatches, Parser, Subcommand, error::ErrorKind};
 use clap_complete::Shell;
 
 use crate::{
@@ -83,7 +84,7 @@ enum Command {
     /// Show the backlog, the running relays, the sinks and why deliveries fail.
     ///
     /// Counts every unpublished row, which takes a few seconds per million. The published count is
-    /// an estimate. Instances with different labels can own the same lane. Also probes the broker,
+    /// an estimate. Instances with different routes can own the same lane. Also probes the broker,
     /// if one is configured.
     #[command(after_help = "Example:
   toa-outbox status --json | jq 'select(.oldestSeconds > 60)'")]
@@ -105,7 +106,7 @@ enum Command {
     /// Replay the deliveries selected by row ids, --sink or --state.
     ///
     /// Dead and delivered deliveries become outstanding. An outstanding delivery only has its
-    /// backoff cleared, and keeps its order and schedule. An id without --sink, --label or --state
+    /// backoff cleared, and keeps its order and schedule. An id without --sink, --event or --state
     /// replays the row's unfinished deliveries, or all of them if the row is fully delivered.
     /// Without ids or --state, selects the dead letters of --sink. Exits with 1 if a row given by
     /// id was not changed.
@@ -159,7 +160,10 @@ enum Command {
 ///
 /// Returns 0 on success, 1 on failure, and 2 for invalid arguments or configuration.
 pub fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let cli = match help::command()
+        .try_get_matches()
+        .and_then(|it| Cli::from_arg_matches(&it))
+    {
         Ok(cli) => cli,
         Err(error) => return report_usage_error(&error),
     };

@@ -257,7 +257,7 @@ impl Sidecar {
                     let (name, kind) =
                         (outbox.component.outbox_collection(), discriminant(&reason));
                     if lock(&self.skipped).insert(name.clone(), kind) != Some(kind) {
-                        tracing::info!("skipping collection {name}: {reason}");
+                        tracing::info!("skipping outbox {name}: {reason}");
                     }
                 }
             }
@@ -300,7 +300,7 @@ impl Sidecar {
         self.relay.renew(requests.clone());
         self.relay.start_registry();
         if components.is_empty() {
-            tracing::info!("no outbox collections found, watching for new ones");
+            tracing::info!("no outboxes found, watching for new ones");
         }
         let starting = startup::starting_now(&requests, None, &snapshot);
         problems.extend(self.try_attach(components, &starting).await);
@@ -341,7 +341,7 @@ impl Sidecar {
         // Best effort: the user may lack the privilege to inspect other collections.
         let undeclared = undeclared_outboxes(&self.database, &declared).await;
         for name in undeclared.unwrap_or_default() {
-            tracing::warn!("skipping collection {name}: {}", SkipReason::Undeclared);
+            tracing::warn!("skipping outbox {name}: {}", SkipReason::Undeclared);
         }
         Ok(activation)
     }
@@ -469,7 +469,7 @@ impl Sidecar {
     }
 
     fn report_discovery(&self, problems: &[String]) {
-        metrics::set_failed_collections(problems.len());
+        metrics::set_failed_outboxes(problems.len());
         let attached = self.relay.dispatchers.list().len();
         self.health.set_collections(attached, problems);
     }
@@ -481,7 +481,7 @@ impl Sidecar {
         let names = prepared.iter().map(|(store, _)| store.collection());
         let names: Vec<&str> = names.collect();
         let (count, names) = (names.len(), names.join(" "));
-        tracing::info!(count, collections = %names, "attached outboxes");
+        tracing::info!(count, outboxes = %names, "attached outboxes");
         self.warn_duplicates(&prepared);
         self.relay.attach(prepared);
     }
@@ -497,7 +497,7 @@ impl Sidecar {
             let component = routes.component();
             if !names.insert(component) {
                 tracing::warn!(
-                    collection = store.collection(),
+                    outbox = store.collection(),
                     component,
                     "multiple collections share a component name and its exchanges; rename one \
                      with `toa-outbox init --name`"

@@ -98,7 +98,7 @@ impl BacklogLimiter {
             && previous.is_none_or(|count| count.backlog.is_some())
         {
             tracing::warn!(
-                collection = self.store.name(),
+                outbox = self.store.name(),
                 error,
                 "cannot count the backlog, so its limit is not enforced; run `toa-outbox init {}` \
                  if indexes are missing",

@@ -243,7 +243,7 @@ impl Broadcaster {
         while self.has_subscribers() {
             let collection = self.store.collection();
             log.log_similar(&error.to_string(), |count| {
-                tracing::warn!(%error, collection, count, "subscription change stream failed, reconnecting");
+                tracing::warn!(%error, outbox = collection, count, "subscription change stream failed, reconnecting");
             });
             tokio::time::sleep(RECONNECT_DELAY).await;
             match self.store.watch().await {

@@ -64,7 +64,7 @@ impl Instance {
         };
         for cause in &self.attach_errors {
             let (kind, remedy) = (IssueKind::Unattached, "run `toa-outbox check`");
-            report.add(Issue::new(kind, severity, "collections", cause, remedy));
+            report.add(Issue::new(kind, severity, "outboxes", cause, remedy));
         }
         for cause in &self.failures {
             report.add(error(IssueKind::OperationFailing, "relay", cause, RESUMES));

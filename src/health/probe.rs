@@ -145,8 +145,8 @@ impl Probe {
             Self::NoOutbox { database } => report.add(warning(
                 IssueKind::NoOutbox,
                 database,
-                "no component is configured and no outbox collection exists",
-                "start your service to create one, or run `toa-outbox init <collection>_outbox`",
+                "no component is configured and no outbox exists",
+                "start your service to create one, or run `toa-outbox init OUTBOX`",
             )),
             Self::Skipped { name, reason } => {
                 let (severity, remedy) = match reason {
@@ -370,7 +370,7 @@ impl OutboxProbe {
                 name,
                 format!("{count} rows are outstanding for unknown route {route}"),
                 format!(
-                    "run a relay that declares this label, or drop the deliveries with `toa-outbox sinks remove {sink} --collection {outbox} --label '{label}'`"
+                    "run a relay that serves this route, or drop the deliveries with `toa-outbox sinks remove {sink} --outbox {outbox} --route '{label}'`"
                 ),
             ));
         }

@@ -15,7 +15,9 @@ use crate::{
         issue::{Issue, IssueKind, Severity, SinkState},
         pause::Pause,
         retry::APPROVAL_THRESHOLD,
+        route::events_of,
         row::Date,
+        row::EventKind,
         sink::{IssueScope, Order},
     },
     store::{
@@ -39,19 +41,24 @@ pub(crate) fn is_truncated(count: u64) -> bool {
     count >= MAX_COUNT
 }
 
-/// The status of a sink for one collection. A `*_more` flag means that its count was truncated.
+/// The status of a sink for one outbox. A `*_more` flag means that its count was truncated.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct SinkStatus {
     pub(crate) sink: String,
+    #[serde(rename = "outbox")]
     pub(crate) collection: String,
     pub(crate) kind: &'static str,
     pub(crate) order: Order,
     pub(crate) scope: Scope,
-    pub(crate) labels: Vec<String>,
+    /// The patterns of event names and the entity labels that the sink receives.
+    pub(crate) events: BTreeSet<String>,
+    /// The labels of the routes that an instance serves.
+    #[serde(skip)]
+    pub(crate) served_routes: Vec<String>,
     pub(crate) since: Date,
     pub(crate) active_at: Date,
-    /// Whether at least one of the sink's labels is served.
+    /// Whether at least one of the sink's routes is served.
     pub(crate) is_served: bool,
     /// The ids of the live instances that serve the sink.
     pub(crate) served_by: Vec<String>,
@@ -62,7 +69,7 @@ pub(crate) struct SinkStatus {
     pub(crate) declarations: usize,
     /// Time since the registration was last renewed.
     pub(crate) last_served_seconds: u64,
-    pub(crate) orphaned: Vec<OrphanedLabel>,
+    pub(crate) orphaned: Vec<OrphanedRoute>,
     pub(crate) paused: Option<Pause>,
     /// Outstanding rows. New and partially delivered rows are each counted up to [`MAX_COUNT`].
     pub(crate) outstanding: u64,
@@ -89,13 +96,14 @@ pub(crate) enum Scope {
     Discovered,
 }
 
-/// A registered label that no instance serves.
+/// A registered route that no instance serves.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct OrphanedLabel {
+pub(crate) struct OrphanedRoute {
+    #[serde(rename = "route")]
     pub(crate) label: String,
     pub(crate) last_seen_seconds: u64,
-    /// Time until the label's outstanding deliveries are dead-lettered.
+    /// Time until the route's outstanding deliveries are dead-lettered.
     pub(crate) dead_in_seconds: u64,
 }
 
@@ -185,10 +193,15 @@ impl SinkStatus {
             unroutable,
         } = counts;
         let mut routes = sink.routes.clone();
+        // Hide the labels that no row can have, unless the sink would then appear to have no route.
+        let is_named = |registration: &Registration| registration.route.kind() == EventKind::Named;
+        if !snapshot.has_entities && routes.iter().any(is_named) {
+            routes.retain(is_named);
+        }
         routes.sort_by(|a, b| a.route.cmp(&b.route));
         let orphaned =
-            |registration| OrphanedLabel::detect(registration, &sink.collection, membership);
-        let mut orphaned: Vec<OrphanedLabel> = routes.iter().filter_map(orphaned).collect();
+            |registration| OrphanedRoute::detect(registration, &sink.collection, membership);
+        let mut orphaned: Vec<OrphanedRoute> = routes.iter().filter_map(orphaned).collect();
         let serving = routes
             .iter()
             .flat_map(|registration| membership.served_by(&sink.collection, &registration.route));
@@ -207,6 +220,8 @@ impl SinkStatus {
         }
         let instances = serving.iter().map(|member| instance_of(member));
         let silent = instances.filter(|instance| !snapshot.has_report(&sink.sink, instance));
+        let labels = routes.iter().map(|it| &*it.route.label);
+        let is_served = |label: &&str| orphaned.iter().all(|it| it.label != *label);
         Self {
             sink: sink.sink.clone(),
             collection: sink.collection.clone(),
@@ -217,13 +232,11 @@ impl SinkStatus {
             } else {
                 Scope::Discovered
             },
-            labels: routes
-                .iter()
-                .map(|registration| registration.route.label.to_string())
-                .collect(),
+            events: labels.clone().map(|it| events_of(it).to_owned()).collect(),
+            served_routes: labels.filter(is_served).map(str::to_owned).collect(),
             since: sink.since.into(),
             active_at: sink.active_at.into(),
-            is_served: orphaned.len() < sink.routes.len(),
+            is_served: orphaned.len() < routes.len(),
             silent: silent.map(str::to_owned).collect(),
             served_by: serving.into_iter().map(str::to_owned).collect(),
             declarations: membership.declarations(&sink.collection, &sink.sink),
@@ -246,11 +259,7 @@ impl SinkStatus {
         }
     }
 
-    pub(crate) fn orphaned_labels(&self) -> Vec<&str> {
-        self.orphaned.iter().map(|orphan| &*orphan.label).collect()
-    }
-
-    /// Returns the time until the first orphaned label expires.
+    /// Returns the time until the first orphaned route expires.
     pub(crate) fn dead_in_seconds(&self) -> Option<u64> {
         let orphaned = self.orphaned.iter();
         orphaned.map(|orphan| orphan.dead_in_seconds).min()
@@ -281,7 +290,7 @@ impl SinkStatus {
         }
         if self.declarations > 1 {
             let effect = if self.order.is_ordered() {
-                "; only one of them delivers to an ordered sink, so labels that it lacks arrive out of order"
+                "; only one of them delivers to an ordered sink, so events that it lacks arrive out of order"
             } else {
                 ""
             };
@@ -372,16 +381,18 @@ impl SinkStatus {
     }
 
     fn orphan_issue(&self, remaining: u64) -> Issue {
-        let (name, labels) = (&self.sink, self.orphaned_labels());
-        // Limit the command to this collection. Others may still use a sink with this name.
+        let name = &self.sink;
+        let labels = self.orphaned.iter().map(|orphan| &*orphan.label);
+        // Limit the command to this outbox. Others may still use a sink with this name.
         let remove = format!(
-            "toa-outbox sinks remove {name} --collection {}",
+            "toa-outbox sinks remove {name} --outbox {}",
             self.collection
         );
         let (kind, target, remove) = if self.is_served {
-            let command = |label| format!("{remove} --label '{label}' --yes");
-            let commands = Vec::from_iter(labels.iter().map(command));
-            let target = format!("labels {}", labels.join(", "));
+            let command = |label| format!("{remove} --route '{label}' --yes");
+            let commands = Vec::from_iter(labels.clone().map(command));
+            let events = BTreeSet::from_iter(labels.map(events_of));
+            let target = format!("events {}", Vec::from_iter(events).join(", "));
             (IssueKind::Orphaned, target, commands.join(" && "))
         } else {
             let target = "this sink".to_owned();
@@ -410,7 +421,7 @@ impl SinkStatus {
     }
 }
 
-impl OrphanedLabel {
+impl OrphanedRoute {
     /// Returns `None` if a live member serves the route.
     pub(crate) fn detect(
         registration: &Registration,
@@ -463,12 +474,12 @@ impl ConfiguredSink {
             let (severity, cause) = match (pattern.has_match, &pattern.suggestion) {
                 (true, None) => continue,
                 (true, Some(_)) => (Severity::Note, "matches only named events"),
-                (false, _) => (Severity::Warning, "matches no label of any outbox"),
+                (false, _) => (Severity::Warning, "matches no event of any outbox"),
             };
             let remedy = match &pattern.suggestion {
                 Some(suggestion) => &format!("did you mean {suggestion}?"),
                 None => {
-                    "use the form <namespace>.<name>.<label> with a component that `toa-outbox status` lists, or give an outbox that name with `toa-outbox init OUTBOX --name NAME`"
+                    "use the form <namespace>.<name>.<event> with a component that `toa-outbox status` lists, or give an outbox that name with `toa-outbox init OUTBOX --name NAME`"
                 }
             };
             let cause = format!("pattern {text:?} {cause}");

@@ -1,5 +1,5 @@
 use super::{
-    sink::{OrphanedLabel, Pattern, Scope},
+    sink::{OrphanedRoute, Pattern, Scope},
     *,
 };
 use crate::{
@@ -20,7 +20,8 @@ fn idle_sink(collection: &str) -> SinkStatus {
         kind: "sink",
         order: Order::None,
         scope: Scope::Declared,
-        labels: vec!["created".into(), "deleted".into()],
+        events: ["created".into(), "deleted".into()].into(),
+        served_routes: Vec::new(),
         since: Date(0),
         active_at: Date(0),
         is_served: true,
@@ -53,7 +54,7 @@ fn set_age(sink: &mut SinkStatus, seconds: i64) {
 
 fn orphan(sink: &mut SinkStatus, is_served: bool) {
     sink.is_served = is_served;
-    sink.orphaned.push(OrphanedLabel {
+    sink.orphaned.push(OrphanedRoute {
         label: "created".into(),
         last_seen_seconds: 0,
         dead_in_seconds: 60,

@@ -16,6 +16,7 @@ pub(crate) struct Issue {
     /// The affected sink. Without a `collection`, it is affected in every outbox.
     pub(crate) sink: Option<String>,
     /// The affected outbox. Without a `sink`, all of its sinks are affected.
+    #[serde(rename = "outbox")]
     pub(crate) collection: Option<String>,
     /// The affected part of the sink, such as an exchange, if the remedy applies only to that.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -54,6 +54,12 @@ impl RouteId {
     }
 }
 
+/// Returns the events that a route's `label` stands for: a pattern of names, or an entity label.
+pub(crate) fn events_of(label: &str) -> &str {
+    let pattern = label.strip_prefix(NAMED_PREFIX);
+    pattern.and_then(|it| it.strip_prefix(':')).unwrap_or(label)
+}
+
 impl fmt::Display for RouteId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.sink, self.label)

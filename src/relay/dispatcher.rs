@@ -90,7 +90,7 @@ impl Dispatcher {
         for record in records.iter().filter(|it| withheld.contains(&*it.sink)) {
             let sink = &record.sink;
             tracing::warn!(
-                collection,
+                outbox = collection,
                 sink,
                 "leaving the sink to the instances that declare this outbox; if they are retired, \
                  run `toa-outbox sinks remove {sink} --collection {collection}`"
@@ -330,7 +330,7 @@ impl Dispatcher {
             // Toa writes every row this way, so throttle the log per outbox and not per row.
             return log_throttle.log(self.store.collection(), |count| {
                 tracing::warn!(
-                    collection = self.store.name(),
+                    outbox = self.store.name(),
                     count,
                     "{malformed}; such rows are left untouched; docs/reference/toa.md describes how to take them over"
                 );
@@ -338,7 +338,7 @@ impl Dispatcher {
         }
         log_throttle.log(&malformed.id, |count| {
             tracing::error!(
-                collection = self.store.name(),
+                outbox = self.store.name(),
                 count,
                 "{malformed}; fix or delete the row, it delays only rows that are ordered behind it"
             );

@@ -379,7 +379,7 @@ impl RegistryMaintainer {
         }
         if !stale.is_empty() {
             tracing::warn!(
-                collection = sink.collection,
+                outbox = sink.collection,
                 sink = sink.sink,
                 ?stale,
                 "orphaned routes expired, outstanding deliveries were dead-lettered and new rows will skip them"

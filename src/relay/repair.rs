@@ -23,7 +23,11 @@ async fn repair_forever(store: &StoreRef) {
     loop {
         match store.schema().repair_index(PAUSE).await {
             Ok(0) => {}
-            Ok(rows) => tracing::warn!(collection, rows, "repaired the index of deliveries"),
+            Ok(rows) => tracing::warn!(
+                outbox = collection,
+                rows,
+                "repaired the index of deliveries"
+            ),
             Err(error) => log_throttle.log_similar(&error.to_string(), |count| {
                 tracing::warn!(%error, count, "cannot verify the index of deliveries, retrying");
             }),

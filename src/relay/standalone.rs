@@ -119,7 +119,7 @@ async fn send_once(
         worker: worker.clone(),
         all_routes: routes.clone(),
         routes: attempts.routes,
-        metrics: routes.metrics(&worker.name),
+        metrics: routes.metrics(&worker.name, true),
         completions,
     };
     // If the worker has stopped, every route stays unattempted.

@@ -285,9 +285,11 @@ impl Routes {
         first.map_or("", |first| &first.message_type.component)
     }
 
-    /// Creates the metric handles for `sink`, indexed like the routes.
-    pub(crate) fn metrics(&self, sink: &str) -> SinkMetrics {
-        let has_counters = |route: &Route| *route.id.sink == *sink && route.label.is_some();
+    /// Creates the metric handles for `sink`, indexed like the routes. Entity labels get counters
+    /// only if the store `has_entities`.
+    pub(crate) fn metrics(&self, sink: &str, has_entities: bool) -> SinkMetrics {
+        let has_counters =
+            |route: &Route| has_entities && *route.id.sink == *sink && route.label.is_some();
         let labels = self.list.iter();
         let labels = labels.map(|route| has_counters(route).then_some(&*route.id.label));
         SinkMetrics::new(self.component(), sink, labels)

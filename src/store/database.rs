@@ -60,6 +60,12 @@ pub(crate) trait Database: Metadata + Send + Sync {
         }
     }
 
+    /// Returns `true` if rows can hold entity changes. Otherwise they hold only named events, and the
+    /// routes of entity labels are registered but never used.
+    fn has_entities(&self) -> bool {
+        false
+    }
+
     /// Returns how a relay learns of new rows. Valid after [`prepare_relay`](Self::prepare_relay).
     fn new_rows(&self) -> NewRows;
 

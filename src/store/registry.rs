@@ -305,6 +305,7 @@ impl Registry {
         Ok(RegistrySnapshot {
             database: self.database.name().to_owned(),
             naming: self.database.naming().await?,
+            has_entities: self.database.has_entities(),
             ..RegistrySnapshot::default()
         })
     }

@@ -155,7 +155,7 @@ impl SinkMetrics {
 impl LabelMetrics {
     fn new(base: &[(&'static str, String)], label: &str) -> Self {
         let tags = |extra: &[(&'static str, String)]| {
-            [base, &[("label", label.to_owned())], extra].concat()
+            [base, &[("event", label.to_owned())], extra].concat()
         };
         Self {
             published: counter!(PUBLISHED, &tags(&[])),
@@ -233,8 +233,8 @@ pub(crate) fn adjust_exchange_without_queue(exchange: &str, delta: i8) {
 }
 
 #[cfg(feature = "sidecar")]
-pub(crate) fn set_failed_collections(collections: usize) {
-    gauge!(FAILED_COLLECTIONS).set(collections as f64);
+pub(crate) fn set_failed_outboxes(collections: usize) {
+    gauge!(FAILED_OUTBOXES).set(collections as f64);
 }
 
 pub(crate) fn set_issues(kind: String, severity: String, count: u32) {

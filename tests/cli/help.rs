@@ -41,6 +41,44 @@ async fn help_has_examples_and_exit_codes() {
 }
 
 #[tokio::test]
+async fn help_shows_only_the_options_in_use() {
+    for (command, shown, hidden) in [
+        ("run", "--amqp --interval --log-level", "--json"),
+        ("init", "--store --retention --json", "--amqp --listen"),
+        ("status", "--store --amqp-ca", "--interval --console-tokens"),
+        ("list", "--store --event", "--amqp --batch --log-level"),
+        ("sinks pause", "--store --reason", "--amqp --heartbeat"),
+        ("console", "--listen --console-tokens", "--amqp --json"),
+        ("demo", "--listen", "--store --config"),
+        ("completions", "--help", "--store --json"),
+    ] {
+        let args = Vec::from_iter(command.split(' ').chain(["--help"]));
+        let help = cli(&args).await.assert_code(0).stdout;
+        let is_listed = |option| {
+            let mut lines = help
+                .lines()
+                .filter(|it| it.starts_with("  -") || it.starts_with("      --"));
+            lines.any(|line| line.split(' ').any(|word| word == option))
+        };
+        assert!(shown.split(' ').all(is_listed), "{help}");
+        assert!(!hidden.split(' ').any(is_listed), "{help}");
+        assert!(!help.to_lowercase().contains("collection"), "{help}");
+    }
+}
+
+#[tokio::test]
+async fn hidden_options_are_still_validated_in_any_position() {
+    for args in [
+        "list --interval soon",
+        "--interval soon list",
+        "sinks pause a --interval soon",
+    ] {
+        let output = cli(&Vec::from_iter(args.split(' '))).await.assert_code(2);
+        assert!(output.stderr.contains("duration"), "{output:?}");
+    }
+}
+
+#[tokio::test]
 async fn completions_support_all_shells() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let script = cli(&["completions", shell]).await.assert_code(0);

@@ -14,11 +14,30 @@ async fn wait_state(fixture: &Fixture, sink: &str, outbox: Option<&str>, state: 
     let description = format!("{sink} of {outbox:?} is {state}");
     eventually(TIMEOUT, &description, async || {
         let lines = fixture.run(&["status", "--json"]).await.json();
-        let is_sink = |line: &&Value| line["sink"] == sink && line["collection"].as_str() == outbox;
+        let is_sink = |line: &&Value| line["sink"] == sink && line["outbox"].as_str() == outbox;
         let line = lines.iter().find(is_sink).filter(|it| it["state"] == state);
         line.cloned().ok_or(format!("{lines:#?}"))
     })
     .await
+}
+
+#[store_test(sqlite)]
+#[tokio::test]
+async fn entity_labels_are_not_shown() {
+    let mut fixture = Fixture::new().await;
+    fixture.config.clear();
+    fixture.add_sink("all", "");
+    fixture.add_sink("some", "events = ['*.*.pl*']");
+    fixture.insert("first").await;
+    let sidecar = fixture.start_with(&[LISTEN]);
+    fixture.wait_drained().await;
+    for (sink, events) in [("all", "*"), ("some", "pl*")] {
+        let line = wait_state(&fixture, sink, Some("outbox"), "healthy").await;
+        assert_eq!(line["events"], serde_json::json!([events]), "{line}");
+    }
+    wait_page(&sidecar, "/metrics", 200, "event=\"placed\"").await;
+    let (_, metrics) = sidecar.get("/metrics").await;
+    assert!(!metrics.contains("event=\"created\""), "{metrics}");
 }
 
 #[store_test(sql)]
@@ -28,11 +47,11 @@ async fn unmatched_pattern_is_an_issue_on_every_surface() {
     fixture.config.clear();
     fixture.add_sink("partner", "events = ['shop.orders.*']");
     fixture.insert("first").await;
-    let cause = "pattern \"shop.orders.*\" matches no label of any outbox";
+    let cause = "pattern \"shop.orders.*\" matches no event of any outbox";
     fixture.run(&["status"]).await.line(cause);
 
     let sidecar = fixture.start_with(&[LISTEN]);
-    wait_page(&sidecar, "/", 200, "matches no label of any outbox").await;
+    wait_page(&sidecar, "/", 200, "matches no event of any outbox").await;
     let series = "toa_outbox_issues{kind=\"unmatched\",severity=\"warning\"} 1";
     wait_page(&sidecar, "/metrics", 200, series).await;
     assert!(

@@ -70,7 +70,7 @@ async fn commands_inspect_and_replay_rows_in_every_state() {
         ("--state delivered --sink hook", "row-delivered"),
         ("--state skipped --reason discarded", "row-skipped"),
         ("--state all --key pot-7", "row-delivered"),
-        ("--state all --label paid", "row-delivered"),
+        ("--state all --event paid", "row-delivered"),
         ("--state delivered --newest --limit 1", "row-skipped"),
     ] {
         fixture.wait_listed(filter, &[id]).await;

@@ -1,13 +1,12 @@
 //! The `completions` command.
 
-use clap::CommandFactory;
 use clap_complete::Shell;
 
-use super::{Cli, failure::CliResult, output::Output};
+use super::{failure::CliResult, help, output::Output};
 
 pub(super) fn run(shell: Shell) -> CliResult {
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command(), "toa-outbox", &mut script);
+    clap_complete::generate(shell, &mut help::command(), "toa-outbox", &mut script);
     // Work around clap-rs/clap#6421: for a binary name with a hyphen, the bash script sets and
     // looks up subcommands under different names.
     let script = String::from_utf8_lossy(&script);

@@ -54,7 +54,7 @@ const WIDTHS: [usize; 7] = [36, 20, 4, 34, 16, 24, 0];
 
 const DELIVERY_COLUMNS: [Column<Delivery>; 6] = [
     ("SINK", |delivery| delivery.route.sink.to_string()),
-    ("LABEL", |delivery| delivery.route.label.to_string()),
+    ("EVENT", |delivery| delivery.route.label.to_string()),
     ("STATE", |delivery| delivery.state.as_str().into()),
     ("ATTEMPTS", |delivery| delivery.attempt.attempts.to_string()),
     ("WHEN", |delivery| {
@@ -74,7 +74,7 @@ const DELIVERY_COLUMNS: [Column<Delivery>; 6] = [
         let orphaned = delivery.dead_in_seconds.map(format_secs);
         let orphaned = orphaned.map(|remaining| {
             format!(
-                "no instance serves this label; the delivery will be dead-lettered in {remaining}"
+                "no instance serves this event; the delivery will be dead-lettered in {remaining}"
             )
         });
         Vec::from_iter(delivery.reasons().cloned().chain(orphaned)).join("; ")
@@ -189,7 +189,7 @@ fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
             Rendered::Filtered => continue,
             Rendered::Failed(problem) => format!(": cannot be rendered: {problem}"),
             Rendered::Unknown | Rendered::Hidden => {
-                ": the label is not in this configuration".into()
+                ": this configuration does not route the event".into()
             }
             Rendered::Message(message) => {
                 let exchange =

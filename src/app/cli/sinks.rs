@@ -65,7 +65,7 @@ pub(super) enum SinksCommand {
         #[arg(value_name = "EXCHANGE", required = true)]
         partitions: Vec<String>,
     },
-    /// Remove an unused sink or label, and drop its outstanding deliveries.
+    /// Remove an unused sink or route, and drop its outstanding deliveries.
     ///
     /// Rows with no other outstanding delivery are marked as published. Dead letters are kept. A
     /// relay that is still configured with the sink registers it again.
@@ -154,7 +154,7 @@ async fn remove(args: &RemoveArgs, options: &Options) -> CliResult {
 fn format_removal(report: &RemovalReport, args: &RemoveArgs) -> String {
     let outstanding = format_count(report.outstanding, report.outstanding_more);
     let dead = format_count(report.dead, report.dead_more);
-    // The count covers all of the sink's labels.
+    // The count covers all of the sink's routes.
     let qualifier = if args.label.is_some() || args.events.is_some() {
         "at most "
     } else {

@@ -63,7 +63,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
             output.json(&json!({ "failure": failure }))?;
         }
         for (collection, reason) in &outboxes.skipped {
-            output.json(&json!({ "collection": collection, "skipReason": reason.to_string() }))?;
+            output.json(&json!({ "outbox": collection, "skipReason": reason.to_string() }))?;
         }
     } else {
         if !collections.is_empty() {
@@ -122,7 +122,7 @@ fn broker_nodes(probes: &[Probe]) -> Vec<BrokerNode> {
 
 const SINK_COLUMNS: [Column<SinkHealth>; 10] = [
     ("SINK", |sink| sink.status.sink.clone()),
-    ("COLLECTION", |sink| sink.status.collection.clone()),
+    ("OUTBOX", |sink| sink.status.collection.clone()),
     ("KIND", |sink| sink.status.kind.into()),
     ("ORDER", |sink| sink.status.order.name().into()),
     ("STATE", |sink| sink.state.to_string()),
@@ -192,7 +192,7 @@ const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [
         if is_dead { "dead" } else { "outstanding" }.into()
     }),
     ("SINK", |failure| failure.reason.sink.clone()),
-    ("LABELS", |failure| {
+    ("EVENTS", |failure| {
         Vec::from_iter(failure.reason.labels.clone()).join(",")
     }),
     ("SINCE", |failure| or_dash(failure.reason.since)),

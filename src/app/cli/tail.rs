@@ -63,7 +63,7 @@ impl Tail {
             result => result?,
         };
         print_stderr(&if watch_all {
-            format!("following every outbox collection of {}", database.name())
+            format!("following every outbox of {}", database.name())
         } else {
             format!("following {}", names.join(", "))
         });

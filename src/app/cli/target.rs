@@ -8,7 +8,7 @@ use crate::{admin::Outboxes, app::config::Config, error::Error, store::registry:
 /// The components that a command applies to. Defaults to all declared or discovered ones.
 #[derive(Args, Default)]
 pub(super) struct Target {
-    /// Select a component, such as tea.pots, or an outbox collection; can be repeated
+    /// Select a component, such as tea.pots, or an outbox; can be repeated
     #[arg(long = "component", value_name = "NS.NAME")]
     pub(super) names: Vec<String>,
 }
@@ -37,7 +37,7 @@ impl Target {
             let names = databases.join(", ");
             &format!("found outboxes in these databases: {names}")
         };
-        let expected = format!("the database has no outbox collection; {remedy}");
+        let expected = format!("the database has no outbox; {remedy}");
         // Attribute the error to the setting that named the database.
         let key = if config.layer.values.contains_key("database") {
             "database"

@@ -43,7 +43,7 @@ impl View for Overview {
     fn to_json(&self) -> Value {
         json!({
             "issues": self.status.health.issues,
-            "collections": self.status.collections,
+            "outboxes": self.status.collections,
             "sinks": self.status.health.sinks,
             "unboundSinks": self.status.health.unbound,
             "lastHour": self.charts.to_json(),

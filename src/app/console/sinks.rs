@@ -127,7 +127,7 @@ pub(super) fn cells(health: &SinkHealth) -> Vec<Markup> {
     vec![
         html! { a href={ "/sinks#sink-" (sink.sink) } { (sink.sink) } },
         html! { (sink.collection) },
-        html! { (sink.labels.join(", ")) },
+        html! { (Vec::from_iter(sink.events.clone()).join(", ")) },
         state_badge(health.state),
         html! { a href=(rows_url("outstanding")) { (format_count(sink.outstanding, sink.outstanding_more)) } },
         html! {

@@ -195,8 +195,8 @@ async fn ready_while_any_outbox_is_attached() {
     let server = TestServer::healthy().await;
     let problems = ["tea_cups_outbox: permission denied".to_owned()];
     for (attached, status, expected) in [
-        (0, 503, "collections: failed: tea_cups_outbox"),
-        (1, 200, "collections: warning: tea_cups_outbox"),
+        (0, 503, "outboxes: failed: tea_cups_outbox"),
+        (1, 200, "outboxes: warning: tea_cups_outbox"),
     ] {
         server.health.set_collections(attached, &problems);
         let (actual, response) = server.get("/readyz").await;
@@ -206,7 +206,7 @@ async fn ready_while_any_outbox_is_attached() {
         );
     }
     server.health.set_collections(2, &[]);
-    assert!(!server.get("/readyz").await.1.contains("collections"));
+    assert!(!server.get("/readyz").await.1.contains("outboxes"));
 }
 
 #[tokio::test]

@@ -179,7 +179,7 @@ pub(crate) async fn register(
         let mut sinks = created.clone();
         sinks.retain(|id| starting.contains(&&*id.sink));
         if let Err(error) = skip(cache, store, &sinks, ids).await {
-            tracing::warn!(collection, %error, "cannot skip the backlog, delivering the rest of it");
+            tracing::warn!(outbox = collection, %error, "cannot skip the backlog, delivering the rest of it");
         }
     }
     for store in outboxes {
@@ -231,7 +231,7 @@ async fn expire_displaced(cache: &RegistryCache, store: &StoreRef) -> Result<()>
         cache.registry.expire_routes(sink, &displaced).await?;
         let labels: Vec<&str> = displaced.iter().map(|route| &*route.label).collect();
         tracing::warn!(
-            collection,
+            outbox = collection,
             sink = sink.sink,
             ?labels,
             "the declaration leaves out labels that were discovered; any outstanding deliveries on \
@@ -288,7 +288,7 @@ async fn skip(
     for record in &records {
         let sink = &record.sink;
         tracing::info!(
-            collection,
+            outbox = collection,
             sink,
             rows,
             "skipped the backlog of a sink that starts now"

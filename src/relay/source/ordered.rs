@@ -200,7 +200,7 @@ impl OrderedStream {
         let (collection, sink) = (self.dispatcher.store.name(), self.driver().name());
         log_throttle.log_similar(&message, |count| {
             tracing::warn!(
-                collection,
+                outbox = collection,
                 sink,
                 count,
                 error = message,
@@ -243,7 +243,7 @@ impl Owner<'_> {
         loop {
             if let Some(cursor) = self.stream.cursors.acquire().await? {
                 tracing::info!(
-                    collection = self.stream.dispatcher.store.name(),
+                    outbox = self.stream.dispatcher.store.name(),
                     sink = self.stream.driver().name(),
                     phase = ?cursor.phase,
                     "acquired the cursor of an ordered sink"

@@ -353,7 +353,7 @@ impl Simulation {
                 worker: self.worker.clone(),
                 all_routes: self.routes.clone(),
                 routes,
-                metrics: self.routes.metrics("hook"),
+                metrics: self.routes.metrics("hook", true),
                 completions,
             }),
         };

@@ -25,6 +25,7 @@ pub(crate) struct FailureStats {
     #[serde(skip)]
     pub(crate) was_attempted: bool,
     /// Labels and event names.
+    #[serde(rename = "events")]
     pub(crate) labels: BTreeSet<String>,
     /// The time of the earliest dead letter, or the start of the sink's outage.
     pub(crate) since: Option<Date>,

@@ -53,8 +53,8 @@ pub(crate) struct Filter {
     /// Only deliveries to this sink
     #[arg(long, value_name = "NAME")]
     pub(crate) sink: Option<String>,
-    /// Only deliveries with this label, or of named events with this name; can be repeated
-    #[arg(long = "label", value_name = "LABEL")]
+    /// Only deliveries of events with this name or entity label; can be repeated
+    #[arg(long = "event", value_name = "NAME")]
     pub(crate) labels: Vec<String>,
     /// Only deliveries whose last error or skip reason is exactly this text
     #[arg(long, value_name = "TEXT")]
@@ -101,6 +101,7 @@ pub(crate) struct Filter {
 #[derive(Serialize)]
 pub(crate) struct RowMatch {
     pub(crate) component: String,
+    #[serde(rename = "outbox")]
     pub(crate) collection: String,
     #[serde(flatten, serialize_with = "RowSummary::serialize_with_name")]
     pub(crate) row: RowSummary,

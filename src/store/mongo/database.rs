@@ -141,6 +141,10 @@ impl Database for MongoDatabase {
         failures
     }
 
+    fn has_entities(&self) -> bool {
+        true
+    }
+
     /// `mongos` returns a change only once every shard has reported a later cluster time. A quiet
     /// shard therefore delays a change stream by seconds, and one that is down stops it.
     fn new_rows(&self) -> NewRows {

@@ -107,7 +107,7 @@ impl MongoStore {
             Ok(()) => Ok(()),
             Err(error) if code(&error) == Some(UNAUTHORIZED) => {
                 tracing::warn!(
-                    collection = self.name(),
+                    outbox = self.name(),
                     %error,
                     "not authorized to create the outbox or update its indexes and validator; \
                      ask an administrator to run `toa-outbox init --database {} {}`, \

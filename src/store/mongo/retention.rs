@@ -62,7 +62,7 @@ impl MongoStore {
         for drift in schema_check::ttl_drift(&self.indexes().await?, Some(retention)) {
             let SchemaDrift::Retention { actual, expected } = drift else {
                 let remedy = drift.remedy(self.collection());
-                tracing::warn!(collection = self.name(), "{drift}; {remedy}");
+                tracing::warn!(outbox = self.name(), "{drift}; {remedy}");
                 continue;
             };
             match (actual, expected) {

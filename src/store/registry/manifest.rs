@@ -424,18 +424,23 @@ impl Registry {
             && matches!(author, Author::Discovery)
             && *name != derived
         {
-            tracing::info!(collection, name, derived, "using the stored component name");
+            tracing::info!(
+                outbox = collection,
+                name,
+                derived,
+                "using the stored component name"
+            );
         }
         match manifest.retention() {
             None => tracing::warn!(
-                collection,
+                outbox = collection,
                 "the outbox had finished rows but no manifest, so none of its rows expire; to \
                  adopt it, run `toa-outbox init {collection} --retention DURATION`"
             ),
             Some(retention) if settings.auto_migrate => {
                 match store.schema().set_retention(retention).await {
                     Err(error) if error.is_unauthorized() => tracing::warn!(
-                        collection,
+                        outbox = collection,
                         %error,
                         "not authorized to apply the retention; ask an administrator to run \
                          `toa-outbox init {collection}`"

@@ -74,7 +74,7 @@ impl Registry {
         }
         for sink in &sinks {
             tracing::warn!(
-                collection = sink.id.collection,
+                outbox = sink.id.collection,
                 sink = sink.id.sink,
                 "sink registration was deleted, restoring it; use `toa-outbox sinks remove` to remove a sink"
             );

@@ -65,7 +65,7 @@ catalog! {
         "1 if the sink has a route that no instance serves";
     describe_gauge EXPIRES_IN = "toa_outbox_sink_orphan_expiry_seconds",
         "Time until an orphaned route is dead-lettered";
-    describe_gauge FAILED_COLLECTIONS = "toa_outbox_failed_collections",
+    describe_gauge FAILED_OUTBOXES = "toa_outbox_failed_outboxes",
         "Outboxes that the sidecar cannot relay";
     describe_gauge MEMBERS = "toa_outbox_members",
         "Instances in the sink's group";
@@ -93,7 +93,7 @@ catalog! {
 mod tests {
     #[test]
     fn every_metric_is_documented_with_its_type() {
-        let page = include_str!("../../../docs/operations/troubleshooting.md");
+        let page = include_str!("../../../docs/reference/metrics.md");
         let lines = include_str!("catalog.rs").lines();
         let entries = lines.filter_map(|line| line.strip_prefix("    describe_"));
         let mut count = 0;

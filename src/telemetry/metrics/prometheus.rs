@@ -33,7 +33,7 @@ mod tests {
     use super::*;
     use crate::telemetry::metrics::{
         BacklogMetrics, ConnectionMetrics, FailureKind, KINDS, MAX_EVENT_NAMES, SinkMetrics,
-        catalog::PUBLISHED, record_reopen, set_failed_collections, set_members, streamed_counter,
+        catalog::PUBLISHED, record_reopen, set_failed_outboxes, set_members, streamed_counter,
     };
 
     /// Records sample values and returns the Prometheus exposition text.
@@ -64,7 +64,7 @@ mod tests {
             streamed_counter("tea.pots").increment(1);
             record_reopen();
             set_members("amqp", 2);
-            set_failed_collections(1);
+            set_failed_outboxes(1);
             let connection = ConnectionMetrics::new();
             connection.adjust(1, 1);
             connection.adjust(0, -1);
@@ -81,9 +81,9 @@ mod tests {
         for line in [
             "toa_outbox_unpublished_rows{component=\"tea.pots\"} 3",
             "toa_outbox_oldest_unpublished_seconds{component=\"tea.pots\"} 1.5",
-            "toa_outbox_published_total{component=\"tea.pots\",sink=\"amqp\",label=\"boiled\"} 1",
-            "toa_outbox_failed_total{component=\"tea.pots\",sink=\"amqp\",label=\"boiled\",kind=\"rejected\"} 1",
-            "toa_outbox_failed_total{component=\"tea.pots\",sink=\"amqp\",label=\"boiled\",kind=\"render\"} 0",
+            "toa_outbox_published_total{component=\"tea.pots\",sink=\"amqp\",event=\"boiled\"} 1",
+            "toa_outbox_failed_total{component=\"tea.pots\",sink=\"amqp\",event=\"boiled\",kind=\"rejected\"} 1",
+            "toa_outbox_failed_total{component=\"tea.pots\",sink=\"amqp\",event=\"boiled\",kind=\"render\"} 0",
             "toa_outbox_completed_rows_total{component=\"tea.pots\",sink=\"amqp\"} 2",
             "toa_outbox_in_flight_rows{component=\"tea.pots\",sink=\"amqp\"} 1",
             "toa_outbox_commit_to_confirm_seconds_bucket{component=\"tea.pots\",sink=\"amqp\",le=\"0.05\"} 2",
@@ -93,7 +93,7 @@ mod tests {
             "toa_outbox_change_stream_rows_total{component=\"tea.pots\"} 1",
             "toa_outbox_change_stream_reconnects_total 1",
             "toa_outbox_members{sink=\"amqp\"} 2",
-            "toa_outbox_failed_collections 1",
+            "toa_outbox_failed_outboxes 1",
             "toa_outbox_connected 1",
             "toa_outbox_blocked 0",
             "toa_outbox_publish_latency_seconds_bucket{le=\"0.0025\"} 1",
@@ -117,7 +117,7 @@ mod tests {
         let text = recorder.handle().render();
         let series = Vec::from_iter(text.lines().filter(|line| line.starts_with(PUBLISHED)));
         assert_eq!(series.len(), MAX_EVENT_NAMES + 1, "{text}");
-        for end in ["label=\"event-0\"} 2", "label=\"*other\"} 5"] {
+        for end in ["event=\"event-0\"} 2", "event=\"*other\"} 5"] {
             assert!(series.iter().any(|line| line.ends_with(end)), "{text}");
         }
     }

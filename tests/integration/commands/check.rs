@@ -289,7 +289,7 @@ async fn broker_is_optional_when_sinks_exist() {
         .await
         .assert_code(0);
     assert_finding(&before, "ok", "broker: not configured", "");
-    assert_finding(&before, "warning", "matches no label", "use the form");
+    assert_finding(&before, "warning", "matches no event", "use the form");
 
     state::create_groups(&fixture.database, ["out"]).await;
     let _relay = fixture.spawn_relay(&["--config", path]);
@@ -420,10 +420,7 @@ async fn reports_missing_privileges() {
         "connection string has credentials",
     );
     assert!(!output.stdout.contains("ok: privileges"), "{output:?}");
-    assert!(
-        !output.stdout.contains("no outbox collection"),
-        "{output:?}"
-    );
+    assert!(!output.stdout.contains("no outbox"), "{output:?}");
 
     let fixture = Fixture {
         mongodb: uri("unknown"),
@@ -499,12 +496,7 @@ async fn warns_about_clock_skew() {
 async fn warns_about_empty_database() {
     let fixture = Fixture::new().await;
     let output = fixture.run(&["check"]).await.assert_code(0);
-    assert_finding(
-        &output,
-        "warning",
-        "no outbox collection exists",
-        "toa-outbox init",
-    );
+    assert_finding(&output, "warning", "no outbox exists", "toa-outbox init");
     let output = fixture
         .run(&["check", "--component", &unique("x")])
         .await

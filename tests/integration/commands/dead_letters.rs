@@ -249,12 +249,12 @@ async fn show_reports_state_per_sink() {
     );
     let filtered = fixture
         .run_fast(&[
-            "list", "--state", "dead", "--sink", "gone", "--label", "created",
+            "list", "--state", "dead", "--sink", "gone", "--event", "created",
         ])
         .await;
     filtered.assert_code(0).line("no such account");
     let empty = fixture
-        .run_fast(&["list", "--state", "dead", "--label", "updated"])
+        .run_fast(&["list", "--state", "dead", "--event", "updated"])
         .await
         .assert_code(0);
     assert_eq!((empty.stdout.as_str(), empty.stderr.as_str()), ("", ""));

@@ -49,7 +49,7 @@ async fn init_rejects_non_outbox_collection() {
         .await
         .assert_code(2);
     assert!(
-        output.stderr.contains("COLLECTION") && !output.stderr.contains("hunter2"),
+        output.stderr.contains("OUTBOX") && !output.stderr.contains("hunter2"),
         "{output:?}"
     );
 }

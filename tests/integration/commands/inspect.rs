@@ -77,7 +77,7 @@ async fn list_filters_by_label() {
         ])
         .await;
     let output = fixture
-        .run(&["list", "--label", "created"])
+        .run(&["list", "--event", "created"])
         .await
         .assert_code(0);
     assert_eq!(output.stdout.lines().count(), 2, "{output:?}");
@@ -424,7 +424,7 @@ async fn published_row_is_shown_as_delivered() {
         entry["messages"][0]["delivery"]["state"], "delivered",
         "{entry}"
     );
-    assert_eq!(entry["collection"], fixture.outbox());
+    assert_eq!(entry["outbox"], fixture.outbox());
     let output = fixture.run(&["show", "done"]).await.assert_code(0);
     assert!(output.line(" created ").contains("delivered"), "{output:?}");
 }

@@ -33,8 +33,8 @@ async fn deliveries_of_named_event_are_displayed_by_name() {
     fixture.insert([named("placed", dead)]).await;
 
     for command in [
-        "list --state dead --label placed",
-        "list --state dead --label *:pla*",
+        "list --state dead --event placed",
+        "list --state dead --event *:pla*",
         "show placed",
         "replay placed --dry-run",
         "discard placed --dry-run",

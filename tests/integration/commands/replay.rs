@@ -99,7 +99,7 @@ async fn replay_respects_filter_limit_dry_run_and_approval() {
         .insert((0..150).map(|number| published(row(format!("row-{number}"), 1))))
         .await;
     let replay = async |args: &[&str]| {
-        let common = ["replay", "--state", "delivered", "--label", "created"];
+        let common = ["replay", "--state", "delivered", "--event", "created"];
         fixture.run(&[&common, args].concat()).await
     };
     let reopened = async || state::count_outstanding(&fixture.rows(), &["amqp/created"]).await;
@@ -151,18 +151,18 @@ async fn list_previews_replay_by_label_event_name_and_sink() {
     };
 
     for (filter, expected, deliveries) in [
-        ("delivered --label placed", "placed", 1),
-        ("delivered --label shipped", "shipped", 2),
-        ("delivered --label created", "change", 1),
-        ("delivered --label *", "placed shipped", 2),
-        ("delivered --label nonsense --limit 1", "", 0),
+        ("delivered --event placed", "placed", 1),
+        ("delivered --event shipped", "shipped", 2),
+        ("delivered --event created", "change", 1),
+        ("delivered --event *", "placed shipped", 2),
+        ("delivered --event nonsense --limit 1", "", 0),
         ("delivered --sink till", "change", 1),
         ("delivered --sink mail", "dead-shipped shipped", 2),
-        ("delivered --sink mail --label placed", "", 0),
-        ("outstanding --label placed", "new-placed", 1),
-        ("all --label placed placed shipped", "placed", 1),
+        ("delivered --sink mail --event placed", "", 0),
+        ("outstanding --event placed", "new-placed", 1),
+        ("all --event placed placed shipped", "placed", 1),
         // The sink `gone` is no longer registered.
-        ("dead --sink gone --label placed", "dead-placed", 1),
+        ("dead --sink gone --event placed", "dead-placed", 1),
     ] {
         let listed = run(&format!("list --json --state {filter}")).await.json();
         let mut ids = Vec::from_iter(listed.iter().map(|row| row["id"].as_str().unwrap()));
@@ -174,7 +174,7 @@ async fn list_previews_replay_by_label_event_name_and_sink() {
         assert_eq!(lines.len(), deliveries, "{filter}");
     }
 
-    run("discard --sink gone --label placed")
+    run("discard --sink gone --event placed")
         .await
         .line("discarded 1 rows");
     assert!(
@@ -216,7 +216,7 @@ async fn replay_ignores_labels_that_the_event_does_not_have() {
     }
     fixture.insert([published(row("new", 1))]).await;
 
-    let deleted = ["replay", "new", "--label", "deleted"];
+    let deleted = ["replay", "new", "--event", "deleted"];
     fixture.run(&deleted).await.assert_code(1);
     let output = fixture.run(&["replay", "new"]).await.assert_code(0);
     output.line("replayed 1 rows (1 deliveries");

@@ -235,7 +235,7 @@ async fn removing_orphaned_sink_releases_its_rows() {
     assert_eq!(fixture.sink_status("till").await["outstanding"], 30);
     let check = fixture.run_fast(&["check"]).await;
     let line = check.line("no instance serves this sink; 30 outstanding rows");
-    let hint = format!("sinks remove till --collection {} --yes", fixture.outbox());
+    let hint = format!("sinks remove till --outbox {} --yes", fixture.outbox());
     assert!(line.contains(&hint), "{check:?}");
     assert!(line.contains("dead-lettered in 6d 23h"), "{line}");
 
@@ -294,14 +294,14 @@ async fn orphaned_label_can_be_removed_alone() {
     eventually(TIMEOUT, "two labels are orphaned", async || {
         let status = fixture.run_fast(&["status"]).await.assert_code(0);
         let text = status.stdout;
-        text.contains("degraded") && text.contains("no instance serves labels deleted, updated")
+        text.contains("degraded") && text.contains("no instance serves events deleted, updated")
     })
     .await;
     let check = fixture.run_fast(&["check"]).await;
-    let line = check.line("no instance serves labels deleted, updated");
-    let hint = format!("remove amqp --collection {} --label", fixture.outbox());
+    let line = check.line("no instance serves events deleted, updated");
+    let hint = format!("remove amqp --outbox {} --route", fixture.outbox());
     assert!(line.contains(&hint), "{line}");
-    let remove = |label| ["sinks", "remove", "amqp", "--yes", "--label", label];
+    let remove = |label| ["sinks", "remove", "amqp", "--yes", "--route", label];
     let output = fixture.run_fast(&remove("created")).await.assert_code(1);
     assert!(output.stderr.contains("is served by"), "{output:?}");
     let unknown = fixture.run_fast(&remove("boiled")).await.assert_code(2);
@@ -313,7 +313,7 @@ async fn orphaned_label_can_be_removed_alone() {
     fixture.wait_for_rows(5, doc! { "published": true }).await;
     let sink = fixture.sink_status("amqp").await;
     assert_eq!(
-        sink["labels"],
+        sink["events"],
         serde_json::json!(["*", "created"]),
         "{sink}"
     );
@@ -332,7 +332,7 @@ async fn suggested_removal_affects_only_that_collection() {
     cups.insert_one(boiled("cup")).await.unwrap();
     state::register(&cups, "amqp/boiled", false).await;
     let outbox = fixture.outbox();
-    let remove = format!("sinks remove amqp --collection {outbox} --label 'boiled'");
+    let remove = format!("sinks remove amqp --outbox {outbox} --route 'boiled'");
     let check = fixture.run_fast(&["check"]).await;
     let line = check.line("1 rows are outstanding for unknown route amqp/boiled");
     assert!(line.contains(&remove), "{check:?}");

@@ -73,7 +73,7 @@ async fn console_cli_and_database_agree() {
     .await;
     let cli = cli_json(&fixture, &["status"]).await;
     for (field, count) in [("unpublished", 4), ("published", 3)] {
-        assert_eq!(status["collections"][0][field], count, "{status}");
+        assert_eq!(status["outboxes"][0][field], count, "{status}");
         assert_eq!(cli[0][field], count, "{cli:?}");
     }
     for (field, count) in [("outstanding", 4), ("retrying", 4), ("dead", 3)] {

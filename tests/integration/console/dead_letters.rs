@@ -238,7 +238,9 @@ async fn failed_replay_shows_reason() {
         .open(&fixture.page("/review?action=replay&sink=shop"))
         .await;
     browser.click("Replay 1").await;
-    browser.wait_for("the sink no longer has this label").await;
+    browser
+        .wait_for("the sink no longer receives this event")
+        .await;
 }
 
 #[tokio::test]

@@ -62,7 +62,7 @@ async fn row_outcomes_are_counted() {
     expect_global("connected", 1.0).await;
     commit(&outbox, 50, |_| doc! {}).await;
     fixture.drained().await;
-    expect_metric("published_total", ",label=\"created\"", 50.0).await;
+    expect_metric("published_total", ",event=\"created\"", 50.0).await;
     expect_metric("completed_rows_total", "", 50.0).await;
     expect_metric("commit_to_confirm_seconds_count", "", 50.0).await;
     expect_metric("in_flight_rows", "", 0.0).await;
@@ -83,10 +83,10 @@ async fn row_outcomes_are_counted() {
     rabbit.kill().await;
     expect_global("connected", 0.0).await;
     expect_global("blocked", 0.0).await;
-    let interrupted = ",label=\"created\",kind=\"interrupted\"";
+    let interrupted = ",event=\"created\",kind=\"interrupted\"";
     expect_positive("failed_total", interrupted).await;
     rabbit.restart().await;
-    expect_metric("published_total", ",label=\"created\"", 51.0).await;
+    expect_metric("published_total", ",event=\"created\"", 51.0).await;
     outbox.shutdown().await;
 }
 

@@ -38,14 +38,14 @@ impl Cli {
     /// Returns the lines of `status` that describe one sink of one outbox, except for copies.
     pub async fn sinks(&self) -> Vec<Value> {
         let mut lines = self.run("status").await;
-        lines.retain(|line| line["isServed"].is_boolean() && !is_copy(text(line, "collection")));
+        lines.retain(|line| line["isServed"].is_boolean() && !is_copy(text(line, "outbox")));
         lines
     }
 
     /// Returns the rows that match a filter of `list`, except for those of copies.
     pub async fn rows(&self, filter: &str) -> Vec<Value> {
         let mut rows = self.run(&format!("list {filter} --limit 0")).await;
-        rows.retain(|row| !is_copy(text(row, "collection")));
+        rows.retain(|row| !is_copy(text(row, "outbox")));
         rows
     }
 }

@@ -346,8 +346,8 @@ impl Fixture {
     async fn remove(&mut self, sink: Name, removal: Removal) {
         let scope = match removal {
             Removal::Sink => String::new(),
-            Removal::Component(component) => format!(" --collection {}", collection(component)),
-            Removal::Label(label) => format!(" --label {label}"),
+            Removal::Component(component) => format!(" --outbox {}", collection(component)),
+            Removal::Label(label) => format!(" --route {label}"),
             Removal::Pattern(pattern) => format!(" --events {pattern}"),
         };
         let args = format!("sinks remove {sink} --yes{scope}");
@@ -381,7 +381,7 @@ impl Fixture {
     /// Returns the sinks of each outbox that `status` lists.
     async fn registrations(&self) -> BTreeSet<String> {
         let lines = self.cli.sinks().await;
-        let describe = |line| format!("{} of {}", text(line, "sink"), text(line, "collection"));
+        let describe = |line| format!("{} of {}", text(line, "sink"), text(line, "outbox"));
         lines.iter().map(describe).collect()
     }
 

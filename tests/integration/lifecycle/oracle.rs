@@ -353,7 +353,7 @@ impl Oracle {
 
     fn check_served(&mut self, sinks: &[Value], began: Instant) {
         for line in sinks {
-            let (sink, outbox) = (text(line, "sink"), text(line, "collection"));
+            let (sink, outbox) = (text(line, "sink"), text(line, "outbox"));
             let component = component(outbox);
             let may_serve = |lifetime: &Lifetime| {
                 let is_recent = |ended| began < ended + MAX_SERVED_AFTER_EXIT;
@@ -462,7 +462,7 @@ pub fn subject((sink, serial, label): &MessageKey) -> String {
 /// Returns the line of `status` for one sink of a component.
 fn find_sink<'a>(sinks: &'a [Value], component: &str, sink: &str) -> Option<&'a Value> {
     let outbox = collection(component);
-    let is_match = |line: &&Value| line["sink"] == sink && line["collection"] == outbox;
+    let is_match = |line: &&Value| line["sink"] == sink && line["outbox"] == outbox;
     sinks.iter().find(is_match)
 }
 

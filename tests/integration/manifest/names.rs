@@ -131,7 +131,7 @@ async fn empty_outbox_counts_as_served_by_a_discovering_relay() {
     fixture.run(&["init", "refunds_outbox"]).await;
     let status = eventually(TIMEOUT, "the sink is healthy", async || {
         let status = fixture.run(&["status", "--json"]).await;
-        let is_healthy = |it: &Value| it["collection"] == OUTBOX && it["state"] == "healthy";
+        let is_healthy = |it: &Value| it["outbox"] == OUTBOX && it["state"] == "healthy";
         status.json().iter().any(is_healthy).then_some(status)
     })
     .await;
@@ -276,9 +276,7 @@ async fn renamed_outbox_waits_for_its_name() {
     fixture.rename(OUTBOX, RENAMED).await;
 
     let sidecar = fixture.start();
-    sidecar
-        .wait_for_log("skipping collection sales_outbox")
-        .await;
+    sidecar.wait_for_log("skipping outbox sales_outbox").await;
     let refused = fixture.try_run(&["init", RENAMED]).await.assert_code(1);
     assert!(refused.stderr.contains(&name), "{refused:?}");
     fixture.run(&["init", RENAMED, "--name", &name]).await;

@@ -96,7 +96,7 @@ async fn discovery_does_not_complete_a_copied_table() {
     let sidecar = fixture.start();
     fixture.wait_received("all", &ids).await;
     sidecar
-        .wait_for_log("skipping collection archived_outbox")
+        .wait_for_log("skipping outbox archived_outbox")
         .await;
     assert_eq!(fixture.collections().await, tables);
     assert_eq!(fixture.rows(COPY).await, rows);

@@ -61,7 +61,7 @@ async fn broken_outbox_does_not_block_others() {
     fixture.wait_published().await;
     let line = sidecar.wait_for_log("cannot attach").await;
     assert!(line.contains(bad.rows().name()), "{line}");
-    let warning = format!("collections: warning: cannot attach {}", bad.rows().name());
+    let warning = format!("outboxes: warning: cannot attach {}", bad.rows().name());
     eventually(
         TIMEOUT,
         "/readyz is 200 and warns about the outbox",
@@ -71,15 +71,15 @@ async fn broken_outbox_does_not_block_others() {
         },
     )
     .await;
-    let has_failed_collections = async |count: usize| {
+    let has_failed_outboxes = async |count: usize| {
         let (_, metrics) = sidecar.get("/metrics").await;
-        metrics.contains(&format!("toa_outbox_failed_collections {count}\n"))
+        metrics.contains(&format!("toa_outbox_failed_outboxes {count}\n"))
     };
-    assert!(has_failed_collections(1).await);
+    assert!(has_failed_outboxes(1).await);
     bad.rows().drop_index("toa_outbox_ttl").await.unwrap();
     bad.wait_published().await;
     eventually(TIMEOUT, "every outbox is attached", async || {
-        has_failed_collections(0).await
+        has_failed_outboxes(0).await
     })
     .await;
     assert!(sidecar.stop().await.success());
@@ -142,7 +142,7 @@ async fn first_collection_is_streamed() {
     fixture.interval = Duration::from_secs(3600);
     let consumer = fixture.consumer().await;
     let sidecar = fixture.sidecar();
-    sidecar.wait_for_log("no outbox collections found").await;
+    sidecar.wait_for_log("no outboxes found").await;
     fixture.commit_change().await;
     consumer.wait_for(1, TIMEOUT).await;
     for written in 2..5 {

@@ -129,7 +129,7 @@ async fn discovering_sidecar_takes_over_removed_declaration() {
     assert!(declared.stop().await.success());
 
     let rows = exchanges.fixture.base.rows();
-    let args = ["amqp", "--collection", rows.name()];
+    let args = ["amqp", "--outbox", rows.name()];
     exchanges.fixture.remove_sink(&args).await;
     let ids = exchanges.publish(20).await;
     exchanges.default.wait_for(20, TIMEOUT).await;
@@ -178,7 +178,7 @@ async fn narrower_declaration_dead_letters_the_backlog_it_displaces() {
     run(&fixture.sink_for("hook", ALL, "")).await;
     let rows = base.rows();
     fixture
-        .remove_sink(&["hook", "--collection", rows.name()])
+        .remove_sink(&["hook", "--outbox", rows.name()])
         .await;
     let backlog = base.emit("placed", 5).await;
 

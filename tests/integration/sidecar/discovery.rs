@@ -168,7 +168,7 @@ async fn running_sidecar_keeps_deliveries_of_new_sink() {
 /// Starts and stops a sidecar while there is no row to find.
 async fn run_without_rows(fixture: &Fixture, sink: &str) {
     let sidecar = fixture.sidecar_with_config(sink);
-    sidecar.wait_for_log("no outbox collections found").await;
+    sidecar.wait_for_log("no outboxes found").await;
     sidecar.stop().await;
 }
 
@@ -213,7 +213,7 @@ async fn start_now_survives_deleted_registry() {
     let (fixture, hook) = (Fixture::shared().await, WebhookServer::start().await);
     let sink = webhook(&hook, "*") + "start = 'now'";
     let sidecar = fixture.sidecar_with_config(&sink);
-    sidecar.wait_for_log("no outbox collections found").await;
+    sidecar.wait_for_log("no outboxes found").await;
     state::restore_registry(&fixture.database, Vec::new()).await;
     eventually(TIMEOUT, "the registration is restored", async || {
         state::is_registered(&fixture.database, "hook").await
@@ -250,7 +250,7 @@ async fn unreadable_collection_is_reported_and_blocks_no_other() {
     let fixture = Fixture::with_servers(&mongo, "").await;
     let config = format!("listen = '127.0.0.1:0'\n{}", webhook(&hook, "*"));
     let sidecar = fixture.sidecar_with_config(&config);
-    sidecar.wait_for_log("no outbox collections found").await;
+    sidecar.wait_for_log("no outboxes found").await;
     let unreadable = fixture.sibling();
     let namespace = unreadable.rows().namespace().to_string();
     let data = doc! { "failCommands": ["find"], "namespace": &namespace, "errorCode": 8 };

@@ -12,7 +12,7 @@ async fn wait_state(fixture: &WebhookFixture, outbox: &Fixture, state: &str, kin
         let lines = fixture.cli_json(&["status", "--json"]).await;
         let is_expected = |line: &Value| {
             let mut issues = line["issues"].as_array().into_iter().flatten();
-            line["collection"] == outbox.rows().name()
+            line["outbox"] == outbox.rows().name()
                 && line["state"] == state
                 && kind.is_none_or(|kind| issues.any(|issue| issue["kind"] == kind))
         };

@@ -127,7 +127,7 @@ async fn ordered_sink_has_no_duplicates_on_new_outbox() {
     let mut fixture = WebhookFixture::new().await;
     fixture.base.heartbeat = Duration::from_secs(2);
     let sidecar = fixture.start(&fixture.sink("warehouse", "order = \"commit\""));
-    sidecar.wait_for_log("no outbox collections found").await;
+    sidecar.wait_for_log("no outboxes found").await;
     let (mut ids, start) = (Vec::new(), Instant::now());
     while start.elapsed() < Duration::from_secs(10) {
         ids.extend(fixture.base.write(1).await);

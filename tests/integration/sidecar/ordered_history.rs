@@ -13,7 +13,7 @@ use crate::sidecar::{
 
 const SINK: &str = "ledger";
 const OWNER_LOG: &str = "acquired the cursor of an ordered sink";
-const NO_OUTBOX_LOG: &str = "no outbox collections found";
+const NO_OUTBOX_LOG: &str = "no outboxes found";
 const LOST: &str = "commit order was lost";
 
 async fn fixture() -> WebhookFixture {

@@ -64,9 +64,7 @@ async fn non_outbox_with_outbox_name_is_untouched() {
         1,
         "only the _id index should exist"
     );
-    let line = sidecar
-        .wait_for_log("skipping collection mail_outbox:")
-        .await;
+    let line = sidecar.wait_for_log("skipping outbox mail_outbox:").await;
     assert!(line.contains("not outbox rows"), "{line}");
     // Give discovery time to run again.
     for _ in 0..3 {
@@ -89,7 +87,7 @@ async fn empty_collection_is_skipped_until_first_row() {
     let consumer = fixture.consumer().await;
     let sidecar = fixture.sidecar();
     let line = sidecar
-        .wait_for_log(&format!("skipping collection {name}:"))
+        .wait_for_log(&format!("skipping outbox {name}:"))
         .await;
     assert!(line.contains("it is empty"), "{line}");
     assert_eq!(
@@ -314,7 +312,7 @@ async fn discovery_skips_outbox_relayed_by_service() {
     proxy.restore();
     let sidecar = fixture.sidecar();
     let line = sidecar
-        .wait_for_log(&format!("skipping collection {name}:"))
+        .wait_for_log(&format!("skipping outbox {name}:"))
         .await;
     assert!(
         line.contains("relayed by the service that writes it"),

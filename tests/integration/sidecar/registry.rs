@@ -159,7 +159,7 @@ async fn rows_missed_while_removed_from_an_outbox_are_shown_as_skipped() {
     assert!(sidecar.stop().await.success());
     let rows = base.rows();
     fixture
-        .remove_sink(&["hook", "--collection", rows.name()])
+        .remove_sink(&["hook", "--outbox", rows.name()])
         .await;
     let _other = fixture.start_ready(&fixture.sink_for("log", ALL, "")).await;
     base.write(5).await;

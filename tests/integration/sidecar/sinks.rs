@@ -219,7 +219,7 @@ async fn start_now_delivers_first_events_of_database() {
     );
     let toml = hook_config(&server.url("/pots")) + "start = \"now\"\n" + &ordered;
     let sidecar = start(&fixture, &file, &toml, true);
-    sidecar.wait_for_log("no outbox collections found").await;
+    sidecar.wait_for_log("no outboxes found").await;
     let ids = fixture.write(20).await;
     fixture.wait_published().await;
     let requests = server.requests_with_status(204);

@@ -421,7 +421,7 @@ impl<'a> DeliveryLoop<'a> {
         let (row, failures) = (stall.row.clone(), stall.policy.failures);
         self.log_throttle.log(&format!("{row}: {reason}"), |_| {
             tracing::warn!(
-                collection = stream.dispatcher.store.name(),
+                outbox = stream.dispatcher.store.name(),
                 sink = stream.driver().name(),
                 %row,
                 failures,
@@ -459,7 +459,7 @@ impl<'a> DeliveryLoop<'a> {
             StoredRow::Published => head.update(empty),
             StoredRow::Deleted => {
                 tracing::warn!(
-                    collection = stream.dispatcher.store.name(),
+                    outbox = stream.dispatcher.store.name(),
                     sink = stream.driver().name(),
                     row = %stall.row,
                     "the row that blocked ordered delivery was deleted, skipping it"
