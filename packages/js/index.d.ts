@@ -69,6 +69,9 @@ export class Outbox {
   /** The outbox collection. */
   readonly rows: Collection
 
+  /** The sequence counters of the keys, if the outbox is ordered. */
+  readonly counters?: Collection
+
   /**
    * Opens the outbox for a collection, creating it if needed. Call this once at startup, outside
    * any transaction.
@@ -154,28 +157,6 @@ export class Inbox<S = ClientSession> {
 }
 
 /**
- * Verifies a webhook request's signature, and that its timestamp is within five minutes of now.
- *
- * @param headers The request headers, as an object or `Headers`.
- * @param body The raw, unparsed request body.
- * @param secret The sink's secret: `whsec_` followed by base64.
- * @throws InvalidSignature if verification fails. Koa, Fastify and Express 5 respond with 401
- * automatically. With Express 4, pass the error to `next`.
- * @throws TypeError if the body is already parsed, or the secret is empty or malformed.
- */
-export function verify(
-  headers: { [header: string]: string | string[] | undefined } | { get(header: string): string | null },
-  body: string | ArrayBuffer | NodeJS.ArrayBufferView,
-  secret: string
-): void
-
-/** The signature is missing, wrong or expired. Respond with 401; toa-outbox retries later. */
-export class InvalidSignature extends Error {
-  readonly status: 401
-  readonly statusCode: 401
-}
-
-/**
  * Test helper that returns the events committed during `work`, in write order and in the format
  * that `emit` accepts. `id` is included only if the caller chose it.
  *
@@ -184,3 +165,6 @@ export class InvalidSignature extends Error {
  * tests separate databases.
  */
 export function emitted(outbox: Outbox, work: () => unknown): Promise<(Message | Change)[]>
+
+/** Test helper that deletes an outbox's events, delivered or not, and its key counters, or an inbox's records. */
+export function reset(source: Outbox | Inbox<any>): Promise<void>

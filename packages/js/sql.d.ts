@@ -1,21 +1,81 @@
 import type { Cancellation, InboxMessage, MessageHeaders } from './lib/types.js'
 
-export { IdTaken, MissingId } from './lib/types.js'
+export { IdTaken, InvalidSignature, MissingId, verify } from './lib/types.js'
 export type { Cancellation, InboxMessage, MessageHeaders }
 
-/** A `pg` client or a `mysql2/promise` connection. This package never commits or rolls it back. */
-export type Connection = { getTransactionStatus(): unknown } | { beginTransaction(): Promise<void>; getConnection?: never }
+// These types are structural, so that you need only the types of the library that you use.
 
-/** A pool of `pg` or `mysql2/promise`. */
-export type Pool = { readonly totalCount: number } | { getConnection(): Promise<unknown> }
+/** The transaction object of your library. This package never commits or rolls it back. */
+export type Transaction =
+  | { $executeRawUnsafe: unknown; $connect?: never } // Prisma
+  | { rollback(): never; execute: unknown } // Drizzle
+  | { isCompleted(): boolean } // Knex
+  | { isTransaction: true; executeQuery: unknown } // Kysely
+  | { getRepository: unknown; release: unknown } // TypeORM's EntityManager
+  | { isTransactionActive: boolean } // TypeORM's QueryRunner
+  | ({ unsafe: unknown } & ({ savepoint: unknown } | { release: unknown })) // postgres.js
+  | { getTransactionStatus(): unknown } // pg
+  | { beginTransaction(): Promise<void>; getConnection?: never } // mysql2/promise
+  | Adapter
+
+/** A transaction that cannot wait for a promise. Calls return and throw synchronously. */
+export type SyncTransaction =
+  | { inTransaction: boolean; pragma: unknown } // better-sqlite3
+  | { rollback(): never; run(query: string): { changes: number } } // Drizzle on better-sqlite3
+  | SyncAdapter
+
+/** A pool, root client or transaction. */
+export type Database =
+  | Transaction
+  | SyncTransaction
+  | { $executeRawUnsafe: unknown } // Prisma
+  | { $with: unknown } // Drizzle
+  | { raw: unknown; client: unknown } // Knex
+  | { executeQuery: unknown } // Kysely
+  | { getRepository: unknown } // TypeORM
+  | { unsafe: unknown } // postgres.js
+  | { totalCount: number } // pg
+  | { getConnection(): Promise<unknown> } // mysql2/promise
+
+/**
+ * Connects another library. Pass it in place of the transaction.
+ *
+ * Statements have the database's own placeholders: `$1` on PostgreSQL, `?` on SQLite, and none on
+ * MySQL, where they must not be prepared. Values are ASCII strings. Throw the driver's error, or
+ * one that has it as its `cause`.
+ *
+ * A write and its transaction check are sent in one tick, without waiting for results. Run such
+ * calls in order and back to back, on the transaction's connection, as drivers do. Throw once the
+ * transaction has ended, if its connection may be in another one.
+ */
+export interface Adapter {
+  /** `'mysql'` includes MariaDB. SQLite must be 3.41 or later. */
+  dialect: 'postgres' | 'mysql' | 'sqlite'
+  /** Returns the rows, as objects or arrays. Column names do not matter, but their order does. */
+  query(sql: string, values: string[]): PromiseLike<object[]>
+  /** Returns the number of affected rows, or 0 if there is none. */
+  execute(sql: string, values: string[]): PromiseLike<number>
+  /** Set for a pool or anything else without a transaction. `emit`, `cancel` and `claim` refuse it. */
+  isRoot?: boolean
+  /** Set if a rollback discards queued statements. Lookups on MySQL then avoid `HANDLER`. */
+  isInterruptible?: boolean
+  isSync?: false
+}
+
+/** An `Adapter` for a synchronous library. */
+export interface SyncAdapter extends Pick<Adapter, 'dialect' | 'isRoot'> {
+  isSync: true
+  query(sql: string, values: string[]): object[]
+  execute(sql: string, values: string[]): number
+}
 
 /** A named event. Its strings must not contain NUL or lone surrogates. */
 export interface Message {
   /** 1 to 128 characters, without whitespace, `*` or `/`. */
   name: string
   /**
-   * A JSON value, nested at most 100 levels deep. `toJSON` methods apply. Defaults to null. Together
-   * with the headers, at most 16 MiB.
+   * A JSON value, nested at most 100 levels deep. `toJSON` methods apply, and a `bigint` becomes a
+   * string, as does Prisma's `Decimal`. Defaults to null. Together with the headers, at most 16 MiB.
    */
   payload?: unknown
   /**
@@ -37,7 +97,7 @@ export interface Message {
 }
 
 /**
- * Writes an event in the connection's transaction. It is delivered only if that commits.
+ * Writes an event in the transaction. It is delivered only if that commits.
  *
  * @param options.table The outbox table, as `[schema.]table`. Defaults to `outbox`.
  * @param options.integrity Stores a digest, so that the relay rejects the row if it is modified.
@@ -46,10 +106,11 @@ export interface Message {
  * @throws Error if the payload is binary, and the table has not been migrated for that.
  * @throws IdTaken if the outbox has a different event with the same `id`.
  */
-export function emit(connection: Connection, event: Message, options?: { table?: string; integrity?: boolean }): Promise<string>
+export function emit(tx: Transaction, event: Message, options?: { table?: string; integrity?: boolean }): Promise<string>
+export function emit(tx: SyncTransaction, event: Message, options?: { table?: string; integrity?: boolean }): string
 
 /**
- * Deletes a scheduled event that is not yet due, in the connection's transaction.
+ * Deletes a scheduled event that is not yet due, in the transaction.
  *
  * If the event becomes due before the transaction ends, the relay waits for the outcome.
  *
@@ -57,7 +118,8 @@ export function emit(connection: Connection, event: Message, options?: { table?:
  * `'may-be-delivered'` if it is due, not scheduled or unknown.
  * @throws TypeError if there is no transaction or an argument is invalid.
  */
-export function cancel(connection: Connection, id: string, options?: { table?: string }): Promise<Cancellation>
+export function cancel(tx: Transaction, id: string, options?: { table?: string }): Promise<Cancellation>
+export function cancel(tx: SyncTransaction, id: string, options?: { table?: string }): Cancellation
 
 /** Deduplicates messages, so that each consumer processes a message once. */
 export class Inbox {
@@ -72,18 +134,48 @@ export class Inbox {
    * @param options.table The inbox table, as `[schema.]table`. Defaults to `inbox`.
    * @throws Error if the table is not an inbox, or if creating it would commit a MySQL transaction.
    */
-  static open(source: Connection | Pool, options?: { table?: string }): Promise<Inbox>
+  static open(db: Database, options?: { table?: string }): Promise<Inbox>
 
   /**
-   * Records the message in the connection's transaction. Acknowledge it after the commit.
+   * Records the message in the transaction. Acknowledge it after the commit.
    *
    * @param consumer The consumer name, such as `billing`. It must not contain `/`.
    * @returns true if you must process the message in this transaction, false for a duplicate.
    * @throws MissingId if the message has no id or label to deduplicate by.
    * @throws TypeError if there is no transaction or an argument is invalid.
    */
-  claim(connection: Connection, consumer: string, message: InboxMessage | undefined): Promise<boolean>
+  claim(tx: Transaction, consumer: string, message: InboxMessage | undefined): Promise<boolean>
+  claim(tx: SyncTransaction, consumer: string, message: InboxMessage | undefined): boolean
 
   /** Deletes the records older than `keepDays` (at least 1, default 30), and returns their number. */
-  prune(source: Connection | Pool, options?: { keepDays?: number }): Promise<number>
+  prune(db: Database, options?: { keepDays?: number }): Promise<number>
 }
+
+/**
+ * Returns a view of a Drizzle, TypeORM or postgres.js client, whose transaction objects are refused
+ * by `emit`, `cancel` and `claim` once their callback has ended.
+ *
+ * Without it, these libraries can let a branch that outlives its callback write in the enclosing
+ * transaction, or in the next one on the same connection.
+ */
+export function guard<Client extends Database>(db: Client): Client
+
+/**
+ * Test helper that returns the events committed during `work`, in write order and in the format
+ * that `emit` accepts. `id` is included only if the caller chose it. Keys are strings, and payloads
+ * are parsed JSON, as consumers receive them.
+ *
+ * No broker is needed. Events from concurrent writers are included, so give parallel tests
+ * separate databases.
+ *
+ * @param db A pool or root client. Pass a transaction to see its uncommitted events.
+ */
+export function emitted(db: Database, work: () => unknown, options?: { table?: string }): Promise<Message[]>
+
+/**
+ * Test helper that deletes the outbox's events, delivered or not, its key counters, and the inbox's
+ * records.
+ *
+ * @param options.inbox The inbox table, which need not exist. Defaults to `inbox`.
+ */
+export function reset(db: Database, options?: { table?: string; inbox?: string }): Promise<void>

@@ -2,7 +2,10 @@
 
 const { MissingId } = require('./lib/inbox')
 const { IdTaken } = require('./lib/outbox')
+const { guard } = require('./lib/sql/guard')
 const { Inbox } = require('./lib/sql/inbox')
 const { cancel, emit } = require('./lib/sql/outbox')
+const { emitted, reset } = require('./lib/sql/testing')
+const { InvalidSignature, verify } = require('./lib/webhook')
 
-module.exports = { emit, cancel, IdTaken, Inbox, MissingId }
+module.exports = { emit, cancel, IdTaken, Inbox, MissingId, guard, verify, InvalidSignature, emitted, reset }

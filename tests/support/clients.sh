@@ -8,6 +8,7 @@ cd -P "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 node=.servers/node python=.servers/python
 packages=(packages/js/package.json tests/consumers/package.json)
+prisma_schema=packages/js/test/sql/schema.prisma
 requirements=(packages/python/tests/requirements.txt tests/consumers/requirements.txt)
 
 # Usage: install_into DIR STAMP COMMAND...
@@ -24,15 +25,38 @@ install_into() {
     echo "$contents" >"$folder/contents"
 }
 
-# Installs all libraries into one directory. None of them needs install scripts.
+# Installs all libraries into one directory. Their install scripts would download binaries.
 install_node() {
     local all='const { dependencies, devDependencies } = require(path.resolve(file))' clients
     local pairs='Object.entries({ ...dependencies, ...devDependencies }).map((pair) => pair.join("@"))'
     clients=$(node -p "process.argv.slice(1).flatMap((file) => { $all; return $pairs }).join(' ')" "${packages[@]}")
     read -ra clients <<<"$clients"
+    # TypeORM's optional peer is another version of mongodb than the tests use.
     npm install --prefix "$node" --no-package-lock --ignore-scripts --no-audit --no-fund --loglevel error \
-        "${clients[@]}" >/dev/null
+        --legacy-peer-deps "${clients[@]}" >/dev/null
+    build_sqlite
+    generate_prisma_clients
     ln -s ../../../packages/js "$node/node_modules/toa-outbox"
+}
+
+# Compiles better-sqlite3 without optimizations, which would take minutes.
+build_sqlite() {
+    local prefix options=(--jobs max --silent)
+    prefix=$(node -p 'path.resolve(process.execPath, "../..")')
+    # Otherwise node-gyp downloads the headers.
+    [[ ! -f $prefix/include/node/node.h ]] || options+=(--nodedir "$prefix")
+    CFLAGS=-O0 CXXFLAGS='-O0 -w' npm run --prefix "$node/node_modules/better-sqlite3" --silent build-release \
+        -- "${options[@]}" >/dev/null
+}
+
+generate_prisma_clients() {
+    local provider
+    for provider in postgresql mysql sqlite; do
+        sed "s/PROVIDER/$provider/" "$prisma_schema" >"$node/$provider.prisma"
+        # Generating does not use the schema engine, but downloads it unless it is given a path.
+        PRISMA_SCHEMA_ENGINE_BINARY=$(type -P false) CHECKPOINT_DISABLE=1 \
+            "$node/node_modules/.bin/prisma" generate --schema "$node/$provider.prisma" >/dev/null
+    done
 }
 
 install_python() {
@@ -41,7 +65,7 @@ install_python() {
     ln -s ../../packages/python/python/toa_outbox "$python"
 }
 
-install_into "$node" "$(node --version) $(cat "${packages[@]}")" install_node
+install_into "$node" "$(node --version) $(cat "${packages[@]}" "$prisma_schema")" install_node
 install_into "$python" "$(python3 --version) $(cat "${requirements[@]}")" install_python
 # ES module and type resolution ignores NODE_PATH, so link the directory next to the package.
 [[ -e packages/js/node_modules ]] || ln -sfn "../../$node/node_modules" packages/js/node_modules

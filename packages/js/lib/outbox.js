@@ -29,15 +29,13 @@ class IdTaken extends Error {
 
 class Outbox {
   #db
-  /** The sequence counters, or undefined if the outbox is not ordered. */
-  #counters
   #idField
   #cancelMarginMs
 
   constructor(db, rows, counters, idField) {
     this.#db = db
     this.rows = rows
-    this.#counters = counters
+    this.counters = counters
     this.#idField = idField
   }
 
@@ -82,7 +80,7 @@ class Outbox {
       row.notBefore = validateNotBefore(notBefore)
       if (notBefore.getTime() > row.pending) row.pending = BigInt(notBefore.getTime())
     }
-    const key = this.#counters && !row.notBefore ? orderingKey(row.event, this.#idField) : undefined
+    const key = this.counters && !row.notBefore ? orderingKey(row.event, this.#idField) : undefined
 
     if (id != null && (await this.#isDuplicate(session, row))) return id
     if (key) Object.assign(row, await this.#nextSequence(session, key))
@@ -125,7 +123,7 @@ class Outbox {
   async #nextSequence(session, key) {
     const update = { $inc: { seq: 1n }, $setOnInsert: { lane: randomInt(LANES) } }
     const options = { session, upsert: true, returnDocument: 'after' }
-    const { seq, lane } = await this.#counters.findOneAndUpdate({ _id: key }, update, options)
+    const { seq, lane } = await this.counters.findOneAndUpdate({ _id: key }, update, options)
     // Depending on the client's options, `seq` is a number, a bigint or a Long.
     return { key, seq: BigInt(String(seq)), lane }
   }

@@ -30,3 +30,25 @@ export type InboxMessage =
 
 /** The message has no id or label, so toa-outbox did not send it. Reject it without requeueing. */
 export class MissingId extends TypeError {}
+
+/**
+ * Verifies a webhook request's signature, and that its timestamp is within five minutes of now.
+ *
+ * @param headers The request headers, as an object or `Headers`.
+ * @param body The raw, unparsed request body.
+ * @param secret The sink's secret: `whsec_` followed by base64.
+ * @throws InvalidSignature if verification fails. Koa, Fastify and Express 5 respond with 401
+ * automatically. With Express 4, pass the error to `next`.
+ * @throws TypeError if the body is already parsed, or the secret is empty or malformed.
+ */
+export function verify(
+  headers: { [header: string]: string | string[] | undefined } | { get(header: string): string | null },
+  body: string | ArrayBuffer | ArrayBufferView,
+  secret: string
+): void
+
+/** The signature is missing, wrong or expired. Respond with 401; toa-outbox retries later. */
+export class InvalidSignature extends Error {
+  readonly status: 401
+  readonly statusCode: 401
+}

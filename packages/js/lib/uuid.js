@@ -19,4 +19,8 @@ function uuid7() {
   return bytes
 }
 
-module.exports = { uuid7 }
+function uuid7Text() {
+  return uuid7().toString('hex').replace(/(.{8})(.{4})(.{4})(.{4})/, '$1-$2-$3-$4-')
+}
+
+module.exports = { uuid7, uuid7Text }

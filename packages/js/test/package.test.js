@@ -2,12 +2,15 @@
 
 const assert = require('node:assert/strict')
 const { execFileSync } = require('node:child_process')
-const { join } = require('node:path')
+const { cpSync, mkdtempSync, rmSync, writeFileSync } = require('node:fs')
+const { tmpdir } = require('node:os')
+const { basename, join } = require('node:path')
 const { test } = require('node:test')
 
 const toa = require('toa-outbox')
 
 const root = join(__dirname, '..')
+const tsc = require.resolve('typescript/bin/tsc')
 
 test('npm pack includes only the expected files', () => {
   const [{ files }] = JSON.parse(execFileSync('npm', ['pack', '--dry-run', '--json'], { cwd: root, stdio: ['ignore', 'pipe', 'ignore'] }))
@@ -23,14 +26,18 @@ test('ESM and CommonJS exports match', async () => {
   assert.deepEqual({ ...(await import('toa-outbox/sql')) }, require('toa-outbox/sql'))
 })
 
-test('toa-outbox/sql loads no database driver', () => {
-  const script = "require('toa-outbox/sql'); Object.keys(require.cache).join()"
-  const loaded = execFileSync(process.execPath, ['--print', script], { cwd: root, encoding: 'utf8' })
-  assert.doesNotMatch(loaded, /node_modules\/(mongodb|bson|pg|mysql2)/)
+test('toa-outbox/sql runs and compiles with no other package installed', (t) => {
+  const project = mkdtempSync(join(tmpdir(), 'toa-outbox-'))
+  t.after(() => rmSync(project, { recursive: true }))
+  const filter = (path) => basename(path) !== 'node_modules'
+  cpSync(root, join(project, 'node_modules/toa-outbox'), { recursive: true, filter })
+  const run = (...args) => execFileSync(process.execPath, args, { cwd: project, env: {}, stdio: 'inherit' })
+  writeFileSync(join(project, 'main.mts'), "export { emit, emitted, verify } from 'toa-outbox/sql'")
+  run(tsc, '--strict', '--module', 'nodenext', '--lib', 'es2022', 'main.mts')
+  run('main.mjs')
 })
 
 test('type declarations compile against sample code', () => {
-  const tsc = require.resolve('typescript/bin/tsc')
   const options = ['--noEmit', '--strict', '--module', 'nodenext', '--target', 'es2022', '--skipLibCheck']
   execFileSync(process.execPath, [tsc, ...options, 'test/types.mts', 'test/types.cts', 'test/sql/types.mts'], { cwd: root, stdio: 'inherit' })
 })

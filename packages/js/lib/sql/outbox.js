@@ -5,58 +5,52 @@ const { isDeepStrictEqual, types } = require('node:util')
 const { buildMessage, describe, formatKey, invalidArgument, isShortString, needsMigration, rejectBytes, validateBinary, validateHeaders, validateNotBefore } = require('../event')
 const { IdTaken } = require('../outbox')
 const { withTrace } = require('../trace')
-const { uuid7 } = require('../uuid')
-const { isStorable, openTable, rejectUnknownOptions } = require('./database')
+const { uuid7Text } = require('../uuid')
+const { isStorable, openTable, runInTransaction } = require('./database')
+const { rejectUnknownOptions } = require('./errors')
 
 const MAX_BYTES = 16 << 20
 const MAX_DEPTH = 100
 const MAX_IDENTIFIER_BYTES = 255
 
-async function emit(connection, event = {}, { table = 'outbox', integrity = false, ...rest } = {}) {
-  rejectUnknownOptions('emit', rest)
-  const outbox = openTable(connection, table)
-  const row = buildRow(event, integrity, outbox.binaryMarker)
-  try {
-    return await writeEvent(outbox, row, event.id != null)
-  } catch (error) {
-    throw row.payload_bytes && error.code === outbox.missingColumnCode ? needsMigration(table, error) : error
-  }
+function emit(tx, event = {}, { table = 'outbox', integrity = false, ...rest } = {}) {
+  return runInTransaction(tx, function* (adapter) {
+    rejectUnknownOptions('emit', rest)
+    const row = buildRow(event, integrity)
+    const outbox = yield* openTable(adapter, table)
+    row.payload ??= outbox.binaryMarker
+    validateSize(row)
+    try {
+      return yield* writeEvent(outbox, row, event.id != null)
+    } catch (error) {
+      throw row.payload_bytes && outbox.isMissingColumn(error) ? needsMigration(table, error) : error
+    }
+  })
 }
 
-async function writeEvent(outbox, row, hasOwnId) {
+function* writeEvent(outbox, row, hasOwnId) {
   let duplicate = null
-  if (hasOwnId) duplicate = await outbox.insertEventOnce(row)
-  else if (!(await outbox.insert(row))) duplicate = ['event_id', row.event_id]
+  if (hasOwnId) duplicate = yield* outbox.insertEventOnce(row)
+  else if (!(yield* outbox.insert(row))) duplicate = ['event_id', row.event_id]
   if (!duplicate) return row.event_id
   // A JSON event does not name the binary columns, which a table of format version 1 lacks.
   const columns = ['name', 'msg_key', ...(row.payload_bytes ? ['content_type', 'payload_bytes'] : ['payload'])]
-  const stored = await readEvent(outbox, columns, ...duplicate)
+  const stored = yield* outbox.readEvent(columns, ...duplicate)
   // Inserting again is not safe, because the caller may have queued a ROLLBACK in the meantime.
   if (!stored) throw new Error(`Cannot emit event: the event with id ${row.event_id} was deleted concurrently. Retry the transaction`)
-  if (isDeepStrictEqual(stored, columns.map((name) => canonical(name, row[name])))) return row.event_id
+  if (columns.every((name, index) => isDeepStrictEqual(canonical(name, stored[index]), canonical(name, row[name])))) return row.event_id
   throw new IdTaken(row.event_id)
 }
 
-async function cancel(connection, id, { table = 'outbox', ...rest } = {}) {
-  rejectUnknownOptions('cancel', rest)
-  validateIdentifier(id, 'The event id')
-  const outbox = openTable(connection, table)
-  // `+ 0` rules out the indexes on state.
-  const isDeleted = await outbox.deleteEvent(id, `state + 0 = 0 AND not_before > ${outbox.now}`)
-  return isDeleted ? 'cancelled' : 'may-be-delivered'
-}
-
-async function readEvent(outbox, columns, key, value) {
-  const isMysql = outbox.dialect === 'mysql'
-  // Read bytes, which the connection's character set cannot alter.
-  const toBytea = (name) => (name === 'payload_bytes' ? name : `convert_to(${name}::text, 'UTF8')`)
-  const toBytes = (name) => (isMysql ? `CAST(${name} AS binary)` : `encode(${toBytea(name)}, 'hex')`)
-  const toBuffer = (bytes) => (isMysql || bytes === null ? bytes : Buffer.from(bytes, 'hex'))
-  const select = `SELECT ${columns.map(toBytes)}, not_before FROM ${outbox.quoted} WHERE ${key} = ?`
-  let { rows } = await outbox.query(select, [value])
-  // On MySQL, only a locking read sees an insert or a cancellation after the transaction's snapshot.
-  if (isMysql && rows[0]?.at(-1) !== null) rows = (await outbox.query(`${select} LOCK IN SHARE MODE`, [value])).rows
-  return rows.map((row) => columns.map((name, index) => canonical(name, toBuffer(row[index]))))[0]
+function cancel(tx, id, { table = 'outbox', ...rest } = {}) {
+  return runInTransaction(tx, function* (adapter) {
+    rejectUnknownOptions('cancel', rest)
+    validateIdentifier(id, 'The event id')
+    const outbox = yield* openTable(adapter, table)
+    // `+ 0` rules out the indexes on state.
+    const isDeleted = yield* outbox.deleteEvent(id, `state + 0 = 0 AND not_before > ${outbox.now}`)
+    return isDeleted ? 'cancelled' : 'may-be-delivered'
+  })
 }
 
 /** Returns the form in which a column's text or bytes are compared. */
@@ -65,7 +59,7 @@ function canonical(column, value) {
   return column === 'payload' ? JSON.parse(value.toString()) : Buffer.from(value)
 }
 
-function buildRow({ name, payload, contentType, key, headers, id, notBefore, ...rest }, integrity, binaryMarker) {
+function buildRow({ name, payload, contentType, key, headers, id, notBefore, ...rest }, integrity) {
   const [unknown] = Object.keys(rest)
   if (unknown) throw invalidArgument(`unknown field ${unknown}`)
   const message = buildMessage(name, payload)
@@ -78,16 +72,17 @@ function buildRow({ name, payload, contentType, key, headers, id, notBefore, ...
     headers: Object.keys(merged).length ? encode(merged, 'headers') : null,
     ...encodePayload(message.payload, contentType),
   }
-  const json = content.payload ?? binaryMarker
-  if ([json, content.headers, content.payload_bytes].reduce((size, part) => size + Buffer.byteLength(part ?? ''), 0) > MAX_BYTES) {
-    throw invalidArgument('payload and headers are larger than 16 MiB. Store the data elsewhere, and emit its id')
-  }
   return {
     ...content,
-    payload: json,
     digest: integrity ? digest(Object.values(content)) : null,
     not_before: notBefore == null ? null : validateNotBefore(notBefore).getTime(),
-    event_id: id == null ? uuid7().toString('hex').replace(/(.{8})(.{4})(.{4})(.{4})/, '$1-$2-$3-$4-') : validateIdentifier(id, 'The event id'),
+    event_id: id == null ? uuid7Text() : validateIdentifier(id, 'The event id'),
+  }
+}
+
+function validateSize({ payload, headers, payload_bytes: bytes }) {
+  if ([payload, headers, bytes].reduce((size, part) => size + Buffer.byteLength(part ?? ''), 0) > MAX_BYTES) {
+    throw invalidArgument('payload and headers are larger than 16 MiB. Store the data elsewhere, and emit its id')
   }
 }
 
@@ -120,6 +115,8 @@ function encode(input, field) {
     if (typeof value === 'number' && !Number.isFinite(value)) reject(`${value}, which JSON cannot represent`)
     if (value === null && types.isDate(this[name])) reject('an invalid Date')
     if (value == null || ['string', 'number', 'boolean'].includes(typeof value)) return value
+    // Most JSON parsers would round a large integer.
+    if (typeof value === 'bigint') return String(value)
     if (typeof value.then === 'function') reject('a promise or a query. Await it first')
     if (!Array.isArray(value) && Object.prototype.toString.call(value) !== '[object Object]') {
       reject(`a value ${describe(value)}. Convert it to a JSON type`)

@@ -34,4 +34,8 @@ function toMessage({ name, payload, contentType, key }) {
   return message
 }
 
-module.exports = { emitted }
+async function reset(source) {
+  for (const collection of [source.rows ?? source.records, source.counters]) await collection?.deleteMany({})
+}
+
+module.exports = { emitted, reset }

@@ -1,0 +1,75 @@
+'use strict'
+
+const { setImmediate } = require('node:timers/promises')
+
+// Prisma has no public way to name its database. Only MySQL runs `/*!` comments, and only PostgreSQL
+// nests comments, so the statement is valid in all three.
+const DETECT_DIALECT = "SELECT CASE 0 /*! + 1 */ /* /* */ + 2 -- */\n WHEN 0 THEN 'postgres' WHEN 2 THEN 'sqlite' ELSE 'mysql' END AS dialect"
+/** The dialect of each generated client class. */
+const dialects = new WeakMap()
+
+// Not public. It only selects a safer path, which is too slow for every transaction.
+const SCOPE = Symbol.for('prisma.client.transaction.scope_context')
+/** The result of `inSavepoints` for each nested transaction. */
+const senders = new WeakMap()
+
+function adapt(client) {
+  const scope = client[SCOPE]
+  const isNested = scope?.scopeState?.stack.indexOf(scope.scopeId) !== 0 && scope?.scopeState?.stack.length > 0
+  if (isNested && !senders.has(client)) senders.set(client, inSavepoints(client))
+  const send = senders.get(client) ?? ((call) => sendAlone(client, call))
+  const query = (sql, values) => send((tx) => tx.$queryRawUnsafe(sql, ...values))
+  return {
+    dialect: dialects.get(client.constructor),
+    async detectDialect() {
+      const [{ dialect }] = await query(DETECT_DIALECT, [])
+      dialects.set(client.constructor, dialect)
+      return dialect
+    },
+    isRoot: typeof client.$connect === 'function',
+    query,
+    execute: (sql, values) => send((tx) => tx.$executeRawUnsafe(sql, ...values)),
+  }
+}
+
+/**
+ * Prisma batches the queries of one tick, and silently skips those after one that fails, including
+ * the application's. Consecutive immediates keep ours out of any batch, yet back to back.
+ */
+async function sendAlone(tx, call) {
+  await setImmediate()
+  return call(tx)
+}
+
+/**
+ * Returns a sender that runs the statements of each tick in a nested transaction of their own.
+ *
+ * After a nested transaction has rolled back, Prisma runs its pending and later queries in the outer
+ * one. It does not allow that for a further nested transaction.
+ */
+function inSavepoints(tx) {
+  const calls = []
+  let batch = Promise.resolve()
+  async function flush() {
+    const batched = calls.splice(0)
+    let outcomes
+    try {
+      await tx.$transaction(async (own) => {
+        outcomes = await Promise.allSettled(batched.map((call) => sendAlone(own, call)))
+      })
+    } catch (error) {
+      // On PostgreSQL, a failed statement also fails the release of the savepoint.
+      throw outcomes?.find(({ reason }) => reason)?.reason ?? error
+    }
+    return outcomes
+  }
+  return async (call) => {
+    const index = calls.push(call) - 1
+    if (index === 0) batch = batch.then(flush, flush)
+    const { value, reason } = (await batch)[index]
+    if (reason) throw reason
+    return value
+  }
+}
+
+module.exports = { prisma: { accepts: (source) => source.$executeRawUnsafe, adapt } }

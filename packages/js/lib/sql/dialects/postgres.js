@@ -1,0 +1,73 @@
+'use strict'
+
+const { noTransactionError, unwrapError } = require('../errors')
+const { Table, valueOf } = require('./table')
+
+const JSON_COLUMNS = ['headers', 'payload']
+const UNDEFINED_COLUMN = '42703'
+
+// The setting ends with the transaction, so in autocommit mode the next statement does not see it.
+const MARK_TRANSACTION = "SELECT set_config('toa_outbox.in_transaction', 'on', true)"
+const IN_TRANSACTION = "current_setting('toa_outbox.in_transaction', true) = 'on'"
+
+class PostgresTable extends Table {
+  encoding = 'base64'
+  /** The `payload` of a binary row. Relays of format version 1 cannot parse it, and leave the row for a newer one. */
+  binaryMarker = '{"payload_bytes":1e999}'
+  now = '(floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint)'
+
+  addParameter = (value, parameters) => `$${parameters.push(value)}`
+  decodeBytes = (parameter) => `decode(${parameter}, 'base64')`
+  decodeText = (parameter) => `convert_from(${this.decodeBytes(parameter)}, 'UTF8')`
+  encodeColumn = (column) => `encode(${column === 'payload_bytes' ? column : `convert_to(${column}::text, 'UTF8')`}, 'base64')`
+  isMissingColumn = (error) => unwrapError(error).code === UNDEFINED_COLUMN;
+
+  /** Returns false if the value of column `unique` is taken. The transaction stays usable. */
+  *insert(row, unique, condition = 'true', conditionValues = []) {
+    const columns = Object.keys(row)
+    const marks = columns.map((column) => (JSON_COLUMNS.includes(column) ? 'CAST(? AS json)' : '?'))
+    const insert = `INSERT INTO ${this.quoted} (${columns}) SELECT ${marks} WHERE ${IN_TRANSACTION} AND ${condition}`
+    return yield* this.#write(unique ? `${insert} ON CONFLICT (${unique}) DO NOTHING` : insert, [...Object.values(row), ...conditionValues])
+  }
+
+  /** Returns null if it inserted the event, or else a column and value to find the stored one. */
+  *insertEventOnce(row) {
+    // Skip a repeated event before the trigger numbers it, and before ON CONFLICT can fail on a row
+    // that the relay updated after the snapshot. Under SERIALIZABLE, the subquery does not run: its
+    // predicate lock would abort unrelated transactions. A scheduled row may have been cancelled
+    // since the snapshot, so only ON CONFLICT can tell if it exists.
+    const absent = `NOT EXISTS (SELECT 1 FROM ${this.quoted} WHERE event_id = ? AND not_before IS NULL)`
+    const mayBeNew = `(current_setting('transaction_isolation') = 'serializable' OR ${absent})`
+    return (yield* this.insert(row, 'event_id', mayBeNew, [row.event_id])) ? null : ['event_id', row.event_id]
+  }
+
+  /** Deletes the event if it matches `condition`. Returns true if it did. */
+  *deleteEvent(id, condition) {
+    return yield* this.#write(`DELETE FROM ${this.quoted} WHERE ${IN_TRANSACTION} AND event_id = ? AND ${condition}`, [id])
+  }
+
+  /** Returns the column names, or none if the table does not exist. */
+  *readColumns() {
+    const where = `attrelid = to_regclass('${this.quoted}') AND attnum > 0 AND NOT attisdropped`
+    return (yield* this.query(`SELECT attname::text FROM pg_attribute WHERE ${where}`)).flat()
+  }
+
+  *createInbox() {
+    // Without the lock, concurrent CREATE TABLE IF NOT EXISTS statements can fail.
+    yield* this.execute(`DO $$ BEGIN
+      PERFORM pg_advisory_xact_lock(hashtext('toa-outbox inbox'));
+      CREATE TABLE IF NOT EXISTS ${this.quoted} (message_key varchar(768) COLLATE "C" PRIMARY KEY, handled_at bigint NOT NULL DEFAULT ${this.now});
+      CREATE INDEX IF NOT EXISTS ${this.unqualified}_handled ON ${this.quoted} (handled_at);
+    END $$`)
+  }
+
+  *#write(statement, values) {
+    // `RETURNING 1` names no column, so it needs no SELECT privilege.
+    const query = `WITH written AS (${statement} RETURNING 1) SELECT count(*)::text FROM written HAVING ${IN_TRANSACTION}`
+    const [, [row]] = (yield* this.send([{ query: MARK_TRANSACTION }, { query, values }])).map(valueOf)
+    if (!row) throw noTransactionError()
+    return Object.values(row)[0] > 0
+  }
+}
+
+module.exports = { PostgresTable }

@@ -1,0 +1,65 @@
+'use strict'
+
+const { noTransactionError, unwrapError } = require('../errors')
+const { Table, valueOf } = require('./table')
+
+// SQLite has no function that reports a transaction. If this succeeds, there was none, and the write
+// after it is in a transaction that we roll back.
+const CHECK = { execute: 'BEGIN /* toa-outbox expects this to fail */' }
+
+class SqliteTable extends Table {
+  encoding = 'hex'
+  binaryMarker = '{"\\u0000":"payload_bytes"}'
+  now = "(CAST(round((julianday('now') - 2440587.5) * 86400000) AS integer))"
+
+  decodeBytes = (parameter) => `unhex(${parameter})`
+  decodeText = (parameter) => `CAST(unhex(${parameter}) AS text)`
+  encodeColumn = (column) => `iif(${column} IS NULL, NULL, hex(${column}))`
+  isMissingColumn = (error) => unwrapError(error).message.includes(' has no column named ')
+
+  constructor(adapter, name) {
+    if (name.includes('.')) throw new TypeError(`table must be without a schema on SQLite, but is '${name}'`)
+    super(adapter, name)
+  }
+
+  addParameter(value, parameters) {
+    parameters.push(value)
+    return '?'
+  }
+
+  *insert(row, unique) {
+    const columns = Object.keys(row)
+    const insert = `INSERT INTO ${this.quoted} (${columns}) VALUES (${columns.map(() => '?')})`
+    return yield* this.#write(unique ? `${insert} ON CONFLICT (${unique}) DO NOTHING` : insert, Object.values(row))
+  }
+
+  *insertEventOnce(row) {
+    return (yield* this.insert(row, 'event_id')) ? null : ['event_id', row.event_id]
+  }
+
+  *deleteEvent(id, condition) {
+    return yield* this.#write(`DELETE FROM ${this.quoted} WHERE event_id = ? AND ${condition}`, [id])
+  }
+
+  *readColumns() {
+    return (yield* this.query(`SELECT name FROM pragma_table_info('${this.unqualified}')`)).flat()
+  }
+
+  *createInbox() {
+    const columns = `message_key text PRIMARY KEY, handled_at integer NOT NULL DEFAULT ${this.now}`
+    yield* this.execute(`CREATE TABLE IF NOT EXISTS ${this.quoted} (${columns}) STRICT, WITHOUT ROWID`)
+    yield* this.execute(`CREATE INDEX IF NOT EXISTS ${this.unqualified}_handled ON ${this.quoted} (handled_at)`)
+  }
+
+  *#write(execute, values) {
+    const [check, write] = yield* this.send([CHECK, { execute, values }])
+    if (!check.reason) {
+      yield* this.send([{ execute: 'ROLLBACK' }])
+      throw noTransactionError()
+    }
+    if (!unwrapError(check.reason).message.includes('within a transaction')) throw check.reason
+    return valueOf(write) > 0
+  }
+}
+
+module.exports = { SqliteTable }

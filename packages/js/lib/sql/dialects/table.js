@@ -1,0 +1,82 @@
+'use strict'
+
+// What the dialects share. Statements use `?` placeholders, and methods are steps of an operation.
+//
+// Each write is paired with a transaction check that the database runs just before it. A library's
+// own status is stale while a ROLLBACK is queued, as when another promise in a `Promise.all` rejects,
+// and after the database has rolled back on its own. The check and the write are sent in the same
+// tick, so that no statement can get in between.
+//
+// Text and bytes travel in both directions as base64 or hex, which no character set, type parser or
+// placeholder syntax alters.
+
+class Table {
+  constructor(adapter, name, quote = '"') {
+    this.adapter = adapter
+    this.quoted = name.replace(/\w+/g, `${quote}$&${quote}`)
+    this.unqualified = name.split('.').pop()
+  }
+
+  /** Returns the rows as arrays. Plugins may rename columns, but they keep their order. */
+  *query(statement, values) {
+    const [rows] = yield* this.send([{ query: statement, values }])
+    return valueOf(rows).map(Object.values)
+  }
+
+  /** Returns the number of affected rows. */
+  *execute(statement, values) {
+    const [count] = yield* this.send([{ execute: statement, values }])
+    return valueOf(count)
+  }
+
+  /** Returns the columns of the rows that match `clauses`, each as a Buffer or null. */
+  *read(columns, clauses, values) {
+    const list = columns.map((column, index) => `${this.encodeColumn(column)} AS c${index}`)
+    const rows = yield* this.query(`SELECT ${list} FROM ${this.quoted} ${clauses}`, values)
+    return rows.map((row) => row.map((value) => (value === null ? null : Buffer.from(value, this.encoding))))
+  }
+
+  /** Returns the columns of the event whose `key` column has this value, if there is one. */
+  *readEvent(columns, key, value) {
+    return (yield* this.read(columns, `WHERE ${key} = ?`, [value]))[0]
+  }
+
+  /** Sends the statements in one tick. Returns their outcomes like `Promise.allSettled`. */
+  *send(statements) {
+    const calls = statements.map(({ query, execute, values = [] }) => {
+      const bound = this.#bind(query ?? execute, values)
+      return () => (query ? this.adapter.query(...bound) : this.adapter.execute(...bound))
+    })
+    return yield this.adapter.isSync ? calls.map(settle) : Promise.allSettled(calls.map(async (call) => call()))
+  }
+
+  #bind(statement, values) {
+    const parameters = []
+    let position = 0
+    const sql = statement.replaceAll('?', () => {
+      const value = values[position++]
+      if (value === null || typeof value === 'number') return String(value)
+      const parameter = this.addParameter(Buffer.from(value).toString(this.encoding), parameters)
+      return typeof value === 'string' ? this.decodeText(parameter) : this.decodeBytes(parameter)
+    })
+    return [sql, parameters]
+  }
+}
+
+function settle(call) {
+  try {
+    return { value: call() }
+  } catch (reason) {
+    return { reason }
+  }
+}
+
+/** Returns the value of a statement's outcome, or throws its error. */
+function valueOf({ value, reason }) {
+  if (reason) throw reason
+  // Reading a missing count as 0 would make a claim drop its message as a duplicate.
+  if (Array.isArray(value) || Number.isInteger(value)) return value
+  throw new TypeError('Cannot read the result of a statement: expected rows or a row count. Check your adapter, or any hook that transforms raw results')
+}
+
+module.exports = { Table, valueOf }

@@ -1,0 +1,52 @@
+'use strict'
+
+const { uuid7Text } = require('../uuid')
+const { openTable, run } = require('./database')
+const { rejectUnknownOptions } = require('./errors')
+const { isInbox } = require('./inbox')
+
+async function emitted(db, work, { table = 'outbox', ...rest } = {}) {
+  rejectUnknownOptions('emitted', rest)
+  const read = (columns, clauses) =>
+    run(db, function* (adapter) {
+      return yield* (yield* openTable(adapter, table)).read(columns, clauses)
+    })
+  const [[lastId] = [0]] = await read(['id'], 'ORDER BY id DESC LIMIT 1')
+  const start = uuid7Text()
+  await work()
+  const end = uuid7Text()
+  const columns = ['event_id', 'name', 'msg_key', 'headers', 'not_before', 'payload', 'content_type', 'payload_bytes']
+  return (await read(columns, `WHERE id > ${lastId} ORDER BY id`)).map(([eventId, ...row]) => {
+    const id = eventId.toString()
+    // Generated ids are monotonic, so any id outside this range was chosen by the caller.
+    return start < id && id < end ? toEvent(row) : { ...toEvent(row), id }
+  })
+}
+
+/** Converts a row back to the argument of `emit`. */
+function toEvent([name, key, headers, notBefore, json, contentType, bytes]) {
+  const event = { name: name.toString() }
+  const payload = bytes ?? JSON.parse(json)
+  if (payload !== null) event.payload = payload
+  if (contentType) event.contentType = contentType.toString()
+  if (key) event.key = key.toString()
+  if (headers) event.headers = JSON.parse(headers)
+  if (notBefore) event.notBefore = new Date(Number(notBefore))
+  return event
+}
+
+async function reset(db, { table = 'outbox', inbox = 'inbox', ...rest } = {}) {
+  rejectUnknownOptions('reset', rest)
+  await run(db, function* (adapter) {
+    const [events, records] = [yield* openTable(adapter, table), yield* openTable(adapter, inbox)]
+    // The name of the counters may be longer than `openTable` allows.
+    const counters = new events.constructor(adapter, `${table}_keys`)
+    const tables = [events]
+    if ((yield* counters.readColumns()).length) tables.push(counters)
+    if (isInbox(yield* records.readColumns())) tables.push(records)
+    // TRUNCATE would commit on MySQL. The schema deletes the deliveries with their events.
+    for (const { quoted } of tables) yield* events.execute(`DELETE FROM ${quoted}`)
+  })
+}
+
+module.exports = { emitted, reset }
