@@ -3,6 +3,7 @@
 //! `tests/support/clients.sh` installs their dependencies.
 
 mod sql;
+mod writers;
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
