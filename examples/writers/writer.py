@@ -4,7 +4,8 @@
 Creates COUNT teapots, then boils the first. Each change commits together with its event. The URI
 must include the database, as in mongodb://localhost/tea?replicaSet=rs0.
 
-Setup: pip install ./packages/python"""
+Setup: pip install './packages/python[mongodb]'
+"""
 
 import sys
 

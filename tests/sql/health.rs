@@ -27,7 +27,8 @@ async fn entity_labels_are_not_shown() {
     let mut fixture = Fixture::new().await;
     fixture.config.clear();
     fixture.add_sink("all", "");
-    fixture.add_sink("some", "events = ['*.*.pl*']");
+    fixture.run(&["init", "--name", "shop.orders"]).await;
+    fixture.add_sink("some", "events = ['shop.orders.pl*']");
     fixture.insert("first").await;
     let sidecar = fixture.start_with(&[LISTEN]);
     fixture.wait_drained().await;

@@ -11,30 +11,30 @@ const QUERIES: &str = "
     --sink a                                       | altered new retry
     --sink b                                       | altered half new
     --sink c                                       |
-    --label poured                                 | new
-    --label poured --label boiled                  | altered half new retry
-    --label *                                      | altered half new retry
+    --event poured                                 | new
+    --event poured --label boiled                  | altered half new retry
+    --event *                                      | altered half new retry
     --reason 503                                   | retry
     --lane 1                                       | new
     --state scheduled                              | later
     --state scheduled --sink a --key k             | later
-    --state scheduled --label poured               |
+    --state scheduled --event poured               |
     --state retrying                               | retry
     --state retrying --sink b                      |
-    --state retrying --sink a --label boiled       | retry
+    --state retrying --sink a --event boiled       | retry
     --state retrying --reason 400                  |
     --state dead                                   | dead half
     --state dead --sink a                          | dead half
     --state dead --sink b                          | dead
     --state dead --reason 410                      | dead
     --state dead --sink a --reason 410             |
-    --state dead --label poured                    | dead
+    --state dead --event poured                    | dead
     --state dead --since MIDDLE                    | dead
     --state dead --until MIDDLE                    | half
     --state delivered                              | done old
     --state delivered --sink a                     | done old
     --state delivered --sink b                     | done retry skip
-    --state delivered --label poured               | done
+    --state delivered --event poured               | done
     --state delivered --reason 503                 |
     --state delivered --since MIDDLE               |
     --state delivered --until MIDDLE               | done old
@@ -48,7 +48,7 @@ const QUERIES: &str = "
     --state all                                    | altered dead done half later new old retry skip
     --state all --sink b                           | altered dead done half later new old retry skip
     --state all --sink c                           |
-    --state all --label poured                     | dead done new
+    --state all --event poured                     | dead done new
     --state all --reason 400                       | dead half
     --state all --reason unroutable                | skip
     --state all --key k                            | later
