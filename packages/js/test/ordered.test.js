@@ -4,7 +4,7 @@ const assert = require('node:assert/strict')
 const { test } = require('node:test')
 const { Binary, Decimal128, Double, Int32, Long, ObjectId, UUID } = require('mongodb')
 
-const { Outbox } = require('toa-outbox')
+const { Inbox, Outbox, reset } = require('toa-outbox')
 const { database, transaction } = require('./support')
 
 const db = database()
@@ -70,4 +70,14 @@ test('idField names the key of a change', async () => {
   const outbox = await Outbox.open(db, 'renamed', { ordered: true, idField: 'id' })
   const row = await emitRow(outbox, { before: null, after: { _id: 'stored', id: 'a' } })
   assert.equal(row.key, 'a')
+})
+
+test('reset empties an outbox with its counters, and an inbox', async () => {
+  const [outbox, inbox] = [await open('cleared'), await Inbox.open(db)]
+  await inbox.once('billing', { row: 'r', label: 'placed' }, (session) => outbox.emit(session, { name: 'billed', key: 'a' }))
+  const count = () => Promise.all(['cleared_outbox', 'cleared_outbox_keys', 'inbox'].map((name) => db.collection(name).countDocuments()))
+  await reset(outbox)
+  assert.deepEqual(await count(), [0, 0, 1])
+  await reset(inbox)
+  assert.deepEqual(await count(), [0, 0, 0])
 })

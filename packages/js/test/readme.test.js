@@ -15,7 +15,7 @@ const { amqp, database, skipWithoutBinary, spawnOptions, databaseUri } = require
 
 const root = join(__dirname, '..')
 const read = (...path) => readFileSync(join(root, ...path), 'utf8')
-const [service, consumer] = read('README.md').match(/(?<=```js\n)import .*?(?=```)/gs)
+const [service, consumer] = read('README.md').match(/(?<=```js\n)import .*?(?=```)/gs).filter((snippet) => snippet.includes('MongoClient'))
 
 test('the docs contain the README snippets', () => {
   for (const [page, ...snippets] of [['README.md', service], ['docs/guides/writing.md', service], ['docs/guides/consuming.md', consumer]]) {

@@ -17,7 +17,7 @@ const { dialect, filename, url } = require('./drivers')
 const pgPool = () => new (require('pg').Pool)({ connectionString: url, max: 1 })
 const mysqlPool = () => require('mysql2').createPool({ uri: url, connectionLimit: 1 })
 const sqlite = () => new (require('better-sqlite3'))(filename)
-const postgresJs = (options) => require('postgres').default(url, { max: 1, ...options })
+const postgresJs = (options, postgres = require('postgres').default) => postgres(url, { max: 1, ...options })
 const mysqlConfig = () => {
   const { hostname, port, username, password, pathname } = new URL(url)
   return { host: hostname, port: Number(port), user: username, password, database: pathname.slice(1) }
@@ -72,8 +72,8 @@ function customAdapter() {
   return { root, close: () => db.close(), ...withStatements(() => root, (_, sql) => root.execute(sql, []), () => {}) }
 }
 
-function postgresJsClient() {
-  const root = postgresJs({ transform: require('postgres').default.camel })
+function postgresJsClient(postgres, wrap = (db) => db) {
+  const root = wrap(postgresJs({ transform: postgres.camel, prepare: false }, postgres))
   return { root, close: () => root.end(), transaction: (work) => root.begin(work), nested: (tx, work) => tx.savepoint(work), execute: (tx, sql) => tx.unsafe(sql) }
 }
 
@@ -150,10 +150,10 @@ async function typeormRunner() {
   return { ...library, nested, transaction }
 }
 
-function prisma({ useTextProtocol = true, connections = 1 } = {}) {
+function prisma({ useTextProtocol = true } = {}) {
   const adapter = {
-    postgres: () => new (require('@prisma/adapter-pg').PrismaPg)({ connectionString: url, max: connections }),
-    mysql: () => new (require('@prisma/adapter-mariadb').PrismaMariaDb)({ ...mysqlConfig(), connectionLimit: connections }, { useTextProtocol }),
+    postgres: () => new (require('@prisma/adapter-pg').PrismaPg)({ connectionString: url, max: 1 }),
+    mysql: () => new (require('@prisma/adapter-mariadb').PrismaMariaDb)({ ...mysqlConfig(), connectionLimit: 1 }, { useTextProtocol }),
     sqlite: () => new (require('@prisma/adapter-better-sqlite3').PrismaBetterSqlite3)({ url: filename }),
   }[dialect]()
   const root = new (require(`prisma-${dialect.replace('postgres', 'postgresql')}`).PrismaClient)({ adapter })
@@ -175,7 +175,8 @@ const libraries = [
   { name: 'mysql2', only: 'mysql', open: driver, unguarded: both },
   { name: 'better-sqlite3', only: 'sqlite', open: betterSqlite3, unguarded: both, isSync: true },
   { name: 'custom adapter', only: 'sqlite', open: customAdapter, unguarded: both },
-  { name: 'postgres.js', only: 'postgres', open: postgresJsClient },
+  { name: 'postgres.js', only: 'postgres', open: () => postgresJsClient(require('postgres').default) },
+  { name: 'postgres.js 3, guarded', only: 'postgres', open: () => postgresJsClient(require('postgres3'), guard) },
   { name: 'postgres.js, reserved', only: 'postgres', open: postgresJsReserved, unguarded: ['outer'] },
   { name: 'Drizzle', open: () => drizzle(drizzleDriver), unguarded: both, isSync: isSqlite },
   { name: 'Drizzle, guarded', open: () => drizzle(drizzleDriver, guard), isSync: isSqlite },

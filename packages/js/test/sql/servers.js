@@ -86,7 +86,7 @@ test('bytes of any type are one binary payload', async () => {
 
 test('a table of format version 1 accepts only JSON', async () => {
   const ddl = execFileSync('toa-outbox', ['init', 'js_outbox', '--print', '--migration', '1'], { encoding: 'utf8' })
-  await query(ddl.match(/CREATE TABLE IF NOT EXISTS .js_outbox.*?;\n(CREATE UNIQUE.*?;)?/s)[0])
+  for (const statement of ddl.match(/CREATE (TABLE IF NOT EXISTS .js_outbox[`"]|UNIQUE).*?;$/gms)) await query(statement)
   const write = (event) => transaction((db) => emit(db, { name: 'placed', id: 'a', ...event }, { table: 'js_outbox' }))
   for (const id of [await write({}), await write({}), undefined]) {
     await assert.rejects(write({ id, payload: Buffer.of(1), contentType: 'a/b' }), /toa-outbox init js_outbox/)
@@ -147,6 +147,14 @@ test('the transaction check creates no subtransaction id', { skip: isMysql }, as
     await emit(db, { name: 'placed' })
     assert.equal((await db.query('SELECT 1 FROM outbox WHERE xmin = pg_current_xact_id()::xid')).rowCount, 1)
   })
+})
+
+test('emit needs only the INSERT privilege', { skip: isMysql }, async () => {
+  const role = `writer_${randomUUID().slice(0, 8)}`
+  await transaction(async (db) => {
+    await db.query(`CREATE ROLE ${role}; GRANT INSERT ON outbox TO ${role}; SET LOCAL ROLE ${role}`)
+    await emit(db, { name: 'placed', key: 7 })
+  }, 'ROLLBACK')
 })
 
 test('writes after a deadlock are refused', { skip: !isMysql }, async (t) => {

@@ -6,6 +6,6 @@ const { after, describe } = require('node:test')
 const { dialect, pool } = require('./drivers')
 
 describe('contract', () => require('./contract'))
-describe('Prisma', () => require('./prisma'))
+describe('adapters', () => require('./adapters'))
 if (dialect !== 'sqlite') describe('servers', () => require('./servers'))
 after(() => pool.end())

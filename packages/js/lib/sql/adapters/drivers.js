@@ -17,6 +17,12 @@ function countRows(result) {
   return field && (result[field] ?? 0)
 }
 
+/** Replaces the placeholders with the values. Those are base64 or hex, so they need no escaping. */
+function inline(sql, values) {
+  let position = 0
+  return sql.replace(/\$\d+|\?/g, () => `'${values[position++]}'`)
+}
+
 const pg = {
   accepts: (source) => source.getTransactionStatus || source.totalCount !== undefined,
   adapt: (client) => fromDriver('postgres', client.totalCount !== undefined, (text, values) => client.query({ text, values, rowMode: 'array' })),
@@ -30,7 +36,9 @@ const mysql2 = {
 
 const postgresJs = {
   accepts: (source) => typeof source === 'function' && source.unsafe,
-  adapt: (sql) => fromDriver('postgres', 'end' in sql, (text, values) => sql.unsafe(text, values)),
+  // Binding takes a round trip to describe the statement, which can hang in PgBouncer if it is
+  // pipelined outside a transaction.
+  adapt: (sql) => fromDriver('postgres', 'end' in sql, (text, values) => sql.unsafe(inline(text, values))),
   transactionMethods: ['begin', 'savepoint'],
 }
 
@@ -45,4 +53,4 @@ const betterSqlite3 = {
   }),
 }
 
-module.exports = { betterSqlite3, fromDriver, mysql2, pg, postgresJs }
+module.exports = { betterSqlite3, fromDriver, inline, mysql2, pg, postgresJs }

@@ -1,7 +1,7 @@
 'use strict'
 
 const { unsupportedError } = require('../errors')
-const { fromDriver } = require('./drivers')
+const { fromDriver, inline } = require('./drivers')
 
 /** Drizzle exports this symbol as `entityKind`. Unlike a class name, its value survives bundling. */
 const ENTITY_KIND = Symbol.for('drizzle:entityKind')
@@ -15,6 +15,7 @@ function adapt(db) {
   const dialect = DIALECTS[kind.replace(/3?(Database|Transaction)$/, '')]
   if (!dialect) throw unsupportedError(`Drizzle's ${kind}`)
   const isRoot = !kind.endsWith('Transaction')
+  // Binding the values would require importing Drizzle's `sql`.
   if (dialect !== 'sqlite') return fromDriver(dialect, isRoot, (sql, values) => db.execute(inline(sql, values)))
   return {
     dialect,
@@ -23,12 +24,6 @@ function adapt(db) {
     query: (sql, values) => db.all(inline(sql, values)),
     execute: (sql, values) => db.run(inline(sql, values)).changes,
   }
-}
-
-/** Binding would require importing Drizzle's `sql`. The values are base64 or hex, so they need no escaping. */
-function inline(sql, values) {
-  let position = 0
-  return sql.replace(/\$\d+|\?/g, () => `'${values[position++]}'`)
 }
 
 module.exports = { drizzle: { accepts: kindOf, adapt, transactionMethods: ['transaction'] } }

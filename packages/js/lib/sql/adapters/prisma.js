@@ -8,15 +8,15 @@ const DETECT_DIALECT = "SELECT CASE 0 /*! + 1 */ /* /* */ + 2 -- */\n WHEN 0 THE
 /** The dialect of each generated client class. */
 const dialects = new WeakMap()
 
-// Not public. It only selects a safer path, which is too slow for every transaction.
+// Not public, but nothing else identifies a nested transaction. Others work without it.
 const SCOPE = Symbol.for('prisma.client.transaction.scope_context')
 /** The result of `inSavepoints` for each nested transaction. */
 const senders = new WeakMap()
 
 function adapt(client) {
-  const scope = client[SCOPE]
-  const isNested = scope?.scopeState?.stack.indexOf(scope.scopeId) !== 0 && scope?.scopeState?.stack.length > 0
-  if (isNested && !senders.has(client)) senders.set(client, inSavepoints(client))
+  // 0 for the outermost transaction, and -1 for one that has ended.
+  const depth = client[SCOPE]?.scopeState?.stack?.indexOf(client[SCOPE].scopeId)
+  if (depth > 0 && !senders.has(client)) senders.set(client, inSavepoints(client))
   const send = senders.get(client) ?? ((call) => sendAlone(client, call))
   const query = (sql, values) => send((tx) => tx.$queryRawUnsafe(sql, ...values))
   return {
@@ -26,7 +26,7 @@ function adapt(client) {
       dialects.set(client.constructor, dialect)
       return dialect
     },
-    isRoot: typeof client.$connect === 'function',
+    isRoot: typeof client.$connect === 'function' || depth === -1,
     query,
     execute: (sql, values) => send((tx) => tx.$executeRawUnsafe(sql, ...values)),
   }

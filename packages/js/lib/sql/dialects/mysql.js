@@ -67,7 +67,7 @@ class MysqlTable extends Table {
 
   *readColumns() {
     try {
-      return (yield* this.query(`SHOW COLUMNS FROM ${this.quoted}`)).map(([name]) => name)
+      return (yield* this.query(`SHOW COLUMNS FROM ${this.quoted}`)).map(([name]) => String(name))
     } catch (error) {
       if (unwrapError(error).code !== NO_SUCH_TABLE) throw error
       return []
@@ -91,6 +91,7 @@ class MysqlTable extends Table {
    * The SELECT reads only if HANDLER fails, for example because the index has another name.
    */
   *#findThen(eventId, condition, write) {
+    // The WHERE clause is never true, because only its assignment is needed.
     const handler = [
       { execute: `HANDLER ${this.quoted} OPEN AS toa_outbox` },
       { query: `HANDLER toa_outbox READ \`${this.unqualified}_by_event\` = (?) WHERE (${FOUND} := IF(${condition}, id, NULL)) < 0`, values: [eventId] },

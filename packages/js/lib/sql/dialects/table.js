@@ -10,6 +10,11 @@
 // Text and bytes travel in both directions as base64 or hex, which no character set, type parser or
 // placeholder syntax alters.
 
+/**
+ * A dialect defines `encoding`, `now` and `binaryMarker`; the SQL fragments `addParameter`,
+ * `decodeText`, `decodeBytes` and `encodeColumn`; and the steps `insert`, `insertEventOnce`,
+ * `deleteEvent`, `readColumns` and `createInbox`, which PostgresTable documents.
+ */
 class Table {
   constructor(adapter, name, quote = '"') {
     this.adapter = adapter
@@ -33,7 +38,7 @@ class Table {
   *read(columns, clauses, values) {
     const list = columns.map((column, index) => `${this.encodeColumn(column)} AS c${index}`)
     const rows = yield* this.query(`SELECT ${list} FROM ${this.quoted} ${clauses}`, values)
-    return rows.map((row) => row.map((value) => (value === null ? null : Buffer.from(value, this.encoding))))
+    return rows.map((row) => row.map((value) => (value === null ? null : Buffer.from(String(value), this.encoding))))
   }
 
   /** Returns the columns of the event whose `key` column has this value, if there is one. */
