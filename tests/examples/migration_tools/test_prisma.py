@@ -23,6 +23,7 @@ model orders {
   %s
 }
 """
+DIFF = "npx prisma migrate diff --from-migrations prisma/migrations --to-schema-datamodel prisma --script"
 PUSH = "npx prisma db push --accept-data-loss"
 
 
@@ -55,10 +56,9 @@ class PrismaTest(RecipeTest):
         self.sh("npx prisma migrate dev --name note")
         self.assert_only_orders_changed()
 
-        diff = "npx prisma migrate diff --from-migrations prisma/migrations --to-schema-datamodel prisma/schema.prisma --script"
-        self.assertIn("This is an empty migration", self.sh(diff))
+        self.assertIn("This is an empty migration", self.sh(DIFF))
         self.write("prisma.config.ts", CONFIG % "")
-        self.assertIn('DROP TABLE "outbox"', self.sh(diff).replace('"public".', ""))
+        self.assertIn('DROP TABLE "outbox"', self.sh(DIFF).replace('"public".', ""))
 
     def test_push_keeps_the_tables_only_if_they_are_external(self):
         # Stands in for CREATE, which needs a shadow database.
