@@ -1,0 +1,16 @@
+"""Creates the outbox and the inbox, from `toa-outbox init --print --ordered --name shop.orders`."""
+
+from pathlib import Path
+
+from django.db import migrations
+
+
+class Migration(migrations.Migration):
+    dependencies = [("orders", "0001_initial")]
+
+    operations = [
+        migrations.RunSQL(
+            Path(__file__).with_name("outbox.sql").read_text().split("-- --> statement-breakpoint"),
+            reverse_sql=migrations.RunSQL.noop,  # keep undelivered events
+        ),
+    ]
