@@ -93,7 +93,7 @@ impl Dispatcher {
                 outbox = collection,
                 sink,
                 "leaving the sink to the instances that declare this outbox; if they are retired, \
-                 run `toa-outbox sinks remove {sink} --collection {collection}`"
+                 run `toa-outbox sinks remove {sink} --outbox {collection}`"
             );
         }
     }

@@ -12,7 +12,7 @@ const QUERIES: &str = "
     --sink b                                       | altered half new
     --sink c                                       |
     --event poured                                 | new
-    --event poured --label boiled                  | altered half new retry
+    --event poured --event boiled                  | altered half new retry
     --event *                                      | altered half new retry
     --reason 503                                   | retry
     --lane 1                                       | new
