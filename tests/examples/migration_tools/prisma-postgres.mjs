@@ -9,7 +9,7 @@ const CATALOG_TYPES = { 18: ColumnTypeEnum.Character, 19: ColumnTypeEnum.Text, 1
 const TEXT_OID = 25
 
 async function connect(connectionString) {
-  const adapter = await new PrismaPg({ connectionString }).connect()
+  const adapter = await new PrismaPg({ connectionString, allowExitOnIdle: true }).connect()
   const { queryRaw } = adapter
   adapter.queryRaw = async (query) => {
     const { fields, rows } = await adapter.performIO(query)

@@ -1,3 +1,4 @@
+import os
 import unittest
 from pathlib import Path
 
@@ -9,6 +10,9 @@ EXTERNAL, COMMANDS = snippets("Prisma")
 CREATE, DEPLOY = COMMANDS.split("\n", 1)
 CONFIG = """
 import adapter from './adapter.mjs'
+// The engine never clears its timeouts, which would delay the exit by up to a minute.
+const { setTimeout } = globalThis
+globalThis.setTimeout = (...args) => (args[1] >= 10_000 ? setTimeout(...args).unref() : setTimeout(...args))
 const recipe = { %s }
 export default { ...recipe, experimental: { ...recipe.experimental, adapter: true }, engine: 'js', adapter }
 """
@@ -33,6 +37,9 @@ class PrismaTest(RecipeTest):
         super().setUp()
         self.env["DATABASE_URL"] = self.database.url.replace("sqlite://", "file:")
         self.env["CHECKPOINT_DISABLE"] = "1"  # the update check
+        self.env["PRISMA_MIGRATE_SKIP_GENERATE"] = "1"
+        # Prevents the download of the query engine, which migrations do not use.
+        self.env["PRISMA_QUERY_ENGINE_LIBRARY"] = os.devnull
         self.write("adapter.mjs", Path(__file__).with_name(f"prisma-{DIALECT}.mjs").read_text())
         self.write(
             "prisma.config.ts", CONFIG % (EXTERNAL if DIALECT == "postgres" else EXTERNAL.replace("public.", ""))
