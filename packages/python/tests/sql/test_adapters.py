@@ -143,6 +143,19 @@ class Async(Database, unittest.IsolatedAsyncioTestCase):
             await emitting
         self.assertEqual(stack.source.info.transaction_status.name, "IDLE")
 
+    @unittest.skipUnless(DIALECT == "postgres", "uses psycopg")
+    async def test_later_call_does_not_revive_one_from_a_failed_savepoint(self):
+        stack = await self.open(stacks.AsyncPsycopg)
+        async with stack.transaction():
+            for event_id in [None, "raced"] * 5:
+                with suppress(Failure):
+                    async with stack.savepoint():
+                        emitting = asyncio.create_task(emit_async(stack.source, "raced", id=event_id))
+                        await asyncio.gather(emitting, fail())
+                await emit_async(stack.source, "fallback")
+                await asyncio.gather(emitting, return_exceptions=True)
+        self.assertEqual(self.published(), ["fallback"] * 10)
+
     @unittest.skipUnless(DIALECT == "postgres", "uses asyncpg")
     async def test_commit_that_collides_with_a_call_publishes_nothing(self):
         stack = await self.open(stacks.Asyncpg)

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import base64
-import itertools
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 from ..arguments import describe
-from .adapters.base import Adapter, Result, no_transaction
+from .adapters.base import Adapter, Result, T, no_transaction
 from .errors import ignore_mysql_error
+from .marks import ADD_MARK, IS_MARKED, number_call
 from .status import would_mysql_autocommit
 
 # The database's clock, in Unix milliseconds.
@@ -35,14 +35,6 @@ _SELECT_TEXT = {
     "mysql": "CAST({} AS binary)",
     "sqlite": "{}",
 }
-
-# Each call raises this setting to its own number. The end of the transaction, or a rollback to an
-# earlier savepoint, undoes that. So a write that is conditional on it cannot outlive either, even if
-# the driver's status is stale, or another thread or task rolls back in between.
-_LATEST_CALL = "CAST(nullif(current_setting('toa_outbox.call', true), '') AS bigint)"
-_MARK_CALL = f"SELECT set_config('toa_outbox.call', CAST(greatest({_LATEST_CALL}, ?) AS text), true)"
-_IS_MARKED = f"{_LATEST_CALL} >= ?"
-_call_numbers = itertools.count(1)
 
 # Skips a repeated event before PostgreSQL's trigger numbers it, and before ON CONFLICT can fail on a
 # row that the relay updated after the snapshot. Under SERIALIZABLE, the subquery does not run: its
@@ -78,13 +70,14 @@ class Table:
         self.quoted = quote(name, self.dialect)
         self.unqualified = name.rpartition(".")[2]
         self.now = _NOW[self.dialect]
-        self._call_number = next(_call_numbers)
 
-    async def require_transaction(self) -> None:
-        """Must precede `insert` and `delete`. On PostgreSQL, they complete the check."""
+    async def in_transaction(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Runs `work`, which may `insert` and `delete`. On PostgreSQL, those complete the check."""
         if self.dialect == "postgres":
-            await self.write(_MARK_CALL, self._call_number)
-        elif self.dialect == "mysql":
+            with number_call(self._adapter.driver) as (oldest, self._call_number):
+                await self.write(ADD_MARK, oldest, self._call_number)
+                return await work()
+        if self.dialect == "mysql":
             if await would_mysql_autocommit(self._adapter):
                 raise no_transaction()
         elif not self._adapter.driver.in_transaction:
@@ -92,6 +85,7 @@ class Table:
             await self.write(f"DELETE FROM {self.quoted} WHERE false")
             if not self._adapter.driver.in_transaction:
                 raise no_transaction()
+        return await work()
 
     def as_bytes(self, column: str) -> str:
         """Selects a text or JSON column for `to_bytes`."""
@@ -152,8 +146,8 @@ class Table:
         """Runs a statement that ends in a WHERE clause, if the call's transaction is still open."""
         if self.dialect != "postgres":
             return await self.write(statement + suffix, *values) > 0
-        is_written = await self.write(f"{statement} AND {_IS_MARKED}{suffix}", *values, self._call_number) > 0
-        if not is_written and not await self.query(f"SELECT 1 WHERE {_IS_MARKED}", self._call_number):
+        is_written = await self.write(f"{statement} AND {IS_MARKED}{suffix}", *values, self._call_number) > 0
+        if not is_written and not await self.query(f"SELECT 1 WHERE {IS_MARKED}", self._call_number):
             raise no_transaction()
         return is_written
 

@@ -146,8 +146,7 @@ def _claim(table: str, consumer: str, message: Any) -> Operation[bool]:
 
     async def operation(adapter: Adapter) -> bool:
         inbox = Table(adapter, table)
-        await inbox.require_transaction()
-        return await inbox.insert({"message_key": key}, unique="message_key")
+        return await inbox.in_transaction(lambda: inbox.insert({"message_key": key}, unique="message_key"))
 
     return operation
 

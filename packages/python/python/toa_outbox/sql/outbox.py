@@ -122,9 +122,8 @@ def _emit(table: str, row: dict[str, Any], *, has_own_id: bool) -> Operation[str
             raise invalid_argument(
                 "payload and headers are larger than 16 MiB. Store the data elsewhere, and emit its id."
             )
-        await outbox.require_transaction()
         try:
-            is_stored = await _write_event(outbox, row, has_own_id=has_own_id)
+            is_stored = await outbox.in_transaction(lambda: _write_event(outbox, row, has_own_id=has_own_id))
         except Exception as error:
             if is_binary and is_missing_column(error):
                 raise needs_migration(table) from error
@@ -139,19 +138,20 @@ def _emit(table: str, row: dict[str, Any], *, has_own_id: bool) -> Operation[str
 def _cancel(table: str, event_id: str) -> Operation[Cancellation]:
     async def operation(adapter: Adapter) -> Cancellation:
         outbox = Table(adapter, table)
-        await outbox.require_transaction()
-        is_early = f"state + 0 = 0 AND not_before > {outbox.now}"  # `+ 0` rules out the indexes on state
-        column = "event_id"
-        value: str | int | None = event_id
-        if outbox.dialect == "mysql":
-            # Deleting a missing row would lock the gap, and block other inserts.
-            column, value = "id", await outbox.find_event(event_id, is_early)
-            if value is None:
-                return Cancellation.MAY_BE_DELIVERED
-        deleted = await outbox.delete(f"{column} = ? AND {is_early}", value)
-        return Cancellation.CANCELLED if deleted else Cancellation.MAY_BE_DELIVERED
+        is_deleted = await outbox.in_transaction(lambda: _delete_event(outbox, event_id))
+        return Cancellation.CANCELLED if is_deleted else Cancellation.MAY_BE_DELIVERED
 
     return operation
+
+
+async def _delete_event(outbox: Table, event_id: str) -> bool:
+    """Deletes the event unless it is due. Returns True if it did."""
+    is_early = f"state + 0 = 0 AND not_before > {outbox.now}"  # `+ 0` rules out the indexes on state
+    if outbox.dialect != "mysql":
+        return await outbox.delete(f"event_id = ? AND {is_early}", event_id)
+    # Deleting a missing row would lock the gap, and block other inserts.
+    found = await outbox.find_event(event_id, is_early)
+    return found is not None and await outbox.delete(f"id = ? AND {is_early}", found)
 
 
 async def _write_event(outbox: Table, row: dict[str, Any], *, has_own_id: bool) -> bool:
