@@ -174,7 +174,7 @@ export function emitted(db: Database, work: () => unknown, options?: { table?: s
 
 /**
  * Test helper that deletes the outbox's events, delivered or not, its key counters, and the inbox's
- * records.
+ * records. Rejects if `table` is not an outbox.
  *
  * @param options.inbox The inbox table, which need not exist. Defaults to `inbox`.
  */

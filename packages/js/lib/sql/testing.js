@@ -5,6 +5,9 @@ const { openTable, run } = require('./database')
 const { rejectUnknownOptions } = require('./errors')
 const { isInbox } = require('./inbox')
 
+const OUTBOX_COLUMNS = ['event_id', 'msg_key', 'not_before', 'lane', 'state', 'delivery']
+const COUNTER_COLUMNS = ['msg_key', 'seq', 'lane']
+
 async function emitted(db, work, { table = 'outbox', ...rest } = {}) {
   rejectUnknownOptions('emitted', rest)
   const read = (columns, clauses) =>
@@ -39,14 +42,23 @@ async function reset(db, { table = 'outbox', inbox = 'inbox', ...rest } = {}) {
   rejectUnknownOptions('reset', rest)
   await run(db, function* (adapter) {
     const [events, records] = [yield* openTable(adapter, table), yield* openTable(adapter, inbox)]
-    // The name of the counters may be longer than `openTable` allows.
-    const counters = new events.constructor(adapter, `${table}_keys`)
+    // These names may be longer than `openTable` allows.
+    const [counters, deliveries] = ['keys', 'deliveries'].map((suffix) => new events.constructor(adapter, `${table}_${suffix}`))
+    // A copy of an outbox, such as an archive, has no deliveries table.
+    if (!(yield* hasColumns(events, OUTBOX_COLUMNS)) || !(yield* deliveries.readColumns()).length) {
+      throw new Error(`Cannot reset ${table}: it is not an outbox. Check the name and the database`)
+    }
     const tables = [events]
-    if ((yield* counters.readColumns()).length) tables.push(counters)
+    if (yield* hasColumns(counters, COUNTER_COLUMNS)) tables.push(counters)
     if (isInbox(yield* records.readColumns())) tables.push(records)
     // TRUNCATE would commit on MySQL. The schema deletes the deliveries with their events.
     for (const { quoted } of tables) yield* events.execute(`DELETE FROM ${quoted}`)
   })
+}
+
+function* hasColumns(table, names) {
+  const columns = yield* table.readColumns()
+  return names.every((name) => columns.includes(name))
 }
 
 module.exports = { emitted, reset }

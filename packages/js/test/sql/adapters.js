@@ -7,7 +7,7 @@ const { before, beforeEach, test } = require('node:test')
 const { Decimal } = require('@prisma/client/runtime/client')
 
 const { cancel, emit, emitted, guard, Inbox, reset } = require('toa-outbox/sql')
-const { dialect, isMysql, pool, query } = require('./drivers')
+const { dialect, isMysql, pool, query, transaction, url } = require('./drivers')
 const { kyselyControlled, prisma } = require('./libraries')
 
 const message = { row: 'r/1', label: 'placed' }
@@ -64,6 +64,33 @@ test('Kysely: controlled transactions are refused on SQLite', { skip: dialect !=
   const { transaction, close } = kyselyControlled()
   t.after(close)
   await assert.rejects(transaction((tx) => emit(tx, { name: 'placed' })), /TypeError: .*Use db.transaction/)
+})
+
+test('Knex: postProcessResponse may turn the rows of a raw result into an object', { skip: dialect === 'sqlite' }, async (t) => {
+  // Like the hook in Knex's documentation. It takes the rows in MySQL's [rows, fields] for one row.
+  const convert = (row) => ({ ...row })
+  const postProcessResponse = (result) => (Array.isArray(result) ? result.map(convert) : convert(result))
+  const db = require('knex')({ client: isMysql ? 'mysql2' : 'pg', connection: url, postProcessResponse })
+  t.after(() => db.destroy())
+  const event = { name: 'placed', id: 'a' }
+  assert.deepEqual(await emitted(db, () => db.transaction((tx) => emit(tx, event))), [event])
+})
+
+test("reset leaves the application's tables alone", async (t) => {
+  await query('INSERT INTO js_orders VALUES (1)')
+  await assert.rejects(reset(pool, { table: 'js_orders' }), /Cannot reset js_orders: it is not an outbox/)
+  assert.deepEqual(await query('SELECT id FROM js_orders'), [[1]])
+
+  await transaction((db) => emit(db, { name: 'placed' }))
+  const copies = { js_copy: 'outbox', js_copy_keys: 'js_orders', js_copy_deliveries: 'outbox_deliveries' }
+  const create = (name) => query(`CREATE TABLE ${name} AS SELECT * FROM ${copies[name]}`)
+  t.after(() => Promise.all(Object.keys(copies).map((name) => query(`DROP TABLE IF EXISTS ${name}`))))
+  await create('js_copy')
+  await assert.rejects(reset(pool, { table: 'js_copy' }), /not an outbox/)
+  await create('js_copy_deliveries')
+  await create('js_copy_keys')
+  await reset(pool, { table: 'js_copy' })
+  assert.deepEqual([await query('SELECT id FROM js_copy'), await query('SELECT id FROM js_copy_keys')], [[], [[1]]])
 })
 
 test('unsupported drivers and dialects are refused', async () => {
