@@ -65,6 +65,19 @@ async fn printed_statements_run_one_at_a_time() {
     assert_eq!(count(&fixture.database, "outbox WHERE seq = 1").await, 1);
 }
 
+#[store_test(postgres)]
+#[tokio::test]
+async fn printed_statements_keep_the_lock_timeout() {
+    let fixture = Fixture::empty().await;
+    let ddl = fixture.run(&["init", "--print"]).await.stdout;
+    let mut transaction = fixture.database.pool.begin().await.unwrap();
+    let script = sqlx::raw_sql(AssertSqlSafe(ddl));
+    script.execute(&mut *transaction).await.unwrap();
+    let timeout = sqlx::query_scalar("SELECT current_setting('lock_timeout')");
+    let timeout: String = timeout.fetch_one(&mut *transaction).await.unwrap();
+    assert_eq!(timeout, "0");
+}
+
 #[store_test(sqlite)]
 #[tokio::test]
 async fn printed_inbox_can_be_renamed_or_omitted() {
