@@ -26,7 +26,7 @@ test: ## run `cargo test`, and the core tests against private MongoDB and Rabbit
 	@$(support)/test.sh core
 
 test-all: ## run every test with random seeds; SUITE=name runs one suite; needs Python, Node, Go, Java and Chromium
-	@$(support)/install.sh rust clients writers browser promtool sql
+	@$(support)/install.sh rust clients writers examples browser promtool sql
 	@$(support)/test.sh $(or $(SUITE),all)
 
 soak: ## run `test-all` with optimizations and long fault-injection runs

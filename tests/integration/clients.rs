@@ -2,6 +2,7 @@
 //!
 //! `tests/support/clients.sh` installs their dependencies.
 
+mod examples;
 mod sql;
 mod writers;
 

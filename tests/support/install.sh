@@ -5,9 +5,9 @@
 # Usage: install.sh [GROUP...]
 #
 # The groups are those of prerequisites.sh, and are all checked before anything is downloaded.
-# `clients` also installs the Python and Node libraries, `debezium` the Debezium connector, and
-# `deny` cargo-deny. `promtool` installs .servers/promtool, and `sql` PostgreSQL, PgBouncer,
-# MySQL and MariaDB.
+# `clients` also installs the Python and Node libraries, `examples` the migration tools, `debezium`
+# the Debezium connector, and `deny` cargo-deny. `promtool` installs .servers/promtool, and `sql`
+# PostgreSQL, PgBouncer, MySQL and MariaDB.
 #
 # MONGODB_VERSION and RABBITMQ_VERSION select the versions. The link .servers/current points to the
 # latest selection.
@@ -115,6 +115,9 @@ fi
 
 if [[ " $* " == *" clients "* ]]; then
     tests/support/clients.sh
+fi
+if [[ " $* " == *" examples "* ]]; then
+    tests/examples/install.sh
 fi
 if [[ " $* " == *" debezium "* && ! -d .servers/debezium ]] && command -v javac >/dev/null; then
     install_debezium

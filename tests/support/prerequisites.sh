@@ -2,7 +2,7 @@
 # Reports every missing prerequisite in one message. Installs nothing.
 #
 # Usage: prerequisites.sh [rust] [conda] [servers] [python] [clients] [browser] [valgrind] [debezium]
-#                         [deny] [release] [promtool] [sql] [writers]
+#                         [deny] [release] [promtool] [sql] [writers] [examples]
 set -euo pipefail
 cd -P "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -55,6 +55,8 @@ for group in "$@"; do
         python3 -m pip --version >/dev/null 2>&1 || package 'Python 3 with pip' python3-pip
         { has_version node 20.19 && has npm; } ||
             missing+=('Node.js 20.19 or later, with npm: https://nodejs.org')
+        # better-sqlite3 is compiled.
+        has c++ || package 'a C++ compiler' build-essential
         ;;
     writers)
         # Go and Maven download the libraries when the tests build the example writers.
@@ -62,6 +64,10 @@ for group in "$@"; do
             missing+=('Go 1.25 or later: https://go.dev/dl/')
         has_version javac 17 || package 'a JDK, version 17 or later' default-jdk-headless
         has mvn || package Maven maven
+        ;;
+    examples)
+        has curl || package curl curl
+        python3 -c 'import ensurepip' 2>/dev/null || package "Python's venv module" python3-venv
         ;;
     browser)
         has chromium || package Chromium chromium

@@ -90,7 +90,7 @@ run_gate() {
     integration 'shared servers' "${core[@]/#/--skip=}" \
         --skip={diagnostics,console,leases,key_order,sharding,storm,lifecycle,clients}::
     integration manifest --ignored manifest:: --skip=::{mysql,mariadb}
-    integration 'clients, browser' clients:: console::dead_letters::dead_letter_is_inspected
+    integration 'clients, browser' clients:: console::demo:: console::dead_letters::dead_letter_is_inspected
     SEED=$fixed_seed integration 'storm, key order' --test-threads=1 --include-ignored --exact \
         storm::sql_instances_lose_nothing::pgbouncer \
         key_order::chaos::kills_keep_order_without_late_repeats
@@ -124,8 +124,10 @@ run_suite() {
         pattern=$(IFS='|' && echo "${serial[*]}")
         mapfile -t together < <(grep -vE "$pattern" <<<"$tests")
         mapfile -t alone < <(grep -E "$pattern" <<<"$tests")
-        # These tests start many processes each.
         case $1 in
+        # The example services run from the packages.
+        clients) step packages make --no-print-directory packages ;;
+        # These tests start many processes each.
         storm) threads=1 ;;
         key_order | leases | lifecycle) threads=3 ;;
         esac

@@ -122,6 +122,11 @@ async fn node_package_works_on_mysql() {
 }
 
 #[tokio::test]
+async fn node_package_works_on_sqlite() {
+    assert_package_works(NODE, Engine::Sqlite).await;
+}
+
+#[tokio::test]
 async fn python_package_works_on_postgres() {
     assert_package_works(PYTHON, Engine::Postgres).await;
 }
