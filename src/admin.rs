@@ -4,6 +4,7 @@ pub(crate) mod check;
 pub(crate) mod diff;
 pub(crate) mod failures;
 pub(crate) mod limits;
+mod overtaken;
 pub(crate) mod replay;
 pub(crate) mod rows;
 pub(crate) mod sinks;

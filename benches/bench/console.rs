@@ -35,7 +35,7 @@ const PAGES: [&str; 20] = [
     "/rows?state=skipped",
     "/rows?state=all",
     "/rows?state=all&key=missing",
-    "/rows?state=outstanding&label=missing",
+    "/rows?state=outstanding&event=missing",
     "/rows?state=delivered&field=payload.customer.address.country&value=fr",
     "/rows?state=dead&key=missing&older_than=1s",
     "/rows?state=delivered&older_than=1s",

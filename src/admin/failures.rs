@@ -1,4 +1,4 @@
-//! Groups failed deliveries by sink and error, to distinguish poison messages from outages.
+//! Groups failed deliveries by sink and cause, to distinguish poison messages from outages.
 
 use std::collections::BTreeSet;
 
@@ -13,13 +13,13 @@ use crate::{
         sink::{MAX_COUNT, SinkStatus, is_truncated},
     },
     model::row::now_millis,
-    store::inspect::FailureStats,
+    store::inspect::{FailureStats, cause, merge_by_cause},
 };
 
 /// A destination counts as healthy if a row was published after a failure or this long before it.
 const RECENT_WINDOW_MS: i64 = 60_000;
 
-/// Deliveries with the same sink, error and state, across all collections. At most [`MAX_COUNT`]
+/// Deliveries with the same sink, cause and state, across all collections. At most [`MAX_COUNT`]
 /// failed rows are counted per collection.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -50,11 +50,11 @@ pub(crate) enum LikelyCause {
 
 /// Groups the failures recorded in rows and the sink-wide issues in `sinks`, largest group first.
 ///
-/// `display` maps the error of a row to the form that the errors in `sinks` have.
+/// If the errors in `sinks` are masked, `mask` must be the function that did it.
 pub(crate) async fn failure_groups(
     collections: &[OutboxHandle],
     sinks: &[SinkHealth],
-    display: impl Fn(String) -> String,
+    mask: Option<fn(&str) -> String>,
 ) -> Result<Vec<FailureSummary>> {
     let mut groups = Vec::new();
     for collection in collections {
@@ -63,9 +63,6 @@ pub(crate) async fn failure_groups(
             .inspector()
             .failure_stats(MAX_COUNT)
             .await?;
-        for reason in &mut reasons {
-            reason.error = display(std::mem::take(&mut reason.error));
-        }
         let last_delivered = if reasons.is_empty() {
             None
         } else {
@@ -81,7 +78,7 @@ pub(crate) async fn failure_groups(
         let start = groups.len();
         let in_outbox = |sink: &&SinkStatus| sink.collection == collection.name();
         for sink in sinks.iter().map(|it| &it.status).filter(in_outbox) {
-            let blockers = blocking_reasons(sink).into_iter();
+            let blockers = blocking_reasons(sink, mask.is_some()).into_iter();
             groups.extend(blockers.map(|(likely_cause, reason)| FailureSummary {
                 likely_cause,
                 ..failure(reason, sink.outstanding_more, true)
@@ -94,26 +91,41 @@ pub(crate) async fn failure_groups(
         });
         // Avoid double counting: a sink-wide group already includes rows with the same error.
         reasons.retain(|reason| {
-            reason.is_dead || !groups[start..].iter().any(|group| group.matches(reason))
+            let cause = mask.map_or_else(|| reason.cause.clone(), |mask| mask(&reason.error));
+            let mut blockers = groups[start..].iter().map(|group| &group.reason);
+            reason.is_dead
+                || !blockers.any(|it| it.sink == reason.sink && cause::covers(&cause, &it.cause))
         });
         groups.extend(reasons.into_iter().map(|reason| {
             let truncated = truncated[usize::from(reason.is_dead)];
             failure(reason, truncated, false)
         }));
     }
-    Ok(merge_groups(groups))
+    let mut groups = merge_groups(groups);
+    if let Some(mask) = mask {
+        for FailureSummary { reason, .. } in groups.iter_mut().filter(|it| !it.is_blocked) {
+            (reason.error, reason.cause) = (mask(&reason.error), mask(&reason.cause));
+        }
+    }
+    Ok(groups)
 }
 
 /// Returns the pause and the sink-wide issues that block `sink`. Rows do not record these.
-fn blocking_reasons(sink: &SinkStatus) -> Vec<(LikelyCause, FailureStats)> {
+fn blocking_reasons(sink: &SinkStatus, is_masked: bool) -> Vec<(LikelyCause, FailureStats)> {
     let paused = sink.paused.iter().map(|pause| {
         let reason = format!("sink is paused: {}", pause.reason);
         (reason, Some(pause.since))
     });
     let issues = sink.reported.iter().filter(|issue| !issue.is_partial());
     let issues = issues.map(|issue| (issue.reason.clone(), issue.since));
-    let reason = |(error, since)| FailureStats {
+    let reason = |(error, since): (String, _)| FailureStats {
         sink: sink.sink.clone(),
+        // A mask already stands for a cause, and looks like an id.
+        cause: if is_masked {
+            error.clone()
+        } else {
+            cause::of(&error)
+        },
         error,
         is_dead: false,
         deliveries: sink.outstanding,
@@ -143,34 +155,18 @@ fn likely_cause(reason: &FailureStats, last_delivered: Option<DateTime>, now: i6
 }
 
 impl FailureSummary {
-    fn matches(&self, reason: &FailureStats) -> bool {
-        let ours = &self.reason;
-        (&ours.sink, &ours.error, ours.is_dead) == (&reason.sink, &reason.error, reason.is_dead)
-    }
-
-    fn merge(&mut self, other: Self) {
-        let (ours, theirs) = (&mut self.reason, other.reason);
-        ours.deliveries += theirs.deliveries;
-        ours.labels.extend(theirs.labels);
-        ours.since = ours.since.into_iter().chain(theirs.since).min();
-        ours.last = ours.last.max(theirs.last);
+    fn merge(&mut self, other: &Self) {
+        self.reason.merge(&other.reason);
         self.truncated |= other.truncated;
-        self.components.extend(other.components);
+        self.components.extend(other.components.iter().cloned());
         self.likely_cause = self.likely_cause.min(other.likely_cause);
     }
 }
 
 /// Merges matching groups from different collections and sorts them, largest first.
-fn merge_groups(groups: Vec<FailureSummary>) -> Vec<FailureSummary> {
-    let mut merged: Vec<FailureSummary> = Vec::new();
-    for group in groups {
-        match merged.iter_mut().find(|seen| seen.matches(&group.reason)) {
-            Some(seen) => seen.merge(group),
-            None => merged.push(group),
-        }
-    }
-    merged.sort_by_key(|group| std::cmp::Reverse(group.reason.deliveries));
-    merged
+fn merge_groups(mut groups: Vec<FailureSummary>) -> Vec<FailureSummary> {
+    merge_by_cause(&mut groups, |it| &it.reason, FailureSummary::merge);
+    groups
 }
 
 #[cfg(test)]
@@ -184,6 +180,7 @@ mod tests {
         FailureStats {
             sink: "hook".into(),
             error: "400 Bad Request".into(),
+            cause: "400 Bad Request".into(),
             is_dead: at.is_some(),
             deliveries,
             was_attempted: true,

@@ -13,6 +13,7 @@ use super::{
     AdminError, OutboxHandle,
     limits::{Limits, POLL_INTERVAL},
     load_registry,
+    overtaken::{Overtaken, Position, Replayed},
     rows::{Rendered, render, search},
     sinks::require_sink,
 };
@@ -65,6 +66,13 @@ enum Step {
     Skip(SkipReason),
 }
 
+impl Step {
+    /// Returns `true` if a replay sends a message that was not outstanding.
+    fn sends_again(&self) -> bool {
+        matches!(self, Self::Dead(_) | Self::Resend | Self::Unskip)
+    }
+}
+
 /// Why a selected delivery is left unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SkipReason {
@@ -93,12 +101,27 @@ struct PlanItem<'a> {
     /// The name of a named event.
     name: Option<String>,
     key: Option<String>,
+    position: Position,
     stored: RowRef<StoredId>,
     bytes: u64,
     is_unreadable: bool,
     steps: Vec<(RouteId, Step)>,
     /// The routes that were changed, or would be in a dry run.
     changed: Vec<RouteId>,
+}
+
+impl PlanItem<'_> {
+    /// Returns `None` if the row has no key, or is not sent again.
+    fn to_replayed(&self) -> Option<Replayed<'_>> {
+        let sends = self.steps.iter().filter(|(_, step)| step.sends_again());
+        let replayed = Replayed {
+            id: &self.id,
+            key: self.key.as_deref()?,
+            position: self.position,
+            sinks: sends.map(|(route, _)| &*route.sink).collect(),
+        };
+        (!replayed.sinks.is_empty()).then_some(replayed)
+    }
 }
 
 /// A dead letter that a [`Plan`] selects, with its route as displayed.
@@ -145,6 +168,7 @@ pub(crate) struct Outcomes {
 pub(crate) struct Plan<'a> {
     operation: Operation,
     database: &'a DatabaseRef,
+    outboxes: &'a [OutboxHandle],
     registry: RegistrySnapshot,
     items: Vec<PlanItem<'a>>,
     /// The sinks whose own backoff a replay ends, such as the delay of a `Retry-After`.
@@ -227,6 +251,7 @@ impl<'a> Plan<'a> {
             if !steps.is_empty() {
                 items.push(PlanItem {
                     store: &collection.store,
+                    position: Position::of(&row.row),
                     id: row.row.id,
                     name: row.row.name,
                     key: row.row.key,
@@ -247,6 +272,7 @@ impl<'a> Plan<'a> {
         Ok(Self {
             operation,
             database,
+            outboxes: collections,
             registry,
             items,
             retried_sinks,
@@ -387,13 +413,10 @@ impl<'a> Plan<'a> {
 
     /// Checks and records the approval. Clearing a backoff sends nothing new, so it needs none.
     async fn authorize(&self, limits: &Limits) -> Result<()> {
-        let is_send = |(_, step): &(RouteId, Step)| {
-            matches!(step, Step::Dead(_) | Step::Resend | Step::Unskip)
-        };
         let rows = self
             .items
             .iter()
-            .filter(|item| item.steps.iter().any(is_send));
+            .filter(|item| item.steps.iter().any(|(_, step)| step.sends_again()));
         let rows = limits.max_rows.unwrap_or(u64::MAX).min(rows.count() as u64);
         limits.check_approval(rows, "toa-outbox replay --dry-run")?;
         if let Some(approval) = &limits.approval {
@@ -459,6 +482,22 @@ impl<'a> Plan<'a> {
             }
         }
         Ok(warnings.into_iter().collect())
+    }
+
+    /// Returns a warning if replayed events arrive after later events of their keys. Call it
+    /// before [`run`](Self::run).
+    pub(crate) async fn order_warning(&self) -> Option<String> {
+        if self.operation == Operation::Discard {
+            return None;
+        }
+        let mut overtaken = Overtaken::default();
+        for outbox in self.outboxes {
+            let items = self.items.iter();
+            let items = items.filter(|item| item.store.collection() == outbox.name());
+            let events = Vec::from_iter(items.filter_map(PlanItem::to_replayed));
+            overtaken.add(outbox, &self.registry, &events).await;
+        }
+        overtaken.warning()
     }
 
     /// Waits until every replayed delivery was attempted, `stop` is cancelled, or none was

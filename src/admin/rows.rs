@@ -1,10 +1,10 @@
 //! Row search, pagination, and the per-route delivery state of a row.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{cmp::Ordering, collections::BTreeSet, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use bson::Bson;
-use futures::{StreamExt, TryStreamExt};
+use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -29,14 +29,68 @@ use crate::{
         Attempt, DeadDelivery, PendingDelivery, StoredId,
         inspect::{
             Filter, MergedStream, RouteState, RowDescription, RowMatch, RowSummary, SCAN_WINDOW,
+            StateFilter,
         },
         members::snapshot::MembershipSnapshot,
         registry::RegistrySnapshot,
     },
 };
 
-/// Streams the rows of `collections` that match `filter`, in time order.
+/// Streams the rows of `collections` that match `filter`: those of a key in sequence order, and
+/// others in time order.
 pub(crate) async fn search<'a: 'f, 'f>(
+    collections: &'a [OutboxHandle],
+    registry: &RegistrySnapshot,
+    filter: &'f Filter,
+) -> Result<MergedStream<'f, (&'a OutboxHandle, RowMatch)>> {
+    if filter.key.is_none() {
+        return scan(collections, registry, filter).await;
+    }
+    // No index has a key's finished rows in sequence order, so read them all and keep the first.
+    let is_backlog = matches!(
+        filter.state(),
+        StateFilter::Outstanding | StateFilter::Retrying | StateFilter::Scheduled
+    );
+    let unlimited = Filter {
+        limit: 0,
+        // This only decides which rows a bounded search examines.
+        newest: !is_backlog,
+        ..filter.clone()
+    };
+    let limit = filter.max_rows().map_or(usize::MAX, |max| max as usize);
+    let keep_first = |rows: &mut Vec<(&OutboxHandle, RowMatch)>| {
+        rows.sort_by(|(_, a), (_, b)| {
+            let (a, b) = if filter.newest { (b, a) } else { (a, b) };
+            compare_in_key(a, b)
+        });
+        rows.truncate(limit);
+    };
+    let (mut matches, mut rows) = (scan(collections, registry, &unlimited).await?, Vec::new());
+    while let Some(row) = matches.next().await? {
+        rows.push(row);
+        if rows.len() / 2 >= limit {
+            keep_first(&mut rows);
+        }
+    }
+    keep_first(&mut rows);
+    MergedStream::new(vec![stream::iter(rows).map(Ok).boxed()], |_| None, u64::MAX).await
+}
+
+/// Each outbox numbers a key on its own. Rows without a number follow, in the order they were due.
+fn compare_in_key(a: &RowMatch, b: &RowMatch) -> Ordering {
+    let [a, b] = [a, b].map(
+        |RowMatch {
+             row, collection, ..
+         }| {
+            let number = row.seq.map(|seq| (collection, seq));
+            (number.is_none(), number, row.pending, &row.id)
+        },
+    );
+    a.cmp(&b)
+}
+
+/// Streams the rows of `collections` that match `filter`, in time order.
+pub(super) async fn scan<'a: 'f, 'f>(
     collections: &'a [OutboxHandle],
     registry: &RegistrySnapshot,
     filter: &'f Filter,
@@ -84,7 +138,7 @@ pub(crate) const MAX_PAGES: usize = SCAN_WINDOW / PAGE_SIZE;
 pub(crate) struct Page {
     pub(crate) rows: Vec<RowMatch>,
     pub(crate) has_more: bool,
-    /// Whether this is the last page only because the search stopped at [`SCAN_WINDOW`].
+    /// Whether rows may be missing because the search stopped at [`SCAN_WINDOW`].
     pub(crate) scan_limited: bool,
 }
 
@@ -108,22 +162,34 @@ pub(crate) async fn load_page(
     let mut rows = rows.split_off(rows.len().min(index * PAGE_SIZE));
     let has_more = rows.len() > PAGE_SIZE;
     rows.truncate(PAGE_SIZE);
-    let mut scan_limited = false;
-    for collection in collections {
-        if !has_more && !scan_limited {
-            let routes = known_routes(collection, registry, &filter);
-            scan_limited = collection
-                .store
-                .inspector()
-                .exceeds_window(&filter, &routes)
-                .await?;
-        }
-    }
+    // The rows of a key are sorted after the scan, so any page can lack some.
+    let may_lack_rows = !has_more || filter.key.is_some();
+    let scan_limited = may_lack_rows && is_scan_limited(collections, registry, &filter).await?;
     Ok(Page {
         rows,
         has_more,
         scan_limited,
     })
+}
+
+/// Returns `true` if a search leaves rows unexamined because `filter` is bounded.
+pub(super) async fn is_scan_limited(
+    collections: &[OutboxHandle],
+    registry: &RegistrySnapshot,
+    filter: &Filter,
+) -> Result<bool> {
+    for collection in collections {
+        let routes = known_routes(collection, registry, filter);
+        if collection
+            .store
+            .inspector()
+            .exceeds_window(filter, &routes)
+            .await?
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The state of one row on one route.
@@ -146,6 +212,9 @@ pub(crate) struct Delivery {
     pub(crate) is_parked: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dead_at: Option<Date>,
+    /// If it is delivered, when the row finished on its last sink. No time per sink is stored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) finished_at: Option<Date>,
     /// A [`SkipCause`], or `filtered` if the route does not apply to the row.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) skip_reason: Option<&'static str>,
@@ -201,6 +270,7 @@ impl Delivery {
             next_attempt_at: None,
             is_parked: false,
             dead_at: None,
+            finished_at: None,
             skip_reason: None,
             skipped_at: None,
             error: error.map(str::to_owned),
@@ -270,6 +340,11 @@ pub(crate) struct RowDetails {
     /// The timestamp embedded in the row id.
     pub(crate) written_at: Option<Date>,
     pub(crate) not_before: Option<Date>,
+    pub(crate) finished_at: Option<Date>,
+    /// `None` for an entity change.
+    pub(crate) name: Option<String>,
+    /// Whether the row is numbered, or is a named event with a key.
+    pub(crate) is_keyed: bool,
     /// The stored document, as relaxed Extended JSON.
     pub(crate) row: Value,
     /// Why the row is unreadable, if it is.
@@ -346,6 +421,9 @@ fn describe_row(
         collection: name.to_owned(),
         written_at: decoded.and_then(|row| row.id.timestamp_millis().map(Date)),
         not_before: summary.not_before,
+        finished_at: summary.published_at,
+        is_keyed: summary.seq.is_some() || summary.name.is_some() && summary.key.is_some(),
+        name: summary.name,
         row: stored.fields,
         problem: stored.problem,
         routes: deliveries,
@@ -445,7 +523,10 @@ fn delivery_status(row: &RowSummary, route: &RouteId, rendered: &Rendered) -> De
                 replays,
                 attempts: 0,
             };
-            Delivery::new(route, DeliveryState::Delivered, attempt, None)
+            Delivery {
+                finished_at: row.published_at,
+                ..Delivery::new(route, DeliveryState::Delivered, attempt, None)
+            }
         }
     }
 }

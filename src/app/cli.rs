@@ -136,15 +136,17 @@ enum Command {
     Tail(tail::Tail),
     #[command(subcommand)]
     Sinks(sinks::SinksCommand),
-    /// Run a writer, a flaky webhook, the relay and the console; needs no server.
+    /// Stage an incident to resolve in the console; needs no server.
     ///
-    /// Uses a temporary SQLite database, and ignores the configuration file, TOA_* variables and
-    /// all global options except --listen. Runs until Ctrl-C. Exits with 1 if an event is lost.
+    /// A webhook fails some ordered events, and a printed link signs you in to repair that. Uses a
+    /// temporary SQLite database, and ignores the configuration file, TOA_* variables and all
+    /// global options except --listen. Runs until Ctrl-C.
     #[cfg(feature = "sqlite")]
     #[command(after_help = "Example:
   toa-outbox demo --events 100")]
     Demo {
-        /// Exit once this many events are committed and delivered
+        /// Write this many events, resolve the incident unattended and exit; with 1 if an event is
+        /// lost or out of order
         #[arg(long, value_name = "COUNT")]
         events: Option<usize>,
     },

@@ -130,7 +130,7 @@ impl Console {
     async fn failures(&self) -> Result<Arc<Vec<FailureSummary>>> {
         let load = async {
             let (outboxes, status) = (self.outboxes().await?, self.status().await?);
-            let mask = |error: String| self.privacy.apply(error);
+            let mask = self.privacy.error_mask();
             failure_groups(&outboxes.collections, &status.health.sinks, mask).await
         };
         self.failures.get(load).await

@@ -2,7 +2,7 @@
 //!
 //! Any error text can quote an event: CEL and serialization errors print values, destinations echo
 //! requests, and health issues name keys. Such text cannot be cleaned reliably, so it is replaced
-//! with a mask. Equal texts have equal masks, so failures can still be grouped and selected.
+//! with a mask. Errors with one cause have one mask, so they can still be grouped and selected.
 
 use std::sync::LazyLock;
 
@@ -12,14 +12,15 @@ use serde_json::Value;
 use crate::{
     admin::{
         AdminError, OutboxHandle,
+        failures::failure_groups,
         replay::SelectedDeadLetter,
         rows::{Page, Rendered, RowDetails},
         tail::CommittedRow,
     },
-    health::{Observations, probe::Probe, sink::MAX_COUNT},
+    health::{Observations, probe::Probe},
     store::{
         audit_log::AuditEntry,
-        inspect::{Filter, StateFilter},
+        inspect::{Filter, StateFilter, cause},
     },
 };
 
@@ -39,7 +40,9 @@ const ROW_METADATA: [&str; 7] = [
 ];
 
 /// The first words of the parts of an audit log subject that reveal nothing about an event.
-const SUBJECT_METADATA: [&str; 7] = ["all", "row", "rows", "sink", "label", "collection", "until"];
+const SUBJECT_METADATA: [&str; 8] = [
+    "all", "row", "rows", "sink", "event", "label", "outbox", "until",
+];
 
 const HTTP_STATUS_PREFIX: &str = "the destination returned HTTP ";
 
@@ -62,6 +65,11 @@ impl Privacy {
         value
     }
 
+    /// Returns the function that masks errors, unless they may be shown.
+    pub(crate) fn error_mask(self) -> Option<fn(&str) -> String> {
+        (!self.show_payloads).then_some(mask_error)
+    }
+
     /// Like [`apply`](Self::apply), for a message that the relay composed as `summary: cause` or
     /// `summary (cause)`. Keeps the summary.
     pub(crate) fn message(self, message: String) -> String {
@@ -71,7 +79,7 @@ impl Privacy {
         mask_cause(&message)
     }
 
-    /// Returns the filter to query with, in which a masked reason is replaced by its text. The
+    /// Returns the filter to query with, in which a masked reason is replaced by its cause. The
     /// result must not be displayed.
     ///
     /// A search must not confirm a guessed value. A reason that is not a mask therefore matches
@@ -90,15 +98,14 @@ impl Privacy {
         let Some(reason) = reason.filter(|_| filter.state() != StateFilter::Skipped) else {
             return Ok(resolved);
         };
-        for outbox in outboxes {
-            let groups = outbox.store.inspector().failure_stats(MAX_COUNT).await?;
-            let mut errors = groups.into_iter().map(|group| group.error);
-            resolved.reason = errors.find(|error| mask_error(error) == *reason);
-            if resolved.reason.is_some() {
-                return Ok(resolved);
-            }
-        }
-        resolved.reason = Some(mask(reason));
+        let groups = failure_groups(outboxes, &[], None).await?.into_iter();
+        let mut groups = groups.map(|group| group.reason);
+        let group = groups.find(|it| {
+            [&it.cause, &it.error]
+                .map(|it| mask_error(it))
+                .contains(reason)
+        });
+        resolved.reason = Some(group.map_or_else(|| mask(reason), |group| group.cause));
         Ok(resolved)
     }
 }
@@ -116,10 +123,11 @@ fn mask(text: &str) -> String {
 
 /// Masks an error, except for the status code of a webhook response.
 fn mask_error(error: &str) -> String {
+    let masked = mask(&cause::of(error));
     let status = error.strip_prefix(HTTP_STATUS_PREFIX);
     match status.and_then(|rest| rest.get(..3)?.parse::<u16>().ok()) {
-        Some(status) => format!("{HTTP_STATUS_PREFIX}{status} {}", mask(error)),
-        None => mask(error),
+        Some(status) => format!("{HTTP_STATUS_PREFIX}{status} {masked}"),
+        None => masked,
     }
 }
 
@@ -256,6 +264,7 @@ mod tests {
         assert!(masked.starts_with("the destination returned HTTP 400 [hidden "));
         assert!(!masked.contains("anna"));
         assert_eq!(masked, mask_error(error));
+        assert_eq!(mask_error("no order 17"), mask_error("no order 18"));
         assert_ne!(masked, mask_error(&error.replace("anna", "bert")));
         assert!(mask_error("when: anna is not a number").starts_with("[hidden "));
         assert_eq!(Privacy::new(true).apply(error.to_owned()), error);

@@ -1,5 +1,6 @@
 //! The row queries of the CLI and console, with their filters and results.
 
+pub(crate) mod cause;
 mod failures;
 mod malformed;
 mod merge;
@@ -25,8 +26,8 @@ use crate::{
     },
 };
 
-pub(crate) use failures::FailureStats;
-pub(super) use failures::{MAX_LABELS, MAX_REASONS};
+pub(crate) use failures::{FailureStats, merge_by_cause};
+pub(super) use failures::{MAX_LABELS, group_by_cause};
 pub(super) use malformed::{Diagnosis, SAMPLE_ROWS, SCAN_TIMEOUT, state_problem};
 pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, ScanDepth, UnreadableReport};
 pub(crate) use merge::MergedStream;
@@ -52,7 +53,7 @@ pub(crate) trait Inspector: Send + Sync {
     /// Like [`find_by_ids`](Self::find_by_ids), with everything that can be shown of each row.
     async fn describe(&self, ids: &[StoredId]) -> Result<Vec<RowDescription>>;
 
-    /// Groups the failures in up to `max_rows` dead-lettered and `max_rows` outstanding rows.
+    /// Groups by cause the failures in up to `max_rows` dead and `max_rows` outstanding rows.
     async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>>;
 
     /// Returns the latest `publishedAt`, or `None` if no index can find it.

@@ -36,7 +36,7 @@ pub(crate) use crate::model::transition::{
     Attempt, DeliveryUpdate, PendingDelivery, RegisteredRoutes,
 };
 
-const MAX_ERROR_LEN: usize = 256;
+pub(super) const MAX_ERROR_LEN: usize = 256;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum RemainingRoutes {

@@ -5,6 +5,8 @@ mod browser;
 mod chart;
 mod consistency;
 mod dead_letters;
+#[cfg(feature = "sqlite")]
+mod demo;
 mod fixture;
 pub mod http;
 mod live;

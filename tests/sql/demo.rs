@@ -54,9 +54,10 @@ impl Demo {
         timeout(TIMEOUT, find).await.expect(prefix)
     }
 
-    /// Asserts that the demo succeeds and leaves no files behind, and returns its totals.
-    async fn finish(mut self) -> String {
-        let totals = self.read("Total: ").await;
+    /// Asserts that the demo succeeds and leaves no files behind, and returns the rest of the
+    /// line that starts with `prefix`.
+    async fn finish(mut self, prefix: &str) -> String {
+        let totals = self.read(prefix).await;
         let status = timeout(TIMEOUT, self.child.wait()).await.unwrap().unwrap();
         assert!(status.success(), "{status}: {totals}");
         assert_eq!(fs::read_dir(&self.dir).unwrap().count(), 1);
@@ -73,16 +74,16 @@ async fn delivers_exactly_the_committed_events() {
         format!("http://127.0.0.1:{port}/")
     );
     assert_eq!(
-        demo.finish().await,
-        "committed 20, rolled back 2, delivered 20, failed attempts 3, lost 0"
+        demo.finish("Total: ").await,
+        "committed 20, rolled back 2, delivered 20, failed attempts 4, lost 0"
     );
 }
 
 #[tokio::test]
-async fn serves_console_and_drains_on_interrupt() {
+async fn serves_console_until_interrupted() {
     let mut demo = Demo::start(&[]);
     let address = demo.read("Console: http://").await.replace('/', "");
-    demo.read("committed 20,").await;
+    demo.read("Sign in: ").await;
     eventually(TIMEOUT, "the console shows the outbox", async || {
         let (status, page) = http_get(&address, "/").await.unwrap();
         (status == 200 && page.contains("shop.orders"))
@@ -92,5 +93,5 @@ async fn serves_console_and_drains_on_interrupt() {
     .await;
     let pid = Pid::from_raw(demo.child.id().unwrap().cast_signed()).unwrap();
     kill_process(pid, Signal::INT).unwrap();
-    assert!(demo.finish().await.ends_with(", lost 0"));
+    demo.finish("Stopped with 15 events undelivered").await;
 }

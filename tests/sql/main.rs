@@ -19,6 +19,7 @@ mod operate;
 mod plans;
 mod pooler;
 mod privileges;
+mod replay;
 mod reused_ids;
 mod schema;
 mod sqlite;

@@ -84,7 +84,12 @@ impl ReplayArgs {
             print_stderr(BLOCKED_KEY_HINT);
         }
         // Warn first, so that the operator does not wait for a canary that cannot be delivered.
-        for warning in plan.warnings().await? {
+        for warning in plan
+            .warnings()
+            .await?
+            .into_iter()
+            .chain(plan.order_warning().await)
+        {
             print_stderr(&warning);
         }
 

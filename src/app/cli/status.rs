@@ -52,7 +52,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
         .retain(|_| readable.next() == Some(true));
     let is_complete = outboxes.collections.len() == observed.outboxes.len();
     let health = assess(observed);
-    let failures = failure_groups(&outboxes.collections, &health.sinks, |error| error).await?;
+    let failures = failure_groups(&outboxes.collections, &health.sinks, None).await?;
     let mut output = Output::new(options.json);
     if output.is_json {
         output.json_lines(&collections)?;

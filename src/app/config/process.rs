@@ -31,6 +31,10 @@ pub(crate) struct ProcessConfig {
     /// Loaded from the file that the `console_tokens` setting names.
     #[serde(skip)]
     pub(crate) console_tokens: Vec<Token>,
+    /// Whether `/login#token=TOKEN` signs in. Only the demo sets it: elsewhere, a link from another
+    /// site could replace a visitor's login or use up their attempts.
+    #[serde(skip)]
+    pub(crate) console_links: bool,
     /// Whether the console shows payloads, headers, keys and error texts.
     pub(crate) console_payloads: bool,
     #[serde(rename = "log_format", deserialize_with = "is_json")]
@@ -50,6 +54,7 @@ impl Default for ProcessConfig {
             may_create: false,
             listen: None,
             console_tokens: Vec::new(),
+            console_links: false,
             console_payloads: true,
             json_logs: false,
             log_level: "info".into(),

@@ -128,7 +128,7 @@ fn parse_search(
         return Err(invalid_arg(name, "", problem).into());
     }
     let states: &[&str] = match kind {
-        ActionKind::Replay => &["dead", "skipped"],
+        ActionKind::Replay => &["dead", "skipped", "delivered"],
         ActionKind::Retry => &["retrying"],
         ActionKind::Discard => &["dead", "outstanding", "retrying", "skipped", "unreadable"],
         ActionKind::Pause | ActionKind::Resume => &["dead"],
@@ -146,7 +146,7 @@ fn parse_search(
         return Err(AdminError::Failed(problem.into()));
     }
     if !search.is_specific() && fields.get("all").is_none() {
-        let problem = "A filter is required. Specify row ids, a sink, a label, a reason, a key or a collection, or pass all=1 to match all rows in the state.";
+        let problem = "A filter is required. Specify row ids, a sink, an event, a reason, a key or an outbox, or pass all=1 to match all rows in the state.";
         return Err(AdminError::Failed(problem.into()));
     }
     Ok(search)
@@ -156,6 +156,7 @@ fn parse_search(
 fn deliveries_name(search: &Search) -> &'static str {
     match search.filter().state() {
         StateFilter::Skipped => "skipped deliveries",
+        StateFilter::Delivered => "delivered messages",
         StateFilter::Retrying => "retrying deliveries",
         StateFilter::Outstanding => "outstanding deliveries",
         StateFilter::Unreadable => "deliveries of unreadable rows",
@@ -301,6 +302,7 @@ async fn apply(
     let collections = search.outboxes(&outboxes);
     let filter = console.privacy.resolve(collections, &filter).await?;
     let mut plan = Plan::new(kind.operation(), &console.database, collections, filter).await?;
+    let order_warning = plan.order_warning().await;
     let total = plan.summary.remaining;
     progress.total.store(total, Ordering::Relaxed);
     let mut skipped = BTreeMap::<String, u64>::new();
@@ -341,7 +343,7 @@ async fn apply(
     let parts = counts
         .iter()
         .map(|(number, text)| format!("{} {text}", format_count(*number, false)));
-    let mut parts: Vec<String> = parts.chain(warnings).collect();
+    let mut parts: Vec<String> = parts.chain(warnings).chain(order_warning).collect();
     if summary.truncated {
         let max = format_count(MAX_ROWS.into(), false);
         parts.push(format!(
@@ -441,12 +443,15 @@ impl View for Review {
         review.examples = console.privacy.apply(review.examples);
         let warnings = plan.warnings().await?.into_iter();
         review.warnings = warnings.map(|it| console.privacy.message(it)).collect();
+        review.warnings.extend(plan.order_warning().await);
         Ok(review)
     }
 
     fn title(&self) -> String {
         match self.kind {
-            ActionKind::Replay => return format!("Replay {}?", deliveries_name(&self.search)),
+            ActionKind::Replay => {
+                return format!("{} {}?", self.replay_verb(), deliveries_name(&self.search));
+            }
             ActionKind::Discard => return format!("Discard {}?", deliveries_name(&self.search)),
             ActionKind::Pause => "Pause sink?",
             ActionKind::Resume => "Resume sink?",
@@ -464,6 +469,9 @@ impl View for Review {
         let subject = describe_subject(&self.search);
         let deliveries = deliveries_name(&self.search);
         let summary = match self.kind {
+            ActionKind::Replay if self.is_resend() => {
+                format!("{number} {deliveries} will be sent again, as duplicates ({subject}).")
+            }
             ActionKind::Replay => {
                 format!("{number} {deliveries} will be replayed ({subject}).")
             }
@@ -503,17 +511,25 @@ impl View for Review {
             }
             @if !self.examples.is_empty() {
                 h2 { "Preview" }
-                (table(&["Row", "Event", "Key", "Sink and label", "Dead-lettered", "Last error"], self.examples.iter().map(example_cells)))
+                (table(&["Row", "Event", "Key", "Delivery", "Dead-lettered", "Last error"], self.examples.iter().map(example_cells)))
             }
         }
     }
 }
 
 impl Review {
+    fn is_resend(&self) -> bool {
+        self.search.filter().state() == StateFilter::Delivered
+    }
+
+    fn replay_verb(&self) -> &'static str {
+        if self.is_resend() { "Resend" } else { "Replay" }
+    }
+
     fn submit_label(&self) -> String {
         let number = format_count(self.count, self.truncated);
         match self.kind {
-            ActionKind::Replay => format!("Replay {number}"),
+            ActionKind::Replay => format!("{} {number}", self.replay_verb()),
             ActionKind::Discard => format!("Discard {number}"),
             ActionKind::Pause => "Pause".into(),
             ActionKind::Resume => "Resume".into(),

@@ -307,7 +307,7 @@ fn render_login(console: &Console, fields: &Fields, error: Option<(StatusCode, &
                     token. Set " code { "console_tokens" } " to its path and restart toa-outbox." }
             }
         } @else {
-            form.card.narrow method="post" action="/login" {
+            form.card.narrow method="post" action="/login" data-accepts-link[console.config.process.console_links] {
                 @if let Some((_, error)) = error {
                     p.error role="alert" { (error) }
                 }

@@ -1,4 +1,4 @@
-//! The Failures page: failed deliveries grouped by error, largest group first.
+//! The Failures page: failed deliveries grouped by cause, largest group first.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -38,8 +38,8 @@ impl View for Failures {
             @if self.0.is_empty() {
                 (empty_state("No failed deliveries or paused sinks."))
             } @else {
-                p.lead { "Failed deliveries are grouped by error. Select a count to view or replay its rows." }
-                (table(&["Deliveries", "Sink", "Error", "Likely cause", "Labels", "Since", ""], self.0.iter().map(|group| cells(group, session))))
+                p.lead { "Failed deliveries are grouped by cause, with * for the values that differ. Select a count to see each row and its error." }
+                (table(&["Deliveries", "Sink", "Error", "Likely cause", "Events", "Since", ""], self.0.iter().map(|group| cells(group, session))))
             }
         }
     }
@@ -96,7 +96,7 @@ fn group_url(path: &str, group: &FailureSummary, action: Option<&str>) -> String
     };
     let mut fields = vec![("sink", stats.sink.as_str()), ("state", state)];
     if stats.is_dead || !group.is_blocked {
-        fields.push(("reason", &stats.error));
+        fields.push(("reason", &stats.cause));
     }
     fields.extend(action.map(|action| ("action", action)));
     url(path, fields)

@@ -61,7 +61,7 @@ impl View for Live {
             p.lead { "New rows appear here as they are committed, newest first." }
             noscript { p.error { "This page requires JavaScript. Use " code { "toa-outbox tail" } " instead." } }
             table {
-                thead { tr { th scope="col" { "Row" } th scope="col" { "Collection" } th scope="col" { "Event" } th scope="col" { "Key" } th scope="col" { "Lane" } th scope="col" { "Due" } } }
+                thead { tr { th scope="col" { "Row" } th scope="col" { "Outbox" } th scope="col" { "Event" } th scope="col" { "Key" } th scope="col" { "Lane" } th scope="col" { "Due" } } }
                 tbody data-live="/live/rows" {}
             }
         }
@@ -134,7 +134,7 @@ fn render_rows(rows: &[CommittedRow], omitted: u64) -> String {
         @for row in rows.iter().rev() {
             tr {
                 td data-label="Row" { (row_link(&row.id)) }
-                td data-label="Collection" { (row.component) }
+                td data-label="Outbox" { (row.component) }
                 td data-label="Event" { (event_name(row.name.as_deref())) }
                 td data-label="Key" { (row_key(row.key.as_deref())) }
                 td data-label="Lane" { @match row.lane { Some(lane) => (lane), None => "-" } }

@@ -62,11 +62,11 @@ impl View for Overview {
                 (table(&sinks::COLUMNS, health.sinks.iter().map(sinks::cells).chain(health.unbound.iter().map(sinks::unbound_cells))))
             }
             (self.charts.render())
-            h2 { "Collections" }
+            h2 { "Outboxes" }
             @if collections.is_empty() {
-                (empty_state("No outbox collections yet. One appears when a service writes its first row."))
+                (empty_state("No outboxes yet. One appears when a service writes its first row."))
             } @else {
-                (table(&["Collection", "Unpublished", "Oldest", "Published", "Instances"], collections.iter().map(outbox_cells)))
+                (table(&["Outbox", "Unpublished", "Oldest", "Published", "Instances"], collections.iter().map(outbox_cells)))
             }
             @let instances = instance_statuses(collections);
             @if !instances.is_empty() {
@@ -80,7 +80,7 @@ impl View for Overview {
 /// Returns the page on which an operator can resolve `issue`, with the text of the button.
 fn issue_action(issue: &Issue, session: &Session) -> Option<(String, &'static str)> {
     let scope = [
-        ("collection", &issue.collection),
+        ("outbox", &issue.collection),
         ("sink", &issue.sink),
         ("partition", &issue.partition),
     ];
@@ -176,7 +176,7 @@ fn stat_tiles(status: &Status) -> Markup {
 
 fn outbox_cells(outbox: &CollectionStatus) -> Vec<Markup> {
     let rows_url = |state: &str| {
-        let fields = [("collection", outbox.collection.as_str()), ("state", state)];
+        let fields = [("outbox", outbox.collection.as_str()), ("state", state)];
         url("/rows", fields)
     };
     vec![

@@ -8,6 +8,7 @@ use super::{
     actions::hidden_inputs,
     auth::Session,
     form::{Fields, url},
+    rows::row_key,
     view::{View, badge, empty_state, format_attempts, relative_time, table},
 };
 use crate::admin::{
@@ -60,11 +61,11 @@ impl View for Row {
             @for row in &self.rows {
                 (render_summary(row))
                 @if row.problem.is_some() && session.can_write {
-                    @let fields = [("action", "discard"), ("state", "unreadable"), ("id", &self.id), ("collection", &row.collection)];
+                    @let fields = [("action", "discard"), ("state", "unreadable"), ("id", &self.id), ("outbox", &row.collection)];
                     div.actions { a.button href=(url("/review", fields)) { "Discard row …" } }
                 }
                 h2 { "Deliveries" }
-                (table(&["Sink", "Label", "State", "Time", "Details", ""], row.routes.iter().map(|(delivery, _)| delivery_cells(delivery, self.actions(row, delivery, session)))))
+                (table(&["Sink", if row.name.is_some() { "Event" } else { "Label" }, "State", "Time", "Details", ""], row.routes.iter().map(|(delivery, _)| delivery_cells(delivery, self.actions(row, delivery, session)))))
                 @if self.show_payloads {
                     (render_event(row))
                 } @else {
@@ -76,54 +77,67 @@ impl View for Row {
 }
 
 impl Row {
-    /// Renders the buttons for a delivery. Only discard asks for confirmation.
+    /// Renders the buttons for a delivery. Only the replay of an event without a key, which cannot
+    /// repeat or reorder anything, needs no confirmation.
     fn actions(&self, row: &RowDetails, delivery: &Delivery, session: &Session) -> Markup {
-        let fields = [
-            ("id", self.id.as_str()),
-            ("collection", &row.collection),
-            ("sink", &delivery.route.sink),
-            ("label", &delivery.route.label),
-        ];
-        let discard = |state| {
-            let fields = fields
-                .into_iter()
-                .chain([("action", "discard"), ("state", state)]);
-            html! { a.button href=(url("/review", fields)) { "Discard …" } }
+        let label_param = if row.name.is_some() { "event" } else { "label" };
+        let fields = |action, state| {
+            [
+                ("id", self.id.as_str()),
+                ("outbox", &row.collection),
+                ("sink", &delivery.route.sink),
+                (label_param, &delivery.route.label),
+                ("action", action),
+                ("state", state),
+            ]
         };
-        html! {
-            @if delivery.state == DeliveryState::Dead && session.can_write {
-                form.inline-form method="post" action="/actions" {
-                    (session.csrf_input())
-                    (hidden_inputs(fields))
-                    button name="action" value="replay" { "Replay" }
-                    (discard("dead"))
+        let review = |text: &str, action, state| {
+            html! { a.button href=(url("/review", fields(action, state))) { (text) " …" } }
+        };
+        let replay = |state| {
+            html! {
+                @if row.is_keyed {
+                    (review("Replay", "replay", state))
+                } @else {
+                    form method="post" action="/actions" {
+                        (session.csrf_input())
+                        (hidden_inputs(fields("replay", state)))
+                        button { "Replay" }
+                    }
                 }
-            } @else if delivery.skipped_at.is_some() && session.can_write {
-                form.inline-form method="post" action="/actions" {
-                    (session.csrf_input())
-                    (hidden_inputs(fields.into_iter().chain([("state", "skipped")])))
-                    button name="action" value="replay" { "Replay" }
-                    @if delivery.skip_reason == Some(SkipCause::Unroutable.as_str()) { (discard("skipped")) }
-                }
-            } @else if delivery.state == DeliveryState::Outstanding && session.can_write {
-                (discard("outstanding"))
             }
-        }
+        };
+        let discard = |state| review("Discard", "discard", state);
+        let buttons = match delivery.state {
+            _ if !session.can_write => return html! {},
+            DeliveryState::Dead => html! { (replay("dead")) (discard("dead")) },
+            DeliveryState::Skipped if delivery.skipped_at.is_some() => html! {
+                (replay("skipped"))
+                @if delivery.skip_reason == Some(SkipCause::Unroutable.as_str()) { (discard("skipped")) }
+            },
+            DeliveryState::Outstanding => discard("outstanding"),
+            DeliveryState::Delivered => review("Resend", "replay", "delivered"),
+            DeliveryState::Skipped | DeliveryState::Scheduled => return html! {},
+        };
+        html! { div.inline-form { (buttons) } }
     }
 }
 
 fn render_summary(row: &RowDetails) -> Markup {
     html! {
         dl.metadata {
-            div { dt { "Collection" } dd { (row.namespace) } }
+            div { dt { "Outbox" } dd { (row.namespace) } }
             @if let Some(written_at) = row.written_at {
                 div { dt { "Created" } dd { (relative_time(written_at)) } }
+            }
+            @if let Some(finished_at) = row.finished_at {
+                div { dt { "Finished" } dd { (relative_time(finished_at)) } }
             }
             @if let Some(lane) = row.row.get("lane") {
                 div { dt { "Lane" } dd { (lane) } }
             }
             @if let Some(key) = row.row.get("key").and_then(Value::as_str) {
-                div { dt { "Key" } dd { code { (key) } } }
+                div { dt { "Key" } dd { (row_key(Some(key))) } }
             }
             @if let Some(seq) = row.row.get("seq").and_then(Value::as_i64) {
                 div { dt { "Sequence number" } dd { (seq) } }
@@ -151,7 +165,7 @@ fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
     };
     let orphan_note = delivery.dead_in_seconds.map(|remaining| {
         let remaining = format_secs(remaining);
-        format!("No instance serves this label. The delivery will be dead-lettered in {remaining}.")
+        format!("No instance serves this event for the sink. The delivery will be dead-lettered in {remaining}.")
     });
     vec![
         html! { (delivery.route.sink) },
@@ -161,7 +175,7 @@ fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
             @if delivery.attempt.attempts > 0 { " after " (format_attempts(delivery.attempt.attempts)) }
         },
         html! {
-            @match (delivery.dead_at.or(delivery.skipped_at), delivery.next_attempt_at) {
+            @match (delivery.dead_at.or(delivery.skipped_at).or(delivery.finished_at), delivery.next_attempt_at) {
                 (Some(at), _) => (relative_time(at)),
                 (None, Some(due)) => { "due " (relative_time(due)) },
                 (None, None) => {
@@ -222,7 +236,7 @@ fn render_message(delivery: &Delivery, rendered: &Rendered) -> Markup {
                 pre { (format!("{:#}", message_properties(delivery, message))) }
             },
             Rendered::Failed(problem) => p.error { (name) " failed to render: " (problem) },
-            Rendered::Unknown => p { (name) ": cannot render the message because this instance has no such label configured." },
+            Rendered::Unknown => p { (name) ": cannot render the message because this instance is not configured to send it." },
             Rendered::Filtered | Rendered::Hidden => {}
         }
     }

@@ -20,7 +20,7 @@ use crate::{
     },
     store::{
         DeadDelivery,
-        inspect::{Filter, RowMatch, SCAN_WINDOW, StateFilter},
+        inspect::{Filter, RowMatch, RowSummary, SCAN_WINDOW, StateFilter},
     },
 };
 
@@ -36,14 +36,14 @@ pub(super) struct Rows {
     page: Page,
 }
 
-const ROW_COLUMNS: [&str; 6] = ["Row", "Event", "Key", "Collection", "State", "Undelivered"];
+const ROW_COLUMNS: [&str; 6] = ["Row", "Event", "Key", "Outbox", "State", "Undelivered"];
 
 const DEAD_COLUMNS: [&str; 7] = [
     "Row",
     "Event",
     "Key",
-    "Collection",
-    "Sink and label",
+    "Outbox",
+    "Delivery",
     "Dead-lettered",
     "Last error",
 ];
@@ -112,6 +112,7 @@ fn list_filter(search: &Search, fields: &Fields) -> Filter {
     let mut filter = search.filter().clone();
     filter.is_bounded = fields.get("scan") != Some("all");
     filter.newest = match filter.state() {
+        _ if filter.key.is_some() => false,
         StateFilter::Outstanding | StateFilter::Retrying => filter.condition.is_some(),
         StateFilter::Scheduled => false,
         _ => true,
@@ -137,9 +138,12 @@ impl Rows {
         html! {
             form.search action="/rows" {
                 label { "State" (self.dropdown("state", None, states)) }
-                label { "Collection" (self.dropdown("collection", Some("all"), collections)) }
+                label { "Outbox" (self.dropdown("outbox", Some("all"), collections)) }
                 label { "Sink" (self.dropdown("sink", Some("all"), sinks)) }
-                label { "Label" input name="label" value=[param("label")] placeholder="created" size="9"; }
+                label { "Event" input name="event" value=[param("event")] placeholder="order.paid" size="10"; }
+                @if let Some(label) = param("label") {
+                    label { "Label" input name="label" value=(label) size="9"; }
+                }
                 label { "Older than" input name="older_than" value=[param("older_than").or(param("until"))] placeholder="5m" size="6"; }
                 @if self.show_payloads {
                     label { "Key" input name="key" value=[param("key")] placeholder="order-7" size="12"; }
@@ -194,7 +198,7 @@ impl Rows {
             @if self.page.scan_limited {
                 p.lead {
                     "The search stopped after " (format_count(SCAN_WINDOW as u64, false))
-                    " rows per collection and state, so more rows may match. "
+                    " rows per outbox and state, so more rows may match. "
                     a href=(self.params.with("scan", "all").with("page", "1").url("/rows")) { "Search all rows" }
                 }
             }
@@ -240,7 +244,7 @@ impl Rows {
                     (row_link(id))
                 },
                 event_name(item.row.name.as_deref()),
-                row_key(item.row.key.as_deref()),
+                key_cell(&item.row),
                 html! { (item.component) },
                 html! { (route) },
                 html! { (relative_time(dead.at)) ", after " (format_attempts(dead.attempt.attempts)) },
@@ -294,6 +298,13 @@ pub(super) fn row_key(key: Option<&str>) -> Markup {
     }
 }
 
+fn key_cell(row: &RowSummary) -> Markup {
+    html! {
+        (row_key(row.key.as_deref()))
+        @if let Some(seq) = row.seq { "\u{a0}" small title="Sequence number" { "#" (seq) } }
+    }
+}
+
 fn cells(item: &RowMatch) -> Vec<Markup> {
     let row = &item.row;
     let state = match (row.published_at, row.pending) {
@@ -312,7 +323,7 @@ fn cells(item: &RowMatch) -> Vec<Markup> {
     vec![
         row_link(&row.id),
         event_name(row.name.as_deref()),
-        row_key(row.key.as_deref()),
+        key_cell(row),
         html! { (item.component) },
         state,
         html! {

@@ -34,13 +34,14 @@ pub(super) const STATES: [(&str, &str, StateFilter); 8] = [
 ];
 
 /// The parameters of a search. `older_than` is an input only, and is resolved into `until`.
-const PARAMS: [&str; 12] = [
+const PARAMS: [&str; 13] = [
     "id",
     "dead_letter",
     "state",
     "sink",
+    "event",
     "label",
-    "collection",
+    "outbox",
     "reason",
     "partition",
     "key",
@@ -120,7 +121,11 @@ impl Search {
             dead_letters,
             state,
             sink: params.get_owned("sink"),
-            labels: params.get_all("label").map(str::to_owned).collect(),
+            labels: params
+                .get_all("event")
+                .chain(params.get_all("label"))
+                .map(str::to_owned)
+                .collect(),
             reason: params.get_owned("reason"),
             partition: params.get_owned("partition"),
             key: params.get_owned("key"),
@@ -144,10 +149,10 @@ impl Search {
         &self.filter
     }
 
-    /// Returns the outbox named by the `collection` parameter, or all outboxes if it is absent.
+    /// Returns the outbox named by the `outbox` parameter, or all outboxes if it is absent.
     pub(super) fn outboxes<'a>(&self, outboxes: &'a Outboxes) -> &'a [OutboxHandle] {
         let collections = &outboxes.collections;
-        let Some(name) = self.params.get("collection") else {
+        let Some(name) = self.params.get("outbox") else {
             return collections;
         };
         let selected = collections.iter().find(|outbox| outbox.name() == name);
@@ -183,7 +188,7 @@ impl Search {
     }
 }
 
-/// Parses `<collection>|<row>|<sink>/<label>`. Malformed input matches no dead letter.
+/// Parses `<outbox>|<row>|<sink>/<label>`. Malformed input matches no dead letter.
 fn parse_dead_letter(text: &str) -> (String, String, RouteId) {
     let (collection, text) = text.split_once('|').unwrap_or_default();
     // A row id can contain both separators, and an event name can contain `|`.
@@ -232,12 +237,12 @@ mod tests {
     #[test]
     fn review_url_reproduces_filter_with_absolute_time() {
         let shown = search(
-            "state=skipped&id=1&sink=a&label=b&label=c&collection=d&reason=e&key=f&field=g&value=h&older_than=5m",
+            "state=skipped&id=1&sink=a&event=b&label=c&outbox=d&reason=e&key=f&field=g&value=h&older_than=5m",
         );
         let link = shown.review_url("replay");
         assert!(!link.contains("5m"), "{link}");
         let applied = search(link.split_once('?').unwrap().1);
-        assert_eq!(applied.params.get("collection"), Some("d"));
+        assert_eq!(applied.params.get("outbox"), Some("d"));
         assert_eq!(
             format!("{:?}", applied.filter),
             format!("{:?}", shown.filter)

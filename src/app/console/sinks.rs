@@ -103,8 +103,8 @@ fn running_forms(name: &str, session: &Session) -> Markup {
 
 pub(super) const COLUMNS: [&str; 9] = [
     "Sink",
-    "Collection",
-    "Labels",
+    "Outbox",
+    "Events",
     "State",
     "Outstanding",
     "Oldest",
@@ -113,13 +113,13 @@ pub(super) const COLUMNS: [&str; 9] = [
     "Issues",
 ];
 
-/// Renders the status of one sink in one collection, in the order of [`COLUMNS`].
+/// Renders the status of one sink in one outbox, in the order of [`COLUMNS`].
 pub(super) fn cells(health: &SinkHealth) -> Vec<Markup> {
     let sink = &health.status;
     let rows_url = |state: &str| {
         let fields = [
             ("sink", sink.sink.as_str()),
-            ("collection", &sink.collection),
+            ("outbox", &sink.collection),
             ("state", state),
         ];
         url("/rows", fields)
@@ -153,7 +153,7 @@ pub(super) fn unbound_cells(sink: &UnboundSink) -> Vec<Markup> {
     COLUMNS.map(cell).into()
 }
 
-/// Returns the state of each sink in the collection where it is worst.
+/// Returns the state of each sink in the outbox where it is worst.
 pub(super) fn worst_states(health: &Report) -> BTreeMap<&str, SinkState> {
     let unbound = health.unbound.iter().map(|it| (&*it.sink, it.state));
     let mut states = BTreeMap::from_iter(unbound);

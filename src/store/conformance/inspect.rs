@@ -3,7 +3,10 @@
 use clap::Parser;
 
 use super::*;
-use crate::store::inspect::SCAN_WINDOW;
+use crate::store::{
+    inspect::{SCAN_WINDOW, StateFilter},
+    state::sanitize_error,
+};
 
 /// Options of `list`, and the rows of [`populate`] that they select.
 const QUERIES: &str = "
@@ -258,6 +261,47 @@ async fn reports_summarize_the_rows() {
         store.inspector().unknown_routes(&[]).await.unwrap().len(),
         20
     );
+}
+
+#[store_test(mongodb, sql, pgbouncer)]
+#[tokio::test]
+async fn failures_are_grouped_and_selected_by_cause() {
+    let fixture = Fixture::new().await;
+    let ids = fixture.fill(12).await;
+    for (index, id) in ids.iter().enumerate() {
+        // Ids of different lengths move the point at which a long error is truncated.
+        let order = "7".repeat(1 + 3 * index);
+        let update = match index % 4 {
+            0 => dead(&format!(r"HTTP 422 \E(: order {order} is unpaid")),
+            1 => dead(&format!(r"HTTP 422 \E(: order {order} is unknown")),
+            2 => dead(&sanitize_error(&format!(
+                "order {order} {}",
+                "is late ".repeat(50)
+            ))),
+            _ => failed(&format!(r"HTTP 422 \E(: order {order} is unpaid")),
+        };
+        fixture.complete(&[id], "a", update).await;
+    }
+    let groups = fixture.store.inspector().failure_stats(100).await.unwrap();
+    assert_eq!(
+        Vec::from_iter(groups.iter().map(|it| it.deliveries)),
+        [3; 4]
+    );
+    for group in groups {
+        let filter = Filter {
+            state: Some(if group.is_dead {
+                StateFilter::Dead
+            } else {
+                StateFilter::Retrying
+            }),
+            reason: Some(group.cause),
+            limit: 3,
+            ..Filter::default()
+        };
+        let first = group.row.unwrap().parse::<usize>().unwrap() % 4;
+        let expected = Vec::from_iter(ids.iter().skip(first).step_by(4).cloned());
+        assert_eq!(fixture.query(&filter).await, expected, "{filter:?}");
+    }
 }
 
 #[store_test(mongodb, sql, pgbouncer)]

@@ -1,23 +1,27 @@
 //! Statistics of failed deliveries.
 
-use std::collections::BTreeSet;
+use std::{cmp::Reverse, collections::BTreeSet};
 
 use serde::{Serialize, Serializer};
 
+use super::cause;
 use crate::{error::Result, model::row::Date};
 
 /// The maximum number of groups per outbox and state.
-pub(crate) const MAX_REASONS: i64 = 100;
+const MAX_GROUPS: usize = 100;
 
 /// The maximum number of labels listed per group. Writers can use any number of event names.
-pub(crate) const MAX_LABELS: i64 = 50;
+pub(crate) const MAX_LABELS: usize = 50;
 
-/// The failed or postponed deliveries to one sink that have the same error.
+/// The failed or postponed deliveries to one sink that have the same cause.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct FailureStats {
     pub(crate) sink: String,
+    /// The error if all deliveries have the same one, or else the cause.
     #[serde(rename = "reason")]
     pub(crate) error: String,
+    /// See [`cause::of`]. As [`Filter::reason`](super::Filter::reason), it selects the group.
+    pub(crate) cause: String,
     #[serde(rename = "state", serialize_with = "serialize_state")]
     pub(crate) is_dead: bool,
     pub(crate) deliveries: u64,
@@ -32,6 +36,52 @@ pub(crate) struct FailureStats {
     pub(crate) last: Option<Date>,
     /// The id of an example row.
     pub(crate) row: Option<String>,
+}
+
+impl FailureStats {
+    pub(crate) fn merge(&mut self, other: &Self) {
+        if self.error != other.error {
+            self.error.clone_from(&self.cause);
+        }
+        self.deliveries += other.deliveries;
+        self.was_attempted |= other.was_attempted;
+        let room = MAX_LABELS.saturating_sub(self.labels.len());
+        let added = Vec::from_iter(other.labels.difference(&self.labels).take(room).cloned());
+        self.labels.extend(added);
+        self.since = self.since.into_iter().chain(other.since).min();
+        self.last = self.last.max(other.last);
+    }
+
+    fn sort_key(&self) -> impl Ord {
+        (self.is_dead, &self.sink, cause::sort_key(&self.cause))
+    }
+}
+
+/// Merges the `groups` that have the same sink, state and cause, and sorts them, largest first.
+pub(crate) fn merge_by_cause<T>(
+    groups: &mut Vec<T>,
+    stats: impl Fn(&T) -> &FailureStats,
+    merge: impl Fn(&mut T, &T),
+) {
+    groups.sort_by(|a, b| stats(a).sort_key().cmp(&stats(b).sort_key()));
+    groups.dedup_by(|next, group| {
+        let (ours, theirs) = (stats(group), stats(next));
+        let is_same = (ours.is_dead, &ours.sink) == (theirs.is_dead, &theirs.sink)
+            && cause::covers(&ours.cause, &theirs.cause);
+        if is_same {
+            merge(group, next);
+        }
+        is_same
+    });
+    groups.sort_by_key(|group| Reverse(stats(group).deliveries));
+}
+
+/// Returns the largest groups of the `failures` of one outbox, dead letters first.
+pub(crate) fn group_by_cause(mut failures: Vec<FailureStats>) -> Vec<FailureStats> {
+    merge_by_cause(&mut failures, |it| it, FailureStats::merge);
+    let (dead, outstanding): (Vec<_>, _) = failures.into_iter().partition(|it| it.is_dead);
+    let largest = [dead, outstanding].map(|groups| groups.into_iter().take(MAX_GROUPS));
+    largest.into_iter().flatten().collect()
 }
 
 fn serialize_state<S: Serializer>(is_dead: &bool, serializer: S) -> Result<S::Ok, S::Error> {

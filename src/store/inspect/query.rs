@@ -6,7 +6,7 @@ use bson::{DateTime, Document};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use super::RowSummary;
+use super::{RowSummary, cause};
 use crate::{
     model::{
         route::RouteId,
@@ -56,7 +56,7 @@ pub(crate) struct Filter {
     /// Only deliveries of events with this name or entity label; can be repeated
     #[arg(long = "event", value_name = "NAME")]
     pub(crate) labels: Vec<String>,
-    /// Only deliveries whose last error or skip reason is exactly this text
+    /// Only deliveries with exactly this last error or skip reason, or with this cause from `status`
     #[arg(long, value_name = "TEXT")]
     pub(crate) reason: Option<String>,
     /// Only rows with a message that was unroutable on this exchange
@@ -72,7 +72,7 @@ pub(crate) struct Filter {
     /// Only rows in this lane
     #[arg(long, value_parser = clap::value_parser!(u8).range(0..128))]
     pub(crate) lane: Option<u8>,
-    /// Only rows with this ordering key, event key or entity id
+    /// Only rows with this ordering key, event key or entity id, in sequence order
     #[arg(long, value_name = "KEY")]
     pub(crate) key: Option<String>,
     /// Only rows that match this MongoDB filter
@@ -158,7 +158,9 @@ impl Filter {
         let is_match = |label: &String| **label == *route.label || Some(label) == name;
         self.sink.as_ref().is_none_or(|sink| **sink == *route.sink)
             && (self.labels.is_empty() || self.labels.iter().any(is_match))
-            && (self.reason.is_none() || self.reason.as_deref() == error)
+            && self.reason.as_deref().is_none_or(|reason| {
+                error.is_some_and(|it| it == reason || cause::covers(reason, &cause::of(it)))
+            })
     }
 
     pub(crate) fn matches_skipped(&self, row: &RowSummary, skipped: &SkippedDelivery) -> bool {

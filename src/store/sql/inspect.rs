@@ -4,8 +4,7 @@
 pub(super) mod summary;
 
 use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet, HashSet},
+    collections::{BTreeSet, HashSet},
     sync::Arc,
     time::Instant,
 };
@@ -34,9 +33,9 @@ use crate::{
         Fetched, StoredId, any_rows,
         backlog::{LaneBacklog, RowFilter},
         inspect::{
-            FailureStats, Filter, Inspector, MAX_LABELS, MAX_REASONS, MAX_UNREADABLE, RouteState,
-            RowDescription, RowMatch, RowSummary, SAMPLE_ROWS, SCAN_WINDOW, ScanDepth, StateFilter,
-            UnreadableReport,
+            FailureStats, Filter, Inspector, MAX_UNREADABLE, RouteState, RowDescription, RowMatch,
+            RowSummary, SAMPLE_ROWS, SCAN_WINDOW, ScanDepth, StateFilter, UnreadableReport, cause,
+            group_by_cause,
         },
     },
 };
@@ -168,7 +167,7 @@ impl Inspector for Table {
         let outstanding =
             routes.map(|route| (false, self.scan_route(&route.sink, &route.label, "TRUE")));
         let [name, id] = ["name", "event_id"].map(|column| self.lookup(column, "TRUE"));
-        let mut groups = BTreeMap::new();
+        let mut failures = Vec::new();
         for (is_dead, scan) in Vec::from_iter(outstanding.chain([(true, self.scan_dead("TRUE"))])) {
             let sql = format!(
                 "SELECT sink, error, attempts, dead_at, {name}, {id} FROM ({}) {} WHERE error IS NOT NULL",
@@ -181,34 +180,21 @@ impl Inspector for Table {
             {
                 let text = |column| record.text(column).unwrap_or_default().to_owned();
                 let dead_at = record.int_opt(3).map(Date);
-                let group = groups
-                    .entry((is_dead, text(0), text(1)))
-                    .or_insert_with(|| FailureStats {
-                        sink: text(0),
-                        error: text(1),
-                        is_dead,
-                        deliveries: 0,
-                        was_attempted: false,
-                        labels: BTreeSet::new(),
-                        since: dead_at,
-                        last: None,
-                        row: Some(text(5)),
-                    });
-                group.deliveries += 1;
-                group.was_attempted |= record.int(2) > 0;
-                group.last = dead_at;
-                if group.labels.len() < MAX_LABELS as usize {
-                    group.labels.insert(text(4));
-                }
+                failures.push(FailureStats {
+                    sink: text(0),
+                    error: text(1),
+                    cause: cause::of(&text(1)),
+                    is_dead,
+                    deliveries: 1,
+                    was_attempted: record.int(2) > 0,
+                    labels: [text(4)].into(),
+                    since: dead_at,
+                    last: dead_at,
+                    row: Some(text(5)),
+                });
             }
         }
-        let mut groups = Vec::from_iter(groups.into_values());
-        groups.sort_by_key(|group| (!group.is_dead, Reverse(group.deliveries)));
-        let by_state = groups.chunk_by(|a, b| a.is_dead == b.is_dead);
-        Ok(by_state
-            .flat_map(|groups| groups.iter().take(MAX_REASONS as usize))
-            .cloned()
-            .collect())
+        Ok(group_by_cause(failures))
     }
 
     async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {

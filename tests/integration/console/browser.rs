@@ -120,6 +120,13 @@ impl Browser {
         .await;
     }
 
+    /// Returns the URLs in the tab's history, including the current one.
+    pub async fn history(&self) -> Vec<String> {
+        let history = self.call("Page.getNavigationHistory", json!({})).await;
+        let entries = history["entries"].as_array().unwrap().iter();
+        entries.map(|it| it["url"].to_string()).collect()
+    }
+
     /// Returns the visible text of the page.
     pub async fn text(&self) -> String {
         let text = self.eval("document.body.innerText").await;

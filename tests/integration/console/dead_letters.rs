@@ -70,8 +70,8 @@ async fn named_event_is_reported_by_name() {
     for (path, expected) in [
         ("/metrics".into(), r#"label="placed",kind="rejected"}"#),
         ("/failures".into(), "placed"),
-        ("/rows?state=dead&label=placed".into(), "shop/placed"),
-        (format!("/row?id={id}"), "<code>order-7</code>"),
+        ("/rows?state=dead&event=placed".into(), "shop/placed"),
+        (format!("/row?id={id}"), ">order-7</a>"),
         (
             format!("/review?action=replay&dead_letter={selection}"),
             "1 dead letters",

@@ -94,3 +94,14 @@ async fn failed_sign_ins_are_logged_and_limited() {
         assert!(fixture.sidecar.logs(secret).is_empty(), "{secret}");
     }
 }
+
+/// Otherwise a link on another site could replace a visitor's login, or use up their attempts.
+#[tokio::test]
+async fn only_the_demo_accepts_sign_in_links() {
+    let fixture = ConsoleFixture::new().await;
+    let form = Client::anonymous(&fixture).get("/login").await.body;
+    assert!(
+        form.contains("name=\"token\"") && !form.contains("data-accepts-link"),
+        "{form}"
+    );
+}

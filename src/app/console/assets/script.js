@@ -1,4 +1,4 @@
-// Progressive enhancement: auto-refresh, live rows and keyboard shortcuts.
+// Progressive enhancement: auto-refresh, live rows, keyboard shortcuts and sign-in links.
 'use strict'
 
 // Skip the refresh in a hidden tab, or if it would discard the user's input or keyboard focus.
@@ -55,6 +55,18 @@ const handleShortcut = (event) => {
   }
 }
 
+// A sign-in link has the token in its fragment, which browsers send to no server or proxy.
+const signInFromLink = () => {
+  const form = document.querySelector('form[data-accepts-link]')
+  const token = new URLSearchParams(location.hash.slice(1)).get('token')
+  if (!form || !token) return
+  history.replaceState(null, '', location.pathname + location.search)
+  form.elements.token.value = token
+  form.submit()
+}
+
+signInFromLink()
+window.addEventListener('hashchange', signInFromLink)
 scheduleRefresh()
 document.addEventListener('keydown', handleShortcut)
 document.querySelectorAll('[data-live]').forEach(streamRows)

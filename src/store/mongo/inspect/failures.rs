@@ -1,4 +1,4 @@
-//! Groups failed deliveries by sink and error.
+//! Groups failed deliveries by sink and cause.
 
 use bson::{Document, RawDocument, doc};
 
@@ -7,7 +7,7 @@ use crate::{
     model::{route::RouteId, row::Date},
     store::{
         backlog::RowFilter,
-        inspect::{FailureStats, MAX_LABELS, MAX_REASONS},
+        inspect::{FailureStats, MAX_LABELS, cause, group_by_cause},
         mongo::{MongoStore, codec, timed},
     },
 };
@@ -27,12 +27,13 @@ impl MongoStore {
                     .filter_map(|group| FailureStats::from_raw(group, field == "dead"));
                 failures.extend(groups);
             }
-            Ok(failures)
+            Ok(group_by_cause(failures))
         };
         timed(&self.rows(), "reading failure statistics", query).await
     }
 }
 
+/// Groups by the exact error, because only the client can tell its cause.
 fn pipeline(field: &str, max_rows: u64) -> Vec<Document> {
     let path = |name: &str| format!("${field}.{name}");
     vec![
@@ -49,9 +50,7 @@ fn pipeline(field: &str, max_rows: u64) -> Vec<Document> {
             "last": { "$max": path("at") },
             "row": { "$first": "$_id" },
         } },
-        doc! { "$sort": { "deliveries": -1 } },
-        doc! { "$limit": MAX_REASONS },
-        doc! { "$set": { "labels": { "$slice": ["$labels", MAX_LABELS] } } },
+        doc! { "$set": { "labels": { "$slice": ["$labels", MAX_LABELS as i64] } } },
     ]
 }
 
@@ -59,6 +58,7 @@ impl FailureStats {
     fn from_raw(group: &RawDocument, is_dead: bool) -> Option<Self> {
         let key = group.get_document("_id").ok()?;
         let sink = key.get_str("sink").ok()?;
+        let error = key.get_str("error").ok()?;
         let labels = group.get_array("labels").ok()?.into_iter();
         let labels = labels.filter_map(|entry| {
             let entry = entry.ok()?.as_document()?;
@@ -73,7 +73,8 @@ impl FailureStats {
         let get_date = |field| group.get_datetime(field).ok().map(Date::from);
         Some(Self {
             sink: sink.to_owned(),
-            error: key.get_str("error").ok()?.to_owned(),
+            error: error.to_owned(),
+            cause: cause::of(error),
             is_dead,
             deliveries: codec::get_i64(group, "deliveries")?.unsigned_abs(),
             was_attempted: codec::get_i64(group, "attempts").is_some_and(|attempts| attempts > 0),

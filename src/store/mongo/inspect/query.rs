@@ -21,7 +21,7 @@ use crate::{
     store::{
         StoredId,
         backlog::RowFilter,
-        inspect::{Filter, RowMatch, SCAN_WINDOW, StateFilter},
+        inspect::{Filter, RowMatch, SCAN_WINDOW, StateFilter, cause},
         mongo::{
             MongoStore,
             migrate::{ID_INDEX, TTL_INDEX},
@@ -103,6 +103,33 @@ impl Filter {
         Some(named(doc! { "$regex": regex }))
     }
 
+    /// If the reason is a cause, returns the start of its errors. The server can match only that.
+    fn cause_prefix(&self) -> Option<&str> {
+        cause::literal_prefix(self.reason.as_deref()?)
+    }
+
+    /// Returns `true` if the server evaluates the whole filter, so that it can apply the limit.
+    fn is_exact(&self) -> bool {
+        self.state() != StateFilter::Unreadable && self.cause_prefix().is_none()
+    }
+
+    /// Evaluates what the server cannot, for a filter that is not [exact](Self::is_exact).
+    fn confirms(&self, matched: &RowMatch) -> bool {
+        let row = &matched.row;
+        let mut failed = row
+            .unfinished()
+            .filter(|(_, route, error)| self.matches(row, route, *error));
+        match self.state() {
+            StateFilter::Unreadable => matched.problem.is_some(),
+            StateFilter::Dead => self.dead_deliveries(matched).next().is_some(),
+            StateFilter::Outstanding | StateFilter::Retrying => {
+                failed.any(|(is_dead, ..)| !is_dead)
+            }
+            StateFilter::All => failed.next().is_some(),
+            StateFilter::Scheduled | StateFilter::Delivered | StateFilter::Skipped => false,
+        }
+    }
+
     /// Returns the scans that answer this filter, given the collection's routes and when each was
     /// registered.
     fn scans(&self, routes: &[(RouteId, Date)]) -> Vec<Scan> {
@@ -114,7 +141,10 @@ impl Filter {
         if !self.labels.is_empty() {
             entry.insert("label", doc! { "$in": &self.labels });
         }
-        if let Some(reason) = &self.reason {
+        if let Some(prefix) = self.cause_prefix() {
+            let literal = prefix.replace(r"\E", r"\E\\E\Q");
+            entry.insert("error", doc! { "$regex": format!(r"^\Q{literal}\E") });
+        } else if let Some(reason) = &self.reason {
             entry.insert("error", reason);
         } else if state == StateFilter::Retrying {
             entry.insert("error", doc! { "$exists": true });
@@ -313,10 +343,10 @@ impl Filter {
     }
 
     fn pipeline(&self, scan: Scan) -> Vec<Document> {
-        // Only the client can tell whether a row is unreadable, so the server cannot sort or limit.
-        let is_exact = self.state() != StateFilter::Unreadable;
+        // Only the client can tell whether a row is unreadable, and sorting all suspects is costly.
+        let is_sortable = self.state() != StateFilter::Unreadable;
         let direction = if self.newest { -1 } else { 1 };
-        let sort = is_exact.then(|| doc! { "$sort": { scan.time_field: direction } });
+        let sort = is_sortable.then(|| doc! { "$sort": { scan.time_field: direction } });
         let mut stages = vec![self.index_stage(&scan)];
         stages.extend(sort.clone().filter(|_| scan.is_sorted));
         stages.extend(
@@ -349,7 +379,7 @@ impl Filter {
             stages.push(doc! { "$project": summary_projection() });
         }
         stages.extend(sort.filter(|_| !scan.is_sorted));
-        let limit = self.max_rows().filter(|_| is_exact);
+        let limit = self.max_rows().filter(|_| self.is_exact());
         stages.extend(limit.map(|limit| doc! { "$limit": i64::from(limit) }));
         stages
     }
@@ -379,7 +409,7 @@ impl MongoStore {
             .batch_size(BATCH_SIZE)
             .max_time(filter.timeout)
             .build();
-        let (needs_validation, state) = (filter.needs_validation(), filter.state());
+        let needs_validation = filter.needs_validation();
         let open = |scan: Scan| async {
             let (index, stages) = (scan.index.unwrap_or(ID_INDEX), filter.pipeline(scan));
             let cursor = self.aggregate(&stages, index, options.clone());
@@ -396,6 +426,7 @@ impl MongoStore {
         let cursors = try_join_all(filter.scans(routes).into_iter().map(open)).await?;
         for cursor in cursors.into_iter().flatten() {
             let (component, routes) = (component.to_owned(), routes.to_vec());
+            let filter = filter.clone();
             let rows = try_unfold(cursor, move |mut cursor| async move {
                 let next = timed(&self.rows(), "reading rows", cursor.try_next()).await?;
                 Ok(next.map(|row| (row, cursor)))
@@ -404,7 +435,7 @@ impl MongoStore {
                 let matched = self
                     .to_match(&component, &raw, needs_validation)
                     .with_routes(&routes);
-                let is_match = state != StateFilter::Unreadable || matched.problem.is_some();
+                let is_match = filter.is_exact() || filter.confirms(&matched);
                 ready(Ok(is_match.then_some(matched)))
             });
             streams.push(rows.boxed());

@@ -1,0 +1,182 @@
+//! Finds out whether replayed events will arrive after later events of their keys.
+
+use std::{
+    collections::{HashMap, HashSet},
+    slice,
+    time::Duration,
+};
+
+use bson::DateTime;
+
+use super::{
+    Date, OutboxHandle,
+    rows::{is_scan_limited, scan},
+};
+use crate::{
+    error::Result,
+    model::{retention::Retention, route::RouteId},
+    store::{
+        inspect::{Filter, RouteState, RowMatch, RowSummary, SCAN_WINDOW, StateFilter},
+        registry::RegistrySnapshot,
+    },
+};
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A later event can have an earlier time, if its writer's clock is behind.
+const CLOCK_SKEW_MS: i64 = 60_000;
+
+/// The place of an event among those of its key.
+#[derive(Clone, Copy)]
+pub(super) struct Position {
+    seq: Option<i64>,
+    due: Option<Date>,
+}
+
+impl Position {
+    pub(super) fn of(row: &RowSummary) -> Self {
+        Self {
+            seq: row.seq,
+            due: row.pending,
+        }
+    }
+
+    fn is_after(self, other: Self) -> bool {
+        let numbers = self.seq.zip(other.seq);
+        numbers.map_or(self.due > other.due, |(ours, theirs)| ours > theirs)
+    }
+}
+
+/// A keyed event that is about to be sent again.
+pub(super) struct Replayed<'a> {
+    pub(super) id: &'a str,
+    pub(super) key: &'a str,
+    pub(super) position: Position,
+    pub(super) sinks: Vec<&'a str>,
+}
+
+/// The number of replayed events that arrive after later events of their keys.
+#[derive(Default)]
+pub(super) struct Overtaken {
+    /// A sink has already received a later event.
+    certain: u64,
+    /// A later event is on its way too, or may be among the rows that could not be examined.
+    possible: u64,
+}
+
+impl Overtaken {
+    /// Counts the `events` of one outbox. Finished rows are not indexed by key, so this examines a
+    /// bounded number of them.
+    pub(super) async fn add(
+        &mut self,
+        outbox: &OutboxHandle,
+        registry: &RegistrySnapshot,
+        events: &[Replayed<'_>],
+    ) {
+        if events.is_empty() {
+            return;
+        }
+        // A warning must not prevent the replay.
+        let history = History::load(outbox, registry, events).await;
+        let history = history.unwrap_or_else(|error| {
+            tracing::debug!(%error, "failed to read the later events of replayed keys");
+            History::default()
+        });
+        let registered = registry.sinks_for(outbox.name()).flat_map(|it| &it.routes);
+        let routes = Vec::from_iter(registered.map(|it| &it.route));
+        let replayed = HashSet::<_>::from_iter(
+            (events.iter()).flat_map(|event| event.sinks.iter().map(|sink| (event.id, *sink))),
+        );
+        let expired_before = match registry.retention(outbox.name()) {
+            Some(Retention::For(period)) => Some(Date(registry.now() - period.as_millis() as i64)),
+            Some(Retention::Forever) | None => None,
+        };
+        for event in events {
+            let rows = history.rows.get(event.key).into_iter().flatten();
+            let later = rows.filter(|it| Position::of(&it.row).is_after(event.position));
+            let mut deliveries = later.flat_map(|later| {
+                let routes = routes.iter().filter(|it| event.sinks.contains(&&*it.sink));
+                let carrying = routes.filter(move |route| later.is_carried_by(route));
+                carrying.map(move |route| (&later.row, *route))
+            });
+            let is_received = |(row, route): (&RowSummary, &RouteId)| {
+                matches!(row.state(route), RouteState::Delivered)
+            };
+            let is_under_way = |(row, route): (&RowSummary, &RouteId)| match row.state(route) {
+                RouteState::Unattempted => row.scheduled_for().is_none(),
+                RouteState::Outstanding(_) => true,
+                // Replays are not ordered among themselves.
+                _ => replayed.contains(&(&*row.id, &*route.sink)),
+            };
+            if deliveries.clone().any(is_received) {
+                self.certain += 1;
+            } else if deliveries.any(is_under_way)
+                || !history.is_complete
+                || event.position.due < expired_before
+            {
+                self.possible += 1;
+            }
+        }
+    }
+
+    /// Returns a warning, unless all events keep their order. It names no key, which may be hidden.
+    pub(super) fn warning(&self) -> Option<String> {
+        let describe = |count, verb| match count {
+            0 => None,
+            1 => Some(format!(
+                "1 event {verb} arrive after later events of its key"
+            )),
+            _ => Some(format!(
+                "{count} events {verb} arrive after later events of their keys"
+            )),
+        };
+        let parts = [
+            describe(self.certain, "will"),
+            describe(self.possible, "may"),
+        ];
+        parts
+            .into_iter()
+            .flatten()
+            .reduce(|a, b| format!("{a}, and {b}"))
+    }
+}
+
+/// The rows of some keys.
+#[derive(Default)]
+struct History {
+    rows: HashMap<String, Vec<RowMatch>>,
+    is_complete: bool,
+}
+
+impl History {
+    /// Reads the rows of the keys of `events`, from the earliest of those on.
+    async fn load(
+        outbox: &OutboxHandle,
+        registry: &RegistrySnapshot,
+        events: &[Replayed<'_>],
+    ) -> Result<Self> {
+        let mut rows = HashMap::from_iter(events.iter().map(|it| (it.key.to_owned(), Vec::new())));
+        let earliest = events.iter().map(|it| it.position.due).min().flatten();
+        let filter = Filter {
+            state: Some(StateFilter::All),
+            since: earliest.map(|due| DateTime::from_millis(due.0.saturating_sub(CLOCK_SKEW_MS))),
+            // A filter takes only one key.
+            key: rows.keys().next().filter(|_| rows.len() == 1).cloned(),
+            limit: SCAN_WINDOW as u32,
+            is_bounded: true,
+            timeout: Some(QUERY_TIMEOUT),
+            ..Filter::default()
+        };
+        let (outboxes, mut examined) = (slice::from_ref(outbox), 0);
+        let mut matches = scan(outboxes, registry, &filter).await?;
+        while let Some((_, matched)) = matches.next().await? {
+            examined += 1;
+            if let Some(rows) = matched.row.key.as_ref().and_then(|key| rows.get_mut(key)) {
+                rows.push(matched);
+            }
+        }
+        let is_complete =
+            examined < SCAN_WINDOW && !is_scan_limited(outboxes, registry, &filter).await?;
+        Ok(Self { rows, is_complete })
+    }
+}

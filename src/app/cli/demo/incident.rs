@@ -1,0 +1,173 @@
+//! Stages the demo's incident, tells its story and follows its resolution.
+
+use std::time::{Duration, Instant};
+
+use tokio::{sync::watch, time::sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    Result, print,
+    shop::{Fault, OrderEvent},
+    warehouse::Warehouse,
+};
+use crate::{
+    admin::{
+        Outboxes,
+        limits::{Limits, POLL_INTERVAL},
+        replay::{Operation, Plan},
+    },
+    app::config::Config,
+    store::inspect::{Filter, StateFilter},
+};
+
+/// How long the relay may make no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) struct Incident<'a> {
+    outboxes: Outboxes,
+    warehouse: &'a watch::Sender<Warehouse>,
+    events: usize,
+    dead: usize,
+    retrying: usize,
+    /// The events behind those that are retrying.
+    waiting: usize,
+}
+
+impl<'a> Incident<'a> {
+    /// Waits until the relay has stored every failure of `events`, and then fixes the warehouse.
+    pub(super) async fn stage(
+        config: &Config,
+        events: &[OrderEvent],
+        warehouse: &'a watch::Sender<Warehouse>,
+    ) -> Result<Self> {
+        let is_retried = |event: &OrderEvent| event.fault == Some(Fault::LedgerLocked);
+        let failed = events.iter().filter(|it| it.fault.is_some()).count();
+        let retrying = events.iter().filter(|it| is_retried(it)).count();
+        let orders = events.chunk_by(|a, b| a.order == b.order);
+        let waiting = orders.flat_map(|it| it.iter().skip_while(|it| !is_retried(it)).skip(1));
+        let incident = Self {
+            outboxes: Outboxes::find(&config.connect().await?, &config.topology(), &[]).await?,
+            warehouse,
+            events: events.len(),
+            dead: failed - retrying,
+            retrying,
+            waiting: waiting.count(),
+        };
+        wait_for_zero(async || {
+            let mut stored = 0;
+            for outbox in &incident.outboxes.collections {
+                let groups = outbox.store.inspector().failure_stats(u64::MAX).await?;
+                stored += groups
+                    .iter()
+                    .map(|it| it.deliveries as usize)
+                    .sum::<usize>();
+            }
+            let missing = warehouse.borrow().missing();
+            Ok(missing.saturating_sub(stored + incident.waiting))
+        })
+        .await?;
+        warehouse.send_modify(|warehouse| warehouse.is_fixed = true);
+        Ok(incident)
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let Self {
+            events,
+            dead,
+            retrying,
+            waiting,
+            ..
+        } = self;
+        let delivered = events - dead - retrying - waiting;
+        format!(
+            "A shop committed {events} order events, each in one transaction with its order. The relay
+sends them to a warehouse's webhook, in order for each key. The warehouse had a bad deploy:
+
+  {delivered:>3} were delivered.
+  {dead:>3} were rejected with HTTP 422 and are dead letters, which are never retried.
+  {retrying:>3} failed with HTTP 500, and their next attempt is hours away.
+  {waiting:>3} wait behind those, because a failing event blocks its key.
+
+The warehouse is fixed now, and nothing is lost.\n"
+        )
+    }
+
+    /// Tells the visitor what to do, and reports what arrives. Returns only an error.
+    pub(super) async fn guide(&self, link: &str) -> Result<()> {
+        print(&format!(
+            "Sign in: {link}
+
+  1. Open Failures, which groups the errors by cause. Select a count, then a key, to see an order.
+  2. Replay both groups of dead letters.
+  3. Choose Retry now for the third group. The events behind it follow on their own.
+
+Waiting for you. Press Ctrl-C to stop.\n"
+        ))?;
+        let (mut updates, mut reported, mut is_resolved) = (self.warehouse.subscribe(), 0, false);
+        loop {
+            let (arrivals, missing) = {
+                let warehouse = updates.wait_for(|it| it.arrivals.len() > reported).await?;
+                (warehouse.arrivals[reported..].to_vec(), warehouse.missing())
+            };
+            reported += arrivals.len();
+            for arrival in arrivals {
+                print(&format!("  {arrival}"))?;
+            }
+            if missing == 0 && !std::mem::replace(&mut is_resolved, true) {
+                print(&format!(
+                    "\n{}\nThe console stays open until Ctrl-C. Try to resend an order's first event.",
+                    self.verdict()
+                ))?;
+            }
+        }
+    }
+
+    /// Does what the visitor would do, and waits until every event has arrived.
+    pub(super) async fn resolve(&self) -> Result<()> {
+        print("Replaying the dead letters, and retrying the failed events now.")?;
+        let limits = Limits {
+            approval: Some("demo".into()),
+            ..Limits::default()
+        };
+        let (database, outboxes) = (&self.outboxes.database, &self.outboxes.collections);
+        for state in [StateFilter::Dead, StateFilter::Retrying] {
+            let filter = Filter {
+                state: Some(state),
+                ..Filter::default()
+            };
+            let mut plan = Plan::new(Operation::Replay, database, outboxes, filter).await?;
+            plan.run(&limits, false, &CancellationToken::new(), |_, _, _| {})
+                .await?;
+        }
+        wait_for_zero(async || Ok(self.warehouse.borrow().missing())).await?;
+        Ok(print(&self.verdict())?)
+    }
+
+    fn verdict(&self) -> String {
+        let events = self.events;
+        match self.warehouse.borrow().out_of_order {
+            0 => format!("Resolved: all {events} events were delivered, in order for each key."),
+            early => format!(
+                "Resolved: all {events} events were delivered, but {early} overtook an earlier \
+                 event. Discarding an event unblocks its key."
+            ),
+        }
+    }
+}
+
+/// Polls the number of events that the relay has yet to handle, until there are none.
+async fn wait_for_zero(remaining: impl AsyncFn() -> Result<usize>) -> Result<()> {
+    let (mut lowest, mut last_progress) = (usize::MAX, Instant::now());
+    loop {
+        match remaining().await? {
+            0 => return Ok(()),
+            count if count < lowest => (lowest, last_progress) = (count, Instant::now()),
+            count if last_progress.elapsed() > STALL_TIMEOUT => {
+                let remedy = "if you use an HTTP proxy, set NO_PROXY=127.0.0.1";
+                return Err(format!("{count} events did not arrive; {remedy}").into());
+            }
+            _ => {}
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,103 @@
+//! The demo's receiver: a webhook that fails some events until it is fixed.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    io,
+};
+
+use axum::{http::StatusCode, routing::post};
+use serde_json::{Value, json};
+use tokio::{net::TcpListener, sync::watch};
+
+use super::shop::{Fault, OrderEvent};
+
+/// An order number, and the position of an event in that order.
+type EventId = (u32, u32);
+
+/// What the webhook expects and what it has received.
+#[derive(Default)]
+pub(super) struct Warehouse {
+    committed: BTreeMap<EventId, OrderEvent>,
+    received: HashSet<EventId>,
+    pub(super) is_fixed: bool,
+    pub(super) failed_attempts: usize,
+    /// Events that first arrived before an earlier one of their order.
+    pub(super) out_of_order: usize,
+    /// Requests that carried no committed event.
+    pub(super) unexpected: usize,
+    /// Describes each event that arrived after the fix.
+    pub(super) arrivals: Vec<String>,
+}
+
+impl Warehouse {
+    pub(super) fn new(committed: &[OrderEvent]) -> Self {
+        let by_id = committed.iter().map(|it| ((it.order, it.step), it.clone()));
+        Self {
+            committed: by_id.collect(),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn delivered(&self) -> usize {
+        self.received.len()
+    }
+
+    pub(super) fn missing(&self) -> usize {
+        self.committed.len() - self.received.len()
+    }
+
+    fn receive(&mut self, payload: &Value) -> (StatusCode, String) {
+        let number = |field: &str| u32::try_from(payload[field].as_u64()?).ok();
+        let id = number("order").zip(number("version"));
+        let Some(event) = id.and_then(|id| self.committed.get(&id)) else {
+            self.unexpected += 1;
+            return (StatusCode::BAD_REQUEST, String::new());
+        };
+        if let Some(fault) = event.fault.filter(|_| !self.is_fixed) {
+            self.failed_attempts += 1;
+            return failure(fault);
+        }
+        let (order, step) = (event.order, event.step);
+        let is_new = self.received.insert((order, step));
+        if is_new && (1..step).any(|earlier| !self.received.contains(&(order, earlier))) {
+            self.out_of_order += 1;
+        }
+        if self.is_fixed {
+            let (key, name, again) = (event.key(), event.name, if is_new { "" } else { " again" });
+            self.arrivals
+                .push(format!("received {key} #{step} {name}{again}"));
+        }
+        (StatusCode::OK, String::new())
+    }
+}
+
+/// Like most APIs, the webhook puts an id in each error response.
+fn failure(fault: Fault) -> (StatusCode, String) {
+    let (status, error) = match fault {
+        Fault::UnknownCarrier => (StatusCode::UNPROCESSABLE_ENTITY, "unknown carrier"),
+        Fault::UnknownReason => (
+            StatusCode::UNPROCESSABLE_ENTITY,
+            "unknown cancellation reason",
+        ),
+        Fault::LedgerLocked => (StatusCode::INTERNAL_SERVER_ERROR, "the ledger is locked"),
+    };
+    let id = format!("req_{:08x}", rand::random::<u32>());
+    (
+        status,
+        json!({ "error": error, "request_id": id }).to_string(),
+    )
+}
+
+/// Starts the webhook and returns its URL.
+pub(super) async fn serve(warehouse: watch::Sender<Warehouse>) -> io::Result<String> {
+    let receive = move |body: String| async move {
+        let payload = serde_json::from_str(&body).unwrap_or_default();
+        let mut response = Default::default();
+        warehouse.send_modify(|warehouse| response = warehouse.receive(&payload));
+        response
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let url = format!("http://{}/", listener.local_addr()?);
+    tokio::spawn(axum::serve(listener, post(receive)).into_future());
+    Ok(url)
+}
