@@ -64,7 +64,7 @@ pub(crate) use crate::model::transition::REGISTRY_MAX_AGE;
 pub(crate) use crate::model::transition::{DeadDelivery, PendingDelivery};
 #[cfg(feature = "sidecar")]
 pub(crate) use connect::{
-    ConnectError, ConnectOptions, Purpose, connect, ddl, describe_error, has_one_pool,
+    ConnectError, ConnectOptions, MONGODB, Purpose, connect, ddl, describe_error, has_one_pool,
     resolve_name, url_kind, validate_url,
 };
 #[cfg(any(feature = "mongodb", feature = "sql", feature = "sidecar"))]

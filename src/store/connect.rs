@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 const UNKNOWN_SCHEME: &str = "expected a URL that starts with mongodb://, postgres://, mysql:// or \
     sqlite:, such as postgres://user:password@host/database or sqlite:PATH";
 
-pub(super) const MONGODB: &str = "mongodb";
+pub(crate) const MONGODB: &str = "mongodb";
 
 #[cfg(not(feature = "mongodb"))]
 const NO_MONGODB: &str = "this binary was built without MongoDB; enable the `mongodb` feature";

@@ -32,7 +32,7 @@ pub(super) struct Selector {
     pub(super) target: Target,
 }
 
-const ROW_COLUMNS: [Column<RowMatch>; 8] = [
+const ROW_COLUMNS: [Column<RowMatch>; 7] = [
     ("ID", |item| item.row.id.clone()),
     ("COMPONENT", |item| item.component.clone()),
     ("LANE", |item| or_dash(item.row.lane)),
@@ -42,7 +42,6 @@ const ROW_COLUMNS: [Column<RowMatch>; 8] = [
     }),
     ("EVENT", |item| or_dash(item.row.name.as_ref())),
     ("KEY", |item| or_dash(item.row.key.as_ref())),
-    ("SEQ", |item| or_dash(item.row.seq)),
     ("UNDELIVERED", |item| {
         item.problem
             .clone()
@@ -51,7 +50,7 @@ const ROW_COLUMNS: [Column<RowMatch>; 8] = [
 ];
 
 /// Rows are streamed, so the column widths are fixed.
-const WIDTHS: [usize; 8] = [36, 20, 4, 34, 16, 24, 4, 0];
+const WIDTHS: [usize; 7] = [36, 20, 4, 34, 16, 24, 0];
 
 const DELIVERY_COLUMNS: [Column<Delivery>; 6] = [
     ("SINK", |delivery| delivery.route.sink.to_string()),

@@ -470,7 +470,7 @@ impl View for Review {
         let deliveries = deliveries_name(&self.search);
         let summary = match self.kind {
             ActionKind::Replay if self.is_resend() => {
-                format!("{number} {deliveries} will be sent again, as duplicates ({subject}).")
+                format!("The sink will receive a duplicate of each matching message ({subject}).")
             }
             ActionKind::Replay => {
                 format!("{number} {deliveries} will be replayed ({subject}).")

@@ -165,7 +165,7 @@ fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
     };
     let orphan_note = delivery.dead_in_seconds.map(|remaining| {
         let remaining = format_secs(remaining);
-        format!("No instance serves this event for the sink. The delivery will be dead-lettered in {remaining}.")
+        format!("No instance serves this route. The delivery will be dead-lettered in {remaining}.")
     });
     vec![
         html! { (delivery.route.sink) },

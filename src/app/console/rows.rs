@@ -19,7 +19,7 @@ use crate::{
         rows::{MAX_PAGES, Page, WAITING_FOR_KEY, load_page},
     },
     store::{
-        DeadDelivery,
+        DeadDelivery, MONGODB,
         inspect::{Filter, RowMatch, RowSummary, SCAN_WINDOW, StateFilter},
     },
 };
@@ -147,6 +147,8 @@ impl Rows {
                 label { "Older than" input name="older_than" value=[param("older_than").or(param("until"))] placeholder="5m" size="6"; }
                 @if self.show_payloads {
                     label { "Key" input name="key" value=[param("key")] placeholder="order-7" size="12"; }
+                }
+                @if self.show_payloads && self.outboxes.database.kind() == MONGODB {
                     label { "Event field" input name="field" value=[param("field")] placeholder="payload.country" size="14"; }
                     label { "Equals" input name="value" value=[param("value")] placeholder="de" size="12"; }
                 }

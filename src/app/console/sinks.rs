@@ -1,6 +1,9 @@
 //! The Sinks page: backlog and health per sink, with pause and resume controls.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+};
 
 use maud::{Markup, html};
 use serde_json::{Value, json};
@@ -55,13 +58,15 @@ impl View for Sinks {
                         Some(pause) => (resume_form(name, pause, session)),
                         None => (running_forms(name, session)),
                     }
-                    (table(&COLUMNS, sinks.into_iter().map(cells)))
+                    (table(&COLUMNS, sinks.iter().copied().map(cells)))
+                    (render_issues(sinks.iter().flat_map(|sink| &sink.issues)))
                 }
             }
             @for sink in &health.unbound {
                 section.card id={ "sink-" (sink.sink) } {
                     h2 { (sink.sink) }
                     (table(&COLUMNS, [sink].into_iter().map(unbound_cells)))
+                    (render_issues(&sink.issues))
                 }
             }
         }
@@ -101,7 +106,7 @@ fn running_forms(name: &str, session: &Session) -> Markup {
     }
 }
 
-pub(super) const COLUMNS: [&str; 9] = [
+pub(super) const COLUMNS: [&str; 8] = [
     "Sink",
     "Outbox",
     "Events",
@@ -110,7 +115,6 @@ pub(super) const COLUMNS: [&str; 9] = [
     "Oldest",
     "Retrying",
     "Dead",
-    "Issues",
 ];
 
 /// Renders the status of one sink in one outbox, in the order of [`COLUMNS`].
@@ -138,7 +142,6 @@ pub(super) fn cells(health: &SinkHealth) -> Vec<Markup> {
         },
         html! { a href=(rows_url("retrying")) { (format_count(sink.retrying, sink.retrying_more)) } },
         html! { a href=(rows_url("dead")) { (format_count(sink.dead, sink.dead_more)) } },
-        render_causes(&health.issues),
     ]
 }
 
@@ -147,7 +150,6 @@ pub(super) fn unbound_cells(sink: &UnboundSink) -> Vec<Markup> {
     let cell = |column: &str| match column {
         "Sink" => html! { a href={ "/sinks#sink-" (sink.sink) } { (sink.sink) } },
         "State" => state_badge(sink.state),
-        "Issues" => render_causes(&sink.issues),
         _ => html! { "-" },
     };
     COLUMNS.map(cell).into()
@@ -173,10 +175,19 @@ pub(super) fn state_badge(state: SinkState) -> Markup {
     badge(kind, &state.to_string())
 }
 
-fn render_causes(issues: &[Issue]) -> Markup {
+/// An issue of the whole sink is reported for each of its outboxes, but listed once.
+fn render_issues<'a>(issues: impl IntoIterator<Item = &'a Issue>) -> Markup {
+    let mut seen = HashSet::new();
+    let issues = issues
+        .into_iter()
+        .filter(|it| seen.insert((&it.subject, &it.cause)));
     html! {
         @for issue in issues {
-            p { (issue.cause) @if let Some(since) = issue.since { " (started " (relative_time(since)) ")" } }
+            p.issue {
+                @if let Some(outbox) = &issue.collection { strong { (outbox) } ": " }
+                (issue.cause)
+                @if let Some(since) = issue.since { " (started " (relative_time(since)) ")" }
+            }
         }
     }
 }

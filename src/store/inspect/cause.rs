@@ -15,7 +15,15 @@ const ELLIPSIS: char = '…';
 const RESPONSE_MARKER: &str = "; response:";
 
 /// A short number after one of these words names the kind of an error, as in `HTTP 422`.
-const CODE_WORDS: [&str; 5] = ["http", "status", "code", "error", "errno"];
+const CODE_WORDS: [&str; 7] = [
+    "http",
+    "status",
+    "statuscode",
+    "code",
+    "error",
+    "errorcode",
+    "errno",
+];
 const MAX_CODE_LEN: usize = 6;
 
 /// Returns `error` with `*` in place of ids, numbers, times, email addresses and quoted values.
@@ -35,7 +43,7 @@ pub(crate) fn of(error: &str) -> String {
             first_word(text),
             delimited_value(&cause, previous, gap, text),
         );
-        if value_len.is_some() || is_value(word, previous) {
+        if value_len.is_some() || is_value(word) && !is_code(previous, gap, text) {
             push_wildcard(&mut cause);
         } else {
             cause.push_str(word);
@@ -100,14 +108,22 @@ fn is_id_field(name: &str) -> bool {
         || name.ends_with("ID") && name.contains(char::is_lowercase)
 }
 
-fn is_value(word: &str, previous: &str) -> bool {
-    if !word.contains(|c: char| c.is_ascii_digit() || c == '@') {
-        return is_random(word);
+fn is_value(word: &str) -> bool {
+    word.contains(|c: char| c.is_ascii_digit() || c == '@') || is_random(word)
+}
+
+/// Returns `true` if `text` starts with a status or an error code.
+fn is_code(previous: &str, gap: &str, text: &str) -> bool {
+    let word = first_word(text);
+    if previous.is_empty() {
+        return word
+            .parse()
+            .is_ok_and(|status: u16| (400..600).contains(&status));
     }
-    let previous = previous.to_ascii_lowercase();
-    let is_code = word.len() <= MAX_CODE_LEN
-        && (previous.is_empty() || CODE_WORDS.iter().any(|it| previous.ends_with(it)));
-    !is_code
+    let name = previous.to_ascii_lowercase().replace(['_', '-'], "");
+    // In `"error": "17 is unknown"`, the number only starts a sentence.
+    let is_whole = gap == " " || !text[word.len()..].starts_with(' ');
+    CODE_WORDS.contains(&&*name) && word.len() <= MAX_CODE_LEN && is_whole
 }
 
 /// Recognizes the random ids that happen to have no digit. Unlike those, names in camel case have
@@ -169,6 +185,11 @@ mod tests {
                 r#"when: cannot add String("*")"#,
             ),
             ("error 0198c0de7f00", "error *"),
+            ("17 is unknown", "* is unknown"),
+            (
+                r#"{"error":"A-17 is unknown","zip_code":10115}"#,
+                r#"{"error":"* is unknown","zip_code":*}"#,
+            ),
         ] {
             assert_eq!(of(error), expected);
             assert_eq!(of(expected), expected);

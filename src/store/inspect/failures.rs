@@ -53,7 +53,7 @@ impl FailureStats {
     }
 
     fn sort_key(&self) -> impl Ord {
-        (self.is_dead, &self.sink, cause::sort_key(&self.cause))
+        (!self.is_dead, &self.sink, cause::sort_key(&self.cause))
     }
 }
 

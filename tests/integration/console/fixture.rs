@@ -51,7 +51,7 @@ impl ConsoleFixture {
             format!("anna write {WRITE_TOKEN}\nscreen read {READ_TOKEN}\n"),
         );
         let sink = format!(
-            "[[sink]]\nname = \"shop\"\nkind = \"http\"\nevents = [\"*\"]\nurl = \"{}\"\nsecret = \"whsec_c2VjcmV0IG9mIHRoZSB0ZWEgcG90cw==\"\n",
+            "[[sink]]\nname = \"shop\"\nkind = \"http\"\nevents = [\"*\"]\ncapture_response = true\nurl = \"{}\"\nsecret = \"whsec_c2VjcmV0IG9mIHRoZSB0ZWEgcG90cw==\"\n",
             hook.url("/events")
         );
         let file = write("toa-outbox.toml", sink);

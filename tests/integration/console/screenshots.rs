@@ -96,7 +96,11 @@ async fn seed_outage() -> (ConsoleFixture, Sidecar) {
     hook.respond_with(|request| {
         let is_shop = request.request_line.contains("/events");
         let is_rejected = is_shop && request.text().contains("jade");
-        Reply::status(if is_rejected { 422 } else { 204 })
+        if !is_rejected {
+            return Reply::status(204);
+        }
+        let id = request.header("toa-row");
+        Reply::body(422, format!("unknown material in event {id}"))
     });
     let traffic = (4700..4760).map(|number| match number % 20 {
         11 => pot(number, "jade"),
@@ -149,6 +153,7 @@ async fn capture_screenshots() {
         ("rows", "/rows".to_owned()),
         ("dead", "/rows?state=dead".to_owned()),
         ("row", format!("/row?id={id}")),
+        ("key", "/rows?state=all&key=order-1572".to_owned()),
         ("sinks", "/sinks".to_owned()),
         ("review", "/review?action=replay&sink=shop".to_owned()),
         ("actions", "/actions".to_owned()),

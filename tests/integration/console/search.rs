@@ -2,12 +2,12 @@
 
 use bson::{DateTime, Document, doc};
 use serde_json::Value;
-use test_support::state;
+use test_support::{eventually, state};
 
 use crate::{
     console::{
         browser::Browser,
-        fixture::{ConsoleFixture, WRITE_TOKEN},
+        fixture::{ConsoleFixture, TIMEOUT, WRITE_TOKEN},
         http::Client,
     },
     sidecar::fixture::row,
@@ -147,4 +147,38 @@ async fn scan_limit_is_reported_and_can_be_lifted() {
     browser.wait_for("more rows may match").await;
     browser.click("Search all rows").await;
     browser.wait_for("brewed").await;
+}
+
+#[tokio::test]
+async fn key_is_listed_in_sequence_order_and_can_be_resent() {
+    let fixture = ConsoleFixture::new().await;
+    fixture.publish_row().await;
+    let (now, mut ids) = (DateTime::now().timestamp_millis(), Vec::new());
+    for (seq, age) in [(1_i64, 2000), (2, 1000), (3, 3000)] {
+        let (id, mut row) = named("pot-1", "de");
+        row.extend(doc! { "key": "pot-1", "seq": seq });
+        row.extend(state::published_fields(DateTime::from_millis(now + age)));
+        fixture.base.rows().insert_one(row).await.unwrap();
+        ids.push(id);
+    }
+    let page = search(&fixture, "state=all&key=pot-1").await;
+    let listed = page["rows"].as_array().unwrap().iter();
+    assert_eq!(Vec::from_iter(listed.map(|row| &row["seq"])), [1, 2, 3]);
+
+    let client = Client::bearer(&fixture, WRITE_TOKEN);
+    for (id, is_overtaken) in [(&ids[2], false), (&ids[1], true)] {
+        let form = format!("action=replay&state=delivered&sink=shop&id={id}");
+        client.post("/api/actions", &form).await;
+        let outcome = eventually(TIMEOUT, "the resend has finished", async || {
+            let log: Value = serde_json::from_str(&client.get("/api/actions").await.body).unwrap();
+            log[0]["outcome"].as_str().map(str::to_owned)
+        })
+        .await;
+        assert!(outcome.starts_with("1 delivered"), "{outcome}");
+        assert_eq!(
+            outcome.contains("will arrive after later"),
+            is_overtaken,
+            "{outcome}"
+        );
+    }
 }

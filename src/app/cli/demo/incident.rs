@@ -99,7 +99,7 @@ The warehouse is fixed now, and nothing is lost.\n"
 
   1. Open Failures, which groups the errors by cause. Select a count, then a key, to see an order.
   2. Replay both groups of dead letters.
-  3. Choose Retry now for the third group. The events behind it follow on their own.
+  3. Choose Retry now for the outstanding group. The events behind it then follow.
 
 Waiting for you. Press Ctrl-C to stop.\n"
         ))?;
