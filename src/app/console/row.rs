@@ -77,8 +77,8 @@ impl View for Row {
 }
 
 impl Row {
-    /// Renders the buttons for a delivery. Only the replay of an event without a key, which cannot
-    /// repeat or reorder anything, needs no confirmation.
+    /// Renders the buttons for a delivery. Each asks for confirmation, except for the replay of a
+    /// row that is not keyed, which needs no warning about order.
     fn actions(&self, row: &RowDetails, delivery: &Delivery, session: &Session) -> Markup {
         let label_param = if row.name.is_some() { "event" } else { "label" };
         let fields = |action, state| {

@@ -144,13 +144,13 @@ impl Rows {
                 @if let Some(label) = param("label") {
                     label { "Label" input name="label" value=(label) size="9"; }
                 }
-                label { "Older than" input name="older_than" value=[param("older_than").or(param("until"))] placeholder="5m" size="6"; }
+                label { "Older than" input name="older_than" value=[param("older_than").or(param("until"))] placeholder="5m" size="5"; }
                 @if self.show_payloads {
-                    label { "Key" input name="key" value=[param("key")] placeholder="order-7" size="12"; }
+                    label { "Key" input name="key" value=[param("key")] placeholder="order-7" size="10"; }
                 }
                 @if self.show_payloads && self.outboxes.database.kind() == MONGODB {
                     label { "Event field" input name="field" value=[param("field")] placeholder="payload.country" size="14"; }
-                    label { "Equals" input name="value" value=[param("value")] placeholder="de" size="12"; }
+                    label { "Equals" input name="value" value=[param("value")] placeholder="de" size="8"; }
                 }
                 @if let Some(reason) = param("reason") {
                     label.wide { "Reason" input name="reason" value=(reason); }

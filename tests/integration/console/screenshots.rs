@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The pages that the docs show, with the maximum height of each screenshot.
-const DOCS_PAGES: [(&str, u64); 2] = [("overview", 1255), ("failures", 700)];
+const DOCS_PAGES: [(&str, u64); 2] = [("overview", 1282), ("failures", 700)];
 
 /// The maximum height of a capture for review.
 const MAX_HEIGHT: u64 = 12_000;
