@@ -68,7 +68,7 @@ async fn named_event_is_reported_by_name() {
     assert!(line.contains("placed"), "{line}");
     let selection = format!("{}%7C{id}%7Cshop/placed", fixture.base.rows().name());
     for (path, expected) in [
-        ("/metrics".into(), r#"label="placed",kind="rejected"}"#),
+        ("/metrics".into(), r#"event="placed",kind="rejected"}"#),
         ("/failures".into(), "placed"),
         ("/rows?state=dead&event=placed".into(), "shop/placed"),
         (format!("/row?id={id}"), ">order-7</a>"),
