@@ -1,4 +1,6 @@
 -- toa-outbox migration 1: create the outbox and its manifest
+SELECT set_config('toa_outbox.lock_timeout', current_setting('lock_timeout'), true);
+-- --> statement-breakpoint
 CREATE TABLE IF NOT EXISTS outbox_meta (
     kind       text NOT NULL,
     name       text NOT NULL,
@@ -207,3 +209,6 @@ SET body = (excluded.body::jsonb || stored.body::jsonb || '{}')::text;
 UPDATE outbox_meta SET body = jsonb_set(body::jsonb, '{version}', '2')::text
 WHERE kind = 'registry' AND name = '{"outbox":"outbox"}'
     AND body::jsonb -> 'version' IN ('1', '{"$numberInt":"1"}', '{"$numberLong":"1"}');
+-- --> statement-breakpoint
+SELECT set_config('lock_timeout', saved, true)
+FROM current_setting('toa_outbox.lock_timeout', true) AS saved WHERE saved <> '';
