@@ -79,7 +79,7 @@ pub(crate) enum SkipReason {
     #[error("already outstanding; it is not due yet, or its sink is paused or has no relay")]
     Outstanding,
     #[error(
-        "the sink no longer receives this event; start a relay that serves it, then replay again"
+        "the sink no longer has this route; start a relay that has it and replay again, or, after a change of `events`, replay the row's skipped delivery on the new route"
     )]
     Orphaned,
     #[error("the row is unreadable: {0}")]

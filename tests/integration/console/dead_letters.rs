@@ -238,9 +238,7 @@ async fn failed_replay_shows_reason() {
         .open(&fixture.page("/review?action=replay&sink=shop"))
         .await;
     browser.click("Replay 1").await;
-    browser
-        .wait_for("the sink no longer receives this event")
-        .await;
+    browser.wait_for("the sink no longer has this route").await;
 }
 
 #[tokio::test]
