@@ -13,7 +13,7 @@ from toa_outbox.sql import emit
 
 HERE = Path(__file__).parent
 
-# The locmem email backend also creates `mail.outbox`.
+# Neither `mail.outbox`, which the locmem backend creates, nor a database named test_* shows a test run.
 PRODUCTION = """
 from django.core import mail, management
 management.call_command("migrate")

@@ -7,7 +7,6 @@ A `post_migrate` receiver would not do: `migrate` sends that signal too, and a t
 from os.path import splitext
 from typing import Any
 
-from django.core import mail
 from django.core.management.commands import flush
 from django.db import connections
 
@@ -18,14 +17,9 @@ class Command(flush.Command):
     def handle(self, **options: Any) -> None:
         super().handle(**options)  # type: ignore[no-untyped-call]
         alias = options["database"]
-        # An interactive flush may have been declined.
-        if not options["interactive"] and _is_test_run() and _is_test_database(connections[alias]):
+        # `TransactionTestCase` always passes this option, which the command line does not have.
+        if "allow_cascade" in options and _is_test_database(connections[alias]):
             reset(using=alias)
-
-
-def _is_test_run() -> bool:
-    """Django documents `mail.outbox` as existing only in its test environment."""
-    return hasattr(mail, "outbox")
 
 
 def _is_test_database(connection: Any) -> bool:
