@@ -168,7 +168,7 @@ async fn reports_unreadable_rows_and_unknown_routes() {
         &output,
         "error",
         "1 rows are outstanding for unknown route amqp/boiled",
-        "declares this label",
+        "serves this route",
     );
 }
 
