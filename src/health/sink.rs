@@ -55,6 +55,10 @@ pub(crate) struct SinkStatus {
     pub(crate) events: BTreeSet<String>,
     /// The labels of the routes that an instance serves.
     #[serde(skip)]
+    #[cfg_attr(
+        not(feature = "sidecar"),
+        expect(dead_code, reason = "only commands read it")
+    )]
     pub(crate) served_routes: Vec<String>,
     pub(crate) since: Date,
     pub(crate) active_at: Date,
