@@ -4,6 +4,7 @@
 //! - [`ReplicaSet`], [`Mongo`], [`Rabbit`]: private servers, for tests that break them
 //! - [`ShardedCluster`]: a private cluster of two shards behind `mongos`
 //! - [`sql`]: private PostgreSQL, MySQL and MariaDB servers, PgBouncer, and SQLite files
+//! - [`kafka`], [`nats`]: brokers and their clusters, with clients independent of the sinks'
 //! - [`Proxy`]: a TCP proxy that can disconnect, blackhole, delay or redirect traffic
 //! - [`CertAuthority`]: certificates for TLS tests
 //! - [`TestConsumer`]: an AMQP consumer that records every delivery
@@ -20,6 +21,7 @@
 
 mod admin;
 mod authority;
+mod broker_node;
 mod checker;
 mod child_process;
 mod clock;
@@ -27,9 +29,11 @@ mod commits;
 mod eventually;
 mod http_get;
 mod isolation;
+pub mod kafka;
 #[cfg(feature = "sql")]
 pub mod ledger;
 mod mongo;
+pub mod nats;
 pub mod ports;
 mod proxy;
 mod rabbit;
@@ -49,6 +53,7 @@ mod webhook_server;
 
 pub use admin::BrokerAdmin;
 pub use authority::{CertAuthority, Identity};
+pub use broker_node::BrokerNode;
 pub use checker::{Delivery, TestConsumer};
 pub use clock::ClockOffset;
 pub use commits::{CommitLog, rewinds};

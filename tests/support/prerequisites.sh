@@ -2,7 +2,7 @@
 # Reports every missing prerequisite in one message. Installs nothing.
 #
 # Usage: prerequisites.sh [rust] [conda] [servers] [python] [clients] [browser] [valgrind] [debezium]
-#                         [deny] [release] [promtool] [sql] [writers] [examples]
+#                         [deny] [release] [promtool] [sql] [writers] [examples] [kafka] [nats]
 set -euo pipefail
 cd -P "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -64,6 +64,15 @@ for group in "$@"; do
             missing+=('Go 1.25 or later: https://go.dev/dl/')
         has_version javac 17 || package 'a JDK, version 17 or later' default-jdk-headless
         has mvn || package Maven maven
+        ;;
+    kafka)
+        has_version javac 17 || package 'a JDK, version 17 or later' default-jdk-headless
+        has mvn || package Maven maven
+        ;;
+    nats)
+        # From 1.21, Go downloads the toolchain that the server asks for.
+        [[ $(go env GOVERSION 2>/dev/null) =~ go1\.([0-9]+) && ${BASH_REMATCH[1]} -ge 21 ]] ||
+            missing+=('Go 1.21 or later, to build the NATS server: https://go.dev/dl/')
         ;;
     examples)
         has curl || package curl curl
