@@ -9,9 +9,12 @@ from uuid import UUID
 
 from .webhooks import lowercase_keys
 
+# The percent-encoded headers of webhook requests, Kafka records and NATS messages.
+_TOA_HEADERS = ("toa-row", "toa-label", "toa-component")
+
 # The field names of the row id, label and component in each message format.
 _IDENTITY_FIELDS = (
-    ("toa-row", "toa-label", "toa-component"),  # webhook request headers
+    _TOA_HEADERS,
     ("toarow", "toalabel", "source"),  # CloudEvent; first, as it may also have `row` or `type`
     ("ce-toarow", "ce-toalabel", "ce-source"),  # RabbitMQ headers of a CloudEvent
     ("row", "label", "component"),  # webhook body element
@@ -20,7 +23,7 @@ _IDENTITY_FIELDS = (
 
 
 class MissingId(ValueError):
-    """The message has no id or label, so toa-outbox did not send it. Reject it without requeueing."""
+    """The message has no id or label, so toa-outbox did not send it. Retrying cannot help."""
 
 
 def record_id(consumer: str, message: Any) -> str:
@@ -29,9 +32,9 @@ def record_id(consumer: str, message: Any) -> str:
         raise ValueError('The consumer name must be a non-empty string without "/", such as "billing".')
     row, label, component = _identity(message)
     if not row or not isinstance(row, str):
-        raise _missing_id(consumer, "id", "message_id in RabbitMQ, row in a webhook")
+        raise _missing_id(consumer, "id", "message_id in RabbitMQ, toa-row in Kafka and NATS, row in a webhook")
     if not _is_id_segment(label):
-        raise _missing_id(consumer, "label", "type in RabbitMQ, label in a webhook")
+        raise _missing_id(consumer, "label", "type in RabbitMQ, toa-label in Kafka and NATS, label in a webhook")
     return f"{consumer}/{component or ''}/{label}/{row}"
 
 
@@ -40,8 +43,11 @@ def _identity(message: Any) -> tuple[Any, Any, Any]:
     fields = _fields(message)
     names = next((names for names in _IDENTITY_FIELDS if fields.get(names[0]) is not None), _IDENTITY_FIELDS[-1])
     row, label, component = (fields.get(name) for name in names)
-    if names[0] == "toa-row":  # webhook headers are percent-encoded
-        return unquote(str(row)), unquote(label or ""), unquote(component or "")
+    if names == _TOA_HEADERS:
+        try:
+            return _decode(row), _decode(label), _decode(component)
+        except UnicodeDecodeError:
+            return None, None, None
     if names[0] in ("toarow", "ce-toarow"):  # the CloudEvent `source` is percent-encoded
         component = unquote(component or "")
     if isinstance(row, UUID) or type(row).__name__ == "ObjectId":  # bson may not be installed
@@ -57,13 +63,35 @@ def _fields(message: Any) -> Mapping[str, Any]:
         return {**message.Extensions(), "source": message.Source()}
     if hasattr(message, "items"):
         return lowercase_keys(message)
+    if isinstance(message, (list, tuple)) and not hasattr(message, "headers"):  # a Kafka header list
+        return _toa_headers(message)
+    # The properties come first, because an event may carry the headers of the message that caused it.
+    properties = _amqp_properties(message)
+    if properties.get("message_id") is not None:
+        return properties
+    headers = getattr(message, "headers", None)
+    return _toa_headers(headers() if callable(headers) else headers)  # a method in confluent-kafka
+
+
+def _amqp_properties(message: Any) -> Mapping[str, Any]:
     if not hasattr(message, "message_id"):
-        message = getattr(message, "header", message)  # aiormq
-        message = getattr(message, "properties", message)  # aiormq and kombu
+        message = getattr(getattr(message, "header", message), "properties", None)  # aiormq and kombu
     if isinstance(message, Mapping):
         return message
     fields = {name: getattr(message, name, None) for name in _IDENTITY_FIELDS[-1]}
     return {**fields, "type": getattr(message, "message_type", fields["type"])}  # pamqp renames it
+
+
+def _toa_headers(headers: Any) -> Mapping[str, Any]:
+    """Returns our headers from a mapping or a list of pairs. The last of a repeated header wins."""
+    pairs = headers.items() if isinstance(headers, Mapping) else headers or ()
+    values = dict(pair for pair in pairs if isinstance(pair, tuple) and len(pair) == 2)
+    return {name: values.get(name) for name in _TOA_HEADERS}
+
+
+def _decode(value: Any) -> str:
+    text = value.decode() if isinstance(value, (bytes, bytearray)) else str(value or "")
+    return unquote(text, errors="strict")
 
 
 def _is_id_segment(value: object) -> bool:

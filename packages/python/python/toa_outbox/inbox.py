@@ -96,9 +96,9 @@ class Inbox:
         Args:
             consumer: The consumer name, such as `billing`. It must not contain `/`.
             message: pika's `properties`; a message of aio-pika, aiormq, kombu or py-amqp; a
-                CloudEvent, as an object of the `cloudevents` SDK or a dict; an element of a webhook
-                body; the headers of a single-message webhook request; or
-                `{"row": …, "label": …, "component": …}`.
+                message of confluent-kafka, kafka-python, aiokafka or nats-py; a CloudEvent, as an
+                object of the `cloudevents` SDK or a dict; an element of a webhook body; the headers
+                of a single-message webhook request; or `{"row": …, "label": …, "component": …}`.
             work: The handler, called with the transaction's session.
 
         Returns:
