@@ -1,7 +1,8 @@
 'use strict'
 
 const { emitted, reset } = require('./lib/testing')
-const { Inbox, MissingId } = require('./lib/inbox')
+const { MissingId } = require('./lib/identity')
+const { Inbox } = require('./lib/inbox')
 const { IdTaken, Outbox } = require('./lib/outbox')
 const { InvalidSignature, verify } = require('./lib/webhook')
 

@@ -1,6 +1,6 @@
 'use strict'
 
-const { MissingId } = require('./lib/inbox')
+const { MissingId } = require('./lib/identity')
 const { IdTaken } = require('./lib/outbox')
 const { guard } = require('./lib/sql/guard')
 const { Inbox } = require('./lib/sql/inbox')

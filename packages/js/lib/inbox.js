@@ -2,8 +2,8 @@
 
 const { setTimeout } = require('node:timers/promises')
 const { openDatabase } = require('./database')
+const { recordId } = require('./identity')
 const { forAttempt } = require('./transaction')
-const { header } = require('./webhook')
 
 const UNAUTHORIZED = 13
 const NAMESPACE_NOT_FOUND = 26
@@ -16,21 +16,6 @@ const TRANSACTION_OPTIONS = {
   writeConcern: { w: 'majority' },
   // Transactions must read from the primary, whatever the client's default is.
   readPreference: 'primary',
-}
-
-const CLOUD_EVENT_HEADERS = ['ce-toarow', 'ce-toalabel', 'ce-source']
-
-/** The field names of the row id, label and component in each message format. */
-const IDENTITY_FIELDS = [
-  ['toa-row', 'toa-label', 'toa-component'], // webhook request headers
-  ['toarow', 'toalabel', 'source'], // CloudEvent; first, as it may also have `row` or `type`
-  ['row', 'label', 'component'], // webhook body element
-  ['messageId', 'type', 'appId'], // RabbitMQ
-  CLOUD_EVENT_HEADERS,
-]
-
-class MissingId extends TypeError {
-  name = 'MissingId'
 }
 
 class Inbox {
@@ -132,51 +117,6 @@ function missingIndexError({ dbName, collectionName }, expireAfterSeconds) {
   )
 }
 
-/** Returns the deduplication key. It is per consumer and independent of the message format. */
-function recordId(consumer, message) {
-  if (!isIdSegment(consumer)) {
-    throw new TypeError("The consumer name must be a non-empty string without '/', such as 'billing'")
-  }
-  const [row, label, component] = readIdentity(message)
-  if (!isNonEmptyString(row)) throw missingIdError(consumer, 'id', 'message_id in RabbitMQ, row in a webhook')
-  if (!isIdSegment(label)) throw missingIdError(consumer, 'label', 'type in RabbitMQ, label in a webhook')
-  // The component is optional in hand-built identities.
-  return `${consumer}/${component ?? ''}/${label}/${row}`
-}
-
-/** Returns the row id, label and component, from the message's properties or its AMQP headers. */
-function readIdentity(message) {
-  const properties = Object(message?.properties ?? message)
-  for (const [fields, formats] of [[properties, IDENTITY_FIELDS], [Object(properties.headers), [CLOUD_EVENT_HEADERS]]]) {
-    const names = formats.find(([name]) => header(fields, name) != null)
-    if (names) return names.map((name) => readField(fields, name))
-  }
-  return []
-}
-
-function readField(fields, name) {
-  const value = header(fields, name)
-  // Webhook headers and the CloudEvent `source` are percent-encoded.
-  if ((name.startsWith('toa-') || name.endsWith('source')) && isNonEmptyString(value)) return decodeURIComponent(value)
-  return value?.toHexString?.() ?? value
-}
-
-function isNonEmptyString(value) {
-  return typeof value === 'string' && value !== ''
-}
-
-/** Slashes separate the segments of a record id, so only the last one, the row id, may have any. */
-function isIdSegment(value) {
-  return isNonEmptyString(value) && !value.includes('/')
-}
-
-function missingIdError(consumer, field, location) {
-  return new MissingId(
-    `Consumer ${consumer} cannot deduplicate a message with no ${field} (${location}). ` +
-      'Pass the message exactly as received, and check that toa-outbox sent it'
-  )
-}
-
 /** Work that cannot be awaited could fail after the inbox record has committed. */
 function requirePromise(consumer, result) {
   if (typeof result?.then === 'function') return result
@@ -198,4 +138,4 @@ async function backoff(attempts) {
   if (attempts) await setTimeout(Math.random() * Math.min(5 * 2 ** attempts, 200))
 }
 
-module.exports = { Inbox, MissingId, recordId }
+module.exports = { Inbox }

@@ -14,12 +14,19 @@ export class IdTaken extends Error {
 /** Headers attached to every message published for the event. */
 export type MessageHeaders = Record<string, string | number | boolean>
 
+type KafkaHeaders = { [header: string]: string | Uint8Array | (string | Uint8Array)[] | undefined }
+type NatsHeaders = { last(header: string): string }
+
 /** A received message, in any of the supported formats. */
 export type InboxMessage =
   /** An `amqplib` message. */
   | { properties: { messageId?: any; type?: any; appId?: any; headers?: any } }
   /** The properties that `comq` passes as a consumer's second argument. */
   | { messageId?: any; type?: any; appId?: any; headers?: any }
+  /** A message of `kafkajs`, `@confluentinc/kafka-javascript` or `node-rdkafka`. */
+  | { offset: string | number; headers?: KafkaHeaders | KafkaHeaders[] }
+  /** A core or JetStream message of `nats` or `@nats-io`. A stored message has `header` instead. */
+  | { subject: string; headers?: NatsHeaders; header?: NatsHeaders }
   /** An element of a webhook body, or an identity you construct yourself. */
   | { row: string | { toHexString(): string }; label: string; component?: string }
   /** A CloudEvent. */
@@ -28,7 +35,7 @@ export type InboxMessage =
   | { [header: string]: string | string[] | undefined }
   | { get(header: string): string | null }
 
-/** The message has no id or label, so toa-outbox did not send it. Reject it without requeueing. */
+/** The message has no id or label, so toa-outbox did not send it. Retrying cannot help. */
 export class MissingId extends TypeError {}
 
 /**

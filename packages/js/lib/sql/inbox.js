@@ -1,6 +1,6 @@
 'use strict'
 
-const { recordId } = require('../inbox')
+const { recordId } = require('../identity')
 const { isStorable, openTable, run, runInTransaction } = require('./database')
 const { rejectUnknownOptions } = require('./errors')
 

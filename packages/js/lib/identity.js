@@ -1,0 +1,88 @@
+'use strict'
+
+// Derives the inbox key from a received message.
+
+const { header } = require('./webhook')
+
+/** The percent-encoded headers of webhook requests, Kafka records and NATS messages. */
+const TOA_HEADERS = ['toa-row', 'toa-label', 'toa-component']
+const CLOUD_EVENT_HEADERS = ['ce-toarow', 'ce-toalabel', 'ce-source']
+
+/** The field names of the row id, label and component in each message format. */
+const IDENTITY_FIELDS = [
+  TOA_HEADERS,
+  ['toarow', 'toalabel', 'source'], // CloudEvent; first, as it may also have `row` or `type`
+  ['row', 'label', 'component'], // webhook body element
+  ['messageId', 'type', 'appId'], // RabbitMQ
+  CLOUD_EVENT_HEADERS,
+]
+
+class MissingId extends TypeError {
+  name = 'MissingId'
+}
+
+/** Returns the deduplication key. It is per consumer and independent of the message format. */
+function recordId(consumer, message) {
+  if (!isIdSegment(consumer)) {
+    throw new TypeError("The consumer name must be a non-empty string without '/', such as 'billing'")
+  }
+  const [row, label, component] = readIdentity(message)
+  if (!isNonEmptyString(row)) throw missingIdError(consumer, 'id', 'message_id in RabbitMQ, toa-row in Kafka and NATS, row in a webhook')
+  if (!isIdSegment(label)) throw missingIdError(consumer, 'label', 'type in RabbitMQ, toa-label in Kafka and NATS, label in a webhook')
+  // The component is optional in hand-built identities.
+  return `${consumer}/${component ?? ''}/${label}/${row}`
+}
+
+/** Returns the row id, label and component, or nothing if they are missing or wrongly encoded. */
+function readIdentity(message) {
+  const properties = Object(message?.properties ?? message)
+  const headers = Array.isArray(properties) ? properties : (properties.headers ?? properties.header)
+  // The properties come first, because an event may carry the headers of the message that caused it.
+  const sources = [
+    [properties, IDENTITY_FIELDS],
+    // node-rdkafka has one object per header.
+    [Array.isArray(headers) ? Object.assign({}, ...headers) : Object(headers), [TOA_HEADERS, CLOUD_EVENT_HEADERS]],
+  ]
+  try {
+    for (const [fields, formats] of sources) {
+      const names = formats.find(([name]) => lookUp(fields, name) != null)
+      if (names) return names.map((name) => decode(name, lookUp(fields, name)))
+    }
+  } catch (error) {
+    if (!(error instanceof URIError)) throw error
+  }
+  return []
+}
+
+/** Returns a field's value. The last of a repeated header wins. */
+function lookUp(fields, name) {
+  if (typeof fields.last === 'function') return fields.last(name) || undefined // NATS
+  const value = header(fields, name)
+  return TOA_HEADERS.includes(name) && Array.isArray(value) ? value.at(-1) : value
+}
+
+function decode(name, value) {
+  const isHeader = TOA_HEADERS.includes(name)
+  if (isHeader && Buffer.isBuffer(value)) value = value.toString()
+  // The CloudEvent `source` is percent-encoded too.
+  if ((isHeader || name.endsWith('source')) && isNonEmptyString(value)) return decodeURIComponent(value)
+  return value?.toHexString?.() ?? value
+}
+
+function isNonEmptyString(value) {
+  return typeof value === 'string' && value !== ''
+}
+
+/** Slashes separate the segments of a record id, so only the last one, the row id, may have any. */
+function isIdSegment(value) {
+  return isNonEmptyString(value) && !value.includes('/')
+}
+
+function missingIdError(consumer, field, location) {
+  return new MissingId(
+    `Consumer ${consumer} cannot deduplicate a message with no ${field} (${location}). ` +
+      'Pass the message exactly as received, and check that toa-outbox sent it'
+  )
+}
+
+module.exports = { MissingId, recordId }

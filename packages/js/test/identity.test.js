@@ -1,0 +1,54 @@
+'use strict'
+
+// The shapes of Kafka and NATS messages. tests/consumers/brokers has the real clients.
+
+const assert = require('node:assert/strict')
+const { test } = require('node:test')
+
+const { MissingId, recordId } = require('../lib/identity')
+
+const KEY = 'billing/shop.orders/placé/a b%20/ü+'
+const HEADERS = [
+  ['toa-row', 'forged'],
+  ['row', 'an event header'],
+  ['ce-toarow', 'an event header'],
+  ['toa-row', 'a%20b%2520/%C3%BC+'],
+  ['toa-label', 'plac%C3%A9'],
+  ['toa-component', 'shop.orders'],
+  ['toa-key', 'k'],
+  ['toa-seq', '7'],
+]
+
+const SHAPES = {
+  kafkajs(pairs) {
+    const headers = {}
+    for (const [name, value] of pairs) headers[name] = name in headers ? [headers[name], Buffer.from(value)] : Buffer.from(value)
+    return { offset: '0', headers }
+  },
+  'node-rdkafka': (pairs) => ({ offset: 0, headers: pairs.map(([name, value]) => ({ [name]: Buffer.from(value) })) }),
+  nats: (pairs) => ({ subject: 'orders', headers: { last: (name) => new Map(pairs).get(name) ?? '' } }),
+}
+
+for (const [client, build] of Object.entries(SHAPES)) {
+  test(`a ${client} message and its headers have the key of the RabbitMQ message`, () => {
+    assert.equal(recordId('billing', { properties: { messageId: 'a b%20/ü+', type: 'placé', appId: 'shop.orders' } }), KEY)
+    assert.equal(recordId('billing', build(HEADERS)), KEY)
+    assert.equal(recordId('billing', build(HEADERS).headers), KEY)
+  })
+
+  test(`a foreign ${client} message throws MissingId`, () => {
+    const foreign = [[], [['row', '7'], ['label', 'placed']], [['toa-row', '7']], [['toa-row', '%FF'], ['toa-label', 'placed']]]
+    for (const message of [...foreign.map(build), { ...build([]), headers: undefined }]) {
+      assert.throws(() => recordId('billing', message), (error) => error instanceof MissingId && /toa-\w+ in Kafka and NATS/.test(error.message))
+    }
+  })
+}
+
+test('RabbitMQ properties win over forwarded headers', () => {
+  const properties = { messageId: '7', type: 'billed', appId: 'shop.bills', headers: Object.fromEntries(HEADERS) }
+  assert.equal(recordId('mail', { properties }), 'mail/shop.bills/billed/7')
+})
+
+test('a whole webhook batch throws MissingId', () => {
+  assert.throws(() => recordId('billing', [{ row: '7', label: 'placed' }]), MissingId)
+})
