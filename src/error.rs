@@ -40,7 +40,7 @@ pub enum Error {
     MissingMessageId {
         /// The consumer's name.
         consumer: String,
-        /// The missing or invalid part of the key. Message properties have their AMQP names.
+        /// The missing or invalid part of the key.
         missing: &'static str,
     },
 

@@ -1,61 +1,76 @@
 //! The keys by which inboxes recognize a redelivered message.
 
+#[cfg(feature = "kafka")]
+mod headers;
+
+use std::borrow::Cow;
+
 use crate::{
     error::{Error, Result},
     routing::message::Message,
 };
 
+const MISSING_ROW_ID: &str = "it has no row id (`message_id` in RabbitMQ, `toa-row` in Kafka and \
+    NATS); check that toa-outbox sent it";
+const MISSING_LABEL: &str = "it has no label (`type` in RabbitMQ, `toa-label` in Kafka and NATS); \
+    check that toa-outbox sent it";
+
 /// A received message, identified by its component, row id and label.
+///
+/// An event has the same identity whichever sink delivered it. Kafka and NATS messages carry it in
+/// percent-encoded headers, which are decoded. The last of a repeated header wins.
 pub trait InboxMessage {
-    /// Returns the sending component (AMQP `app_id`), if known.
-    fn component(&self) -> Option<&str>;
-    /// Returns the row id (AMQP `message_id`), which deduplication requires.
-    fn row_id(&self) -> Option<&str>;
-    /// Returns the label (AMQP `type`), which deduplication requires.
-    fn label(&self) -> Option<&str>;
+    /// Returns the sending component (AMQP `app_id`, header `toa-component`), if known.
+    fn component(&self) -> Option<Cow<'_, str>>;
+    /// Returns the row id (AMQP `message_id`, header `toa-row`), which deduplication requires.
+    fn row_id(&self) -> Option<Cow<'_, str>>;
+    /// Returns the label (AMQP `type`, header `toa-label`), which deduplication requires.
+    fn label(&self) -> Option<Cow<'_, str>>;
 }
 
 impl InboxMessage for Message {
-    fn component(&self) -> Option<&str> {
-        Some(self.component())
+    fn component(&self) -> Option<Cow<'_, str>> {
+        Some(self.component().into())
     }
 
-    fn row_id(&self) -> Option<&str> {
-        Some(self.row_id())
+    fn row_id(&self) -> Option<Cow<'_, str>> {
+        Some(self.row_id().into())
     }
 
-    fn label(&self) -> Option<&str> {
-        Some(self.label())
+    fn label(&self) -> Option<Cow<'_, str>> {
+        Some(self.label().into())
     }
 }
 
 #[cfg(feature = "amqp")]
 impl InboxMessage for lapin::BasicProperties {
-    fn component(&self) -> Option<&str> {
-        self.app_id().as_ref().map(|component| component.as_str())
+    fn component(&self) -> Option<Cow<'_, str>> {
+        self.app_id()
+            .as_ref()
+            .map(|component| component.as_str().into())
     }
 
-    fn row_id(&self) -> Option<&str> {
-        self.message_id().as_ref().map(|id| id.as_str())
+    fn row_id(&self) -> Option<Cow<'_, str>> {
+        self.message_id().as_ref().map(|id| id.as_str().into())
     }
 
-    fn label(&self) -> Option<&str> {
-        self.kind().as_ref().map(|label| label.as_str())
+    fn label(&self) -> Option<Cow<'_, str>> {
+        self.kind().as_ref().map(|label| label.as_str().into())
     }
 }
 
 /// A `(component, row_id, label)` tuple.
 impl InboxMessage for (&str, &str, &str) {
-    fn component(&self) -> Option<&str> {
-        Some(self.0)
+    fn component(&self) -> Option<Cow<'_, str>> {
+        Some(self.0.into())
     }
 
-    fn row_id(&self) -> Option<&str> {
-        Some(self.1)
+    fn row_id(&self) -> Option<Cow<'_, str>> {
+        Some(self.1.into())
     }
 
-    fn label(&self) -> Option<&str> {
-        Some(self.2)
+    fn label(&self) -> Option<Cow<'_, str>> {
+        Some(self.2.into())
     }
 }
 
@@ -71,11 +86,10 @@ pub(super) fn dedup_key(consumer: &str, message: &impl InboxMessage) -> Result<S
             "the consumer name must not be empty or contain a slash",
         ));
     }
-    let non_empty = |text: &&str| !text.is_empty();
-    let row_id = message.row_id().filter(non_empty);
-    let row_id = row_id.ok_or_else(|| invalid("missing `message_id`"))?;
-    let label = message.label().filter(non_empty);
-    let label = label.ok_or_else(|| invalid("missing `type`"))?;
+    let row_id = message.row_id().filter(|id| !id.is_empty());
+    let row_id = row_id.ok_or_else(|| invalid(MISSING_ROW_ID))?;
+    let label = message.label().filter(|label| !label.is_empty());
+    let label = label.ok_or_else(|| invalid(MISSING_LABEL))?;
     let component = message.component().unwrap_or_default();
     Ok(format!("{consumer}/{component}/{label}/{row_id}"))
 }

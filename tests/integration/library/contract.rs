@@ -1,5 +1,7 @@
 //! Runs the cross-language contract cases in `packages/contract/` against the Rust client.
 
+use std::borrow::Cow;
+
 use bson::{Bson, Document, doc};
 use serde_json::Value;
 use toa_outbox::{Error, Event, Inbox, InboxMessage};
@@ -91,21 +93,23 @@ async fn emitted_rows_match_contract() {
 struct CaseMessage<'a>(&'a Value);
 
 impl CaseMessage<'_> {
-    fn field(&self, names: [&str; 2]) -> Option<&str> {
-        names.iter().find_map(|name| self.0[name].as_str())
+    fn field(&self, names: [&str; 2]) -> Option<Cow<'_, str>> {
+        names
+            .iter()
+            .find_map(|name| self.0[name].as_str().map(Cow::from))
     }
 }
 
 impl InboxMessage for CaseMessage<'_> {
-    fn component(&self) -> Option<&str> {
+    fn component(&self) -> Option<Cow<'_, str>> {
         self.field(["component", "source"])
     }
 
-    fn row_id(&self) -> Option<&str> {
+    fn row_id(&self) -> Option<Cow<'_, str>> {
         self.field(["row", "toarow"])
     }
 
-    fn label(&self) -> Option<&str> {
+    fn label(&self) -> Option<Cow<'_, str>> {
         self.field(["label", "toalabel"])
     }
 }
