@@ -1,6 +1,6 @@
 //! The keys by which inboxes recognize a redelivered message.
 
-#[cfg(feature = "kafka")]
+#[cfg(any(feature = "kafka", feature = "nats"))]
 mod headers;
 
 use std::borrow::Cow;

@@ -43,3 +43,26 @@ mod kafka {
         headers.filter(|header| header.key == name).last()?.value
     }
 }
+
+#[cfg(feature = "nats")]
+mod nats {
+    use async_nats::{HeaderMap, Message, jetstream, jetstream::message::StreamMessage};
+
+    use super::{Cow, InboxMessage, decode};
+
+    impl_inbox_message!(Message, last_header);
+    impl_inbox_message!(jetstream::Message, last_header);
+    impl_inbox_message!(StreamMessage, last_stored_header);
+
+    fn last_header<'a>(message: &'a Message, name: &str) -> Option<&'a [u8]> {
+        last_value(message.headers.as_ref()?, name)
+    }
+
+    fn last_stored_header<'a>(message: &'a StreamMessage, name: &str) -> Option<&'a [u8]> {
+        last_value(&message.headers, name)
+    }
+
+    fn last_value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
+        Some(headers.get_last(name)?.as_str().as_bytes())
+    }
+}
