@@ -4,10 +4,13 @@
 #   native/     an archive, an npm package and a wheel, each with the binary
 #   portable/   the npm package and the wheel with only the client library
 #
-# Run by `make packages` and the release workflow. Requires Rust, Node, and Python with pip. Must
-# work with the Bash 3.2 and BSD utilities of macOS.
+# Run by `make packages` and the release workflow. Requires Rust, Node, Python with pip, and for
+# librdkafka and OpenSSL, make and Perl. Must work with the Bash 3.2 and BSD utilities of macOS.
 set -euo pipefail
 cd -P "$(dirname "${BASH_SOURCE[0]}")/.."
+
+# Added to the default features. examples/deploy/Dockerfile has the same list.
+features=kafka-vendored,nats
 
 # The oldest glibc that Rust supports. zig links against it regardless of the host's version.
 glibc=2.17
@@ -24,6 +27,12 @@ case $(uname -sm) in
     exit 1
     ;;
 esac
+
+# OpenSSL needs these modules, which minimal installations of Perl lack.
+if ! command -v make >/dev/null || ! perl -MFindBin -MIPC::Cmd -MTime::Piece -e 1; then
+    echo "build.sh: compiling OpenSSL needs make, and Perl with its core modules (Debian: perl; Fedora: perl-core)" >&2
+    exit 1
+fi
 
 version=$(python3 packages/version.py)
 out=$PWD/target/packages
@@ -56,18 +65,25 @@ mkdir -p "$files" "$native" "$portable"
 
 if [[ $platform == linux-* ]]; then
     build=(zigbuild --target "$target.$glibc")
+    # librdkafka reads only CC and CXX, which cargo-zigbuild does not set. With the host's compiler,
+    # it would use functions of a newer glibc, such as thrd_create.
+    zig_options="-fno-sanitize=all -target ${target/-unknown/}.$glibc"
+    export CC="cargo-zigbuild zig cc -- $zig_options" CXX="cargo-zigbuild zig c++ -- $zig_options"
 else
     build=(build --target "$target")
 fi
 
 # This also downloads the sources, whose directories the next step lists.
-python3 packages/licenses.py "$target" >"$files/THIRD-PARTY.txt"
+python3 packages/licenses.py "$target" "$features" >"$files/THIRD-PARTY.txt"
+
+# Otherwise librdkafka may compile against the host's headers, such as those of Homebrew's OpenSSL.
+export PKG_CONFIG=false
 
 # Keep local paths out of the source locations embedded in the binary.
 flags=
 for sources in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*; do flags+="--remap-path-prefix=$sources=crates "; done
 PYTHONPATH=$tools PATH=$tools/bin:$PATH CARGO_TARGET_DIR=$PWD/target RUSTFLAGS="$flags--remap-path-prefix=$PWD=" CARGO_PROFILE_RELEASE_STRIP=symbols \
-    cargo "${build[@]}" --locked --release --bin toa-outbox
+    cargo "${build[@]}" --locked --release --features "$features" --bin toa-outbox
 
 install -m 755 "target/$target/release/toa-outbox" "$files"
 install -m 644 LICENSE-* "$files"

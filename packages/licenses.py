@@ -1,4 +1,4 @@
-"""Prints the third-party licenses of the `toa-outbox` binary. Usage: licenses.py RUST_TARGET"""
+"""Prints the third-party licenses of the `toa-outbox` binary. Usage: licenses.py RUST_TARGET FEATURES"""
 
 import json
 import pathlib
@@ -6,9 +6,19 @@ import re
 import subprocess
 import sys
 
+# C libraries that a crate compiles into the binary: the crate, the library, and the crate and file
+# that have its license.
+C_LIBRARIES = [
+    ("libz-sys", "zlib", "libz-sys", "src/zlib/LICENSE"),
+    ("openssl-sys", "OpenSSL", "openssl-src", "openssl/LICENSE.txt"),
+    ("rdkafka-sys", "librdkafka", "rdkafka-sys", "librdkafka/LICENSES.txt"),
+    ("zstd-sys", "Zstandard", "zstd-sys", "zstd/LICENSE"),
+]
+
 
 def cargo(*arguments):
-    return subprocess.run(["cargo", *arguments, "--locked"], check=True, stdout=subprocess.PIPE, text=True).stdout
+    command = ["cargo", *arguments, "--locked", f"--features={features}"]
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
 def license_texts(crate):
@@ -32,7 +42,7 @@ def fallback_notice(crate):
     return f"Copyright {authors}. License: {license}, see LICENSE-MIT and LICENSE-APACHE."
 
 
-target = sys.argv[1]
+target, features = sys.argv[1:]
 crates = {(crate["name"], crate["version"]): crate for crate in json.loads(cargo("metadata", "--format-version=1"))["packages"]}
 tree = ["--edges=normal,no-proc-macro", "--prefix=none", "--no-dedupe", "--format={p}"]
 used = {tuple(line.split()[:2]) for line in cargo("tree", "--package=toa-outbox", f"--target={target}", *tree).splitlines()}
@@ -45,7 +55,13 @@ for name, version in sorted(used):
         for text in license_texts(crate) or [fallback_notice(crate)]:
             crates_by_text.setdefault(text, []).append(f"{name} {crate['version']}")
 
+folders = {name: pathlib.Path(crate["manifest_path"]).parent for (name, _), crate in crates.items()}
+for user, library, source, file in C_LIBRARIES:
+    if any(name == user for name, _ in used):
+        text = (folders[source] / file).read_text(errors="replace").strip("\n")
+        crates_by_text.setdefault(text, []).append(library)
+
 print("The toa-outbox binary contains the Rust standard library (copyright The Rust Project Developers, MIT OR Apache-2.0,")
-print("see LICENSE-MIT and LICENSE-APACHE) and the following crates, grouped by license.")
+print("see LICENSE-MIT and LICENSE-APACHE) and the following crates and C libraries, grouped by license.")
 for text, names in crates_by_text.items():
     print(f"\n{'=' * 100}\n{', '.join(names)}\n{'-' * 100}\n\n{text}")

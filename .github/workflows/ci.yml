@@ -47,4 +47,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - run: cargo check --locked --package toa-outbox
+      # Also compiles librdkafka and OpenSSL, as packages/build.sh does.
+      - run: cargo check --locked --package toa-outbox --features kafka-vendored,nats
+        env:
+          PKG_CONFIG: 'false'

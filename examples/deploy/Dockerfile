@@ -3,8 +3,11 @@
 FROM rust:1-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --release --locked --bin toa-outbox
-RUN python3 packages/licenses.py "$(rustc --print host-tuple)" >THIRD-PARTY.txt
+# Added to the default features. packages/build.sh has the same list. OpenSSL is linked statically,
+# so the final image needs no libssl.
+ARG FEATURES=kafka-vendored,nats
+RUN cargo build --release --locked --features "$FEATURES" --bin toa-outbox
+RUN python3 packages/licenses.py "$(rustc --print host-tuple)" "$FEATURES" >THIRD-PARTY.txt
 
 FROM debian:bookworm-slim
 # Root certificates for TLS connections to servers signed by a public CA.

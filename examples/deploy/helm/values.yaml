@@ -10,13 +10,14 @@ image:
 imagePullSecrets: []
 
 # An existing Secret. Each of its keys is mounted as /secrets/KEY, so `config` can refer to further
-# keys, such as a webhook's signing secret.
+# keys, such as a webhook's signing secret, a Kafka password or a NATS credentials file.
 secret:
   # Required.
   name: ''
   # The key that holds the MongoDB connection string.
   mongodbKey: mongodb
-  # The key that holds the RabbitMQ URIs of the default sink. Set it to '' for no default sink.
+  # The key that holds the RabbitMQ URIs of the default sink. Set it to '' for no default sink,
+  # for example if `config` has only Kafka or NATS sinks.
   amqpKey: amqp
 
 # The contents of toa-outbox.toml: --set-file config=toa-outbox.toml. It is stored in a ConfigMap,
