@@ -2,6 +2,8 @@
 //!
 //! `tests/support/clients.sh` installs their dependencies.
 
+#[cfg(any(feature = "kafka", feature = "nats"))]
+mod brokers;
 mod examples;
 mod sql;
 mod writers;

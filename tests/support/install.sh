@@ -8,7 +8,7 @@
 # `clients` also installs the Python and Node libraries, `examples` the migration tools, `debezium`
 # the Debezium connector, and `deny` cargo-deny. `promtool` installs .servers/promtool, and `sql`
 # PostgreSQL, PgBouncer, MySQL and MariaDB. `kafka` installs Kafka from Maven Central, and `nats`
-# builds the NATS server with Go.
+# builds the NATS server with Go. `broker-clients` installs the Python and Node clients of both.
 #
 # MONGODB_VERSION, RABBITMQ_VERSION, KAFKA_VERSION and NATS_VERSION select the versions. The links
 # .servers/current, .servers/kafka and .servers/nats point to the latest selection. Tests also read
@@ -148,6 +148,10 @@ fi
 
 if [[ " $* " == *" clients "* ]]; then
     tests/support/clients.sh
+fi
+if [[ " $* " == *" broker-clients "* ]]; then
+    install_conda librdkafka librdkafka=2.14
+    tests/support/clients.sh brokers
 fi
 if [[ " $* " == *" examples "* ]]; then
     tests/examples/install.sh

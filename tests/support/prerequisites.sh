@@ -3,6 +3,7 @@
 #
 # Usage: prerequisites.sh [rust] [conda] [servers] [python] [clients] [browser] [valgrind] [debezium]
 #                         [deny] [release] [promtool] [sql] [writers] [examples] [kafka] [nats]
+#                         [broker-clients]
 set -euo pipefail
 cd -P "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -51,11 +52,11 @@ for group in "$@"; do
     python)
         has python3 || package 'Python 3' python3
         ;;
-    clients)
+    clients | broker-clients)
         python3 -m pip --version >/dev/null 2>&1 || package 'Python 3 with pip' python3-pip
         { has_version node 20.19 && has npm; } ||
             missing+=('Node.js 20.19 or later, with npm: https://nodejs.org')
-        # better-sqlite3 is compiled.
+        # better-sqlite3 and Confluent's Kafka client are compiled.
         has c++ || package 'a C++ compiler' build-essential
         ;;
     writers)
