@@ -11,21 +11,15 @@ pub(crate) mod sinks;
 pub(crate) mod stats;
 pub(crate) mod status;
 pub(crate) mod tail;
+pub(crate) mod topology;
 
-use std::path::Path;
+use std::collections::HashMap;
 
+use self::topology::{Preview, Topology};
 use crate::{
     error::{Error, Result},
-    model::{
-        entity_fields::EntityFields,
-        retention::Retention,
-        settings::{Settings, mask_uris},
-        sink::AMQP,
-    },
-    routing::{
-        component::{Component, Origin},
-        routes::Routes,
-    },
+    model::{retention::Retention, settings::mask_uris},
+    routing::{component::Component, routes::Routes},
     store::{
         DEFAULT_RETENTION, DatabaseRef, FinishedRows, SkipReason, StoreOptions, StoreRef, discover,
         registry::{Registry, RegistrySnapshot},
@@ -37,71 +31,6 @@ pub(crate) use crate::model::{
     clock::{format_millis, format_secs},
     row::Date,
 };
-
-/// The part of the configuration that determines outboxes, their routes and the destinations.
-pub(crate) struct Topology<'a> {
-    pub(crate) settings: &'a Settings,
-    /// Declared components. If there are none, outboxes are discovered.
-    pub(crate) components: &'a [Component],
-    /// The entity fields of discovered outboxes.
-    pub(crate) entity_fields: &'a EntityFields,
-    /// Whether the default sink gets the labels that `TOA_EVENTS_*` selects. Assumed if no sink is
-    /// configured.
-    pub(crate) has_default_routes: bool,
-    /// The name and event patterns of every other sink.
-    pub(crate) sinks: Vec<(&'a str, &'a [String])>,
-    /// The name and connection settings of each RabbitMQ sink.
-    pub(crate) brokers: Vec<(&'a str, &'a Settings)>,
-    /// The name and path of each file sink.
-    pub(crate) files: Vec<(&'a str, &'a Path)>,
-    /// The names of the sinks with commit or audit order.
-    pub(crate) ordered: Vec<&'a str>,
-}
-
-impl Topology<'_> {
-    /// Returns the routes of `component`: the default sink's, then those of the other sinks.
-    ///
-    /// Patterns also match a discovered component under the names that others declared for it.
-    pub(crate) fn routes(
-        &self,
-        component: &Component,
-        registry: &RegistrySnapshot,
-    ) -> Result<Routes> {
-        let mut component = component.clone();
-        let mut aliases = Vec::new();
-        if matches!(component.origin, Origin::Discovered) {
-            aliases = registry.aliases(&component.outbox_collection());
-            component = component.entity_fields(self.entity_fields.clone());
-        }
-        let consumed = if self.has_default_routes {
-            self.settings.events.get(&component.events_env_var())
-        } else {
-            Some(&Vec::new())
-        };
-        let mut routes = component.broker_routes(consumed.map(Vec::as_slice))?;
-        for &(name, patterns) in &self.sinks {
-            let sink_routes = component.aliased_routes(&name.into(), patterns, &aliases);
-            routes.list.extend(sink_routes);
-        }
-        Ok(routes)
-    }
-
-    /// Returns a sink with commit or audit order that is configured or registered for `component`.
-    pub(crate) fn ordered_sink(
-        &self,
-        component: &Component,
-        registry: &RegistrySnapshot,
-    ) -> Result<Option<String>> {
-        let routes = self.routes(component, registry)?;
-        let records = registry.records(&component.outbox_collection());
-        let registered = records.iter();
-        let registered = registered.filter(|it| it.is_ordered() && !it.is_removed());
-        let configured = self.ordered.iter().copied();
-        let configured = configured.filter(|sink| !routes.for_sink(sink).is_empty());
-        let mut sinks = configured.chain(registered.map(|it| &*it.sink));
-        Ok(sinks.next().map(str::to_owned))
-    }
-}
 
 /// The outboxes that an operator command applies to.
 pub(crate) struct Outboxes {
@@ -234,8 +163,8 @@ pub(crate) struct OutboxHandle {
     pub(crate) component: Component,
     pub(crate) store: StoreRef,
     pub(crate) routes: Routes,
-    /// The sinks known to be RabbitMQ: the configured ones, and the default sink.
-    brokers: Vec<String>,
+    /// By sink name.
+    previews: HashMap<String, Preview>,
 }
 
 impl OutboxHandle {
@@ -245,9 +174,8 @@ impl OutboxHandle {
         topology: &Topology<'_>,
         registry: &RegistrySnapshot,
     ) -> Result<Self> {
-        let brokers = topology.brokers.iter().map(|(name, _)| *name);
         Ok(Self {
-            brokers: brokers.chain([AMQP]).map(str::to_owned).collect(),
+            previews: topology.previews()?,
             routes: topology.routes(&component, registry)?,
             store: open_store(database, &component),
             component,
@@ -270,10 +198,6 @@ impl OutboxHandle {
             // Counting the rows fails too, which reports the error.
             Ok(FinishedRows::None) | Err(_) => Some(DEFAULT_RETENTION),
         }
-    }
-
-    fn is_broker(&self, sink: &str) -> bool {
-        self.brokers.iter().any(|name| name == sink)
     }
 }
 

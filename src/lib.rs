@@ -42,10 +42,11 @@
 //!
 //! # Feature flags
 //!
-//! - `sidecar` (default): the `toa-outbox` binary. Enables `amqp` and `http`. Set
+//! - `sidecar` (default): the `toa-outbox` binary. Enables `amqp`, `cel` and `http`. Set
 //!   `default-features = false` and name your database if you only need the library.
 //! - `amqp`: the RabbitMQ sink, `Amqp`.
 //! - `http`: the webhook sink, `Http`.
+//! - `cel`: CEL expressions in a [`Template`].
 //! - `mongodb` (default): [`Outbox`] and [`Inbox`], and the MongoDB driver.
 //! - `postgres`, `mysql`, `sqlite` (default): `SqlOutbox` and `SqlInbox` for these databases.
 //! - `opentelemetry`: propagates the current trace context through events.
@@ -112,26 +113,26 @@ pub use model::{
     lane::LANES,
     rate_limit::RateLimit,
     retention::Retention,
-    retry::{AfterOutage, RetryPolicy, SinkOptions},
+    retry::RetryPolicy,
     row::{Change, RowId},
     settings::Settings,
     sink::HealthIssue,
 };
 pub use relay::ShutdownReport;
 pub use routing::{
-    component::Component,
-    label::{
-        Encoding, Label,
-        address::{Address, ExchangeType},
-    },
-    message::Message,
-    redact::Redact,
+    component::Component, encoding::Encoding, format::Format, label::Label, message::Message,
+    redact::Redact, template::Template,
 };
 #[cfg(feature = "amqp")]
-pub use sink::amqp::Amqp;
+pub use sink::amqp::{Amqp, ExchangeType};
 #[cfg(feature = "http")]
 pub use sink::http::{Http, HttpBuilder};
-pub use sink::{BatchError, Limits, Outcome, Sink, file::JsonLines, stdout::Stdout};
+pub use sink::{
+    BatchError, Limits, Outcome, Sink,
+    file::JsonLines,
+    options::{AfterOutage, SinkOptions},
+    stdout::Stdout,
+};
 #[cfg(feature = "mongodb")]
 pub use store::init;
 

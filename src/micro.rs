@@ -10,7 +10,7 @@ use crate::{
         row::{EventData, NamedEvent, Row, RowId, RowRef},
     },
     relay::in_flight::{Attempts, InFlight, Source},
-    routing::{label::Encoding, routes::RouteSet},
+    routing::{encoding::Encoding, routes::RouteSet},
     store::mongo::codec::{decode, encode},
 };
 

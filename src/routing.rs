@@ -1,11 +1,16 @@
 //! Selects the routes of an event and renders a message for each.
 
-#[cfg(any(feature = "amqp", feature = "http"))]
+#[cfg(feature = "cel")]
+pub(crate) mod cel;
+#[cfg(any(feature = "amqp", feature = "broker", feature = "http"))]
 pub(crate) mod cloud_event;
 pub(crate) mod component;
+pub(crate) mod encoding;
+pub(crate) mod format;
 pub(crate) mod label;
 pub(crate) mod message;
 pub(crate) mod naming;
 pub(crate) mod redact;
 pub(crate) mod routes;
 pub(crate) mod selector;
+pub(crate) mod template;

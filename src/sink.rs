@@ -6,6 +6,10 @@
 
 #[cfg(feature = "amqp")]
 pub(crate) mod amqp;
+#[cfg(feature = "broker")]
+mod broker;
+#[cfg(feature = "sidecar")]
+pub(crate) mod config;
 #[cfg(feature = "amqp")]
 mod connect;
 pub(crate) mod file;
@@ -15,6 +19,7 @@ mod handler;
 #[cfg(feature = "http")]
 pub(crate) mod http;
 mod json;
+pub(crate) mod options;
 pub(crate) mod stdout;
 #[cfg(any(feature = "amqp", feature = "http"))]
 mod tls;
@@ -25,11 +30,21 @@ use futures::{FutureExt, future::BoxFuture};
 use tokio::sync::watch;
 
 use crate::{
-    model::sink::{AMQP, HealthIssue},
-    routing::message::Message,
+    model::{
+        row::Row,
+        sink::{AMQP, HealthIssue},
+    },
+    routing::{format::Format, message::Message},
 };
+use options::SinkOptions;
 
 pub(crate) use handler::{Consumer, Handler};
+
+/// The headers with the key and the sequence number of a numbered row.
+#[cfg(any(feature = "amqp", feature = "broker", feature = "http"))]
+const KEY_HEADER: &str = "toa-key";
+#[cfg(any(feature = "amqp", feature = "broker", feature = "http"))]
+const SEQUENCE_HEADER: &str = "toa-seq";
 
 /// A destination for messages.
 ///
@@ -106,13 +121,25 @@ pub trait Sink: Send + Sync + 'static {
         Limits::default()
     }
 
+    /// Returns how messages are addressed and encoded for this sink. Called once, at startup.
+    ///
+    /// By default they are JSON, and have no destination.
+    fn format(&self) -> Format {
+        Format::default()
+    }
+
+    /// Returns the options that [`Builder::sink`](crate::Builder::sink) uses for this sink.
+    fn default_options(&self) -> SinkOptions {
+        SinkOptions::new()
+    }
+
     /// Returns the part of the destination that `message` goes to, such as an exchange or a topic.
     ///
     /// Partitions fail independently: each has its own batches, concurrency and circuit breaker.
-    /// Defaults to the empty string, which denotes the whole sink. Must not panic.
+    /// Defaults to [`Message::destination`]. The empty string denotes the whole sink. Must not
+    /// panic.
     fn partition<'a>(&self, message: &'a Message) -> &'a str {
-        let _ = message;
-        ""
+        message.destination()
     }
 
     /// Returns a channel that tells whether the sink can send, if it maintains a connection of its
@@ -162,6 +189,9 @@ pub struct Limits {
     /// partition. Defaults to `false`. The sink must keep the order within such a batch. If the
     /// batch fails, its messages are sent again one partition at a time.
     pub mixes_partitions: bool,
+    /// Whether the sink ever returns [`Outcome::Unroutable`]. Defaults to `true`, which makes the
+    /// relay store the name of each partition that has had a consumer.
+    pub reports_unroutable: bool,
 }
 
 impl Default for Limits {
@@ -172,6 +202,7 @@ impl Default for Limits {
             concurrency: 1,
             timeout: None,
             mixes_partitions: false,
+            reports_unroutable: true,
         }
     }
 }
@@ -218,6 +249,15 @@ impl Outcome {
         Self::Throttled {
             reason: reason.into(),
             retry_after,
+        }
+    }
+
+    /// Returns the outcome of a message whose filter, template or encoding has failed.
+    pub(crate) fn unrenderable(row: &Row, reason: String) -> Self {
+        match row.event.payload().content_type() {
+            // A rule that reads fields can never succeed on opaque bytes.
+            Some(_) => Self::Reject(reason),
+            None => Self::Retry(reason),
         }
     }
 
@@ -268,6 +308,7 @@ impl BatchError {
 pub(crate) trait DynSink: Send + Sync {
     fn send<'a>(&'a self, batch: &'a [Message]) -> BoxFuture<'a, Result<Vec<Outcome>, BatchError>>;
     fn limits(&self) -> Limits;
+    fn format(&self) -> Format;
     fn partition<'a>(&self, message: &'a Message) -> &'a str;
     fn readiness(&self) -> Option<watch::Receiver<bool>>;
     fn health(&self) -> Vec<HealthIssue>;
@@ -284,6 +325,10 @@ impl<S: Sink> DynSink for S {
 
     fn limits(&self) -> Limits {
         Sink::limits(self)
+    }
+
+    fn format(&self) -> Format {
+        Sink::format(self)
     }
 
     fn partition<'a>(&self, message: &'a Message) -> &'a str {

@@ -1,14 +1,11 @@
 //! The slow observations of `check`. They change neither the database nor the broker.
 
-use std::{
-    fs::{self, OpenOptions},
-    io,
-    path::Path,
-};
+use std::collections::BTreeSet;
 
 use super::{
     OutboxHandle, Outboxes, Topology, load_registry,
-    status::{observe, observe_brokers, unreadable_probe},
+    status::{observe, unreadable_probe},
+    topology::SinkConfig,
 };
 use crate::{
     error::{Error, Result},
@@ -16,9 +13,8 @@ use crate::{
         Observations,
         probe::{OutboxProbe, Probe},
     },
-    model::{route::RouteId, settings::Settings, sink::AMQP},
-    routing::message::LABEL_PLACEHOLDER,
-    sink::{amqp::probe, file::directory},
+    model::{route::RouteId, row::EventKind, sink::AMQP},
+    sink::config::{Check, DEFAULT_KIND, Finding},
     store::{
         DatabaseRef,
         check::{Drift, DriftKind},
@@ -67,21 +63,24 @@ pub(crate) async fn inspect(
         let probe = inspection.probe_outbox(database, topology, outbox).await;
         probes.push(Probe::Outbox(Box::new(probe)));
     }
-    probes.extend(observe_brokers(topology).await?);
-    for &(sink, settings) in &topology.brokers {
-        probes.extend(inspection.probe_exchanges(sink, settings, &probes).await?);
+    for sink in topology.sinks {
+        let nodes = sink.target.nodes().await?;
+        let check = Check {
+            sink: &sink.name,
+            nodes: &nodes,
+            destinations: inspection.destinations(sink, database.has_entities()),
+        };
+        let (findings, sink) = (sink.target.check(&check).await?, sink.name.clone());
+        probes.extend([Probe::Broker { sink, nodes }, Probe::Sink(findings)]);
     }
-    if topology.brokers.is_empty() {
-        let is_needed = !inspection.is_broker_unused(topology);
-        probes.push(Probe::NoBroker { is_needed });
-        probes.extend((!is_needed && topology.sinks.is_empty()).then_some(Probe::NoLocalSink));
-    }
-    for &(sink, path) in &topology.files {
-        probes.extend(probe_file(path).err().map(|error| Probe::File {
-            sink: sink.to_owned(),
-            path: path.to_owned(),
-            error,
-        }));
+    let kinds = || topology.sinks.iter().map(|sink| sink.kind);
+    if kinds().all(|kind| kind.name != DEFAULT_KIND.name) {
+        if !inspection.is_broker_unused(topology) {
+            probes.push(Probe::Sink(vec![Finding::no_broker()]));
+        } else if !kinds().any(|kind| kind.is_broker()) {
+            probes.push(Probe::NoBroker);
+            probes.extend(topology.sinks.is_empty().then_some(Probe::NoLocalSink));
+        }
     }
     inspection.observed.probes.append(&mut probes);
     Ok(inspection)
@@ -190,34 +189,23 @@ impl Inspection {
         configured.chain(served).chain(registered).collect()
     }
 
-    /// Returns `None` if none of the `earlier` probes has reached a node of the sink.
-    async fn probe_exchanges(
-        &self,
-        sink: &str,
-        settings: &Settings,
-        earlier: &[Probe],
-    ) -> Result<Option<Probe>> {
-        if settings.amqp.is_empty() {
-            return Ok(Some(Probe::NoBroker { is_needed: true }));
+    /// Returns the destinations of `sink` that do not depend on the name or content of an event.
+    fn destinations(&self, sink: &SinkConfig, has_entities: bool) -> Vec<String> {
+        let template = sink.target.format().destination;
+        let mut names = BTreeSet::new();
+        for outbox in &self.outboxes {
+            let routes = outbox.routes.list.iter();
+            for route in routes.filter(|route| *route.id.sink == sink.name) {
+                let has_label = route.id.kind() == EventKind::Change;
+                if has_entities || !has_label {
+                    let template = template.as_ref();
+                    names.extend(
+                        template.and_then(|it| it.for_route(&route.message_type, has_label)),
+                    );
+                }
+            }
         }
-        let nodes = earlier.iter().filter_map(|probe| match probe {
-            Probe::Broker { sink: own, nodes } if own == sink => Some(nodes),
-            _ => None,
-        });
-        let mut states = nodes.flatten().map(|(_, state)| state);
-        let Some(node) = states.position(probe::NodeState::is_reachable) else {
-            return Ok(None);
-        };
-        let routes = self.outboxes.iter().flat_map(|outbox| &outbox.routes.list);
-        let types = routes.filter(|route| *route.id.sink == *sink);
-        let types = types.map(|route| &route.message_type);
-        // Each named event has its own exchange, whose name is not known in advance.
-        let types = types.filter(|it| !it.exchange.contains(LABEL_PLACEHOLDER));
-        let exchanges = types.map(|it| (it.exchange.to_string(), it.exchange_type));
-        Ok(Some(Probe::Exchanges {
-            sink: sink.to_owned(),
-            exchanges: probe::check_exchanges(settings, node, exchanges.collect()).await?,
-        }))
+        Vec::from_iter(names)
     }
 
     /// Returns `true` if every outbox has a configured or registered sink and none uses the
@@ -230,15 +218,5 @@ impl Inspection {
             (has_sinks || registered.peek().is_some()) && registered.all(|sink| sink.sink != AMQP)
         };
         (has_sinks || !self.outboxes.is_empty()) && self.outboxes.iter().all(is_brokerless)
-    }
-}
-
-/// Neither creates nor locks the file. A running relay reports those failures as health issues.
-fn probe_file(path: &Path) -> io::Result<()> {
-    match OpenOptions::new().append(true).open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            fs::read_dir(directory(path)).map(drop)
-        }
-        result => result.map(drop),
     }
 }

@@ -14,7 +14,7 @@ use super::{
     limits::{Limits, POLL_INTERVAL},
     load_registry,
     overtaken::{Overtaken, Position, Replayed},
-    rows::{Rendered, render, search},
+    rows::{render, search},
     sinks::require_sink,
 };
 use crate::{
@@ -759,8 +759,7 @@ async fn drop_empty_resends(
     }
     let (store, id) = (&collection.store, std::slice::from_ref(&stored.stored.id));
     if let Some(Ok((row, _))) = store.inspector().find_by_ids(id).await?.pop() {
-        let is_empty =
-            |route: &RouteId| matches!(render(collection, &row, route), Rendered::Filtered);
+        let is_empty = |route: &RouteId| render(collection, &row, route).is_empty();
         steps.retain(|(route, step)| !(is_resend(step) && is_empty(route)));
     }
     Ok(())

@@ -3,7 +3,6 @@
 use std::{cmp::Ordering, collections::BTreeSet, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
-use bson::Bson;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -17,14 +16,17 @@ use crate::{
     error::Result,
     health::sink::OrphanedRoute,
     model::{
-        clock::LeaseDeadline,
-        extended_json,
         route::RouteId,
         row::Row,
         sink::IssueScope,
         transition::{PARKED, SkipCause, SkippedDelivery},
     },
-    routing::{message::Message, routes::matches_name},
+    routing::{
+        format::Renderer,
+        message::Message,
+        routes::{Rendering, matches_name},
+    },
+    sink::config::default_properties,
     store::{
         Attempt, DeadDelivery, PendingDelivery, StoredId,
         inspect::{
@@ -229,8 +231,6 @@ pub(crate) struct Delivery {
     /// A health issue of the partition or, while the delivery is outstanding, of the sink.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) issue: Option<String>,
-    #[serde(skip)]
-    is_to_broker: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -256,6 +256,7 @@ impl DeliveryState {
 }
 
 const CONDITION_UNMET: &str = "the label's condition does not match";
+const FILTER_UNMET: &str = "the sink's filter does not match";
 
 /// Describes a parked delivery.
 pub(crate) const WAITING_FOR_KEY: &str = "waiting for an earlier row of its key";
@@ -276,7 +277,6 @@ impl Delivery {
             error: error.map(str::to_owned),
             dead_in_seconds: None,
             issue: None,
-            is_to_broker: false,
         }
     }
 
@@ -305,6 +305,7 @@ impl Delivery {
             SkipCause::Cancelled => "an operator removed the sink or route",
             SkipCause::Unroutable => "no queue was bound, so the broker dropped the message",
             SkipCause::BeforeStart => "the row predates the sink or route",
+            SkipCause::Filtered => FILTER_UNMET,
         };
         let reason = skipped.cause.as_str();
         let attempt = Attempt {
@@ -354,13 +355,39 @@ pub(crate) struct RowDetails {
 
 /// The result of rendering a row for one label.
 pub(crate) enum Rendered {
-    Message(Box<Message>),
+    Message(Box<RenderedMessage>),
+    /// The label's condition is false.
+    Unmatched,
+    /// The sink's filter is false in the local configuration.
     Filtered,
     Failed(String),
     /// The label is not in the local configuration.
     Unknown,
     /// Withheld because `console_payloads` is disabled.
     Hidden,
+}
+
+impl Rendered {
+    /// Returns `true` if the row is known to produce no message.
+    pub(super) fn is_empty(&self) -> bool {
+        matches!(self, Self::Unmatched | Self::Filtered)
+    }
+}
+
+pub(crate) struct RenderedMessage {
+    pub(crate) message: Message,
+    /// The sink's word for its destinations, if it is a broker.
+    destination_kind: Option<&'static str>,
+    /// What is sent with the body, under the names of the sink's protocol.
+    pub(crate) properties: Value,
+}
+
+impl RenderedMessage {
+    /// Returns a phrase such as `exchange shop.orders.placed`, if the sink is a broker.
+    pub(crate) fn destination(&self) -> Option<String> {
+        let kind = self.destination_kind?;
+        Some(format!("{kind} {}", self.message.destination()))
+    }
 }
 
 /// Loads every row whose id prints as `id`. There can be several, across collections and id types.
@@ -402,7 +429,6 @@ fn describe_row(
                 summary.skip_if_predates(&route, registration.since.into());
             }
             let mut delivery = delivery_status(&summary, &route, &rendered);
-            delivery.is_to_broker = collection.is_broker(&route.sink);
             delivery.issue = find_issue(&delivery, &rendered, registry, name);
             if delivery.state == DeliveryState::Outstanding
                 && let Some(registration) = registration
@@ -431,8 +457,6 @@ fn describe_row(
 }
 
 /// Returns the pause or health issue that affects a delivery's sink or partition.
-///
-/// The only partition that can be derived without the sink is the message's exchange.
 fn find_issue(
     delivery: &Delivery,
     rendered: &Rendered,
@@ -443,8 +467,8 @@ fn find_issue(
     if is_outstanding && let Some(pause) = registry.paused.get(&*delivery.route.sink) {
         return Some(format!("sink is paused: {}", pause.reason));
     }
-    let exchange = match rendered {
-        Rendered::Message(message) => Some(&*message.message_type.exchange),
+    let partition = match rendered {
+        Rendered::Message(rendered) => Some(rendered.message.destination()),
         _ => None,
     };
     let mut issues = registry.issues(collection, &delivery.route.sink);
@@ -453,7 +477,7 @@ fn find_issue(
         IssueScope::Sharding(_) | IssueScope::Order | IssueScope::Key | IssueScope::Unnumbered => {
             false
         }
-        IssueScope::Partition(name) | IssueScope::Dropping(name) => Some(&**name) == exchange,
+        IssueScope::Partition(name) | IssueScope::Dropping(name) => Some(&**name) == partition,
     })?;
     Some(issue.reason.clone())
 }
@@ -480,8 +504,8 @@ fn candidate_routes(
     configured.into_iter().chain(others).cloned().collect()
 }
 
-/// Renders `row` for a route. Falls back to the same label on another sink, since the resulting
-/// message differs only in the sink name.
+/// Renders `row` for a route. Falls back to the same label on another sink, and to the default
+/// format for a sink that is not configured here.
 pub(super) fn render(collection: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Rendered {
     let routes = &collection.routes;
     let by_label = || routes.list.iter().find(|route| route.id.label == id.label);
@@ -489,12 +513,18 @@ pub(super) fn render(collection: &OutboxHandle, row: &Arc<Row>, id: &RouteId) ->
     let Some(route) = exact.or_else(by_label) else {
         return Rendered::Unknown;
     };
-    match route.render(row, false, &LeaseDeadline::Never) {
-        Ok(Some(message)) => match (collection.is_broker(&id.sink)).then(|| message.address()) {
-            Some(Err(error)) => Rendered::Failed(error.to_string()),
-            _ => Rendered::Message(Box::new(message)),
-        },
-        Ok(None) => Rendered::Filtered,
+    let (preview, default) = (collection.previews.get(&*id.sink), Renderer::default());
+    match route.preview(row, preview.map_or(&default, |it| &it.renderer)) {
+        Ok(Rendering::Message(message)) => Rendered::Message(Box::new(RenderedMessage {
+            destination_kind: preview.and_then(|it| it.kind.destination),
+            properties: match preview {
+                Some(preview) => preview.target.properties(&message),
+                None => default_properties(&message),
+            },
+            message,
+        })),
+        Ok(Rendering::Unmatched) => Rendered::Unmatched,
+        Ok(Rendering::Filtered) => Rendered::Filtered,
         Err(error) => Rendered::Failed(error.to_string()),
     }
 }
@@ -503,7 +533,7 @@ fn delivery_status(row: &RowSummary, route: &RouteId, rendered: &Rendered) -> De
     let unattempted = |state, reason| Delivery::new(route, state, Attempt::default(), reason);
     match row.state(route) {
         RouteState::Dead(dead) => Delivery::from_dead(dead),
-        _ if matches!(rendered, Rendered::Filtered) => Delivery {
+        _ if matches!(rendered, Rendered::Unmatched) => Delivery {
             skip_reason: Some("filtered"),
             ..unattempted(DeliveryState::Skipped, Some(CONDITION_UNMET))
         },
@@ -556,12 +586,15 @@ impl RowDetails {
                 value["delivery"]["nextAttemptAt"] = Value::Null;
             }
             match rendered {
-                Rendered::Message(message) => {
-                    value["exchange"] = json!(amqp_exchange(delivery, message));
-                    value["properties"] = message_properties(delivery, message);
+                Rendered::Message(rendered) => {
+                    let message = &rendered.message;
+                    let destination = Some(message.destination()).filter(|it| !it.is_empty());
+                    value["destination"] = json!(destination);
+                    value["properties"] = rendered.properties.clone();
                     value["body"] = body_json(message);
                 }
-                Rendered::Filtered => value["skipped"] = json!(CONDITION_UNMET),
+                Rendered::Unmatched => value["skipped"] = json!(CONDITION_UNMET),
+                Rendered::Filtered => value["skipped"] = json!(FILTER_UNMET),
                 Rendered::Failed(problem) => value["problem"] = json!(problem),
                 Rendered::Unknown | Rendered::Hidden => {}
             }
@@ -576,39 +609,6 @@ impl RowDetails {
             "messages": messages.collect::<Vec<_>>(),
         })
     }
-}
-
-/// Returns the message's exchange, or `None` if the sink is not a broker.
-pub(crate) fn amqp_exchange<'a>(delivery: &Delivery, message: &'a Message) -> Option<&'a str> {
-    delivery
-        .is_to_broker
-        .then_some(&message.message_type.exchange)
-}
-
-/// Returns the message's properties under their AMQP names. Only the broker gets routing fields.
-pub(crate) fn message_properties(delivery: &Delivery, message: &Message) -> Value {
-    let address = amqp_exchange(delivery, message).and_then(|_| message.address().ok());
-    let (message_type, address) = (&message.message_type, address.unwrap_or_default());
-    let headers = message.amqp_headers(&address).unwrap_or_default();
-    let headers = extended_json::relaxed(Bson::Document(headers));
-    let mut properties = json!({
-        "message_id": message.row_id,
-        "type": message_type.label,
-        "app_id": message_type.component,
-        "content_type": message.content_type(),
-        "timestamp": message.timestamp(),
-        "delivery_mode": 2,
-        "exchange_type": message_type.exchange_type.name(),
-        "routing_key": address.key,
-        "priority": address.priority,
-        "expiration": address.expiration.map(|ttl| ttl.as_millis()),
-        "headers": headers,
-    });
-    if let (None, Some(fields)) = (amqp_exchange(delivery, message), properties.as_object_mut()) {
-        let amqp_only = ["delivery_mode", "exchange_type", "routing_key"];
-        fields.retain(|name, _| !amqp_only.contains(&name.as_str()));
-    }
-    properties
 }
 
 /// Returns the body as JSON, or as a base64 string if it is binary or not valid JSON.

@@ -14,7 +14,7 @@ use super::{
     AdminError, OutboxHandle, Outboxes, invalid_arg,
     limits::{Limits, POLL_INTERVAL},
     load_registry,
-    rows::{Rendered, render},
+    rows::render,
 };
 use crate::{
     error::Result,
@@ -206,7 +206,7 @@ impl Resumption<'_> {
             let has_message = |row: &Arc<Row>| {
                 outbox.is_none_or(|outbox| {
                     let mut rendered = sink.routes.iter().map(|it| render(outbox, row, &it.route));
-                    rendered.any(|rendered| !matches!(rendered, Rendered::Filtered))
+                    rendered.any(|rendered| !rendered.is_empty())
                 })
             };
             let rows = store

@@ -3,10 +3,10 @@
 
 use std::{collections::BTreeMap, slice};
 
-use futures::{StreamExt, stream};
+use futures::{StreamExt, future::try_join_all, stream};
 use serde::Serialize;
 
-use super::{OutboxHandle, Outboxes, Topology, format_secs, load_registry};
+use super::{OutboxHandle, Outboxes, Topology, format_secs, load_registry, topology::SinkConfig};
 use crate::{
     error::Result,
     health::{
@@ -17,7 +17,6 @@ use crate::{
     },
     model::{lane::LANES, route::RouteId},
     routing::selector::Selector,
-    sink::amqp::probe,
     store::{
         DatabaseRef,
         backlog::LaneBacklog,
@@ -258,9 +257,8 @@ fn configured_sinks(
             sinks.insert(selector.route.sink.to_string(), patterns);
         }
     }
-    let brokers = topology.brokers.iter().map(|&(name, _)| (name, &[][..]));
-    for (name, patterns) in brokers.chain(topology.sinks.iter().copied()) {
-        sinks.insert(name.to_owned(), patterns.to_vec());
+    for sink in topology.sinks {
+        sinks.insert(sink.name.clone(), sink.patterns.clone().unwrap_or_default());
     }
     let compare = |sink: &str, text: String| {
         let matches = |outbox: &OutboxHandle| {
@@ -289,17 +287,15 @@ fn configured_sinks(
     sinks.collect()
 }
 
-/// Connects to each node of each RabbitMQ sink that has a URI.
+/// Connects to each node of each sink.
 pub(crate) async fn observe_brokers(topology: &Topology<'_>) -> Result<Vec<Probe>> {
-    let mut probes = Vec::new();
-    let brokers = topology.brokers.iter();
-    for &(sink, settings) in brokers.filter(|(_, settings)| !settings.amqp.is_empty()) {
-        probes.push(Probe::Broker {
-            sink: sink.to_owned(),
-            nodes: probe::check_nodes(settings).await?,
-        });
-    }
-    Ok(probes)
+    let observe = async |sink: &SinkConfig| {
+        Ok(Probe::Broker {
+            sink: sink.name.clone(),
+            nodes: sink.target.nodes().await?,
+        })
+    };
+    try_join_all(topology.sinks.iter().map(observe)).await
 }
 
 impl CollectionStatus {

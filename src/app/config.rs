@@ -3,25 +3,22 @@
 //! Flags override environment variables, which override the file. An invalid value is an error even
 //! if it is overridden.
 
-mod address;
 mod component;
 mod file;
 mod process;
 pub(crate) mod sinks;
 
-use serde::{Deserialize, Deserializer, de::IntoDeserializer};
+use serde::Deserialize;
 use tokio::sync::OnceCell;
 
 use crate::{
-    admin::Topology,
+    admin::topology::{SinkConfig, Topology},
     error::Result,
-    model::settings::{Settings, env, layer::Layer},
+    model::settings::{Settings, env, layer::Layer, section::Section},
     routing::component::Component,
     store::DatabaseRef,
 };
 use component::{ComponentTable, Source};
-use file::Section;
-use sinks::{SinkConfig, SinkTable, SinkTarget};
 
 pub(crate) use crate::model::settings::mask_uris;
 pub(crate) use process::{ProcessConfig, Token};
@@ -48,7 +45,7 @@ pub(crate) struct Config {
 #[serde(default)]
 struct Tables {
     component: Vec<ComponentTable>,
-    sink: Vec<SinkTable>,
+    sink: Vec<::config::Value>,
 }
 
 impl Config {
@@ -76,7 +73,7 @@ impl Config {
             component::build_all(&tables.component, &root, &settings, fields)?;
         Ok(Self {
             process,
-            sinks: sinks::build_all(&tables.sink, &root, &components, &settings)?,
+            sinks: sinks::build_all(tables.sink, &root, &components, &settings)?,
             settings,
             components,
             sources,
@@ -87,38 +84,11 @@ impl Config {
     }
 
     pub(crate) fn topology(&self) -> Topology<'_> {
-        let mut topology = Topology {
+        Topology {
             settings: &self.settings,
             components: &self.components,
             entity_fields: &self.process.entity_fields,
-            has_default_routes: self.sinks.is_empty(),
-            sinks: Vec::new(),
-            brokers: Vec::new(),
-            files: Vec::new(),
-            ordered: Vec::new(),
-        };
-        for sink in &self.sinks {
-            let name = sink.name.as_str();
-            match &sink.patterns {
-                Some(patterns) => topology.sinks.push((name, patterns)),
-                None => topology.has_default_routes = true,
-            }
-            if sink.options.order.is_ordered() {
-                topology.ordered.push(name);
-            }
-            match &sink.target {
-                SinkTarget::Amqp(broker) => topology.brokers.push((name, &broker.settings)),
-                SinkTarget::File { path, .. } => topology.files.push((name, path)),
-                SinkTarget::Http(_) | SinkTarget::Stdout => {}
-            }
+            sinks: &self.sinks,
         }
-        topology
     }
-}
-
-/// Deserializes a unit enum from a string. Unlike `config`, it lists the valid variants on error.
-fn variant<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    input: D,
-) -> Result<Option<T>, D::Error> {
-    T::deserialize(String::deserialize(input)?.into_deserializer()).map(Some)
 }

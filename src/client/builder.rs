@@ -12,7 +12,7 @@ use crate::sink::amqp::Amqp;
 use crate::{
     error::{BoxError, Error, Result},
     model::{
-        retry::{RetryPolicy, SinkOptions},
+        retry::RetryPolicy,
         settings::Settings,
         sink::{AMQP, Order, SinkKind},
     },
@@ -27,7 +27,7 @@ use crate::{
         worker::Workers,
     },
     routing::{component::Component, message::Message, routes::Routes},
-    sink::{Consumer, DynSink, Handler, Sink, name_error},
+    sink::{Consumer, DynSink, Handler, Sink, name_error, options::SinkOptions},
     store::{
         DatabaseRef, RelayRole, StoreRef,
         registry::{Author, Registry, RegistrySnapshot},
@@ -100,7 +100,8 @@ impl<D> Builder<D> {
         }
     }
 
-    /// Sets the connection of the default sink, `amqp`. Outboxes can share one.
+    /// Sets the connection and the addressing of the default sink, `amqp`. Outboxes can share a
+    /// connection.
     ///
     /// By default the outbox opens its own, unless it has other sinks and no [`Settings::amqp`].
     /// To publish to a second broker, pass its [`Amqp`] to [`sink_with`](Self::sink_with).
@@ -127,15 +128,17 @@ impl<D> Builder<D> {
     /// [Opening](Self::open) registers the sink. From then on, rows are kept for it even while no
     /// instance serves it.
     ///
-    /// Instances deliver concurrently and in no order, with up to [`Settings::max_in_flight`] rows
-    /// and [`Settings::max_in_flight_bytes`] in flight per sink.
+    /// The sink gets its [default options](Sink::default_options). Instances deliver concurrently
+    /// and in no order, with up to [`Settings::max_in_flight`] rows and
+    /// [`Settings::max_in_flight_bytes`] in flight per sink.
     pub fn sink(
         self,
         name: impl Into<String>,
         patterns: impl IntoIterator<Item = impl Into<String>>,
         sink: impl Sink,
     ) -> Self {
-        self.sink_with(name, patterns, sink, SinkOptions::default())
+        let options = sink.default_options();
+        self.sink_with(name, patterns, sink, options)
     }
 
     /// Adds a sink like [`sink`](Self::sink), with options such as a retry policy or ordering.
@@ -351,8 +354,8 @@ impl<D> Builder<D> {
                     Some(amqp) => amqp.clone(),
                     None => Amqp::start(&self.settings)?,
                 };
-                let forever = || SinkOptions::new().retry(RetryPolicy::forever());
-                let options = self.amqp_options.take().unwrap_or_else(forever);
+                let options = self.amqp_options.take();
+                let options = options.unwrap_or_else(|| amqp.default_options());
                 workers.add(AMQP, Arc::new(amqp), options, &self.settings);
             }
             #[cfg(not(feature = "amqp"))]

@@ -13,9 +13,15 @@ use tokio::sync::watch;
 
 use crate::{
     error::{Error, Result},
-    model::{clock::LeaseDeadline, lock::lock},
+    model::lock::lock,
     relay::{AttachedOutbox, Relay},
-    routing::{component::Component, label::pattern, message::Message, routes::Routes},
+    routing::{
+        component::Component,
+        format::Renderer,
+        label::pattern,
+        message::Message,
+        routes::{Rendering, Routes},
+    },
     store::{
         StoreRef,
         feed::{Insert, InsertFeed, Position},
@@ -230,7 +236,7 @@ impl Broadcaster {
                 .peekable();
             if matching.peek().is_some()
                 && seen.insert(name)
-                && let Ok(Some(message)) = route.render(row, false, &LeaseDeadline::Never)
+                && let Ok(Rendering::Message(message)) = route.preview(row, &Renderer::default())
             {
                 let event = SubscriptionEvent::Message(Arc::new(message));
                 matching.for_each(|subscriber| subscriber.send(event.clone()));

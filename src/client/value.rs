@@ -13,7 +13,7 @@ use serde::Serialize;
 
 #[cfg(feature = "sql")]
 use crate::routing::redact::Redact;
-use crate::{error::BoxError, model::json, routing::label::Encoding};
+use crate::{error::BoxError, model::json, routing::encoding::Encoding};
 use serializer::ValueSerializer;
 
 /// What a [`Serialize`] type wrote, without loss.

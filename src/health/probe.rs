@@ -1,7 +1,5 @@
 //! Observations that only operator commands make, because they are slow or need a configuration.
 
-use std::{io, path::PathBuf};
-
 use super::{Report, error, warning};
 use crate::{
     error::Error,
@@ -9,11 +7,7 @@ use crate::{
         issue::{Issue, IssueKind, Severity},
         route::RouteId,
     },
-    routing::label::address::ExchangeType,
-    sink::amqp::{
-        declare_hint,
-        probe::{ExchangeStatus, NodeState},
-    },
+    sink::config::{Finding, NodeState, NodeStatus},
     store::{
         SkipReason,
         check::{Drift, DriftKind, ServerReport, Wording, Writers},
@@ -54,26 +48,16 @@ pub(crate) enum Probe {
         outboxes: usize,
         failures: Vec<StartupFailure>,
     },
-    /// No RabbitMQ URI is configured.
-    NoBroker {
-        is_needed: bool,
-    },
+    /// No broker is configured, and none is needed.
+    NoBroker,
     /// No sink at all is configured, although the outboxes have some.
     NoLocalSink,
     Broker {
         sink: String,
-        nodes: Vec<(String, NodeState)>,
+        nodes: Vec<NodeStatus>,
     },
-    Exchanges {
-        sink: String,
-        exchanges: Vec<(String, ExchangeType, Result<ExchangeStatus, String>)>,
-    },
-    /// The file of a sink cannot be opened.
-    File {
-        sink: String,
-        path: PathBuf,
-        error: io::Error,
-    },
+    /// What a sink's own check has found.
+    Sink(Vec<Finding>),
 }
 
 /// A step of the relay's startup that fails.
@@ -171,13 +155,7 @@ impl Probe {
             )),
             Self::Outbox(outbox) => outbox.assess(report),
             Self::Startup { outboxes, failures } => assess_startup(*outboxes, failures, report),
-            Self::NoBroker { is_needed: true } => report.add(error(
-                IssueKind::Broker,
-                "broker",
-                "no broker is configured",
-                "set TOA_OUTBOX_AMQP, or pass --amqp",
-            )),
-            Self::NoBroker { is_needed: false } => {
+            Self::NoBroker => {
                 report.pass("broker", "not configured; messages go only to other sinks");
             }
             Self::NoLocalSink => report.add(Issue::new(
@@ -188,17 +166,14 @@ impl Probe {
                 "to check whether `run` can start, pass its configuration",
             )),
             Self::Broker { sink, nodes } => assess_broker(sink, nodes, report),
-            Self::Exchanges { sink, exchanges } => assess_exchanges(sink, exchanges, report),
-            Self::File {
-                sink,
-                path,
-                error: cause,
-            } => report.add(error(
-                IssueKind::File,
-                format!("sink {sink}"),
-                format!("cannot open {}: {cause}", path.display()),
-                "create the directory and make it writable for the relay's user",
-            )),
+            Self::Sink(findings) => {
+                for finding in findings {
+                    match finding {
+                        Finding::Passed { subject, message } => report.pass(subject, message),
+                        Finding::Issue(issue) => report.add(issue.clone()),
+                    }
+                }
+            }
         }
     }
 }
@@ -251,14 +226,13 @@ fn assess_startup(outboxes: usize, failures: &[StartupFailure], report: &mut Rep
     }
 }
 
-fn assess_broker(sink: &str, nodes: &[(String, NodeState)], report: &mut Report) {
-    let is_unreachable = |(_, state): &(_, _)| matches!(state, NodeState::Unreachable(_));
-    let severity = if nodes.iter().all(is_unreachable) {
-        Severity::Error
-    } else {
+fn assess_broker(sink: &str, nodes: &[NodeStatus], report: &mut Report) {
+    let severity = if nodes.iter().any(NodeStatus::is_reachable) {
         Severity::Warning
+    } else {
+        Severity::Error
     };
-    for (address, state) in nodes {
+    for NodeStatus { address, state } in nodes {
         match state {
             NodeState::Up => report.pass(address, format!("connected (sink {sink})")),
             NodeState::Blocked => report.add(warning(
@@ -267,47 +241,14 @@ fn assess_broker(sink: &str, nodes: &[(String, NodeState)], report: &mut Report)
                 "the broker is blocking publishers",
                 "free memory or disk space on the broker; delivery then resumes automatically",
             )),
-            NodeState::Unreachable(failure) => report.add(Issue::new(
+            NodeState::Unreachable { cause, remedy } => report.add(Issue::new(
                 IssueKind::Broker,
                 severity,
                 address,
-                format!("{} (sink {sink})", failure.cause),
-                failure.remedy,
+                format!("{cause} (sink {sink})"),
+                *remedy,
             )),
         }
-    }
-}
-
-fn assess_exchanges(
-    sink: &str,
-    exchanges: &[(String, ExchangeType, Result<ExchangeStatus, String>)],
-    report: &mut Report,
-) {
-    let (mut valid, mut missing) = (0, 0);
-    for (name, exchange_type, status) in exchanges {
-        let subject = format!("exchange {name}");
-        match status {
-            Ok(ExchangeStatus::Compatible) => valid += 1,
-            Ok(ExchangeStatus::Missing) => missing += 1,
-            Ok(ExchangeStatus::Refused(reason)) => report.add(error(
-                IssueKind::Exchange,
-                subject,
-                format!("{reason} (sink {sink})"),
-                declare_hint(*exchange_type, reason),
-            )),
-            Err(reason) => report.add(error(
-                IssueKind::Unobservable,
-                subject,
-                format!("failed to inspect it: {reason} (sink {sink})"),
-                "run the check again",
-            )),
-        }
-    }
-    if valid + missing > 0 {
-        let message = format!(
-            "{valid} exist and are compatible, {missing} will be declared on first publish (sink {sink})"
-        );
-        report.pass("exchanges", message);
     }
 }
 

@@ -103,7 +103,8 @@ pub(crate) enum IssueKind {
     ClockSkew,
     OldSnapshot,
     Broker,
-    Exchange,
+    /// An exchange, topic or stream.
+    Destination,
     File,
     Listener,
     OrderConflict,

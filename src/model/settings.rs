@@ -5,6 +5,8 @@ pub(crate) mod env;
 pub(crate) mod layer;
 #[cfg(feature = "amqp")]
 pub(crate) mod query;
+#[cfg(feature = "sidecar")]
+pub(crate) mod section;
 mod uri;
 
 use std::{collections::HashMap, fmt, path::PathBuf, time::Duration};

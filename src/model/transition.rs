@@ -190,16 +190,19 @@ pub(crate) enum SkipCause {
     Unroutable,
     /// The row predates the route.
     BeforeStart,
+    /// The sink's filter was false.
+    Filtered,
 }
 
 impl SkipCause {
     #[cfg(any(feature = "sidecar", feature = "sql"))]
-    pub(crate) const ALL: [Self; 5] = [
+    pub(crate) const ALL: [Self; 6] = [
         Self::Discarded,
         Self::Expired,
         Self::Cancelled,
         Self::Unroutable,
         Self::BeforeStart,
+        Self::Filtered,
     ];
 
     pub(crate) fn as_str(self) -> &'static str {
@@ -209,6 +212,7 @@ impl SkipCause {
             Self::Cancelled => "cancelled",
             Self::Unroutable => "unroutable",
             Self::BeforeStart => "before start",
+            Self::Filtered => "filtered",
         }
     }
 }
@@ -236,6 +240,10 @@ pub(crate) enum DeliveryUpdate {
     Unroutable {
         attempt: Attempt,
         partition: Arc<str>,
+    },
+    /// The sink's filter was false, so nothing was sent.
+    Filtered {
+        attempt: Attempt,
     },
     /// Retry after `delay`, without counting a failed attempt.
     Postponed {

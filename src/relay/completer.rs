@@ -222,8 +222,12 @@ impl RowOutcome {
     /// Returns the routes that were delivered or skipped.
     fn finished(&self) -> RouteSet {
         let failures = self.failures.iter();
-        let skipped =
-            failures.filter(|(_, update)| matches!(update, DeliveryUpdate::Unroutable { .. }));
+        let skipped = failures.filter(|(_, update)| {
+            matches!(
+                update,
+                DeliveryUpdate::Unroutable { .. } | DeliveryUpdate::Filtered { .. }
+            )
+        });
         skipped
             .map(|(route, _)| *route)
             .collect::<RouteSet>()

@@ -16,10 +16,10 @@ mod call;
 mod concurrency;
 mod consumers;
 mod partition;
+mod partitions;
 mod suspects;
 
 use std::{
-    collections::HashMap,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -37,18 +37,19 @@ use crate::{
         lock::lock,
         pause::{Pause, PauseState},
         rate_limit::SlidingWindow,
-        retry::{AfterOutage, SinkOptions},
         settings::Settings,
-        sink::{HealthIssue, IssueScope},
+        sink::HealthIssue,
     },
     routing::message::Message,
+    sink::options::{AfterOutage, SinkOptions},
     sink::{BatchError, DynSink, Limits, Outcome},
     store::registry::ConsumerHistory,
     telemetry::{log::LogThrottle, metrics},
 };
 use breaker::CircuitState;
 use consumers::Consumers;
-use partition::{Partition, Signal, Ticket};
+use partition::{Signal, Ticket};
+use partitions::Partitions;
 use suspects::Cause;
 
 pub(super) use partition::requested_delay;
@@ -91,7 +92,7 @@ pub(crate) struct Driver {
 }
 
 struct State {
-    partitions: HashMap<String, Partition>,
+    partitions: Partitions,
     consumers: Consumers,
     rate_limit: Option<SlidingWindow>,
     log_throttle: LogThrottle,
@@ -147,15 +148,17 @@ impl Driver {
     ) -> Self {
         let limits = sink.limits();
         let max_bytes = options.rate_limit.map(|limit| limit.max_bytes());
+        let limits = Limits {
+            batch_size: limits.batch_size.max(1),
+            batch_bytes: limits.batch_bytes.min(max_bytes.unwrap_or(usize::MAX)),
+            concurrency: limits.concurrency.max(1),
+            ..limits
+        };
+        let timeout = limits.timeout.unwrap_or(settings.sink_timeout);
         let driver = Self {
             name: name.into(),
-            limits: Limits {
-                batch_size: limits.batch_size.max(1),
-                batch_bytes: limits.batch_bytes.min(max_bytes.unwrap_or(usize::MAX)),
-                concurrency: limits.concurrency.max(1),
-                ..limits
-            },
-            timeout: limits.timeout.unwrap_or(settings.sink_timeout),
+            limits,
+            timeout,
             partition_share: (settings.max_in_flight as usize / 2).max(1),
             partition_bytes: settings.max_in_flight_bytes / 2,
             interval: settings.interval,
@@ -164,7 +167,7 @@ impl Driver {
             readiness: sink.readiness(),
             sink,
             state: Mutex::new(State {
-                partitions: HashMap::new(),
+                partitions: Partitions::new(name, limits, timeout, settings.interval),
                 consumers: Consumers::default(),
                 rate_limit: options.rate_limit.map(SlidingWindow::new),
                 log_throttle: LogThrottle::default(),
@@ -284,7 +287,7 @@ impl Driver {
             rate_limit,
             ..
         } = &mut *state;
-        let partition = self.entry(partitions, name);
+        let partition = partitions.entry(name);
         if let CircuitState::Open(until) = partition.breaker.state(now) {
             return Err(Blocked::Open(until));
         }
@@ -373,28 +376,16 @@ impl Driver {
         let mut outcomes = outcomes.iter();
         for run in batch.chunk_by(|a, b| self.partition(a) == self.partition(b)) {
             let name = self.partition(&run[0]);
-            if let Some(partition) = state.partitions.get_mut(name) {
+            if let Some(partition) = state.partitions.by_name.get_mut(name) {
                 partition.is_proven = is_success;
             }
             let outcomes = outcomes.by_ref().take(run.len());
             let delivered = outcomes.filter(|it| **it == Outcome::Delivered).count();
-            if name != WHOLE_SINK && delivered > 0 && state.consumers.insert(name) {
+            let is_tracked = name != WHOLE_SINK && self.limits.reports_unroutable;
+            if is_tracked && delivered > 0 && state.consumers.insert(name) {
                 self.consumer_found.notify_one();
             }
         }
-    }
-
-    fn entry<'a>(
-        &self,
-        partitions: &'a mut HashMap<String, Partition>,
-        name: &str,
-    ) -> &'a mut Partition {
-        let new = || {
-            let new = Partition::new(&self.limits, self.timeout, self.interval, Instant::now());
-            metrics::set_concurrency_limit(&self.name, name, new.concurrency.limit());
-            new
-        };
-        partitions.entry(name.to_owned()).or_insert_with(new)
     }
 
     /// Returns the delay for a message that was deferred, or throttled without `retry_after`.
@@ -403,7 +394,7 @@ impl Driver {
     /// pumps read nothing until the sink recovers.
     pub(super) fn deferral(&self, name: &str) -> Option<Duration> {
         let (mut state, now) = (lock(&self.state), Instant::now());
-        let partition = self.entry(&mut state.partitions, name);
+        let partition = state.partitions.entry(name);
         let is_down = name == WHOLE_SINK && partition.breaker.opened_at().is_some();
         (!is_down && !self.is_suspended()).then(|| partition.deferral(self.interval / 2, now))
     }
@@ -417,7 +408,7 @@ impl Driver {
     /// Opens the breaker of the partition of `message`, for an outage that the caller has detected.
     pub(super) fn report_outage(&self, message: &Message, reason: &str) {
         let (mut state, name) = (lock(&self.state), self.partition(message));
-        let breaker = &self.entry(&mut state.partitions, name).breaker;
+        let breaker = &state.partitions.entry(name).breaker;
         if breaker.opened_at().is_none() {
             self.open(&mut state, name, reason, None);
         }
@@ -428,20 +419,25 @@ impl Driver {
     /// Ends the backoff of the partition of `message`, so that a second probe can follow at once.
     pub(super) fn skip_backoff(&self, message: &Message) {
         let (mut state, name) = (lock(&self.state), self.partition(message));
-        let partition = self.entry(&mut state.partitions, name);
+        let partition = state.partitions.entry(name);
         partition.breaker.skip_backoff(Instant::now());
     }
 
     fn open(&self, state: &mut State, name: &str, reason: &str, retry_after: Option<Duration>) {
-        let (partition, now) = (self.entry(&mut state.partitions, name), Instant::now());
+        let (partition, now) = (state.partitions.entry(name), Instant::now());
         // A single request to slow down is not an outage that an operator has to review.
         let is_outage = retry_after.is_none() || partition.breaker.opened_at().is_some();
         let retry_in = partition.open(now, retry_after);
         partition.set_issue(reason, now + retry_in);
         partition.is_outage |= is_outage;
-        metrics::set_circuit_open(&self.name, name, true);
+        // Thousands of failing partitions must not each have their own messages.
+        let key = if partition.has_metrics {
+            format!("{name} {reason}")
+        } else {
+            String::new()
+        };
+        state.partitions.set_circuit_metric(name, true);
         let (sink, partition) = (self.name(), (name != WHOLE_SINK).then_some(name));
-        let key = format!("{name} {reason}");
         state.log_throttle.log_similar(&key, |count| {
             tracing::warn!(
                 sink,
@@ -458,14 +454,14 @@ impl Driver {
     }
 
     fn on_recovered(&self, state: &mut State, name: &str) {
-        metrics::set_circuit_open(&self.name, name, false);
+        state.partitions.set_circuit_metric(name, false);
         let (sink, partition) = (self.name(), (name != WHOLE_SINK).then_some(name));
         state
             .log_throttle
             .log(&format!("{name} recovered"), |count| {
                 tracing::info!(sink, partition, count, "delivery recovered");
             });
-        let was_outage = std::mem::take(&mut self.entry(&mut state.partitions, name).is_outage);
+        let was_outage = std::mem::take(&mut state.partitions.entry(name).is_outage);
         if was_outage && self.after_outage == AfterOutage::Canary {
             self.pause(Pause::new(None, PAUSED_AFTER_CANARY.into(), None));
         }
@@ -478,19 +474,8 @@ impl Driver {
         if !self.is_ready() {
             return issues;
         }
-        let (state, now) = (lock(&self.state), Instant::now());
-        let failing = state.partitions.iter().filter_map(|(name, partition)| {
-            let reason = partition.issue(now)?;
-            Some(match name.as_str() {
-                WHOLE_SINK => HealthIssue::new(reason),
-                _ => HealthIssue {
-                    scope: IssueScope::Partition(name.clone()),
-                    reason: format!("{name}: {reason}"),
-                },
-            })
-        });
-        let mut failing: Vec<_> = failing.filter(|issue| !issues.contains(issue)).collect();
-        failing.sort_by(|a, b| a.reason.cmp(&b.reason));
+        let mut failing = lock(&self.state).partitions.issues(Instant::now());
+        failing.retain(|issue| !issues.contains(issue));
         issues.append(&mut failing);
         issues
     }
@@ -548,10 +533,12 @@ impl Driver {
         if is_paused {
             self.pause_state.send_replace(PauseState::Paused);
         } else if *self.pause_state.borrow() == PauseState::Paused {
-            for (name, partition) in &mut state.partitions {
+            for (name, partition) in &mut state.partitions.by_name {
                 partition.breaker.reset();
                 partition.is_outage = false;
-                metrics::set_circuit_open(&self.name, name, false);
+                if partition.has_metrics {
+                    metrics::set_circuit_open(&self.name, name, false);
+                }
             }
             self.pause_state.send_replace(PauseState::Running);
         }
@@ -565,7 +552,7 @@ impl Driver {
         if *self.retry_request.borrow() == Some(requested_at) {
             return;
         }
-        for partition in state.partitions.values_mut() {
+        for partition in state.partitions.by_name.values_mut() {
             partition.breaker.skip_backoff(Instant::now());
         }
         self.retry_request.send_replace(Some(requested_at));
@@ -639,7 +626,7 @@ impl Slot<'_> {
     ) -> Result<Vec<Outcome>, BatchError> {
         let (driver, name, now) = (self.driver, &self.partition, Instant::now());
         let state = &mut *lock(&driver.state);
-        let partition = driver.entry(&mut state.partitions, name);
+        let partition = state.partitions.entry(name);
         self.has_ended = true;
         partition.memory -= self.memory;
         let is_current = partition.end(&self.ticket, self.size, now);
@@ -668,7 +655,7 @@ impl Slot<'_> {
             }
             _ => partition.adapt(request, batch, &result, is_timeout, now),
         };
-        if partition.concurrency.limit() != limit {
+        if partition.has_metrics && partition.concurrency.limit() != limit {
             metrics::set_concurrency_limit(&driver.name, name, partition.concurrency.limit());
         }
         let result = match result {
@@ -756,7 +743,7 @@ impl Drop for Slot<'_> {
     fn drop(&mut self) {
         if !self.has_ended {
             let mut state = lock(&self.driver.state);
-            let partition = self.driver.entry(&mut state.partitions, &self.partition);
+            let partition = state.partitions.entry(&self.partition);
             partition.memory -= self.memory;
             partition.end(&self.ticket, self.size, Instant::now());
         }

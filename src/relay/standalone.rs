@@ -69,6 +69,7 @@ async fn deliver_to(
         for (route, update) in completion.outcome.failures {
             let (increment, retry_after, error) = match update {
                 DeliveryUpdate::Delivered
+                | DeliveryUpdate::Filtered { .. }
                 | DeliveryUpdate::Unroutable { .. }
                 | DeliveryUpdate::Parked => continue,
                 DeliveryUpdate::Dead { error, .. } => return Err(error.to_string()),

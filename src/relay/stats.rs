@@ -96,7 +96,7 @@ impl StatsCollector {
 
 /// Returns how long the row has been due. A replay has no lag, however old its row is.
 fn lag_millis(message: &Message, now: i64) -> i64 {
-    if message.is_replay {
+    if message.is_replay() {
         return 0;
     }
     let created_at = message.row.created_at();

@@ -36,17 +36,18 @@ use crate::{
     model::{
         clock::sleep_until_opt,
         lock::lock,
-        retry::{RetryDecision, RetryPolicy, SinkOptions},
+        retry::{RetryDecision, RetryPolicy},
         row::{EventKind, Row, RowId, now_millis},
         settings::Settings,
         sink::IssueScope,
     },
     relay::lease::Lease,
     routing::{
+        format::Renderer,
         message::Message,
-        routes::{RouteSet, Routes},
+        routes::{Rendering, RouteSet, Routes},
     },
-    sink::{DynSink, Outcome},
+    sink::{DynSink, Outcome, options::SinkOptions},
     store::{Attempt, DeliveryUpdate, sanitize_error},
     telemetry::{
         log::LogThrottle,
@@ -61,6 +62,7 @@ const RECEIVE_BATCH: usize = 256;
 pub(crate) struct Worker {
     pub(crate) name: Arc<str>,
     pub(crate) options: SinkOptions,
+    pub(super) renderer: Renderer,
     pub(crate) driver: Driver,
     pub(super) limit: InFlightLimit,
     pub(super) jobs: mpsc::UnboundedSender<Job>,
@@ -89,6 +91,11 @@ impl Workers {
         let (jobs, receiver) = mpsc::unbounded_channel();
         let worker = Arc::new(Worker {
             name: name.into(),
+            renderer: Renderer {
+                format: sink.format(),
+                filter: options.filter.clone(),
+                full_event: options.cursor().is_some_and(|order| order.full_event),
+            },
             driver: Driver::new(name, sink, &options, settings, self.stats.clone()),
             options,
             limit: InFlightLimit::new(settings),
@@ -231,14 +238,19 @@ impl Job {
         let _decoded = row.event.decoded();
         let mut messages = Vec::new();
         for route in self.attempts.routes.iter() {
-            match self.render(route) {
-                Ok(None) => completion.record(route, Some(DeliveryUpdate::Delivered)),
-                Ok(Some(message)) => add_message(&mut messages, route, message),
+            let attempt = self.attempts.get(route);
+            match self.render(route, attempt) {
+                Ok(Rendering::Message(message)) => add_message(&mut messages, route, message),
+                Ok(Rendering::Unmatched) => {
+                    completion.record(route, Some(DeliveryUpdate::Delivered))
+                }
+                Ok(Rendering::Filtered) => {
+                    completion.record(route, Some(DeliveryUpdate::Filtered { attempt }));
+                }
                 Err(error) => {
                     let name = row.event.name().map(|name| &**name);
                     sink.metrics.record_failed(route, name, FailureKind::Render);
-                    let (attempt, outcome) =
-                        (self.attempts.get(route), Outcome::Retry(error.to_string()));
+                    let outcome = Outcome::unrenderable(row, error.to_string());
                     completion.record(
                         route,
                         sink.resolve(&row.id, name, route, "", attempt, &outcome),
@@ -270,20 +282,12 @@ impl Job {
         }
     }
 
-    /// Renders the row for `route`. Returns `None` if the label's condition is false.
-    fn render(&self, route: usize) -> Result<Option<Message>, BoxError> {
-        let attempt = self.attempts.get(route);
+    fn render(&self, route: usize, attempt: Attempt) -> Result<Rendering, BoxError> {
         let Some(route) = self.sink.all_routes.list.get(route) else {
-            return Ok(None);
+            return Ok(Rendering::Unmatched);
         };
-        let order = self.sink.worker.options.cursor();
-        let full_row = order.is_some_and(|order| order.full_event);
-        let message = route.render(&self.row, full_row, &self.lease.deadline)?;
-        Ok(message.map(|message| Message {
-            attempt: attempt.attempts.saturating_add(1),
-            is_replay: attempt.replays > 0,
-            ..message
-        }))
+        let renderer = &self.sink.worker.renderer;
+        route.render(&self.row, renderer, attempt, &self.lease.deadline)
     }
 }
 

@@ -3,11 +3,13 @@
 use std::{borrow::Cow, collections::BTreeMap};
 
 use bson::Bson;
+#[cfg(any(feature = "amqp", feature = "broker"))]
+use bson::Document;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::Value;
 
 use super::message::Message;
-use crate::{error::BoxError, routing::label::to_text};
+use crate::{error::BoxError, routing::encoding::to_text};
 
 const RESERVED_ATTRIBUTES: [&str; 12] = [
     "specversion",
@@ -39,10 +41,12 @@ pub(crate) fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Va
         ("source".into(), escape(message.component()).into()),
         ("type".into(), kind.into()),
     ];
-    attrs.extend(subject(message)?.map(|subject| ("subject".into(), subject.into())));
+    // CloudEvents does not allow an empty subject.
+    let subject = message.entity_text().filter(|id| !id.is_empty());
+    attrs.extend(subject.map(|subject| ("subject".into(), subject.into())));
     let time = message.rfc3339_time();
     attrs.extend(time.map(|time| ("time".into(), time.into())));
-    if let Some((key, sequence)) = message.key().zip(message.sequence()) {
+    if let Some((key, sequence)) = message.numbering() {
         // The `sequence` extension is a string that must sort lexicographically.
         attrs.push(("partitionkey".into(), key.into()));
         attrs.push(("sequence".into(), format!("{sequence:020}").into()));
@@ -58,11 +62,29 @@ pub(crate) fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Va
     Ok(attrs)
 }
 
+/// Returns the message's headers with its attributes added under `prefix`, for binary content mode.
+///
+/// An event cannot set attributes directly, but the sink's own headers can add some.
+#[cfg(any(feature = "amqp", feature = "broker"))]
+pub(crate) fn binary_headers(message: &Message, prefix: &str) -> Result<Document, BoxError> {
+    // The SDKs ignore the case of header names.
+    let is_forged = |name: &str| {
+        name.to_ascii_lowercase().starts_with(prefix) && !message.address.sets_header(name)
+    };
+    let headers = message.headers().clone().into_iter();
+    let mut headers: Document = headers.filter(|(name, _)| !is_forged(name)).collect();
+    for (name, value) in attributes(message)? {
+        // The bindings carry every attribute as a string.
+        headers.insert(format!("{prefix}{name}"), to_text(&Bson::try_from(value)?)?);
+    }
+    Ok(headers)
+}
+
 /// Converts event headers to extension attributes, reducing names to lowercase letters and digits.
 /// Skips null values and empty or reserved names.
 fn extensions(message: &Message) -> Result<BTreeMap<String, String>, BoxError> {
     let mut extensions = BTreeMap::new();
-    for (name, value) in message.headers() {
+    for (name, value) in message.row.event.headers() {
         let letters = name.chars().filter(char::is_ascii_alphanumeric);
         let name: String = letters.map(|c| c.to_ascii_lowercase()).collect();
         let is_reserved =
@@ -72,14 +94,6 @@ fn extensions(message: &Message) -> Result<BTreeMap<String, String>, BoxError> {
         }
     }
     Ok(extensions)
-}
-
-/// Returns the entity id. CloudEvents does not allow an empty subject.
-fn subject(message: &Message) -> Result<Option<String>, BoxError> {
-    match message.entity_id() {
-        Bson::Null | Bson::Undefined => Ok(None),
-        entity => Ok(Some(to_text(entity)?).filter(|text| !text.is_empty())),
-    }
 }
 
 pub(crate) fn delivery_kind(message: &Message) -> &'static str {

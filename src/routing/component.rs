@@ -1,21 +1,16 @@
 //! Component declarations and the routes derived from them.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    sync::Arc,
-};
+use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use crate::{
-    error::{BoxError, Error, Result},
+    error::{Error, Result},
     model::{entity_fields::EntityFields, route::NAMED_PREFIX, row::event_name_error, sink::AMQP},
     routing::{
         label::{
-            Encoding, Label,
-            address::{Address, AddressRule, ExchangeType},
+            Label,
             pattern::{self, Coverage},
         },
-        message::{LABEL_PLACEHOLDER, Message, MessageType},
+        message::MessageType,
         naming,
         redact::Redact,
         routes::{Route, Routes, short_digest},
@@ -27,7 +22,8 @@ const MAX_LABELS: usize = 64;
 #[cfg(feature = "sidecar")]
 const MAX_TYPO_DISTANCE: usize = 2;
 
-/// An entity collection, its outbox, and the events published from it.
+/// An entity collection, its outbox, and the events published from it. Each sink decides where
+/// they go and in what form.
 ///
 /// ```
 /// use toa_outbox::{Component, Label};
@@ -42,8 +38,7 @@ pub struct Component {
     name: String,
     collection: Option<String>,
     outbox: Option<String>,
-    /// Its `exchange` is still a template.
-    message_defaults: MessageType,
+    entity_fields: EntityFields,
     labels: Vec<Label>,
     pub(crate) integrity: bool,
     pub(crate) ordered: bool,
@@ -75,10 +70,7 @@ impl Component {
             name: name.into(),
             collection: None,
             outbox: None,
-            message_defaults: MessageType {
-                exchange: "{namespace}.{name}.{label}".into(),
-                ..MessageType::default()
-            },
+            entity_fields: EntityFields::default(),
             labels: Label::defaults().into(),
             integrity: false,
             ordered: false,
@@ -110,7 +102,7 @@ impl Component {
     /// Rows do not store the names, so every instance that writes or relays the outbox must use
     /// the same ones.
     pub fn entity_fields(mut self, fields: EntityFields) -> Self {
-        self.message_defaults.entity_fields = fields;
+        self.entity_fields = fields;
         self
     }
 
@@ -119,51 +111,6 @@ impl Component {
     /// Defaults to [`Label::defaults`]. [Named events](crate::Event::named) need no label.
     pub fn labels(mut self, labels: impl IntoIterator<Item = Label>) -> Self {
         self.labels = labels.into_iter().collect();
-        self
-    }
-
-    /// Sets the encoding of message bodies. Defaults to [`Encoding::Json`].
-    pub fn encoding(mut self, encoding: Encoding) -> Self {
-        self.message_defaults.encoding = encoding;
-        self
-    }
-
-    /// Sets the exchange name template. Defaults to `{namespace}.{name}.{label}`, which shows all
-    /// available placeholders.
-    pub fn exchange(mut self, template: impl Into<String>) -> Self {
-        self.message_defaults.exchange = template.into();
-        self
-    }
-
-    /// Sets the exchange type. Defaults to [`ExchangeType::Fanout`].
-    pub fn exchange_type(mut self, exchange_type: ExchangeType) -> Self {
-        self.message_defaults.exchange_type = exchange_type;
-        self
-    }
-
-    /// Computes the [`Address`] of each RabbitMQ message. The default routing key is empty.
-    ///
-    /// An error or panic in `address` fails only that message.
-    pub fn address(
-        mut self,
-        address: impl Fn(&Message) -> Result<Address, BoxError> + Send + Sync + 'static,
-    ) -> Self {
-        self.message_defaults.address = Some(AddressRule(Arc::new(address)));
-        self
-    }
-
-    /// Adds a header to every RabbitMQ message, overriding an [event header](crate::Event::header).
-    pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
-        self.message_defaults
-            .headers
-            .insert(name.into(), value.into());
-        self
-    }
-
-    /// Publishes to RabbitMQ as binary-mode [CloudEvents](https://cloudevents.io), which adds
-    /// headers such as `ce-type` and leaves the body unchanged. Defaults to `false`.
-    pub fn cloud_events(mut self, cloud_events: bool) -> Self {
-        self.message_defaults.cloud_events = cloud_events;
         self
     }
 
@@ -263,11 +210,6 @@ impl Component {
             "collection": self.entity_collection(),
             "outbox": self.outbox_collection(),
             "entity_fields": self.fields().to_string(),
-            "encoding": self.message_defaults.encoding.name(),
-            "exchange": self.message_defaults.exchange,
-            "exchange_type": self.message_defaults.exchange_type.name(),
-            "headers": self.message_defaults.headers,
-            "cloud_events": self.message_defaults.cloud_events,
             "integrity": self.integrity,
             "labels": self.labels.iter().map(Label::name).collect::<Vec<_>>(),
         })
@@ -278,7 +220,7 @@ impl Component {
     }
 
     pub(crate) fn fields(&self) -> &EntityFields {
-        &self.message_defaults.entity_fields
+        &self.entity_fields
     }
 
     pub(crate) fn events_env_var(&self) -> String {
@@ -412,55 +354,21 @@ impl Component {
     }
 
     fn label_route(&self, sink: &Arc<str>, label: &Label) -> Route {
-        Route::new(sink, Some(label.clone()), self.label_message_type(label))
+        Route::new(sink, Some(label.clone()), self.message_type(label.name()))
     }
 
     /// Builds a route for named events. `label` [encodes its pattern](NAMED_PREFIX).
     fn named_route(&self, sink: &Arc<str>, label: &str) -> Route {
-        let message_type = MessageType {
-            label: label.to_owned(),
-            ..self.base_message_type(None)
-        };
-        Route::new(sink, None, message_type)
+        Route::new(sink, None, self.message_type(label))
     }
 
-    fn label_message_type(&self, label: &Label) -> MessageType {
-        self.base_message_type(Some(label)).with_label(label.name())
-    }
-
-    /// Applies the overrides of `label`, if any, and expands all placeholders except `{label}`.
-    fn base_message_type(&self, label: Option<&Label>) -> MessageType {
-        let defaults = &self.message_defaults;
-        let exchange = label.and_then(|label| label.exchange.as_ref());
-        let exchange = exchange.unwrap_or(&defaults.exchange);
-        let exchange = exchange.replace("{namespace}", &self.namespace);
-        let exchange_type = label.and_then(|label| label.exchange_type);
-        let address = label.and_then(|label| label.address.as_ref());
+    fn message_type(&self, label: &str) -> MessageType {
         MessageType {
-            component: self.id(),
-            exchange: exchange.replace("{name}", &self.name),
-            exchange_type: exchange_type.unwrap_or(defaults.exchange_type),
-            address: address.or(defaults.address.as_ref()).cloned(),
-            ..defaults.clone()
+            component: self.id().into(),
+            namespace_len: self.namespace.len(),
+            label: label.into(),
+            entity_fields: self.entity_fields.clone(),
         }
-    }
-
-    /// Adds this component's exchanges to `declared` and reports any that has two different types.
-    pub(crate) fn exchange_conflict(
-        &self,
-        declared: &mut BTreeMap<String, ExchangeType>,
-    ) -> Option<String> {
-        let named_type = Some(self.base_message_type(None))
-            .filter(|named| !named.exchange.contains(LABEL_PLACEHOLDER));
-        let labels = self.labels.iter();
-        let types = labels.map(|label| self.label_message_type(label));
-        types.chain(named_type).find_map(|message| {
-            let (exchange, kind) = (message.exchange, message.exchange_type);
-            let existing = *declared.entry(exchange.clone()).or_insert(kind);
-            (existing != kind).then(|| {
-                format!("exchange {exchange:?} cannot be {existing} for some messages and {kind} for others")
-            })
-        })
     }
 
     fn validate(&self, consumed: Option<&[String]>) -> Result<()> {
@@ -478,16 +386,6 @@ impl Component {
         }
         if self.outbox_collection() == self.entity_collection() {
             return invalid("rows and entities must be in different collections".into());
-        }
-        let labels = self.labels.iter();
-        let overrides = labels.filter_map(|label| label.exchange.as_ref());
-        for template in overrides.chain([&self.message_defaults.exchange]) {
-            if let Some(problem) = template_error(template) {
-                return invalid(format!("exchange {template:?}: {problem}"));
-            }
-        }
-        if let Some(problem) = self.exchange_conflict(&mut BTreeMap::new()) {
-            return invalid(problem);
         }
         if self.labels.len() > MAX_LABELS {
             return invalid(format!(
@@ -532,20 +430,6 @@ impl Component {
     }
 }
 
-pub(crate) fn template_error(template: &str) -> Option<&'static str> {
-    let rest = ["{namespace}", "{name}", "{label}"]
-        .iter()
-        .fold(template.to_owned(), |rest, part| rest.replace(part, ""));
-    match template {
-        "" => Some("it is empty"),
-        _ if rest.contains(['{', '}']) => {
-            Some("the only valid placeholders are {namespace}, {name} and {label}")
-        }
-        _ if rest.starts_with("amq.") => Some("the prefix `amq.` is reserved by the broker"),
-        _ => None,
-    }
-}
-
 /// Checks MongoDB's naming restrictions for collections.
 /// <https://www.mongodb.com/docs/manual/reference/limits/#naming-restrictions>
 fn collection_name_error(name: &str) -> Option<&'static str> {
@@ -576,7 +460,6 @@ mod tests {
     fn default_names_derive_from_component() {
         let routes = pots().broker_routes(None).unwrap();
         assert_eq!(pots().outbox_collection(), "tea_pots_outbox");
-        assert_eq!(routes.list[0].message_type.exchange, "tea.pots.created");
         assert_eq!(routes.list[0].id.to_string(), "amqp/created");
         assert_eq!(
             Component::new("my-tea", "old.pots").events_env_var(),
@@ -696,10 +579,6 @@ mod tests {
                 error(&pots().outbox(name), None).contains("collection"),
                 "{name}"
             );
-        }
-        for template in ["", "{namespace}.{lable}", "amq.{name}"] {
-            let text = error(&pots().exchange(template), None);
-            assert!(text.contains("exchange"), "{text}");
         }
         let text = error(&pots().redact([Redact::remove("email")]), None);
         assert!(text.contains("\"email\""), "{text}");

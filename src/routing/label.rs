@@ -1,9 +1,5 @@
 //! Labels, which decide when an entity change is published and with what payload.
 
-pub(crate) mod address;
-#[cfg(feature = "sidecar")]
-pub(crate) mod cel;
-mod encoding;
 pub(crate) mod pattern;
 
 use std::{borrow::Cow, fmt, sync::Arc};
@@ -17,17 +13,12 @@ use crate::{
         raw_event::RawEvent,
         row::{Change, EventData},
     },
-    routing::message::Message,
 };
-use address::{Address, AddressRule, ExchangeType};
 
-pub use encoding::Encoding;
-#[cfg(any(feature = "amqp", feature = "http"))]
-pub(crate) use encoding::to_text;
-
-type ConditionFn = dyn Fn(&RawEvent, &EntityFields) -> Result<bool, BoxError> + Send + Sync;
-type PayloadFn = dyn Fn(&RawEvent, &EntityFields) -> Result<Option<Bson>, BoxError> + Send + Sync;
-pub(crate) type AddressFn = dyn Fn(&Message) -> Result<Address, BoxError> + Send + Sync;
+pub(super) type ConditionFn =
+    dyn Fn(&RawEvent, &EntityFields) -> Result<bool, BoxError> + Send + Sync;
+pub(super) type PayloadFn =
+    dyn Fn(&RawEvent, &EntityFields) -> Result<Option<Bson>, BoxError> + Send + Sync;
 
 /// A name under which entity changes are published, with a condition and a payload.
 ///
@@ -49,9 +40,6 @@ pub struct Label {
     pub(crate) condition: Arc<ConditionFn>,
     /// Returns `None` to publish the entity's new state.
     pub(crate) payload: Arc<PayloadFn>,
-    pub(crate) exchange: Option<String>,
-    pub(crate) exchange_type: Option<ExchangeType>,
-    pub(crate) address: Option<AddressRule>,
 }
 
 impl Label {
@@ -61,9 +49,6 @@ impl Label {
             name: name.into(),
             condition: Arc::new(|_, _| Ok(true)),
             payload: Arc::new(|_, _| Ok(None)),
-            exchange: None,
-            exchange_type: None,
-            address: None,
         }
     }
 
@@ -126,27 +111,6 @@ impl Label {
             EventData::Change(change) => payload(change).map(Some),
             EventData::Named(_) => Ok(None),
         });
-        self
-    }
-
-    /// Overrides [`Component::exchange`](crate::Component::exchange) for this label.
-    pub fn exchange(mut self, template: impl Into<String>) -> Self {
-        self.exchange = Some(template.into());
-        self
-    }
-
-    /// Overrides [`Component::exchange_type`](crate::Component::exchange_type) for this label.
-    pub fn exchange_type(mut self, exchange_type: ExchangeType) -> Self {
-        self.exchange_type = Some(exchange_type);
-        self
-    }
-
-    /// Overrides [`Component::address`](crate::Component::address) for this label.
-    pub fn address(
-        mut self,
-        address: impl Fn(&Message) -> Result<Address, BoxError> + Send + Sync + 'static,
-    ) -> Self {
-        self.address = Some(AddressRule(Arc::new(address)));
         self
     }
 

@@ -1,21 +1,15 @@
 //! An event rendered for one sink.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, OnceLock},
-};
+use std::sync::{Arc, OnceLock};
 
 use bson::{Bson, Document, RawBson};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use super::label::{
-    Encoding,
-    address::{Address, AddressRule, ExchangeType},
-    catch_panic,
+use super::{
+    encoding::{Encoding, to_text},
+    format::Address,
 };
-#[cfg(feature = "amqp")]
-use super::{cloud_event::attributes, label::to_text};
 use crate::{
     error::BoxError,
     model::{
@@ -40,11 +34,12 @@ pub struct Message {
     pub(crate) body: Bytes,
     /// Whether the body is the whole event instead of the payload.
     pub(crate) is_full_event: bool,
+    pub(crate) encoding: Encoding,
     pub(crate) message_type: Arc<MessageType>,
-    /// Decoded on first use.
-    pub(crate) entity_id: OnceLock<Box<Bson>>,
+    pub(crate) address: Address,
+    pub(crate) entity: OnceLock<Box<Entity>>,
     pub(crate) attempt: u32,
-    pub(crate) is_replay: bool,
+    pub(crate) replays: u32,
     /// The sink's [`mandatory`](crate::SinkOptions::mandatory) setting. Set by the driver.
     pub(crate) mandatory: Option<bool>,
     /// The consumers of the message's partition. Set by the driver.
@@ -52,6 +47,13 @@ pub struct Message {
     pub(crate) position: Option<Arc<str>>,
     /// The lease deadline. Check it immediately before sending, after any wait.
     pub(crate) deadline: LeaseDeadline,
+}
+
+/// The identity of the entity that an event is about.
+#[derive(Clone, Debug)]
+pub(crate) struct Entity {
+    id: Bson,
+    text: Option<String>,
 }
 
 impl Message {
@@ -73,14 +75,49 @@ impl Message {
     /// Returns the [identity](EntityFields) of the changed entity, by default its `_id`, or the key
     /// of a named event. Returns null if it has none.
     pub fn entity_id(&self) -> &Bson {
-        let fields = &self.message_type.entity_fields;
-        self.entity_id
-            .get_or_init(|| Box::new(self.row.event.entity_id(fields)))
+        &self.entity().id
     }
 
-    /// Returns the ordering key, or `None` if the row has no [sequence number](Self::sequence).
+    fn entity(&self) -> &Entity {
+        self.entity.get_or_init(|| {
+            let id = self.row.event.entity_id(&self.message_type.entity_fields);
+            let has_id = !matches!(id, Bson::Null | Bson::Undefined);
+            // The conversion cannot fail, because the event was validated.
+            let text = has_id.then(|| to_text(&id).ok()).flatten();
+            Box::new(Entity { id, text })
+        })
+    }
+
+    /// Returns the event's key as text, or `None` if it has none.
+    ///
+    /// This is the key that the row is [numbered](Self::sequence) by, or else the
+    /// [`entity_id`](Self::entity_id): a string without quotes, or any other value as plain JSON.
     pub fn key(&self) -> Option<&str> {
-        self.row.sequence.as_ref().map(|sequence| &*sequence.key)
+        match &self.row.sequence {
+            Some(sequence) => Some(&sequence.key),
+            None => self.entity_text(),
+        }
+    }
+
+    pub(crate) fn entity_text(&self) -> Option<&str> {
+        self.entity().text.as_deref()
+    }
+
+    /// Returns the key and the sequence number of a numbered row.
+    pub(crate) fn numbering(&self) -> Option<(&str, u64)> {
+        Some((&self.row.sequence.as_ref()?.key, self.sequence()?))
+    }
+
+    /// Returns the sink's rendered [destination](crate::Format::destination), such as an exchange
+    /// or a topic. It is empty if the sink has no such template.
+    pub fn destination(&self) -> &str {
+        &self.address.destination
+    }
+
+    /// Returns the sink's rendered [routing key](crate::Format::routing_key), or `None` if the sink
+    /// has no such template or it evaluates to null.
+    pub fn routing_key(&self) -> Option<&str> {
+        self.address.routing_key.as_deref()
     }
 
     /// Returns the row's number among the rows of its [key](Self::key), from 1 in commit order.
@@ -104,9 +141,12 @@ impl Message {
         Date(millis).to_rfc3339()
     }
 
-    /// Returns the event's headers, without those that the component adds for RabbitMQ.
+    /// Returns the event's headers, merged with [those of the sink](crate::Format::header).
     pub fn headers(&self) -> &Document {
-        self.row.event.headers()
+        match &self.address.headers {
+            Some(headers) => &headers.merged,
+            None => self.row.event.headers(),
+        }
     }
 
     /// Deserializes the payload, which for a change defaults to the entity's new state.
@@ -151,51 +191,7 @@ impl Message {
         let is_shared = std::ptr::eq(self.body(), self.row.event.payload().as_bytes());
         // A custom payload is kept twice, raw and encoded.
         let copies = usize::from(!is_shared) + usize::from(self.payload.is_some());
-        self.row.event.size() + self.body.len() * copies
-    }
-
-    /// Evaluates the address function, if there is one. A panic is returned as an error.
-    #[cfg_attr(not(feature = "amqp"), expect(dead_code))]
-    pub(crate) fn address(&self) -> Result<Address, BoxError> {
-        match &self.message_type.address {
-            Some(AddressRule(address)) => catch_panic(|| address(self)),
-            None => Ok(Address::default()),
-        }
-    }
-
-    /// Merges the event, component, address and CloudEvents headers. Later ones take precedence.
-    ///
-    /// Only the row's sequence sets the ordering headers, and an event cannot set CloudEvents
-    /// headers directly.
-    #[cfg(feature = "amqp")]
-    pub(crate) fn amqp_headers(&self, address: &Address) -> Result<Document, BoxError> {
-        let is_attribute = |name: &str| {
-            // The SDKs ignore the case of header names.
-            self.message_type.cloud_events
-                && name.to_ascii_lowercase().starts_with(CLOUD_EVENTS_PREFIX)
-        };
-        let event_headers = self.headers().clone().into_iter();
-        let mut headers: Document = event_headers
-            .filter(|(name, _)| !is_attribute(name))
-            .collect();
-        let component_headers = self.message_type.headers.iter();
-        headers.extend(component_headers.map(|(name, value)| (name.clone(), value.into())));
-        let address_headers = address.headers.iter();
-        headers.extend(address_headers.map(|(name, value)| (name.clone(), value.clone())));
-        if self.message_type.cloud_events {
-            for (name, value) in attributes(self)? {
-                let name = format!("{CLOUD_EVENTS_PREFIX}{name}");
-                // The binding carries every attribute as a string.
-                headers.insert(name, to_text(&Bson::try_from(value)?)?);
-            }
-        }
-        headers.remove(KEY_HEADER);
-        headers.remove(SEQUENCE_HEADER);
-        if let Some(sequence) = &self.row.sequence {
-            headers.insert(KEY_HEADER, &*sequence.key);
-            headers.insert(SEQUENCE_HEADER, sequence.number);
-        }
-        Ok(headers)
+        self.row.event.size() + self.body.len() * copies + self.address.size()
     }
 
     /// Returns the encoded payload, or the bytes of a binary payload.
@@ -210,7 +206,14 @@ impl Message {
 
     /// Returns `true` if an operator requested this delivery with a replay.
     pub fn is_replay(&self) -> bool {
-        self.is_replay
+        self.replays > 0
+    }
+
+    /// Returns how often an operator has replayed this delivery.
+    ///
+    /// A destination that deduplicates must include it in its key, or it would drop the replays.
+    pub fn replays(&self) -> u32 {
+        self.replays
     }
 
     /// Returns the row's opaque position in [commit order](crate::SinkOptions::commit_order).
@@ -221,10 +224,9 @@ impl Message {
     }
 
     /// Returns the content type of the [body](Self::body): that of a binary payload, or else that
-    /// of the component's [`Encoding`].
+    /// of the sink's [`Encoding`].
     pub fn content_type(&self) -> &str {
-        let encoding = self.message_type.encoding;
-        self.binary_type().unwrap_or(encoding.content_type())
+        self.binary_type().unwrap_or(self.encoding.content_type())
     }
 
     /// Returns `true` if the [body](Self::body) is a binary payload. The relay does not check that
@@ -239,81 +241,48 @@ impl Message {
     }
 }
 
-/// Prefix of the AMQP headers that carry CloudEvents attributes.
-/// <https://github.com/knative-extensions/eventing-rabbitmq/blob/main/cloudevents-protocol-spec/spec.md>
-#[cfg(feature = "amqp")]
-const CLOUD_EVENTS_PREFIX: &str = "ce-";
-
-#[cfg(any(feature = "amqp", feature = "http"))]
-pub(crate) const KEY_HEADER: &str = "toa-key";
-#[cfg(any(feature = "amqp", feature = "http"))]
-pub(crate) const SEQUENCE_HEADER: &str = "toa-seq";
-
-pub(crate) const LABEL_PLACEHOLDER: &str = "{label}";
-
 /// The properties that all messages of one label share.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MessageType {
     /// `<namespace>.<name>`.
-    pub(crate) component: String,
-    pub(crate) label: String,
-    /// AMQP only. For named events, it contains [`LABEL_PLACEHOLDER`] until rendering.
-    pub(crate) exchange: String,
-    pub(crate) exchange_type: ExchangeType,
-    pub(crate) encoding: Encoding,
-    /// AMQP only. Evaluated when the message is published.
-    pub(crate) address: Option<AddressRule>,
-    pub(crate) headers: BTreeMap<String, String>,
-    pub(crate) cloud_events: bool,
+    pub(crate) component: Arc<str>,
+    /// In bytes. Both parts of the component may contain dots.
+    pub(crate) namespace_len: usize,
+    pub(crate) label: Arc<str>,
     pub(crate) entity_fields: EntityFields,
 }
 
 impl MessageType {
-    pub(crate) fn with_label(&self, name: &str) -> Self {
+    pub(crate) fn with_label(&self, label: &Arc<str>) -> Self {
         Self {
-            label: name.to_owned(),
-            exchange: self.exchange.replace(LABEL_PLACEHOLDER, name),
+            label: label.clone(),
             ..self.clone()
         }
     }
+
+    pub(crate) fn namespace(&self) -> &str {
+        &self.component[..self.namespace_len]
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.component[self.namespace_len + 1..]
+    }
 }
 
-#[cfg(feature = "amqp")]
 #[cfg(test)]
 mod tests {
     use bson::doc;
 
     use super::*;
-    use crate::sink::fixtures::{keyed_message, message};
-
-    fn amqp_headers(mut message: Message, event_headers: Document) -> Document {
-        let mut change = Change::created(doc! { "_id": 7 });
-        change.headers = event_headers;
-        Arc::make_mut(&mut message.row).event = change.into();
-        message.amqp_headers(&Address::default()).unwrap()
-    }
+    use crate::sink::fixtures::{event_message, keyed_message};
 
     #[test]
-    fn only_the_row_sets_ordering_headers() {
-        let forged = doc! { "toa-key": "forged", "toa-seq": 99 };
-        assert_eq!(amqp_headers(message("a", "{}"), forged.clone()), doc! {});
-        let expected = doc! { "toa-key": "order 7", "toa-seq": 3_i64 };
-        assert_eq!(amqp_headers(keyed_message("order 7", 3), forged), expected);
-    }
-
-    #[test]
-    fn cloud_events_headers_follow_the_rabbitmq_binding() {
-        let mut message = keyed_message("k", 3);
-        Arc::make_mut(&mut message.message_type).cloud_events = true;
-        Arc::make_mut(&mut message.row).pending += 120;
-        let headers = amqp_headers(message, doc! { "CE-ID": "x", "sequence": "9" });
-        let expected = doc! {
-            "sequence": "9", "ce-specversion": "1.0", "ce-id": "a.created", "ce-source": "tea.pots",
-            "ce-type": "tea.pots.created", "ce-subject": "7", "ce-time": "2026-01-02T03:04:05.120Z",
-            "ce-partitionkey": "k", "ce-sequence": "00000000000000000003", "ce-toarow": "a",
-            "ce-toalabel": "created", "ce-toaattempt": "1", "ce-toadelivery": "live", "ce-ceid": "x",
-            "toa-key": "k", "toa-seq": 3_i64,
-        };
-        assert_eq!(headers, expected);
+    fn unordered_event_has_a_key() {
+        let message = |state| event_message(Change::created(state));
+        assert_eq!(message(doc! { "_id": 7 }).key(), Some("7"));
+        assert_eq!(message(doc! { "_id": "a b" }).key(), Some("a b"));
+        assert_eq!(message(doc! { "_id": 7 }).numbering(), None);
+        assert_eq!(message(doc! {}).key(), None);
+        assert_eq!(keyed_message("k", 3).key(), Some("k"));
     }
 }

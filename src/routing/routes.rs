@@ -16,8 +16,10 @@ use crate::{
         route::{NAMED_PREFIX, RouteId},
         row::{EventKind, Row},
         sink::{ConsumerState, Order},
+        transition::Attempt,
     },
     routing::{
+        format::{Address, Renderer},
         label::{Label, catch_panic, pattern},
         message::{Message, MessageType},
     },
@@ -84,7 +86,7 @@ impl Route {
         Self {
             id: RouteId {
                 sink: sink.clone(),
-                label: message_type.label.as_str().into(),
+                label: message_type.label.clone(),
             },
             label,
             message_type: Arc::new(message_type),
@@ -110,17 +112,18 @@ impl Route {
         }
     }
 
-    /// Renders `row`, or returns `None` if the route does not match it. With `full_event`, the body
-    /// is the whole event instead of the label's payload.
+    /// Renders `row` for the given attempt.
     pub(crate) fn render(
         &self,
         row: &Arc<Row>,
-        full_event: bool,
+        renderer: &Renderer,
+        attempt: Attempt,
         deadline: &LeaseDeadline,
-    ) -> Result<Option<Message>, BoxError> {
+    ) -> Result<Rendering, BoxError> {
         if !self.matches(&row.event)? {
-            return Ok(None);
+            return Ok(Rendering::Unmatched);
         }
+        let (full_event, encoding) = (renderer.full_event, renderer.format.encoding);
         let fields = &self.message_type.entity_fields;
         let payload = match (row.event.kind(), &self.label) {
             (EventKind::Change, Some(label)) if !full_event => {
@@ -129,7 +132,6 @@ impl Route {
             _ => None,
         };
         let payload = payload.as_ref().map(to_raw).transpose()?;
-        let encoding = self.message_type.encoding;
         let body = catch_panic(|| match &payload {
             Some(payload) => encoding
                 .encode_raw(payload.as_raw_bson_ref())
@@ -137,25 +139,53 @@ impl Route {
             None if full_event => encoding.encode_full_event(&row.event).map(to_shared),
             None => encoding.encode_payload(&row.event),
         })?;
-        Ok(Some(Message {
+        let mut message = Message {
             row_id: row.id.to_string(),
             row: row.clone(),
             payload: payload.map(Arc::new),
             body,
             is_full_event: full_event,
+            encoding,
             message_type: match row.event.name() {
                 None => self.message_type.clone(),
                 Some(name) => Arc::new(self.message_type.with_label(name)),
             },
-            entity_id: OnceLock::new(),
-            attempt: 1,
-            is_replay: false,
+            address: Address::default(),
+            entity: OnceLock::new(),
+            attempt: attempt.attempts.saturating_add(1),
+            replays: attempt.replays,
             mandatory: None,
             consumers: ConsumerState::Unknown,
             position: None,
             deadline: deadline.clone(),
-        }))
+        };
+        // The filter goes first, because the templates may need fields that it checks for.
+        if let Some(filter) = &renderer.filter
+            && !filter.matches(&message)?
+        {
+            return Ok(Rendering::Filtered);
+        }
+        message.address = renderer.format.address(&message)?;
+        Ok(Rendering::Message(message))
     }
+
+    /// Renders `row` as for a first attempt, for a message that no sink will send.
+    pub(crate) fn preview(
+        &self,
+        row: &Arc<Row>,
+        renderer: &Renderer,
+    ) -> Result<Rendering, BoxError> {
+        self.render(row, renderer, Attempt::default(), &LeaseDeadline::Never)
+    }
+}
+
+/// What a route makes of a row.
+pub(crate) enum Rendering {
+    Message(Message),
+    /// The label's condition is false, or the route carries other events.
+    Unmatched,
+    /// The sink's filter is false.
+    Filtered,
 }
 
 /// A bit set of indexes into [`Routes::list`].

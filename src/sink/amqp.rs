@@ -9,6 +9,9 @@
 //! lapin's automatic recovery is not used. When a connection ends, its unconfirmed messages count
 //! as undelivered and a new [`Session`](session::Session) starts.
 
+mod addressing;
+#[cfg(feature = "sidecar")]
+pub(super) mod config;
 mod connection;
 mod connector;
 mod envelope;
@@ -16,7 +19,7 @@ mod exchange;
 mod isolation;
 mod monitor;
 #[cfg(feature = "sidecar")]
-pub(crate) mod probe;
+mod probe;
 mod publish;
 mod session;
 mod tls;
@@ -31,22 +34,20 @@ use std::{
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{BatchError, Limits, Outcome, Sink};
+use super::{BatchError, Limits, Outcome, Sink, options::SinkOptions};
 use crate::{
     error::Result,
-    model::{settings::Settings, sink::HealthIssue},
-    routing::message::Message,
+    model::{retry::RetryPolicy, settings::Settings, sink::HealthIssue},
+    routing::{encoding::Encoding, format::Format, message::Message, template::Template},
 };
+use addressing::Addressing;
 use connector::Connector;
 use isolation::Isolation;
 use monitor::{ConnectionMonitor, ConnectionState};
 use session::Session;
 use unrouted::Unrouted;
 
-#[cfg(feature = "sidecar")]
-pub(crate) use connection::{BrokerConnection, Node};
-#[cfg(feature = "sidecar")]
-pub(crate) use exchange::declare_hint;
+pub use addressing::ExchangeType;
 
 const DEFAULT_CONCURRENCY: usize = 8;
 const DEFAULT_BATCH_SIZE: usize = 50;
@@ -60,9 +61,23 @@ const MAX_BATCH_SIZE: usize = 200;
 /// Handles are cheap to clone, and outboxes that share one also share its connection. Each
 /// exchange has at most [`concurrency`](Self::concurrency) times [`batch_size`](Self::batch_size)
 /// unconfirmed messages, and at most half of [`Settings::max_in_flight`].
+///
+/// Addressing is a property of the handle. By default, each event has its own fanout exchange.
+///
+/// ```no_run
+/// # fn example(settings: &toa_outbox::Settings) -> toa_outbox::Result<()> {
+/// use toa_outbox::{Amqp, ExchangeType};
+///
+/// let amqp = Amqp::start(settings)?
+///     .exchange("shop.events".parse()?)
+///     .exchange_type(ExchangeType::Topic)
+///     .routing_key("{name}.{label}".parse()?);
+/// # Ok(()) }
+/// ```
 #[derive(Clone)]
 pub struct Amqp {
     shared: Arc<Shared>,
+    addressing: Addressing,
     concurrency: usize,
     batch_size: usize,
     _stop_guard: Arc<DropGuard>,
@@ -110,10 +125,70 @@ impl Amqp {
         tokio::spawn(Connector::new(shared.clone(), settings)?.run(stop.clone()));
         Ok(Self {
             shared,
+            addressing: Addressing::default(),
             concurrency: DEFAULT_CONCURRENCY,
             batch_size: DEFAULT_BATCH_SIZE,
             _stop_guard: Arc::new(stop.drop_guard()),
         })
+    }
+
+    /// Sets the exchange. Defaults to `{namespace}.{name}.{label}`.
+    #[must_use]
+    pub fn exchange(mut self, template: Template) -> Self {
+        self.addressing.set_exchange(template);
+        self
+    }
+
+    /// Sets the type of the exchanges. Defaults to [`ExchangeType::Fanout`].
+    #[must_use]
+    pub fn exchange_type(mut self, exchange_type: ExchangeType) -> Self {
+        self.addressing.exchange_type = exchange_type;
+        self
+    }
+
+    /// Sets the routing key, of at most 255 bytes. Fanout exchanges ignore it. Defaults to empty.
+    #[must_use]
+    pub fn routing_key(mut self, template: Template) -> Self {
+        self.addressing.set_routing_key(template);
+        self
+    }
+
+    /// Adds a header, replacing the [event's](crate::Event::header). A null value removes it.
+    #[must_use]
+    pub fn header(mut self, name: impl Into<String>, template: Template) -> Self {
+        self.addressing.format.headers.push((name.into(), template));
+        self
+    }
+
+    /// Sets the priority: an integer from 0 to 255, or null for none. It applies to queues declared
+    /// with `x-max-priority`.
+    #[must_use]
+    pub fn priority(mut self, template: Template) -> Self {
+        self.addressing.priority = Some(template);
+        self
+    }
+
+    /// Sets the TTL after which a queue drops the message: an integer number of milliseconds up to
+    /// 49 days, or null for none.
+    #[must_use]
+    pub fn expiration(mut self, template: Template) -> Self {
+        self.addressing.expiration = Some(template);
+        self
+    }
+
+    /// Sets the encoding of message bodies. Defaults to [`Encoding::Json`].
+    #[must_use]
+    pub fn encoding(mut self, encoding: Encoding) -> Self {
+        self.addressing.format.encoding = encoding;
+        self
+    }
+
+    /// Publishes binary-mode [CloudEvents](https://cloudevents.io), which adds headers such as
+    /// `ce-type` and leaves the body unchanged.
+    #[must_use]
+    pub fn cloud_events(mut self) -> Self {
+        self.addressing.cloud_events = true;
+        self
     }
 
     /// Sets the maximum number of unconfirmed batches per exchange for this handle. Defaults to 8.
@@ -150,7 +225,7 @@ impl Amqp {
 
 impl Sink for Amqp {
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
-        self.shared.send(batch).await
+        self.shared.send(&self.addressing, batch).await
     }
 
     fn limits(&self) -> Limits {
@@ -164,8 +239,12 @@ impl Sink for Amqp {
         }
     }
 
-    fn partition<'a>(&self, message: &'a Message) -> &'a str {
-        &message.message_type.exchange
+    fn format(&self) -> Format {
+        self.addressing.format.clone()
+    }
+
+    fn default_options(&self) -> SinkOptions {
+        SinkOptions::new().retry(RetryPolicy::forever())
     }
 
     fn readiness(&self) -> Option<watch::Receiver<bool>> {

@@ -3,6 +3,9 @@
 //! Each batch is one write and one `fsync`, and the directory is synced on open. After a crash, a
 //! trailing partial line is truncated. Complete lines are kept, as they may have been acknowledged.
 
+#[cfg(feature = "sidecar")]
+pub(super) mod config;
+
 use std::{
     fs::{File, Metadata, OpenOptions, TryLockError},
     io::{self, Read, Seek, SeekFrom, Write},
@@ -20,7 +23,7 @@ use super::{
 };
 use crate::{
     model::{file_lock::FileLock, lock::lock, sink::HealthIssue},
-    routing::message::Message,
+    routing::{encoding::Encoding, format::Format, message::Message, template::Template},
     telemetry::log::LogThrottle,
 };
 
@@ -45,6 +48,7 @@ const CHUNK_SIZE: u64 = 64 * 1024;
 /// next batch recreates it. While the disk is full, the sink backs off without counting attempts.
 pub struct JsonLines {
     file: Arc<LazyFile>,
+    format: Format,
     /// Maximum file size in bytes, and the number of rotated files to keep.
     rotation: Option<(u64, usize)>,
 }
@@ -82,6 +86,7 @@ impl JsonLines {
         tokio::spawn(retry_open(Arc::downgrade(&file)));
         Self {
             file,
+            format: Format::default(),
             rotation: None,
         }
     }
@@ -93,6 +98,20 @@ impl JsonLines {
     #[must_use]
     pub fn rotate(mut self, max_size: u64, max_files: usize) -> Self {
         self.rotation = Some((max_size, max_files.max(1)));
+        self
+    }
+
+    /// Sets the encoding of payloads. Defaults to [`Encoding::Json`].
+    #[must_use]
+    pub fn encoding(mut self, encoding: Encoding) -> Self {
+        self.format.encoding = encoding;
+        self
+    }
+
+    /// Adds an entry to each line's `headers`, replacing the event's. A null value removes it.
+    #[must_use]
+    pub fn header(mut self, name: impl Into<String>, template: Template) -> Self {
+        self.format.headers.push((name.into(), template));
         self
     }
 }
@@ -123,6 +142,10 @@ impl Sink for JsonLines {
 
     fn limits(&self) -> Limits {
         json::limits()
+    }
+
+    fn format(&self) -> Format {
+        self.format.clone()
     }
 
     fn health(&self) -> Vec<HealthIssue> {
@@ -172,7 +195,7 @@ fn lock_file(path: &Path) -> io::Result<FileLock> {
 }
 
 /// Returns the directory that contains `path`.
-pub(crate) fn directory(path: &Path) -> &Path {
+fn directory(path: &Path) -> &Path {
     let parent = path.parent().filter(|it| !it.as_os_str().is_empty());
     parent.unwrap_or(Path::new("."))
 }

@@ -7,11 +7,13 @@ use bson::doc;
 use crate::{
     model::{
         clock::LeaseDeadline,
+        raw_event::RawEvent,
         row::{Change, Row, RowId, Sequence},
         sink::ConsumerState,
     },
     routing::{
-        label::Encoding,
+        encoding::Encoding,
+        format::Address,
         message::{Message, MessageType},
     },
 };
@@ -19,6 +21,13 @@ use crate::{
 /// Builds a message with a JSON body.
 pub(crate) fn message(row: &str, body: &str) -> Message {
     encoded_message(row, body.as_bytes(), Encoding::Json)
+}
+
+/// Builds a message for `event`, with an empty body.
+pub(crate) fn event_message(event: impl Into<RawEvent>) -> Message {
+    let mut message = message("a", "");
+    Arc::make_mut(&mut message.row).event = event.into();
+    message
 }
 
 /// Builds a message whose row has a sequence number.
@@ -32,8 +41,8 @@ pub(crate) fn keyed_message(key: &str, number: i64) -> Message {
 pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encoding) -> Message {
     let route = MessageType {
         component: "tea.pots".into(),
+        namespace_len: 3,
         label: "created".into(),
-        encoding,
         ..MessageType::default()
     };
     let row = Row {
@@ -52,9 +61,11 @@ pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encodin
         body: body.to_vec().into(),
         is_full_event: false,
         message_type: Arc::new(route),
-        entity_id: std::sync::OnceLock::new(),
+        encoding,
+        address: Address::default(),
+        entity: std::sync::OnceLock::new(),
         attempt: 1,
-        is_replay: false,
+        replays: 0,
         mandatory: None,
         consumers: ConsumerState::Unknown,
         position: None,

@@ -2,10 +2,13 @@
 
 mod body;
 mod builder;
+#[cfg(feature = "sidecar")]
+pub(super) mod config;
 mod credentials;
 mod headers;
 mod response;
 mod signature;
+mod templates;
 
 use std::{
     error::Error as StdError,
@@ -25,6 +28,7 @@ use self::{
     credentials::{CredentialStore, Credentials},
     response::Response,
     signature::{batch_id, sign},
+    templates::Templates,
 };
 use super::{BatchError, Limits, Outcome, Sink};
 use crate::{
@@ -32,6 +36,8 @@ use crate::{
     model::sink::HealthIssue,
     routing::{
         cloud_event::{delivery_kind, message_id},
+        encoding::Encoding,
+        format::Format,
         message::Message,
     },
 };
@@ -132,6 +138,8 @@ const ORIGIN: &str = "http sink";
 pub struct Http {
     /// The path and query must never be displayed, because they often contain a token.
     url: Url,
+    templates: Templates,
+    encoding: Encoding,
     format: BodyFormat,
     limits: Limits,
     captures_response: bool,
@@ -140,6 +148,10 @@ pub struct Http {
 
 impl Http {
     /// Returns a builder for an `http://` or `https://` URL, which must not contain credentials.
+    ///
+    /// The path and the query may be a [`Template`](crate::Template), such as
+    /// `https://partner.example/hooks/{label}`. Its values are percent-encoded. That requires a
+    /// [batch size](HttpBuilder::batch_size) of 1.
     pub fn builder(url: impl Into<String>) -> HttpBuilder {
         HttpBuilder::new(url.into())
     }
@@ -152,15 +164,18 @@ impl Http {
     fn request(&self, batch: &[Message], credentials: &Credentials) -> Result<Request, BoxError> {
         let (body, content_type) = self.format.encode(batch)?;
         let mut headers = headers::for_request(&credentials.headers);
+        let mut url = None;
         let id = match batch {
             [message] if !self.format.is_batched => {
                 if !self.format.is_cloud_events {
                     headers::add_metadata(&mut headers, message)?;
-                    // A configured content type describes the component's encoding.
+                    // A configured content type describes the sink's encoding.
                     if message.is_binary() {
                         headers.remove(CONTENT_TYPE);
                     }
                 }
+                self.templates.set_headers(&mut headers, message)?;
+                url = self.templates.url(message)?;
                 message_id(message)
             }
             _ => batch_id(batch),
@@ -182,7 +197,7 @@ impl Http {
         headers.insert("webhook-timestamp", timestamp.into());
         headers.insert("toa-delivery", delivery);
         headers.insert("toa-attempt", attempt.into());
-        let mut request = Request::new(Method::POST, self.url.clone());
+        let mut request = Request::new(Method::POST, url.unwrap_or_else(|| self.url.clone()));
         *request.headers_mut() = headers;
         *request.body_mut() = Some(body.into());
         Ok(request)
@@ -249,6 +264,10 @@ impl Sink for Http {
 
     fn limits(&self) -> Limits {
         self.limits
+    }
+
+    fn format(&self) -> Format {
+        Format::default().encoding(self.encoding)
     }
 
     fn health(&self) -> Vec<HealthIssue> {

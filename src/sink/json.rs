@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use crate::{
     error::BoxError,
-    routing::{label::Encoding, message::Message},
+    routing::{encoding::Encoding, message::Message},
 };
 
 /// Returns the limits of a sink that writes JSON Lines. Large batches amortize each flush.
@@ -53,7 +53,7 @@ impl ObjectWriter {
     }
 
     pub(super) fn add_sequence(&mut self, message: &Message) -> Result<(), BoxError> {
-        if let Some((key, sequence)) = message.key().zip(message.sequence()) {
+        if let Some((key, sequence)) = message.numbering() {
             self.add("key", key)?;
             self.add("seq", sequence)?;
         }

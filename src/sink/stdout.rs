@@ -1,5 +1,8 @@
 //! A sink that writes JSON Lines to standard output.
 
+#[cfg(feature = "sidecar")]
+pub(super) mod config;
+
 use std::{
     fmt,
     io::{self, Write},
@@ -12,7 +15,7 @@ use super::{
     BatchError, Limits, Outcome, Sink,
     json::{self, encode_lines},
 };
-use crate::routing::message::Message;
+use crate::routing::{encoding::Encoding, format::Format, message::Message, template::Template};
 
 /// A [`Sink`] that writes to standard output in the [`JsonLines`](crate::JsonLines) format.
 ///
@@ -24,12 +27,27 @@ use crate::routing::message::Message;
 pub struct Stdout {
     /// The rest of a partially written line. Locked during a write, which can outlive `send`.
     remainder: Arc<Mutex<Vec<u8>>>,
+    format: Format,
 }
 
 impl Stdout {
     /// Creates a sink for this process's standard output.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Sets the encoding of payloads. Defaults to [`Encoding::Json`].
+    #[must_use]
+    pub fn encoding(mut self, encoding: Encoding) -> Self {
+        self.format.encoding = encoding;
+        self
+    }
+
+    /// Adds an entry to each line's `headers`, replacing the event's. A null value removes it.
+    #[must_use]
+    pub fn header(mut self, name: impl Into<String>, template: Template) -> Self {
+        self.format.headers.push((name.into(), template));
+        self
     }
 }
 
@@ -50,6 +68,10 @@ impl Sink for Stdout {
 
     fn limits(&self) -> Limits {
         json::limits()
+    }
+
+    fn format(&self) -> Format {
+        self.format.clone()
     }
 }
 

@@ -141,26 +141,12 @@ fn rejects_invalid_components() {
     assert_errors(
         component,
         r#"
-encodng = "json" => `component[0].encodng` (toa-outbox.toml line 4) | unknown setting | `encoding`
-encoding = "jsn" => component[0].encoding | `json` | `msgpack`
-encoding = 1 => encoding | expected one of
-cloud_events = "maybe" => cloud_events | a boolean
+outbx = "x" => `component[0].outbx` (toa-outbox.toml line 4) | unknown setting | `outbox`
+exchange = "pots" => `component[0].exchange` (toa-outbox.toml line 4) | unknown setting
 integrity = 2 => integrity | a boolean
-headers = "hunter2" => headers | a map
 labels = "created" => labels | a sequence
 labels = ["create"] => labels | expected created | [[component.label]]
 labels = ["created", "created"] => component tea.pots | "created" is declared twice | toa-outbox.toml line 3
-exchange = "{namespace}.{lable}" => `component[0].exchange` (toa-outbox.toml line 4) | {label}
-exchange_type = "topics" => exchange_type | `topic` | `x-consistent-hash`
-routing_key = "pots" => routing_key | fanout
-expiration = 60000 => expiration | a duration
-headers = { token = "{hunter2}" } => headers.token | CEL
-routing_key = "pots.{stat.colour}" => routing_key | unknown variable stat
-routing_key = "state.colour" => routing_key | put it in braces: {state.colour}
-routing_key = "{state.colour" => routing_key | unclosed {
-headers = { colour = "'pot ' + state.colour" } => headers.colour | in braces
-priority = true => priority | from 0 to 255
-[[component.label]]\nname = "hot"\nexchange = "tea.pots.created"\nexchange_type = "topic" => tea.pots.created | fanout for some messages and topic for others
 outbox = "tea_pots" => different collections
 collection = "a$b" => invalid collection name "a$b"
 [[component]]\nnamespace = "tea"\nname = "pots" => component tea.pots | declared twice | line 6
@@ -290,6 +276,77 @@ name = "amqp"\n[[sink]]\nname = "b"\nkind = "http"\nurl = ["http://a/hunter2", "
 }
 
 #[test]
+fn rejects_invalid_addressing() {
+    let sink = |text: &str| Input {
+        file: format!("[[sink]]\nname = 'amqp'\nkind = 'amqp'\n{text}").replace(r"\n", "\n"),
+        ..Input::default()
+    };
+    assert_errors(
+        sink,
+        r#"
+encodng = "json" => `sink[0].encodng` (toa-outbox.toml line 4) | unknown setting | did you mean encoding?
+encoding = "jsn" => sink[0].encoding | `json` | `msgpack`
+encoding = 1 => encoding | expected one of
+cloud_events = "maybe" => cloud_events | a boolean
+headers = "hunter2" => headers | a map
+exchange = "{namespace}.{lable}" => `sink[0].exchange` (toa-outbox.toml line 4) | unknown variable lable | label
+exchange = "" => `sink[0].exchange` (toa-outbox.toml line 4) | it is empty
+exchange = "amq.{name}" => sink[0].exchange | reserved by the broker
+exchange_type = "topics" => exchange_type | `topic` | `x-consistent-hash`
+routing_key = "pots" => routing_key | fanout
+expiration = 60000 => expiration | a duration
+headers = { token = "{hunter2}" } => headers.token | CEL
+routing_key = "pots.{stat.colour}" => routing_key | unknown variable stat
+routing_key = "state.colour" => routing_key | put it in braces: {state.colour}
+routing_key = "{state.colour" => routing_key | unclosed {
+headers = { colour = "'pot ' + state.colour" } => headers.colour | in braces
+priority = true => priority | from 0 to 255
+"#,
+    );
+}
+
+#[test]
+fn rejects_invalid_filters_and_templates() {
+    let sink = |text: &str| Input {
+        file: format!("[[sink]]\nname = 'out'\n{text}").replace(r"\n", "\n"),
+        ..Input::default()
+    };
+    assert_errors(
+        sink,
+        r#"
+kind = "stdout"\nfilter = "payload.total >" => `sink[0].filter` (toa-outbox.toml line 4) | CEL expression
+kind = "stdout"\nfilter = "paylod.total > 1" => `sink[0].filter` (toa-outbox.toml line 4) | unknown variable paylod
+kind = "stdout"\nfilter = "1 + 1" => sink[0].filter | expected true or false
+kind = "stdout"\nfilter = "" => sink[0].filter | CEL expression
+kind = "stdout"\nfilter = ["true"] => sink[0].filter | a string
+kind = "stdout"\nheaders = { a = "{hunter2" } => `sink[0].headers.a` (toa-outbox.toml line 4) | CEL
+kind = "stdout"\nexchange = "x" => `sink[0].exchange` (toa-outbox.toml line 4) | requires kind = "amqp"
+kind = "file"\npath = "{label}.jsonl" => `sink[0].path` (toa-outbox.toml line 4) | cannot be a template
+kind = "http"\nurl = "http://x/hunter2/{paylod.id}" => `sink[0].url` (toa-outbox.toml line 4) | CEL
+kind = "http"\nurl = "http://{key}/hunter2" => `sink[0].url` (toa-outbox.toml line 4) | only the path and the query
+kind = "http"\nurl = "http://x/hunter2/{key}"\nbatch_size = 2 => `sink[0].url` (toa-outbox.toml line 4) | remove `batch_size`
+kind = "http"\nurl = "http://x"\nheaders = { a = "hunter2{key" } => `sink[0].headers.a` (toa-outbox.toml line 5) | CEL
+kind = "http"\nurl = "http://x"\nheaders = { a = "{key}" }\nbatch_size = 2 => `sink[0].headers.a` (toa-outbox.toml line 5) | remove `batch_size`
+kind = "http"\nurl = "http://x"\nheaders = { host = "{key}" } => `sink[0].headers.host` (toa-outbox.toml line 5) | controls this header
+"#,
+    );
+}
+
+#[cfg(not(all(feature = "kafka", feature = "nats")))]
+#[test]
+fn missing_kind_names_its_feature() {
+    let sink = |kind: &str| Input {
+        file: format!("[[sink]]\nname = 'out'\nkind = '{kind}'\npassword = 'hunter2'"),
+        ..Input::default()
+    };
+    let origin = "`sink[0].kind` (toa-outbox.toml line 3)";
+    #[cfg(not(feature = "kafka"))]
+    assert_errors(sink, &format!("kafka => {origin} | `--features kafka`"));
+    #[cfg(not(feature = "nats"))]
+    assert_errors(sink, &format!("nats => {origin} | `--features nats`"));
+}
+
+#[test]
 fn rejects_conflicting_layers() {
     let both = |_: &str| Input {
         env: vec![
@@ -366,9 +423,11 @@ fn config_shows_sources_and_redacts_passwords() {
     assert_eq!(limited["rate_limit"], limit);
     assert_eq!(limited["after_outage"], "hold");
     assert_eq!(limited["max_attempts"], 5);
+    assert_eq!(limited["encoding"], "msgpack");
+    assert_eq!(limited["exchange"], "{label}.of.{name}");
+    assert_eq!(limited["filter"], "label != 'sync'");
     let component = &json["components"][0];
     assert_eq!(component["outbox"], "tea_pots_outbox");
-    assert_eq!(component["encoding"], "msgpack");
     assert_eq!(
         component["labels"].to_string(),
         r#"["created","sync","boiled"]"#
@@ -461,9 +520,6 @@ listen = 9090
 [[component]]
 namespace = "tea"
 name = "pots"
-encoding = "msgpack"
-exchange = "{label}.of.{name}"
-headers = { tenant = "hunter2" }
 labels = ["created", "sync"]
 [[component.label]]
 name = "boiled"
@@ -506,6 +562,10 @@ order = "commit"
 rate_limit = { requests = 5 }
 after_outage = "hold"
 mandatory = true
+encoding = "msgpack"
+exchange = "{label}.of.{name}"
+headers = { tenant = "hunter2" }
+filter = "label != 'sync'"
 "#;
 
 const EXPECTED_SINKS: &str = r#"

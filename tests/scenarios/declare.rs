@@ -1,4 +1,4 @@
-//! Steps that configure the component and its labels.
+//! Steps that configure the component, its labels and the broker sink.
 
 use std::sync::{
     Arc,
@@ -7,11 +7,11 @@ use std::sync::{
 
 use bson::{Bson, doc};
 use cucumber::{given, when};
-use toa_outbox::{BoxError, Change, Component, Encoding, Label, Redact};
+use toa_outbox::{Amqp, BoxError, Change, Component, Encoding, Label, Redact, Result};
 
 use super::world::TestWorld;
 
-/// Configuration from which the component `tea.pots` is built.
+/// Configuration from which the component `tea.pots` and its broker sink are built.
 pub struct ComponentSpec {
     pub labels: Vec<Label>,
     /// Once set, the payload functions that were scripted to fail succeed instead.
@@ -38,15 +38,19 @@ impl Default for ComponentSpec {
 
 impl ComponentSpec {
     pub fn component(&self, namespace: &str) -> Component {
-        let component = Component::new(namespace, "pots")
+        Component::new(namespace, "pots")
             .labels(self.labels.clone())
-            .encoding(self.encoding)
             .redact(self.redact.clone())
-            .exchange(&self.exchange);
-        match &self.header {
-            Some((name, value)) => component.header(name, value),
-            None => component,
-        }
+    }
+
+    pub fn configure(&self, amqp: Amqp) -> Result<Amqp> {
+        let amqp = amqp
+            .encoding(self.encoding)
+            .exchange(self.exchange.parse()?);
+        Ok(match &self.header {
+            Some((name, value)) => amqp.header(name, value.parse()?),
+            None => amqp,
+        })
     }
 
     /// Expands the exchange name template independently of the code under test.

@@ -202,7 +202,7 @@ impl TestWorld {
         if !has_rabbitmq() {
             return Ok(builder.sink(consumer_sink(), ["*"], self.recorder.clone()));
         }
-        let amqp = Amqp::start(&self.settings)?;
+        let amqp = self.spec.configure(Amqp::start(&self.settings)?)?;
         let up = tokio::time::timeout(TIMEOUT, amqp.connected()).await;
         up.expect("timed out connecting to the broker");
         Ok(builder.amqp(&amqp))

@@ -27,6 +27,10 @@ CONFIG = """
 namespace = "{name}"
 name = "orders"
 collection = "orders"
+
+[[sink]]
+name = "amqp"
+kind = "amqp"
 cloud_events = true
 """
 

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::config::format_plain;
 use crate::{
-    app::config::{Config, sinks::validate_webhooks},
+    app::config::{Config, sinks::validate_files},
     error::Error,
     model::settings::{env::accepted_keys, layer::Layer},
     store::{self, ConnectError, ConnectOptions, DatabaseRef, Purpose},
@@ -148,10 +148,10 @@ impl Options {
         Ok(config)
     }
 
-    /// Like [`load_config`](Self::load_config), but also requires the webhooks' credential files.
+    /// Like [`load_config`](Self::load_config), but also requires the sinks' credential files.
     pub(super) fn load_relay_config(&self) -> Result<Config, Error> {
         let config = self.load_config()?;
-        validate_webhooks(&config.sinks, &config.layer)?;
+        validate_files(&config.sinks, &config.layer)?;
         Ok(config)
     }
 

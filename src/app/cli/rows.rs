@@ -11,10 +11,7 @@ use super::{
 use crate::{
     admin::{
         Date, Outboxes, format_millis, format_secs, load_registry,
-        rows::{
-            Delivery, Rendered, RowDetails, WAITING_FOR_KEY, amqp_exchange, body_json,
-            message_properties, row_details, search,
-        },
+        rows::{Delivery, Rendered, RowDetails, WAITING_FOR_KEY, body_json, row_details, search},
         sinks::require_sink,
     },
     app::config::mask_uris,
@@ -189,18 +186,18 @@ fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
     output.table(&DELIVERY_COLUMNS, deliveries)?;
     for (delivery, rendered) in &row.routes {
         let text = match rendered {
-            Rendered::Filtered => continue,
+            Rendered::Unmatched | Rendered::Filtered => continue,
             Rendered::Failed(problem) => format!(": cannot be rendered: {problem}"),
             Rendered::Unknown | Rendered::Hidden => {
                 ": this configuration does not route the event".into()
             }
-            Rendered::Message(message) => {
-                let exchange =
-                    amqp_exchange(delivery, message).map(|name| format!(": to exchange {name}"));
+            Rendered::Message(rendered) => {
+                let message = &rendered.message;
+                let destination = rendered.destination().map(|it| format!(": to {it}"));
                 format!(
                     "{}\n{:#}\n{:#}{}",
-                    exchange.unwrap_or_default(),
-                    message_properties(delivery, message),
+                    destination.unwrap_or_default(),
+                    rendered.properties,
                     body_json(message),
                     if message.is_binary() { " (base64)" } else { "" },
                 )

@@ -70,8 +70,9 @@ pub(super) async fn start(
     };
     let mut workers = Workers::default();
     for sink in &config.sinks {
-        let (started, options) = (sink.target.start(&config.layer)?, sink.options.clone());
-        workers.add(&sink.name, started, options, &config.settings);
+        let started = sink.target.start();
+        let started = started.map_err(|error| config.layer.locate(&sink.table, error))?;
+        workers.add(&sink.name, started, sink.options.clone(), &config.settings);
     }
     let privacy = Privacy::new(config.process.console_payloads);
     let kind = url_kind(config.settings.store.as_deref().unwrap_or_default());

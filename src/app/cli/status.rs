@@ -27,7 +27,7 @@ use crate::{
         issue::{Issue, Severity},
         sink::AMQP,
     },
-    sink::amqp::probe::NodeState,
+    sink::config::NodeState,
 };
 
 #[derive(Serialize)]
@@ -75,11 +75,11 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
         }
         print_details(&mut output, &collections, &health, &failures, &broker)?;
         let uses_default_sink = if health.sinks.is_empty() {
-            topology.has_default_routes
+            topology.has_default_routes()
         } else {
             health.sinks.iter().any(|it| it.status.sink == AMQP)
         };
-        if broker.is_empty() && uses_default_sink {
+        if uses_default_sink && broker.iter().all(|node| node.broker != AMQP) {
             output.line("broker: not checked; set --amqp or TOA_OUTBOX_AMQP to check it")?;
         }
     }
@@ -107,13 +107,13 @@ fn broker_nodes(probes: &[Probe]) -> Vec<BrokerNode> {
         let Probe::Broker { sink, nodes } = probe else {
             continue;
         };
-        list.extend(nodes.iter().map(|(address, state)| BrokerNode {
+        list.extend(nodes.iter().map(|node| BrokerNode {
             broker: sink.clone(),
-            address: address.clone(),
-            state: match state {
+            address: node.address.clone(),
+            state: match node.state {
                 NodeState::Up => "up",
                 NodeState::Blocked => "blocked",
-                NodeState::Unreachable(_) => "unreachable",
+                NodeState::Unreachable { .. } => "unreachable",
             },
         }));
     }

@@ -1,22 +1,21 @@
 //! The `[[component]]` and `[[component.label]]` tables.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{
-    address::{AddressKeys, AddressTemplates, Headers},
-    file::Section,
-    process::entity_fields,
-    variant,
-};
+use super::process::entity_fields;
 use crate::{
     error::{Error, Result},
-    model::{entity_fields::EntityFields, settings::Settings},
+    model::{
+        entity_fields::EntityFields,
+        settings::{Settings, section::Section},
+    },
     routing::{
-        component::{Component, Origin, template_error},
-        label::{Encoding, Label, address::ExchangeType, cel},
+        cel,
+        component::{Component, Origin},
+        label::Label,
     },
 };
 
@@ -36,19 +35,9 @@ pub(super) struct ComponentTable {
     outbox: Option<String>,
     #[serde(deserialize_with = "entity_fields")]
     entity_fields: Option<EntityFields>,
-    #[serde(deserialize_with = "variant")]
-    encoding: Option<Encoding>,
-    cloud_events: bool,
     integrity: bool,
     labels: Option<Vec<String>>,
     label: Vec<LabelTable>,
-    exchange: Option<String>,
-    #[serde(deserialize_with = "variant")]
-    exchange_type: Option<ExchangeType>,
-    routing_key: Option<String>,
-    headers: Headers,
-    priority: Option<String>,
-    expiration: Option<String>,
 }
 
 #[derive(Default, Deserialize, Serialize)]
@@ -57,17 +46,10 @@ pub(super) struct ComponentTable {
     deny_unknown_fields,
     expecting = "a [[component.label]] table"
 )]
-struct LabelTable {
+pub(super) struct LabelTable {
     name: String,
     when: Option<String>,
     payload: Option<String>,
-    exchange: Option<String>,
-    #[serde(deserialize_with = "variant")]
-    exchange_type: Option<ExchangeType>,
-    routing_key: Option<String>,
-    headers: Headers,
-    priority: Option<String>,
-    expiration: Option<String>,
 }
 
 /// Validates the components, individually and against each other.
@@ -77,7 +59,7 @@ pub(super) fn build_all(
     settings: &Settings,
     default_fields: &EntityFields,
 ) -> Result<(Vec<Component>, Vec<Source>)> {
-    let (mut ids, mut outboxes, mut exchanges) = (HashSet::new(), HashSet::new(), BTreeMap::new());
+    let (mut ids, mut outboxes) = (HashSet::new(), HashSet::new());
     let build = |(index, table): (usize, &ComponentTable)| {
         let section = root.element("component", index);
         let (mut component, origin) = (
@@ -94,7 +76,7 @@ pub(super) fn build_all(
             ))
         } else {
             match component.broker_routes(consumed.map(Vec::as_slice)) {
-                Ok(_) => component.exchange_conflict(&mut exchanges),
+                Ok(_) => None,
                 Err(Error::Component { problem, .. }) => Some(problem),
                 Err(error) => return Err(error),
             }
@@ -103,8 +85,8 @@ pub(super) fn build_all(
             let (component, problem) = (component.id(), format!("{problem} ({origin})"));
             return Err(Error::Component { component, problem });
         }
-        let raw_keys = table.raw_keys();
-        if raw_keys != ComponentTable::default().raw_keys() {
+        let raw_keys = json!({ "label": table.label });
+        if !table.label.is_empty() {
             let expressions = raw_keys.to_string();
             component.origin = Origin::Declared { expressions };
         }
@@ -114,21 +96,12 @@ pub(super) fn build_all(
 }
 
 impl ComponentTable {
-    fn raw_keys(&self) -> Value {
-        json!({
-            "routing_key": self.routing_key, "headers": self.headers, "priority": self.priority,
-            "expiration": self.expiration, "label": self.label,
-        })
-    }
-
     fn build(&self, section: &Section<'_>, default_fields: &EntityFields) -> Result<Component> {
         section.require("namespace", &self.namespace)?;
         section.require("name", &self.name)?;
         let fields = self.entity_fields.as_ref().unwrap_or(default_fields);
         let mut component = Component::new(self.namespace.clone(), self.name.clone())
             .entity_fields(fields.clone())
-            .encoding(self.encoding.unwrap_or_default())
-            .cloud_events(self.cloud_events)
             .integrity(self.integrity);
         if let Some(name) = self.collection.clone() {
             component = component.collection(name);
@@ -136,35 +109,11 @@ impl ComponentTable {
         if let Some(name) = self.outbox.clone() {
             component = component.outbox(name);
         }
-        if let Some(template) = validate_exchange(&self.exchange, section)? {
-            component = component.exchange(template);
-        }
-        if let Some(exchange_type) = self.exchange_type {
-            component = component.exchange_type(exchange_type);
-        }
         let mut labels = self.system_labels(section)?;
         for (index, table) in self.label.iter().enumerate() {
-            labels.push(self.custom_label(table, &section.element("label", index), section)?);
-        }
-        let mut address = self.address(section)?;
-        for (name, value) in address.take_fixed_headers() {
-            component = component.header(name, value.as_literal().unwrap_or_default());
-        }
-        if !address.is_empty() {
-            component = component.address(move |message| address.render(message));
+            labels.push(table.build(&section.element("label", index))?);
         }
         Ok(component.labels(labels))
-    }
-
-    fn address(&self, section: &Section<'_>) -> Result<AddressTemplates> {
-        let keys = AddressKeys {
-            exchange_type: self.exchange_type,
-            routing_key: self.routing_key.as_deref(),
-            headers: &self.headers,
-            priority: self.priority.as_deref(),
-            expiration: self.expiration.as_deref(),
-        };
-        keys.compile(&self.namespace, &self.name, section)
     }
 
     fn system_labels(&self, section: &Section<'_>) -> Result<Vec<Label>> {
@@ -183,44 +132,20 @@ impl ComponentTable {
         };
         names.iter().map(label).collect()
     }
+}
 
-    fn custom_label(
-        &self,
-        table: &LabelTable,
-        section: &Section<'_>,
-        parent: &Section<'_>,
-    ) -> Result<Label> {
-        section.require("name", &table.name)?;
-        let mut label = Label::new(table.name.clone());
-        label.exchange = validate_exchange(&table.exchange, section)?;
-        label.exchange_type = table.exchange_type;
-        if let Some(text) = &table.when {
+impl LabelTable {
+    fn build(&self, section: &Section<'_>) -> Result<Label> {
+        section.require("name", &self.name)?;
+        let mut label = Label::new(self.name.clone());
+        if let Some(text) = &self.when {
             label.condition =
                 cel::compile_condition(text).map_err(|error| section.error("when", error))?;
         }
-        if let Some(text) = &table.payload {
+        if let Some(text) = &self.payload {
             label.payload =
                 cel::compile_payload(text).map_err(|error| section.error("payload", error))?;
         }
-        let keys = AddressKeys {
-            exchange_type: table.exchange_type.or(self.exchange_type),
-            routing_key: table.routing_key.as_deref(),
-            headers: &table.headers,
-            priority: table.priority.as_deref(),
-            expiration: table.expiration.as_deref(),
-        };
-        let address = keys.compile(&self.namespace, &self.name, section)?;
-        if address.is_empty() {
-            return Ok(label);
-        }
-        let address = address.inherit(self.address(parent)?);
-        Ok(label.address(move |message| address.render(message)))
-    }
-}
-
-fn validate_exchange(template: &Option<String>, section: &Section<'_>) -> Result<Option<String>> {
-    match template.as_deref().and_then(template_error) {
-        Some(problem) => Err(section.error("exchange", problem)),
-        None => Ok(template.clone()),
+        Ok(label)
     }
 }

@@ -141,51 +141,13 @@ fn expand(mut text: &str, lookup: impl Fn(&str) -> Option<String>) -> Result<Str
     Ok(expanded + text)
 }
 
-/// The position of a table in the file, used to report errors about its keys.
-pub(super) struct Section<'a> {
-    pub(super) layer: &'a Layer,
-    pub(super) path: String,
-}
-
-impl<'a> Section<'a> {
-    pub(super) fn root(layer: &'a Layer) -> Self {
-        let path = String::new();
-        Self { layer, path }
-    }
-
-    /// Returns the section of element `index` in the array of tables `key`.
-    pub(super) fn element(&self, key: &str, index: usize) -> Self {
-        let path = join(&self.path, &format!("{key}[{index}]"));
-        Self { path, ..*self }
-    }
-
-    pub(super) fn location(&self, key: &str) -> String {
-        self.layer.location(&join(&self.path, key))
-    }
-
-    pub(super) fn is_set(&self, key: &str) -> bool {
-        self.layer.origins.contains_key(&join(&self.path, key))
-    }
-
-    /// Fails if `value`, the value of `key`, is empty.
-    pub(super) fn require(&self, key: &str, value: &str) -> Result<()> {
-        if value.is_empty() {
-            return Err(self.error(key, "this key is required"));
-        }
-        Ok(())
-    }
-
-    pub(super) fn error(&self, key: &str, problem: impl Into<String>) -> Error {
-        self.layer.error(&join(&self.path, key), "…", problem)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
         app::config::{ProcessConfig, Tables, component, sinks},
-        model::settings::Settings,
+        model::settings::{Settings, de, section::Section},
+        sink::config::KINDS,
     };
 
     /// The documents that contain configuration snippets.
@@ -210,8 +172,8 @@ mod tests {
         let fields = layer.deserialize::<ProcessConfig>()?.entity_fields;
         let tables: Tables = layer.deserialize()?;
         let (components, _) = component::build_all(&tables.component, &root, &settings, &fields)?;
-        let built = sinks::build_all(&tables.sink, &root, &components, &settings)?;
-        sinks::validate_webhooks(&built, &layer)
+        let built = sinks::build_all(tables.sink, &root, &components, &settings)?;
+        sinks::validate_files(&built, &layer)
     }
 
     #[test]
@@ -230,19 +192,14 @@ mod tests {
 
     #[test]
     fn documentation_lists_every_component_and_sink_key() {
-        for table in [
-            "[[component]]",
-            "[[component]]\n[[component.label]]",
-            "[[sink]]",
-        ] {
-            let error = validate(&format!("{table}\nunknown = 1")).unwrap_err();
-            let error = error.to_string();
-            let (_, known) = error.split_once("expected one of ").expect(&error);
-            for key in known.split(", ").map(|key| key.trim_matches('`')) {
-                let is_documented = PAGES[0].contains(&format!("\n{key} = "))
-                    || PAGES[0].contains(&format!("`{key}`"));
-                assert!(is_documented || key == "label", "{key} is undocumented");
-            }
+        let mut keys = de::keys::<sinks::SinkTable>().to_vec();
+        keys.extend(KINDS.iter().flat_map(|kind| (kind.keys)()));
+        keys.extend(de::keys::<component::ComponentTable>());
+        keys.extend(de::keys::<component::LabelTable>());
+        for key in keys {
+            let is_documented =
+                PAGES[0].contains(&format!("\n{key} = ")) || PAGES[0].contains(&format!("`{key}`"));
+            assert!(is_documented || key == "label", "{key} is undocumented");
         }
     }
 

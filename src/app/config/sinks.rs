@@ -1,80 +1,43 @@
-//! The `[[sink]]` tables.
+//! The `[[sink]]` tables, and the keys that every kind of sink has.
 
-mod amqp;
-mod http;
+use std::time::Duration;
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
-
+use config::{Map, Value as RawValue};
 use humantime::format_duration;
-use secrecy::SecretString;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{file::Section, variant};
 use crate::{
+    admin::topology::SinkConfig,
     error::Result,
     model::{
         rate_limit::{MAX_WINDOW, RateLimit},
-        retry::{AfterOutage, RetryPolicy, SinkOptions},
-        settings::{Settings, de, layer::Layer, mask_uris},
+        retry::RetryPolicy,
+        settings::{
+            Settings,
+            de::{self, variant},
+            layer::{Layer, unknown_name},
+            section::Section,
+        },
         sink::{AMQP, Order},
     },
-    routing::component::Component,
-    sink::{DynSink, file::JsonLines, name_error, stdout::Stdout},
+    routing::{cel::Expression, component::Component},
+    sink::{
+        config::{Context, DEFAULT_KIND, KINDS, Kind, OPTIONAL_KINDS},
+        name_error,
+        options::{AfterOutage, SinkOptions},
+    },
 };
 
-const DEFAULT_MAX_FILES: u32 = 5;
 const DEFAULT_RATE_WINDOW: Duration = Duration::from_secs(60);
 
-/// A validated sink that has not been opened yet.
-pub(crate) struct SinkConfig {
-    pub(crate) name: String,
-    /// `None` for the default sink without `events`, which follows the `TOA_EVENTS_*` variables.
-    pub(crate) patterns: Option<Vec<String>>,
-    pub(crate) options: SinkOptions,
-    pub(crate) target: SinkTarget,
-    /// Location of the `order` key, for errors about a conflicting registration.
-    pub(crate) order_origin: String,
-    /// What the `config` command prints. Contains no secrets.
-    pub(crate) summary: Value,
-}
-
-pub(crate) enum SinkTarget {
-    Amqp(Box<amqp::Broker>),
-    Http(Box<http::Webhook>),
-    File {
-        path: PathBuf,
-        /// Maximum file size in bytes, and the number of rotated files to keep.
-        rotation: Option<(u64, usize)>,
-    },
-    Stdout,
-}
-
-impl SinkTarget {
-    /// Starts the sink without waiting for its destination. Errors cite origins from `layer`.
-    pub(crate) fn start(&self, layer: &Layer) -> Result<Arc<dyn DynSink>> {
-        Ok(match self {
-            Self::Amqp(broker) => Arc::new(broker.start()?),
-            Self::Http(webhook) => Arc::new(webhook.load(layer)?),
-            Self::Stdout => Arc::new(Stdout::new()),
-            Self::File { path, rotation } => {
-                let file = JsonLines::new(path);
-                match rotation {
-                    Some((bytes, files)) => Arc::new(file.rotate(*bytes, *files)),
-                    None => Arc::new(file),
-                }
-            }
-        })
-    }
-}
-
 #[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields, expecting = "a [[sink]] table")]
+#[serde(default, expecting = "a [[sink]] table")]
 pub(super) struct SinkTable {
     name: String,
-    #[serde(deserialize_with = "variant")]
-    kind: Option<Kind>,
+    kind: String,
     events: Option<Vec<String>>,
+    filter: Option<String>,
     #[serde(deserialize_with = "variant")]
     order: Option<Order>,
     #[serde(deserialize_with = "variant")]
@@ -86,51 +49,6 @@ pub(super) struct SinkTable {
     rate_limit: Option<RateLimitTable>,
     #[serde(deserialize_with = "variant")]
     after_outage: Option<AfterOutage>,
-    #[serde(deserialize_with = "amqp::urls")]
-    url: Option<SecretString>,
-    url_file: Option<PathBuf>,
-    #[serde(deserialize_with = "de::words")]
-    secret: Vec<String>,
-    secret_file: Option<PathBuf>,
-    headers: BTreeMap<String, SecretString>,
-    header_files: BTreeMap<String, PathBuf>,
-    bearer_token_file: Option<PathBuf>,
-    username: Option<String>,
-    password: Option<SecretString>,
-    password_file: Option<PathBuf>,
-    capture_response: bool,
-    ca: Option<PathBuf>,
-    cert: Option<PathBuf>,
-    key: Option<PathBuf>,
-    #[serde(deserialize_with = "de::positive")]
-    concurrency: Option<u32>,
-    #[serde(deserialize_with = "de::duration")]
-    timeout: Option<Duration>,
-    #[serde(deserialize_with = "de::positive")]
-    batch_size: Option<u32>,
-    mandatory: Option<bool>,
-    cloud_events: bool,
-    path: PathBuf,
-    #[serde(deserialize_with = "de::size")]
-    max_size: Option<u64>,
-    #[serde(deserialize_with = "de::positive")]
-    max_files: Option<u32>,
-}
-
-/// The keys that do not apply to every kind of sink.
-const KIND_KEYS: [(Kind, &[&str]); 3] = [
-    (Kind::Amqp, amqp::KEYS),
-    (Kind::Http, http::KEYS),
-    (Kind::File, &["path", "max_size", "max_files"]),
-];
-
-#[derive(Clone, Copy, PartialEq, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Kind {
-    Amqp,
-    Http,
-    File,
-    Stdout,
 }
 
 #[derive(Clone, Copy, PartialEq, Deserialize, Serialize)]
@@ -189,26 +107,15 @@ impl RateLimitTable {
 ///
 /// The top-level `amqp` setting adds the default sink, unless a table declares it.
 pub(super) fn build_all(
-    tables: &[SinkTable],
+    tables: Vec<RawValue>,
     root: &Section<'_>,
     components: &[Component],
     settings: &Settings,
 ) -> Result<Vec<SinkConfig>> {
     let mut sinks: Vec<SinkConfig> = Vec::new();
-    if !settings.amqp.is_empty() && tables.iter().all(|table| table.name != AMQP) {
-        let table = SinkTable {
-            name: AMQP.into(),
-            kind: Some(Kind::Amqp),
-            ..SinkTable::default()
-        };
-        let mut sink = table.build(root, settings)?;
-        sink.order_origin = root.location("amqp");
-        sink.summary["origin"] = json!(sink.order_origin);
-        sinks.push(sink);
-    }
-    for (index, table) in tables.iter().enumerate() {
+    for (index, table) in tables.into_iter().enumerate() {
         let section = root.element("sink", index);
-        let sink = table.build(&section, settings)?;
+        let sink = build(table, &section, settings)?;
         if sinks.iter().any(|other| other.name == sink.name) {
             return Err(section.error("name", "duplicate sink name; names must be unique"));
         }
@@ -222,24 +129,84 @@ pub(super) fn build_all(
         }
         sinks.push(sink);
     }
+    if !settings.amqp.is_empty() && sinks.iter().all(|sink| sink.name != AMQP) {
+        let keys = [("name", AMQP), ("kind", DEFAULT_KIND.name)];
+        let table =
+            Map::from_iter(keys.map(|(key, value)| (key.to_owned(), RawValue::from(value))));
+        let mut sink = build(table.into(), root, settings)?;
+        sink.order_origin = root.location("amqp");
+        sink.summary["origin"] = json!(sink.order_origin);
+        sinks.insert(0, sink);
+    }
     Ok(sinks)
 }
 
-/// Validates webhook credentials, headers and certificates, which [`build_all`] does not load.
-pub(crate) fn validate_webhooks(sinks: &[SinkConfig], layer: &Layer) -> Result<()> {
-    for sink in sinks {
-        if let SinkTarget::Http(webhook) = &sink.target {
-            webhook.load(layer)?;
+/// Validates the credential and certificate files, which [`build_all`] does not load.
+pub(crate) fn validate_files(sinks: &[SinkConfig], layer: &Layer) -> Result<()> {
+    sinks.iter().try_for_each(|sink| {
+        let result = sink.target.validate();
+        result.map_err(|error| layer.locate(&sink.table, error))
+    })
+}
+
+fn build(table: RawValue, section: &Section<'_>, settings: &Settings) -> Result<SinkConfig> {
+    let (layer, path) = (section.layer, &section.path);
+    let common: SinkTable = layer.deserialize_value(path, table.clone())?;
+    let keys: Map<String, RawValue> = layer.deserialize_value(path, table.clone())?;
+    let kind = KINDS.iter().find(|kind| kind.name == common.kind);
+    if kind.is_none() && OPTIONAL_KINDS.contains(&&*common.kind) {
+        let problem = format!(
+            "this build does not include the {0} sink; use a released binary, or build with \
+             `--features {0}`",
+            common.kind
+        );
+        return Err(section.error("kind", problem));
+    }
+    // A misspelled `kind` key is reported as such, not as a missing one.
+    if kind.is_some() || common.kind.is_empty() {
+        let mut keys = Vec::from_iter(keys.keys());
+        keys.sort();
+        keys.into_iter()
+            .try_for_each(|key| check_key(key, kind, section))?;
+    }
+    section.require("name", &common.name)?;
+    let kind = kind.ok_or_else(|| {
+        let names = Vec::from_iter(KINDS.iter().map(|kind| format!("`{}`", kind.name)));
+        section.error("kind", format!("expected one of {}", names.join(", ")))
+    })?;
+    common.build(kind, table, section, settings)
+}
+
+/// Fails unless `key` is common or belongs to `kind`. Without a kind, any kind's key is accepted.
+fn check_key(key: &str, kind: Option<&Kind>, section: &Section<'_>) -> Result<()> {
+    let kinds = kind.map_or(KINDS, std::slice::from_ref);
+    let mut known = de::keys::<SinkTable>().to_vec();
+    for &key in kinds.iter().flat_map(|kind| (kind.keys)()) {
+        if !known.contains(&key) {
+            known.push(key);
         }
     }
-    Ok(())
+    if known.contains(&key) {
+        return Ok(());
+    }
+    let owners = KINDS.iter().filter(|kind| (kind.keys)().contains(&key));
+    let owners = Vec::from_iter(owners.map(|kind| format!("{:?}", kind.name)));
+    if owners.is_empty() {
+        return Err(section.error(key, unknown_name(key, &known)));
+    }
+    Err(section.error(key, format!("requires kind = {}", owners.join(" or "))))
 }
 
 impl SinkTable {
-    fn build(&self, section: &Section<'_>, settings: &Settings) -> Result<SinkConfig> {
-        section.require("name", &self.name)?;
-        let is_broker = self.kind == Some(Kind::Amqp);
-        let is_default = is_broker && self.name == AMQP;
+    fn build(
+        &self,
+        kind: &'static Kind,
+        table: RawValue,
+        section: &Section<'_>,
+        settings: &Settings,
+    ) -> Result<SinkConfig> {
+        let is_broker = kind.is_broker();
+        let is_default = kind.name == DEFAULT_KIND.name && self.name == AMQP;
         if !is_default && let Some(problem) = name_error(&self.name) {
             return Err(section.error("name", problem));
         }
@@ -249,7 +216,12 @@ impl SinkTable {
             let problem = "expected at least one pattern; omit the key to match all events";
             return Err(section.error("events", problem));
         }
-        let (target, address) = self.target(section, settings)?;
+        let context = Context {
+            name: &self.name,
+            section,
+            settings,
+        };
+        let target = (kind.load)(table, &context)?;
         let order = self.order.unwrap_or(Order::None);
         let (mut options, default_start, default_retry) = match order {
             Order::None if is_broker => (SinkOptions::new(), Start::Backlog, Retry::Forever),
@@ -292,62 +264,32 @@ impl SinkTable {
         let (rate_limit, rate_summary) = rate_limit.transpose()?.unzip();
         options.rate_limit = rate_limit;
         options.after_outage = self.after_outage.unwrap_or_default();
-        options.mandatory = self.mandatory.or(settings.mandatory).filter(|_| is_broker);
-        let summary = json!({
-            "name": self.name, "kind": self.kind, "to": address, "events": patterns,
+        options.mandatory = target.mandatory();
+        let filter = self
+            .filter
+            .as_deref()
+            .map(Expression::parse_filter)
+            .transpose();
+        options.filter = filter.map_err(|problem| section.error("filter", problem))?;
+        let mut summary = json!({
+            "name": self.name, "kind": self.kind, "events": patterns, "filter": self.filter,
             "order": order, "start": start, "retry": retry,
             "max_attempts": options.retry.attempt_limit(), "rate_limit": rate_summary,
-            "after_outage": options.after_outage, "concurrency": self.concurrency,
-            "batch_size": self.batch_size, "mandatory": options.mandatory,
-            "timeout": self.timeout.map(|timeout| format_duration(timeout).to_string()),
+            "after_outage": options.after_outage, "encoding": target.format().encoding,
             "origin": section.location("name"),
         });
+        for (key, value) in target.summary().as_object().into_iter().flatten() {
+            summary[key] = value.clone();
+        }
         Ok(SinkConfig {
             name: self.name.clone(),
+            kind,
             patterns,
             options,
-            target,
+            target: target.into(),
+            table: section.path.clone(),
             order_origin: section.location("order"),
             summary,
         })
-    }
-
-    /// Returns the destination and a description of it that contains no secrets.
-    fn target(&self, section: &Section<'_>, settings: &Settings) -> Result<(SinkTarget, String)> {
-        let missing = || section.error("kind", "expected one of `amqp`, `http`, `file`, `stdout`");
-        let kind = self.kind.ok_or_else(missing)?;
-        let keys = KIND_KEYS.iter().flat_map(|(_, keys)| *keys);
-        for key in keys.filter(|key| section.is_set(key)) {
-            let owners = KIND_KEYS.iter().filter(|(_, keys)| keys.contains(key));
-            if owners.clone().all(|(owner, _)| *owner != kind) {
-                let owners: Vec<_> = owners.map(|(owner, _)| json!(owner).to_string()).collect();
-                return Err(section.error(key, format!("requires kind = {}", owners.join(" or "))));
-            }
-        }
-        if kind != Kind::Amqp && section.is_set("url[0]") {
-            return Err(section.error("url", "expected a string; a list requires kind = \"amqp\""));
-        }
-        match kind {
-            Kind::Amqp => {
-                let broker = self.broker(section, settings)?;
-                let uris = broker.settings.amqp.iter().map(|uri| mask_uris(uri));
-                let address = uris.collect::<Vec<_>>().join(" ");
-                Ok((SinkTarget::Amqp(Box::new(broker)), address))
-            }
-            Kind::Http => {
-                let (webhook, address) = http::build(self, section)?;
-                Ok((SinkTarget::Http(Box::new(webhook)), address))
-            }
-            Kind::File if self.path.as_os_str().is_empty() => {
-                Err(section.error("path", "this key is required"))
-            }
-            Kind::File => {
-                let files = self.max_files.unwrap_or(DEFAULT_MAX_FILES) as usize;
-                let (path, rotation) = (self.path.clone(), self.max_size.map(|max| (max, files)));
-                let address = path.display().to_string();
-                Ok((SinkTarget::File { path, rotation }, address))
-            }
-            Kind::Stdout => Ok((SinkTarget::Stdout, "standard output".into())),
-        }
     }
 }

@@ -16,8 +16,7 @@ use crate::admin::{
     diff::FieldChange,
     format_secs, invalid_arg,
     rows::{
-        Delivery, DeliveryState, Rendered, RowDetails, WAITING_FOR_KEY, amqp_exchange, body_json,
-        message_properties, row_details,
+        Delivery, DeliveryState, Rendered, RowDetails, WAITING_FOR_KEY, body_json, row_details,
     },
 };
 use crate::model::transition::SkipCause;
@@ -230,14 +229,15 @@ fn render_message(delivery: &Delivery, rendered: &Rendered) -> Markup {
     let name = delivery.route.to_string();
     html! {
         @match rendered {
-            Rendered::Message(message) => details {
-                summary { (name) @if let Some(exchange) = amqp_exchange(delivery, message) { ", exchange " (exchange) } }
+            Rendered::Message(rendered) => details {
+                @let message = &rendered.message;
+                summary { (name) @if let Some(destination) = rendered.destination() { ", " (destination) } }
                 pre { (format!("{:#}", body_json(message))) @if message.is_binary() { " (base64)" } }
-                pre { (format!("{:#}", message_properties(delivery, message))) }
+                pre { (format!("{:#}", rendered.properties)) }
             },
             Rendered::Failed(problem) => p.error { (name) " failed to render: " (problem) },
             Rendered::Unknown => p { (name) ": cannot render the message because this instance is not configured to send it." },
-            Rendered::Filtered | Rendered::Hidden => {}
+            Rendered::Unmatched | Rendered::Filtered | Rendered::Hidden => {}
         }
     }
 }

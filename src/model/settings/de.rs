@@ -61,3 +61,48 @@ pub(crate) fn words<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<String>, 
     let words = words.filter(|words| !words.is_empty());
     words.ok_or_else(|| D::Error::custom("expected a string or a non-empty array of strings"))
 }
+
+/// Deserializes a unit enum from a string. Unlike `config`, it lists the valid variants on error.
+#[cfg(feature = "sidecar")]
+pub(crate) fn variant<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    input: D,
+) -> Result<Option<T>, D::Error> {
+    use serde::de::IntoDeserializer;
+    T::deserialize(String::deserialize(input)?.into_deserializer()).map(Some)
+}
+
+/// Returns the keys of a struct that derives `Deserialize`.
+#[cfg(feature = "sidecar")]
+pub(crate) fn keys<T: serde::de::DeserializeOwned>() -> &'static [&'static str] {
+    use serde::de::{Visitor, value};
+
+    struct Recorder<'a>(&'a mut &'static [&'static str]);
+
+    impl<'de> Deserializer<'de> for Recorder<'_> {
+        type Error = value::Error;
+
+        fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Self::Error> {
+            Err(value::Error::custom("there is no input"))
+        }
+
+        fn deserialize_struct<V: Visitor<'de>>(
+            self,
+            _: &'static str,
+            fields: &'static [&'static str],
+            visitor: V,
+        ) -> Result<V::Value, Self::Error> {
+            *self.0 = fields;
+            self.deserialize_any(visitor)
+        }
+
+        serde::forward_to_deserialize_any! {
+            bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit
+            unit_struct newtype_struct seq tuple tuple_struct map enum identifier ignored_any
+        }
+    }
+
+    let mut keys: &[&str] = &[];
+    // Always fails, after the keys are recorded.
+    let _ = T::deserialize(Recorder(&mut keys));
+    keys
+}

@@ -280,6 +280,7 @@ impl RowState {
             DeliveryUpdate::Failed { attempt, .. }
             | DeliveryUpdate::Dead { attempt, .. }
             | DeliveryUpdate::Unroutable { attempt, .. }
+            | DeliveryUpdate::Filtered { attempt }
             | DeliveryUpdate::Postponed { attempt, .. } => attempt,
         };
         // The stored count may be lower, because an ordered sink counts attempts in its cursor.
@@ -312,6 +313,7 @@ impl RowState {
                     entry.partition = Some(partition.to_string());
                 }
             }
+            DeliveryUpdate::Filtered { .. } => self.skip_delivery(route, SkipCause::Filtered, now),
             DeliveryUpdate::Delivered | DeliveryUpdate::Parked => {}
         }
     }

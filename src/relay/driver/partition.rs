@@ -46,6 +46,8 @@ pub(super) struct Partition {
     pub(super) is_outage: bool,
     /// Whether its latest batch succeeded completely. Only then may it share a batch with others.
     pub(super) is_proven: bool,
+    /// Whether it has its own metrics and log messages.
+    pub(super) has_metrics: bool,
     /// Why messages are waiting, and when that stops being reported.
     issue: Option<(String, Instant)>,
 }
@@ -87,6 +89,7 @@ impl Partition {
             progress_at: now,
             is_outage: false,
             is_proven: false,
+            has_metrics: false,
             issue: None,
         }
     }

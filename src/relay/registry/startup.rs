@@ -16,12 +16,13 @@ use super::{
 };
 use crate::{
     error::{BoxError, Error, Result},
-    model::{retry::SinkOptions, route::RouteId, row::Date, settings::Settings},
+    model::{route::RouteId, row::Date, settings::Settings},
     relay::{
         completer::{BATCH_SIZE, skip_backlog},
         worker::Worker,
     },
     routing::routes::Routes,
+    sink::options::SinkOptions,
     store::{
         StoreRef,
         registry::{DEFAULT_GRACE, RegistrationId, RegistrationRequest, RegistrySnapshot},

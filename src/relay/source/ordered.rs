@@ -33,15 +33,12 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     error::{Error, Result},
     model::{
-        clock::LeaseDeadline,
-        retry::{OrderOptions, RetryPolicy},
-        route::RouteId,
-        row::now_millis,
-        sink::IssueScope,
+        clock::LeaseDeadline, retry::RetryPolicy, route::RouteId, row::now_millis, sink::IssueScope,
     },
     relay::operations::{Operation, Operations},
     relay::{dispatcher::Dispatcher, driver::Driver, worker::SinkHandle},
     routing::routes::Routes,
+    sink::options::OrderOptions,
     store::cursors::{Cursor, CursorStore, FeedError, Phase, Start},
     telemetry::{log::LogThrottle, metrics},
 };

@@ -24,7 +24,6 @@ use crate::{
         clock::{BootInstant, ClockSample, LeaseDeadline, SharedDeadline, ticker},
         lane::LANES,
         lock::lock,
-        retry::SinkOptions,
         row::{Change, Row, RowId},
         settings::Settings,
     },
@@ -35,6 +34,7 @@ use crate::{
         message::Message,
         routes::{RouteSet, Routes},
     },
+    sink::options::SinkOptions,
     sink::{BatchError, Limits, Outcome, Sink},
     store::{Attempt, DeliveryUpdate},
 };
@@ -384,6 +384,7 @@ impl Simulation {
         let (attempts, delay) = match update? {
             DeliveryUpdate::Parked
             | DeliveryUpdate::Delivered
+            | DeliveryUpdate::Filtered { .. }
             | DeliveryUpdate::Unroutable { .. } => {
                 row.delivered_at = Some(now);
                 return None;

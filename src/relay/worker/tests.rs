@@ -9,11 +9,8 @@ use tokio::{sync::watch, time::sleep};
 
 use super::simulation::{Call, DAY, Response, Setup, Simulation};
 use crate::{
-    model::{
-        rate_limit::RateLimit,
-        retry::{AfterOutage, RetryPolicy, SinkOptions},
-        sink::IssueScope,
-    },
+    model::{rate_limit::RateLimit, retry::RetryPolicy, sink::IssueScope},
+    sink::options::{AfterOutage, SinkOptions},
     sink::{BatchError, Outcome},
 };
 

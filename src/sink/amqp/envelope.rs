@@ -6,11 +6,9 @@ use lapin::{
     types::{AMQPValue, FieldTable, ShortString},
 };
 
+use super::addressing::Addressing;
 use crate::{
-    routing::{
-        label::{address::Address, to_text},
-        message::{Message, MessageType},
-    },
+    routing::{encoding::to_text, message::Message},
     sink::Outcome,
 };
 
@@ -32,36 +30,45 @@ const AMQP_1_0_PREFIX: &str = "x-amqp-1.0-";
 const STREAM_FILTER: &str = "x-stream-filter-value";
 const MAX_STREAM_FILTER_BYTES: usize = 4096;
 
-/// The largest message TTL that RabbitMQ accepts.
-const MAX_EXPIRATION_MS: u128 = u32::MAX as u128;
-
 /// Frame bytes reserved for properties other than headers: five short strings and a few numbers.
 const FRAME_OVERHEAD: usize = 2048;
 
 impl Envelope {
-    /// Evaluates the message's address. The error is the outcome of a message that cannot be sent.
-    pub(super) fn new(message: &Message, frame_max: usize) -> Result<Self, Outcome> {
-        let address = message.address().map_err(|error| {
-            // A rule that reads fields can never succeed on opaque bytes.
-            match message.row.event.payload().content_type() {
-                Some(_) => Outcome::Reject(error.to_string()),
-                None => Outcome::Retry(error.to_string()),
-            }
-        })?;
-        Self::encode(message, &address, frame_max).map_err(Outcome::Reject)
+    /// The error is the outcome of a message that cannot be sent.
+    pub(super) fn new(
+        addressing: &Addressing,
+        message: &Message,
+        frame_max: usize,
+    ) -> Result<Self, Outcome> {
+        let failed = |reason| Outcome::unrenderable(&message.row, reason);
+        let priority = addressing.priority(message).map_err(failed)?;
+        let expiration = addressing.expiration(message).map_err(failed)?;
+        let mut envelope = Self::encode(addressing, message, frame_max).map_err(Outcome::Reject)?;
+        if let Some(priority) = priority {
+            envelope.properties = envelope.properties.with_priority(priority);
+        }
+        if let Some(millis) = expiration {
+            envelope.properties = envelope
+                .properties
+                .with_expiration(millis.to_string().into());
+        }
+        Ok(envelope)
     }
 
     /// Fails if the name exceeds 255 bytes.
-    pub(super) fn exchange(route: &MessageType) -> Result<ShortString, String> {
-        short("the exchange", &route.exchange)
+    pub(super) fn exchange(message: &Message) -> Result<ShortString, String> {
+        short("the exchange", message.destination())
     }
 
-    /// Fails if a name exceeds 255 bytes, the expiration is too long, or the headers are invalid or
-    /// do not fit in one frame. Oversized headers would make the broker close the connection.
-    fn encode(message: &Message, address: &Address, frame_max: usize) -> Result<Self, String> {
-        let route = &message.message_type;
+    /// Fails if a name exceeds 255 bytes, or the headers are invalid or do not fit in one frame.
+    /// Oversized headers would make the broker close the connection.
+    fn encode(
+        addressing: &Addressing,
+        message: &Message,
+        frame_max: usize,
+    ) -> Result<Self, String> {
         let (mut headers, mut size) = (FieldTable::default(), 0);
-        let entries = message.amqp_headers(address);
+        let entries = addressing.headers(message);
         let entries = entries.map_err(|error| error.to_string())?;
         let entries = entries.iter().filter(|(name, _)| {
             !ROUTING_HEADERS.contains(&name.as_str()) && !name.starts_with(AMQP_1_0_PREFIX)
@@ -81,29 +88,16 @@ impl Envelope {
         }
         let mut properties = BasicProperties::default()
             .with_message_id(short("the row id", message.row_id())?)
-            .with_type(short("the label", &route.label)?)
-            .with_app_id(short("the component", &route.component)?)
+            .with_type(short("the label", message.label())?)
+            .with_app_id(short("the component", message.component())?)
             .with_content_type(short("the content type", message.content_type())?)
             .with_delivery_mode(2)
             .with_headers(headers);
         if let Some(time) = message.timestamp() {
             properties = properties.with_timestamp(time);
         }
-        if let Some(priority) = address.priority {
-            properties = properties.with_priority(priority);
-        }
-        if let Some(expiration) = address.expiration {
-            let millis = expiration.as_millis();
-            if millis > MAX_EXPIRATION_MS {
-                return Err(format!(
-                    "expiration is {} days, but RabbitMQ allows at most 49; shorten it and replay the row",
-                    expiration.as_secs() / 86_400
-                ));
-            }
-            properties = properties.with_expiration(short("the expiration", &millis.to_string())?);
-        }
         Ok(Self {
-            key: short("the routing key", &address.key)?,
+            key: short("the routing key", message.routing_key().unwrap_or_default())?,
             properties,
         })
     }

@@ -6,10 +6,10 @@ use lapin::{
     types::{FieldTable, ShortString},
 };
 
-use crate::routing::label::address::ExchangeType;
+use super::ExchangeType;
 
 /// Returns what an operator should do about the broker's `error` for an exchange declaration.
-pub(crate) fn declare_hint(exchange_type: ExchangeType, error: &str) -> String {
+pub(super) fn declare_hint(exchange_type: ExchangeType, error: &str) -> String {
     if error.contains(&format!("exchange type '{exchange_type}'")) {
         return format!("unknown exchange type {exchange_type}: enable its broker plugin");
     }
@@ -31,7 +31,7 @@ pub(crate) fn declare_hint(exchange_type: ExchangeType, error: &str) -> String {
 }
 
 /// Declares a durable exchange without arguments. A `passive` declaration does not create it.
-pub(crate) async fn declare(
+pub(super) async fn declare(
     channel: &Channel,
     name: ShortString,
     exchange_type: ExchangeType,

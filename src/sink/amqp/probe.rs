@@ -9,13 +9,20 @@ use lapin::{
     types::ShortString,
 };
 
-use super::{BrokerConnection, Node, connection::ConnectFailure, exchange::declare};
-use crate::{error::Result, model::settings::Settings, routing::label::address::ExchangeType};
+use super::{
+    ExchangeType,
+    connection::{BrokerConnection, ConnectFailure, Node},
+    exchange::{declare, declare_hint},
+};
+use crate::{
+    error::Result,
+    model::{issue::IssueKind, settings::Settings},
+    sink::config::{Check, Finding, NodeState, NodeStatus},
+};
 
 const DECLARE_TIMEOUT: Duration = Duration::from_secs(20);
 
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum ExchangeStatus {
+enum ExchangeStatus {
     Compatible,
     /// The exchange will be declared on the first publish.
     Missing,
@@ -23,26 +30,14 @@ pub(crate) enum ExchangeStatus {
     Refused(String),
 }
 
-#[derive(Clone, Debug)]
-pub(crate) enum NodeState {
-    Up,
-    /// The node is blocking publishers.
-    Blocked,
-    Unreachable(ConnectFailure),
-}
-
-impl NodeState {
-    pub(crate) fn is_reachable(&self) -> bool {
-        !matches!(self, Self::Unreachable(_))
-    }
-}
-
 /// Connects once to each node and returns its address and state. Fails on invalid settings.
-pub(crate) async fn check_nodes(settings: &Settings) -> Result<Vec<(String, NodeState)>> {
+pub(super) async fn check_nodes(settings: &Settings) -> Result<Vec<NodeStatus>> {
     let check = async |node: &Node| {
         let broker = match BrokerConnection::open(node).await {
             Ok(broker) => broker,
-            Err(failure) => return NodeState::Unreachable(failure),
+            Err(ConnectFailure { cause, remedy }) => {
+                return NodeState::Unreachable { cause, remedy };
+            }
         };
         let is_blocked = broker.connection().status().blocked();
         broker.close().await;
@@ -54,33 +49,57 @@ pub(crate) async fn check_nodes(settings: &Settings) -> Result<Vec<(String, Node
     };
     let nodes = Node::from_settings(settings)?;
     let states = join_all(nodes.iter().map(check)).await;
-    Ok(nodes.iter().map(Node::address).zip(states).collect())
+    let nodes = nodes.iter().map(Node::address).zip(states);
+    Ok(nodes
+        .map(|(address, state)| NodeStatus { address, state })
+        .collect())
 }
 
-/// Checks `exchanges` on the node with the index `node`, up to the first connection error. Fails on
+/// Checks the exchanges on the first reachable node, up to the first connection error. Fails on
 /// invalid settings.
-pub(crate) async fn check_exchanges(
+pub(super) async fn check_exchanges(
     settings: &Settings,
-    node: usize,
-    exchanges: Vec<(String, ExchangeType)>,
-) -> Result<Vec<(String, ExchangeType, Result<ExchangeStatus, String>)>> {
+    exchange_type: ExchangeType,
+    check: &Check<'_>,
+) -> Result<Vec<Finding>> {
+    let Some(node) = check.nodes.iter().position(NodeStatus::is_reachable) else {
+        return Ok(Vec::new());
+    };
     let broker = BrokerConnection::open(&Node::from_settings(settings)?[node]).await;
-    let mut results = Vec::new();
-    for (name, exchange_type) in exchanges {
+    let (mut findings, mut valid, mut missing, sink) = (Vec::new(), 0, 0, check.sink);
+    for name in &check.destinations {
         let status = match &broker {
-            Ok(broker) => check_exchange(broker, &name, exchange_type).await,
+            Ok(broker) => check_exchange(broker, name, exchange_type).await,
             Err(failure) => Err(failure.to_string()),
         };
-        let has_failed = status.is_err();
-        results.push((name, exchange_type, status));
-        if has_failed {
-            break;
+        let subject = format!("exchange {name}");
+        match status {
+            Ok(ExchangeStatus::Compatible) => valid += 1,
+            Ok(ExchangeStatus::Missing) => missing += 1,
+            Ok(ExchangeStatus::Refused(reason)) => findings.push(Finding::error(
+                IssueKind::Destination,
+                subject,
+                format!("{reason} (sink {sink})"),
+                declare_hint(exchange_type, &reason),
+            )),
+            Err(reason) => {
+                let cause = format!("failed to inspect it: {reason} (sink {sink})");
+                let (kind, remedy) = (IssueKind::Unobservable, "run the check again");
+                findings.push(Finding::error(kind, subject, cause, remedy));
+                break;
+            }
         }
     }
     if let Ok(broker) = broker {
         broker.close().await;
     }
-    Ok(results)
+    findings.extend((valid + missing > 0).then(|| Finding::Passed {
+        subject: "exchanges".into(),
+        message: format!(
+            "{valid} exist and are compatible, {missing} will be declared on first publish (sink {sink})"
+        ),
+    }));
+    Ok(findings)
 }
 
 /// Checks an exchange without creating it. Fails on a connection error or timeout.

@@ -24,14 +24,15 @@ use lapin::{
 use tokio::time::timeout;
 
 use super::{
-    Shared,
+    ExchangeType, Shared,
+    addressing::Addressing,
     envelope::Envelope,
     exchange::{declare, declare_hint, is_exchange_error},
     session::Session,
 };
 use crate::{
     model::{lock::lock, sink::ConsumerState},
-    routing::{label::address::ExchangeType, message::Message},
+    routing::message::Message,
     sink::{BatchError, Outcome},
 };
 
@@ -69,44 +70,49 @@ enum PublishError {
 type Response = (usize, Option<lapin::Result<Confirmation>>);
 
 impl Shared {
-    pub(super) async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+    pub(super) async fn send(
+        &self,
+        addressing: &Addressing,
+        batch: &[Message],
+    ) -> Result<Vec<Outcome>, BatchError> {
         let session = self.session.borrow().clone();
         let session =
             session.ok_or_else(|| BatchError::unavailable("not connected to the broker"))?;
-        let route = &*batch[0].message_type;
-        let runs = || batch.chunk_by(|a, b| a.message_type.exchange == b.message_type.exchange);
+        let exchange = batch[0].destination();
+        let runs = || batch.chunk_by(|a, b| a.destination() == b.destination());
         let is_mixed = runs().nth(1).is_some();
         let is_isolated = |run: &[Message]| {
-            let exchange = &run[0].message_type.exchange;
+            let exchange = run[0].destination();
             self.isolation.connection(exchange, false).is_some()
         };
         if is_mixed && runs().any(is_isolated) {
             return Err(BatchError::Failed(ISOLATED.into()));
         }
         let is_retry = batch.iter().any(|message| message.attempt > 1);
-        let isolated = self.isolation.connection(&route.exchange, is_retry);
+        let isolated = self.isolation.connection(exchange, is_retry);
         let result = match &isolated {
-            None => self.publish(&session, batch).await,
+            None => self.publish(&session, addressing, batch).await,
             Some(connection) => {
                 let _in_use = connection.in_use.lock().await;
                 let own = connection.session(&session.node).await.map_err(|error| {
                     BatchError::Unavailable(format!("cannot open a separate connection: {error}"))
                 })?;
-                self.publish(&own, batch).await
+                self.publish(&own, addressing, batch).await
             }
         };
         let reason = match result {
             Ok(outcomes) => {
                 let mut remaining = &outcomes[..];
                 for run in runs() {
-                    let (route, (outcomes, rest)) =
-                        (&*run[0].message_type, remaining.split_at(run.len()));
+                    let (exchange, (outcomes, rest)) =
+                        (run[0].destination(), remaining.split_at(run.len()));
                     remaining = rest;
                     if outcomes.contains(&Outcome::Delivered) {
-                        lock(&self.lost).remove(&route.exchange);
+                        lock(&self.lost).remove(exchange);
                     }
                     if run[0].mandatory != Some(false) {
-                        self.unrouted.observe(route, outcomes);
+                        self.unrouted
+                            .observe(exchange, addressing.exchange_type, outcomes);
                     }
                 }
                 return Ok(outcomes);
@@ -118,8 +124,8 @@ impl Shared {
                 return Err(BatchError::Failed(reason));
             }
             Err(PublishError::Missing(mut reason)) => {
-                lock(&self.declared).remove(&route.exchange);
-                lock(&self.lost).insert(route.exchange.clone());
+                lock(&self.declared).remove(exchange);
+                lock(&self.lost).insert(exchange.to_owned());
                 reason += "; declare it and bind its queues";
                 if batch[0].consumers == ConsumerState::Known {
                     reason +=
@@ -135,11 +141,11 @@ impl Shared {
             // Bisecting can close the connection too: lapin confirms a channel's closure ahead of
             // frames that it still has queued, and the broker answers those with a `CHANNEL_ERROR`.
             Err(PublishError::ChannelClosed(reason)) => {
-                self.isolation.isolate(&route.exchange);
+                self.isolation.isolate(exchange);
                 return Err(BatchError::Failed(reason));
             }
             Err(PublishError::ConnectionClosed(reason)) => {
-                self.isolation.isolate(&route.exchange);
+                self.isolation.isolate(exchange);
                 if isolated.is_some() {
                     return Err(BatchError::Failed(reason));
                 }
@@ -165,23 +171,22 @@ impl Shared {
     async fn publish(
         &self,
         session: &Session,
+        addressing: &Addressing,
         batch: &[Message],
     ) -> Result<Vec<Outcome>, PublishError> {
-        let route = &*batch[0].message_type;
-        let exchanges = batch.iter().map(|it| Envelope::exchange(&it.message_type));
+        let (first, kind) = (batch[0].destination(), addressing.exchange_type);
+        let exchanges = batch.iter().map(Envelope::exchange);
         let exchanges: Vec<ShortString> = match exchanges.collect() {
             Ok(exchanges) => exchanges,
-            Err(reason)
-                if batch
-                    .iter()
-                    .all(|it| it.message_type.exchange == route.exchange) =>
-            {
+            Err(reason) if batch.iter().all(|it| it.destination() == first) => {
                 return Ok(vec![Outcome::Reject(reason); batch.len()]);
             }
             Err(reason) => return Err(PublishError::Invalid(reason)),
         };
         let frame_max = session.frame_max();
-        let envelopes = batch.iter().map(|it| Envelope::new(it, frame_max));
+        let envelopes = batch
+            .iter()
+            .map(|it| Envelope::new(addressing, it, frame_max));
         let envelopes: Vec<Envelope> = match envelopes.collect() {
             Ok(envelopes) => envelopes,
             Err(outcome) if batch.len() == 1 => return Ok(vec![outcome]),
@@ -196,7 +201,7 @@ impl Shared {
         let channel = self.open_channel(session).await?;
         for (index, exchange) in exchanges.iter().enumerate() {
             if index == 0 || *exchange != exchanges[index - 1] {
-                self.declare(session, &channel, exchange, &batch[index])
+                self.declare(session, &channel, exchange, kind, &batch[index])
                     .await?;
             }
         }
@@ -231,7 +236,7 @@ impl Shared {
             let latency = &self.monitor.metrics.publish_latency;
             latency.record(sent_at.elapsed());
         } else if session.is_open() {
-            let (address, exchange) = (session.address(), &route.exchange);
+            let (address, exchange) = (session.address(), first);
             tracing::warn!(
                 address,
                 exchange,
@@ -240,7 +245,7 @@ impl Shared {
         } else {
             return Err(classify(session, None).await);
         }
-        Ok(self.outcomes(batch, &responses))
+        Ok(self.outcomes(kind, batch, &responses))
     }
 
     /// Returns `None` if the confirm timeout elapses or the session is aborted first.
@@ -276,17 +281,17 @@ impl Shared {
         session: &Session,
         channel: &Channel,
         exchange: &ShortString,
+        kind: ExchangeType,
         message: &Message,
     ) -> Result<(), PublishError> {
-        let route = &*message.message_type;
-        if lock(&self.declared).contains(&route.exchange) {
+        let name = message.destination();
+        if lock(&self.declared).contains(name) {
             return Ok(());
         }
-        let kind = route.exchange_type;
         let must_exist = match message.consumers {
             ConsumerState::Known => true,
             // It may have had queues that no message has reached yet.
-            ConsumerState::Unknown => lock(&self.lost).contains(&route.exchange),
+            ConsumerState::Unknown => lock(&self.lost).contains(name),
             ConsumerState::Forgotten => false,
         };
         let declared = async {
@@ -299,7 +304,7 @@ impl Shared {
         };
         let failure = match self.within_timeout(session, declared).await {
             Some(Ok(())) => {
-                lock(&self.declared).insert(route.exchange.clone());
+                lock(&self.declared).insert(name.to_owned());
                 return Ok(());
             }
             Some(Err(error)) => classify(session, Some(&error)).await,
@@ -315,7 +320,7 @@ impl Shared {
             PublishError::ConnectionClosed(text)
                 if text.contains(&format!("exchange type '{kind}'")) =>
             {
-                self.isolation.isolate(&route.exchange);
+                self.isolation.isolate(name);
                 PublishError::Unavailable(declare_hint(kind, &text))
             }
             // The hint goes first, because stored errors are truncated.
@@ -359,7 +364,12 @@ impl Shared {
     /// The broker sends a return before its confirm, and lapin attaches the oldest pending return
     /// to whichever confirm completes next. All returns are therefore known once every message is
     /// confirmed. Until then, a confirm that carries a return may have left its own one pending.
-    fn outcomes(&self, batch: &[Message], responses: &[Response]) -> Vec<Outcome> {
+    fn outcomes(
+        &self,
+        kind: ExchangeType,
+        batch: &[Message],
+        responses: &[Response],
+    ) -> Vec<Outcome> {
         let is_complete = responses.iter().all(|(_, response)| response.is_some());
         let returns = responses.iter().filter_map(|(_, response)| match response {
             Some(Ok(Confirmation::Ack(returned) | Confirmation::Nack(returned))) => {
@@ -371,7 +381,7 @@ impl Shared {
         let retry_later = |reason: &str| Outcome::throttled(reason, Some(self.retry_delay));
         // An exchange that has come back may not have its bindings yet.
         let is_kept = |message: &Message| {
-            let is_lost = || lock(&self.lost).contains(&message.message_type.exchange);
+            let is_lost = || lock(&self.lost).contains(message.destination());
             let has_consumers = message.consumers == ConsumerState::Known;
             message
                 .mandatory
@@ -379,12 +389,12 @@ impl Shared {
         };
         let mut outcomes = vec![None; batch.len()];
         for (index, response) in responses {
-            let (message, route) = (&batch[*index], &batch[*index].message_type);
+            let message = &batch[*index];
             let is_returned = returns.iter().any(|it| is_return_of(it, message));
             outcomes[*index] = Some(match response {
                 _ if is_returned && !is_kept(message) => Outcome::Unroutable,
                 // A fanout that returns one message returns all of them.
-                _ if is_returned && route.exchange_type == ExchangeType::Fanout => {
+                _ if is_returned && kind == ExchangeType::Fanout => {
                     retry_later("it has no queue (returned by the broker)")
                 }
                 // Counting an attempt keeps its retries apart from messages with other keys.

@@ -6,12 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use super::ExchangeType;
 use crate::{
     model::{
         lock::lock,
         sink::{HealthIssue, IssueScope},
     },
-    routing::{label::address::ExchangeType, message::MessageType},
     sink::Outcome,
     telemetry::{log::LogThrottle, metrics},
 };
@@ -31,18 +31,18 @@ struct State {
 }
 
 impl Unrouted {
-    /// Records the outcomes of a batch for the exchange of `route`.
-    pub(super) fn observe(&self, route: &MessageType, outcomes: &[Outcome]) {
-        let (state, exchange, now) = (&mut *lock(&self.0), &route.exchange, Instant::now());
+    /// Records the outcomes of a batch for `exchange`.
+    pub(super) fn observe(&self, exchange: &str, kind: ExchangeType, outcomes: &[Outcome]) {
+        let (state, now) = (&mut *lock(&self.0), Instant::now());
         if outcomes.contains(&Outcome::Unroutable) {
-            let (reason, until) = match route.exchange_type {
+            let (reason, until) = match kind {
                 ExchangeType::Fanout => ("it has no queue", now),
                 _ => (
                     "it has no queue for some routing keys or headers",
                     now + MIN_REPORT_TIME,
                 ),
             };
-            let previous = state.issues.insert(exchange.clone(), (reason, until));
+            let previous = state.issues.insert(exchange.to_owned(), (reason, until));
             if previous.is_none() {
                 metrics::adjust_exchange_without_queue(exchange, 1);
                 state.log_throttle.log(exchange, |count| {
@@ -81,14 +81,14 @@ mod tests {
     #[test]
     fn delivery_clears_the_issue_of_a_fanout_only() {
         for (exchange_type, remaining) in [(ExchangeType::Fanout, 0), (ExchangeType::Topic, 1)] {
-            let route = MessageType {
-                exchange_type,
-                ..MessageType::default()
-            };
             let unrouted = Unrouted::default();
-            unrouted.observe(&route, &[Outcome::Delivered, Outcome::Unroutable]);
+            unrouted.observe(
+                "tea",
+                exchange_type,
+                &[Outcome::Delivered, Outcome::Unroutable],
+            );
             assert_eq!(unrouted.health_issues().len(), 1);
-            unrouted.observe(&route, &[Outcome::Delivered]);
+            unrouted.observe("tea", exchange_type, &[Outcome::Delivered]);
             assert_eq!(unrouted.health_issues().len(), remaining);
         }
     }

@@ -6,7 +6,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::{
-    routing::label::Encoding,
+    routing::encoding::Encoding,
     sink::fixtures::{encoded_message, message},
 };
 

@@ -4,7 +4,7 @@ use crate::{
     error::BoxError,
     routing::{
         cloud_event::{attributes, delivery_kind, message_id},
-        label::Encoding,
+        encoding::Encoding,
         message::Message,
     },
     sink::json::ObjectWriter,

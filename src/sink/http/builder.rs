@@ -9,8 +9,13 @@ use super::{
     body::BodyFormat,
     credentials::{CredentialSources, CredentialStore, Scheme, Secret, Source},
     invalid_setting,
+    templates::{Templates, constant_prefix},
 };
-use crate::{error::Result, sink::Limits};
+use crate::{
+    error::Result,
+    routing::{encoding::Encoding, template::Template},
+    sink::Limits,
+};
 
 const DEFAULT_CONCURRENCY: usize = 32;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,6 +34,8 @@ const AUTHORIZATION: &str = "authorization";
 pub struct HttpBuilder {
     url: String,
     sources: CredentialSources,
+    header_templates: Vec<(String, Template)>,
+    encoding: Encoding,
     concurrency: usize,
     batch_size: usize,
     timeout: Duration,
@@ -41,6 +48,8 @@ impl HttpBuilder {
         Self {
             url,
             sources: CredentialSources::default(),
+            header_templates: Vec::new(),
+            encoding: Encoding::default(),
             concurrency: DEFAULT_CONCURRENCY,
             batch_size: 1,
             timeout: DEFAULT_TIMEOUT,
@@ -73,6 +82,12 @@ impl HttpBuilder {
         self
     }
 
+    /// Sets the encoding of payloads. Defaults to [`Encoding::Json`].
+    pub fn encoding(mut self, encoding: Encoding) -> Self {
+        self.encoding = encoding;
+        self
+    }
+
     /// Sends CloudEvents 1.0 JSON, in structured mode or, with a batch size, in batched mode.
     pub fn cloud_events(mut self) -> Self {
         self.is_cloud_events = true;
@@ -96,6 +111,13 @@ impl HttpBuilder {
         let name = name.into();
         let secret = text(header_setting("headers", &name), value);
         self.add_header(name, Scheme::Verbatim, secret)
+    }
+
+    /// Like [`header`](Self::header), but computes the value for each message. A null value omits
+    /// the header. Requires a [batch size](Self::batch_size) of 1.
+    pub fn header_template(mut self, name: impl Into<String>, template: Template) -> Self {
+        self.header_templates.push((name.into(), template));
+        self
     }
 
     /// Like [`header`](Self::header), but reads the value from a file.
@@ -178,9 +200,19 @@ impl HttpBuilder {
                 return Err(invalid_setting(name, "must be greater than zero"));
             }
         }
+        let templates = Templates::new(&self.url, &self.header_templates, self.batch_size > 1)?;
+        for (name, _) in &self.header_templates {
+            let mut constants = self.sources.headers.iter();
+            if constants.any(|(other, ..)| other.eq_ignore_ascii_case(name)) {
+                let expected = "another setting also sets this header; remove one of them";
+                return Err(invalid_setting(&header_setting("headers", name), expected));
+            }
+        }
         let credentials = CredentialStore::new(self.sources, url.clone(), self.timeout)?;
         Ok(Http {
             url,
+            templates,
+            encoding: self.encoding,
             format: BodyFormat {
                 is_batched: self.batch_size > 1,
                 is_cloud_events: self.is_cloud_events,
@@ -219,7 +251,7 @@ fn file(setting: impl Into<String>, path: impl Into<PathBuf>) -> Secret {
 
 fn parse_url(text: &str) -> Result<Url> {
     let is_http = |url: &Url| matches!(url.scheme(), "http" | "https") && url.port() != Some(0);
-    let Some(url) = Url::parse(text).ok().filter(is_http) else {
+    let Some(url) = Url::parse(constant_prefix(text)?).ok().filter(is_http) else {
         let expected = "expected a URL such as https://host[:port][/path][?query] (or http://)";
         return Err(invalid_setting("url", expected));
     };

@@ -6,9 +6,10 @@ use crate::{
     error::BoxError,
     routing::{
         cloud_event::{escape, escape_controls},
-        label::{Encoding, to_text},
-        message::{KEY_HEADER, Message, SEQUENCE_HEADER},
+        encoding::{Encoding, to_text},
+        message::Message,
     },
+    sink::{KEY_HEADER, SEQUENCE_HEADER},
 };
 
 /// The most headers that the sink generates for one request.
@@ -102,7 +103,7 @@ pub(super) fn add_metadata(headers: &mut HeaderMap, message: &Message) -> Result
     headers.insert("toa-label", escape(message.label()).try_into()?);
     headers.insert("toa-component", escape(message.component()).try_into()?);
     headers.insert("toa-entity", escape(&entity).try_into()?);
-    if let Some((key, sequence)) = message.key().zip(message.sequence()) {
+    if let Some((key, sequence)) = message.numbering() {
         headers.insert(KEY_HEADER, escape(key).try_into()?);
         headers.insert(SEQUENCE_HEADER, sequence.into());
     }

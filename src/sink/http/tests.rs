@@ -7,7 +7,7 @@ use tokio::net::TcpListener;
 
 use super::*;
 use crate::{
-    routing::label::Encoding,
+    routing::encoding::Encoding,
     sink::fixtures::{encoded_message, keyed_message, message},
 };
 
@@ -58,7 +58,7 @@ async fn batches_have_summary_headers_and_reuse_the_connection() {
     let server = WebhookServer::start().await;
     let http = builder(&server).batch_size(2).build().unwrap();
     let mut batch = [message("a", "1"), message("b", "2")];
-    (batch[1].attempt, batch[1].is_replay) = (4, true);
+    (batch[1].attempt, batch[1].replays) = (4, 1);
     for _ in 0..2 {
         assert_eq!(http.send(&batch).await, Ok(vec![Outcome::Delivered; 2]));
     }

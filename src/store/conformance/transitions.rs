@@ -52,7 +52,7 @@ fn random_update(rng: &mut StdRng) -> DeliveryUpdate {
     };
     let error = pick(rng, &["503", "$error '\\\" 🫖"]).into();
     let delay = Duration::from_secs(pick(rng, &[0, 3600]));
-    match rng.random_range(0..8) {
+    match rng.random_range(0..9) {
         0 | 1 => DeliveryUpdate::Failed {
             attempt,
             delay,
@@ -69,6 +69,7 @@ fn random_update(rng: &mut StdRng) -> DeliveryUpdate {
             partition: error,
         },
         6 => DeliveryUpdate::Parked,
+        7 => DeliveryUpdate::Filtered { attempt },
         _ => DeliveryUpdate::Delivered,
     }
 }

@@ -467,6 +467,13 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
                     fields,
                 ));
             }
+            DeliveryUpdate::Filtered { attempt } => {
+                changes.push(skip(
+                    "deliveries",
+                    &is_current(attempt),
+                    SkipCause::Filtered,
+                ));
+            }
             DeliveryUpdate::Unroutable { attempt, partition } => {
                 let reason = SkipCause::Unroutable.as_str();
                 let fields = doc! { "reason": reason, "partition": literal(partition) };

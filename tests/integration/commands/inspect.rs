@@ -284,7 +284,11 @@ async fn show_accepts_any_id_format() {
             .assert_code(0)
             .json()[0];
         let message = &entry["messages"][0];
-        assert_eq!(message["exchange"], fixture.exchange("created"), "{entry}");
+        assert_eq!(
+            message["destination"],
+            fixture.exchange("created"),
+            "{entry}"
+        );
         assert_eq!(message["body"], serde_json::json!({ "material": "clay" }));
         assert_eq!(message["properties"]["delivery_mode"], 2);
         assert_eq!(message["properties"]["app_id"], fixture.component());

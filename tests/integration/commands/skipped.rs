@@ -6,7 +6,7 @@ use bson::{Bson, doc};
 use lapin::ExchangeKind;
 use serde_json::Value;
 use test_support::{BrokerAdmin, TestConsumer, eventually};
-use toa_outbox::{Address, Component, ExchangeType, Label, Outbox, Settings};
+use toa_outbox::{Amqp, Component, ExchangeType, Label, Outbox, Settings, Template};
 
 use crate::commands::{
     fixture::{Fixture, row, with},
@@ -211,21 +211,19 @@ async fn only_returned_messages_are_skipped() {
         with(row(format!("{}-{number}", key(number)), 1), "event", event)
     });
     fixture.insert(rows).await;
-    let component = Component::new(&fixture.namespace, "pots")
-        .labels([Label::created()])
-        .exchange(&exchange)
-        .exchange_type(ExchangeType::Topic)
-        .address(|message| {
-            let state: Value = message.payload()?;
-            Ok(Address::key(state["key"].as_str().unwrap()))
-        });
+    let component = Component::new(&fixture.namespace, "pots").labels([Label::created()]);
     let settings = Settings {
         amqp: vec![fixture.amqp.clone()],
         interval: Duration::from_millis(100),
         ..Settings::default()
     };
+    let amqp = Amqp::start(&settings)
+        .unwrap()
+        .exchange(Template::literal(&exchange))
+        .exchange_type(ExchangeType::Topic)
+        .routing_key("{state.key}".parse().unwrap());
     let service = Outbox::builder(&fixture.database, component, settings);
-    let service = service.open().await.unwrap();
+    let service = service.amqp(&amqp).open().await.unwrap();
     fixture
         .wait_for_rows(3000, doc! { "published": true })
         .await;

@@ -79,6 +79,13 @@ impl Fixture {
         .unwrap()
     }
 
+    /// Like [`open`](Self::open), with `amqp` as the default sink.
+    pub async fn open_with(&self, amqp: &Amqp) -> Outbox {
+        let (component, settings) = (self.component.clone(), self.settings.clone());
+        let builder = Outbox::builder(&self.database, component, settings);
+        builder.amqp(amqp).open().await.unwrap()
+    }
+
     pub fn exchange(&self, label: &str) -> String {
         format!("{}.pots.{label}", self.namespace)
     }

@@ -8,7 +8,7 @@ use std::{
 use bson::{Document, doc};
 use lapin::ExchangeKind;
 use test_support::{BrokerAdmin, Proxy, Rabbit, TestConsumer, eventually, servers};
-use toa_outbox::{Address, Amqp, Component, ExchangeType, Label, Outbox};
+use toa_outbox::{Amqp, Component, ExchangeType, Label, Outbox, Template};
 
 use crate::{
     library::{
@@ -35,10 +35,13 @@ fn state_for(label: &str, size: usize) -> Document {
 }
 
 /// Publishes the label `created` to a topic exchange, with the state's `to` field as routing key.
-fn topic_component(fixture: &Fixture) -> Component {
-    let component = fixture.bare_component().labels([Label::created()]);
-    let component = component.exchange_type(ExchangeType::Topic);
-    component.address(|message| Ok(Address::key(message.payload::<Document>()?.get_str("to")?)))
+async fn open_topic(fixture: &mut Fixture) -> Outbox {
+    fixture.component = fixture.bare_component().labels([Label::created()]);
+    let amqp = Amqp::start(&fixture.settings)
+        .unwrap()
+        .exchange_type(ExchangeType::Topic)
+        .routing_key("{state.to}".parse().unwrap());
+    fixture.open_with(&amqp).await
 }
 
 /// Waits until a warning names one of the rows, together with `reason`.
@@ -277,7 +280,6 @@ async fn connection_killing_message_is_isolated_and_named() {
     let rabbit = Rabbit::start().await;
     let mut fixture = Fixture::shared().await.with_long_lease();
     fixture.settings.amqp = vec![rabbit.uri()];
-    fixture.component = topic_component(&fixture);
     let admin = BrokerAdmin::connect(&rabbit.uri()).await;
     let exchange = fixture.exchange("created");
     let good = admin
@@ -291,7 +293,7 @@ async fn connection_killing_message_is_isolated_and_named() {
     seed(&fixture, 201, state).await;
 
     let log = LogCapture::start();
-    let outbox = fixture.open().await;
+    let outbox = open_topic(&mut fixture).await;
     wait_published(&fixture, "good", 200).await;
     let ids = fixture.ids(doc! { "published": false }).await;
     wait_until_named(&log, &ids, "Stream not found").await;
@@ -350,7 +352,6 @@ async fn confirm_timeout_keeps_the_other_outcomes() {
     let rabbit = &servers().await.rabbit;
     let mut fixture = Fixture::shared().await;
     fixture.settings.confirm_timeout = Duration::from_secs(3);
-    fixture.component = topic_component(&fixture);
     fixture.settings.mandatory = Some(true);
     let admin = BrokerAdmin::connect(&rabbit.uri()).await;
     let exchange = fixture.exchange("created");
@@ -365,7 +366,7 @@ async fn confirm_timeout_keeps_the_other_outcomes() {
         state_for(["good", "stuck", "unbound"][index % 3], 10)
     })
     .await;
-    let outbox = fixture.open().await;
+    let outbox = open_topic(&mut fixture).await;
     wait_published(&fixture, "good", 10).await;
     assert_eq!(fixture.count(doc! { "published": true }).await, 10);
     // A confirm that arrives with another message's return proves nothing once the batch has timed
@@ -385,7 +386,6 @@ async fn confirm_timeout_keeps_the_other_outcomes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unbound_routing_key_does_not_block_others() {
     let mut fixture = Fixture::shared().await;
-    fixture.component = topic_component(&fixture);
     fixture.settings.mandatory = Some(true);
     let admin = BrokerAdmin::connect(&fixture.settings.amqp[0]).await;
     let exchange = fixture.exchange("created");
@@ -394,7 +394,7 @@ async fn unbound_routing_key_does_not_block_others() {
         .await;
     seed(&fixture, 300, |_| state_for("unbound", 10)).await;
     let log = LogCapture::start();
-    let outbox = fixture.open().await;
+    let outbox = open_topic(&mut fixture).await;
     let ids = fixture.ids(doc! {}).await;
     wait_until_named(&log, &ids, "no queue is bound").await;
     for round in 1..=5 {
@@ -410,21 +410,17 @@ async fn unbound_routing_key_does_not_block_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oversized_headers_do_not_close_connection() {
     let proxy = Proxy::start(servers().await.rabbit.port()).await;
-    let (mut fixture, mut other) = (Fixture::shared().await, Fixture::shared().await);
+    let (mut fixture, other) = (Fixture::shared().await, Fixture::shared().await);
     fixture.settings.amqp = vec![proxy_uri(&proxy)];
-    fixture.component = fixture.component.clone().header("x", "y".repeat(200_000));
-    other.component = other.component.clone().header("x", "y".repeat(128_000));
     let consumer = other.consume("created").await;
     let log = LogCapture::start();
     let sink = Amqp::start(&fixture.settings).unwrap();
-    let open = async |fixture: &Fixture| {
-        let (component, settings) = (fixture.component.clone(), fixture.settings.clone());
-        let outbox = Outbox::builder(&fixture.database, component, settings)
-            .amqp(&sink)
-            .open();
-        outbox.await.unwrap()
+    let with_header = |size| {
+        sink.clone()
+            .header("x", Template::literal("y".repeat(size)))
     };
-    let (outbox, other_outbox) = (open(&fixture).await, open(&other).await);
+    let outbox = fixture.open_with(&with_header(200_000)).await;
+    let other_outbox = other.open_with(&with_header(128_000)).await;
     sink.connected().await;
     commit(&outbox, 3, |_| doc! {}).await;
     commit(&other_outbox, 20, |_| doc! {}).await;

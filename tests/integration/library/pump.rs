@@ -27,21 +27,13 @@ async fn bad_exchange_fixture() -> (Fixture, TestConsumer) {
     let mut fixture = Fixture::shared().await;
     let is_good = |change: &toa_outbox::Change| Ok(change.state.get_bool("good").unwrap_or(false));
     let is_bad = move |change: &toa_outbox::Change| Ok(!is_good(change)?);
-    fixture.component = Component::new(fixture.namespace(), "pots")
-        .labels([
-            Label::new("good").when(is_good),
-            Label::new("bad").when(is_bad),
-        ])
-        .exchange(format!("{}.{{label}}", fixture.namespace()));
-    let good = TestConsumer::bind(
-        &fixture.settings.amqp[0],
-        &format!("{}.good", fixture.namespace()),
-    )
-    .await;
+    fixture.component = Component::new(fixture.namespace(), "pots").labels([
+        Label::new("good").when(is_good),
+        Label::new("bad").when(is_bad),
+    ]);
+    let good = fixture.consume("good").await;
     // The relay's fanout declaration conflicts with this topic exchange and fails.
-    fixture
-        .declare_topic(&format!("{}.bad", fixture.namespace()))
-        .await;
+    fixture.declare_topic(&fixture.exchange("bad")).await;
     (fixture, good)
 }
 

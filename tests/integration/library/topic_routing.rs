@@ -4,7 +4,8 @@ use lapin::{ExchangeKind, types::AMQPValue};
 use serde::{Deserialize, Serialize};
 use test_support::{BrokerAdmin, eventually, unique};
 use toa_outbox::{
-    Address, Amqp, BatchError, Component, Event, ExchangeType, Outbox, Outcome, Settings, Sink,
+    Amqp, BatchError, Event, ExchangeType, Format, Message, Outbox, Outcome, Settings, Sink,
+    Template,
 };
 use tokio::{sync::mpsc, time::timeout};
 
@@ -18,14 +19,34 @@ struct Order {
     total: i32,
 }
 
-fn route_by_country(orders: Component, exchange: &str) -> Component {
-    orders
-        .exchange(exchange)
+fn route_by_country(settings: &Settings, exchange: &str) -> Amqp {
+    Amqp::start(settings)
+        .unwrap()
+        .exchange(Template::literal(exchange))
         .exchange_type(ExchangeType::Topic)
-        .address(|message| {
+        .routing_key(Template::from_fn(|message| {
             let order: Order = message.payload()?;
-            Ok(Address::key(format!("orders.{}", order.country)))
-        })
+            Ok(format!("orders.{}", order.country))
+        }))
+}
+
+/// Collects messages that are addressed for another sink.
+struct Collector {
+    format: Format,
+    sender: mpsc::UnboundedSender<Message>,
+}
+
+impl Sink for Collector {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+        for message in batch {
+            self.sender.send(message.clone()).unwrap();
+        }
+        Ok(vec![Outcome::Delivered; batch.len()])
+    }
+
+    fn format(&self) -> Format {
+        self.format.clone()
+    }
 }
 
 async fn place_order(orders: &Outbox, order: &Order, trace: &str) -> toa_outbox::Result<()> {
@@ -40,13 +61,14 @@ async fn place_order(orders: &Outbox, order: &Order, trace: &str) -> toa_outbox:
 async fn queues_receive_matching_routing_keys() {
     let mut fixture = Fixture::shared().await;
     let exchange = unique("events");
-    fixture.component = route_by_country(fixture.bare_component(), &exchange);
+    fixture.component = fixture.bare_component();
     let admin = BrokerAdmin::connect(&fixture.settings.amqp[0]).await;
     let mut queues = Vec::new();
     for key in ["orders.de", "orders.*", "#"] {
         queues.push(admin.bind_queue(&exchange, ExchangeKind::Topic, key).await);
     }
-    let orders = fixture.open().await;
+    let amqp = route_by_country(&fixture.settings, &exchange);
+    let orders = fixture.open_with(&amqp).await;
     for country in ["fr", "de.berlin", "at", "de"] {
         let order = Order {
             country: country.into(),
@@ -89,7 +111,7 @@ async fn batch_with_unencodable_message_publishes_nothing() {
     let exchange = unique("events");
     let admin = BrokerAdmin::connect(&fixture.settings.amqp[0]).await;
     let queue = admin.bind_queue(&exchange, ExchangeKind::Topic, "#").await;
-    let amqp = Amqp::start(&fixture.settings).unwrap();
+    let amqp = route_by_country(&fixture.settings, &exchange);
     amqp.connected().await;
 
     // Only a relay can create messages, so collect them from an outbox without a broker.
@@ -99,13 +121,14 @@ async fn batch_with_unencodable_message_publishes_nothing() {
         defer: true,
         ..fixture.settings.clone()
     };
-    let component = route_by_country(fixture.bare_component(), &exchange);
     let (sender, mut receiver) = mpsc::unbounded_channel();
-    let builder = Outbox::builder(&fixture.database, component, settings);
-    let builder = builder.consume("hook", fixture.exchange("placed"), move |message| {
-        sender.send(message).unwrap();
-        async { Ok(()) }
-    });
+    let builder = Outbox::builder(&fixture.database, fixture.bare_component(), settings);
+    let format = amqp.format();
+    let builder = builder.sink(
+        "hook",
+        [fixture.exchange("placed")],
+        Collector { format, sender },
+    );
     let orders = builder.open().await.unwrap();
     let mut batch = Vec::new();
     // The second routing key exceeds 255 bytes.

@@ -23,11 +23,11 @@ pub enum Rows {
 
 pub struct AnyStore {
     pub rows: Rows,
-    /// The exchange of every event.
+    /// The exchange of every event, after [`add_broker`](Self::add_broker).
     pub exchange: String,
     /// Settings as for [`Sidecar::start`].
     pub settings: Vec<(&'static str, String)>,
-    /// The configuration file. It ends with the component's table.
+    /// The configuration file. It ends with the table of the component, or of the latest sink.
     pub config: String,
 }
 
@@ -52,18 +52,24 @@ impl AnyStore {
                 )
             }
         };
-        let exchange = unique("orders");
         let store = Self {
             rows,
             settings: vec![("STORE", url), ("LISTEN", "127.0.0.1:0".into())],
             config: format!(
-                "[[component]]\nnamespace = 'shop'\nname = 'orders'\noutbox = '{OUTBOX}'\n\
-                 exchange = '{exchange}'\n"
+                "[[component]]\nnamespace = 'shop'\nname = 'orders'\noutbox = '{OUTBOX}'\n"
             ),
-            exchange,
+            exchange: unique("orders"),
         };
         store.run("init").await.assert_code(0);
         store
+    }
+
+    /// Adds the default sink, which publishes to the broker at `uri`.
+    pub fn add_broker(&mut self, uri: &str) {
+        self.settings.push(("AMQP", uri.into()));
+        let exchange = &self.exchange;
+        self.config +=
+            &format!("[[sink]]\nname = 'amqp'\nkind = 'amqp'\nexchange = '{exchange}'\n");
     }
 
     pub fn start(&self) -> Sidecar {

@@ -59,8 +59,9 @@ impl Exchanges {
 }
 
 fn declaration(fixture: &WebhookFixture, exchange: &str) -> String {
-    let component = fixture.component("\"created\"", &format!("exchange = {exchange:?}"));
-    format!("mandatory = true\n{component}")
+    let component = fixture.component("\"created\"", "");
+    let sink = format!("[[sink]]\nname = 'amqp'\nkind = 'amqp'\nexchange = {exchange:?}\n");
+    format!("mandatory = true\n{component}{sink}")
 }
 
 fn count_received(consumer: &TestConsumer, ids: &[String]) -> usize {

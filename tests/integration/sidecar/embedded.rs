@@ -2,7 +2,7 @@
 
 use bson::doc;
 use test_support::TIMEOUT;
-use toa_outbox::{Component, Label, Outbox, Settings};
+use toa_outbox::{Amqp, Component, Label, Outbox, Settings, Template};
 
 use crate::sidecar::{fixture::Fixture, fleet::ALL, webhook::WebhookFixture};
 
@@ -33,9 +33,10 @@ async fn open_relay(fixture: &Fixture) -> Outbox {
         heartbeat: fixture.heartbeat,
         ..Settings::default()
     };
-    let component = component(fixture).exchange(fixture.exchange("created"));
-    let result = Outbox::open(&fixture.database, component, settings).await;
-    result.unwrap()
+    let exchange = Template::literal(fixture.exchange("created"));
+    let amqp = Amqp::start(&settings).unwrap().exchange(exchange);
+    let builder = Outbox::builder(&fixture.database, component(fixture), settings);
+    builder.amqp(&amqp).open().await.unwrap()
 }
 
 async fn create(service: &Outbox, count: usize) {

@@ -32,10 +32,7 @@ struct Workload {
 impl Workload {
     async fn new(names: usize) -> Self {
         let mut store = AnyStore::new(Engine::current()).await;
-        let exchange = &store.exchange;
-        store.config = store
-            .config
-            .replace(exchange, &format!("{exchange}.{{label}}"));
+        store.exchange += ".{label}";
         store.run("init --ordered").await.assert_code(0);
         let hook = WebhookServer::start().await;
         Self { store, names, hook }
@@ -188,11 +185,7 @@ async fn statements_of_failing_sinks_do_not_depend_on_names() {
 #[tokio::test]
 async fn statements_for_unroutable_messages_do_not_depend_on_names() {
     let uri = servers().await.rabbit.uri();
-    compare(
-        |it| it.store.settings.push(("AMQP", uri.clone())),
-        async |_| {},
-    )
-    .await;
+    compare(|it| it.store.add_broker(&uri), async |_| {}).await;
 }
 
 /// A batch in commit order spans exchanges. The loss of one must still block the later messages.
@@ -200,14 +193,19 @@ async fn statements_for_unroutable_messages_do_not_depend_on_names() {
 #[tokio::test]
 async fn commit_order_holds_across_exchanges() {
     let (mut workload, uri) = (Workload::new(5).await, servers().await.rabbit.uri());
-    workload.store.settings.push(("AMQP", uri.clone()));
-    workload.store.config += "[[sink]]\nname = 'amqp'\nkind = 'amqp'\norder = 'commit'\n";
+    workload.store.add_broker(&uri);
+    workload.store.config += "order = 'commit'\n";
     let admin = BrokerAdmin::connect(&uri).await;
     let connection = Connection::connect(&uri, ConnectionProperties::default())
         .await
         .unwrap();
     let channel = connection.create_channel().await.unwrap();
-    let exchange = |name: usize| format!("{}.n{name}", workload.store.exchange);
+    let exchange = |name: usize| {
+        workload
+            .store
+            .exchange
+            .replace("{label}", &format!("n{name}"))
+    };
     let queue = admin.queue(&exchange(0)).await;
     let bind = async |name| {
         admin.declare_fanout(&exchange(name)).await;

@@ -16,8 +16,8 @@ use test_support::{
     store_test,
 };
 use toa_outbox::{
-    Component, Encoding, Error, Event, Message, Outbox, Redact, Result, RowId, Settings, SqlOutbox,
-    Subscription, SubscriptionEvent,
+    BatchError, Component, Encoding, Error, Event, Format, Message, Outbox, Outcome, Redact,
+    Result, RowId, Settings, Sink, SqlOutbox, Subscription, SubscriptionEvent,
 };
 
 use crate::sidecar::any_store::{AnyStore, OUTBOX, Rows, named_row};
@@ -86,9 +86,10 @@ async fn bytes_arrive_unchanged_in_every_sink() {
     let consumer = TestConsumer::bind(&amqp, &store.exchange).await;
     let directory = tempfile::tempdir().unwrap();
     let (path, secret) = (directory.path().join("events.jsonl"), [7; 32]);
-    store.settings.push(("AMQP", amqp));
+    store.add_broker(&amqp);
     store.config += "encoding = 'msgpack'\ncloud_events = true\n";
-    store.config += &format!("[[sink]]\nname = 'file'\nkind = 'file'\npath = {path:?}\n");
+    store.config +=
+        &format!("[[sink]]\nname = 'file'\nkind = 'file'\npath = {path:?}\nencoding = 'msgpack'\n");
     let signed = format!("secret = 'whsec_{}'", BASE64.encode(secret));
     for (name, options) in [
         (
@@ -99,8 +100,9 @@ async fn bytes_arrive_unchanged_in_every_sink() {
         ("cloud", "cloud_events = true"),
     ] {
         let url = hook.url(&format!("/{name}"));
-        store.config +=
-            &format!("[[sink]]\nname = '{name}'\nkind = 'http'\nurl = '{url}'\n{options}\n");
+        store.config += &format!(
+            "[[sink]]\nname = '{name}'\nkind = 'http'\nurl = '{url}'\nencoding = 'msgpack'\n{options}\n"
+        );
     }
     for (id, content_type, bytes) in samples() {
         insert_binary(&store, id, content_type, &bytes).await;
@@ -179,10 +181,10 @@ async fn expression_that_reads_bytes_fails_visibly() {
     let mut store = AnyStore::new(Engine::current()).await;
     let amqp = servers().await.rabbit.uri();
     let consumer = TestConsumer::bind(&amqp, &store.exchange).await;
-    store.settings.push(("AMQP", amqp));
+    store.add_broker(&amqp);
     // Only events with the key `k` look at the payload.
     store.config += "headers = { vip = \"{label}.{key == 'k' ? has(payload.vip) : key}\" }\n\
-                     [[sink]]\nname = 'amqp'\nkind = 'amqp'\nretry = 'backoff'\n";
+                     retry = 'backoff'\n";
     insert_binary(&store, "guarded", PROTOBUF, &[0, 255]).await;
     match &store.rows {
         Rows::Mongo(rows) => {
@@ -218,7 +220,24 @@ enum Library {
     Sqlite(SqlOutbox<Sqlite>, Pool<Sqlite>),
 }
 
-/// A Rust service with one handler.
+/// A sink that records its messages.
+struct Recorder {
+    encoding: Encoding,
+    log: Arc<Mutex<Vec<Message>>>,
+}
+
+impl Sink for Recorder {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+        self.log.lock().unwrap().extend_from_slice(batch);
+        Ok(vec![Outcome::Delivered; batch.len()])
+    }
+
+    fn format(&self) -> Format {
+        Format::default().encoding(self.encoding)
+    }
+}
+
+/// A Rust service with one handler or sink.
 struct Service {
     library: Library,
     handled: Arc<Mutex<Vec<Message>>>,
@@ -234,20 +253,32 @@ fn id(text: &str) -> RowId {
 
 impl Service {
     async fn open(store: &AnyStore, component: Component, settings: Settings) -> Self {
+        Self::open_with(store, component, settings, None).await
+    }
+
+    /// With an `encoding`, a sink takes the place of the handler, which always gets JSON.
+    async fn open_with(
+        store: &AnyStore,
+        component: Component,
+        settings: Settings,
+        encoding: Option<Encoding>,
+    ) -> Self {
         let handled = Arc::new(Mutex::new(Vec::new()));
         let log = handled.clone();
-        let handler = move |message| {
-            log.lock().unwrap().push(message);
-            std::future::ready(Ok(()))
-        };
         macro_rules! open {
-            ($outbox:ident, $database:expr) => {
-                $outbox::builder($database, component, settings)
-                    .consume("billing", "shop.orders.*", handler)
-                    .open()
-                    .await
-                    .unwrap()
-            };
+            ($outbox:ident, $database:expr) => {{
+                let builder = $outbox::builder($database, component, settings);
+                let builder = match encoding {
+                    Some(encoding) => {
+                        builder.sink("billing", ["shop.orders.*"], Recorder { encoding, log })
+                    }
+                    None => builder.consume("billing", "shop.orders.*", move |message| {
+                        log.lock().unwrap().push(message);
+                        std::future::ready(Ok(()))
+                    }),
+                };
+                builder.open().await.unwrap()
+            }};
         }
         macro_rules! open_sql {
             ($variant:ident, $url:expr) => {{
@@ -324,8 +355,8 @@ fn text(message: &Message) -> &str {
 #[tokio::test]
 async fn library_emits_bytes() {
     let store = AnyStore::new(Engine::current()).await;
-    let component = orders().integrity(true).encoding(Encoding::Bson);
-    let service = Service::open(&store, component, Settings::default()).await;
+    let (component, encoding) = (orders().integrity(true), Some(Encoding::Bson));
+    let service = Service::open_with(&store, component, Settings::default(), encoding).await;
     let mut subscription = service.subscribe().await;
     for (row, content_type, bytes) in samples() {
         let event = Event::binary("placed", content_type, bytes.clone()).key("k");
@@ -481,8 +512,8 @@ async fn bytes_can_be_redacted_as_a_whole() {
 #[tokio::test]
 async fn another_encoding_does_not_round_numbers() {
     let store = AnyStore::new(Engine::current()).await;
-    let component = orders().encoding(Encoding::MessagePack);
-    let service = Service::open(&store, component, Settings::default()).await;
+    let encoding = Some(Encoding::MessagePack);
+    let service = Service::open_with(&store, orders(), Settings::default(), encoding).await;
     let event = Event::named("placed", (u64::MAX, 0.1 + 0.2, i128::MIN));
     let message = service.deliver("a", event).await;
     let values: (u64, f64, String) = rmp_serde::from_slice(message.body()).unwrap();

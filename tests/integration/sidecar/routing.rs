@@ -14,14 +14,17 @@ use crate::sidecar::{fixture::row, webhook::WebhookFixture};
 fn orders_config(exchange: &str) -> String {
     format!(
         r#"
+[[component.label]]
+name = "placed"
+payload = "{{'order': state._id}}"
+
+[[sink]]
+name = "amqp"
+kind = "amqp"
 exchange = "{exchange}"
 exchange_type = "topic"
 routing_key = "orders.{{state.country}}"
 headers = {{ tenant = "t1", trace = "{{headers.traceparent}}", total = "{{state.total}}" }}
-
-[[component.label]]
-name = "placed"
-payload = "{{'order': state._id}}"
 priority = "{{state.total > 100 ? 9 : 1}}"
 expiration = "10m"
 "#
@@ -193,7 +196,8 @@ async fn named_events_are_routed_without_label() {
     );
     let placed = placed.await;
     let routing = format!(
-        "exchange = {exchange:?}\nexchange_type = \"topic\"\ncloud_events = true\nrouting_key = \"orders.{{payload.country}}.{{label}}\""
+        "[[sink]]\nname = 'amqp'\nkind = 'amqp'\nexchange = {exchange:?}\nexchange_type = 'topic'\n\
+         cloud_events = true\nrouting_key = \"orders.{{payload.country}}.{{label}}\""
     );
     let name = fixture.base.collection.replacen('_', ".", 1);
     let toml = fixture.component("\"created\"", &routing)

@@ -8,7 +8,7 @@ const UNROUTABLE: &str = "--state skipped --reason unroutable";
 
 async fn with_broker(engine: Option<Engine>) -> (AnyStore, BrokerAdmin) {
     let (mut store, uri) = (AnyStore::new(engine).await, servers().await.rabbit.uri());
-    store.settings.push(("AMQP", uri.clone()));
+    store.add_broker(&uri);
     (store, BrokerAdmin::connect(&uri).await)
 }
 
@@ -149,7 +149,7 @@ async fn mandatory_is_set_by_the_sink_or_a_variable() {
     let keeps = async |variable: &str, sink: &str| {
         let (mut store, admin) = with_broker(None).await;
         store.settings.push(("MANDATORY", variable.into()));
-        store.config += &format!("[[sink]]\nname = 'amqp'\nkind = 'amqp'\n{sink}");
+        store.config += sink;
         store.write("kept", 2).await;
         let sidecar = store.start();
         sidecar.wait_for_log("returned by the broker").await;

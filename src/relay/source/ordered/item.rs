@@ -13,7 +13,7 @@ use crate::{
     },
     routing::{message::Message, routes::RouteSet},
     sink::Outcome,
-    store::{Attempt, cursors::Phase},
+    store::{Attempt, DeliveryUpdate, cursors::Phase},
 };
 
 pub(super) struct Item {
@@ -27,6 +27,8 @@ pub(super) struct Item {
     pub(super) unsent: Vec<(RouteSet, Message)>,
     /// Final results for the other routes, from the sink or from rendering.
     pub(super) results: Vec<(usize, Attempt, Outcome)>,
+    /// The routes whose message the sink's filter has left out.
+    pub(super) filtered: RouteSet,
     /// The partition of each route whose message was unroutable.
     pub(super) partitions: Vec<(RouteSet, String)>,
     /// Why the row can be neither delivered nor dead-lettered.
@@ -53,6 +55,7 @@ impl Item {
             token,
             unsent: Vec::new(),
             results: Vec::new(),
+            filtered: RouteSet::default(),
             partitions: Vec::new(),
             blocked: None,
             event: None,
@@ -93,6 +96,7 @@ impl Item {
         let is_kept = |(covered, _): &(RouteSet, Message)| !covered.difference(routes).is_empty();
         self.unsent.retain(is_kept);
         self.results.retain(|(route, ..)| !routes.contains(*route));
+        self.filtered = self.filtered.difference(routes);
         self.blocked.take().is_some() || self.unsent.len() < before
     }
 
@@ -108,6 +112,7 @@ impl Item {
         unsent.retain(|(routes, _)| !routes.difference(finished).is_empty());
         results.retain(|(route, ..)| !finished.contains(*route));
         self.results.append(results);
+        self.filtered = current.filtered.difference(finished);
         let has_changed = self.blocked != current.blocked || !self.bodies().eq(current.bodies());
         (self.unsent, self.blocked) = (current.unsent, current.blocked);
         self.row = current.row.or(self.row.take());
@@ -120,7 +125,8 @@ impl Item {
     }
 
     pub(super) fn to_completion(&self, sink: &SinkHandle) -> Option<Completion> {
-        let row = self.row.as_ref().filter(|_| !self.results.is_empty())?;
+        let has_results = !self.results.is_empty() || !self.filtered.is_empty();
+        let row = self.row.as_ref().filter(|_| has_results)?;
         let mut completion = Completion::new(row, Attempts::default());
         completion.outcome.event = self.event.clone();
         for (route, attempt, result) in &self.results {
@@ -136,6 +142,11 @@ impl Item {
                 result,
             );
             completion.record(*route, update);
+        }
+        for route in self.filtered.iter() {
+            let attempt = Attempt::default();
+            completion.attempts.add(route, attempt);
+            completion.record(route, Some(DeliveryUpdate::Filtered { attempt }));
         }
         Some(completion)
     }

@@ -10,6 +10,7 @@ use crate::{
     error::Result,
     model::clock::LeaseDeadline,
     relay::{completer::EventKey, worker::add_message},
+    routing::routes::Rendering,
     sink::Outcome,
     store::{
         Attempt, Defect, Fetched,
@@ -97,7 +98,7 @@ impl OrderedStream {
         };
         let event = EventKey::new(&row.event);
         (item.created_at, item.event) = (Some(row.created_at()), Some(event));
-        let full_row = self.order.full_event;
+        let renderer = &self.sink.worker.renderer;
         let position: Option<Arc<str>> =
             item.token.as_ref().and_then(token_position).map(Arc::from);
         // The pump handles deliveries that have a `nextAttemptAt`.
@@ -113,9 +114,10 @@ impl OrderedStream {
                 continue;
             };
             let first_result = |result: Outcome| (index, Attempt::default(), result);
-            match route.render(&row, full_row, deadline) {
-                Ok(None) => item.results.push(first_result(Outcome::Delivered)),
-                Ok(Some(mut message)) => {
+            match route.render(&row, renderer, Attempt::default(), deadline) {
+                Ok(Rendering::Unmatched) => item.results.push(first_result(Outcome::Delivered)),
+                Ok(Rendering::Filtered) => item.filtered.insert(index),
+                Ok(Rendering::Message(mut message)) => {
                     message.position = position.clone();
                     add_message(&mut item.unsent, index, message);
                 }

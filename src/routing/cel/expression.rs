@@ -17,9 +17,12 @@ use super::{
     functions::{STDLIB, redirect},
     scope, value,
 };
-use crate::model::{
-    entity_fields::EntityFields,
-    row::{Change, EventData},
+use crate::{
+    model::{
+        entity_fields::EntityFields,
+        row::{Change, EventData},
+    },
+    routing::message::Message,
 };
 
 // Parsing and evaluation recurse, and worker stacks are small. To avoid an overflow, limit the
@@ -33,20 +36,21 @@ const MAX_ERROR_LEN: usize = 200;
 
 const BINARY_PAYLOAD: &str = "the payload is binary, so an expression cannot read it; put the value in the event's key or headers";
 
-pub(super) fn parse(text: &str) -> Result<IdedExpr, String> {
+/// Parses an expression that may use the fields of the event and the `extra` variables.
+pub(super) fn parse(text: &str, extra: &[&str]) -> Result<IdedExpr, String> {
     if text.len() > MAX_LEN {
         return Err(format!("expected at most {MAX_LEN} bytes"));
     }
     let thread = thread::Builder::new().stack_size(PARSER_STACK_SIZE);
     thread::scope(|scope| {
-        let handle = thread.spawn_scoped(scope, || parse_and_check(text));
+        let handle = thread.spawn_scoped(scope, || parse_and_check(text, extra));
         let handle = handle.map_err(|error| format!("failed to start the CEL parser: {error}"))?;
         let parsed = handle.join();
         parsed.unwrap_or_else(|_| Err("the CEL parser panicked; rewrite the expression".into()))
     })
 }
 
-fn parse_and_check(text: &str) -> Result<IdedExpr, String> {
+fn parse_and_check(text: &str, extra: &[&str]) -> Result<IdedExpr, String> {
     let parsed = STDLIB.parser().parse(text);
     let mut parsed = parsed.map_err(|errors| format_parse_error(&errors))?;
     let depth = scope::depth(&parsed);
@@ -55,18 +59,18 @@ fn parse_and_check(text: &str) -> Result<IdedExpr, String> {
             "expected at most {MAX_DEPTH} levels of nesting, found {depth}"
         ));
     }
-    scope::check_names(&parsed)?;
+    scope::check_names(&parsed, extra)?;
     redirect(&mut parsed);
     Ok(parsed)
 }
 
 pub(super) fn eval_constant(expression: &IdedExpr) -> Result<Option<Bson>, String> {
-    if scope::references_event(expression) {
+    if scope::has_variables(expression) {
         return Ok(None);
     }
     let event = &EventData::from(Change::created(Document::new()));
     let fields = &EntityFields::default();
-    evaluate(expression, &Variables { event, fields }).map(Some)
+    evaluate(expression, &Variables::new(event, fields)).map(Some)
 }
 
 pub(super) fn evaluate(expression: &IdedExpr, variables: &Variables<'_>) -> Result<Bson, String> {
@@ -88,9 +92,19 @@ pub(super) fn evaluate(expression: &IdedExpr, variables: &Variables<'_>) -> Resu
 pub(super) struct Variables<'a> {
     pub(super) event: &'a EventData,
     pub(super) fields: &'a EntityFields,
+    /// `None` for the expressions of a label.
+    pub(super) message: Option<&'a Message>,
 }
 
-impl Variables<'_> {
+impl<'a> Variables<'a> {
+    pub(super) fn new(event: &'a EventData, fields: &'a EntityFields) -> Self {
+        Self {
+            event,
+            fields,
+            message: None,
+        }
+    }
+
     pub(super) fn has_binary_payload(&self) -> bool {
         matches!(self.event, EventData::Named(named) if named.content_type.is_some())
     }
@@ -114,6 +128,7 @@ impl VariableResolver for Resolver<'_> {
             match FieldRef::from_path(self.variables, name)? {
                 FieldRef::Value(value) => value::from_bson(value),
                 FieldRef::Document(document) => value::from_document(document),
+                FieldRef::Text(text) => value::from_str(text),
             },
         ))
     }
@@ -122,6 +137,7 @@ impl VariableResolver for Resolver<'_> {
 pub(super) enum FieldRef<'a> {
     Value(&'a Bson),
     Document(&'a Document),
+    Text(&'a str),
 }
 
 impl<'a> FieldRef<'a> {
@@ -147,7 +163,7 @@ impl<'a> FieldRef<'a> {
             Self::Document(document) | Self::Value(Bson::Document(document)) => {
                 document.get(name).map(Self::Value)
             }
-            Self::Value(_) => None,
+            Self::Value(_) | Self::Text(_) => None,
         }
     }
 
@@ -159,6 +175,9 @@ impl<'a> FieldRef<'a> {
                 let id = change.state.get(&*variables.fields.id);
                 Self::Value(id.unwrap_or(&Bson::Null))
             }
+            (_, "id") => Self::Text(variables.message?.row_id()),
+            (_, "component") => Self::Text(variables.message?.component()),
+            (_, "label") => Self::Text(variables.message?.label()),
             (_, "headers") => Self::Document(event.headers()),
             (_, "payload") if variables.has_binary_payload() => return None,
             (EventData::Named(named), "payload") => Self::Value(&named.payload),

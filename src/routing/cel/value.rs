@@ -20,6 +20,10 @@ use super::decimal::Decimal;
 
 type BoxVal<'a> = Box<dyn Val + 'a>;
 
+pub(super) fn from_str(text: &str) -> BoxVal<'_> {
+    Box::new(CelString::from(text))
+}
+
 pub(super) fn from_bson(value: &Bson) -> BoxVal<'_> {
     match value {
         Bson::Document(document) => from_document(document),
@@ -27,10 +31,8 @@ pub(super) fn from_bson(value: &Bson) -> BoxVal<'_> {
             let values: Vec<BoxVal<'_>> = values.iter().map(from_bson).collect();
             Box::new(CelList::from(values))
         }
-        Bson::String(text) | Bson::Symbol(text) | Bson::JavaScriptCode(text) => {
-            Box::new(CelString::from(text.as_str()))
-        }
-        Bson::JavaScriptCodeWithScope(code) => Box::new(CelString::from(code.code.as_str())),
+        Bson::String(text) | Bson::Symbol(text) | Bson::JavaScriptCode(text) => from_str(text),
+        Bson::JavaScriptCodeWithScope(code) => from_str(&code.code),
         Bson::Int32(value) => Box::new(CelInt::from(i64::from(*value))),
         Bson::Int64(value) => Box::new(CelInt::from(*value)),
         Bson::Double(value) => Box::new(CelDouble::from(*value)),

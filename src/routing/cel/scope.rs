@@ -10,7 +10,10 @@ use crate::model::row::EVENT_FIELDS;
 
 const OPTIONAL_NAMESPACE: &str = "optional";
 
-pub(super) fn check_names(expression: &IdedExpr) -> Result<(), String> {
+/// The variables that filters and templates have in addition to the fields of the event.
+pub(super) const MESSAGE_FIELDS: [&str; 3] = ["id", "component", "label"];
+
+pub(super) fn check_names(expression: &IdedExpr, extra: &[&str]) -> Result<(), String> {
     let refs = References::new(expression);
     // Check functions first, because a misspelled `map` also leaves its variable unbound.
     if let Some(name) = refs.functions.iter().find(|name| !is_function(name)) {
@@ -18,19 +21,21 @@ pub(super) fn check_names(expression: &IdedExpr) -> Result<(), String> {
             "unknown function {name}, or wrong number of arguments; expected a function from the CEL standard library"
         ));
     }
-    let is_unknown = |name: &&&str| !EVENT_FIELDS.contains(*name) && !is_type(name);
+    let known = [&EVENT_FIELDS, extra].concat();
+    let is_unknown = |name: &&&str| !known.contains(*name) && !is_type(name);
     match refs.variables.iter().find(is_unknown) {
         Some(name) => Err(format!(
             "unknown variable {name}; expected one of {}, or a quoted string: '{name}'",
-            EVENT_FIELDS.join(", ")
+            known.join(", ")
         )),
         None => Ok(()),
     }
 }
 
-pub(super) fn references_event(expression: &IdedExpr) -> bool {
+pub(super) fn has_variables(expression: &IdedExpr) -> bool {
     let variables = References::new(expression).variables;
-    variables.iter().any(|name| EVENT_FIELDS.contains(name))
+    let is_known = |name| EVENT_FIELDS.contains(name) || MESSAGE_FIELDS.contains(name);
+    variables.iter().any(is_known)
 }
 
 pub(super) fn depth(expression: &IdedExpr) -> usize {

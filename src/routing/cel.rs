@@ -1,8 +1,10 @@
-//! Label conditions and payloads in the [Common Expression Language](https://cel.dev).
+//! Label conditions and payloads, filters and template expressions in the
+//! [Common Expression Language](https://cel.dev).
 //!
 //! A change provides `origin`, `state`, `trailers`, `input` and `headers`, plus `payload` (its
 //! `state`) and `key` (its identity field, by default `state._id`). A named event provides
-//! `payload`, `key` and `headers`. Reading a binary `payload` is an error, even in `has`.
+//! `payload`, `key` and `headers`. Reading a binary `payload` is an error, even in `has`. Filters
+//! and templates also have the strings `id` (of the row), `component` and `label`.
 //!
 //! A plain path such as `state._id` keeps its BSON type and field order, even inside a map, list or
 //! conditional. Computed values are converted to CEL and back:
@@ -38,47 +40,18 @@
 mod decimal;
 mod expression;
 mod functions;
+#[cfg(feature = "sidecar")]
+mod label;
+mod message;
 mod payload;
 mod scope;
-mod template;
 mod value;
-
-use std::sync::Arc;
 
 use bson::Bson;
 
-pub(crate) use self::template::Template;
-use self::{
-    expression::{Variables, eval_constant, evaluate, parse},
-    payload::eval_payload,
-};
-use super::{ConditionFn, PayloadFn};
-use crate::model::{entity_fields::EntityFields, raw_event::RawEvent};
-
-/// Compiles a boolean expression. A constant one is evaluated now, to report errors early.
-pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> {
-    let expression = parse(text)?;
-    if let Some(value) = eval_constant(&expression)? {
-        as_bool(&value)?;
-    }
-    Ok(Arc::new(move |event: &RawEvent, fields: &EntityFields| {
-        let event = &*event.decoded();
-        let value = evaluate(&expression, &Variables { event, fields });
-        let result = value.and_then(|value| as_bool(&value));
-        Ok(result.map_err(|error| format!("when: {error}"))?)
-    }))
-}
-
-/// Compiles a payload expression. A constant one is evaluated now, to report errors early.
-pub(crate) fn compile_payload(text: &str) -> Result<Arc<PayloadFn>, String> {
-    let expression = parse(text)?;
-    eval_constant(&expression)?;
-    Ok(Arc::new(move |event: &RawEvent, fields: &EntityFields| {
-        let event = &*event.decoded();
-        let payload = eval_payload(&expression, &Variables { event, fields }).map(Some);
-        Ok(payload.map_err(|error| format!("payload: {error}"))?)
-    }))
-}
+#[cfg(feature = "sidecar")]
+pub(crate) use self::label::{compile_condition, compile_payload};
+pub(crate) use self::message::Expression;
 
 fn as_bool(value: &Bson) -> Result<bool, String> {
     match value {
@@ -90,5 +63,5 @@ fn as_bool(value: &Bson) -> Result<bool, String> {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "sidecar"))]
 mod tests;

@@ -44,6 +44,7 @@ pub(super) fn eval_payload(payload: &IdedExpr, variables: &Variables<'_>) -> Res
         other => match FieldRef::from_expr(variables, other) {
             Some(FieldRef::Value(value)) => Ok(value.clone()),
             Some(FieldRef::Document(document)) => Ok(document.clone().into()),
+            Some(FieldRef::Text(text)) => Ok(text.into()),
             // A computed value, or a missing field that CEL will report.
             None => evaluate(payload, variables),
         },

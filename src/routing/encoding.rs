@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// The encoding of a component's message bodies.
+/// The encoding of a sink's message bodies.
 ///
 /// [`Json`](Self::Json) and [`MessagePack`](Self::MessagePack) map BSON types to plain values:
 ///
@@ -34,7 +34,7 @@ use crate::{
 /// | undefined, DBPointer | `null` | nil |
 ///
 /// A binary payload is never encoded, and keeps its own content type.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Encoding {
@@ -53,16 +53,6 @@ pub enum Encoding {
 }
 
 impl Encoding {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Json => "json",
-            Self::RelaxedJson => "relaxed-json",
-            Self::CanonicalJson => "canonical-json",
-            Self::MessagePack => "msgpack",
-            Self::Bson => "bson",
-        }
-    }
-
     /// Returns the content type. It has no parameters, because consumers compare it exactly.
     pub fn content_type(self) -> &'static str {
         match self {
@@ -144,7 +134,6 @@ impl Encoding {
 /// Formats a value for a header or routing key: a string unquoted, anything else as JSON.
 ///
 /// JSON has no non-finite numbers, so they become `NaN`, `Infinity` and `-Infinity`.
-#[cfg(any(feature = "amqp", feature = "http"))]
 pub(crate) fn to_text(value: &Bson) -> Result<String, BoxError> {
     match value {
         Bson::String(text) => return Ok(text.clone()),

@@ -1,0 +1,144 @@
+//! The partitions of a sink. Their names can come from event data, so their number is bounded.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use tokio::time::Instant;
+
+use super::{WHOLE_SINK, partition::Partition};
+use crate::{
+    model::sink::{HealthIssue, IssueScope},
+    sink::Limits,
+    telemetry::metrics,
+};
+
+/// From this many partitions, idle ones are evicted. One that returns starts with a closed breaker.
+const MAX_PARTITIONS: usize = 1024;
+
+/// The most failing partitions that are reported by name.
+const MAX_ISSUES: usize = 100;
+
+pub(super) struct Partitions {
+    pub(super) by_name: HashMap<String, Partition>,
+    sink: Arc<str>,
+    limits: Limits,
+    timeout: Duration,
+    max_backoff: Duration,
+    /// Only the first [`MAX_PARTITIONS`] get metrics, because a time series cannot be removed.
+    created: usize,
+}
+
+impl Partitions {
+    pub(super) fn new(
+        sink: &str,
+        limits: Limits,
+        timeout: Duration,
+        max_backoff: Duration,
+    ) -> Self {
+        Self {
+            by_name: HashMap::new(),
+            sink: sink.into(),
+            limits,
+            timeout,
+            max_backoff,
+            created: 0,
+        }
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&Partition> {
+        self.by_name.get(name)
+    }
+
+    /// Returns the partition `name`, creating it if necessary.
+    pub(super) fn entry(&mut self, name: &str) -> &mut Partition {
+        if self.by_name.len() >= MAX_PARTITIONS && !self.by_name.contains_key(name) {
+            self.evict();
+        }
+        self.by_name.entry(name.to_owned()).or_insert_with(|| {
+            let mut new =
+                Partition::new(&self.limits, self.timeout, self.max_backoff, Instant::now());
+            self.created += 1;
+            new.has_metrics = self.created <= MAX_PARTITIONS;
+            if new.has_metrics {
+                metrics::set_concurrency_limit(&self.sink, name, new.concurrency.limit());
+            }
+            new
+        })
+    }
+
+    /// Evicts a quarter of the partitions: the healthy ones first, and those idle for longest.
+    fn evict(&mut self) {
+        let idle = self.by_name.iter();
+        let idle = idle.filter(|(name, it)| *name != WHOLE_SINK && it.concurrency.in_flight() == 0);
+        let rank = |it: &Partition| (it.breaker.opened_at().is_some(), it.progress_at);
+        let mut idle = Vec::from_iter(idle.map(|(name, it)| (rank(it), name.clone())));
+        idle.sort_unstable();
+        for (_, name) in idle.into_iter().take(MAX_PARTITIONS / 4) {
+            if self.by_name.remove(&name).is_some_and(|it| it.has_metrics) {
+                metrics::set_circuit_open(&self.sink, &name, false);
+            }
+        }
+    }
+
+    pub(super) fn set_circuit_metric(&self, name: &str, is_open: bool) {
+        if self.get(name).is_some_and(|it| it.has_metrics) {
+            metrics::set_circuit_open(&self.sink, name, is_open);
+        }
+    }
+
+    /// Returns the issues of the failing partitions, sorted by name.
+    pub(super) fn issues(&self, now: Instant) -> Vec<HealthIssue> {
+        let failing = self.by_name.iter();
+        let mut failing =
+            Vec::from_iter(failing.filter_map(|(name, it)| Some((name, it.issue(now)?))));
+        failing.sort_unstable();
+        let omitted = failing.len().saturating_sub(MAX_ISSUES);
+        let issues = failing.iter().take(MAX_ISSUES).enumerate();
+        let issues = issues.map(|(index, &(name, reason))| match name.as_str() {
+            WHOLE_SINK => HealthIssue::new(reason),
+            _ => HealthIssue {
+                scope: IssueScope::Partition(name.clone()),
+                reason: match omitted {
+                    1.. if index + 1 == MAX_ISSUES => {
+                        format!("{name} and {omitted} others: {reason}")
+                    }
+                    _ => format!("{name}: {reason}"),
+                },
+            },
+        });
+        issues.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sink::fixtures::message;
+
+    #[test]
+    fn busy_and_failing_partitions_outlast_eviction() {
+        let (second, now) = (Duration::from_secs(1), Instant::now());
+        let mut partitions = Partitions::new("sink", Limits::default(), second, second);
+        partitions.entry("busy").begin(&message("a", "{}"), 1, now);
+        partitions.entry("failing").open(now, None);
+        for index in 0..MAX_PARTITIONS * 3 {
+            partitions.entry(&index.to_string());
+            assert!(partitions.by_name.len() <= MAX_PARTITIONS);
+        }
+        assert!(partitions.get("busy").is_some() && partitions.get("failing").is_some());
+        assert!(!partitions.entry("late").has_metrics);
+    }
+
+    #[test]
+    fn number_of_issues_is_bounded() {
+        let (second, now) = (Duration::from_secs(1), Instant::now());
+        let mut partitions = Partitions::new("sink", Limits::default(), second, second);
+        for index in 0..MAX_ISSUES + 5 {
+            partitions
+                .entry(&format!("t{index:03}"))
+                .set_issue("missing", now);
+        }
+        let issues = partitions.issues(now);
+        assert_eq!(issues.len(), MAX_ISSUES);
+        assert_eq!(issues[MAX_ISSUES - 1].reason, "t099 and 5 others: missing");
+    }
+}

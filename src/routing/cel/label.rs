@@ -1,0 +1,36 @@
+//! The conditions and payloads of labels.
+
+use std::sync::Arc;
+
+use super::{
+    as_bool,
+    expression::{Variables, eval_constant, evaluate, parse},
+    payload::eval_payload,
+};
+use crate::{
+    model::{entity_fields::EntityFields, raw_event::RawEvent},
+    routing::label::{ConditionFn, PayloadFn},
+};
+
+/// Compiles a boolean expression. A constant one is evaluated now, to report errors early.
+pub(crate) fn compile_condition(text: &str) -> Result<Arc<ConditionFn>, String> {
+    let expression = parse(text, &[])?;
+    if let Some(value) = eval_constant(&expression)? {
+        as_bool(&value)?;
+    }
+    Ok(Arc::new(move |event: &RawEvent, fields: &EntityFields| {
+        let value = evaluate(&expression, &Variables::new(&event.decoded(), fields));
+        let result = value.and_then(|value| as_bool(&value));
+        Ok(result.map_err(|error| format!("when: {error}"))?)
+    }))
+}
+
+/// Compiles a payload expression. A constant one is evaluated now, to report errors early.
+pub(crate) fn compile_payload(text: &str) -> Result<Arc<PayloadFn>, String> {
+    let expression = parse(text, &[])?;
+    eval_constant(&expression)?;
+    Ok(Arc::new(move |event: &RawEvent, fields: &EntityFields| {
+        let payload = eval_payload(&expression, &Variables::new(&event.decoded(), fields));
+        Ok(Some(payload.map_err(|error| format!("payload: {error}"))?))
+    }))
+}

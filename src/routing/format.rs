@@ -1,0 +1,204 @@
+//! Where a sink's messages go, and in what form.
+
+use std::{fmt, sync::Arc};
+
+use bson::{Bson, Document};
+
+use super::{
+    encoding::{Encoding, to_text},
+    label::catch_panic,
+    message::Message,
+    template::Template,
+};
+use crate::error::BoxError;
+
+/// No broker accepts a longer name, and the name ends up in logs and in the health report.
+const MAX_DESTINATION_BYTES: usize = 4096;
+
+/// How the relay addresses and encodes the messages of a sink. See
+/// [`Sink::format`](crate::Sink::format).
+///
+/// The templates are evaluated once per attempt, before the message reaches the sink. If one fails,
+/// so does the attempt.
+///
+/// ```
+/// # fn example() -> toa_outbox::Result<()> {
+/// use toa_outbox::{Encoding, Format};
+///
+/// let format = Format::default()
+///     .destination("{namespace}.{name}".parse()?)
+///     .header("event", "{label}".parse()?)
+///     .encoding(Encoding::MessagePack);
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct Format {
+    pub(crate) destination: Option<Template>,
+    pub(crate) routing_key: Option<Template>,
+    pub(crate) headers: Vec<(String, Template)>,
+    pub(crate) encoding: Encoding,
+}
+
+impl Format {
+    /// Sets the template of [`Message::destination`], which must yield 1 to 4096 bytes. Each
+    /// destination is a [partition](crate::Sink::partition).
+    pub fn destination(mut self, template: Template) -> Self {
+        self.destination = Some(template);
+        self
+    }
+
+    /// Sets the template of [`Message::routing_key`].
+    pub fn routing_key(mut self, template: Template) -> Self {
+        self.routing_key = Some(template);
+        self
+    }
+
+    /// Adds a header to [`Message::headers`], replacing the event's. A null value removes it.
+    pub fn header(mut self, name: impl Into<String>, template: Template) -> Self {
+        self.headers.push((name.into(), template));
+        self
+    }
+
+    /// Sets the encoding of [`Message::body`]. Defaults to [`Encoding::Json`].
+    pub fn encoding(mut self, encoding: Encoding) -> Self {
+        self.encoding = encoding;
+        self
+    }
+
+    pub(super) fn address(&self, message: &Message) -> Result<Address, BoxError> {
+        let mut address = Address::default();
+        if let Some(template) = &self.destination {
+            address.destination = template.render(message)?;
+            let length = address.destination.len();
+            if !(1..=MAX_DESTINATION_BYTES).contains(&length) {
+                return Err(template.error(format_args!(
+                    "the name has {length} bytes in this row, expected 1 to {MAX_DESTINATION_BYTES}"
+                )));
+            }
+        }
+        if let Some(template) = &self.routing_key {
+            address.routing_key = match template.eval(message)? {
+                Bson::Null | Bson::Undefined => None,
+                Bson::String(key) => Some(key),
+                key => Some(to_text(&key)?),
+            };
+        }
+        if !self.headers.is_empty() {
+            address.headers = Some(Box::new(self.merge_headers(message)?));
+        }
+        Ok(address)
+    }
+
+    fn merge_headers(&self, message: &Message) -> Result<Headers, BoxError> {
+        let (mut merged, mut own) = (message.headers().clone(), Vec::new());
+        for (name, template) in &self.headers {
+            let value = template.eval(message);
+            match value.map_err(|error| format!("header {name}: {error}"))? {
+                Bson::Null | Bson::Undefined => merged.remove(name),
+                value => merged.insert(name, value),
+            };
+            own.push(name.clone());
+        }
+        let size = bson::RawDocumentBuf::try_from(&merged)?.as_bytes().len();
+        Ok(Headers { merged, own, size })
+    }
+}
+
+/// The evaluated templates of a [`Format`].
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Address {
+    pub(crate) destination: String,
+    pub(crate) routing_key: Option<String>,
+    /// `None` if the sink adds no headers.
+    pub(super) headers: Option<Box<Headers>>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Headers {
+    pub(super) merged: Document,
+    /// The names that the sink has set.
+    #[cfg_attr(not(any(feature = "amqp", feature = "broker")), expect(dead_code))]
+    own: Vec<String>,
+    /// In bytes.
+    size: usize,
+}
+
+impl Address {
+    /// Returns the approximate memory use in bytes. A template can copy much of the payload.
+    pub(super) fn size(&self) -> usize {
+        let key = self.routing_key.as_ref().map_or(0, String::len);
+        self.destination.len() + key + self.headers.as_ref().map_or(0, |it| it.size)
+    }
+
+    #[cfg(any(feature = "amqp", feature = "broker"))]
+    pub(super) fn sets_header(&self, name: &str) -> bool {
+        let own = self.headers.iter().flat_map(|headers| &headers.own);
+        own.into_iter().any(|own| own == name)
+    }
+}
+
+type FilterFn = dyn Fn(&Message) -> Result<bool, BoxError> + Send + Sync;
+
+/// The condition under which a sink gets a message.
+#[derive(Clone)]
+pub(crate) struct Filter(pub(crate) Arc<FilterFn>);
+
+impl Filter {
+    pub(super) fn matches(&self, message: &Message) -> Result<bool, BoxError> {
+        catch_panic(|| self.0(message)).map_err(|error| format!("filter: {error}").into())
+    }
+}
+
+impl fmt::Debug for Filter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Filter")
+    }
+}
+
+/// What a sink contributes to [rendering](super::routes::Route::render) a row.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Renderer {
+    pub(crate) format: Format,
+    pub(crate) filter: Option<Filter>,
+    /// Whether the body is the whole event instead of the label's payload.
+    pub(crate) full_event: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use bson::doc;
+
+    use super::*;
+    use crate::{model::row::Change, sink::fixtures::event_message};
+
+    fn constant(value: impl Into<Bson>) -> Template {
+        let value = value.into();
+        Template::from_fn(move |_| Ok(value.clone()))
+    }
+
+    #[test]
+    fn sink_headers_replace_or_remove_those_of_the_event() {
+        let mut message = event_message(Change {
+            headers: doc! { "kept": 1, "replaced": 2, "removed": 3 },
+            ..Change::created(doc! {})
+        });
+        let format = Format::default()
+            .header("replaced", constant("b"))
+            .header("removed", constant(Bson::Null))
+            .header("added", "{label}".parse().unwrap());
+        message.address = format.address(&message).unwrap();
+        let expected = doc! { "kept": 1, "replaced": "b", "added": "created" };
+        assert_eq!(message.headers(), &expected);
+    }
+
+    #[test]
+    fn destination_is_neither_empty_nor_huge() {
+        let message = event_message(Change::created(doc! {}));
+        for name in [String::new(), "x".repeat(MAX_DESTINATION_BYTES + 1)] {
+            let format = Format::default().destination(constant(name));
+            let error = format.address(&message).unwrap_err().to_string();
+            assert!(error.contains("expected 1 to 4096"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,416 @@
+//! Templates for destinations, keys and headers, such as `orders.{payload.country}`.
+
+use std::{
+    borrow::Cow,
+    fmt::{self, Display},
+    str::FromStr,
+    sync::Arc,
+};
+
+use bson::Bson;
+
+#[cfg(feature = "cel")]
+use super::cel::Expression;
+use super::{
+    encoding::to_text,
+    label::catch_panic,
+    message::{Message, MessageType},
+};
+use crate::error::{BoxError, Error};
+
+type TemplateFn = dyn Fn(&Message) -> Result<Bson, BoxError> + Send + Sync;
+
+/// A value that is computed for each message, such as a topic, a key or a header.
+///
+/// Parse one from text, in which braces contain a placeholder or an expression:
+///
+/// | In braces | Value |
+/// | --- | --- |
+/// | `namespace`, `name` | The two parts of the [component](Message::component). |
+/// | `label` | The [label or event name](Message::label). |
+/// | Anything else | A [CEL](https://cel.dev) expression such as `payload.country`, `key`, `headers.tenant` or `id`. Needs the `cel` feature. |
+///
+/// The result is a string, unless the template is a single expression, which keeps its type. A
+/// missing field is an error, and so is null inside a longer text.
+///
+/// A template must depend only on the message, because another process may evaluate it days later.
+/// It runs on the delivery path, so it must be fast.
+///
+/// ```
+/// # fn example() -> toa_outbox::Result<()> {
+/// use toa_outbox::Template;
+///
+/// let topic: Template = "events.{name}.{label}".parse()?;
+/// let key = Template::from_fn(|message| {
+///     let order: bson::Document = message.payload()?;
+///     Ok(format!("orders.{}", order.get_str("country")?))
+/// });
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+pub struct Template {
+    segments: Arc<[Segment]>,
+    /// The setting that errors name, if the caller does not add it.
+    setting: Option<&'static str>,
+}
+
+enum Segment {
+    Literal(String),
+    Namespace,
+    Name,
+    Label,
+    #[cfg(feature = "cel")]
+    Expression(Expression),
+    Function(Box<TemplateFn>),
+}
+
+impl Template {
+    /// Creates a template from a function. An error or a panic fails only that message.
+    pub fn from_fn<T: Into<Bson>>(
+        function: impl Fn(&Message) -> Result<T, BoxError> + Send + Sync + 'static,
+    ) -> Self {
+        let function = move |message: &Message| function(message).map(Into::into);
+        Self::new(vec![Segment::Function(Box::new(function))])
+    }
+
+    /// Creates a template that yields `text` unchanged, even if it contains braces.
+    pub fn literal(text: impl Into<String>) -> Self {
+        Self::new(vec![Segment::Literal(text.into())])
+    }
+
+    fn new(segments: Vec<Segment>) -> Self {
+        Self {
+            segments: segments.into(),
+            setting: None,
+        }
+    }
+
+    /// Returns a template that is part of this crate's source.
+    #[cfg(any(feature = "amqp", feature = "broker"))]
+    pub(crate) fn built_in(source: &'static str) -> Self {
+        Self::parse(source).expect("built-in templates are valid")
+    }
+
+    /// Makes errors start with the name of `setting`.
+    #[cfg(any(feature = "amqp", feature = "broker", feature = "http"))]
+    pub(crate) fn named(mut self, setting: &'static str) -> Self {
+        self.setting = Some(setting);
+        self
+    }
+
+    /// Rejects an expression without braces, which would otherwise be sent as a literal.
+    pub(crate) fn parse(source: &str) -> Result<Self, String> {
+        #[cfg(feature = "cel")]
+        if !source.contains('{') && is_expression(source) {
+            return Err(format!(
+                "this expression would be sent as a literal; put it in braces: {{{source}}}"
+            ));
+        }
+        let (mut segments, mut rest) = (Vec::new(), source);
+        while let Some(start) = rest.find(['{', '}']) {
+            let (literal, from_brace) = rest.split_at(start);
+            if from_brace.starts_with('}') {
+                return Err(format!("unmatched }} in {source:?}"));
+            }
+            let end = find_closing_brace(from_brace)
+                .ok_or_else(|| format!("unclosed {{ in {source:?}"))?;
+            if !literal.is_empty() {
+                segments.push(Segment::Literal(literal.to_owned()));
+            }
+            segments.push(Segment::parse(from_brace[1..end].trim())?);
+            rest = &from_brace[end + 1..];
+        }
+        if !rest.is_empty() || segments.is_empty() {
+            segments.push(Segment::Literal(rest.to_owned()));
+        }
+        Ok(Self::new(segments))
+    }
+
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn as_literal(&self) -> Option<&str> {
+        match &self.segments[..] {
+            [Segment::Literal(text)] => Some(text),
+            _ => None,
+        }
+    }
+
+    /// Returns the text that all messages of a route get, or `None` if it depends on the event.
+    /// `has_label` is `false` for a route of named events.
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn for_route(&self, route: &MessageType, has_label: bool) -> Option<String> {
+        let is_known = |segment: &&Segment| has_label || !matches!(segment, Segment::Label);
+        let segments = self.segments.iter();
+        segments
+            .map(|segment| Some(segment).filter(is_known)?.constant(route))
+            .collect()
+    }
+
+    /// Evaluates to a string, unless the template is a single expression, which keeps its type.
+    pub(crate) fn eval(&self, message: &Message) -> Result<Bson, BoxError> {
+        match &self.segments[..] {
+            [segment] => segment.eval(message).map_err(|error| self.error(error)),
+            _ => self.render(message).map(Bson::String),
+        }
+    }
+
+    /// Evaluates to a string. Fails if any expression is null.
+    pub(crate) fn render(&self, message: &Message) -> Result<String, BoxError> {
+        self.render_with(message, |value, text| {
+            text.push_str(value);
+            Ok(())
+        })
+    }
+
+    /// Like [`render`](Self::render), but everything in braces is added by `append`.
+    pub(crate) fn render_with(
+        &self,
+        message: &Message,
+        append: impl Fn(&str, &mut String) -> Result<(), BoxError>,
+    ) -> Result<String, BoxError> {
+        // Fits the default templates without growing.
+        let mut text = String::with_capacity(message.component().len() + message.label().len() + 1);
+        for segment in self.segments.iter() {
+            if let Segment::Literal(literal) = segment {
+                text.push_str(literal);
+                continue;
+            }
+            let value = segment.render(message);
+            let result = value.and_then(|value| append(&value, &mut text));
+            result.map_err(|error| self.error(error))?;
+        }
+        Ok(text)
+    }
+
+    pub(crate) fn error(&self, problem: impl Display) -> BoxError {
+        match self.setting {
+            Some(setting) => format!("{setting}: {problem}").into(),
+            None => problem.to_string().into(),
+        }
+    }
+}
+
+/// Fails with [`Error::Setting`] if a brace is unmatched or an expression is invalid.
+impl FromStr for Template {
+    type Err = Error;
+
+    fn from_str(source: &str) -> Result<Self, Error> {
+        Self::parse(source)
+            .map_err(|problem| Error::setting("template", "builder", source, problem))
+    }
+}
+
+/// Omits the text, which may be a credential.
+impl fmt::Debug for Template {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Template").finish_non_exhaustive()
+    }
+}
+
+impl Segment {
+    /// Parses the text between a pair of braces.
+    fn parse(source: &str) -> Result<Self, String> {
+        match source {
+            "namespace" => Ok(Self::Namespace),
+            "name" => Ok(Self::Name),
+            "label" => Ok(Self::Label),
+            #[cfg(feature = "cel")]
+            _ => Expression::parse(source).map(Self::Expression),
+            #[cfg(not(feature = "cel"))]
+            _ => Err(format!(
+                "expected {{namespace}}, {{name}} or {{label}}; for {{{source}}}, enable the `cel` \
+                 feature or use `Template::from_fn`"
+            )),
+        }
+    }
+
+    fn constant<'a>(&'a self, route: &'a MessageType) -> Option<&'a str> {
+        match self {
+            Self::Literal(text) => Some(text),
+            Self::Namespace => Some(route.namespace()),
+            Self::Name => Some(route.name()),
+            Self::Label => Some(&route.label),
+            _ => None,
+        }
+    }
+
+    fn eval(&self, message: &Message) -> Result<Bson, BoxError> {
+        match self {
+            #[cfg(feature = "cel")]
+            Self::Expression(expression) => Ok(expression.eval(message)?),
+            Self::Function(function) => catch_panic(|| function(message)),
+            _ => Ok(self.constant(&message.message_type).into()),
+        }
+    }
+
+    fn render<'a>(&'a self, message: &'a Message) -> Result<Cow<'a, str>, BoxError> {
+        if let Some(text) = self.constant(&message.message_type) {
+            return Ok(text.into());
+        }
+        match (self.eval(message)?, self) {
+            #[cfg(feature = "cel")]
+            (Bson::Null, Self::Expression(Expression { source, .. })) => Err(format!(
+                "`{source}` is null in this row; write {{{source} != null ? {source} : 'none'}}"
+            )
+            .into()),
+            (Bson::Null, _) => Err("the function returned null; return a default instead".into()),
+            (value, _) => Ok(to_text(&value)?.into()),
+        }
+    }
+}
+
+/// Finds the brace that closes the leading one, skipping nested and quoted braces.
+fn find_closing_brace(text: &str) -> Option<usize> {
+    let (mut depth, mut quote, mut is_escaped) = (0_usize, None, false);
+    for (index, c) in text.char_indices() {
+        match (quote, c) {
+            (Some(_), _) if is_escaped => is_escaped = false,
+            (Some(_), '\\') => is_escaped = true,
+            (Some(open), c) if open == c => quote = None,
+            (Some(_), _) => {}
+            (None, '\'' | '"') => quote = Some(c),
+            (None, '{') => depth += 1,
+            (None, '}') if depth == 1 => return Some(index),
+            (None, '}') => depth -= 1,
+            (None, _) => {}
+        }
+    }
+    None
+}
+
+/// Returns `true` if `source` is quoted or references the event. A single word is a literal.
+#[cfg(feature = "cel")]
+fn is_expression(source: &str) -> bool {
+    let is_word = source.chars().all(char::is_alphanumeric);
+    !is_word && (source.starts_with(['\'', '"']) || Expression::reads_event(source))
+}
+
+#[cfg(feature = "cel")]
+#[cfg(test)]
+mod tests {
+    use bson::doc;
+
+    use super::*;
+    use crate::{
+        model::{
+            payload::Payload,
+            raw_event::RawEvent,
+            row::{Change, EventData, NamedEvent},
+        },
+        sink::fixtures::event_message as message,
+    };
+
+    fn order() -> Message {
+        let order = doc! { "_id": 7, "country": "de", "total": 12.5, "tags": ["a", "b"] };
+        message(Change {
+            headers: doc! { "trace": "t1" },
+            ..Change::created(order)
+        })
+    }
+
+    #[test]
+    fn evaluates_expressions_in_braces() {
+        for (source, expected) in [
+            ("orders", Bson::from("orders")),
+            ("", "".into()),
+            ("orders.{state.country}", "orders.de".into()),
+            ("{state.country}.{headers.trace}.x", "de.t1.x".into()),
+            ("{state.total}", 12.5.into()),
+            ("{state.total > 10.0 ? 'big' : 'small'}", "big".into()),
+            ("of {state._id}", "of 7".into()),
+            ("{ {'a': '}'}.a }", "}".into()),
+            ("{state.tags[1]}", "b".into()),
+            ("{label}", "created".into()),
+            ("{namespace}/{name}", "tea/pots".into()),
+            ("state", "state".into()),
+            (
+                "{label == 'created' ? component + id : ''}",
+                "tea.potsa".into(),
+            ),
+        ] {
+            let template = Template::parse(source).unwrap();
+            assert_eq!(template.eval(&order()).unwrap(), expected, "{source}");
+        }
+    }
+
+    #[test]
+    fn rejects_expression_without_braces() {
+        for source in [
+            "state.country",
+            "'orders.' + state.country",
+            "'orders'",
+            "has(state.country) ? state.country : 'none'",
+        ] {
+            let error = Template::parse(source).err().unwrap();
+            assert!(error.contains(&format!("{{{source}}}")), "{error}");
+        }
+        for source in ["{state.country", "state}", "{stat.country}", "{}"] {
+            assert!(Template::parse(source).is_err(), "{source}");
+        }
+    }
+
+    #[test]
+    fn null_cannot_be_rendered_as_text() {
+        let null_country = message(Change::created(doc! { "country": null }));
+        let template = Template::parse("orders.{state.country}").unwrap();
+        assert!(
+            template
+                .eval(&null_country)
+                .unwrap_err()
+                .to_string()
+                .contains("is null")
+        );
+        let template = Template::parse("{state.country}").unwrap();
+        assert_eq!(template.eval(&null_country).unwrap(), Bson::Null);
+        assert!(template.render(&null_country).is_err());
+    }
+
+    #[test]
+    fn renders_changes_and_named_events() {
+        let placed = message(EventData::Named(NamedEvent {
+            name: "placed".into(),
+            payload: doc! { "country": "fr" }.into(),
+            content_type: None,
+            key: 8.into(),
+            headers: doc! {},
+        }));
+        let template = Template::parse("{payload.country}.{label}.{key}").unwrap();
+        assert_eq!(template.render(&placed).unwrap(), "fr.created.8");
+        assert_eq!(template.render(&order()).unwrap(), "de.created.7");
+        let template = Template::parse("orders.{state.country}").unwrap();
+        let error = template.render(&placed).unwrap_err().to_string();
+        assert!(error.contains("{payload.country}"), "{error}");
+    }
+
+    #[test]
+    fn reading_a_binary_payload_fails() {
+        let payload = Payload::binary("application/json", br#"{"a":1}"#.into()).unwrap();
+        let placed = message(RawEvent::named("placed", Some("k"), payload, None).unwrap());
+        let render = |source| Template::parse(source).unwrap().render(&placed);
+        for source in [
+            "{payload}",
+            "{payload.a}",
+            "{payload['a']}",
+            "{has(payload.a)}",
+            "{'a' in payload}",
+            "{payload.?a.orValue(0)}",
+            "{payload.a == 1 || true}",
+            "{[1].exists(n, has(payload.a))}",
+            "{has(payload.a) ? payload.a : 'none'}",
+        ] {
+            let error = render(source).unwrap_err().to_string();
+            assert!(error.contains("the payload is binary"), "{source}: {error}");
+        }
+        let guarded = "{key}.{has(headers.json) ? payload.a : 'none'}";
+        assert_eq!(render(guarded).unwrap(), "k.none");
+    }
+
+    #[test]
+    fn missing_field_error_suggests_fix() {
+        let template = Template::parse("orders.{state.region}").unwrap();
+        let error = template.eval(&order()).unwrap_err().to_string();
+        assert!(
+            error.contains("`state.region` is missing") && error.contains("has(state.region)"),
+            "{error}"
+        );
+    }
+}

@@ -1,0 +1,197 @@
+//! How messages are addressed in RabbitMQ.
+
+use std::fmt::{self, Display};
+
+use bson::{Bson, Document};
+
+use crate::{
+    error::BoxError,
+    routing::{cloud_event::binary_headers, format::Format, message::Message, template::Template},
+    sink::{KEY_HEADER, SEQUENCE_HEADER},
+};
+
+/// Toa's convention: one exchange per event.
+pub(super) const DEFAULT_EXCHANGE: &str = "{namespace}.{name}.{label}";
+
+/// <https://github.com/knative-extensions/eventing-rabbitmq/blob/main/cloudevents-protocol-spec/spec.md>
+const CLOUD_EVENTS_PREFIX: &str = "ce-";
+
+/// The type of a RabbitMQ exchange, which determines how it routes messages to queues.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Deserialize, serde::Serialize,
+)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum ExchangeType {
+    /// Routes every message to every bound queue. The default.
+    #[default]
+    Fanout,
+    /// Routes by routing key pattern.
+    Topic,
+    /// Routes by exact routing key.
+    Direct,
+    /// Routes by message headers.
+    Headers,
+    /// Routes to one queue by routing key hash. Requires `rabbitmq_consistent_hash_exchange`.
+    #[serde(rename = "x-consistent-hash")]
+    ConsistentHash,
+}
+
+impl ExchangeType {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Fanout => "fanout",
+            Self::Topic => "topic",
+            Self::Direct => "direct",
+            Self::Headers => "headers",
+            Self::ConsistentHash => "x-consistent-hash",
+        }
+    }
+}
+
+impl fmt::Display for ExchangeType {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct Addressing {
+    /// Its destination is the exchange.
+    pub(super) format: Format,
+    pub(super) exchange_type: ExchangeType,
+    pub(super) priority: Option<Template>,
+    /// Evaluates to milliseconds.
+    pub(super) expiration: Option<Template>,
+    pub(super) cloud_events: bool,
+}
+
+impl Default for Addressing {
+    fn default() -> Self {
+        Self {
+            format: Format::default().destination(Template::built_in(DEFAULT_EXCHANGE)),
+            exchange_type: ExchangeType::default(),
+            priority: None,
+            expiration: None,
+            cloud_events: false,
+        }
+    }
+}
+
+impl Addressing {
+    pub(super) fn set_exchange(&mut self, template: Template) {
+        self.format.destination = Some(template.named("exchange"));
+    }
+
+    /// Makes a null key an error. As an empty key it would match no binding, and be dropped.
+    pub(super) fn set_routing_key(&mut self, template: Template) {
+        let template = template.named("routing_key");
+        self.format.routing_key = Some(Template::from_fn(move |message| template.render(message)));
+    }
+
+    pub(super) fn priority(&self, message: &Message) -> Result<Option<u8>, String> {
+        eval_integer(self.priority.as_ref(), message, u8::MAX)
+            .map_err(|error| format!("priority: {error}"))
+    }
+
+    /// Returns the TTL in milliseconds. RabbitMQ accepts up to 49 days.
+    pub(super) fn expiration(&self, message: &Message) -> Result<Option<u32>, String> {
+        eval_integer(self.expiration.as_ref(), message, u32::MAX)
+            .map_err(|error| format!("expiration: {error}"))
+    }
+
+    /// Returns the message's headers with those of CloudEvents and of its numbering. Only the row's
+    /// sequence sets the latter.
+    pub(super) fn headers(&self, message: &Message) -> Result<Document, BoxError> {
+        let mut headers = if self.cloud_events {
+            binary_headers(message, CLOUD_EVENTS_PREFIX)?
+        } else {
+            message.headers().clone()
+        };
+        headers.remove(KEY_HEADER);
+        headers.remove(SEQUENCE_HEADER);
+        if let Some(sequence) = &message.row.sequence {
+            headers.insert(KEY_HEADER, &*sequence.key);
+            headers.insert(SEQUENCE_HEADER, sequence.number);
+        }
+        Ok(headers)
+    }
+}
+
+fn eval_integer<T: TryFrom<u64> + Display>(
+    template: Option<&Template>,
+    message: &Message,
+    max: T,
+) -> Result<Option<T>, BoxError> {
+    let value = template.map(|it| it.eval(message)).transpose()?;
+    Ok(to_integer(value.unwrap_or_default(), max)?)
+}
+
+/// Converts `value` to an unsigned integer whose type has the maximum `max`. Null becomes `None`.
+pub(super) fn to_integer<T: TryFrom<u64> + Display>(
+    value: Bson,
+    max: T,
+) -> Result<Option<T>, String> {
+    let number = match value {
+        Bson::Null => return Ok(None),
+        Bson::Int32(number) => u64::try_from(number).ok(),
+        Bson::Int64(number) => u64::try_from(number).ok(),
+        Bson::Double(number) if number.fract() == 0.0 && number >= 0.0 => Some(number as u64),
+        Bson::String(text) => text.parse().ok(),
+        _ => None,
+    };
+    let number = number.and_then(|number| T::try_from(number).ok());
+    number
+        .map(Some)
+        .ok_or_else(|| format!("expected an integer from 0 to {max}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bson::doc;
+
+    use super::*;
+    use crate::{
+        model::row::Change,
+        sink::fixtures::{keyed_message, message},
+    };
+
+    fn headers(mut message: Message, cloud_events: bool, event_headers: Document) -> Document {
+        let mut change = Change::created(doc! { "_id": 7 });
+        change.headers = event_headers;
+        Arc::make_mut(&mut message.row).event = change.into();
+        let addressing = Addressing {
+            cloud_events,
+            ..Addressing::default()
+        };
+        addressing.headers(&message).unwrap()
+    }
+
+    #[test]
+    fn only_the_row_sets_ordering_headers() {
+        let forged = doc! { "toa-key": "forged", "toa-seq": 99 };
+        assert_eq!(headers(message("a", "{}"), false, forged.clone()), doc! {});
+        let expected = doc! { "toa-key": "order 7", "toa-seq": 3_i64 };
+        assert_eq!(
+            headers(keyed_message("order 7", 3), false, forged),
+            expected
+        );
+    }
+
+    #[test]
+    fn cloud_events_headers_follow_the_rabbitmq_binding() {
+        let mut message = keyed_message("k", 3);
+        Arc::make_mut(&mut message.row).pending += 120;
+        let headers = headers(message, true, doc! { "CE-ID": "x", "sequence": "9" });
+        let expected = doc! {
+            "sequence": "9", "ce-specversion": "1.0", "ce-id": "a.created", "ce-source": "tea.pots",
+            "ce-type": "tea.pots.created", "ce-subject": "7", "ce-time": "2026-01-02T03:04:05.120Z",
+            "ce-partitionkey": "k", "ce-sequence": "00000000000000000003", "ce-toarow": "a",
+            "ce-toalabel": "created", "ce-toaattempt": "1", "ce-toadelivery": "live", "ce-ceid": "x",
+            "toa-key": "k", "toa-seq": 3_i64,
+        };
+        assert_eq!(headers, expected);
+    }
+}

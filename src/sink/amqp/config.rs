@@ -1,0 +1,267 @@
+//! The keys of a `[[sink]]` table with `kind = "amqp"`.
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use bson::Bson;
+use humantime::format_duration;
+use secrecy::{ExposeSecret, SecretString};
+use serde::{Deserialize, Deserializer};
+use serde_json::{Value, json};
+
+use super::{
+    Amqp, ExchangeType,
+    addressing::{Addressing, DEFAULT_EXCHANGE, to_integer},
+    connection::Node,
+    probe,
+};
+use crate::{
+    error::{Error, Result},
+    model::{
+        extended_json,
+        settings::{
+            Settings, de, env::key_for_var, layer::read_secret, mask_uris, section::Section,
+        },
+        sink::AMQP,
+    },
+    routing::{encoding::Encoding, format::Format, message::Message, template::Template},
+    sink::{
+        DynSink,
+        config::{Check, Context, Finding, Headers, NodeStatus, Table, Target, template},
+    },
+};
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(in crate::sink) struct AmqpTable {
+    #[serde(deserialize_with = "urls")]
+    url: Option<SecretString>,
+    url_file: Option<PathBuf>,
+    exchange: Option<String>,
+    #[serde(deserialize_with = "de::variant")]
+    exchange_type: Option<ExchangeType>,
+    routing_key: Option<String>,
+    headers: Headers,
+    priority: Option<String>,
+    expiration: Option<String>,
+    #[serde(deserialize_with = "de::variant")]
+    encoding: Option<Encoding>,
+    cloud_events: bool,
+    mandatory: Option<bool>,
+    ca: Option<PathBuf>,
+    cert: Option<PathBuf>,
+    key: Option<PathBuf>,
+    #[serde(deserialize_with = "de::positive")]
+    concurrency: Option<u32>,
+    #[serde(deserialize_with = "de::positive")]
+    batch_size: Option<u32>,
+    #[serde(deserialize_with = "de::duration")]
+    timeout: Option<Duration>,
+}
+
+struct Broker {
+    /// The process's settings, with this sink's URIs, certificates and confirm timeout. Only the
+    /// default sink may lack a URI, so that operator commands work without the broker's password.
+    settings: Settings,
+    addressing: Addressing,
+    table: AmqpTable,
+}
+
+impl Table for AmqpTable {
+    const KIND: &'static str = "amqp";
+    const DESTINATION: Option<&'static str> = Some("exchange");
+
+    fn build(self, context: &Context<'_>) -> Result<Box<dyn Target>> {
+        Ok(Box::new(Broker {
+            settings: self.settings(context)?,
+            addressing: self.addressing(context.section)?,
+            table: self,
+        }))
+    }
+}
+
+#[async_trait]
+impl Target for Broker {
+    fn summary(&self) -> Value {
+        let (table, uris) = (&self.table, self.settings.amqp.iter());
+        json!({
+            "to": Vec::from_iter(uris.map(|uri| mask_uris(uri))).join(" "),
+            "exchange": table.exchange.as_deref().unwrap_or(DEFAULT_EXCHANGE),
+            "exchange_type": self.addressing.exchange_type, "routing_key": table.routing_key,
+            "headers": table.headers, "priority": table.priority, "expiration": table.expiration,
+            "cloud_events": table.cloud_events, "mandatory": self.mandatory(),
+            "concurrency": table.concurrency, "batch_size": table.batch_size,
+            "timeout": table.timeout.map(|timeout| format_duration(timeout).to_string()),
+        })
+    }
+
+    fn format(&self) -> Format {
+        self.addressing.format.clone()
+    }
+
+    fn mandatory(&self) -> Option<bool> {
+        self.table.mandatory.or(self.settings.mandatory)
+    }
+
+    fn start(&self) -> Result<Arc<dyn DynSink>> {
+        let mut amqp = Amqp::start(&self.settings)?;
+        amqp.addressing = self.addressing.clone();
+        if let Some(concurrency) = self.table.concurrency {
+            amqp = amqp.concurrency(concurrency as usize);
+        }
+        if let Some(batch_size) = self.table.batch_size {
+            amqp = amqp.batch_size(batch_size as usize);
+        }
+        Ok(Arc::new(amqp))
+    }
+
+    fn properties(&self, message: &Message) -> Value {
+        let headers = self.addressing.headers(message).unwrap_or_default();
+        json!({
+            "message_id": message.row_id(),
+            "type": message.label(),
+            "app_id": message.component(),
+            "content_type": message.content_type(),
+            "timestamp": message.timestamp(),
+            "delivery_mode": 2,
+            "exchange_type": self.addressing.exchange_type,
+            "routing_key": message.routing_key().unwrap_or_default(),
+            "priority": self.addressing.priority(message).unwrap_or_default(),
+            "expiration": self.addressing.expiration(message).unwrap_or_default(),
+            "headers": extended_json::relaxed(Bson::Document(headers)),
+        })
+    }
+
+    async fn nodes(&self) -> Result<Vec<NodeStatus>> {
+        if self.settings.amqp.is_empty() {
+            return Ok(Vec::new());
+        }
+        probe::check_nodes(&self.settings).await
+    }
+
+    async fn check(&self, check: &Check<'_>) -> Result<Vec<Finding>> {
+        if self.settings.amqp.is_empty() {
+            return Ok(vec![Finding::no_broker()]);
+        }
+        probe::check_exchanges(&self.settings, self.addressing.exchange_type, check).await
+    }
+}
+
+/// Deserializes `url`, joining a list with spaces.
+fn urls<'de, D: Deserializer<'de>>(input: D) -> Result<Option<SecretString>, D::Error> {
+    Ok(Some(de::words(input)?.join(" ").into()))
+}
+
+impl AmqpTable {
+    /// Compiles the templates and validates constant values.
+    fn addressing(&self, section: &Section<'_>) -> Result<Addressing> {
+        let mut addressing = Addressing {
+            exchange_type: self.exchange_type.unwrap_or_default(),
+            cloud_events: self.cloud_events,
+            ..Addressing::default()
+        };
+        addressing.format.headers = self.headers.compile(section)?;
+        addressing.format.encoding = self.encoding.unwrap_or_default();
+        match self.exchange.as_deref() {
+            Some("") => return Err(section.error("exchange", "it is empty")),
+            Some(name) if name.starts_with("amq.") => {
+                let problem = "the prefix `amq.` is reserved by the broker";
+                return Err(section.error("exchange", problem));
+            }
+            _ => {}
+        }
+        if let Some(exchange) = template(section, "exchange", self.exchange.as_deref())? {
+            addressing.set_exchange(exchange);
+        }
+        if let Some(key) = template(section, "routing_key", self.routing_key.as_deref())? {
+            if addressing.exchange_type == ExchangeType::Fanout {
+                let problem =
+                    "a fanout exchange ignores routing keys; set exchange_type = \"topic\"";
+                return Err(section.error("routing_key", problem));
+            }
+            addressing.set_routing_key(key);
+        }
+        let parse = |key: &str, source: &Option<String>| {
+            let template = source.as_deref().map(Template::parse).transpose();
+            template.map_err(|problem| section.error(key, problem))
+        };
+        addressing.priority = parse("priority", &self.priority)?;
+        if let Some(text) = addressing.priority.as_ref().and_then(Template::as_literal) {
+            to_integer(text.into(), u8::MAX).map_err(|error| section.error("priority", error))?;
+        }
+        addressing.expiration = parse("expiration", &self.expiration)?;
+        if let Some(text) = addressing
+            .expiration
+            .as_ref()
+            .and_then(Template::as_literal)
+        {
+            let duration = humantime::parse_duration(text).ok();
+            let millis = duration.and_then(|duration| u32::try_from(duration.as_millis()).ok());
+            let expected = "expected a duration of at most 49 days, such as \"10m\"";
+            let millis = millis.ok_or_else(|| section.error("expiration", expected))?;
+            addressing.expiration = Some(Template::literal(millis.to_string()));
+        }
+        Ok(addressing)
+    }
+
+    /// Only the default sink inherits the top-level `amqp*` settings, so that one broker's
+    /// credentials are never sent to another.
+    fn settings(&self, context: &Context<'_>) -> Result<Settings> {
+        let (section, mut settings) = (context.section, context.settings.clone());
+        if context.name != AMQP {
+            settings.amqp.clear();
+            (settings.amqp_ca, settings.amqp_cert, settings.amqp_key) = (None, None, None);
+        }
+        let url = match (&self.url, &self.url_file) {
+            (Some(_), Some(_)) => {
+                return Err(section.error("url_file", "url is also set; remove one of them"));
+            }
+            (Some(url), None) => Some(("url", url.expose_secret().to_owned())),
+            (None, Some(path)) => {
+                let url =
+                    read_secret(path).map_err(|problem| section.error("url_file", problem))?;
+                Some(("url_file", url))
+            }
+            (None, None) if context.name == AMQP => None,
+            (None, None) => return Err(section.error("url", "set this key or `url_file`")),
+        };
+        if let Some((key, url)) = &url {
+            if !settings.amqp.is_empty() {
+                let other = section.layer.location("amqp");
+                let problem = format!(
+                    "the top-level `amqp` setting ({other}) is also set; remove one of them, or \
+                     rename this sink"
+                );
+                return Err(section.error(key, problem));
+            }
+            settings.amqp = url.split_whitespace().map(str::to_owned).collect();
+            settings.amqp_file = self.url_file.clone();
+        }
+        settings.amqp_ca = self.ca.clone().or(settings.amqp_ca);
+        settings.amqp_cert = self.cert.clone().or(settings.amqp_cert);
+        settings.amqp_key = self.key.clone().or(settings.amqp_key);
+        settings.confirm_timeout = self.timeout.unwrap_or(settings.confirm_timeout);
+        let url_key = url.map_or("url", |(key, _)| key);
+        let locate = |error| locate(error, section, url_key);
+        settings.validate("settings").map_err(locate)?;
+        if !settings.amqp.is_empty() {
+            Node::from_settings(&settings).map_err(locate)?;
+        }
+        Ok(settings)
+    }
+}
+
+/// Attributes an error about a top-level setting to the sink's key that overrides it, if any.
+fn locate(error: Error, section: &Section<'_>, url_key: &str) -> Error {
+    if let Error::Setting { name, expected, .. } = &error {
+        let key = match key_for_var(name).unwrap_or(name) {
+            "amqp" | "amqp_file" => url_key,
+            "confirm_timeout" => "timeout",
+            key => key.trim_start_matches("amqp_"),
+        };
+        if !section.path.is_empty() && section.is_set(key) {
+            return section.error(key, expected);
+        }
+    }
+    section.layer.locate("", error)
+}

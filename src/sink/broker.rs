@@ -1,0 +1,80 @@
+//! The headers that Kafka and NATS messages share. Neither protocol has other message properties.
+
+use bson::Bson;
+
+use super::{KEY_HEADER, SEQUENCE_HEADER};
+use crate::{
+    error::BoxError,
+    routing::{
+        cloud_event::{binary_headers, escape},
+        encoding::to_text,
+        message::Message,
+    },
+};
+
+const CONTENT_TYPE: &str = "content-type";
+const METADATA_PREFIX: &str = "toa-";
+
+/// Returns the headers of `message` as text: its own, then its content type and metadata, which
+/// those cannot override. Null values are omitted.
+///
+/// With a `cloud_events` prefix, the CloudEvents attributes are added under it.
+pub(super) fn headers(
+    message: &Message,
+    cloud_events: Option<&str>,
+) -> Result<Vec<(String, String)>, BoxError> {
+    let attributes = cloud_events.map(|prefix| binary_headers(message, prefix));
+    let attributes = attributes.transpose()?;
+    let mut headers = Vec::new();
+    for (name, value) in attributes.as_ref().unwrap_or(message.headers()) {
+        if !is_reserved(name) && !matches!(value, Bson::Null | Bson::Undefined) {
+            headers.push((name.clone(), to_text(value)?));
+        }
+    }
+    let mut add = |name: &str, value: String| headers.push((name.to_owned(), value));
+    add(CONTENT_TYPE, message.content_type().to_owned());
+    add("toa-row", escape(message.row_id()));
+    add("toa-label", escape(message.label()));
+    add("toa-component", escape(message.component()));
+    if let Some(time) = message.rfc3339_time() {
+        add("toa-time", time);
+    }
+    if let Some((key, sequence)) = message.numbering() {
+        add(KEY_HEADER, escape(key));
+        add(SEQUENCE_HEADER, sequence.to_string());
+    }
+    Ok(headers)
+}
+
+/// Returns `true` if only the relay may set the header. Some clients ignore the case of names.
+pub(super) fn is_reserved(name: &str) -> bool {
+    let prefix = name.get(..METADATA_PREFIX.len()).unwrap_or_default();
+    prefix.eq_ignore_ascii_case(METADATA_PREFIX) || name.eq_ignore_ascii_case(CONTENT_TYPE)
+}
+
+#[cfg(test)]
+mod tests {
+    use bson::doc;
+
+    use super::*;
+    use crate::{model::row::Change, sink::fixtures::event_message};
+
+    #[test]
+    fn event_cannot_override_metadata() {
+        let message = event_message(Change {
+            headers: doc! { "n": 1, "none": null, "Toa-Row": "x", "toa-seq": 9, "Content-Type": "x" },
+            ..Change::created(doc! {})
+        });
+        let headers = headers(&message, None).unwrap();
+        let headers = Vec::from_iter(headers.iter().map(|(name, value)| (&**name, &**value)));
+        let expected = [
+            ("n", "1"),
+            ("content-type", "application/json"),
+            ("toa-row", "a"),
+            ("toa-label", "created"),
+            ("toa-component", "tea.pots"),
+            ("toa-time", "2026-01-02T03:04:05.000Z"),
+        ];
+        assert_eq!(headers, expected);
+    }
+}

@@ -1,0 +1,239 @@
+//! The kinds of sinks that the configuration file can declare.
+//!
+//! A kind is a folder with a [`Table`] for its keys, and the [`Target`] that is built from it. To
+//! add one, list its table in [`KINDS`].
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use async_trait::async_trait;
+use bson::Bson;
+use config::Value as RawValue;
+use secrecy::{ExposeSecret, SecretString};
+use serde::{Deserialize, Serialize, Serializer, de::DeserializeOwned};
+use serde_json::{Value, json};
+
+use super::{DynSink, amqp, file, http, stdout};
+use crate::{
+    error::Result,
+    model::{
+        extended_json,
+        issue::{Issue, IssueKind, Severity},
+        settings::{Settings, de, section::Section},
+    },
+    routing::{format::Format, message::Message, template::Template},
+};
+
+/// The kind of the default sink.
+pub(crate) const DEFAULT_KIND: Kind = Kind::of::<amqp::config::AmqpTable>();
+
+pub(crate) const KINDS: &[Kind] = &[
+    DEFAULT_KIND,
+    Kind::of::<http::config::HttpTable>(),
+    Kind::of::<file::config::FileTable>(),
+    Kind::of::<stdout::config::StdoutTable>(),
+];
+
+/// The kinds that are Cargo features of the same name.
+pub(crate) const OPTIONAL_KINDS: &[&str] = &["kafka", "nats"];
+
+/// The keys of a `[[sink]]` table that belong to one kind.
+pub(super) trait Table: DeserializeOwned {
+    /// The value of the `kind` key.
+    const KIND: &'static str;
+
+    /// For a message broker, its word for a destination, such as `exchange`. A broker's messages
+    /// are retried forever by default.
+    const DESTINATION: Option<&'static str> = None;
+
+    /// Validates the keys. Every command does this, so it should not need credential files.
+    fn build(self, context: &Context<'_>) -> Result<Box<dyn Target>>;
+}
+
+/// What a [`Table`] is built with.
+pub(crate) struct Context<'a> {
+    /// The sink's name.
+    pub(crate) name: &'a str,
+    pub(crate) section: &'a Section<'a>,
+    pub(crate) settings: &'a Settings,
+}
+
+/// A [`Table`] type, as a value.
+pub(crate) struct Kind {
+    pub(crate) name: &'static str,
+    /// See [`Table::DESTINATION`].
+    pub(crate) destination: Option<&'static str>,
+    pub(crate) keys: fn() -> &'static [&'static str],
+    /// Deserializes and builds a table, ignoring other keys than these.
+    pub(crate) load: fn(RawValue, &Context<'_>) -> Result<Box<dyn Target>>,
+}
+
+impl Kind {
+    const fn of<T: Table>() -> Self {
+        Self {
+            name: T::KIND,
+            destination: T::DESTINATION,
+            keys: de::keys::<T>,
+            load: |table, context| {
+                let Section { layer, path } = context.section;
+                layer.deserialize_value::<T>(path, table)?.build(context)
+            },
+        }
+    }
+
+    pub(crate) fn is_broker(&self) -> bool {
+        self.destination.is_some()
+    }
+}
+
+/// A configured sink that has not been started.
+///
+/// Errors about a key are [`Error::Setting`](crate::Error::Setting) with the bare key as the name,
+/// and the caller adds where it was set. Nothing that is returned may contain a secret.
+#[async_trait]
+pub(crate) trait Target: Send + Sync {
+    /// Returns the effective settings for the `config` command, as an object. Its `to` says where
+    /// messages go.
+    fn summary(&self) -> Value;
+
+    /// Returns what [`Sink::format`](super::Sink::format) will.
+    fn format(&self) -> Format;
+
+    /// Returns the value of [`SinkOptions::mandatory`](crate::SinkOptions::mandatory), if the kind
+    /// has that setting.
+    fn mandatory(&self) -> Option<bool> {
+        None
+    }
+
+    /// Validates the credential and certificate files, without connecting.
+    fn validate(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Starts the sink without waiting for its destination.
+    fn start(&self) -> Result<Arc<dyn DynSink>>;
+
+    /// Returns what is sent with the body of `message`, for `show` and the console.
+    fn properties(&self, message: &Message) -> Value {
+        default_properties(message)
+    }
+
+    /// Connects once to each server. `status` and `check` call this, so it must end within seconds.
+    async fn nodes(&self) -> Result<Vec<NodeStatus>> {
+        Ok(Vec::new())
+    }
+
+    /// Looks for anything else that would keep messages from being delivered. Changes nothing.
+    async fn check(&self, _: &Check<'_>) -> Result<Vec<Finding>> {
+        Ok(Vec::new())
+    }
+}
+
+pub(crate) fn default_properties(message: &Message) -> Value {
+    json!({
+        "content_type": message.content_type(),
+        "key": message.routing_key().or(message.key()),
+        "headers": extended_json::relaxed(Bson::Document(message.headers().clone())),
+    })
+}
+
+pub(crate) struct NodeStatus {
+    pub(crate) address: String,
+    pub(crate) state: NodeState,
+}
+
+pub(crate) enum NodeState {
+    Up,
+    /// The node is blocking publishers.
+    Blocked,
+    Unreachable {
+        cause: String,
+        remedy: &'static str,
+    },
+}
+
+impl NodeStatus {
+    pub(crate) fn is_reachable(&self) -> bool {
+        !matches!(self.state, NodeState::Unreachable { .. })
+    }
+}
+
+/// The input of [`Target::check`].
+pub(crate) struct Check<'a> {
+    /// The sink's name.
+    pub(crate) sink: &'a str,
+    /// The result of [`Target::nodes`].
+    pub(crate) nodes: &'a [NodeStatus],
+    /// The distinct destinations that do not depend on the name or the content of an event.
+    pub(crate) destinations: Vec<String>,
+}
+
+/// A result of [`Target::check`].
+pub(crate) enum Finding {
+    Passed { subject: String, message: String },
+    Issue(Issue),
+}
+
+impl Finding {
+    pub(crate) fn error(
+        kind: IssueKind,
+        subject: impl Into<String>,
+        cause: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
+        Self::Issue(Issue::new(kind, Severity::Error, subject, cause, remedy))
+    }
+
+    /// Reports that the default sink has no URI.
+    pub(crate) fn no_broker() -> Self {
+        let remedy = "set TOA_OUTBOX_AMQP, or pass --amqp";
+        Self::error(
+            IssueKind::Broker,
+            "broker",
+            "no broker is configured",
+            remedy,
+        )
+    }
+}
+
+/// Parses the template that `key` is set to, if any.
+pub(super) fn template(
+    section: &Section<'_>,
+    key: &'static str,
+    source: Option<&str>,
+) -> Result<Option<Template>> {
+    let template = source.map(Template::parse).transpose();
+    let template = template.map_err(|problem| section.error(key, problem))?;
+    Ok(template.map(|template| template.named(key)))
+}
+
+/// Header templates by name. Values may be credentials, so they serialize as `…`.
+#[derive(Default, Deserialize)]
+#[serde(transparent)]
+pub(super) struct Headers(pub(super) BTreeMap<String, SecretString>);
+
+impl Headers {
+    pub(super) fn compile(&self, section: &Section<'_>) -> Result<Vec<(String, Template)>> {
+        let compile = |(name, source): (&String, &SecretString)| {
+            Ok((name.clone(), Self::compile_one(section, name, source)?))
+        };
+        self.0.iter().map(compile).collect()
+    }
+
+    pub(super) fn compile_one(
+        section: &Section<'_>,
+        name: &str,
+        source: &SecretString,
+    ) -> Result<Template> {
+        // The parser's message may quote the value.
+        let expected = "expected text with valid CEL expressions in braces, such as {payload.id}; \
+                        write {'{'} and {'}'} for literal braces";
+        let template = Template::parse(source.expose_secret());
+        template.map_err(|_| section.error(&format!("headers.{name}"), expected))
+    }
+}
+
+impl Serialize for Headers {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        output.collect_map(self.0.keys().map(|name| (name, "…")))
+    }
+}

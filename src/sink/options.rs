@@ -1,0 +1,227 @@
+//! The delivery options that every kind of sink has.
+
+use std::{sync::Arc, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    error::BoxError,
+    model::{
+        rate_limit::RateLimit,
+        retry::RetryPolicy,
+        sink::{Order, SinkKind},
+    },
+    routing::{format::Filter, message::Message},
+};
+
+/// Failures after which a commit-order sink tests whether the row is a poison message.
+const ORDERED_MAX_ATTEMPTS: u32 = 5;
+
+/// Delivery options for one sink. See [`Builder::sink_with`](crate::Builder::sink_with).
+///
+/// ```
+/// use toa_outbox::{RetryPolicy, SinkOptions};
+///
+/// let options = SinkOptions::new().retry(RetryPolicy::backoff().max_attempts(20)).start_now();
+/// ```
+#[derive(Clone, Debug, Default)]
+pub struct SinkOptions {
+    pub(crate) retry: RetryPolicy,
+    pub(crate) order: Order,
+    pub(crate) kind: SinkKind,
+    /// How long a route stays registered while no instance serves it, if not the default.
+    pub(crate) grace: Option<Duration>,
+    pub(crate) starts_now: bool,
+    pub(crate) rate_limit: Option<RateLimit>,
+    pub(crate) after_outage: AfterOutage,
+    pub(crate) mandatory: Option<bool>,
+    pub(crate) filter: Option<Filter>,
+}
+
+/// What a sink does with its backlog after an outage. See [`SinkOptions::after_outage`].
+///
+/// An outage is an opening of the sink's [circuit breaker](crate::Sink#circuit-breaker), except for
+/// a single request to slow down. It is not remembered across restarts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AfterOutage {
+    /// Resumes delivery as soon as a probe succeeds. The default.
+    #[default]
+    Resume,
+    /// Pauses the sink on all instances once a probe has succeeded, until an operator resumes it.
+    Canary,
+    /// Pauses the sink on all instances when the outage begins, until an operator resumes it.
+    Hold,
+}
+
+/// Batching for a sink that receives rows in commit order from a single instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct OrderOptions {
+    /// Maximum rows per batch and per checkpoint.
+    pub(crate) batch_size: usize,
+    /// How long to collect rows after the queue has run empty, unless a batch fills up.
+    pub(crate) interval: Duration,
+    /// Sends the whole event instead of the label's payload.
+    pub(crate) full_event: bool,
+    /// Waits for an operator before falling back to id order.
+    pub(crate) pauses_on_order_loss: bool,
+}
+
+impl OrderOptions {
+    pub(crate) const COMMIT: Self = Self {
+        batch_size: 128,
+        interval: Duration::ZERO,
+        full_event: false,
+        pauses_on_order_loss: false,
+    };
+    pub(crate) const AUDIT: Self = Self {
+        batch_size: 500,
+        interval: Duration::from_secs(5),
+        full_event: true,
+        pauses_on_order_loss: true,
+    };
+}
+
+impl SinkOptions {
+    /// Returns the defaults: unordered, [`RetryPolicy::backoff`], and starting with the backlog.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Like [`new`](Self::new), but with [`RetryPolicy::webhook`].
+    pub fn webhook() -> Self {
+        Self::new().retry(RetryPolicy::webhook())
+    }
+
+    /// Delivers the events of each key in commit order, and different keys concurrently.
+    ///
+    /// The outbox's writers must number their rows; see
+    /// [`Component::ordered`](crate::Component::ordered). A row is first sent once all earlier rows
+    /// of its key are delivered or dead-lettered, and that result is stored. A crash therefore
+    /// repeats only the latest row of a key. A failing row blocks only its key, until it is
+    /// dead-lettered. With [`RetryPolicy::forever`], it never is.
+    ///
+    /// Replays, scheduled events and events without a key bypass the order. So do rows that have a
+    /// key but no sequence number, and the sink then reports itself as degraded.
+    ///
+    /// Requires a replica set: opening the outbox fails on a standalone server.
+    pub fn key_order() -> Self {
+        Self {
+            order: Order::Key,
+            ..Self::default()
+        }
+    }
+
+    /// Delivers in commit order, one request at a time, with labels in declaration order.
+    ///
+    /// A new sink first receives all retained rows in id order. Rows committed meanwhile may arrive
+    /// twice. One instance delivers at a time, and a failover repeats up to 128 rows. A request has
+    /// up to 128 rows, within the sink's [`Limits`](crate::Limits).
+    ///
+    /// A failing row blocks later rows. It is read again from the outbox for each retry, so it can
+    /// be edited, deleted or discarded. After five failures and a short delay, it is sent once
+    /// more, immediately followed by the next row:
+    ///
+    /// - If the next row is delivered, the failing row is dead-lettered unless one last attempt
+    ///   succeeds. A destination that recovers just before the next row is sent therefore receives
+    ///   the two in reverse order.
+    /// - If the next row fails too, the destination is considered down, and the failing row is
+    ///   retried about once per poll [interval](crate::Settings::interval).
+    ///
+    /// A row that is [rejected](crate::Outcome::Reject) or fails to render is dead-lettered
+    /// immediately. [`RetryPolicy::forever`] disables dead-lettering, and no row then overtakes.
+    ///
+    /// Requires a replica set: opening the outbox fails on a standalone server.
+    pub fn commit_order() -> Self {
+        Self {
+            retry: RetryPolicy::backoff().max_attempts(ORDERED_MAX_ATTEMPTS),
+            order: Order::Commit,
+            ..Self::default()
+        }
+    }
+
+    /// Like [`commit_order`](Self::commit_order), but never dead-letters a row.
+    ///
+    /// The body is the whole event, `{ origin, state, trailers, input }`. Sends up to 500 rows
+    /// every 5 s, or continuously while there are more. A row that fails or is rejected blocks the
+    /// sink until it is accepted, or until an operator deletes or discards it.
+    ///
+    /// If the oplog rolls over while rows are outstanding, the sink is paused. Resuming it delivers
+    /// those rows in id order.
+    pub fn audit() -> Self {
+        Self {
+            retry: RetryPolicy::forever(),
+            order: Order::Audit,
+            ..Self::default()
+        }
+    }
+
+    /// Sets the retry policy.
+    pub fn retry(self, retry: RetryPolicy) -> Self {
+        Self { retry, ..self }
+    }
+
+    /// Sends only the messages for which `condition` returns `true`, whether they are changes or
+    /// named events. The others are recorded as skipped, and can be replayed.
+    ///
+    /// If `condition` fails or panics, the attempt fails and the message is neither sent nor
+    /// skipped. It must be fast, and sees the message before the sink's templates are evaluated.
+    ///
+    /// ```
+    /// use toa_outbox::SinkOptions;
+    ///
+    /// let options = SinkOptions::new().filter(|message| {
+    ///     Ok(message.payload::<bson::Document>()?.get_str("country")? == "de")
+    /// });
+    /// ```
+    pub fn filter(
+        mut self,
+        condition: impl Fn(&Message) -> Result<bool, BoxError> + Send + Sync + 'static,
+    ) -> Self {
+        self.filter = Some(Filter(Arc::new(condition)));
+        self
+    }
+
+    /// Limits the rate of all requests to the sink. There is no limit by default.
+    pub fn rate_limit(mut self, rate_limit: RateLimit) -> Self {
+        self.rate_limit = Some(rate_limit);
+        self
+    }
+
+    /// Sets whether the backlog waits for an operator after an outage. By default it does not.
+    pub fn after_outage(mut self, after_outage: AfterOutage) -> Self {
+        self.after_outage = after_outage;
+        self
+    }
+
+    /// Sets what happens to an [unroutable](crate::Outcome::Unroutable) message, such as one that
+    /// no RabbitMQ queue is bound for. Overrides [`Settings::mandatory`](crate::Settings::mandatory).
+    ///
+    /// - `true` retries it until it has a consumer.
+    /// - `false` records it as skipped.
+    /// - By default it is recorded as skipped, and is a health issue if its partition has ever had
+    ///   a consumer.
+    pub fn mandatory(mut self, mandatory: bool) -> Self {
+        self.mandatory = Some(mandatory);
+        self
+    }
+
+    /// Skips the rows that are due when the sink is first registered for an outbox.
+    ///
+    /// The instance that creates the registration lists those rows and marks them as skipped, so
+    /// they can still be replayed. No clock or id is compared. The sink may receive part of the
+    /// backlog if that instance crashes, or if other instances are delivering the same rows.
+    pub fn start_now(mut self) -> Self {
+        self.starts_now = true;
+        self
+    }
+
+    /// Returns the batching options if a cursor tracks the sink's progress.
+    pub(crate) fn cursor(&self) -> Option<OrderOptions> {
+        match self.order {
+            Order::None | Order::Key => None,
+            Order::Commit => Some(OrderOptions::COMMIT),
+            Order::Audit => Some(OrderOptions::AUDIT),
+        }
+    }
+}
