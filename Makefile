@@ -2,6 +2,9 @@
 
 support := tests/support
 
+# The Cargo features of the sinks that are off by default.
+optional := kafka,nats
+
 .PHONY: help demo test test-all soak lint lint-features lint-release docs packages bench bench-full micro instructions up down
 
 help:
@@ -26,8 +29,8 @@ test: ## run `cargo test`, and the core tests against private MongoDB and Rabbit
 	@$(support)/test.sh core
 
 test-all: ## run every test with random seeds; SUITE=name runs one suite; needs Python, Node, Go, Java and Chromium
-	@$(support)/install.sh rust clients writers examples browser promtool sql
-	@$(support)/test.sh $(or $(SUITE),all)
+	@$(support)/install.sh rust clients writers examples browser promtool sql kafka nats broker-clients debezium
+	@FEATURES=$(optional) $(support)/test.sh $(or $(SUITE),all)
 
 soak: ## run `test-all` with optimizations and long fault-injection runs
 	SOAK=1 CARGO_PROFILE_DEV_OPT_LEVEL=2 $(MAKE) test-all
@@ -43,8 +46,8 @@ lint: lint-release ## check formatting, clippy, licenses, module layering, docs,
 	@! $(others) | xargs grep -nE '"((deliveries|dead|reopened)(\.[a-zA-Z]+)?|skipped\.[a-zA-Z]+|routedAt)" *:' || { echo 'only src/store may name the stored delivery fields'; exit 1; }
 	@! $(others) ! -path 'src/model/transition*' ! -path src/admin/replay.rs | xargs grep -nE '\b(Transition::|RowUpdate)' || { echo 'only the completer and replay may change delivery state'; exit 1; }
 	@! grep -rnE '\b(counter|gauge|histogram)!\("' src || { echo 'declare the metric and its help text in src/telemetry/metrics/catalog.rs'; exit 1; }
-	cargo clippy --workspace --lib --bins --examples --benches --test '*' --features micro,opentelemetry -- -D warnings
-	RUSTDOCFLAGS="-D warnings" cargo doc --no-deps
+	cargo clippy --workspace --lib --bins --examples --benches --test '*' --features micro,opentelemetry,$(optional) -- -D warnings
+	RUSTDOCFLAGS="-D warnings" cargo doc --no-deps --features $(optional)
 	@python3 $(support)/links.py
 	@if command -v docker-compose >/dev/null; then docker-compose --profile sidecar config -q; fi
 
@@ -53,7 +56,10 @@ lint-features:
 	cargo clippy --no-default-features --features sqlite -- -D warnings
 	cargo clippy --no-default-features --features sidecar,postgres -- -D warnings
 	@! cargo tree --no-default-features --features sidecar,postgres --edges normal --prefix none | grep '^mongodb ' || { echo 'only the mongodb feature may depend on the MongoDB driver'; exit 1; }
+	cargo clippy --no-default-features --features sqlite,kafka -- -D warnings
+	cargo clippy --no-default-features --features sqlite,nats,cel -- -D warnings
 	cargo clippy --no-default-features -- -D warnings
+	cargo clippy --lib --bins --benches --test cli --test sql --test integration -- -D warnings
 
 chart := examples/deploy/helm
 release_tools := $(CURDIR)/.servers/release/bin
@@ -84,8 +90,8 @@ bench: ## compare with the bare clients, and with Debezium if it is installed; B
 	cargo bench --bench bench
 
 bench-full: ## run all benchmarks at full size; installs Debezium if there is a JDK
-	@$(support)/install.sh rust debezium $(bench_servers)
-	FULL=1 cargo bench --bench bench
+	@$(support)/install.sh rust debezium kafka $(bench_servers)
+	FULL=1 cargo bench --features kafka --bench bench
 
 micro: ## run the microbenchmarks, measuring wall time
 	cargo bench --features micro --bench micro

@@ -32,6 +32,10 @@ jobs:
         with:
           node-version: 20
           package-manager-cache: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version: stable
+          cache: false
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

@@ -1,10 +1,13 @@
 #!/usr/bin/env bash
 # Runs tests, then prints each step's duration and repeats the failures.
 #
-# Usage: test.sh core    what `make test` runs
+# Usage: test.sh build   only compiles the tests
+#        test.sh core    what `make test` runs
 #        test.sh gate    what `.ci/run` adds to that
 #        test.sh all     every suite
 #        test.sh SUITE...
+#
+# FEATURES lists Cargo features to add, separated by commas.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.." || exit
 
@@ -50,7 +53,7 @@ step() {
 
 # Usage: run NAME CARGO_TEST_ARGUMENT...
 run() {
-    step "$1" cargo test --no-fail-fast "${@:2}"
+    step "$1" cargo test --no-fail-fast --features "${FEATURES:-}" "${@:2}"
 }
 
 # Usage: integration NAME HARNESS_ARGUMENT...
@@ -73,8 +76,12 @@ resolve_downstream() {
     [[ $providers == aws_lc_rs ]]
 }
 
-run_core() {
+run_build() {
     run build --no-run --lib --test={cli,sql,scenarios,integration}
+}
+
+run_core() {
+    run_build
     [[ $status == 0 ]] || return
     run 'no servers'
     run 'unit (mongodb)' --lib -- --ignored --skip=::{postgres,pgbouncer,mysql,mariadb}
@@ -110,7 +117,8 @@ run_suite() {
         ;;
     features)
         step 'feature matrix' make --no-print-directory lint-features
-        run traces --features opentelemetry --test traces
+        FEATURES=opentelemetry run traces --test traces
+        FEATURES='' run 'cli (default features)' --test cli
         ;;
     downstream)
         step 'downstream (resolve)' resolve_downstream
@@ -119,7 +127,7 @@ run_suite() {
         ;;
     *)
         local tests together alone pattern threads=$RUST_TEST_THREADS
-        tests=$(cargo test --test integration -- --list | sed -n "s/^\($1::.*\): test$/\1/p" |
+        tests=$(cargo test --features "${FEATURES:-}" --test integration -- --list | sed -n "s/^\($1::.*\): test$/\1/p" |
             grep -v child_process) || { status=1; return; }
         pattern=$(IFS='|' && echo "${serial[*]}")
         mapfile -t together < <(grep -vE "$pattern" <<<"$tests")
@@ -139,13 +147,14 @@ run_suite() {
 }
 
 case $* in
+build) run_build ;;
 core) run_core ;;
 gate) run_gate ;;
 *)
     [[ $* != all ]] || set -- "${suites[@]}"
     for suite in "${@:-}"; do
         [[ " ${suites[*]} " == *" $suite "* ]] && continue
-        echo "test.sh: expected core, gate, all, or some of: ${suites[*]}" >&2
+        echo "test.sh: expected build, core, gate, all, or some of: ${suites[*]}" >&2
         exit 2
     done
     for suite in "$@"; do run_suite "$suite"; done
