@@ -45,6 +45,10 @@ pub(super) trait Table: DeserializeOwned {
     /// are retried forever by default.
     const DESTINATION: Option<&'static str> = None;
 
+    /// The `tracing` targets of a client library that logs secrets. Their events are dropped, so
+    /// the sink must log the relevant errors itself.
+    const SECRET_LOG_TARGETS: &'static [&'static str] = &[];
+
     /// Validates the keys. Every command does this, so it should not need credential files.
     fn build(self, context: &Context<'_>) -> Result<Box<dyn Target>>;
 }
@@ -62,6 +66,8 @@ pub(crate) struct Kind {
     pub(crate) name: &'static str,
     /// See [`Table::DESTINATION`].
     pub(crate) destination: Option<&'static str>,
+    /// See [`Table::SECRET_LOG_TARGETS`].
+    pub(crate) secret_log_targets: &'static [&'static str],
     pub(crate) keys: fn() -> &'static [&'static str],
     /// Deserializes and builds a table, ignoring other keys than these.
     pub(crate) load: fn(RawValue, &Context<'_>) -> Result<Box<dyn Target>>,
@@ -72,6 +78,7 @@ impl Kind {
         Self {
             name: T::KIND,
             destination: T::DESTINATION,
+            secret_log_targets: T::SECRET_LOG_TARGETS,
             keys: de::keys::<T>,
             load: |table, context| {
                 let Section { layer, path } = context.section;

@@ -6,7 +6,7 @@ use tracing_subscriber::{
     EnvFilter, filter::filter_fn, fmt, layer::SubscriberExt, util::SubscriberInitExt,
 };
 
-use crate::app::config::ProcessConfig;
+use crate::{app::config::ProcessConfig, sink::config::KINDS};
 
 /// Logs text or JSON lines to stderr. The log level uses [`EnvFilter`] syntax.
 pub(super) fn init(config: &ProcessConfig) {
@@ -28,8 +28,7 @@ pub(super) fn init(config: &ProcessConfig) {
     };
 }
 
-/// The AMQP client logs raw frames, including payloads and the password, so its events are always
-/// dropped. The AMQP sink logs the relevant errors itself.
 fn may_leak_secrets(target: &str) -> bool {
-    target.starts_with("lapin") || target.starts_with("amq_protocol")
+    let mut prefixes = KINDS.iter().flat_map(|kind| kind.secret_log_targets);
+    prefixes.any(|prefix| target.starts_with(prefix))
 }

@@ -70,6 +70,8 @@ struct Broker {
 impl Table for AmqpTable {
     const KIND: &'static str = "amqp";
     const DESTINATION: Option<&'static str> = Some("exchange");
+    // They log raw frames, including payloads and the password.
+    const SECRET_LOG_TARGETS: &'static [&'static str] = &["lapin", "amq_protocol"];
 
     fn build(self, context: &Context<'_>) -> Result<Box<dyn Target>> {
         Ok(Box::new(Broker {
