@@ -44,6 +44,7 @@ nav:
   - Sinks:
       - Overview: sinks/overview.md
       - RabbitMQ: sinks/rabbitmq.md
+      - NATS JetStream: sinks/nats.md
       - Webhooks: sinks/webhooks.md
       - Files and handlers: sinks/files-and-handlers.md
   - Operations:

@@ -46,6 +46,7 @@
 //!   `default-features = false` and name your database if you only need the library.
 //! - `amqp`: the RabbitMQ sink, `Amqp`.
 //! - `http`: the webhook sink, `Http`.
+//! - `nats`: the NATS JetStream sink, `Nats`.
 //! - `cel`: CEL expressions in a [`Template`].
 //! - `mongodb` (default): [`Outbox`] and [`Inbox`], and the MongoDB driver.
 //! - `postgres`, `mysql`, `sqlite` (default): `SqlOutbox` and `SqlInbox` for these databases.
@@ -127,6 +128,8 @@ pub use routing::{
 pub use sink::amqp::{Amqp, ExchangeType};
 #[cfg(feature = "http")]
 pub use sink::http::{Http, HttpBuilder};
+#[cfg(feature = "nats")]
+pub use sink::nats::{Nats, NatsBuilder};
 pub use sink::{
     BatchError, Limits, Outcome, Sink,
     file::JsonLines,
@@ -149,6 +152,7 @@ mod documentation {
         Routing: "../docs/guides/routing.md",
         Rust: "../docs/guides/rust.md",
         Handlers: "../docs/sinks/files-and-handlers.md",
+        Nats: "../docs/sinks/nats.md",
         Webhooks: "../docs/sinks/webhooks.md",
         Console: "../docs/operations/console.md",
     }

@@ -19,9 +19,11 @@ mod handler;
 #[cfg(feature = "http")]
 pub(crate) mod http;
 mod json;
+#[cfg(feature = "nats")]
+pub(crate) mod nats;
 pub(crate) mod options;
 pub(crate) mod stdout;
-#[cfg(any(feature = "amqp", feature = "http"))]
+#[cfg(any(feature = "amqp", feature = "http", feature = "nats"))]
 mod tls;
 
 use std::{fmt::Display, time::Duration};

@@ -29,6 +29,8 @@ pub(crate) const DEFAULT_KIND: Kind = Kind::of::<amqp::config::AmqpTable>();
 pub(crate) const KINDS: &[Kind] = &[
     DEFAULT_KIND,
     Kind::of::<http::config::HttpTable>(),
+    #[cfg(feature = "nats")]
+    Kind::of::<super::nats::config::NatsTable>(),
     Kind::of::<file::config::FileTable>(),
     Kind::of::<stdout::config::StdoutTable>(),
 ];

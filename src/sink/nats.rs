@@ -1,0 +1,175 @@
+//! The NATS JetStream sink.
+
+mod ack;
+mod builder;
+#[cfg(feature = "sidecar")]
+mod check;
+#[cfg(feature = "sidecar")]
+pub(super) mod config;
+mod connection;
+mod connector;
+mod envelope;
+mod servers;
+
+use std::{fmt, sync::Arc};
+
+use tokio::sync::watch;
+use tokio_util::sync::DropGuard;
+
+use self::{
+    ack::Ack,
+    connection::{Connection, NoReply},
+    connector::Connector,
+    envelope::Envelope,
+};
+use super::{BatchError, Limits, Outcome, Sink, options::SinkOptions};
+use crate::{
+    error::Error,
+    model::{retry::RetryPolicy, sink::HealthIssue},
+    routing::{format::Format, message::Message},
+};
+
+pub use builder::NatsBuilder;
+
+/// The origin of a setting in errors.
+const ORIGIN: &str = "nats sink";
+
+/// A [`Sink`] that publishes to existing NATS JetStream streams, and retries forever by default.
+///
+/// ```
+/// # fn example() -> toa_outbox::Result<()> {
+/// use toa_outbox::Nats;
+///
+/// let nats = Nats::builder("tls://a.example:4222,tls://b.example:4222")
+///     .subject("events.{name}.{label}".parse()?)
+///     .credentials_file("/run/secrets/outbox.creds")
+///     .build()?;
+/// # Ok(()) }
+/// ```
+///
+/// The body is the message's payload. Its headers are followed by `content-type`, `toa-row`,
+/// `toa-label`, `toa-component`, `toa-time` and, for a numbered row, `toa-key` and `toa-seq`. An
+/// event's `Nats-*` headers are dropped. `Nats-Msg-Id` is a hash of the subject, the row, the
+/// message and its replay count, so a stream drops retries within its duplicate window.
+///
+/// Each subject is a [partition](Sink::partition). In commit order, each message waits for the
+/// acknowledgement of the previous one.
+///
+/// | Response | Result |
+/// | --- | --- |
+/// | A stream acknowledges the message with a sequence above 0 | `Delivered` |
+/// | The stream, the account or the server is full or busy | `Throttled` |
+/// | The subject is invalid, or the message is too large | `Reject` |
+/// | No stream covers the subject, it is denied, or nothing answers | [`BatchError::Unavailable`] |
+///
+/// The sink has one connection and a thread that serves it. Files are read again for each new
+/// connection, and [`reload`](Sink::reload) opens one.
+pub struct Nats {
+    connector: Arc<Connector>,
+    envelope: Envelope,
+    limits: Limits,
+    _stop_guard: DropGuard,
+}
+
+impl Nats {
+    /// Returns a builder for `nats://` or `tls://` URLs, separated by commas or whitespace.
+    ///
+    /// List every server of a cluster, because no others are used. A URL may contain
+    /// `user:password@` or `token@`, percent-encoded.
+    pub fn builder(urls: impl Into<String>) -> NatsBuilder {
+        NatsBuilder::new(servers::Secret::Text(urls.into()))
+    }
+
+    /// Publishes the messages of one subject, and waits for all replies.
+    async fn publish(
+        &self,
+        connection: &Connection,
+        messages: &[&Message],
+        nonce: Option<u64>,
+    ) -> Result<Vec<Result<Ack, NoReply>>, BatchError> {
+        let Some(subject) = messages.first().map(|it| it.destination()) else {
+            return Ok(Vec::new());
+        };
+        let mut requests = Vec::with_capacity(messages.len());
+        for message in messages {
+            let headers = self.envelope.headers(message, nonce);
+            requests.push((headers.map_err(BatchError::failed)?, message.body.clone()));
+        }
+        if !messages.iter().all(|it| it.deadline.is_valid()) {
+            return Ok(Vec::from_iter(
+                messages.iter().map(|_| Err(NoReply::Withheld)),
+            ));
+        }
+        Ok(connection.request(subject, requests, Ack::parse).await)
+    }
+}
+
+impl Sink for Nats {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+        let subject = batch[0].destination();
+        if let Some(problem) = envelope::subject_error(subject) {
+            let start: String = subject.chars().take(100).collect();
+            let reason = format!("invalid subject {start:?}: {problem}");
+            return Ok(vec![Outcome::Reject(reason); batch.len()]);
+        }
+        let connection = self.connector.connection();
+        let connection = connection.ok_or_else(|| BatchError::unavailable("not connected"))?;
+        let messages = Vec::from_iter(batch);
+        let mut replies = self.publish(&connection, &messages, None).await?;
+
+        // Such an id stays unusable for the whole duplicate window, so use another.
+        let is_unstored = |index: &usize| replies[*index].as_ref().is_ok_and(Ack::is_unstored);
+        let indexes = Vec::from_iter((0..batch.len()).filter(is_unstored));
+        let messages = Vec::from_iter(indexes.iter().map(|&index| &batch[index]));
+        let resent = self.publish(&connection, &messages, Some(rand::random()));
+        for (index, reply) in indexes.into_iter().zip(resent.await?) {
+            replies[index] = reply;
+        }
+
+        // The relay leaves the rows unchanged only if it knows that the whole sink is down.
+        self.connector.wait_if_closed(&connection).await;
+        ack::outcomes(subject, replies)
+    }
+
+    fn limits(&self) -> Limits {
+        self.limits
+    }
+
+    fn format(&self) -> Format {
+        self.envelope.format.clone()
+    }
+
+    fn default_options(&self) -> SinkOptions {
+        SinkOptions::new().retry(RetryPolicy::forever())
+    }
+
+    fn readiness(&self) -> Option<watch::Receiver<bool>> {
+        Some(self.connector.readiness.subscribe())
+    }
+
+    fn health(&self) -> Vec<HealthIssue> {
+        Vec::from_iter(self.connector.health_issue())
+    }
+
+    fn abort(&self) {
+        if let Some(connection) = self.connector.connection() {
+            connection.abort();
+        }
+    }
+
+    fn reload(&self) {
+        self.connector.reload.notify_one();
+    }
+}
+
+/// Omits the URLs, which may contain credentials.
+impl fmt::Debug for Nats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Nats").finish_non_exhaustive()
+    }
+}
+
+/// Creates an error that omits the setting's value, which may be secret.
+fn invalid_setting(name: &str, expected: impl Into<String>) -> Error {
+    Error::setting(name, ORIGIN, "…", expected)
+}

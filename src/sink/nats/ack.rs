@@ -1,0 +1,145 @@
+//! Classifies the replies to a batch. Performs no I/O.
+
+use serde::Deserialize;
+
+use super::connection::NoReply;
+use crate::sink::{BatchError, Outcome};
+
+/// A stream's reply to a message, `io.nats.jetstream.api.v1.pub_ack_response`.
+#[derive(Deserialize)]
+pub(super) struct Ack {
+    stream: String,
+    seq: u64,
+    error: Option<ApiError>,
+}
+
+#[derive(Deserialize)]
+struct ApiError {
+    #[serde(default)]
+    err_code: u32,
+    #[serde(default)]
+    description: String,
+}
+
+impl Ack {
+    /// Returns `None` for the reply of a plain subscriber.
+    pub(super) fn parse(reply: &[u8]) -> Option<Self> {
+        let ack = serde_json::from_slice::<Self>(reply).ok();
+        ack.filter(|ack| reply.starts_with(b"{") && !ack.stream.is_empty())
+    }
+
+    /// Returns `true` if the stream calls the message a duplicate of one that it has not stored.
+    /// A replicated stream of NATS 2.10 remembers the ids of the messages that it has refused.
+    pub(super) fn is_unstored(&self) -> bool {
+        self.error.is_none() && self.seq == 0
+    }
+
+    /// Fails if the subject is unavailable, whatever the message is.
+    fn outcome(self, subject: &str) -> Result<Outcome, String> {
+        let stream = &self.stream;
+        let Some(error) = &self.error else {
+            return Ok(match self.seq {
+                0 => Outcome::throttled(format!("stream {stream} has not stored it"), None),
+                _ => Outcome::Delivered,
+            });
+        };
+        let (code, description) = (error.err_code, &error.description);
+        let reason = format!("stream {stream} refused the message: {description} ({code})");
+        match code {
+            // The body or the headers are too large.
+            10054 | 10097 => Ok(Outcome::Reject(format!(
+                "{reason}; raise the limit for {subject} and replay it"
+            ))),
+            // The account, the server or the stream is full, the id is being replicated, or there
+            // are too many requests. A failure to replicate has no code.
+            10002 | 10023 | 10077 | 10158 | 10167 | 0 => Ok(Outcome::throttled(reason, None)),
+            // The stream has no leader, is not the expected one, is sealed or is offline.
+            10008 | 10060 | 10109 | 10118 => Err(reason),
+            _ => Ok(Outcome::Retry(reason)),
+        }
+    }
+}
+
+/// Returns one outcome per reply, or an error if `subject` was unavailable for all of them.
+pub(super) fn outcomes(
+    subject: &str,
+    replies: Vec<Result<Ack, NoReply>>,
+) -> Result<Vec<Outcome>, BatchError> {
+    let classify = |reply: Result<Ack, NoReply>| match reply {
+        Ok(ack) => ack.outcome(subject),
+        Err(error @ NoReply::TooLarge(_)) => Ok(Outcome::Reject(format!(
+            "cannot publish to {subject}: {error}; raise the limit and replay it"
+        ))),
+        Err(error @ NoReply::Withheld) => Ok(Outcome::throttled(error.to_string(), None)),
+        Err(NoReply::NoResponders) => {
+            Err("no stream covers the subject, or it has no leader; create or repair it".into())
+        }
+        Err(error @ NoReply::Silence(_)) => Err(format!(
+            "{error}; check that a stream covers the subject, has a leader and does not set `no_ack`"
+        )),
+        Err(error @ NoReply::Denied) => Err(format!("{error}; allow the user to publish to it")),
+        Err(NoReply::Closed(reason)) => Err(reason),
+    };
+    let results = Vec::from_iter(replies.into_iter().map(classify));
+    match &results[..] {
+        [Err(reason), rest @ ..] if rest.iter().all(Result::is_err) => {
+            Err(BatchError::unavailable(reason))
+        }
+        _ => {
+            let throttle = |reason| Outcome::throttled(reason, None);
+            let results = results.into_iter();
+            Ok(results.map(|it| it.unwrap_or_else(throttle)).collect())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn classify(replies: &[&str]) -> Result<Vec<Outcome>, BatchError> {
+        let parse = |reply: &&str| Ack::parse(reply.as_bytes()).ok_or(NoReply::NoResponders);
+        outcomes("a.b", replies.iter().map(parse).collect())
+    }
+
+    #[test]
+    fn only_a_stored_message_is_delivered() {
+        let stored = r#"{"stream":"s","seq":1}"#;
+        let duplicate = r#"{"stream":"s","seq":1,"duplicate":true}"#;
+        let delivered = Ok(vec![Outcome::Delivered; 2]);
+        assert_eq!(classify(&[stored, duplicate]), delivered);
+        for reply in [
+            r#"{"stream":"s","seq":0,"duplicate":true}"#,
+            r#"{"stream":"","seq":1}"#,
+            r#"{"seq":1}"#,
+            r#"["s",1,null]"#,
+            "+OK",
+            "",
+        ] {
+            let outcomes = classify(&[stored, reply]).unwrap();
+            let is_kept = matches!(
+                outcomes[..],
+                [Outcome::Delivered, Outcome::Throttled { .. }]
+            );
+            assert!(is_kept, "{reply}: {outcomes:?}");
+        }
+    }
+
+    #[test]
+    fn errors_are_classified_by_code() {
+        let classify = |code| {
+            let reply = format!(r#"{{"error":{{"err_code":{code}}},"stream":"s","seq":0}}"#);
+            classify(&[&reply]).map(|mut outcomes| outcomes.remove(0))
+        };
+        for code in [10002, 10023, 10077, 10158, 10167] {
+            assert!(matches!(classify(code), Ok(Outcome::Throttled { .. })));
+        }
+        for code in [10054, 10097] {
+            assert!(matches!(classify(code), Ok(Outcome::Reject(_))));
+        }
+        for code in [10008, 10060] {
+            assert!(matches!(classify(code), Err(BatchError::Unavailable(_))));
+        }
+        assert!(matches!(classify(10999), Ok(Outcome::Retry(_))));
+    }
+}

@@ -1,0 +1,265 @@
+//! Configuration of the NATS sink.
+
+use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
+
+use async_nats::HeaderName;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    Nats,
+    connector::Connector,
+    envelope::{Envelope, is_directive, syntax_error},
+    invalid_setting,
+    servers::{Login, Secret, Servers},
+};
+use crate::{
+    error::Result,
+    routing::{encoding::Encoding, format::Format, template::Template},
+    sink::{Limits, broker},
+};
+
+pub(super) const DEFAULT_SUBJECT: &str = "{namespace}.{name}.{label}";
+
+/// The `Nats-*` headers that a sink may set. Others could drop or erase messages.
+const ALLOWED_DIRECTIVES: [&str; 2] = ["Nats-Expected-Stream", "Nats-TTL"];
+
+/// A builder for [`Nats`], created by [`Nats::builder`]. Of the ways to log in, the last applies.
+#[derive(Clone)]
+#[must_use]
+pub struct NatsBuilder {
+    pub(super) servers: Servers,
+    pub(super) envelope: Envelope,
+    pub(super) concurrency: usize,
+    pub(super) batch_size: usize,
+    pub(super) timeout: Duration,
+}
+
+impl NatsBuilder {
+    pub(super) fn new(urls: Secret) -> Self {
+        let builder = Self {
+            servers: Servers {
+                urls,
+                login: None,
+                ca: None,
+                identity: None,
+                inbox_prefix: "_INBOX".into(),
+            },
+            envelope: Envelope {
+                format: Format::default(),
+                is_cloud_events: false,
+            },
+            concurrency: 8,
+            batch_size: 100,
+            timeout: Duration::from_secs(5),
+        };
+        builder.subject(Template::built_in(DEFAULT_SUBJECT))
+    }
+
+    /// Sets the subject. Defaults to `{namespace}.{name}.{label}`.
+    ///
+    /// A message is rejected if its subject has a wildcard, whitespace, an empty token or more than
+    /// 1024 bytes, or starts with `$` or `_INBOX`.
+    pub fn subject(mut self, template: Template) -> Self {
+        self.envelope.format.destination = Some(template.named("subject"));
+        self
+    }
+
+    /// Adds a header, replacing the event's. A null value removes it. `content-type`, `toa-*` and
+    /// `Nats-*` are reserved, except for `Nats-Expected-Stream` and `Nats-TTL`.
+    pub fn header(mut self, name: impl Into<String>, template: Template) -> Self {
+        self.envelope.format.headers.push((name.into(), template));
+        self
+    }
+
+    /// Sets the encoding of the body. Defaults to [`Encoding::Json`].
+    pub fn encoding(mut self, encoding: Encoding) -> Self {
+        self.envelope.format.encoding = encoding;
+        self
+    }
+
+    /// Adds the CloudEvents attributes as `ce-` headers, as in the NATS binding's binary mode.
+    pub fn cloud_events(mut self) -> Self {
+        self.envelope.is_cloud_events = true;
+        self
+    }
+
+    /// Logs in with a user name and a password.
+    pub fn user(self, username: impl Into<String>, password: impl Into<String>) -> Self {
+        self.login(Login::Password(
+            username.into(),
+            Secret::Text(password.into()),
+        ))
+    }
+
+    /// Like [`user`](Self::user), but reads the password from a file.
+    pub fn user_file(self, username: impl Into<String>, path: impl Into<PathBuf>) -> Self {
+        self.login(Login::Password(username.into(), Secret::File(path.into())))
+    }
+
+    /// Logs in with a token.
+    pub fn token(self, token: impl Into<String>) -> Self {
+        self.login(Login::Token(Secret::Text(token.into())))
+    }
+
+    /// Like [`token`](Self::token), but reads it from a file.
+    pub fn token_file(self, path: impl Into<PathBuf>) -> Self {
+        self.login(Login::Token(Secret::File(path.into())))
+    }
+
+    /// Logs in with a `.creds` file, which holds a user JWT and an NKey seed.
+    pub fn credentials_file(self, path: impl Into<PathBuf>) -> Self {
+        self.login(Login::Credentials(path.into()))
+    }
+
+    fn login(mut self, login: Login) -> Self {
+        self.servers.login = Some(login);
+        self
+    }
+
+    /// Requires TLS, and trusts the CA certificates in this PEM file instead of the system roots.
+    pub fn ca(mut self, path: impl Into<PathBuf>) -> Self {
+        self.servers.ca = Some(path.into());
+        self
+    }
+
+    /// Requires TLS, and presents a client certificate. Both files are PEM, and the key is
+    /// unencrypted.
+    pub fn client_cert(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        self.servers.identity = Some((cert.into(), key.into()));
+        self
+    }
+
+    /// Sets the prefix of the subjects that acknowledgements arrive on. Defaults to `_INBOX`.
+    pub fn inbox_prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.servers.inbox_prefix = prefix.into();
+        self
+    }
+
+    /// Sets the maximum number of unacknowledged batches per subject. Defaults to 8.
+    pub fn concurrency(mut self, concurrency: usize) -> Self {
+        self.concurrency = concurrency;
+        self
+    }
+
+    /// Sets the maximum number of messages per batch. Defaults to 100.
+    pub fn batch_size(mut self, batch_size: usize) -> Self {
+        self.batch_size = batch_size;
+        self
+    }
+
+    /// Sets how long a message that was sent waits for its acknowledgement. Defaults to 5 seconds.
+    /// A server that ignores pings for three quarters of that is considered down.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Builds the sink, which connects in the background and reconnects until it is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Setting`](crate::Error::Setting) if a setting or file is invalid. The error
+    /// never contains credentials.
+    ///
+    /// # Panics
+    ///
+    /// Panics outside a tokio runtime.
+    pub fn build(self) -> Result<Nats> {
+        self.validate()?;
+        self.servers.load()?;
+        let connector = Arc::new(Connector::new(self.servers, self.timeout));
+        let (stop, run) = (CancellationToken::new(), connector.clone().run());
+        tokio::spawn(stop.clone().run_until_cancelled_owned(run));
+        Ok(Nats {
+            connector,
+            envelope: self.envelope,
+            limits: Limits {
+                batch_size: self.batch_size,
+                concurrency: self.concurrency,
+                // The sink's own timeout applies, which excludes the wait for a busy connection.
+                timeout: Some(Duration::MAX),
+                // A stream may refuse one message and store the next.
+                keeps_batch_order: false,
+                reports_unroutable: false,
+                ..Limits::default()
+            },
+            _stop_guard: stop.drop_guard(),
+        })
+    }
+
+    /// Validates the settings that need no file.
+    pub(super) fn validate(&self) -> Result<()> {
+        for (name, is_zero) in [
+            ("concurrency", self.concurrency == 0),
+            ("batch_size", self.batch_size == 0),
+            ("timeout", self.timeout.is_zero()),
+        ] {
+            if is_zero {
+                return Err(invalid_setting(name, "must be greater than zero"));
+            }
+        }
+        if let Some(problem) = syntax_error(&self.servers.inbox_prefix) {
+            return Err(invalid_setting("inbox_prefix", problem));
+        }
+        for (name, _) in &self.envelope.format.headers {
+            if name.is_empty() || name.parse::<HeaderName>().is_err() {
+                let expected = "expected ASCII header names, without colons or spaces";
+                return Err(invalid_setting("headers", expected));
+            }
+            let is_denied = is_directive(name) && !ALLOWED_DIRECTIVES.contains(&name.as_str());
+            if is_denied || broker::is_reserved(name) {
+                let problem = "the sink controls this header; remove it";
+                return Err(invalid_setting(&format!("headers.{name}"), problem));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Omits the credentials and the URLs, which may contain some.
+impl fmt::Debug for NatsBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NatsBuilder").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_settings_fail_without_leaking_secrets() {
+        let junk = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&junk, "hunter2").unwrap();
+        let (junk, nats) = (junk.path(), || Nats::builder("nats://a"));
+        let header = |name| nats().header(name, Template::literal("hunter2"));
+        let twice = Nats::builder("nats://me:hunter2@a").token("hunter2");
+        for (builder, name, reason) in [
+            (Nats::builder(""), "url", "nats://"),
+            (Nats::builder("hunter2"), "url", "nats://"),
+            (Nats::builder("ws://hunter2@a"), "url", "nats://"),
+            (Nats::builder("nats://hunter2/x@a"), "url", "percent"),
+            (Nats::builder("nats://hunter2#x@a"), "url", "percent"),
+            (Nats::builder("nats://hunter2,x@a"), "url", "percent"),
+            (twice, "url", "remove one"),
+            (nats().token_file("hunter2"), "token_file", "No such"),
+            (
+                nats().user_file("me", "hunter2"),
+                "password_file",
+                "No such",
+            ),
+            (nats().credentials_file(junk), "credentials_file", "JWT"),
+            (nats().ca(junk), "ca", "none found"),
+            (nats().inbox_prefix("a.>"), "inbox_prefix", "wildcards"),
+            (nats().timeout(Duration::ZERO), "timeout", "zero"),
+            (header("a: hunter2"), "headers", "colons"),
+            (header("Nats-Msg-Id"), "headers.Nats-Msg-Id", "controls"),
+            (header("toa-row"), "headers.toa-row", "controls"),
+        ] {
+            assert!(!format!("{builder:?}").contains("hunter2"));
+            let text = builder.build().unwrap_err().to_string();
+            assert!(text.contains(&format!("`{name}` (nats sink)")), "{text}");
+            assert!(text.contains(reason) && !text.contains("hunter2"), "{text}");
+        }
+    }
+}

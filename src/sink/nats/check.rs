@@ -1,0 +1,162 @@
+//! Read-only checks of servers and streams.
+
+use std::time::Duration;
+
+use async_nats::HeaderMap;
+use futures::future::join_all;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::{
+    connection::{CONNECT_TIMEOUT, ConnectFailure, Connection},
+    envelope::subject_error,
+    servers::Server,
+};
+use crate::{
+    model::issue::{Issue, IssueKind, Severity},
+    sink::config::{Check, Finding, NodeState, NodeStatus},
+};
+
+const API_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The severity, the cause and the remedy.
+type Problem = (Severity, String, &'static str);
+
+async fn open(server: Server) -> Result<Connection, ConnectFailure> {
+    let opened = timeout(CONNECT_TIMEOUT * 2, Connection::open(server, API_TIMEOUT));
+    opened.await.map_err(|_| ConnectFailure::new("timed out"))?
+}
+
+pub(super) async fn nodes(servers: Vec<Server>) -> Vec<NodeStatus> {
+    let check = |server: Server| async {
+        let address = server.address.clone();
+        let state = match open(server).await {
+            Ok(_) => NodeState::Up,
+            Err(ConnectFailure { cause, remedy }) => NodeState::Unreachable { cause, remedy },
+        };
+        NodeStatus { address, state }
+    };
+    join_all(servers.into_iter().map(check)).await
+}
+
+/// Checks the known subjects. If all depend on the event, checks what `template` starts with.
+pub(super) async fn subjects(
+    servers: Vec<Server>,
+    input: &Check<'_>,
+    template: &str,
+) -> Vec<Finding> {
+    let mut servers = servers.into_iter().zip(input.nodes);
+    let Some((server, _)) = servers.find(|(_, node)| node.is_reachable()) else {
+        return Vec::new();
+    };
+    let connection = open(server).await;
+    let pattern = match template.split_once('{') {
+        Some((start, _)) => format!("{}>", start.trim_end_matches(|c| c != '.')),
+        None => template.to_owned(),
+    };
+    let is_known = !input.destinations.is_empty();
+    let patterns = [pattern];
+    let subjects = if is_known {
+        &input.destinations[..]
+    } else {
+        &patterns
+    };
+    let mut checks = Vec::new();
+    for subject in subjects {
+        let connection = &connection;
+        checks.push(async move {
+            let result = match (subject_error(subject).filter(|_| is_known), connection) {
+                (Some(problem), _) => Err((Severity::Error, problem.into(), "change `subject`")),
+                (_, Err(failure)) => Err((Severity::Error, failure.cause.clone(), failure.remedy)),
+                (_, Ok(connection)) => check_subject(connection, subject).await,
+            };
+            let subject = format!("sink {}, subject {subject}", input.sink);
+            match result {
+                Ok(message) => Finding::Passed { subject, message },
+                Err((severity, cause, remedy)) => {
+                    let kind = IssueKind::Destination;
+                    Finding::Issue(Issue::new(kind, severity, subject, cause, remedy))
+                }
+            }
+        });
+    }
+    join_all(checks).await
+}
+
+async fn check_subject(connection: &Connection, subject: &str) -> Result<String, Problem> {
+    let list = call(connection, "STREAM.LIST", json!({ "subject": subject })).await?;
+    let streams = list["streams"].as_array().map_or(&[][..], |it| it);
+    if streams.is_empty() {
+        let remedy = "create one with `nats stream add`, or change `subject`";
+        return Err((Severity::Error, "no stream covers it".into(), remedy));
+    }
+    // Of several streams that match a pattern, some may never get an event.
+    let severity = if subject.ends_with('>') {
+        Severity::Warning
+    } else {
+        Severity::Error
+    };
+    let mut names = Vec::new();
+    for config in streams.iter().map(|stream| &stream["config"]) {
+        let name = config["name"].as_str().unwrap_or_default();
+        if config["no_ack"] == true || config["sealed"] == true {
+            let cause = format!("stream {name} sets `no_ack` or is sealed, so it confirms nothing");
+            return Err((severity, cause, "turn off `no_ack`, or use another stream"));
+        }
+        if config["retention"] == "interest" && !has_consumer(connection, name, subject).await? {
+            let cause = format!(
+                "stream {name} has interest retention and no consumer for it, so it acknowledges \
+                 messages and discards them"
+            );
+            return Err((Severity::Warning, cause, "create a durable consumer first"));
+        }
+        names.push(name);
+    }
+    Ok(format!("stored by stream {}", names.join(", ")))
+}
+
+async fn has_consumer(
+    connection: &Connection,
+    stream: &str,
+    subject: &str,
+) -> Result<bool, Problem> {
+    let list = call(connection, &format!("CONSUMER.LIST.{stream}"), json!({})).await?;
+    let consumers = list["consumers"].as_array().map_or(&[][..], |it| it);
+    let is_interested = |consumer: &Value| {
+        let config = &consumer["config"];
+        let overlaps = |filter: &Value| overlap(filter.as_str().unwrap_or(">"), subject);
+        match config["filter_subjects"].as_array() {
+            Some(filters) => filters.iter().any(overlaps),
+            None => overlaps(&config["filter_subject"]),
+        }
+    };
+    let has_more_pages = list["total"].as_u64() > Some(consumers.len() as u64);
+    Ok(has_more_pages || consumers.iter().any(is_interested))
+}
+
+/// Calls the JetStream API. A failure is only a warning, since publishing does not need it.
+async fn call(connection: &Connection, endpoint: &str, request: Value) -> Result<Value, Problem> {
+    let subject = format!("$JS.API.{endpoint}");
+    let request = vec![(HeaderMap::new(), request.to_string().into())];
+    let parse = |reply: &[u8]| serde_json::from_slice::<Value>(reply).ok();
+    let cause = match connection.request(&subject, request, parse).await.remove(0) {
+        Ok(reply) if reply["error"].is_null() => return Ok(reply),
+        Ok(reply) => reply["error"]["description"].to_string(),
+        Err(error) => error.to_string(),
+    };
+    let remedy = "check that JetStream is enabled, and that the user may publish to that subject";
+    let cause = format!("not checked, because {subject} failed: {cause}");
+    Err((Severity::Warning, cause, remedy))
+}
+
+/// Returns `true` if some subject matches both patterns.
+fn overlap(a: &str, b: &str) -> bool {
+    let (mut a, mut b) = (a.split('.'), b.split('.'));
+    loop {
+        match (a.next(), b.next()) {
+            (None, None) | (Some(">"), Some(_)) | (Some(_), Some(">")) => return true,
+            (Some(a), Some(b)) if a == b || a == "*" || b == "*" => {}
+            _ => return false,
+        }
+    }
+}

@@ -1,0 +1,313 @@
+//! One TCP connection, on which requests wait for their replies.
+//!
+//! The client keeps writing what it has queued, also after it reconnects or is dropped. A message
+//! that was given up would then arrive after its successors. So the client never reconnects, and
+//! runs on a runtime of its own: shutting that down is the only way to discard the queue.
+
+use std::{
+    collections::HashMap,
+    pin::pin,
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    thread,
+    time::Duration,
+};
+
+use async_nats::{
+    Client, ConnectError, ConnectErrorKind, Event, HeaderMap, StatusCode, Subscriber,
+    client::PublishErrorKind,
+};
+use bytes::Bytes;
+use futures::StreamExt;
+use tokio::{
+    runtime,
+    sync::{mpsc, oneshot},
+    time::sleep,
+};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::servers::Server;
+use crate::model::lock::lock;
+
+/// Applies to each IP address of a server.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+const PUBLISH_DENIED: &str = "Permissions Violation for Publish to ";
+const CONNECTION_LOST: &str = "the server closed the connection or stopped responding";
+
+pub(super) struct Connection {
+    client: Client,
+    /// The prefix of the reply subjects, which end in `.<call>.<index>`.
+    inbox: String,
+    timeout: Duration,
+    next_call: AtomicU64,
+    shared: Arc<Shared>,
+    _close_guard: DropGuard,
+}
+
+#[derive(Default)]
+struct Shared {
+    /// The subject of each call in flight, and where its replies go.
+    calls: Mutex<HashMap<u64, (String, mpsc::UnboundedSender<Reply>)>>,
+    closed: CancellationToken,
+    close_reason: OnceLock<String>,
+}
+
+/// A reply, with the index of its request.
+type Reply = (usize, async_nats::Message);
+
+#[derive(Clone, thiserror::Error, Debug)]
+pub(super) enum NoReply {
+    #[error("with its headers, the message exceeds the server's `max_payload` of {0} bytes")]
+    TooLarge(usize),
+    #[error("not sent: the lease ended")]
+    Withheld,
+    #[error("nothing is subscribed to the subject")]
+    NoResponders,
+    #[error("permissions violation: the server denies publishing to the subject")]
+    Denied,
+    #[error("no reply within {0:?}")]
+    Silence(Duration),
+    #[error("{0}")]
+    Closed(String),
+}
+
+#[derive(thiserror::Error, Debug)]
+#[error("{cause}; {remedy}")]
+pub(super) struct ConnectFailure {
+    pub(super) cause: String,
+    pub(super) remedy: &'static str,
+}
+
+impl ConnectFailure {
+    pub(super) fn new(cause: impl ToString) -> Self {
+        let cause = cause.to_string();
+        let remedy = if cause.contains("Violation for Subscription") {
+            "allow the user to subscribe to `_INBOX.>`, or set `inbox_prefix`"
+        } else {
+            "check the `url`, and that the server is running"
+        };
+        Self { cause, remedy }
+    }
+}
+
+impl From<ConnectError> for ConnectFailure {
+    fn from(error: ConnectError) -> Self {
+        let (kind, cause) = (error.kind(), error.to_string());
+        // The client reports a rejected certificate as an I/O error.
+        let is_tls = cause.contains("certificate") || cause.contains("fatal alert");
+        if is_tls || kind == ConnectErrorKind::Tls {
+            let remedy = "check the server's certificate and the `ca`, `cert` and `key` settings";
+            Self { cause, remedy }
+        } else if kind == ConnectErrorKind::AuthorizationViolation {
+            let (cause, remedy) = (kind.to_string(), "check the sink's credentials");
+            Self { cause, remedy }
+        } else {
+            Self::new(cause)
+        }
+    }
+}
+
+impl Connection {
+    /// Connects and logs in. `timeout` is how long a request waits for its reply.
+    pub(super) async fn open(server: Server, timeout: Duration) -> Result<Self, ConnectFailure> {
+        let shared = Arc::new(Shared::default());
+        let close_guard = shared.closed.clone().drop_guard();
+        let (opened, result) = oneshot::channel();
+        let serve = shared.clone().serve(server, timeout, opened);
+        let closed = shared.closed.clone();
+        let thread = thread::Builder::new().name("nats".into()).spawn(move || {
+            let _close_guard = closed.clone().drop_guard();
+            if let Ok(runtime) = runtime::Builder::new_current_thread().enable_all().build() {
+                runtime.block_on(closed.run_until_cancelled(serve));
+                runtime.shutdown_background();
+            }
+        });
+        thread.map_err(ConnectFailure::new)?;
+        let stopped = |_| ConnectFailure::new(shared.close_reason("cannot run the client"));
+        let (client, inbox) = result.await.map_err(stopped)??;
+        let connection = Self {
+            client,
+            inbox,
+            timeout,
+            next_call: AtomicU64::new(0),
+            shared,
+            _close_guard: close_guard,
+        };
+        // After a round trip, the server has accepted the subscription and sent the account's
+        // `max_payload`. A denial will do.
+        let probe = vec![(HeaderMap::new(), Bytes::new())];
+        let replies = connection.request("$JS.API.INFO", probe, |_| Some(()));
+        match replies.await.pop() {
+            Some(Err(NoReply::Closed(reason))) => Err(ConnectFailure::new(reason)),
+            _ => Ok(connection),
+        }
+    }
+
+    /// Publishes `requests` in order, and returns for each the first reply that `parse` accepts.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future closes the connection.
+    pub(super) async fn request<T>(
+        &self,
+        subject: &str,
+        requests: Vec<(HeaderMap, Bytes)>,
+        parse: fn(&[u8]) -> Option<T>,
+    ) -> Vec<Result<T, NoReply>> {
+        let (client, call) = (&self.client, self.next_call.fetch_add(1, Relaxed));
+        let (sender, mut replies) = mpsc::unbounded_channel();
+        lock(&self.shared.calls).insert(call, (subject.to_owned(), sender));
+        let close_guard = self.shared.closed.clone().drop_guard();
+        let (mut results, mut bodies) = (Vec::new(), Vec::new());
+        for (index, (headers, body)) in requests.into_iter().enumerate() {
+            bodies.push(body.clone());
+            let (subject, reply) = (subject.to_owned(), format!("{}.{call}.{index}", self.inbox));
+            let sent = client.publish_with_reply_and_headers(subject, reply, headers, body);
+            // Any other error means that the connection is closed.
+            let is_too_large =
+                (sent.await).is_err_and(|it| it.kind() == PublishErrorKind::MaxPayloadExceeded);
+            results.push(is_too_large.then(|| Err(NoReply::TooLarge(client.max_payload()))));
+        }
+        // Start once the requests have left the client's queue, so that none is abandoned there.
+        let mut timeout = pin!(async {
+            let _ = client.flush().await;
+            sleep(self.timeout).await;
+        });
+        let mut unanswered = results.iter().filter(|it| it.is_none()).count();
+        let mut failure = NoReply::Silence(self.timeout);
+        while unanswered > 0 {
+            let reply = tokio::select! {
+                biased;
+                reply = replies.recv() => reply.ok_or(NoReply::Denied),
+                reason = self.closed() => Err(NoReply::Closed(reason)),
+                () = &mut timeout => break,
+            };
+            let (index, reply) = match reply {
+                Ok(reply) => reply,
+                Err(error) => {
+                    failure = error;
+                    break;
+                }
+            };
+            let Some(result @ None) = results.get_mut(index) else {
+                continue;
+            };
+            if reply.status == Some(StatusCode::NO_RESPONDERS) {
+                *result = Some(Err(NoReply::NoResponders));
+            // Otherwise an event that looks like a reply would answer itself through an echo.
+            } else if reply.payload != bodies[index] {
+                *result = parse(&reply.payload).map(Ok);
+            }
+            unanswered -= usize::from(result.is_some());
+        }
+        close_guard.disarm();
+        lock(&self.shared.calls).remove(&call);
+        let or_failure = |result: Option<_>| result.unwrap_or_else(|| Err(failure.clone()));
+        results.into_iter().map(or_failure).collect()
+    }
+
+    /// Closes the connection if any request is in flight.
+    pub(super) fn abort(&self) {
+        if !lock(&self.shared.calls).is_empty() {
+            self.shared.closed.cancel();
+        }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.shared.closed.is_cancelled()
+    }
+
+    /// Waits until the connection is closed, and returns why.
+    pub(super) async fn closed(&self) -> String {
+        self.shared.closed.cancelled().await;
+        let reason = "connection closed to discard unacknowledged messages";
+        self.shared.close_reason(reason)
+    }
+}
+
+impl Shared {
+    /// Connects, reports the client and its inbox to `opened`, and forwards replies.
+    async fn serve(
+        self: Arc<Self>,
+        server: Server,
+        timeout: Duration,
+        opened: oneshot::Sender<Result<(Client, String), ConnectFailure>>,
+    ) {
+        let (result, replies) = match self.clone().connect(server, timeout).await {
+            Ok((client, inbox, replies)) => (Ok((client, inbox)), Some(replies)),
+            Err(failure) => (Err(failure), None),
+        };
+        let (Ok(()), Some(mut replies)) = (opened.send(result), replies) else {
+            return;
+        };
+        while let Some(reply) = replies.next().await {
+            self.forward(reply);
+        }
+    }
+
+    async fn connect(
+        self: Arc<Self>,
+        Server { address, options }: Server,
+        timeout: Duration,
+    ) -> Result<(Client, String, Subscriber), ConnectFailure> {
+        let (attempts, shared) = (AtomicU64::new(0), self.clone());
+        // Unlike the event that reports a disconnect, this call cannot be lost.
+        let delay_connect = move |_| {
+            if attempts.fetch_add(1, Relaxed) == 0 {
+                return Duration::ZERO;
+            }
+            // Queue behind any event with the server's reason.
+            let shared = shared.clone();
+            tokio::spawn(async move { shared.close(CONNECTION_LOST.into()) });
+            Duration::MAX
+        };
+        let client = options
+            .name("toa-outbox")
+            .ignore_discovered_servers()
+            .connection_timeout(CONNECT_TIMEOUT)
+            // The client disconnects after three silent intervals, so a frozen server is detected
+            // before its silence is blamed on a subject.
+            .ping_interval((timeout / 4).clamp(Duration::from_millis(10), CONNECT_TIMEOUT))
+            .reconnect_delay_callback(delay_connect)
+            .event_callback(move |event| {
+                if let Event::ServerError(error) = event {
+                    self.on_error(&error.to_string());
+                }
+                async {}
+            })
+            .connect(address)
+            .await?;
+        let inbox = client.new_inbox();
+        let replies = client.subscribe(format!("{inbox}.>")).await;
+        Ok((client, inbox, replies.map_err(ConnectFailure::new)?))
+    }
+
+    /// Passes `reply` to its call, or returns `None` if that has ended.
+    fn forward(&self, reply: async_nats::Message) -> Option<()> {
+        let mut tokens = reply.subject.rsplit('.');
+        let (index, call) = (tokens.next()?.parse().ok()?, tokens.next()?.parse().ok()?);
+        lock(&self.calls).get(&call)?.1.send((index, reply)).ok()
+    }
+
+    fn on_error(&self, error: &str) {
+        // A denied request gets no reply, and only this error leaves the connection usable.
+        match error.split_once(PUBLISH_DENIED) {
+            Some((_, denied)) => {
+                lock(&self.calls).retain(|_, (subject, _)| format!("{subject:?}") != denied);
+            }
+            None => self.close(error.replace("nats:", "server error:")),
+        }
+    }
+
+    fn close(&self, reason: String) {
+        self.close_reason.get_or_init(|| reason);
+        self.closed.cancel();
+    }
+
+    fn close_reason(&self, default: &str) -> String {
+        self.close_reason.get().map_or(default, |it| it).to_owned()
+    }
+}

@@ -1,0 +1,154 @@
+//! Keeps the sink connected to one of its servers.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use tokio::{
+    sync::{Notify, watch},
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
+
+use super::{connection::Connection, servers::Servers};
+use crate::{
+    model::{lock::lock, sink::HealthIssue},
+    telemetry::log::LogThrottle,
+};
+
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+
+/// How long the connection may be down before it is reported as a health issue.
+const CONNECT_GRACE: Duration = Duration::from_secs(2);
+
+pub(super) struct Connector {
+    servers: Servers,
+    timeout: Duration,
+    state: Mutex<State>,
+    /// Is `true` while connected, and signalled whenever the connection changes.
+    pub(super) readiness: watch::Sender<bool>,
+    pub(super) reload: Notify,
+}
+
+enum State {
+    Connected(Arc<Connection>),
+    Disconnected { since: Instant, reason: String },
+}
+
+impl Connector {
+    pub(super) fn new(servers: Servers, timeout: Duration) -> Self {
+        let (since, reason) = (Instant::now(), "still connecting".into());
+        Self {
+            servers,
+            timeout,
+            state: Mutex::new(State::Disconnected { since, reason }),
+            readiness: watch::Sender::new(false),
+            reload: Notify::new(),
+        }
+    }
+
+    pub(super) fn connection(&self) -> Option<Arc<Connection>> {
+        match &*lock(&self.state) {
+            State::Connected(connection) => Some(connection.clone()),
+            State::Disconnected { .. } => None,
+        }
+    }
+
+    /// If `connection` is closed, waits until the sink is no longer ready, or has another.
+    pub(super) async fn wait_if_closed(&self, connection: &Arc<Connection>) {
+        let mut readiness = self.readiness.subscribe();
+        let is_current = || {
+            self.connection()
+                .is_some_and(|it| Arc::ptr_eq(&it, connection))
+        };
+        while connection.is_closed() && is_current() && readiness.changed().await.is_ok() {}
+    }
+
+    pub(super) fn health_issue(&self) -> Option<HealthIssue> {
+        match &*lock(&self.state) {
+            State::Disconnected { since, reason } if since.elapsed() > CONNECT_GRACE => {
+                Some(HealthIssue::new(format!("not connected to NATS: {reason}")))
+            }
+            _ => None,
+        }
+    }
+
+    /// Never returns.
+    pub(super) async fn run(self: Arc<Self>) {
+        let (mut backoff, mut log_throttle) = (MIN_BACKOFF, LogThrottle::default());
+        let mut next_server = 0;
+        loop {
+            let reason = match self.connect(&mut next_server).await {
+                Ok(connection) => {
+                    backoff = MIN_BACKOFF;
+                    self.hold(connection, &mut next_server).await
+                }
+                Err(reason) => reason,
+            };
+            log_throttle.log(&reason, |count| {
+                tracing::warn!(reason, count, "not connected to NATS, retrying");
+            });
+            self.update(|state| match *state {
+                State::Disconnected { since, .. } => State::Disconnected { since, reason },
+                State::Connected(_) => {
+                    let since = Instant::now();
+                    State::Disconnected { since, reason }
+                }
+            });
+            sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
+            backoff = MAX_BACKOFF.min(backoff * 2);
+        }
+    }
+
+    /// Offers `connection` until it closes, and returns why. A reload replaces it, and its requests
+    /// in flight still finish.
+    async fn hold(&self, mut connection: Arc<Connection>, next_server: &mut usize) -> String {
+        loop {
+            self.update(|_| State::Connected(connection.clone()));
+            let reloaded = async {
+                self.reload.notified().await;
+                self.connect(next_server).await
+            };
+            tokio::select! {
+                reason = connection.closed() => return reason,
+                result = reloaded => match result {
+                    Ok(new) => connection = new,
+                    Err(reason) => {
+                        tracing::warn!(reason, "cannot reconnect to NATS, keeping the connection");
+                    }
+                }
+            }
+        }
+    }
+
+    /// Tries each server once, starting after the one that was used last.
+    async fn connect(&self, next_server: &mut usize) -> Result<Arc<Connection>, String> {
+        let servers = self.servers.clone();
+        let servers = spawn_blocking(move || servers.load().map_err(|it| it.to_string())).await;
+        let mut servers = servers.map_err(|error| error.to_string())??;
+        let first = *next_server % servers.len();
+        servers.rotate_left(first);
+        let mut failures = Vec::new();
+        for server in servers {
+            *next_server += 1;
+            let address = server.address.clone();
+            match Connection::open(server, self.timeout).await {
+                Ok(connection) => {
+                    tracing::info!(address, "connected to NATS");
+                    return Ok(Arc::new(connection));
+                }
+                Err(failure) => failures.push(format!("{address}: {failure}")),
+            }
+        }
+        Err(failures.join(". "))
+    }
+
+    fn update(&self, next: impl FnOnce(&State) -> State) {
+        let mut state = lock(&self.state);
+        *state = next(&state);
+        let is_connected = matches!(*state, State::Connected(_));
+        self.readiness.send_replace(is_connected);
+    }
+}

@@ -1,0 +1,145 @@
+//! Builds the headers of a message, and keeps event data from controlling the server.
+
+use async_nats::{HeaderMap, header::NATS_MESSAGE_ID};
+use aws_lc_rs::digest::{Context, SHA256};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+
+use crate::{
+    error::BoxError,
+    routing::{format::Format, message::Message},
+    sink::broker,
+};
+
+/// The server closes the connection if a protocol line exceeds 4 KiB.
+const MAX_SUBJECT_BYTES: usize = 1024;
+
+const CLOUD_EVENTS_PREFIX: &str = "ce-";
+
+/// What is percent-encoded in a header name, besides non-ASCII.
+const NAME: &AsciiSet = &CONTROLS.add(b' ').add(b':');
+
+/// What the CloudEvents NATS binding percent-encodes in a value, besides non-ASCII.
+const ATTRIBUTE: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
+
+#[derive(Clone)]
+pub(super) struct Envelope {
+    pub(super) format: Format,
+    pub(super) is_cloud_events: bool,
+}
+
+impl Envelope {
+    /// Returns the headers of `message`. A `nonce` changes its `Nats-Msg-Id`.
+    pub(super) fn headers(
+        &self,
+        message: &Message,
+        nonce: Option<u64>,
+    ) -> Result<HeaderMap, BoxError> {
+        let prefix = self.is_cloud_events.then_some(CLOUD_EVENTS_PREFIX);
+        let mut fields = broker::headers(message, prefix)?;
+        let is_own = |name: &str| self.format.headers.iter().any(|(own, _)| own == name);
+        fields.retain(|(name, _)| !name.is_empty() && (!is_directive(name) || is_own(name)));
+        if self.is_cloud_events {
+            fields.push(("ce-datacontenttype".into(), message.content_type().into()));
+        }
+        let mut headers = HeaderMap::new();
+        headers.insert(NATS_MESSAGE_ID, message_id(message, &fields, nonce));
+        for (name, mut value) in fields {
+            if self.is_cloud_events && name.starts_with(CLOUD_EVENTS_PREFIX) {
+                value = utf8_percent_encode(&value, ATTRIBUTE).to_string();
+            } else if value.contains(['\r', '\n']) {
+                value = value.replace('\r', "%0D").replace('\n', "%0A");
+            }
+            headers.insert(utf8_percent_encode(&name, NAME).to_string(), value);
+        }
+        Ok(headers)
+    }
+}
+
+/// Returns `true` if the server may act on the header. `Nats-Rollup` erases a stream.
+pub(super) fn is_directive(name: &str) -> bool {
+    let prefix = name.get(..5);
+    prefix.is_some_and(|prefix| prefix.eq_ignore_ascii_case("nats-"))
+}
+
+/// Returns an id that only a retry of the same delivery shares, since the stream drops the second.
+///
+/// Row ids repeat after a failover or truncation, and across databases, and two sinks may render
+/// one row differently. The hash therefore covers the row's stamp and everything that is sent.
+fn message_id(message: &Message, headers: &[(String, String)], nonce: Option<u64>) -> String {
+    let mut hash = Context::new(&SHA256);
+    let mut add = |field: &[u8]| {
+        hash.update(&(field.len() as u64).to_be_bytes());
+        hash.update(field);
+    };
+    add(&message
+        .row
+        .to_ref()
+        .stamp
+        .map_or(0, |it| it.0)
+        .to_be_bytes());
+    add(&message.replays().to_be_bytes());
+    add(&nonce.unwrap_or_default().to_be_bytes());
+    add(message.destination().as_bytes());
+    add(message.body());
+    for (name, value) in headers.iter().filter(|(name, _)| name != "ce-toaattempt") {
+        add(name.as_bytes());
+        add(value.as_bytes());
+    }
+    hex::encode(&hash.finish().as_ref()[..16])
+}
+
+/// Returns why no event may be published to `subject`.
+pub(super) fn subject_error(subject: &str) -> Option<&'static str> {
+    if subject.starts_with('$') || subject.starts_with("_INBOX") {
+        return Some("subjects that start with `$` or `_INBOX` are reserved");
+    }
+    syntax_error(subject)
+}
+
+/// Returns why `subject` is not a literal subject.
+pub(super) fn syntax_error(subject: &str) -> Option<&'static str> {
+    if subject.len() > MAX_SUBJECT_BYTES {
+        Some("expected at most 1024 bytes")
+    } else if subject.contains(|c: char| c.is_whitespace() || c.is_control()) {
+        Some("expected no whitespace or control characters")
+    } else if subject.split('.').any(|it| matches!(it, "" | "*" | ">")) {
+        Some("expected no wildcards and no empty tokens")
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::HashSet, sync::Arc};
+
+    use super::*;
+    use crate::{model::row::Stamp, sink::fixtures::message};
+
+    #[test]
+    fn message_id_is_shared_only_by_retries() {
+        let envelope = Envelope {
+            format: Format::default(),
+            is_cloud_events: true,
+        };
+        let id = |change: fn(&mut Message)| {
+            let mut message = message("1", "{}");
+            change(&mut message);
+            let headers = envelope.headers(&message, None).unwrap();
+            headers.get(NATS_MESSAGE_ID).unwrap().to_string()
+        };
+        assert_eq!(id(|_| {}), id(|it| it.attempt = 2));
+        let changes: [fn(&mut Message); 9] = [
+            |_| {},
+            |it| it.row_id = "2".into(),
+            |it| it.replays = 1,
+            |it| it.replays = 2,
+            |it| it.body = "[]".into(),
+            |it| it.address.destination = "other".into(),
+            |it| Arc::make_mut(&mut it.row).stamp = Some(Stamp(7)),
+            |it| Arc::make_mut(&mut it.message_type).label = "other".into(),
+            |it| Arc::make_mut(&mut it.message_type).component = "tea.cups".into(),
+        ];
+        assert_eq!(HashSet::from(changes.map(id)).len(), changes.len());
+    }
+}
