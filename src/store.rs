@@ -14,6 +14,8 @@ pub(crate) mod check;
 mod conformance;
 #[cfg(feature = "sidecar")]
 mod connect;
+#[cfg(feature = "sidecar")]
+pub(crate) mod copy_trigger;
 pub(crate) mod cursors;
 mod database;
 mod discover;
@@ -64,8 +66,8 @@ pub(crate) use crate::model::transition::REGISTRY_MAX_AGE;
 pub(crate) use crate::model::transition::{DeadDelivery, PendingDelivery};
 #[cfg(feature = "sidecar")]
 pub(crate) use connect::{
-    ConnectError, ConnectOptions, MONGODB, Purpose, connect, ddl, describe_error, has_one_pool,
-    resolve_name, url_kind, validate_url,
+    ConnectError, ConnectOptions, MONGODB, Purpose, connect, copy_trigger_ddl, ddl, describe_error,
+    has_one_pool, resolve_name, url_kind, validate_url,
 };
 #[cfg(any(feature = "mongodb", feature = "sql", feature = "sidecar"))]
 pub(crate) use database::{Database, StoreOptions};

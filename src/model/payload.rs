@@ -31,6 +31,19 @@ impl Payload {
         Ok(Self::Json(to_shared(bytes)))
     }
 
+    /// Returns a JSON payload if `text` is valid as one, and otherwise a binary payload.
+    #[cfg(feature = "sql")]
+    pub(crate) fn json_or_text(mut text: Vec<u8>) -> Self {
+        if str::from_utf8(&text).is_ok_and(|text| json::validate(text).is_ok()) {
+            json::minify(&mut text);
+            return Self::Json(to_shared(text));
+        }
+        Self::Binary {
+            content_type: "text/plain; charset=utf-8".into(),
+            data: to_shared(text),
+        }
+    }
+
     /// Fails if the content type is invalid.
     pub(crate) fn binary(content_type: &str, data: Vec<u8>) -> Result<Self, String> {
         check_content_type(content_type)?;

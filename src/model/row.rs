@@ -56,7 +56,7 @@ pub(crate) struct NamedEvent {
 }
 
 /// In characters. Leaves room for the component prefix in an exchange name.
-const MAX_NAME_LEN: usize = 128;
+pub(crate) const MAX_NAME_LEN: usize = 128;
 
 pub(crate) fn event_name_error(name: &str) -> Option<&'static str> {
     match name {

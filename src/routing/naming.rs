@@ -4,6 +4,10 @@ use crate::model::row::event_name_error;
 
 const SUFFIX: &str = "_outbox";
 
+/// The outbox of an SQL database for which none is named.
+#[cfg(any(feature = "sidecar", feature = "sql"))]
+pub(crate) const DEFAULT_OUTBOX: &str = "outbox";
+
 /// The discovery rule of one database.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Naming {

@@ -9,7 +9,7 @@ use super::sql::{
     self, TableName,
     connect::{Target, dialect},
 };
-use super::{DatabaseRef, DdlOptions, url_file};
+use super::{DatabaseRef, DdlOptions, copy_trigger::CopyTrigger, url_file};
 use crate::error::{Error, Result};
 
 const UNKNOWN_SCHEME: &str = "expected a URL that starts with mongodb://, postgres://, mysql:// or \
@@ -181,12 +181,36 @@ pub(crate) fn ddl(
     if let Some(dialect) = dialect(url) {
         return sql::ddl::statements(dialect, schema, names, options);
     }
-    Err(Error::setting(
-        "--print",
-        "argument",
-        "",
-        "MongoDB has no DDL; omit the option",
-    ))
+    Err(no_ddl())
+}
+
+/// Returns the statements that make `trigger` copy to `outbox`, or remove it if that is `None`.
+#[cfg_attr(
+    not(feature = "sql"),
+    expect(unused_variables, reason = "only SQL needs it")
+)]
+pub(crate) fn copy_trigger_ddl(
+    url: &str,
+    schema: Option<&str>,
+    trigger: &CopyTrigger,
+    outbox: Option<&str>,
+) -> Result<Vec<String>> {
+    #[cfg(feature = "sql")]
+    if let Some(dialect) = dialect(url) {
+        schema.map_or(Ok(()), |name| TableName::check_schema(name, dialect))?;
+        let script = sql::copy_trigger::Script {
+            dialect,
+            schema,
+            source: &trigger.source,
+        };
+        return outbox.map_or_else(|| script.remove(), |it| script.install(trigger, it));
+    }
+    Err(no_ddl())
+}
+
+fn no_ddl() -> Error {
+    let expected = "MongoDB has no DDL; omit the option";
+    Error::setting("--print", "argument", "", expected)
 }
 
 /// Formats `error`, adding a remedy for common driver errors.

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use super::{
     ConnectError, ConnectOptions, NameFilter,
     check::{ServerReport, Wording},
+    copy_trigger::CopyTriggers,
     cursors::Watermarks,
     feed::{Collections, InsertFeed},
 };
@@ -79,6 +80,12 @@ pub(crate) trait Database: Metadata + Send + Sync {
     #[cfg(feature = "sidecar")]
     fn can_limit_size(&self) -> bool {
         false
+    }
+
+    /// Returns `None` if the database has no triggers.
+    #[cfg(feature = "sidecar")]
+    fn copy_triggers(&self) -> Option<&dyn CopyTriggers> {
+        None
     }
 
     /// Returns the product's name in findings and health checks, such as `mongodb`.

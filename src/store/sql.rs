@@ -13,6 +13,8 @@ mod backlog;
 #[cfg(feature = "sidecar")]
 pub(super) mod connect;
 mod connector;
+#[cfg(feature = "sidecar")]
+pub(super) mod copy_trigger;
 mod counters;
 mod database;
 #[cfg(feature = "sidecar")]

@@ -11,6 +11,7 @@ mod edge_cases;
 mod errors;
 mod failover;
 mod fixture;
+mod from;
 mod health;
 mod indexes;
 mod library;

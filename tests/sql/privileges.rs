@@ -14,7 +14,7 @@ use crate::fixture::{Fixture, count, engine};
 
 const PASSWORD: &str = "correct-horse";
 
-const RELAY: &[&str] = &[
+pub const RELAY: &[&str] = &[
     "SELECT, UPDATE, DELETE ON outbox",
     "SELECT, INSERT, UPDATE, DELETE ON outbox_deliveries",
     "SELECT, INSERT, UPDATE, DELETE ON outbox_meta",
@@ -22,18 +22,18 @@ const RELAY: &[&str] = &[
 
 const INIT_ORDERED: &[&str] = &["init", "--ordered"];
 
-fn is_mysql() -> bool {
+pub fn is_mysql() -> bool {
     matches!(engine(), Engine::MySql | Engine::MariaDb)
 }
 
-struct User {
-    name: String,
-    url: String,
+pub struct User {
+    pub name: String,
+    pub url: String,
 }
 
 impl User {
     /// Each of `grants` is the text between `GRANT` and `TO`.
-    async fn create(fixture: &Fixture, grants: &[&str]) -> Self {
+    pub async fn create(fixture: &Fixture, grants: &[&str]) -> Self {
         let name = unique("user");
         let identified = match engine() {
             Engine::Postgres => "PASSWORD",
@@ -51,7 +51,7 @@ impl User {
     }
 
     /// Connects anew, because MySQL caches privileges in the session.
-    async fn execute(&self, sql: &str) -> sqlx::Result<()> {
+    pub async fn execute(&self, sql: &str) -> sqlx::Result<()> {
         let mut connection = AnyConnection::connect(&self.url).await?;
         connection.execute(AssertSqlSafe(sql)).await.map(drop)
     }

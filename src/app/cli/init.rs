@@ -1,8 +1,11 @@
 //! The `init` command.
 
+mod from;
+
 use clap::Args;
 use serde_json::{Value, json};
 
+use self::from::FromTable;
 use super::{
     failure::{CliError, CliResult},
     options::Options,
@@ -16,11 +19,12 @@ use crate::{
     model::retention::Retention,
     routing::{
         component::{Component, Origin},
-        naming::is_valid_name,
+        naming::{DEFAULT_OUTBOX, is_valid_name},
     },
     store::{
         self, DatabaseRef, DdlOptions, InitOptions, StoreOptions,
         check::DriftKind,
+        copy_trigger::{CopyTrigger, CopyTriggers},
         migration::{self, LATEST, MIGRATIONS, Migration},
         registry::{Author, Registry, RegistrySnapshot},
     },
@@ -38,7 +42,8 @@ const BREAKPOINT: &str = "\n-- --> statement-breakpoint\n";
 #[command(after_help = "Examples:
   toa-outbox init --store 'mongodb://localhost/tea?replicaSet=rs0' tea_pots_outbox
   toa-outbox init --store postgres://localhost/tea --name tea.pots
-  toa-outbox init --store postgres://localhost/tea --ordered --print")]
+  toa-outbox init --store postgres://localhost/tea --ordered --print
+  toa-outbox init --store postgres://localhost/tea events_outbox --from outboxevent")]
 pub(super) struct Init {
     /// The outboxes, such as tea_pots_outbox [default: those of all components, or else the table
     /// outbox]
@@ -79,6 +84,8 @@ pub(super) struct Init {
     clear_embedded: bool,
     #[command(flatten)]
     target: Target,
+    #[command(flatten)]
+    from: FromTable,
 }
 
 /// An outbox to initialize.
@@ -95,13 +102,30 @@ impl Init {
         for name in &mut self.outboxes {
             *name = store::resolve_name(&url, name, &mut config.process.schema)?;
         }
+        let trigger = self.from.trigger()?;
+        if let Some(trigger) = trigger
+            .as_ref()
+            .filter(|_| store::url_kind(&url) == store::MONGODB)
+        {
+            return Err(no_triggers(trigger));
+        }
         if self.print {
-            let statements = self.ddl(&url, &config)?;
+            let statements = self.ddl(&url, &config, trigger.as_ref())?;
             let json = json!({ "statements": statements });
             return Ok(Output::new(options.json).print(&json, statements.join(BREAKPOINT))?);
         }
-        config.process.may_create = true;
+        config.process.may_create = trigger.is_none();
         let database = config.connect().await?;
+        let copy = match &trigger {
+            Some(it) => Some((database.copy_triggers().ok_or_else(|| no_triggers(it))?, it)),
+            None => None,
+        };
+        if let Some((triggers, trigger)) = copy {
+            if self.from.remove {
+                return remove_trigger(triggers, trigger, options).await;
+            }
+            triggers.check_source(trigger).await?;
+        }
         if self.max_size.is_some() && !database.can_limit_size() {
             return Err(
                 invalid_arg("--max-size", "", "only SQLite supports it; omit the option").into(),
@@ -124,24 +148,41 @@ impl Init {
         }
         self.check_single(outboxes.len())?;
         for outbox in &outboxes {
+            if let Some(trigger) = &trigger {
+                check_distinct(trigger, &outbox.component.outbox_collection(), &config)?;
+            }
             snapshot.check_format(&outbox.component.outbox_collection())?;
             self.check_renamed(outbox, &database, &snapshot).await?;
         }
         let mut output = Output::best_effort(options.json);
         for outbox in &outboxes {
-            let (json, lines) = self.init(outbox, &config, &database, &snapshot).await?;
+            let (json, lines) = self
+                .init(outbox, copy, &config, &database, &snapshot)
+                .await?;
             output.print(&json, lines.join("\n"))?;
         }
         Ok(())
     }
 
-    fn ddl(&self, url: &str, config: &Config) -> Result<Vec<String>, Error> {
+    fn ddl(
+        &self,
+        url: &str,
+        config: &Config,
+        trigger: Option<&CopyTrigger>,
+    ) -> Result<Vec<String>, Error> {
+        let schema = config.process.schema.as_deref();
+        if let Some(trigger) = trigger.filter(|_| self.from.remove) {
+            return store::copy_trigger_ddl(url, schema, trigger, None);
+        }
         let mut tables = self.outboxes.clone();
         if tables.is_empty() {
             let mut schema = config.process.schema.clone();
             for name in config.components.iter().map(Component::outbox_collection) {
                 tables.push(store::resolve_name(url, &name, &mut schema)?);
             }
+        }
+        if tables.is_empty() {
+            tables.push(DEFAULT_OUTBOX.into());
         }
         self.check_single(tables.len())?;
         let options = DdlOptions {
@@ -154,17 +195,26 @@ impl Init {
             name: self.name.as_deref(),
             retention: config.settings.retention,
         };
-        store::ddl(url, config.process.schema.as_deref(), &tables, &options)
+        let mut statements = store::ddl(url, schema, &tables, &options)?;
+        if let Some((trigger, outbox)) = trigger.zip(tables.first()) {
+            check_distinct(trigger, outbox, config)?;
+            statements.extend(store::copy_trigger_ddl(url, schema, trigger, Some(outbox))?);
+        }
+        Ok(statements)
     }
 
     fn check_single(&self, outboxes: usize) -> Result<(), Error> {
-        match &self.name {
-            Some(name) if outboxes > 1 => {
-                let expected =
-                    format!("it names one outbox, but {outboxes} are selected; pass one");
-                Err(invalid_arg("--name", name, expected))
-            }
-            _ => Ok(()),
+        let expected =
+            |verb| format!("it {verb} one outbox, but {outboxes} are selected; pass one");
+        match (&self.name, &self.from.source) {
+            _ if outboxes <= 1 => Ok(()),
+            (Some(name), _) => Err(invalid_arg("--name", name, expected("names"))),
+            (_, Some(source)) => Err(invalid_arg(
+                "--from",
+                &source.to_string(),
+                expected("fills"),
+            )),
+            (None, None) => Ok(()),
         }
     }
 
@@ -237,6 +287,7 @@ impl Init {
     async fn init(
         &self,
         outbox: &Selected,
+        copy: Option<(&dyn CopyTriggers, &CopyTrigger)>,
         config: &Config,
         database: &DatabaseRef,
         snapshot: &RegistrySnapshot,
@@ -302,14 +353,33 @@ impl Init {
         if self.clear_embedded && registry.clear_embedded(collection).await? {
             report("no longer embedded".into());
         }
+        let mut installed = None;
+        if let Some((triggers, trigger)) = copy {
+            let it = installed.insert(triggers.install(trigger, collection).await?);
+            let existing = match trigger.unsent {
+                Some(_) => "its unsent rows are copied too",
+                None => "existing rows are copied only with --unsent",
+            };
+            report(format!(
+                "trigger {} copies the inserts into {}; {existing}",
+                it.trigger, trigger.source
+            ));
+        }
         // The outbox is ready even if this user may not list collections.
         let drift = store.schema().drift(retention).await;
-        let warnings: Vec<_> = drift
+        let mut warnings: Vec<_> = drift
             .iter()
             .flatten()
             .filter(|drift| matches!(drift.kind, DriftKind::Unmanaged | DriftKind::Broken))
             .map(|drift| format!("{}; {}", drift.message, drift.remedy))
             .collect();
+        if ordered && copy.is_some() {
+            warnings.push(
+                "with key counters, transactions that write the same keys in a different order can \
+                 deadlock; unless the application retries those, use order = \"commit\" instead"
+                    .into(),
+            );
+        }
         let mut json = json!({
             "outbox": collection,
             "name": name,
@@ -317,7 +387,13 @@ impl Init {
             "version": manifest.version,
             "warnings": warnings,
         });
-        if let Some(definer) = store.schema().definer().await? {
+        let mut definer = store.schema().definer().await?;
+        if let Some(((_, trigger), installed)) = copy.zip(installed) {
+            json["from"] = trigger.source.to_string().into();
+            json["trigger"] = installed.trigger.into();
+            definer = installed.definer;
+        }
+        if let Some(definer) = definer {
             report(format!(
                 "the definer of its triggers is {definer}; keep that account and its privileges, or every insert fails"
             ));
@@ -326,6 +402,42 @@ impl Init {
         lines.extend(warnings.iter().map(|text| format!("warning: {text}")));
         Ok((json, lines))
     }
+}
+
+async fn remove_trigger(
+    triggers: &dyn CopyTriggers,
+    trigger: &CopyTrigger,
+    options: &Options,
+) -> CliResult {
+    let source = &trigger.source;
+    let was_active = triggers.remove(source).await?;
+    let text = if was_active {
+        format!("{source}: removed the trigger; new rows are no longer copied")
+    } else {
+        format!("{source}: no trigger was copying its rows")
+    };
+    let json = json!({ "from": source.to_string(), "removed": was_active });
+    Ok(Output::best_effort(options.json).print(&json, text)?)
+}
+
+fn no_triggers(trigger: &CopyTrigger) -> CliError {
+    let expected = "it needs an SQL database, because MongoDB has no triggers; change the \
+                    application to write to the outbox instead";
+    invalid_arg("--from", &trigger.source.to_string(), expected).into()
+}
+
+/// Debezium's table is often called `outbox`, like our default.
+fn check_distinct(trigger: &CopyTrigger, outbox: &str, config: &Config) -> Result<(), Error> {
+    let source = &trigger.source;
+    let schema = source.schema.as_ref().map(|it| it.as_str());
+    let is_same_schema = schema.is_none() || schema == config.process.schema.as_deref();
+    if !is_same_schema || source.table.as_str() != outbox {
+        return Ok(());
+    }
+    let expected = format!(
+        "the new outbox needs a name of its own; run `toa-outbox init events_outbox --from {source}`"
+    );
+    Err(invalid_arg("--from", &source.to_string(), expected))
 }
 
 fn parse_name(text: &str) -> Result<String, &'static str> {

@@ -22,7 +22,7 @@ use super::{
 use crate::{
     error::{ConnectionError, Error, Result, SqlFailure},
     model::{issue::IssueKind, lock::lock, settings::Settings},
-    routing::naming::Naming,
+    routing::naming::{DEFAULT_OUTBOX, Naming},
     store::{Database, NewRows, RelayGuard, RelayRole, StoreRef, discover::Contents},
 };
 #[cfg(feature = "sidecar")]
@@ -31,11 +31,10 @@ use crate::{
     store::{
         ConnectError, ConnectOptions, NameFilter,
         check::{ClockSkew, ServerReport, Wording},
+        copy_trigger::CopyTriggers,
         feed::{Collections, InsertFeed},
     },
 };
-
-pub(super) const DEFAULT_OUTBOX: &str = "outbox";
 
 /// The range of the delay between polls for new rows.
 pub(super) const MIN_POLL_DELAY: Duration = Duration::from_millis(10);
@@ -342,6 +341,11 @@ impl Database for SqlDatabase {
     #[cfg(feature = "sidecar")]
     fn can_limit_size(&self) -> bool {
         self.dialect == Dialect::Sqlite
+    }
+
+    #[cfg(feature = "sidecar")]
+    fn copy_triggers(&self) -> Option<&dyn CopyTriggers> {
+        Some(self)
     }
 
     #[cfg(feature = "sidecar")]

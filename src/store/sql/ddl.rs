@@ -4,7 +4,6 @@ use serde_json::json;
 
 use super::{
     Dialect, TableName,
-    database::DEFAULT_OUTBOX,
     metadata::record_name,
     schema::{META, Section, render},
 };
@@ -20,18 +19,15 @@ const SAVE_LOCK_TIMEOUT: &str =
 const RESTORE_LOCK_TIMEOUT: &str = "SELECT set_config('lock_timeout', saved, true)
 FROM current_setting('toa_outbox.lock_timeout', true) AS saved WHERE saved <> '';";
 
-/// Returns the statements that create `tables`, or the default outbox if there are none. Each starts
-/// with its comments and ends with a semicolon.
+/// Returns the statements that create `tables`. Each starts with its comments and ends with a
+/// semicolon.
 pub(in crate::store) fn statements(
     dialect: Dialect,
     schema: Option<&str>,
     tables: &[String],
     options: &DdlOptions<'_>,
 ) -> Result<Vec<String>> {
-    let names = tables.iter().map(String::as_str);
-    let tables: Vec<_> = names
-        .chain(tables.is_empty().then_some(DEFAULT_OUTBOX))
-        .collect();
+    let tables = Vec::from_iter(tables.iter().map(String::as_str));
     let inbox = options.inbox.map(|name| parse_inbox(name, &tables));
     let inbox = inbox.transpose()?;
     let inbox_schema = inbox.as_ref().and_then(|it| it.schema.as_deref());
@@ -76,7 +72,7 @@ fn parse_inbox(name: &str, outboxes: &[&str]) -> Result<TableName> {
 
 /// Splits our own migrations, in which a statement ends with a line, and a block that contains
 /// semicolons ends with an unindented `END`.
-fn split(script: &str) -> Vec<String> {
+pub(super) fn split(script: &str) -> Vec<String> {
     let (mut statements, mut lines, mut is_in_block) = (Vec::new(), Vec::new(), false);
     for line in script.lines().filter(|line| !line.is_empty()) {
         lines.push(line);

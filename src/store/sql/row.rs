@@ -34,6 +34,10 @@ pub(super) const UNSCHEDULED: i64 = -1;
 /// The size limit of a payload with its headers. A larger row is malformed, and is never read.
 pub(super) const MAX_BYTES: usize = 16 << 20;
 
+/// The `content_type` of text that is JSON if we can parse it, and otherwise a binary payload.
+/// The databases disagree with us and each other on what JSON is, so a trigger cannot decide that.
+pub(super) const MAYBE_JSON: &str = "text/x-maybe-json";
+
 /// An expression for a row's [`Stamp`](crate::model::row::Stamp): 20 bits of `id` and 42 of
 /// `created_at`. The time tells a row from a former one, and the id from one of the same statement.
 pub(super) const STAMP: &str = "(id % 1048576 * 4398046511104 + created_at % 4398046511104)";
@@ -206,10 +210,12 @@ fn try_decode(
         |stored: &str| stored.eq_ignore_ascii_case(&digest(name, key, headers, content));
     let is_intact = record.text(column::DIGEST).map(is_intact);
     let payload = match bytes.zip(content_type) {
+        Some((bytes, MAYBE_JSON)) => Payload::json_or_text(bytes),
         Some((bytes, content_type)) => Payload::binary(content_type, bytes)?,
         None if is_binary_marker(&json) => {
             return Err("neither payload nor payload_bytes is set".into());
         }
+        None if content_type == Some(MAYBE_JSON) => Payload::json_or_text(json.into_bytes()),
         None => Payload::json(json)?,
     };
     match is_intact {

@@ -69,7 +69,7 @@ impl TableName {
         })
     }
 
-    pub(super) fn check_schema(name: &str, dialect: Dialect) -> Result<()> {
+    pub(in crate::store) fn check_schema(name: &str, dialect: Dialect) -> Result<()> {
         let expected = match dialect {
             Dialect::Sqlite => "SQLite has no schemas; use an unqualified table name",
             _ if is_identifier(name, MAX_NAME_LEN) => return Ok(()),
@@ -431,10 +431,13 @@ impl SqlDatabase {
         super::update::retry_conflicts(|| self.try_create(section, table)).await
     }
 
-    async fn try_create(&self, section: Section, table: &str) -> Result<()> {
-        // Asked first, because a pooler may have no second connection while the transaction is open.
-        let has_numbers = section == Section::Keys && self.has_numbered_backlog(table).await?;
-        let mut session = self.session("creating the schema", table).await?;
+    /// Starts a transaction for DDL.
+    pub(super) async fn ddl_session(
+        &self,
+        operation: &'static str,
+        table: &str,
+    ) -> Result<Session> {
+        let mut session = self.session(operation, table).await?;
         if self.dialect == Dialect::MySql {
             session.mark_altered();
         }
@@ -451,6 +454,13 @@ impl SqlDatabase {
             Dialect::MySql => session.script("SET SESSION lock_wait_timeout = 1").await?,
             Dialect::Sqlite => {}
         }
+        Ok(session)
+    }
+
+    async fn try_create(&self, section: Section, table: &str) -> Result<()> {
+        // Asked first, because a pooler may have no second connection while the transaction is open.
+        let has_numbers = section == Section::Keys && self.has_numbered_backlog(table).await?;
+        let mut session = self.ddl_session("creating the schema", table).await?;
         let has_definer = (self.dialect, section) == (Dialect::MySql, Section::Keys);
         if self.dialect == Dialect::MySql && matches!(section, Section::Outbox | Section::Keys) {
             // These scripts check and change the schema in separate statements.

@@ -670,6 +670,7 @@ impl Schema for Table {
         if is_complete {
             drift.extend(self.derived_drift().await?);
         }
+        drift.extend(database.copy_trigger_drift(name).await?);
         Ok(drift)
     }
 

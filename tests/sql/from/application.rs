@@ -1,0 +1,174 @@
+//! The application notices nothing of the trigger.
+
+use sqlx::{AssertSqlSafe, Executor, Row};
+use test_support::{sql::Engine, store_test};
+
+use super::{COLUMNS, INIT, copied_ids, insert, serial_id, setup};
+use crate::{
+    fixture::{count, engine},
+    privileges::{RELAY, User, is_mysql},
+};
+
+#[store_test(sql, pgbouncer)]
+#[tokio::test]
+async fn deleted_rows_are_delivered_and_rolled_back_ones_are_not() {
+    let (fixture, _pooler) = setup(COLUMNS).await;
+    fixture.run(INIT).await;
+    let [deleted, undone, partly] = ["deleted", "undone", "partly"].map(|id| insert(id, "k"));
+    let script = format!(
+        "BEGIN; {undone}; ROLLBACK;
+         BEGIN; {deleted}; UPDATE legacy SET id = 'changed'; DELETE FROM legacy;
+         SAVEPOINT inner_work; {partly}; ROLLBACK TO SAVEPOINT inner_work; COMMIT"
+    );
+    fixture.database.execute(&script).await;
+    assert_eq!(copied_ids(&fixture).await, ["deleted"]);
+    let _sidecar = fixture.start();
+    fixture.wait_drained().await;
+    assert_eq!(fixture.distinct("hook"), 1);
+}
+
+#[store_test(sql)]
+#[tokio::test]
+async fn generated_ids_and_row_counts_are_unchanged() {
+    let (fixture, _) = setup(&COLUMNS.replacen("id text", serial_id(), 1)).await;
+    fixture.run(INIT).await;
+    // The ids of the two tables must differ.
+    for id in ["a", "b", "c"] {
+        fixture.insert(id).await;
+    }
+    let mut tx = fixture.database.pool.begin().await.unwrap();
+    let insert = "INSERT INTO legacy (payload) VALUES ('1')";
+    let done = tx.execute(insert).await.unwrap();
+    assert_eq!(done.rows_affected(), 1);
+    let last_id = match engine() {
+        Engine::Postgres => "SELECT lastval()",
+        Engine::Sqlite => "SELECT last_insert_rowid()",
+        _ => "SELECT CAST(last_insert_id() AS signed)",
+    };
+    assert_eq!(tx.fetch_one(last_id).await.unwrap().get::<i64, _>(0), 1);
+    if is_mysql() {
+        assert_eq!(done.last_insert_id(), Some(1));
+        let own_id = "INSERT INTO legacy (id, payload) VALUES (9, '1')";
+        assert_eq!(tx.execute(own_id).await.unwrap().last_insert_id(), Some(9));
+    } else {
+        let returned = tx.fetch_one(AssertSqlSafe(format!("{insert} RETURNING id")));
+        assert_eq!(returned.await.unwrap().get::<i64, _>(0), 2);
+    }
+    let several = tx.execute("INSERT INTO legacy (payload) VALUES ('1'), ('not JSON')");
+    assert_eq!(several.await.unwrap().rows_affected(), 2);
+    tx.commit().await.unwrap();
+    assert_eq!(count(&fixture.database, "outbox").await, 7);
+}
+
+#[store_test(postgres, mysql, mariadb)]
+#[tokio::test]
+async fn keys_in_opposite_order_do_not_deadlock() {
+    let (fixture, _) = setup(COLUMNS).await;
+    fixture.run(INIT).await;
+    let pool = &fixture.database.pool;
+    let (mut one, mut two) = (pool.begin().await.unwrap(), pool.begin().await.unwrap());
+    for (first, second) in [("a", "b"), ("b", "a")] {
+        one.execute(AssertSqlSafe(insert("one", first)))
+            .await
+            .unwrap();
+        two.execute(AssertSqlSafe(insert("two", second)))
+            .await
+            .unwrap();
+    }
+    two.commit().await.unwrap();
+    one.commit().await.unwrap();
+    let expected = match engine() {
+        Engine::Postgres => ["two", "two", "one", "one"],
+        _ => ["one", "two", "one", "two"],
+    };
+    assert_eq!(copied_ids(&fixture).await, expected);
+
+    let output = fixture
+        .run(&["init", "--from", "legacy", "--ordered"])
+        .await;
+    assert!(output.stdout.contains("deadlock"), "{output:?}");
+}
+
+#[store_test(postgres, mysql, mariadb)]
+#[tokio::test]
+async fn neither_writer_nor_relay_needs_a_new_privilege() {
+    let (mut fixture, _) = setup(COLUMNS).await;
+    fixture.run(INIT).await;
+    let writer = User::create(&fixture, &["INSERT ON legacy"]).await;
+    writer.execute(&insert("1", "k")).await.unwrap();
+    assert_eq!(copied_ids(&fixture).await, ["1"]);
+
+    let relay = User::create(&fixture, RELAY).await;
+    fixture.url.clone_from(&relay.url);
+    fixture.run(&["check"]).await;
+    fixture.database.execute("DROP TABLE legacy").await;
+    fixture
+        .assert_fails(&["check"], "missing or disabled")
+        .await;
+}
+
+#[store_test(postgres)]
+#[tokio::test]
+async fn writer_cannot_hijack_the_function() {
+    let (fixture, _) = setup(COLUMNS).await;
+    let writer = User::create(&fixture, &["INSERT ON legacy", "CREATE ON SCHEMA public"]).await;
+    let defaults = format!(
+        "ALTER DEFAULT PRIVILEGES GRANT ALL ON FUNCTIONS TO {}",
+        writer.name
+    );
+    fixture.database.execute(&defaults).await;
+    fixture.run(INIT).await;
+    let shadow = "SET search_path = pg_temp, public, pg_catalog;
+        CREATE TEMP TABLE outbox (LIKE pg_catalog.pg_am);
+        CREATE FUNCTION public.length(bytea) RETURNS int LANGUAGE sql AS 'SELECT 1 / 0'";
+    let script = format!("{shadow}; {}", insert("1", "k"));
+    writer.execute(&script).await.unwrap();
+    assert_eq!(copied_ids(&fixture).await, ["1"]);
+
+    let attach = "CREATE TABLE own (id text); CREATE TRIGGER own AFTER INSERT ON own
+                  FOR EACH ROW EXECUTE FUNCTION toa_outbox_from_legacy()";
+    let error = writer.execute(attach).await.unwrap_err().to_string();
+    assert!(error.contains("permission denied for function"), "{error}");
+}
+
+#[store_test(postgres)]
+#[tokio::test]
+async fn owner_can_add_partitions() {
+    let (fixture, _) = setup(COLUMNS).await;
+    let owner = User::create(&fixture, &["CREATE ON SCHEMA public"]).await;
+    fixture.database.execute("DROP TABLE legacy").await;
+    let create = format!("CREATE TABLE legacy ({COLUMNS}) PARTITION BY LIST (id)");
+    owner.execute(&create).await.unwrap();
+    fixture.run(INIT).await;
+    let add = "CREATE TABLE rest PARTITION OF legacy DEFAULT";
+    let script = format!("{add}; {}", insert("1", "k"));
+    owner.execute(&script).await.unwrap();
+    assert_eq!(copied_ids(&fixture).await, ["1"]);
+
+    let disable = "ALTER TABLE rest DISABLE TRIGGER toa_outbox_from_legacy";
+    owner.execute(disable).await.unwrap();
+    fixture
+        .assert_fails(&["check"], "missing or disabled")
+        .await;
+    fixture.run(INIT).await;
+    owner.execute(&insert("2", "k")).await.unwrap();
+    assert_eq!(copied_ids(&fixture).await, ["1", "2"]);
+}
+
+#[store_test(postgres)]
+#[tokio::test]
+async fn open_sessions_survive_a_migration_of_the_table() {
+    let (fixture, _) = setup(COLUMNS).await;
+    fixture.run(INIT).await;
+    let mut connection = fixture.database.pool.acquire().await.unwrap();
+    for sql in [
+        &insert("1", "k"),
+        "ALTER TABLE legacy ALTER id TYPE bigint USING id::bigint, ADD note text",
+        &insert("2", "k"),
+        "ALTER TABLE legacy RENAME TO renamed",
+        &insert("3", "k").replace("legacy", "renamed"),
+    ] {
+        connection.execute(AssertSqlSafe(sql)).await.unwrap();
+    }
+    assert_eq!(copied_ids(&fixture).await, ["1", "2", "3"]);
+}
