@@ -32,7 +32,8 @@
 //!
 //! Numbers of all types compare by value. Arithmetic needs operands of the same type, and a decimal
 //! must first be converted with `double`, `int` or `string`, so it is never rounded implicitly.
-//! `string` formats a timestamp with exactly three fractional digits.
+//! `string` formats a timestamp with exactly three fractional digits. `quote` formats a string or
+//! null as JSON.
 //!
 //! A missing field, or a field of a null `origin`, is an error that fails the delivery. Guard such
 //! fields: `origin != null && has(origin.size) && origin.size > 1`.

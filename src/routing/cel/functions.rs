@@ -1,4 +1,4 @@
-//! Extends the standard library with decimals and with timestamps of a fixed precision.
+//! Extends the standard library with decimals, timestamps of a fixed precision and `quote`.
 //!
 //! The `cel` crate does not allow overriding an operator or a standard overload, and its numbers
 //! are unequal to any custom type. [`redirect`] therefore renames such calls to the functions here.
@@ -18,8 +18,8 @@ use cel::{
         functions::Function,
         traits::Indexer,
         types::{
-            CelBool, CelDouble, CelInt, CelList, CelMap, CelOptional, CelString, CelTimestamp,
-            DYN_TYPE, Type,
+            CelBool, CelDouble, CelInt, CelList, CelMap, CelNull, CelOptional, CelString,
+            CelTimestamp, DYN_TYPE, Type,
         },
         value::{CowVal, Val},
     },
@@ -67,6 +67,7 @@ pub(super) static STDLIB: LazyLock<Arc<Env>> = LazyLock::new(|| {
     add(&mut env, &replacement(STRING), vec![DYN_TYPE], to_string);
     add(&mut env, "double", vec![DECIMAL_TYPE.to_owned()], to_double);
     add(&mut env, "int", vec![DECIMAL_TYPE.to_owned()], to_int);
+    add(&mut env, "quote", vec![DYN_TYPE], quote);
     Arc::new(env)
 });
 
@@ -208,6 +209,37 @@ fn to_int<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
             "the decimal does not fit in an int; use double(…)",
         )),
     }
+}
+
+/// Escapes exactly like Kafka Connect's `JsonConverter`, because a key's bytes decide its partition.
+fn quote<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    if args[0].downcast_ref::<CelNull>().is_some() {
+        return Ok(CowVal::owned(CelString::from("null".to_owned())));
+    }
+    let text = args[0].downcast_ref::<CelString>();
+    let mut json = String::from('"');
+    for c in text
+        .ok_or_else(|| no_overload("quote", &args))?
+        .inner()
+        .chars()
+    {
+        match c {
+            '"' | '\\' => json.extend(['\\', c]),
+            '\u{8}' => json += r"\b",
+            '\u{c}' => json += r"\f",
+            '\n' => json += r"\n",
+            '\r' => json += r"\r",
+            '\t' => json += r"\t",
+            ' '..='\u{ffff}' => json.push(c),
+            _ => {
+                for unit in c.encode_utf16(&mut [0; 2]) {
+                    json += &format!(r"\u{unit:04X}");
+                }
+            }
+        }
+    }
+    json.push('"');
+    Ok(CowVal::owned(CelString::from(json)))
 }
 
 fn boolean<'b, 'v>(value: bool) -> CowVal<'b, 'v> {

@@ -65,6 +65,7 @@ fn conditions_see_the_whole_event() {
         "double(state.price) > 9.5 && state.half < 1",
         "state.stamp.t == 7",
         "state.empty == null",
+        r#"quote(state.empty) == 'null' && quote(input + '"\né😀') == r'"boil\"\né\uD83D\uDE00"'"#,
         "state.tags == ['hot', 'new'] && 'hot' in state.tags && state.tags[0] == 'hot'",
         "state.cups.exists(cup, cup.size > 2) && state.cups.map(cup, cup.size) == [1, 3]",
         "state.cups.filter(state, state.size > 2).size() == 1",
