@@ -58,6 +58,7 @@ impl<S: Store> Debezium<S> {
         // A suspended process ignores Ctrl-C, so it must die with the benchmark.
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "java"]);
+        command.arg("-Dorg.slf4j.simpleLogger.defaultLogLevel=off");
         command.args(["-Xmx1g", "-cp", &format!("{LIB_DIR}/*"), SOURCE]);
         command.args([&broker().await.rabbit.uri(), &db.queue().component]);
         command.arg(offsets.path().join("offsets"));

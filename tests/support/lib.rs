@@ -5,6 +5,7 @@
 //! - [`ShardedCluster`]: a private cluster of two shards behind `mongos`
 //! - [`sql`]: private PostgreSQL, MySQL and MariaDB servers, PgBouncer, and SQLite files
 //! - [`kafka`], [`nats`]: brokers and their clusters, with clients independent of the sinks'
+//! - [`Debezium`]: Kafka Connect with Debezium's connectors
 //! - [`Proxy`]: a TCP proxy that can disconnect, blackhole, delay or redirect traffic
 //! - [`CertAuthority`]: certificates for TLS tests
 //! - [`TestConsumer`]: an AMQP consumer that records every delivery
@@ -26,6 +27,7 @@ mod checker;
 mod child_process;
 mod clock;
 mod commits;
+mod debezium;
 mod eventually;
 mod http_get;
 mod isolation;
@@ -57,6 +59,7 @@ pub use broker_node::BrokerNode;
 pub use checker::{Delivery, TestConsumer};
 pub use clock::ClockOffset;
 pub use commits::{CommitLog, rewinds};
+pub use debezium::Debezium;
 pub use eventually::{Condition, eventually};
 pub use http_get::http_get;
 pub use isolation::{child_test, run_isolated};

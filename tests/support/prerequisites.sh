@@ -102,9 +102,7 @@ for group in "$@"; do
     debezium)
         # Without a JDK, the benchmark skips the comparison with Debezium.
         has javac || continue
-        python3 -m pip --version >/dev/null 2>&1 || package 'Python 3 with pip' python3-pip
-        [[ -e /usr/share/java/amqp-client.jar ]] ||
-            package 'the RabbitMQ Java client' librabbitmq-client-java
+        has mvn || package Maven maven
         ;;
     *)
         echo "prerequisites.sh: unknown group: $group" >&2
