@@ -28,6 +28,7 @@ nav:
       - Ordering: guides/ordering.md
       - Routing: guides/routing.md
       - Migration tools: guides/migration-tools.md
+      - Switching from Debezium: guides/debezium.md
       - Python: guides/python.md
       - Node.js: guides/node.md
       - Rust: guides/rust.md
