@@ -327,7 +327,8 @@ kind = "http"\nurl = "http://{key}/hunter2" => `sink[0].url` (toa-outbox.toml li
 kind = "http"\nurl = "http://x/hunter2/{key}"\nbatch_size = 2 => `sink[0].url` (toa-outbox.toml line 4) | remove `batch_size`
 kind = "http"\nurl = "http://x"\nheaders = { a = "hunter2{key" } => `sink[0].headers.a` (toa-outbox.toml line 5) | CEL
 kind = "http"\nurl = "http://x"\nheaders = { a = "{key}" }\nbatch_size = 2 => `sink[0].headers.a` (toa-outbox.toml line 5) | remove `batch_size`
-kind = "http"\nurl = "http://x"\nheaders = { host = "{key}" } => `sink[0].headers.host` (toa-outbox.toml line 5) | controls this header
+kind = "http"\nurl = "http://x"\nheaders = { host = "{key}" } => `sink[0].headers.host` (toa-outbox.toml line 5) | must not choose the host
+kind = "http"\nurl = "http://x"\nheaders = { toa-row = "{key}" } => `sink[0].headers.toa-row` (toa-outbox.toml line 5) | controls this header
 "#,
     );
 }

@@ -4,7 +4,7 @@ use bson::Bson;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{
     Url,
-    header::{HeaderMap, HeaderName},
+    header::{HOST, HeaderMap, HeaderName},
 };
 
 use super::{headers::is_reserved, invalid_setting};
@@ -68,6 +68,10 @@ impl Templates {
             let setting = format!("headers.{name}");
             if is_reserved(&header) {
                 return Err(invalid_setting(&setting, "the sink controls this header"));
+            }
+            if header == HOST {
+                let expected = "event data must not choose the host; use one sink per host";
+                return Err(invalid_setting(&setting, expected));
             }
             if is_batched {
                 return Err(invalid_setting(&setting, BATCHED));
