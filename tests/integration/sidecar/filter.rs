@@ -172,9 +172,8 @@ async fn failing_filter_keeps_the_event() {
     for order in ORDERS {
         eventually(TIMEOUT, &format!("{order} logs the failure"), async || {
             let lines = sidecar.logs("guard optional fields");
-            let is_own = |line: &String| line.contains(&format!("sink={order}"));
-            let found = lines.iter().any(is_own).then_some(());
-            found.ok_or(format!("{:#?}", sidecar.logs("")))
+            let is_own = |line: &String| line.contains(&format!("sink={order:?}"));
+            lines.iter().any(is_own)
         })
         .await;
     }
