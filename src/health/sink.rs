@@ -302,7 +302,7 @@ impl SinkStatus {
             report.add(self.issue(
                 IssueKind::DeclarationConflict,
                 format!("running instances have {count} different declarations or `events`{effect}"),
-                "this is normal during a rolling deploy; otherwise give all instances the same component and events",
+                "this is normal during a rolling deploy; otherwise give all instances the same component and sink settings",
             ));
         }
         if self.retrying > 0 {

@@ -78,7 +78,8 @@ struct LaneSubscriber {
     routes: Vec<RouteId>,
     /// The ordering mode of each route's sink.
     orders: Vec<Order>,
-    declaration: Option<String>,
+    /// For each route, a digest of the component and the sink, unless both have the defaults.
+    declarations: Vec<Option<String>>,
     served: Mutex<Option<RouteSet>>,
     lanes: watch::Sender<LanesBySink>,
 }
@@ -197,11 +198,16 @@ impl Leases {
     /// passed to [`join`](Self::join).
     pub(crate) fn subscribe(&self, collection: &str, routes: &Routes) -> Ownership {
         let (lanes, receiver) = watch::channel(LanesBySink::new());
+        let component = routes.digest();
+        let declarations = routes.list.iter().map(|route| {
+            let digests = component.iter().chain(&route.sink_digest).cloned();
+            digests.reduce(|component, sink| component + &sink)
+        });
         let subscriber = LaneSubscriber {
             collection: collection.to_owned(),
             routes: routes.ids(RouteSet::all()),
             orders: routes.list.iter().map(|route| route.order).collect(),
-            declaration: routes.digest(),
+            declarations: declarations.collect(),
             served: Mutex::default(),
             lanes,
         };
@@ -440,7 +446,7 @@ mod tests {
     fn outbox() -> Ownership {
         let (lanes, receiver) = watch::channel(LanesBySink::new());
         let subscriber = LaneSubscriber {
-            declaration: None,
+            declarations: vec![None; 2],
             collection: "pots_outbox".into(),
             routes: vec![RouteId::new("a", "created"), RouteId::new("b", "created")],
             orders: vec![Order::None; 2],

@@ -1,6 +1,6 @@
 //! Where a sink's messages go, and in what form.
 
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use bson::{Bson, Document};
 
@@ -8,9 +8,13 @@ use super::{
     encoding::{Encoding, to_text},
     label::catch_panic,
     message::Message,
+    routes::short_digest,
     template::Template,
 };
 use crate::error::BoxError;
+
+/// The template of an event's full name.
+pub(crate) const EVENT_NAME: &str = "{namespace}.{name}.{label}";
 
 /// No broker accepts a longer name, and the name ends up in logs and in the health report.
 const MAX_DESTINATION_BYTES: usize = 4096;
@@ -142,11 +146,15 @@ type FilterFn = dyn Fn(&Message) -> Result<bool, BoxError> + Send + Sync;
 
 /// The condition under which a sink gets a message.
 #[derive(Clone)]
-pub(crate) struct Filter(pub(crate) Arc<FilterFn>);
+pub(crate) struct Filter {
+    pub(crate) condition: Arc<FilterFn>,
+    /// The CEL expression, or `None` for a function.
+    pub(crate) source: Option<String>,
+}
 
 impl Filter {
     pub(super) fn matches(&self, message: &Message) -> Result<bool, BoxError> {
-        catch_panic(|| self.0(message)).map_err(|error| format!("filter: {error}").into())
+        catch_panic(|| (self.condition)(message)).map_err(|error| format!("filter: {error}").into())
     }
 }
 
@@ -163,6 +171,28 @@ pub(crate) struct Renderer {
     pub(crate) filter: Option<Filter>,
     /// Whether the body is the whole event instead of the label's payload.
     pub(crate) full_event: bool,
+}
+
+impl Renderer {
+    /// Returns a digest by which instances compare a sink's filter and format, or `None` for the
+    /// defaults. It ignores header values, which may be credentials, and what functions do.
+    pub(crate) fn digest(&self) -> Option<String> {
+        let Format {
+            destination,
+            routing_key,
+            headers,
+            encoding,
+        } = &self.format;
+        let destination = destination.as_ref().map(Template::outline);
+        let settings = (
+            self.filter.as_ref().map(|filter| &filter.source),
+            destination.filter(|it| it != EVENT_NAME),
+            routing_key.as_ref().map(Template::outline),
+            BTreeSet::from_iter(headers.iter().map(|(name, _)| name)),
+            *encoding,
+        );
+        (settings != Default::default()).then(|| short_digest(&format!("{settings:?}")))
+    }
 }
 
 #[cfg(test)]
@@ -190,6 +220,29 @@ mod tests {
         message.address = format.address(&message).unwrap();
         let expected = doc! { "kept": 1, "replaced": "b", "added": "created" };
         assert_eq!(message.headers(), &expected);
+    }
+
+    #[test]
+    fn digest_tells_formats_apart() {
+        let digest = |format| {
+            Renderer {
+                format,
+                ..Renderer::default()
+            }
+            .digest()
+        };
+        let to = |name: &str| Format::default().destination(name.parse().unwrap());
+        assert_eq!(digest(to(EVENT_NAME)), None);
+        let formats = [
+            Format::default(),
+            to("a.{name}"),
+            to("a.{label}"),
+            to("a.{label}").routing_key(constant(1)),
+            to("a.{label}").header("tenant", constant(1)),
+            to("a.{label}").encoding(Encoding::Bson),
+        ];
+        let count = formats.len();
+        assert_eq!(BTreeSet::from(formats.map(digest)).len(), count);
     }
 
     #[test]

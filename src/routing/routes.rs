@@ -48,6 +48,8 @@ pub(crate) struct Route {
     label: Option<Label>,
     pub(crate) message_type: Arc<MessageType>,
     pub(crate) order: Order,
+    /// The [digest](Renderer::digest) of the sink's filter and format.
+    pub(crate) sink_digest: Option<String>,
 }
 
 impl fmt::Debug for Route {
@@ -91,6 +93,7 @@ impl Route {
             label,
             message_type: Arc::new(message_type),
             order: Order::None,
+            sink_digest: None,
         }
     }
 

@@ -134,6 +134,20 @@ impl Template {
         }
     }
 
+    /// Returns the template as text, with `{}` for a function.
+    pub(super) fn outline(&self) -> String {
+        let outline = |segment: &Segment| match segment {
+            Segment::Literal(text) => text.clone(),
+            Segment::Namespace => "{namespace}".into(),
+            Segment::Name => "{name}".into(),
+            Segment::Label => "{label}".into(),
+            #[cfg(feature = "cel")]
+            Segment::Expression(expression) => format!("{{{}}}", expression.source),
+            Segment::Function(_) => "{}".into(),
+        };
+        self.segments.iter().map(outline).collect()
+    }
+
     /// Returns the text that all messages of a route get, or `None` if it depends on the event.
     /// `has_label` is `false` for a route of named events.
     #[cfg(feature = "sidecar")]

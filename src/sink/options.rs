@@ -178,7 +178,10 @@ impl SinkOptions {
         mut self,
         condition: impl Fn(&Message) -> Result<bool, BoxError> + Send + Sync + 'static,
     ) -> Self {
-        self.filter = Some(Filter(Arc::new(condition)));
+        self.filter = Some(Filter {
+            condition: Arc::new(condition),
+            source: None,
+        });
         self
     }
 

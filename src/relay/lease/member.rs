@@ -147,7 +147,10 @@ impl GroupMember {
             let name = |route: usize| route_name(&outbox.collection, &outbox.routes[route]);
             served.extend(routes.iter().map(name).map(Route::from));
             let marker = |digest| declaration_name(&outbox.collection, digest).into();
-            served.extend(outbox.declaration.as_deref().map(marker));
+            let digests = routes
+                .iter()
+                .filter_map(|route| outbox.declarations[route].as_deref());
+            served.extend(digests.map(marker));
             outboxes.push((outbox, routes));
         }
         self.outboxes = outboxes;

@@ -32,7 +32,7 @@ use crate::{
 /// The number of concurrent registrations.
 const CONCURRENCY: usize = 16;
 
-/// Sets the ordering mode of each route, and adds the registered routes that a local pattern covers.
+/// Adds the registered routes that a local pattern covers, and gives each route its sink's settings.
 pub(crate) fn complete_routes(
     routes: &mut Routes,
     collection: &str,
@@ -43,8 +43,10 @@ pub(crate) fn complete_routes(
     let registered = records.iter().flat_map(|sink| &sink.routes);
     routes.adopt_covered(registered.map(|registration| &registration.route));
     for worker in workers {
-        let sink_routes = routes.for_sink_mut(&worker.name);
-        sink_routes.for_each(|route| route.order = worker.options.order);
+        let digest = worker.renderer.digest();
+        for route in routes.for_sink_mut(&worker.name) {
+            (route.order, route.sink_digest) = (worker.options.order, digest.clone());
+        }
     }
 }
 

@@ -33,7 +33,7 @@ impl Expression {
         if let Some(value) = eval_constant(&expression.parsed)? {
             as_bool(&value)?;
         }
-        Ok(Filter(std::sync::Arc::new(move |message| {
+        let condition = std::sync::Arc::new(move |message: &Message| {
             let value = expression.eval(message).map_err(|error| {
                 if error.starts_with("No such key") {
                     format!("{error}; guard optional fields, as in has(payload.a) && payload.a > 1")
@@ -42,7 +42,9 @@ impl Expression {
                 }
             })?;
             Ok(as_bool(&value)?)
-        })))
+        });
+        let source = Some(source.to_owned());
+        Ok(Filter { condition, source })
     }
 
     /// Returns `true` if `source` is a valid expression that references the event.

@@ -6,12 +6,17 @@ use bson::{Bson, Document};
 
 use crate::{
     error::BoxError,
-    routing::{cloud_event::binary_headers, format::Format, message::Message, template::Template},
+    routing::{
+        cloud_event::binary_headers,
+        format::{EVENT_NAME, Format},
+        message::Message,
+        template::Template,
+    },
     sink::{KEY_HEADER, SEQUENCE_HEADER},
 };
 
 /// Toa's convention: one exchange per event.
-pub(super) const DEFAULT_EXCHANGE: &str = "{namespace}.{name}.{label}";
+pub(super) const DEFAULT_EXCHANGE: &str = EVENT_NAME;
 
 /// <https://github.com/knative-extensions/eventing-rabbitmq/blob/main/cloudevents-protocol-spec/spec.md>
 const CLOUD_EVENTS_PREFIX: &str = "ce-";

@@ -166,6 +166,20 @@ async fn different_live_declarations_are_reported() {
 }
 
 #[tokio::test]
+async fn different_filters_of_discovering_sidecars_are_reported() {
+    let fixture = WebhookFixture::new().await;
+    fixture.base.write(1).await;
+    let sink = |filter| fixture.sink("hook", &format!("filter = {filter:?}"));
+    let _first = fixture.start_ready(&sink("has(payload.a)")).await;
+    let _second = fixture.start_ready(&sink("has(payload.b)")).await;
+    eventually(TIMEOUT, "`status` reports the conflict", async || {
+        let output = fixture.base.cli(&["status"], &[]).await;
+        output.contains("different declarations")
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn narrower_declaration_dead_letters_the_backlog_it_displaces() {
     let fixture = WebhookFixture::new().await;
     let base = &fixture.base;
