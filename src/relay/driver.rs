@@ -76,6 +76,7 @@ pub(crate) struct Driver {
     interval: Duration,
     after_outage: AfterOutage,
     mandatory: Option<bool>,
+    is_ordered: bool,
     readiness: Option<watch::Receiver<bool>>,
     state: Mutex<State>,
     /// Signalled whenever a blocked caller may be able to proceed.
@@ -164,6 +165,7 @@ impl Driver {
             interval: settings.interval,
             after_outage: options.after_outage,
             mandatory: options.mandatory,
+            is_ordered: options.order.is_ordered(),
             readiness: sink.readiness(),
             sink,
             state: Mutex::new(State {
@@ -598,6 +600,7 @@ impl Slot<'_> {
             for message in &mut *batch {
                 message.consumers = consumers.state(driver.partition(message));
                 message.mandatory = driver.mandatory;
+                message.is_ordered = driver.is_ordered;
             }
         }
         let result = tokio::select! {

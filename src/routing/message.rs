@@ -42,6 +42,9 @@ pub struct Message {
     pub(crate) replays: u32,
     /// The sink's [`mandatory`](crate::SinkOptions::mandatory) setting. Set by the driver.
     pub(crate) mandatory: Option<bool>,
+    /// Whether the sink has commit order, so that the rest of the batch must not overtake this
+    /// message. Set by the driver.
+    pub(crate) is_ordered: bool,
     /// The consumers of the message's partition. Set by the driver.
     pub(crate) consumers: ConsumerState,
     pub(crate) position: Option<Arc<str>>,

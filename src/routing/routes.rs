@@ -158,6 +158,7 @@ impl Route {
             attempt: attempt.attempts.saturating_add(1),
             replays: attempt.replays,
             mandatory: None,
+            is_ordered: false,
             consumers: ConsumerState::Unknown,
             position: None,
             deadline: deadline.clone(),

@@ -67,6 +67,7 @@ pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encodin
         attempt: 1,
         replays: 0,
         mandatory: None,
+        is_ordered: false,
         consumers: ConsumerState::Unknown,
         position: None,
         deadline: LeaseDeadline::Never,

@@ -254,7 +254,7 @@ impl Partition {
         if let Some((reason, delay)) = requested_delay(outcomes) {
             return Signal::Outage(reason, Some(delay));
         }
-        let mut signal = Signal::None;
+        let (mut signal, mut is_blocked) = (Signal::None, false);
         for (message, outcome) in batch.iter().zip(outcomes) {
             match outcome {
                 Outcome::Delivered | Outcome::Unroutable => {
@@ -272,6 +272,8 @@ impl Partition {
                 Outcome::Throttled {
                     retry_after: None, ..
                 } if !message.deadline.is_valid() => {}
+                // The sink has withheld the message, so that it does not overtake a rejected one.
+                Outcome::Throttled { .. } if is_blocked => {}
                 Outcome::Retry(reason) | Outcome::Throttled { reason, .. } => {
                     if self.breaker.on_failure(hash(message), message.attempt == 1) {
                         signal = Signal::Outage(reason, None);
@@ -281,7 +283,8 @@ impl Partition {
                     }
                 }
                 // The destination responds, but that does not show that it can accept messages.
-                Outcome::Reject(_) | Outcome::Pause { .. } => {}
+                Outcome::Reject(_) => is_blocked = message.is_ordered,
+                Outcome::Pause { .. } => {}
             }
         }
         signal
