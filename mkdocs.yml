@@ -45,6 +45,7 @@ nav:
   - Sinks:
       - Overview: sinks/overview.md
       - RabbitMQ: sinks/rabbitmq.md
+      - Kafka: sinks/kafka.md
       - NATS JetStream: sinks/nats.md
       - Webhooks: sinks/webhooks.md
       - Files and handlers: sinks/files-and-handlers.md

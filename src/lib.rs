@@ -46,6 +46,8 @@
 //!   `default-features = false` and name your database if you only need the library.
 //! - `amqp`: the RabbitMQ sink, `Amqp`.
 //! - `http`: the webhook sink, `Http`.
+//! - `kafka`: the Kafka sink, `Kafka`. Compiles librdkafka and links the system's OpenSSL.
+//!   `kafka-vendored` compiles OpenSSL too, and links it statically.
 //! - `nats`: the NATS JetStream sink, `Nats`.
 //! - `cel`: CEL expressions in a [`Template`].
 //! - `mongodb` (default): [`Outbox`] and [`Inbox`], and the MongoDB driver.
@@ -128,6 +130,8 @@ pub use routing::{
 pub use sink::amqp::{Amqp, ExchangeType};
 #[cfg(feature = "http")]
 pub use sink::http::{Http, HttpBuilder};
+#[cfg(feature = "kafka")]
+pub use sink::kafka::{Kafka, KafkaBuilder, KafkaCompression, SaslMechanism};
 #[cfg(feature = "nats")]
 pub use sink::nats::{Nats, NatsBuilder};
 pub use sink::{
@@ -152,6 +156,7 @@ mod documentation {
         Routing: "../docs/guides/routing.md",
         Rust: "../docs/guides/rust.md",
         Handlers: "../docs/sinks/files-and-handlers.md",
+        Kafka: "../docs/sinks/kafka.md",
         Nats: "../docs/sinks/nats.md",
         Webhooks: "../docs/sinks/webhooks.md",
         Console: "../docs/operations/console.md",

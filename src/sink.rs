@@ -19,6 +19,8 @@ mod handler;
 #[cfg(feature = "http")]
 pub(crate) mod http;
 mod json;
+#[cfg(feature = "kafka")]
+pub(crate) mod kafka;
 #[cfg(feature = "nats")]
 pub(crate) mod nats;
 pub(crate) mod options;

@@ -28,6 +28,8 @@ pub(crate) const DEFAULT_KIND: Kind = Kind::of::<amqp::config::AmqpTable>();
 
 pub(crate) const KINDS: &[Kind] = &[
     DEFAULT_KIND,
+    #[cfg(feature = "kafka")]
+    Kind::of::<super::kafka::config::KafkaTable>(),
     Kind::of::<http::config::HttpTable>(),
     #[cfg(feature = "nats")]
     Kind::of::<super::nats::config::NatsTable>(),

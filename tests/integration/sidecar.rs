@@ -1,7 +1,7 @@
 //! End-to-end tests of the sidecar binary against real servers. Rows are inserted directly, as a
 //! service in another language would insert them.
 
-mod any_store;
+pub mod any_store;
 mod brokers;
 mod cluster;
 mod collections;

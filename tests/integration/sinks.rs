@@ -4,6 +4,8 @@ mod backoff;
 mod conformance;
 mod fixture;
 pub mod harness;
+#[cfg(feature = "kafka")]
+mod kafka;
 mod ordered;
 mod outage;
 mod requests;

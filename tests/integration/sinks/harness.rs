@@ -260,7 +260,7 @@ impl SinkFixture {
         state::resume(&self.database, sink).await;
     }
 
-    fn rows(&self) -> Collection<Document> {
+    pub fn rows(&self) -> Collection<Document> {
         let name = format!("{}_pots_outbox", self.namespace);
         self.database.collection(&name)
     }

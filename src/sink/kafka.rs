@@ -1,0 +1,138 @@
+//! The Kafka sink, built on an idempotent librdkafka producer.
+//!
+//! Each topic is a partition of the sink. All topics share one [`Producer`], whose queue has no
+//! limit of its own, so that no topic can fill it. The relay bounds what is in flight.
+
+mod batch;
+mod builder;
+#[cfg(feature = "sidecar")]
+pub(super) mod config;
+mod monitor;
+#[cfg(feature = "sidecar")]
+mod probe;
+mod producer;
+mod properties;
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use tokio::sync::watch;
+
+use self::{monitor::Monitor, producer::Producer};
+use super::{BatchError, Limits, Outcome, Sink, options::SinkOptions};
+use crate::{
+    error::Error,
+    model::{retry::RetryPolicy, sink::HealthIssue},
+    routing::{format::Format, message::Message},
+};
+
+pub use builder::{KafkaBuilder, KafkaCompression, SaslMechanism};
+
+/// The origin of a setting in errors.
+const ORIGIN: &str = "kafka sink";
+
+/// Below librdkafka's `batch.size`, so that a batch rarely needs two requests per Kafka partition.
+const BATCH_BYTES: usize = 512 * 1024;
+
+/// A [`Sink`] that produces to Kafka with `acks=all` and idempotence.
+///
+/// ```
+/// # fn example() -> toa_outbox::Result<()> {
+/// use toa_outbox::{Kafka, SaslMechanism};
+///
+/// let kafka = Kafka::builder(["kafka-1:9093", "kafka-2:9093"])
+///     .topic("events.{name}".parse()?)
+///     .tls()
+///     .sasl_file(SaslMechanism::ScramSha512, "relay", "/run/secrets/kafka")
+///     .build()?;
+/// # Ok(()) }
+/// ```
+///
+/// A record's value is the payload, and its timestamp is the time of sending. Keys are partitioned
+/// as by the Java client. The headers are those of the event and the sink, as text, followed by
+/// `content-type`, `toa-row`, `toa-label`, `toa-component`, `toa-time` and, if the row has a
+/// [sequence number](Message::sequence), `toa-key` and `toa-seq`.
+///
+/// | Failure | Result |
+/// | --- | --- |
+/// | No broker is reachable, or the login fails | The sink is not [ready](Sink::readiness). |
+/// | A missing or forbidden topic, or a timeout | [`Unavailable`](BatchError::Unavailable), for that topic |
+/// | A policy violation | `Throttled` |
+/// | An oversized or invalid record, or an illegal topic name | `Reject` |
+///
+/// By default, messages are [retried forever](RetryPolicy::forever). Credential files are read
+/// again on [`reload`](Sink::reload), and while the sink cannot connect.
+pub struct Kafka {
+    /// The current producer. Dropping this receiver stops it, without blocking.
+    producer: watch::Receiver<Arc<Producer>>,
+    monitor: Arc<Monitor>,
+    format: Format,
+    cloud_events: bool,
+    concurrency: usize,
+    batch_size: usize,
+    timeout: Duration,
+}
+
+impl Kafka {
+    /// Returns a builder for the cluster with these bootstrap brokers, each as `host:port`.
+    pub fn builder(brokers: impl IntoIterator<Item = impl Into<String>>) -> KafkaBuilder {
+        KafkaBuilder::new(brokers.into_iter().map(Into::into).collect())
+    }
+}
+
+// `abort` has nothing to do, because a dropped `send` future purges the producer itself.
+impl Sink for Kafka {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+        batch::send(self, batch).await
+    }
+
+    fn limits(&self) -> Limits {
+        Limits {
+            batch_size: self.batch_size,
+            batch_bytes: BATCH_BYTES,
+            concurrency: self.concurrency,
+            // The producer times out instead, because only it can expire single messages.
+            timeout: Some(Duration::MAX),
+            mixes_partitions: true,
+            reports_unroutable: false,
+            ..Limits::default()
+        }
+    }
+
+    fn format(&self) -> Format {
+        self.format.clone()
+    }
+
+    fn default_options(&self) -> SinkOptions {
+        SinkOptions::new().retry(RetryPolicy::forever())
+    }
+
+    fn readiness(&self) -> Option<watch::Receiver<bool>> {
+        Some(self.monitor.readiness.subscribe())
+    }
+
+    fn health(&self) -> Vec<HealthIssue> {
+        self.monitor.health_issues()
+    }
+
+    fn reload(&self) {
+        self.monitor.request_reload();
+    }
+}
+
+/// Omits the credentials and the properties.
+impl fmt::Debug for Kafka {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Kafka").finish_non_exhaustive()
+    }
+}
+
+/// Creates an error that omits the setting's value, which may be secret.
+fn invalid_setting(name: &str, expected: impl Into<String>) -> Error {
+    Error::setting(name, ORIGIN, "…", expected)
+}
+
+/// Returns `true` if `name` has only the characters that topic and property names may have.
+fn is_plain(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    name.chars().all(is_allowed)
+}

@@ -1,0 +1,252 @@
+//! Sends a batch, and classifies the delivery reports.
+//!
+//! A broker that refuses a record also refuses the others in its request, but accepts those for
+//! other Kafka partitions. The relay's bisection would repeat the accepted ones. So a batch is sent
+//! in *rounds*, each with as many of the remaining records as [`Accepted`] allows.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use rdkafka::error::RDKafkaErrorCode as Code;
+use tokio::time::timeout;
+
+use super::{
+    Kafka, is_plain,
+    producer::{Producer, Report},
+};
+use crate::{
+    model::lock::lock,
+    routing::message::Message,
+    sink::{BatchError, Outcome, broker},
+};
+
+/// How much longer than its timeout librdkafka may take to report a message.
+const REPORT_GRACE: Duration = Duration::from_secs(5);
+
+pub(super) const CLOUD_EVENTS_PREFIX: &str = "ce_";
+pub(super) const EXPECTED_TOPIC: &str = "expected 1 to 249 letters, digits or . _ -";
+pub(super) const CREATE_TOPIC: &str = "create it, or change the sink's `topic`";
+pub(super) const GRANT_WRITE: &str = "grant the Write permission on it";
+
+const WITHHELD: &str = "not sent: an earlier message was rejected";
+const LEASE_ENDED: &str = "not sent: the lease ended";
+
+pub(super) struct Record<'a> {
+    /// The position in the batch.
+    index: usize,
+    pub(super) message: &'a Message,
+    pub(super) headers: Vec<(String, String)>,
+    /// In bytes, without framing.
+    size: usize,
+}
+
+impl<'a> Record<'a> {
+    fn new(index: usize, message: &'a Message, cloud_events: bool) -> Result<Self, String> {
+        let topic = message.destination();
+        if !is_topic(topic) {
+            return Err(format!("illegal topic name {topic:?}: {EXPECTED_TOPIC}"));
+        }
+        let headers = broker::headers(message, cloud_events.then_some(CLOUD_EVENTS_PREFIX));
+        let headers = headers.map_err(|error| format!("cannot encode the headers: {error}"))?;
+        let sizes = headers.iter().map(|(name, value)| name.len() + value.len());
+        let key = message.routing_key().unwrap_or_default();
+        Ok(Self {
+            size: message.body().len() + key.len() + sizes.sum::<usize>(),
+            index,
+            message,
+            headers,
+        })
+    }
+}
+
+/// The most that each topic has accepted in one round. A round ends with the first record that
+/// exceeds it, so no record is in flight behind one that the broker is likely to refuse.
+#[derive(Default)]
+pub(super) struct Accepted(HashMap<String, Load>);
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Load {
+    record_bytes: usize,
+    total_bytes: usize,
+    /// A compacted topic refuses records without a key.
+    has_null_key: bool,
+}
+
+impl Load {
+    fn max(self, other: Self) -> Self {
+        Self {
+            record_bytes: self.record_bytes.max(other.record_bytes),
+            total_bytes: self.total_bytes.max(other.total_bytes),
+            has_null_key: self.has_null_key || other.has_null_key,
+        }
+    }
+}
+
+/// Returns each record's topic, and the load of the records for that topic up to and including it.
+fn loads<'a>(records: &[Record<'a>]) -> impl Iterator<Item = (&'a str, Load)> {
+    let mut totals = HashMap::new();
+    records.iter().map(move |record| {
+        let topic = record.message.destination();
+        let total = totals.entry(topic).or_insert(0);
+        *total += record.size;
+        let load = Load {
+            record_bytes: record.size,
+            total_bytes: *total,
+            has_null_key: record.message.routing_key().is_none(),
+        };
+        (topic, load)
+    })
+}
+
+impl Accepted {
+    fn round_len(&self, records: &[Record<'_>]) -> usize {
+        let is_new = |(topic, load)| self.0.get(topic).is_none_or(|it| it.max(load) != *it);
+        let last = loads(records).position(is_new);
+        last.map_or(records.len(), |last| last + 1)
+    }
+
+    fn update(&mut self, round: &[Record<'_>], reports: &[Report]) {
+        let is_success = reports.iter().all(Result::is_ok);
+        for ((topic, load), report) in loads(round).zip(reports) {
+            if report.is_err_and(is_refusal) {
+                self.0.remove(topic);
+            } else if is_success {
+                let accepted = self.0.entry(topic.to_owned()).or_default();
+                *accepted = accepted.max(load);
+            }
+        }
+    }
+}
+
+pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+    let is_ordered = batch.iter().any(|message| message.is_ordered);
+    let mut outcomes = vec![None; batch.len()];
+    let mut pending = Vec::with_capacity(batch.len());
+    for (index, message) in batch.iter().enumerate() {
+        match Record::new(index, message, kafka.cloud_events) {
+            Ok(record) => pending.push(record),
+            Err(reason) => outcomes[index] = Some(Outcome::Reject(reason)),
+        }
+        if is_ordered && outcomes[index].is_some() {
+            break;
+        }
+    }
+    let producer = usable_producer(kafka).await?;
+    // Without an order to keep, everything goes in one round until a record is refused.
+    let mut since_refusal: Option<Accepted> = None;
+    // The outcome of the records that have none when the rounds end.
+    let mut rest = Outcome::throttled(WITHHELD, Some(Duration::ZERO));
+    while !pending.is_empty() {
+        let len = match &since_refusal {
+            _ if is_ordered => lock(&producer.accepted).round_len(&pending),
+            Some(accepted) => accepted.round_len(&pending),
+            None => pending.len(),
+        };
+        let round = &pending[..len];
+        if !round.iter().all(|it| it.message.deadline.is_valid()) {
+            rest = Outcome::throttled(LEASE_ENDED, None);
+            break;
+        }
+        let reports = timeout(kafka.timeout + REPORT_GRACE, producer.produce(round)).await;
+        let reports = reports.unwrap_or_else(|_| vec![Err(Code::MessageTimedOut)]);
+        if is_ordered {
+            lock(&producer.accepted).update(round, &reports);
+        } else if since_refusal.is_some() || reports.iter().any(|it| it.is_err_and(is_refusal)) {
+            let accepted = since_refusal.get_or_insert_default();
+            accepted.update(round, &reports);
+        }
+        let (mut failure, mut is_blocked) = (None, false);
+        for (record, report) in round.iter().zip(reports) {
+            match report {
+                Ok(()) => outcomes[record.index] = Some(Outcome::Delivered),
+                Err(code) if is_refusal(code) && len == 1 => {
+                    outcomes[record.index] = Some(Outcome::Reject(rejection(record, code)));
+                    is_blocked = is_ordered;
+                }
+                Err(code) if is_refusal(code) => {}
+                Err(code) => failure = failure.or(Some((record.message.destination(), code))),
+            }
+        }
+        if let Some((topic, code)) = failure {
+            if matches!(code, Code::UnknownTopic | Code::TopicAuthorizationFailed) {
+                lock(&producer.missing_topics).insert(topic.to_owned());
+            }
+            let (reason, is_outage) = explain(kafka, topic, code);
+            if is_outage && outcomes.iter().all(Option::is_none) {
+                return Err(BatchError::Unavailable(reason));
+            }
+            rest = Outcome::throttled(reason, None);
+        }
+        if failure.is_some() || is_blocked {
+            break;
+        }
+        pending.retain(|record| outcomes[record.index].is_none());
+    }
+    let or_rest = |outcome: Option<Outcome>| outcome.unwrap_or_else(|| rest.clone());
+    Ok(outcomes.into_iter().map(or_rest).collect())
+}
+
+/// Returns the current producer, or waits for its replacement.
+async fn usable_producer(kafka: &Kafka) -> Result<Arc<Producer>, BatchError> {
+    let mut current = kafka.producer.clone();
+    let usable = timeout(kafka.timeout, current.wait_for(|it| it.is_usable())).await;
+    let producer = usable.ok().and_then(Result::ok).map(|it| Arc::clone(&it));
+    producer.ok_or_else(|| BatchError::unavailable("the Kafka producer is restarting"))
+}
+
+pub(super) fn is_topic(name: &str) -> bool {
+    (1..=249).contains(&name.len()) && is_plain(name) && !matches!(name, "." | "..")
+}
+
+/// Returns `true` if the record, or another in its request, is at fault.
+fn is_refusal(code: Code) -> bool {
+    use Code::*;
+    let is_invalid = matches!(
+        code,
+        InvalidRecord | InvalidDifferentRecord | InvalidMessage
+    );
+    is_invalid
+        || matches!(
+            code,
+            MessageSizeTooLarge | MessageBatchTooLarge | InvalidTopic
+        )
+}
+
+/// Explains why `record` was refused when it was sent alone.
+fn rejection(record: &Record<'_>, code: Code) -> String {
+    let (topic, size) = (record.message.destination(), record.size);
+    match code {
+        Code::MessageSizeTooLarge | Code::MessageBatchTooLarge => format!(
+            "a message of {size} bytes is too large for topic {topic}; raise `max.message.bytes` \
+             of the topic and `message.max.bytes` in the sink's `properties`"
+        ),
+        Code::InvalidTopic => format!("topic {topic} is internal or its name is illegal"),
+        _ if record.message.routing_key().is_none() => format!(
+            "topic {topic} refused a message without a key, as compacted topics do; set \
+             `message_key`"
+        ),
+        _ => format!("topic {topic} refused the message: {code}"),
+    }
+}
+
+/// Explains a failure that is not due to a record. Also returns `true` if it is an outage.
+fn explain(kafka: &Kafka, topic: &str, code: Code) -> (String, bool) {
+    let reason = match (code, kafka.monitor.outage()) {
+        (Code::UnknownTopic | Code::UnknownTopicOrPartition | Code::UnknownPartition, _) => {
+            format!("topic {topic} does not exist; {CREATE_TOPIC}")
+        }
+        (Code::TopicAuthorizationFailed, _) => {
+            format!("not authorized to write to topic {topic}; {GRANT_WRITE}")
+        }
+        (_, Some(outage)) => outage,
+        (Code::MessageTimedOut, None) => format!(
+            "no acknowledgement from topic {topic} within {:?}; check that its partitions have \
+             reachable leaders and enough in-sync replicas",
+            kafka.timeout
+        ),
+        _ => format!("cannot write to topic {topic}: {code}"),
+    };
+    // A purge without an outage is the result of abandoning another batch.
+    let is_purged = matches!(code, Code::PurgeQueue | Code::PurgeInflight);
+    let is_brief = is_purged && !kafka.monitor.is_disconnected();
+    (reason, !is_brief && code != Code::PolicyViolation)
+}

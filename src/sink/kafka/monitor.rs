@@ -1,0 +1,180 @@
+//! Tracks whether the cluster is reachable, from librdkafka's statistics and log.
+//!
+//! librdkafka reports no event when a connection comes up, and a probe of our own would have to
+//! request the metadata of all topics.
+
+use std::{
+    collections::HashMap,
+    mem::take,
+    sync::Mutex,
+    time::{Duration, Instant},
+};
+
+use rdkafka::config::RDKafkaLogLevel;
+use serde::Deserialize;
+use tokio::sync::watch;
+
+use crate::{
+    error::Error,
+    model::{lock::lock, sink::HealthIssue},
+    telemetry::log::LogThrottle,
+};
+
+/// How long an outage lasts before it is reported, and before the messages in flight are given up.
+const GRACE: Duration = Duration::from_secs(2);
+
+/// How long the brokers may be silent. Less than the time after which the relay postpones the rows
+/// that wait for a busy topic.
+const MAX_SILENCE: Duration = Duration::from_millis(1750);
+
+/// `statistics.interval.ms`, in microseconds.
+const SAMPLE_MICROS: i64 = 500_000;
+
+const NO_RESPONSE: &str = "no broker responds";
+
+/// The fields that we need of librdkafka's `STATISTICS.md`.
+#[derive(Deserialize)]
+struct Statistics {
+    brokers: HashMap<String, Broker>,
+    eos: Idempotence,
+}
+
+#[derive(Deserialize)]
+struct Broker {
+    source: String,
+    state: String,
+    waitresp_cnt: u32,
+    /// Microseconds since the last response.
+    rxidle: i64,
+}
+
+#[derive(Deserialize)]
+struct Idempotence {
+    /// Negative until the cluster has assigned one.
+    producer_id: i64,
+}
+
+pub(super) struct Monitor {
+    /// Starts as `true`, so that the first messages wait in the producer and not for a poll.
+    pub(super) readiness: watch::Sender<bool>,
+    /// Identifies the cluster in the log. Nothing is logged if it is empty.
+    brokers: String,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Since when there is no evidence that a broker accepts messages.
+    failing_since: Option<Instant>,
+    is_connected: bool,
+    last_error: Option<String>,
+    is_reload_requested: bool,
+    reload_error: Option<String>,
+    log_throttle: LogThrottle,
+}
+
+impl Monitor {
+    pub(super) fn new(brokers: String) -> Self {
+        Self {
+            readiness: watch::Sender::new(true),
+            brokers,
+            state: Mutex::new(State {
+                failing_since: Some(Instant::now()),
+                ..State::default()
+            }),
+        }
+    }
+
+    pub(super) fn on_statistics(&self, json: &[u8]) {
+        let Ok(Statistics { mut brokers, eos }) = serde_json::from_slice(json) else {
+            return;
+        };
+        brokers.retain(|_, broker| broker.state == "UP" && broker.source != "internal");
+        let responds = |broker: &Broker| broker.waitresp_cnt == 0 || broker.rxidle < SAMPLE_MICROS;
+        let mut state = lock(&self.state);
+        state.is_connected = !brokers.is_empty();
+        if eos.producer_id >= 0 && brokers.values().any(responds) {
+            if state.failing_since.take().is_some_and(is_past_grace) && !self.brokers.is_empty() {
+                tracing::info!(brokers = self.brokers, "connected to Kafka");
+            }
+            state.last_error = None;
+            self.set_ready(true);
+        } else {
+            let since = *state.failing_since.get_or_insert_with(Instant::now);
+            if !state.is_connected || since.elapsed() > MAX_SILENCE {
+                self.set_ready(false);
+            }
+        }
+    }
+
+    fn set_ready(&self, is_ready: bool) {
+        let update = |current: &mut bool| std::mem::replace(current, is_ready) != is_ready;
+        self.readiness.send_if_modified(update);
+    }
+
+    pub(super) fn on_log(&self, level: RDKafkaLogLevel, facility: &str, line: &str) {
+        // Drop the suffix, which changes with every attempt.
+        let reason = line.split(" (after ").next().unwrap_or(line);
+        let (brokers, state) = (&*self.brokers, &mut *lock(&self.state));
+        if matches!(facility, "FAIL" | "FATAL" | "GETPID")
+            && !matches!(level, RDKafkaLogLevel::Debug)
+        {
+            state.last_error = Some(reason.to_owned());
+        }
+        if level as i32 > RDKafkaLogLevel::Warning as i32 || brokers.is_empty() {
+            return tracing::debug!(target: "librdkafka", brokers, facility, "{line}");
+        }
+        state.log_throttle.log_similar(reason, |count| {
+            tracing::warn!(brokers, reason, count, "Kafka client error");
+        });
+    }
+
+    /// Returns for how long and why no broker has been accepting messages.
+    pub(super) fn failure(&self) -> Option<(Duration, Option<String>)> {
+        let state = lock(&self.state);
+        Some((state.failing_since?.elapsed(), state.last_error.clone()))
+    }
+
+    /// Describes the outage of the whole cluster, if there is one.
+    pub(super) fn outage(&self) -> Option<String> {
+        let (_, reason) = self.failure().filter(|(duration, _)| *duration > GRACE)?;
+        let reason = reason.as_deref().unwrap_or(NO_RESPONSE);
+        Some(format!("not connected to Kafka: {reason}"))
+    }
+
+    /// Returns `true` during an outage in which no connection is left.
+    pub(super) fn is_disconnected(&self) -> bool {
+        let state = lock(&self.state);
+        !state.is_connected && state.failing_since.is_some_and(is_past_grace)
+    }
+
+    pub(super) fn health_issues(&self) -> Vec<HealthIssue> {
+        let reload_error = lock(&self.state).reload_error.clone();
+        let issues = self.outage().into_iter().chain(reload_error);
+        issues.map(HealthIssue::new).collect()
+    }
+
+    pub(super) fn request_reload(&self) {
+        lock(&self.state).is_reload_requested = true;
+    }
+
+    /// Returns `true` if the credential files should be read again. Clears a request to do so.
+    pub(super) fn take_reload(&self) -> bool {
+        let mut state = lock(&self.state);
+        let is_failing = state.failing_since.is_some() || state.reload_error.is_some();
+        take(&mut state.is_reload_requested) || is_failing
+    }
+
+    pub(super) fn on_reload(&self, error: Option<Error>) {
+        let reason = error.map(|error| format!("using the previous credentials: {error}"));
+        let mut state = lock(&self.state);
+        if let Some(reason) = reason.as_ref().filter(|_| reason != state.reload_error) {
+            tracing::warn!(brokers = self.brokers, reason, "cannot reload credentials");
+        }
+        state.reload_error = reason;
+    }
+}
+
+fn is_past_grace(since: Instant) -> bool {
+    since.elapsed() > GRACE
+}

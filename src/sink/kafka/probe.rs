@@ -1,0 +1,104 @@
+//! Read-only checks of brokers and topics.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::executor::block_on;
+use rdkafka::{
+    admin::{AdminClient, AdminOptions, ResourceSpecifier},
+    client::DefaultClientContext,
+    error::RDKafkaErrorCode as Code,
+};
+
+use super::{
+    batch::{CREATE_TOPIC, GRANT_WRITE},
+    monitor::Monitor,
+    producer,
+    properties::{ClientSettings, create},
+};
+use crate::{
+    error::Result,
+    model::issue::IssueKind,
+    sink::config::{Finding, NodeState, NodeStatus},
+};
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long to wait after an error. The host may have another address, or the error may be brief.
+const TIMEOUT_WITH_ERROR: Duration = Duration::from_secs(2);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Starts a producer that bootstraps from `address`. This also tests the login, and the addresses
+/// that the cluster advertises.
+pub(super) async fn check_node(settings: &ClientSettings, address: &str) -> Result<NodeStatus> {
+    let mut settings = settings.clone();
+    settings.brokers = vec![address.to_owned()];
+    let monitor = Arc::new(Monitor::new(String::new()));
+    let _producer = producer::start(settings, monitor.clone())?;
+    let state = loop {
+        let cause = match monitor.failure() {
+            None => break NodeState::Up,
+            Some((elapsed, Some(error))) if elapsed > TIMEOUT_WITH_ERROR => error,
+            Some((elapsed, None)) if elapsed > TIMEOUT => format!("no response in {TIMEOUT:?}"),
+            Some(_) => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
+        };
+        let remedy = "check `brokers`, the broker's `advertised.listeners`, the TLS and SASL \
+                      settings, and that the user may write to a topic";
+        break NodeState::Unreachable { cause, remedy };
+    };
+    let address = address.to_owned();
+    Ok(NodeStatus { address, state })
+}
+
+/// Checks that `topics` exist and are visible, without creating them. Blocks.
+pub(super) fn check_topics(
+    settings: &ClientSettings,
+    sink: &str,
+    topics: &[String],
+) -> Result<Vec<Finding>> {
+    let mut properties = settings.load()?;
+    properties.insert("allow.auto.create.topics".into(), "false".into());
+    let admin: AdminClient<_> = create(&properties, DefaultClientContext)?;
+    let mut findings = Vec::new();
+    for topic in topics {
+        let metadata = admin.inner().fetch_metadata(Some(topic), TIMEOUT);
+        let found = metadata.as_ref().ok().and_then(|it| it.topics().first());
+        let broker = metadata.as_ref().map_or(-1, |it| it.orig_broker_id());
+        let subject = format!("topic {topic}");
+        let passed = |message: &str| Finding::Passed {
+            subject: subject.clone(),
+            message: format!("{message} (sink {sink})"),
+        };
+        let failed = |cause: &str, remedy: &str| {
+            let cause = format!("{cause} (sink {sink})");
+            Finding::error(IssueKind::Destination, &subject, cause, remedy)
+        };
+        let Some(found) = found else {
+            findings.push(failed("no broker responds", "run the check again"));
+            break;
+        };
+        findings.push(match found.error().map(Code::from) {
+            None => passed("exists"),
+            Some(Code::UnknownTopicOrPartition) if creates_topics(&admin, broker) => {
+                passed("will be created by the broker")
+            }
+            Some(Code::UnknownTopicOrPartition) => failed("does not exist", CREATE_TOPIC),
+            Some(Code::TopicAuthorizationFailed) => failed("not authorized", GRANT_WRITE),
+            Some(code) => failed(&code.to_string(), "check the topic and its name"),
+        });
+    }
+    Ok(findings)
+}
+
+/// Returns `false` also if the user may not read the broker's configuration.
+fn creates_topics(admin: &AdminClient<DefaultClientContext>, broker: i32) -> bool {
+    let options = AdminOptions::new().request_timeout(Some(TIMEOUT));
+    let configs = block_on(admin.describe_configs(&[ResourceSpecifier::Broker(broker)], &options));
+    configs.iter().flatten().flatten().any(|config| {
+        let entry = config.get("auto.create.topics.enable");
+        entry.is_some_and(|entry| entry.value.as_deref() == Some("true"))
+    })
+}

@@ -1,0 +1,267 @@
+//! One librdkafka producer, and the thread that polls and replaces it.
+//!
+//! Nothing may stay in the producer once its batch has ended, or it could arrive after later
+//! messages. So a batch waits for every delivery report, and if it cannot, it closes the producer.
+//!
+//! A timeout or an outage keeps the producer. It then bumps its epoch, which makes the broker
+//! refuse a request that was delayed in the network.
+
+use std::{
+    collections::HashSet,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use rdkafka::{
+    ClientContext, Message as _,
+    config::RDKafkaLogLevel,
+    error::{KafkaError, RDKafkaErrorCode as Code},
+    message::{DeliveryResult, Header, OwnedHeaders},
+    producer::{BaseProducer, BaseRecord, Producer as _, ProducerContext, PurgeConfig},
+};
+use tokio::sync::{oneshot, watch};
+
+use super::{
+    batch::{Accepted, Record},
+    invalid_setting,
+    monitor::Monitor,
+    properties::{ClientSettings, Properties, create},
+};
+use crate::{error::Result, model::lock::lock};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The least time between two reloads, and between two producers.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// librdkafka asks for each missing topic once a second, until the producer is replaced.
+const MAX_MISSING_TOPICS: usize = 1000;
+
+pub(super) type Report = Result<(), Code>;
+
+pub(super) struct Producer {
+    client: BaseProducer<Context>,
+    /// Locked while records are enqueued, so that a purge takes all of them or none.
+    is_closed: Mutex<bool>,
+    pub(super) accepted: Mutex<Accepted>,
+    pub(super) missing_topics: Mutex<HashSet<String>>,
+}
+
+struct Context {
+    monitor: Arc<Monitor>,
+    /// A producer that has been replaced says nothing about the sink's health.
+    is_replaced: AtomicBool,
+}
+
+impl ClientContext for Context {
+    fn log(&self, level: RDKafkaLogLevel, facility: &str, line: &str) {
+        self.monitor.on_log(level, facility, line);
+    }
+
+    fn stats_raw(&self, json: &[u8]) {
+        if !self.is_replaced.load(Ordering::Relaxed) {
+            self.monitor.on_statistics(json);
+        }
+    }
+
+    /// Does nothing, because librdkafka also logs its errors.
+    fn error(&self, _: KafkaError, _: &str) {}
+}
+
+impl ProducerContext for Context {
+    type DeliveryOpaque = Box<oneshot::Sender<Report>>;
+
+    fn delivery(&self, result: &DeliveryResult<'_>, report: Self::DeliveryOpaque) {
+        // The receiver is gone if the batch was abandoned.
+        let _ = report.send(match result {
+            Ok(record) if record.offset() >= 0 => Ok(()),
+            // librdkafka infers success from that of a later request. That is wrong if the broker
+            // did not know the producer yet, because it then accepts any sequence number.
+            Ok(_) => Err(Code::Inconsistent),
+            Err((error, _)) => Err(code(error)),
+        });
+    }
+}
+
+impl Producer {
+    fn new(properties: &Properties, monitor: &Arc<Monitor>) -> Result<Arc<Self>> {
+        let context = Context {
+            monitor: monitor.clone(),
+            is_replaced: AtomicBool::new(false),
+        };
+        Ok(Arc::new(Self {
+            client: create(properties, context)?,
+            is_closed: Mutex::new(false),
+            accepted: Mutex::default(),
+            missing_topics: Mutex::default(),
+        }))
+    }
+
+    /// Produces `records` in order, and returns their reports. Stops after a record that cannot be
+    /// enqueued, so there may be fewer reports than records.
+    ///
+    /// If the future is dropped, the producer is closed.
+    pub(super) async fn produce(&self, records: &[Record<'_>]) -> Vec<Report> {
+        let mut guard = CloseOnDrop(Some(self));
+        let (receivers, error) = self.enqueue(records);
+        let mut reports = Vec::with_capacity(records.len());
+        for receiver in receivers {
+            reports.push(receiver.await.unwrap_or(Err(Code::PurgeInflight)));
+        }
+        guard.0 = None;
+        reports.extend(error.map(Err));
+        reports
+    }
+
+    fn enqueue(&self, records: &[Record<'_>]) -> (Vec<oneshot::Receiver<Report>>, Option<Code>) {
+        let (is_closed, mut receivers) = (lock(&self.is_closed), Vec::new());
+        if *is_closed {
+            return (receivers, Some(Code::PurgeQueue));
+        }
+        for Record {
+            message, headers, ..
+        } in records
+        {
+            let empty = OwnedHeaders::new_with_capacity(headers.len());
+            let headers = headers.iter().fold(empty, |headers, (key, value)| {
+                let value = Some(value);
+                headers.insert(Header { key, value })
+            });
+            let (sender, receiver) = oneshot::channel();
+            // No timestamp is set, because an old one would shorten the record's retention.
+            let record = BaseRecord::<str, _, _> {
+                key: message.routing_key(),
+                payload: Some(message.body()),
+                headers: Some(headers),
+                ..BaseRecord::with_opaque_to(message.destination(), Box::new(sender))
+            };
+            match self.client.send(record) {
+                Ok(()) => receivers.push(receiver),
+                Err((error, _)) => return (receivers, Some(code(&error))),
+            }
+        }
+        (receivers, None)
+    }
+
+    /// Returns `false` if the producer is about to be replaced.
+    pub(super) fn is_usable(&self) -> bool {
+        !*lock(&self.is_closed) && self.client.client().fatal_error().is_none()
+    }
+
+    /// Fails all records without waiting. With `close`, later ones fail too.
+    fn purge(&self, close: bool) {
+        let mut is_closed = lock(&self.is_closed);
+        *is_closed |= close;
+        let everything = PurgeConfig::default().queue().inflight();
+        self.client.purge(everything.non_blocking());
+    }
+
+    /// Polls until all batches have ended, and destroys the producer. Blocks.
+    fn drain(mut self: Arc<Self>) {
+        let is_replaced = &self.client.context().is_replaced;
+        is_replaced.store(true, Ordering::Relaxed);
+        while let Err(producer) = Arc::try_unwrap(self) {
+            producer.client.poll(POLL_INTERVAL);
+            self = producer;
+        }
+    }
+}
+
+struct CloseOnDrop<'a>(Option<&'a Producer>);
+
+impl Drop for CloseOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(producer) = self.0 {
+            producer.purge(true);
+        }
+    }
+}
+
+/// Starts a producer, and a thread that keeps it usable until the returned receiver is dropped.
+pub(super) fn start(
+    settings: ClientSettings,
+    monitor: Arc<Monitor>,
+) -> Result<watch::Receiver<Arc<Producer>>> {
+    let properties = settings.load()?;
+    let (current, receiver) = watch::channel(Producer::new(&properties, &monitor)?);
+    let supervisor = Supervisor {
+        settings,
+        properties,
+        monitor,
+        current,
+    };
+    spawn(move || supervisor.run())
+        .map_err(|error| invalid_setting("brokers", format!("cannot start a thread: {error}")))?;
+    Ok(receiver)
+}
+
+struct Supervisor {
+    settings: ClientSettings,
+    /// Those of the current producer.
+    properties: Properties,
+    monitor: Arc<Monitor>,
+    current: watch::Sender<Arc<Producer>>,
+}
+
+impl Supervisor {
+    fn run(mut self) {
+        let mut maintain_at = Instant::now() + MAINTENANCE_INTERVAL;
+        while !self.current.is_closed() {
+            let producer = self.current.borrow().clone();
+            producer.client.poll(POLL_INTERVAL);
+            if self.monitor.is_disconnected() {
+                // Otherwise a shutdown or a rebalance would wait for the timeout.
+                producer.purge(false);
+            }
+            let is_spent =
+                !producer.is_usable() || lock(&producer.missing_topics).len() > MAX_MISSING_TOPICS;
+            drop(producer);
+            if Instant::now() >= maintain_at && (is_spent || self.monitor.take_reload()) {
+                let error = self.reload(is_spent).err();
+                if error.is_some() && is_spent {
+                    // If this fails too, the next round tries again.
+                    let _ = self.replace(self.properties.clone());
+                }
+                self.monitor.on_reload(error);
+                maintain_at = Instant::now() + MAINTENANCE_INTERVAL;
+            }
+        }
+        let producer = self.current.borrow().clone();
+        drop(self);
+        producer.drain();
+    }
+
+    /// Reads the files, and replaces the producer if it is spent or they have changed.
+    fn reload(&mut self, is_spent: bool) -> Result<()> {
+        let properties = self.settings.load()?;
+        if properties != self.properties {
+            self.replace(properties)?;
+            tracing::info!("reloaded Kafka credentials");
+        } else if is_spent {
+            self.replace(properties)?;
+        }
+        Ok(())
+    }
+
+    fn replace(&mut self, properties: Properties) -> Result<()> {
+        let producer = Producer::new(&properties, &self.monitor)?;
+        let previous = self.current.send_replace(producer);
+        self.properties = properties;
+        // Without the thread, the batches of the previous producer time out.
+        let _ = spawn(move || previous.drain());
+        Ok(())
+    }
+}
+
+fn spawn(task: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
+    let builder = thread::Builder::new().name("kafka".into());
+    builder.spawn(task).map(drop)
+}
+
+fn code(error: &KafkaError) -> Code {
+    error.rdkafka_error_code().unwrap_or(Code::Fail)
+}

@@ -1,0 +1,252 @@
+//! Translates the sink's settings into librdkafka properties.
+
+use std::{
+    collections::BTreeMap,
+    env,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use rdkafka::{
+    ClientConfig, ClientContext,
+    config::{FromClientConfigAndContext, RDKafkaLogLevel},
+    error::KafkaError,
+    types::RDKafkaConfRes,
+};
+
+use super::{KafkaCompression, ORIGIN, SaslMechanism, invalid_setting, is_plain};
+use crate::{
+    error::{Error, Result},
+    model::settings::layer::{mask_path, read_secret},
+};
+
+pub(super) type Properties = BTreeMap<String, String>;
+
+/// The properties that the sink depends on. A user may only repeat their values.
+const FIXED: [(&str, &str); 9] = [
+    ("acks", "all"),
+    ("enable.idempotence", "true"),
+    ("delivery.report.only.error", "false"),
+    // If one request ran out of retries, later ones would overtake it.
+    ("retries", "2147483647"),
+    ("queue.buffering.max.messages", "0"),
+    ("queue.buffering.max.kbytes", "2147483647"),
+    // The monitor reads the statistics and the log.
+    ("statistics.interval.ms", "500"),
+    ("log.connection.close", "true"),
+    ("log.thread.name", "false"),
+];
+
+const DEFAULTS: [(&str, &str); 8] = [
+    ("client.id", "toa-outbox"),
+    // As in the Java client. librdkafka's default puts most keys on other partitions.
+    ("partitioner", "murmur2_random"),
+    // The relay has already formed a batch.
+    ("linger.ms", "1"),
+    // The default limit of a broker.
+    ("message.max.bytes", "1048588"),
+    // Messages wait this long for a topic that the broker may be creating, instead of 30 seconds.
+    ("topic.metadata.propagation.max.ms", "500"),
+    ("reconnect.backoff.max.ms", "2000"),
+    ("socket.connection.setup.timeout.ms", "10000"),
+    ("socket.keepalive.enable", "true"),
+];
+
+/// Does not implement `Debug`, to keep it out of logs.
+#[derive(Clone)]
+pub(super) enum Password {
+    Text(String),
+    File(PathBuf),
+}
+
+/// Everything that a client is created from.
+#[derive(Clone, Default)]
+pub(super) struct ClientSettings {
+    pub(super) brokers: Vec<String>,
+    pub(super) timeout: Duration,
+    pub(super) compression: KafkaCompression,
+    pub(super) properties: Vec<(String, String)>,
+    pub(super) tls: bool,
+    pub(super) ca: Option<PathBuf>,
+    pub(super) cert: Option<PathBuf>,
+    pub(super) key: Option<PathBuf>,
+    /// The mechanism, the user name and the password.
+    pub(super) login: Option<(SaslMechanism, String, Password)>,
+}
+
+impl ClientSettings {
+    /// Validates everything but the files.
+    pub(super) fn validate(&self) -> Result<()> {
+        if self.brokers.is_empty() || !self.brokers.iter().all(|it| is_address(it)) {
+            let expected = "expected a list of host:port, without a scheme or credentials";
+            return Err(invalid_setting("brokers", expected));
+        }
+        if !(Duration::from_millis(1)..=Duration::from_secs(86_400)).contains(&self.timeout) {
+            return Err(invalid_setting("timeout", "expected 1ms to 1 day"));
+        }
+        for (name, value) in &self.properties {
+            if !is_plain(name) {
+                let expected = "expected librdkafka property names, such as linger.ms";
+                return Err(invalid_setting("properties", expected));
+            }
+            if let Some(problem) = refusal(canonical(name), value) {
+                return Err(invalid_setting(&format!("properties.{name}"), problem));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn uses_tls(&self) -> bool {
+        let has_property = self.properties.iter().any(|it| it.0.starts_with("ssl."));
+        self.tls || self.ca.is_some() || self.cert.is_some() || has_property
+    }
+
+    /// Returns the properties, with the contents of the files. A producer can therefore be rebuilt
+    /// from them while the files are being replaced. Blocks.
+    pub(super) fn load(&self) -> Result<Properties> {
+        let mut properties = Properties::new();
+        let mut set = |name: &str, value: &str| properties.insert(name.into(), value.into());
+        // A request times out early enough to be retried, and on the broker first.
+        let request_ms = (self.timeout.as_millis() / 3).clamp(1000, 300_000);
+        set("socket.timeout.ms", &request_ms.to_string());
+        set("request.timeout.ms", &(request_ms * 9 / 10).to_string());
+        let own = self.properties.iter().map(|it| (canonical(&it.0), &*it.1));
+        for (name, value) in DEFAULTS.into_iter().chain(own).chain(FIXED) {
+            set(name, value);
+        }
+        set("bootstrap.servers", &self.brokers.join(","));
+        set("message.timeout.ms", &self.timeout.as_millis().to_string());
+        set("compression.type", &variant_name(self.compression));
+        let protocol = match (self.login.is_some(), self.uses_tls()) {
+            (false, false) => "plaintext",
+            (false, true) => "ssl",
+            (true, false) => "sasl_plaintext",
+            (true, true) => "sasl_ssl",
+        };
+        set("security.protocol", protocol);
+        if let Some((mechanism, username, password)) = &self.login {
+            set("sasl.mechanism", &variant_name(mechanism));
+            set("sasl.username", username);
+            match password {
+                Password::Text(text) => set("sasl.password", text),
+                Password::File(path) => set("sasl.password", &read("password_file", path)?),
+            };
+        }
+        for (name, property, path) in [
+            ("ca", "ssl.ca.pem", &self.ca),
+            ("cert", "ssl.certificate.pem", &self.cert),
+            ("key", "ssl.key.pem", &self.key),
+        ] {
+            if let Some(path) = path {
+                set(property, &read(name, path)?);
+            }
+        }
+        if self.uses_tls() && !properties.contains_key("ssl.ca.pem") {
+            // A statically linked OpenSSL looks for the roots where it was built. With `probe`,
+            // librdkafka tries the usual locations, but ignores OpenSSL's variables.
+            let roots = env::var("SSL_CERT_FILE").or_else(|_| env::var("SSL_CERT_DIR"));
+            let roots = roots.ok().filter(|path| Path::new(path).exists());
+            properties.insert("ssl.ca.location".into(), roots.unwrap_or("probe".into()));
+        }
+        Ok(properties)
+    }
+}
+
+/// Creates a client. Blocks, and so does dropping the client.
+pub(super) fn create<C: ClientContext, T: FromClientConfigAndContext<C>>(
+    properties: &Properties,
+    context: C,
+) -> Result<T> {
+    // Otherwise OpenSSL frees its state at exit, while librdkafka's threads may still use it.
+    openssl_sys::init();
+    let mut config = ClientConfig::from_iter(properties.clone());
+    config.set_log_level(RDKafkaLogLevel::Debug);
+    config.create_with_context(context).map_err(|error| {
+        // The other errors quote the value of a property.
+        let KafkaError::ClientCreation(problem) = error else {
+            return invalid_setting("properties", "a property or credential is malformed");
+        };
+        let name = match &problem {
+            it if it.contains("ssl.ca.") => "ca",
+            it if it.contains("ssl.certificate.") => "cert",
+            it if it.contains("ssl.key.") || it.contains("Private key") => "key",
+            it if it.contains("sasl.username") => "username",
+            _ => "properties",
+        };
+        invalid_setting(name, problem)
+    })
+}
+
+/// Returns the name under which this module knows a property that has several.
+fn canonical(name: &str) -> &str {
+    // Properties of topics take an optional prefix, which some others have in their names.
+    match name.trim_start_matches("topic.") {
+        rest if rest.starts_with("metadata.") || rest == "blacklist" => name,
+        "request.required.acks" => "acks",
+        "message.send.max.retries" => "retries",
+        "queue.buffering.max.ms" => "linger.ms",
+        rest => rest,
+    }
+}
+
+/// Returns why a user may not set the property.
+fn refusal(name: &str, value: &str) -> Option<String> {
+    const UNSAFE: &str = "this could lose, reorder or hold up messages; remove it";
+    if let Some(&(_, fixed)) = FIXED.iter().find(|it| it.0 == name) {
+        let is_same = value.eq_ignore_ascii_case(fixed) || (name, value) == ("acks", "-1");
+        return (!is_same).then(|| format!("the sink depends on the value {fixed}; remove it"));
+    }
+    let key = match (name, value) {
+        ("partitioner", "random")
+        | ("enable.gapless.guarantee", _)
+        | ("transactional.id" | "queuing.strategy" | "enabled_events", _) => {
+            return Some(UNSAFE.into());
+        }
+        // A mock cluster acknowledges messages and stores nothing.
+        _ if name.starts_with("test.") => return Some(UNSAFE.into()),
+        ("bootstrap.servers" | "metadata.broker.list", _) => "brokers",
+        ("message.timeout.ms" | "delivery.timeout.ms", _) => "timeout",
+        ("compression.type" | "compression.codec", _) => "compression",
+        ("security.protocol", _) => "tls` or `sasl_mechanism",
+        ("sasl.mechanism" | "sasl.mechanisms", _) => "sasl_mechanism",
+        ("sasl.username", _) => "username",
+        ("sasl.password", _) => "password",
+        ("ssl.ca.location", _) => "ca",
+        ("ssl.certificate.location", _) => "cert",
+        ("ssl.key.location", _) => "key",
+        _ => return librdkafka_refusal(name, value).map(Into::into),
+    };
+    Some(format!("set the sink's `{key}` instead"))
+}
+
+/// Omits librdkafka's explanation, which may quote the value.
+fn librdkafka_refusal(name: &str, value: &str) -> Option<&'static str> {
+    let result = ClientConfig::new().set(name, value).create_native_config();
+    Some(match result.err()? {
+        KafkaError::ClientConfig(RDKafkaConfRes::RD_KAFKA_CONF_UNKNOWN, ..) => {
+            "unknown property; librdkafka's names differ from those of the Java client"
+        }
+        _ => "librdkafka does not support this property or value; see its CONFIGURATION.md",
+    })
+}
+
+fn is_address(address: &str) -> bool {
+    let (host, port) = address.rsplit_once(':').unwrap_or_default();
+    let is_ipv6 = host.starts_with('[') && host.ends_with(']') && !host.contains(['@', ',']);
+    port.parse::<u16>().is_ok() && !host.is_empty() && (is_plain(host) || is_ipv6)
+}
+
+/// Returns the serialized name of a unit variant, which is also its name in librdkafka.
+fn variant_name(variant: impl serde::Serialize) -> String {
+    let name = serde_json::json!(variant);
+    name.as_str().unwrap_or_default().to_owned()
+}
+
+fn read(name: &str, path: &Path) -> Result<String> {
+    let invalid = |problem| Error::setting(name, ORIGIN, mask_path(path), problem);
+    let text = read_secret(path).map_err(invalid)?;
+    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+#[cfg(test)]
+mod tests;
