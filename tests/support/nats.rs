@@ -122,7 +122,10 @@ impl Nats {
         let ports: Vec<u16> = (0..count).map(|_| ports::allocate(2)).collect();
         for &port in &ports {
             let dir = child_process::create_dir();
-            fs::write(dir.join("nats.conf"), nats.config(port, &ports)).expect("nats.conf");
+            // A reload disables JetStream if only the command line has enabled it.
+            let jetstream = format!("jetstream {{ store_dir: {dir:?} }}\n");
+            let config = nats.config(port, &ports) + &jetstream;
+            fs::write(dir.join("nats.conf"), config).expect("nats.conf");
             write_extra_config(&dir, &nats.options.config);
             let mut command = Command::new(child_process::script_path("nats.sh"));
             command.arg(&dir).arg(port.to_string());
