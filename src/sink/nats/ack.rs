@@ -48,7 +48,7 @@ impl Ack {
         match code {
             // The body or the headers are too large.
             10054 | 10097 => Ok(Outcome::Reject(format!(
-                "{reason}; raise the limit for {subject} and replay it"
+                "{reason}; raise the limit for {subject}"
             ))),
             // The account, the server or the stream is full, the id is being replicated, or there
             // are too many requests. A failure to replicate has no code.
@@ -68,7 +68,7 @@ pub(super) fn outcomes(
     let classify = |reply: Result<Ack, NoReply>| match reply {
         Ok(ack) => ack.outcome(subject),
         Err(error @ NoReply::TooLarge(_)) => Ok(Outcome::Reject(format!(
-            "cannot publish to {subject}: {error}; raise the limit and replay it"
+            "cannot publish to {subject}: {error}; raise the limit"
         ))),
         Err(error @ NoReply::Withheld) => Ok(Outcome::throttled(error.to_string(), None)),
         Err(NoReply::NoResponders) => {
