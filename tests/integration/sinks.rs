@@ -6,6 +6,8 @@ mod fixture;
 pub mod harness;
 #[cfg(feature = "kafka")]
 mod kafka;
+#[cfg(feature = "nats")]
+mod nats;
 mod ordered;
 mod outage;
 mod requests;

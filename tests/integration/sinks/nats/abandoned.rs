@@ -1,0 +1,115 @@
+//! A message that the relay has given up must not arrive after those that follow it.
+//!
+//! The batches exceed the socket buffers, so most of their messages wait in the client.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use test_support::{TIMEOUT, eventually, nats::Nats};
+use toa_outbox::{BatchError, Format, Message, Outbox, Outcome, Sink};
+use tokio::time::{sleep, timeout};
+
+use super::fixture::{STREAM, server};
+use crate::sinks::{harness::SinkFixture, mongodb};
+
+const MESSAGES: usize = 40;
+const MESSAGE_BYTES: usize = 700_000;
+
+/// Collects the messages of an outbox, so that a test can send them itself.
+#[derive(Clone, Default)]
+struct Collector(Arc<Mutex<Vec<Message>>>);
+
+impl Sink for Collector {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+        self.0.lock().unwrap().extend_from_slice(batch);
+        Ok(vec![Outcome::Delivered; batch.len()])
+    }
+
+    fn format(&self) -> Format {
+        Format::default().destination("shop.orders.placed".parse().unwrap())
+    }
+}
+
+/// A connected sink, whose server is frozen.
+struct Frozen {
+    nats: Nats,
+    sink: toa_outbox::Nats,
+    batch: Vec<Message>,
+    /// Holds the lease of the messages.
+    outbox: Outbox,
+}
+
+impl Frozen {
+    async fn new(timeout: Duration) -> Self {
+        let (fixture, collector) = (
+            SinkFixture::new(&mongodb().await).await,
+            Collector::default(),
+        );
+        let builder = fixture.builder().sink("subject", ["*"], collector.clone());
+        let outbox = builder.open().await.unwrap();
+        fixture.seed([MESSAGE_BYTES; MESSAGES]).await;
+        fixture
+            .wait_outstanding("all are collected", |count| count == 0)
+            .await;
+        let batch = collector.0.lock().unwrap()[..MESSAGES].to_vec();
+        let nats = server().await;
+        let sink = toa_outbox::Nats::builder(nats.url()).timeout(timeout);
+        let sink = sink.build().unwrap();
+        sink.readiness().unwrap().wait_for(|it| *it).await.unwrap();
+        nats.node().pause();
+        Self {
+            nats,
+            sink,
+            batch,
+            outbox,
+        }
+    }
+
+    async fn assert_queue_is_discarded(self) {
+        self.nats.node().resume();
+        let last = &self.batch[MESSAGES - 1..];
+        eventually(TIMEOUT, "a later send works", async || {
+            self.sink.send(last).await == Ok(vec![Outcome::Delivered])
+        })
+        .await;
+        // No condition shows that nothing more arrives.
+        sleep(Duration::from_secs(2)).await;
+        let count = self.nats.count(STREAM).await;
+        assert!(count < MESSAGES / 2, "{count} messages arrived");
+        self.outbox.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs NATS"]
+async fn frozen_server_is_detected_and_the_queue_discarded() {
+    let frozen = Frozen::new(Duration::from_secs(5)).await;
+    let result = timeout(TIMEOUT, frozen.sink.send(&frozen.batch)).await;
+    let reason = "the server closed the connection or stopped responding";
+    assert_eq!(result.unwrap(), Err(BatchError::unavailable(reason)));
+    assert!(!*frozen.sink.readiness().unwrap().borrow());
+    frozen.assert_queue_is_discarded().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs NATS"]
+async fn dropped_send_discards_the_queue() {
+    let frozen = Frozen::new(TIMEOUT).await;
+    let send = frozen.sink.send(&frozen.batch);
+    timeout(Duration::from_millis(500), send).await.unwrap_err();
+    frozen.assert_queue_is_discarded().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs NATS"]
+async fn abort_discards_the_queue() {
+    let frozen = Frozen::new(TIMEOUT).await;
+    // The first poll queues the whole batch.
+    let abort = async { frozen.sink.abort() };
+    let (result, ()) = tokio::join!(biased; frozen.sink.send(&frozen.batch), abort);
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains("to discard"), "{error}");
+    frozen.assert_queue_is_discarded().await;
+}
