@@ -1,7 +1,7 @@
 use bson::{Binary, DateTime, Document, Timestamp, doc, oid::ObjectId, spec::BinarySubtype};
 
 use super::*;
-use crate::model::{entity_fields::EntityFields, row::Change};
+use crate::model::{entity_fields::EntityFields, raw_event::RawEvent, row::Change};
 
 fn decimal(text: &str) -> Bson {
     Bson::Decimal128(text.parse().unwrap())
