@@ -12,21 +12,25 @@
 //! On SQL stores, `SEEDS` sets the number of runs. Each adds an audit sink, and checks
 //! the weaker [`order`] that SQL stores promise.
 
+mod broker;
 mod bystander;
 mod faults;
 mod fixture;
 mod history;
 mod instance;
+#[cfg(any(feature = "kafka", feature = "nats"))]
+mod log_brokers;
 mod order;
 mod receivers;
 mod store;
 mod topology;
 mod writers;
 
+use broker::Broker;
 use fixture::{Fixture, Servers};
 use instance::{INSTANCES, InstanceConfig};
 use test_support::{
-    Rabbit, run_sql_seeds, seed,
+    run_sql_seeds, seed,
     sql::{Engine, Pooler, SqlServer},
     store_test,
 };
@@ -113,7 +117,11 @@ async fn switchover_loses_nothing() {
 }
 
 /// Runs each seed on a SQL server that has no connections to spare.
-async fn run_limited(run: impl AsyncFn(SqlServer, Rabbit, u64)) {
+async fn run_limited(run: impl AsyncFn(SqlServer, Broker, u64)) {
     let args = topology::server_args(Engine::current().expect("a SQL store"));
-    run_sql_seeds(&Vec::from_iter(args.iter().map(String::as_str)), run).await;
+    let args = Vec::from_iter(args.iter().map(String::as_str));
+    run_sql_seeds(&args, async |server, rabbit, seed| {
+        run(server, Broker::rabbit(vec![rabbit]).await, seed).await;
+    })
+    .await;
 }

@@ -5,6 +5,7 @@
 //! - [`ShardedCluster`]: a private cluster of two shards behind `mongos`
 //! - [`sql`]: private PostgreSQL, MySQL and MariaDB servers, PgBouncer, and SQLite files
 //! - [`kafka`], [`nats`]: brokers and their clusters, with clients independent of the sinks'
+//! - [`LogBroker`]: either of those, for the chaos tests
 //! - [`Debezium`]: Kafka Connect with Debezium's connectors
 //! - [`Proxy`]: a TCP proxy that can disconnect, blackhole, delay or redirect traffic
 //! - [`CertAuthority`]: certificates for TLS tests
@@ -34,6 +35,7 @@ mod isolation;
 pub mod kafka;
 #[cfg(feature = "sql")]
 pub mod ledger;
+mod log_broker;
 mod mongo;
 pub mod nats;
 pub mod ports;
@@ -63,6 +65,7 @@ pub use debezium::Debezium;
 pub use eventually::{Condition, eventually};
 pub use http_get::http_get;
 pub use isolation::{child_test, run_isolated};
+pub use log_broker::{LogBroker, LogEntry};
 pub use mongo::Mongo;
 pub use proxy::Proxy;
 pub use rabbit::Rabbit;

@@ -181,6 +181,18 @@ impl Nats {
         .await
     }
 
+    /// Waits until `stream` has a leader, and its other replicas have caught up.
+    pub async fn wait_in_sync(&self, stream: &str) {
+        eventually(TIMEOUT, "all replicas are in sync", async || {
+            let cluster = self.stream_info(stream).await["cluster"].take();
+            let mut replicas = cluster["replicas"].as_array().into_iter().flatten();
+            let has_leader = !self.options.clustered || cluster["leader"].is_string();
+            let is_in_sync = has_leader && replicas.all(|replica| replica["current"] == true);
+            is_in_sync.then_some(()).ok_or(cluster.to_string())
+        })
+        .await;
+    }
+
     /// Creates a stream on disk, with a replica on every node.
     pub async fn create_stream(&self, stream: &str, subjects: &[&str]) {
         self.create_stream_with(stream, json!({ "subjects": subjects }))

@@ -1,9 +1,12 @@
-//! Randomized runs: 16 writers in three languages, and three sidecars that deliver to RabbitMQ and
+//! Randomized runs: 16 writers in three languages, and three sidecars that deliver to a broker and
 //! a flaky webhook while they are killed in turn.
 //!
 //! Each test runs five seeds, or 25 with `SOAK=1`. `SEEDS` sets another number, and `SEED` repeats
 //! the workload of one run.
 
+mod destination;
+#[cfg(any(feature = "kafka", feature = "nats"))]
+mod log_brokers;
 mod sql;
 
 use std::{collections::HashSet, ops::Range, sync::Mutex};
@@ -12,14 +15,15 @@ use bson::{Document, doc};
 use futures::TryStreamExt;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use test_support::{
-    Rabbit, ReplicaSet, Reply, Sidecar, TIMEOUT, TestConsumer, WebhookServer, eventually, is_soak,
+    Rabbit, ReplicaSet, Reply, Sidecar, TIMEOUT, WebhookServer, eventually, is_soak,
     ledger::Outcome,
 };
 
+use self::destination::{Broker, Destination, SINK};
 use crate::key_order::{
     fixture::{Config, Fixture, accepted, accepted_from},
     oracle::{self, Commit, Repeats, Violation},
-    writers::{EVENTS, KEYS, Writers},
+    writers::{KEYS, Writers},
 };
 
 const INSTANCES: usize = 3;
@@ -30,6 +34,9 @@ const COMMITS_PER_100_KEYS: usize = 220;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Faults {
     Kills,
+    /// Also a broker restart, which must cause no late repeats either, and then a broker freeze.
+    #[cfg_attr(not(any(feature = "kafka", feature = "nats")), expect(dead_code))]
+    Broker,
     /// Also a broker restart and an election.
     All,
 }
@@ -38,7 +45,7 @@ enum Faults {
 async fn kills_keep_order_without_late_repeats() {
     let (mongo, rabbit) = tokio::join!(ReplicaSet::start(1), Rabbit::start());
     for seed in seeds() {
-        run(&mongo, &rabbit, seed, Faults::Kills).await;
+        run(&mongo, Broker::Rabbit(&rabbit), seed, Faults::Kills).await;
     }
 }
 
@@ -46,7 +53,7 @@ async fn kills_keep_order_without_late_repeats() {
 async fn kills_broker_restart_and_election_keep_order() {
     let (mongo, rabbit) = tokio::join!(ReplicaSet::start(3), Rabbit::start());
     for seed in seeds() {
-        run(&mongo, &rabbit, seed, Faults::All).await;
+        run(&mongo, Broker::Rabbit(&rabbit), seed, Faults::All).await;
     }
 }
 
@@ -54,12 +61,12 @@ fn seeds() -> Range<u64> {
     test_support::seeds(if is_soak() { 25 } else { 5 })
 }
 
-async fn run(mongo: &ReplicaSet, rabbit: &Rabbit, seed: u64, faults: Faults) {
+async fn run(mongo: &ReplicaSet, broker: Broker<'_>, seed: u64, faults: Faults) {
     println!("SEED={seed}, faults: {faults:?}");
     let fixture = Fixture::new(mongo).await;
     fail_randomly(&fixture.webhook, seed);
-    let queue = bind_queue(rabbit, &fixture.namespace).await;
-    let sink = broker_sink(rabbit);
+    let destination = Destination::create(broker, &fixture.namespace).await;
+    let sink = destination.sink();
     let spawn = |instance: usize| {
         fixture.spawn(Config {
             instance,
@@ -83,10 +90,17 @@ async fn run(mongo: &ReplicaSet, rabbit: &Rabbit, seed: u64, faults: Faults) {
             sidecars.push(spawn(instance));
         }
     };
+    let mut logs_after_kills = Vec::new();
     match faults {
         Faults::Kills => kills.await,
+        Faults::Broker => {
+            tokio::join!(kills, destination.kill());
+            destination.wait_for_flow().await;
+            logs_after_kills = logs(&destination, &fixture.webhook).await;
+            destination.freeze().await;
+        }
         Faults::All => {
-            tokio::join!(kills, restart_broker(rabbit, &queue));
+            tokio::join!(kills, destination.kill());
             wait_for_flow(&fixture.webhook, &writers, INSTANCES - 1).await;
             force_election(mongo).await;
         }
@@ -96,40 +110,33 @@ async fn run(mongo: &ReplicaSet, rabbit: &Rabbit, seed: u64, faults: Faults) {
     let outcomes = writers.stop().await;
     fixture.webhook.respond_with(|_| Reply::status(204));
     fixture.wait_published().await;
-    queue.drain(&rabbit.uri()).await;
+    let logs = logs(&destination, &fixture.webhook).await;
 
     assert_outcomes_stored(&fixture, &outcomes).await;
     let commits = fixture.commits().await;
     let repeats = match faults {
         Faults::Kills => Repeats::Latest,
-        Faults::All => Repeats::Any,
+        Faults::Broker | Faults::All => Repeats::Any,
     };
-    assert_ordered(&commits, KEYS, &queue, &fixture.webhook, repeats, seed);
+    assert_ordered(&commits, KEYS, logs, &fixture.webhook, repeats, seed);
+    assert_no_late_repeats(&commits, logs_after_kills, seed);
 }
 
-async fn bind_queue(rabbit: &Rabbit, namespace: &str) -> TestConsumer {
-    let exchanges = EVENTS.map(|name| format!("{namespace}.pots.{name}"));
-    let exchanges = exchanges.each_ref().map(String::as_str);
-    TestConsumer::queue_with_type(&rabbit.uri(), &exchanges, "classic").await
-}
+/// The name of each sink, and the row ids that it has received, in arrival order.
+type Logs = Vec<(&'static str, Vec<String>)>;
 
-fn broker_sink(rabbit: &Rabbit) -> String {
-    let broker = rabbit.uri();
-    format!("[[sink]]\nname = 'amqp'\nkind = 'amqp'\nurl = '{broker}'\norder = 'key'")
-}
-
-/// Returns the row ids that each sink has received, in arrival order.
-fn logs(queue: &TestConsumer, webhook: &WebhookServer) -> [(&'static str, Vec<String>); 2] {
-    let queued = queue.received().into_iter();
-    let queued = queued.map(|message| message.message_id).collect();
-    [("amqp", queued), ("hook", accepted(webhook))]
+async fn logs(destination: &Destination<'_>, webhook: &WebhookServer) -> Logs {
+    vec![
+        (SINK, destination.rows().await),
+        ("hook", accepted(webhook)),
+    ]
 }
 
 /// Asserts that the run covered most keys and some retries, and that both sinks satisfy the oracle.
 fn assert_ordered(
     commits: &[Commit],
     key_count: usize,
-    queue: &TestConsumer,
+    logs: Logs,
     webhook: &WebhookServer,
     repeats: Repeats,
     seed: u64,
@@ -138,9 +145,18 @@ fn assert_ordered(
     assert!(keys.len() > key_count * 4 / 5, "only {} keys", keys.len());
     assert!(!webhook.requests_with_status(500).is_empty());
 
-    for (sink, log) in logs(queue, webhook) {
+    for (sink, log) in logs {
         println!("{sink}: {} deliveries of {} rows", log.len(), commits.len());
         assert_no_violations(&oracle::check(commits, &log, repeats), sink, seed);
+    }
+}
+
+/// Checks logs that end before the writers stopped.
+fn assert_no_late_repeats(commits: &[Commit], logs: Logs, seed: u64) {
+    for (sink, log) in logs {
+        let mut violations = oracle::check(commits, &log, Repeats::Latest);
+        violations.retain(|violation| !matches!(violation, Violation::Missing(_)));
+        assert_no_violations(&violations, sink, seed);
     }
 }
 
@@ -181,16 +197,6 @@ async fn wait_for_all_keys(writers: &Writers, keys: usize) {
         writers.committed() >= keys * COMMITS_PER_100_KEYS / 100
     })
     .await;
-}
-
-async fn restart_broker(rabbit: &Rabbit, queue: &TestConsumer) {
-    eventually(TIMEOUT, "rows reach the broker", async || {
-        queue.drain(&rabbit.uri()).await;
-        queue.count() >= 50
-    })
-    .await;
-    rabbit.kill().await;
-    rabbit.restart().await;
 }
 
 /// Kills the primary, and restarts it once another member has been elected.

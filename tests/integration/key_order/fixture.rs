@@ -92,7 +92,7 @@ impl Fixture {
         let database = mongo.client().await.database(&namespace);
         let outbox = format!("{namespace}_pots_outbox");
         database.create_collection(&outbox).await.unwrap();
-        state::create_groups(&database, ["hook", "amqp"]).await;
+        state::create_groups(&database, ["hook", "broker"]).await;
         let rows = database.collection::<Document>(&outbox);
 
         let webhook = WebhookServer::start().await;

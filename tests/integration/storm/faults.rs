@@ -27,6 +27,8 @@ pub enum FaultKind {
     Freeze,
     /// Kills and restarts the broker, or one node of the cluster.
     Broker,
+    /// Suspends the broker, or one node of the cluster, for longer than the sink's timeout.
+    BrokerFreeze,
     /// Suspends MongoDB for longer than a lease, or kills one member if there are several. Kills a
     /// SQL server, whose downtime may be shorter or longer than a lease.
     Database,
@@ -82,6 +84,9 @@ impl Fixture {
             kinds.retain(|kind| *kind != FaultKind::Database);
             kinds.extend([FaultKind::Kill].repeat(times));
         }
+        let (kills, freezes) = self.broker.rounds();
+        kinds.extend([FaultKind::Broker].repeat((kills - 1) * times));
+        kinds.extend([FaultKind::BrokerFreeze].repeat(freezes * times));
         if self.store.has_standby() {
             kinds.push(FaultKind::Switchover);
         }
@@ -109,7 +114,8 @@ impl Fixture {
             let targets = match kind {
                 FaultKind::Kill | FaultKind::Stop => self.restart(kind, &mut rng).await,
                 FaultKind::Freeze => self.freeze(&mut rng).await,
-                FaultKind::Broker => self.kill_broker(round).await,
+                FaultKind::Broker => vec![self.broker.kill(round).await],
+                FaultKind::BrokerFreeze => vec![self.broker.freeze(round).await],
                 FaultKind::Database => {
                     let outage = self.disrupt_database(round, &mut rng);
                     self.bystander.excuse(outage).await
@@ -161,13 +167,6 @@ impl Fixture {
         instance.signal(Signal::STOP);
         sleep(OUTAGE).await;
         instance.signal(Signal::CONT);
-        vec![index]
-    }
-
-    async fn kill_broker(&self, round: usize) -> Vec<usize> {
-        let index = round % self.brokers.len();
-        self.brokers[index].kill().await;
-        self.brokers[index].restart().await;
         vec![index]
     }
 

@@ -8,10 +8,11 @@ use test_support::{Rabbit, eventually, is_soak};
 use tokio::time::{Instant, sleep};
 
 use crate::storm::{
+    broker::Broker,
     bystander::Bystander,
     history::{History, LABELS, count_by_route},
     instance::{Addresses, Instance, InstanceConfig, TIMEOUT},
-    receivers::{AUDIT, Arrival, Files, HOOK, LOG, MessageKey, Queue, Webhook},
+    receivers::{AUDIT, Arrival, Files, HOOK, LOG, MessageKey, Webhook},
     store::Store,
     topology::Topology,
     writers::Writers,
@@ -26,34 +27,29 @@ const MAX_EXAMPLES: usize = 3;
 pub struct Servers {
     store: Store,
     bystander: Bystander,
-    brokers: Vec<Rabbit>,
+    broker: Broker,
 }
 
 impl Servers {
     pub async fn single() -> Self {
-        let ((store, bystander), broker) = tokio::join!(Store::mongo(1), Rabbit::start());
-        Self {
-            store,
-            bystander,
-            brokers: vec![broker],
-        }
+        let (mongo, rabbit) = tokio::join!(Store::mongo(1), Rabbit::start());
+        Self::new(mongo, Broker::rabbit(vec![rabbit]).await)
     }
 
-    pub async fn sql(topology: Topology, broker: Rabbit) -> Self {
-        let (store, bystander) = Store::sql(topology).await;
-        Self {
-            store,
-            bystander,
-            brokers: vec![broker],
-        }
+    pub async fn sql(topology: Topology, broker: Broker) -> Self {
+        Self::new(Store::sql(topology).await, broker)
     }
 
     pub async fn clustered() -> Self {
-        let ((store, bystander), brokers) = tokio::join!(Store::mongo(3), Rabbit::cluster(3));
+        let (mongo, nodes) = tokio::join!(Store::mongo(3), Rabbit::cluster(3));
+        Self::new(mongo, Broker::rabbit(nodes).await)
+    }
+
+    pub fn new((store, bystander): (Store, Bystander), broker: Broker) -> Self {
         Self {
             store,
             bystander,
-            brokers,
+            broker,
         }
     }
 }
@@ -63,14 +59,13 @@ pub struct Fixture {
     pub seed: u64,
     pub bystander: Bystander,
     pub store: Store,
-    pub brokers: Vec<Rabbit>,
+    pub broker: Broker,
     pub webhook: Webhook,
     pub instances: Vec<Instance>,
     /// Indexes of the instances that lack a label or the webhook.
     pub partial: Vec<usize>,
     labels_by_instance: Vec<&'static [&'static str]>,
     file_sinks: &'static [&'static str],
-    queue: Queue,
     files: Vec<Files>,
     dir: TempDir,
 }
@@ -82,7 +77,7 @@ impl Fixture {
         let Servers {
             store,
             bystander,
-            brokers,
+            broker,
         } = servers;
         let webhook = Webhook::start(seed).await;
         let file_sinks: &[&str] = match store {
@@ -91,7 +86,7 @@ impl Fixture {
         };
         let addresses = Addresses {
             store: store.url(),
-            amqp: brokers.iter().map(Rabbit::uri).collect(),
+            broker: broker.config(),
             webhook: webhook.server.url("/"),
             is_batched,
             file_sinks,
@@ -108,18 +103,13 @@ impl Fixture {
             seed,
             bystander,
             store,
-            brokers,
+            broker,
             webhook,
             partial: (0..configs.len())
                 .filter(|&index| is_partial(&configs[index]))
                 .collect(),
             labels_by_instance: configs.iter().map(|config| config.labels).collect(),
             file_sinks,
-            queue: Queue::bind(
-                &addresses.amqp,
-                &LABELS.map(|label| format!("tea.pots.{label}")),
-            )
-            .await,
             files: file_sinks.iter().copied().map(tail).collect(),
             instances,
             dir,
@@ -142,7 +132,8 @@ impl Fixture {
         let commits = self.store.commits().await;
         println!("{} rows", commits.rows.len());
         let labels = self.labels_by_instance.clone();
-        let mut history = History::new(writes, commits, faults, labels, self.file_sinks);
+        let ordered_sinks = [self.file_sinks, self.broker.ordered_sinks()].concat();
+        let mut history = History::new(writes, commits, faults, labels, ordered_sinks);
 
         self.wait_delivered(&mut history, recovered_at + RECOVERY_TIMEOUT)
             .await;
@@ -174,7 +165,7 @@ impl Fixture {
 
     /// Returns the messages that all receivers have recorded so far.
     async fn arrivals(&self) -> Vec<Arrival> {
-        let mut arrivals = self.queue.read(&self.brokers[0].uri()).await;
+        let mut arrivals = self.broker.arrivals().await;
         arrivals.extend(self.webhook.accepted());
         arrivals.extend(self.files.iter().flat_map(Files::lines));
         arrivals

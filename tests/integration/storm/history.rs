@@ -13,7 +13,7 @@ use crate::storm::{
     faults::{Fault, FaultKind},
     instance::{Instance, MAX_IN_FLIGHT},
     order::Commits,
-    receivers::{AUDIT, Arrival, BROKER, HOOK, LOG, MessageKey},
+    receivers::{AUDIT, Arrival, BROKER, HOOK, LOG, MessageKey, ORDERED},
     writers::WriteRecord,
 };
 
@@ -28,7 +28,7 @@ pub struct History {
     commits: Commits,
     faults: Vec<Fault>,
     labels_by_instance: Vec<&'static [&'static str]>,
-    file_sinks: &'static [&'static str],
+    ordered_sinks: Vec<&'static str>,
     /// The messages received so far.
     pub arrivals: Vec<Arrival>,
 }
@@ -39,7 +39,7 @@ impl History {
         commits: Commits,
         faults: Vec<Fault>,
         labels_by_instance: Vec<&'static [&'static str]>,
-        file_sinks: &'static [&'static str],
+        ordered_sinks: Vec<&'static str>,
     ) -> Self {
         let committed: HashSet<&String> = commits.rows.iter().collect();
         for row in &writes {
@@ -60,7 +60,7 @@ impl History {
             commits,
             faults,
             labels_by_instance,
-            file_sinks,
+            ordered_sinks,
             arrivals: Vec::new(),
         }
     }
@@ -80,7 +80,7 @@ impl History {
         let arrived: HashSet<&MessageKey> = arrived.collect();
         let expected = [BROKER, HOOK]
             .iter()
-            .chain(self.file_sinks)
+            .chain(&self.ordered_sinks)
             .flat_map(|sink| self.expected(sink).0);
         expected
             .filter(|message| !arrived.contains(message))
@@ -130,7 +130,7 @@ impl History {
         unexplained
     }
 
-    /// Returns the messages that reached the ordered files out of commit order.
+    /// Returns the messages that reached the ordered sinks out of commit order.
     ///
     /// A message is exempt if the instance that delivered its row did not know its label. Another
     /// instance delivers it later.
@@ -157,7 +157,7 @@ impl History {
             late.len()
         );
         let mut out_of_order = Vec::new();
-        for &sink in self.file_sinks {
+        for &sink in &self.ordered_sinks {
             // Entity changes are checked per label, and named events across all names.
             for index in 0..self.labels_per_row() {
                 let overtakes = self.commits.overtakes(|row| {
@@ -287,12 +287,13 @@ impl Fault {
             // A deploy rebalances the lanes, which may repeat the in-flight calls of any instance.
             FaultKind::Stop => all,
             FaultKind::Broker
+            | FaultKind::BrokerFreeze
             | FaultKind::Database
             | FaultKind::Switchover
             | FaultKind::Webhook => all,
         };
         let rows = match sink {
-            LOG => 128,
+            LOG | ORDERED => 128,
             AUDIT => 500,
             _ => instances * 2 * MAX_IN_FLIGHT,
         };

@@ -41,7 +41,8 @@ pub struct InstanceConfig {
 
 pub struct Addresses {
     pub store: String,
-    pub amqp: Vec<String>,
+    /// See `Broker::config`.
+    pub broker: String,
     pub webhook: String,
     /// Whether the webhook takes batches instead of single messages.
     pub is_batched: bool,
@@ -82,7 +83,7 @@ impl Instance {
     fn render_config(&self, config: InstanceConfig, addresses: &Addresses) -> String {
         let Addresses {
             store,
-            amqp,
+            broker,
             webhook,
             is_batched,
             file_sinks,
@@ -101,9 +102,9 @@ impl Instance {
             )
         });
         format!(
-            "store = \"{store}\"\namqp = {amqp:?}\nheartbeat = '{HEARTBEAT_MS}ms'\ninterval = '{INTERVAL_MS}ms'\n\
+            "store = \"{store}\"\nheartbeat = '{HEARTBEAT_MS}ms'\ninterval = '{INTERVAL_MS}ms'\n\
              max_in_flight = {MAX_IN_FLIGHT}\nbatch = {MAX_IN_FLIGHT}\nlog_level = \"info,toa_outbox=debug\"\n\
-             [[component]]\nnamespace = \"tea\"\nname = \"pots\"\nlabels = {:?}\n\
+             {broker}[[component]]\nnamespace = \"tea\"\nname = \"pots\"\nlabels = {:?}\n\
              {}{}",
             config.labels,
             files.collect::<String>(),

@@ -18,7 +18,9 @@ use test_support::{Reply, Request, TestConsumer, WebhookServer};
 use tokio::task::JoinHandle;
 
 /// Sink names.
-pub const BROKER: &str = "amqp";
+pub const BROKER: &str = "broker";
+/// The commit-ordered sink to Kafka or NATS.
+pub const ORDERED: &str = "ordered";
 pub const HOOK: &str = "hook";
 pub const LOG: &str = "log";
 pub const AUDIT: &str = "audit";
@@ -33,7 +35,7 @@ pub struct Arrival {
     /// The message arrived between `earliest` and `latest`.
     pub earliest: DateTime,
     pub latest: DateTime,
-    /// For the file sink, the index of the instance that wrote the line.
+    /// For an ordered sink, the index of the instance that wrote the file, or 0 in a broker's log.
     pub file: Option<usize>,
 }
 

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use rustix::process::Signal;
 use test_support::{
-    Rabbit, Reply, Sidecar, TIMEOUT, WebhookServer, eventually,
+    Reply, Sidecar, TIMEOUT, WebhookServer, eventually,
     ledger::Ledger,
     run_sql_seeds,
     sql::{Engine, SqlServer},
@@ -16,12 +16,12 @@ use test_support::{
 use tokio::{process::Command, time::sleep};
 
 use super::{
-    INSTANCES, assert_no_violations, assert_ordered, bind_queue, broker_sink, fail_randomly, logs,
-    restart_broker, wait_for_all_keys, wait_for_flow,
+    Broker, Destination, INSTANCES, assert_no_late_repeats, assert_ordered, fail_randomly, logs,
+    wait_for_all_keys, wait_for_flow,
 };
 use crate::key_order::{
     fixture::Config,
-    oracle::{self, Commit, Repeats, Violation},
+    oracle::{Commit, Repeats},
     writers::{SQL_KEYS, Writers, key_name},
 };
 
@@ -35,17 +35,20 @@ const FREEZE: Duration = Duration::from_secs(5);
 #[store_test(sql)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sql_faults_keep_order() {
-    run_sql_seeds(&[], run).await;
+    run_sql_seeds(&[], async |server, rabbit, seed| {
+        run(server, Broker::Rabbit(&rabbit), seed).await;
+    })
+    .await;
 }
 
-async fn run(server: SqlServer, rabbit: Rabbit, seed: u64) {
+pub async fn run(server: SqlServer, broker: Broker<'_>, seed: u64) {
     println!("SEED={seed}");
     let is_sqlite = server.engine() == Engine::Sqlite;
     let ledger = Arc::new(create_tables(&server).await);
     let webhook = WebhookServer::start().await;
     fail_randomly(&webhook, seed);
-    let queue = bind_queue(&rabbit, NAMESPACE).await;
-    let sink = broker_sink(&rabbit);
+    let destination = Destination::create(broker, NAMESPACE).await;
+    let sink = destination.sink();
     let spawn = |instance: usize| {
         let config = Config {
             instance,
@@ -67,10 +70,10 @@ async fn run(server: SqlServer, rabbit: Rabbit, seed: u64) {
     }
     let last = instances - 1;
     wait_for_flow(&webhook, &writers, last).await;
-    queue.drain(&rabbit.uri()).await;
-    let logs_after_kills = logs(&queue, &webhook);
+    let logs_after_kills = logs(&destination, &webhook).await;
 
-    tokio::join!(freeze(&sidecars[last]), restart_broker(&rabbit, &queue));
+    tokio::join!(freeze(&sidecars[last]), destination.kill());
+    destination.freeze().await;
     wait_for_flow(&webhook, &writers, last).await;
     if !is_sqlite {
         ledger.kill_database(&server, Duration::ZERO).await;
@@ -88,20 +91,15 @@ async fn run(server: SqlServer, rabbit: Rabbit, seed: u64) {
         ledger.outstanding().await == 0
     })
     .await;
-    queue.drain(&rabbit.uri()).await;
+    let logs = logs(&destination, &webhook).await;
 
     let commits = ledger.resolve().await.into_iter().map(|row| Commit {
         row: row.row,
         key: row.key.expect("every job has a key"),
     });
     let commits: Vec<Commit> = commits.collect();
-    assert_ordered(&commits, SQL_KEYS, &queue, &webhook, Repeats::Any, seed);
-    for (sink, log) in logs_after_kills {
-        let mut violations = oracle::check(&commits, &log, Repeats::Latest);
-        // These logs end before the writers stopped.
-        violations.retain(|violation| !matches!(violation, Violation::Missing(_)));
-        assert_no_violations(&violations, sink, seed);
-    }
+    assert_ordered(&commits, SQL_KEYS, logs, &webhook, Repeats::Any, seed);
+    assert_no_late_repeats(&commits, logs_after_kills, seed);
 }
 
 async fn create_tables(server: &SqlServer) -> Ledger {

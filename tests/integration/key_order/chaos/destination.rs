@@ -1,0 +1,104 @@
+//! Where the broker sink of a run delivers.
+
+use test_support::{LogBroker, Rabbit, TIMEOUT, TestConsumer, eventually};
+
+use crate::key_order::writers::EVENTS;
+
+/// The name of the sink.
+pub const SINK: &str = "broker";
+
+#[derive(Clone, Copy)]
+pub enum Broker<'a> {
+    Rabbit(&'a Rabbit),
+    #[cfg_attr(not(any(feature = "kafka", feature = "nats")), expect(dead_code))]
+    Log(&'a LogBroker),
+}
+
+/// The queue, topic or stream that gets all events of the component `pots`.
+pub enum Destination<'a> {
+    Queue(&'a Rabbit, Box<TestConsumer>),
+    Log(&'a LogBroker, String),
+}
+
+impl<'a> Destination<'a> {
+    pub async fn create(broker: Broker<'a>, namespace: &str) -> Self {
+        match broker {
+            Broker::Rabbit(rabbit) => {
+                let exchanges = EVENTS.map(|name| format!("{namespace}.pots.{name}"));
+                let exchanges = exchanges.each_ref().map(String::as_str);
+                let queue =
+                    TestConsumer::queue_with_type(&rabbit.uri(), &exchanges, "classic").await;
+                Self::Queue(rabbit, Box::new(queue))
+            }
+            Broker::Log(broker) => {
+                let log = format!("{namespace}.pots");
+                broker.create(&log, 6).await;
+                Self::Log(broker, log)
+            }
+        }
+    }
+
+    /// Returns the sink's TOML table.
+    pub fn sink(&self) -> String {
+        match self {
+            Self::Queue(rabbit, _) => {
+                let url = rabbit.uri();
+                format!("[[sink]]\nname = '{SINK}'\nkind = 'amqp'\nurl = '{url}'\norder = 'key'")
+            }
+            Self::Log(broker, _) => broker.sink(SINK, "key", None),
+        }
+    }
+
+    /// Returns the row ids received so far, in arrival order. A topic's partitions follow each
+    /// other, so a key that is spread over several appears out of order.
+    pub async fn rows(&self) -> Vec<String> {
+        match self {
+            Self::Queue(rabbit, queue) => {
+                queue.drain(&rabbit.uri()).await;
+                Vec::from_iter(queue.received().into_iter().map(|it| it.message_id))
+            }
+            Self::Log(broker, log) => {
+                Vec::from_iter(broker.read(log).await.into_iter().map(|it| it.row))
+            }
+        }
+    }
+
+    /// Kills and restarts the broker, or the leader in a cluster, while rows flow.
+    pub async fn kill(&self) {
+        self.wait_for_flow().await;
+        match self {
+            Self::Queue(rabbit, _) => {
+                rabbit.kill().await;
+                rabbit.restart().await;
+            }
+            Self::Log(broker, log) => {
+                broker.kill_leader(log).await;
+            }
+        }
+    }
+
+    /// Suspends the leader of a log for a while, when rows flow. Does nothing to RabbitMQ.
+    pub async fn freeze(&self) {
+        if let Self::Log(broker, log) = self {
+            self.wait_for_flow().await;
+            broker.freeze_leader(log).await;
+        }
+    }
+
+    pub async fn wait_for_flow(&self) {
+        const ROWS: usize = 50;
+
+        let before = self.count().await;
+        eventually(TIMEOUT * 2, "rows reach the broker", async || {
+            self.count().await >= before + ROWS
+        })
+        .await;
+    }
+
+    async fn count(&self) -> usize {
+        match self {
+            Self::Queue(..) => self.rows().await.len(),
+            Self::Log(broker, log) => broker.count(log).await,
+        }
+    }
+}
