@@ -1,6 +1,9 @@
-//! The RabbitMQ broker that all benchmarks share, and the bare client as a baseline.
+//! The RabbitMQ broker that the benchmarks share, and the bare client as a baseline.
 
-use std::{collections::BTreeSet, time::Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use futures::{StreamExt, future::join_all};
 use lapin::{
@@ -10,10 +13,11 @@ use lapin::{
 use test_support::Rabbit;
 use tokio::sync::{OnceCell, mpsc};
 
-use crate::workload::{Event, NAMES, Order};
-
-/// Maximum number of unconfirmed messages. A larger window does not improve throughput.
-pub const MAX_UNCONFIRMED: usize = 1000;
+use crate::{
+    destination::{Destination, Message},
+    sidecar::Sink,
+    workload::{Event, NAMES},
+};
 
 /// The id and arrival time of each message.
 pub type Arrivals = mpsc::UnboundedReceiver<(String, Instant)>;
@@ -56,16 +60,6 @@ pub struct Queue {
 }
 
 impl Queue {
-    pub async fn declare(component: String) -> Self {
-        let channel = &broker().await.channel;
-        let options = QueueDeclareOptions::durable();
-        let request = channel.queue_declare((*component).into(), options, FieldTable::default());
-        request.await.unwrap();
-        let queue = Self { component, channel };
-        queue.bind(&queue.component).await;
-        queue
-    }
-
     /// Declares the exchanges of `component`, and binds the queue to them.
     pub async fn bind(&self, component: &str) {
         let (channel, no_args) = (self.channel, FieldTable::default);
@@ -84,7 +78,50 @@ impl Queue {
         }
     }
 
-    pub async fn len(&self) -> usize {
+    async fn consumer(&self, channel: &Channel) -> Consumer {
+        let options = BasicConsumeOptions {
+            no_ack: true,
+            ..Default::default()
+        };
+        let (name, no_args) = ((*self.component).into(), FieldTable::default());
+        let request = channel.basic_consume(name, "".into(), options, no_args);
+        request.await.unwrap()
+    }
+}
+
+impl Destination for Queue {
+    /// A larger window does not improve throughput.
+    const WINDOW: usize = 1000;
+
+    const IS_KEYED: bool = false;
+
+    async fn address() -> String {
+        broker().await.rabbit.uri()
+    }
+
+    async fn sink(order: Option<&'static str>) -> Sink {
+        order.map_or(Sink::Amqp, Sink::OrderedAmqp)
+    }
+
+    async fn broker_cpu_time() -> Duration {
+        broker().await.rabbit.cpu_time()
+    }
+
+    async fn create(component: String) -> Self {
+        let channel = &broker().await.channel;
+        let options = QueueDeclareOptions::durable();
+        let request = channel.queue_declare((*component).into(), options, FieldTable::default());
+        request.await.unwrap();
+        let queue = Self { component, channel };
+        queue.bind(&queue.component).await;
+        queue
+    }
+
+    fn component(&self) -> &str {
+        &self.component
+    }
+
+    async fn len(&self) -> usize {
         let passive = QueueDeclareOptions {
             passive: true,
             ..Default::default()
@@ -94,47 +131,37 @@ impl Queue {
         queue.unwrap().message_count() as usize
     }
 
-    /// Returns the number of messages removed.
-    pub async fn purge(&self) -> usize {
+    async fn purge(&self) -> usize {
         let (name, options) = ((*self.component).into(), QueuePurgeOptions::default());
         self.channel.queue_purge(name, options).await.unwrap() as usize
     }
 
-    pub async fn delete(&self) {
-        let (name, options) = ((*self.component).into(), QueueDeleteOptions::default());
-        self.channel.queue_delete(name, options).await.unwrap();
-    }
-
-    /// Empties the queue. Panics unless it held the first `count` events of the workload, each
-    /// persistent, unchanged and from the exchange for its name.
-    pub async fn verify(&self, count: usize) {
+    /// Empties the queue, and checks that each message is persistent and from its name's exchange.
+    async fn verify(&self, count: usize) {
         let queued = self.len().await;
         let (connection, channel) = connect(&broker().await.rabbit.uri()).await;
         let mut messages = self.consumer(&channel).await.take(queued);
         let mut numbers = BTreeSet::new();
         while let Some(message) = messages.next().await {
             let message = message.unwrap();
-            let order: Order = serde_json::from_slice(&message.data).unwrap();
-            let number = order.number as usize;
-            let event = Event::new(number);
-            assert_eq!(order, event.order);
+            let event = Event::verify(&message.data);
             let expected = exchange(&self.component, event.name);
             assert_eq!(message.exchange.as_str(), expected);
             assert_eq!(*message.properties.delivery_mode(), Some(2));
-            numbers.insert(number);
+            numbers.insert(event.order.number as usize);
         }
         connection.close(200, "OK".into()).await.unwrap();
         assert!(numbers.into_iter().eq(0..count), "events were lost");
     }
 
-    async fn consumer(&self, channel: &Channel) -> Consumer {
-        let options = BasicConsumeOptions {
-            no_ack: true,
-            ..Default::default()
-        };
-        let (name, no_args) = ((*self.component).into(), FieldTable::default());
-        let request = channel.basic_consume(name, "".into(), options, no_args);
-        request.await.unwrap()
+    async fn sender(&self) -> impl AsyncFn(Message) {
+        let publisher = Publisher::new(self).await;
+        async move |message| publisher.publish(message).await
+    }
+
+    async fn delete(&self) {
+        let (name, options) = ((*self.component).into(), QueueDeleteOptions::default());
+        self.channel.queue_delete(name, options).await.unwrap();
     }
 }
 
@@ -160,23 +187,6 @@ pub async fn consume<'a>(queues: impl IntoIterator<Item = &'a Queue>) -> Arrival
     arrivals
 }
 
-/// An event as a baseline sends it.
-pub struct Message {
-    pub id: String,
-    pub name: String,
-    pub body: Vec<u8>,
-}
-
-impl From<Event> for Message {
-    fn from(event: Event) -> Self {
-        Self {
-            id: uuid::Uuid::now_v7().to_string(),
-            name: event.name.into(),
-            body: event.json().into(),
-        }
-    }
-}
-
 /// Publishes the events of one component with the bare client, on a connection of its own.
 pub struct Publisher {
     component: String,
@@ -186,7 +196,7 @@ pub struct Publisher {
 
 impl Publisher {
     pub async fn new(queue: &Queue) -> Self {
-        Self::connect(&broker().await.rabbit.uri(), &queue.component).await
+        Self::connect(&Queue::address().await, &queue.component).await
     }
 
     pub async fn connect(uri: &str, component: &str) -> Self {
@@ -205,7 +215,7 @@ impl Publisher {
     }
 
     /// Publishes a message and returns a future for its confirm.
-    pub async fn send(&self, Message { id, name, body }: Message) -> PublisherConfirm {
+    pub async fn send(&self, Message { id, name, body, .. }: Message) -> PublisherConfirm {
         let exchange = exchange(&self.component, &name).into();
         // Set the same options and properties as the relay, because each costs the broker time.
         let options = BasicPublishOptions {

@@ -6,6 +6,7 @@ use tokio::time::sleep;
 
 use crate::{
     Scale,
+    destination::Destination,
     mongo::{Mongo, published, row},
     report::Metric,
     sidecar::Launch,
@@ -45,7 +46,7 @@ async fn measure(size: &Scale, components: usize) -> Stats {
         // Discovery skips an outbox until it contains a row.
         rows.insert_one(published(row())).await.unwrap();
         let component = format!("{}.{entity}", db.database.name());
-        db.queue().bind(&component).await;
+        db.destination().bind(&component).await;
     }
     // The first instance on a database waits out a lease period. Exclude it from the timing.
     let first = Launch::new().start(db.url()).await;
@@ -70,7 +71,7 @@ async fn measure(size: &Scale, components: usize) -> Stats {
     sidecar.wait_for_lanes().await;
     let start = Instant::now();
     let end = sidecar.wait_completed(rows / components * components).await;
-    db.queue().delete().await;
+    db.destination().delete().await;
     Stats {
         startup,
         idle,

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use crate::{
     TIMEOUT,
-    broker::broker,
+    destination::Destination,
     meter::{Meter, Run},
     store::{Db, Store},
     workload::Event,
@@ -40,19 +40,19 @@ pub fn skip_reason() -> Option<&'static str> {
 }
 
 /// A JVM that runs one connector. It is killed when dropped.
-pub struct Debezium<S: Store> {
+pub struct Debezium<S: Store, D: Destination> {
     child: Child,
-    db: S::Db,
+    db: S::Db<D>,
     store: S,
     _offsets: TempDir,
 }
 
-impl<S: Store> Debezium<S> {
+impl<S: Store, D: Destination> Debezium<S, D> {
     /// Starts the server and the connector, and suspends the connector once it streams.
     pub async fn start() -> Self {
         let store = S::start_for_debezium().await;
         let (db, offsets) = (
-            store.create_conventional_db().await,
+            store.create_conventional_db::<D>().await,
             TempDir::new().unwrap(),
         );
         // A suspended process ignores Ctrl-C, so it must die with the benchmark.
@@ -60,7 +60,7 @@ impl<S: Store> Debezium<S> {
         command.args(["--pdeathsig", "KILL", "java"]);
         command.arg("-Dorg.slf4j.simpleLogger.defaultLogLevel=off");
         command.args(["-Xmx1g", "-cp", &format!("{LIB_DIR}/*"), SOURCE]);
-        command.args([&broker().await.rabbit.uri(), &db.queue().component]);
+        command.args([&*D::address().await, db.destination().component()]);
         command.arg(offsets.path().join("offsets"));
         command.args(store.debezium_settings(&db).await);
         let mut debezium = Self {
@@ -76,35 +76,35 @@ impl<S: Store> Debezium<S> {
 
     /// There is no snapshot, so only the events that are written after the stream opens arrive.
     async fn wait_streaming(&mut self) {
-        let queue = self.db.queue();
+        let destination = self.db.destination();
         eventually(TIMEOUT, "Debezium streams", async || {
             assert!(self.child.try_wait().unwrap().is_none(), "Debezium exited");
             self.db.write(&Event::next()).await;
             sleep(Duration::from_millis(200)).await;
-            queue.purge().await > 0
+            destination.purge().await > 0
         })
         .await;
         eventually(TIMEOUT, "Debezium is idle", async || {
             sleep(Duration::from_secs(1)).await;
-            queue.purge().await == 0
+            destination.purge().await == 0
         })
         .await;
     }
 
-    /// Seeds `rows` rows and drains them. The queue is then left as it is.
+    /// Seeds `rows` rows and drains them. The destination is then left as it is.
     pub async fn drain(&self, rows: usize) -> Run {
-        let queue = self.db.queue();
-        queue.purge().await;
+        let destination = self.db.destination();
+        destination.purge().await;
         self.db.seed(rows).await;
         self.signal(Signal::CONT);
-        let meter = Meter::new(&self.store, queue, self.child.id());
+        let meter = Meter::new(&self.store, destination, self.child.id());
         let run = meter.drain(rows).await;
         meter.wait_for(rows).await;
         self.signal(Signal::STOP);
         run
     }
 
-    pub fn db(&self) -> &S::Db {
+    pub fn db(&self) -> &S::Db<D> {
         &self.db
     }
 
@@ -113,7 +113,7 @@ impl<S: Store> Debezium<S> {
     }
 }
 
-impl<S: Store> Drop for Debezium<S> {
+impl<S: Store, D: Destination> Drop for Debezium<S, D> {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.child.kill();

@@ -1,4 +1,4 @@
-//! Throughput to RabbitMQ: against other relays, and under less favourable conditions.
+//! Throughput to a broker: against other relays, and under less favourable conditions.
 
 use std::{
     cell::Cell,
@@ -15,8 +15,9 @@ use tokio::{
 
 use crate::{
     Scale, TIMEOUT,
-    broker::{MAX_UNCONFIRMED, Publisher, Queue},
+    broker::Queue,
     debezium::{self, Debezium},
+    destination::Destination,
     env_text,
     meter::{Meter, Run, costs},
     progress::Progress,
@@ -39,15 +40,27 @@ const STEADY_DURATION: Duration = Duration::from_secs(10);
 /// The size of the backlog whose messages are checked.
 const VERIFIED_ROWS: usize = 2000;
 
-enum Case<S: Store> {
+/// What a drain to one kind of broker measures, and its goals.
+pub struct Plan {
+    /// Follows the store's prefix in the names of the results.
+    pub name: &'static str,
+    /// The goal for the plain rate, relative to the bare pump's.
+    pub pump_goal: f64,
+    /// The same, relative to Debezium's.
+    pub debezium_goal: Option<f64>,
+    /// The names of the [other conditions](Role::Variant) to measure.
+    pub variants: &'static [&'static str],
+}
+
+enum Case<S: Store, D: Destination> {
     /// A sidecar drains a backlog.
     Sidecar(Launch),
     /// The same, with 2 ms of round-trip time to the database.
     Distant,
     /// A sidecar follows writers at full speed, and its rows expire after a second.
     Steady,
-    Poller(<S::Db as Db>::Poller),
-    Debezium(Box<Debezium<S>>),
+    Poller(<S::Db<D> as Db>::Poller),
+    Debezium(Box<Debezium<S, D>>),
 }
 
 /// How a case is compared with the plain drain.
@@ -59,9 +72,19 @@ enum Role {
     Variant(Option<f64>),
 }
 
+pub async fn rabbitmq<S: Store>(size: &Scale, rows: usize) -> Vec<Metric> {
+    let plan = Plan {
+        name: "drain",
+        pump_goal: 0.9,
+        debezium_goal: Some(S::DEBEZIUM_GOAL),
+        variants: &["sink-down", "key", "commit", "audit", "distant", "steady"],
+    };
+    run::<S, Queue>(&plan, size, rows).await
+}
+
 /// Runs the plain drain and the cases that `CASES` names, by default all, in the same rounds.
-pub async fn run<S: Store>(size: &Scale, rows: usize) -> Vec<Metric> {
-    let (store, cases) = tokio::join!(S::start(), cases::<S>());
+pub async fn run<S: Store, D: Destination>(plan: &Plan, size: &Scale, rows: usize) -> Vec<Metric> {
+    let (store, cases) = tokio::join!(S::start(), cases::<S, D>(plan));
     for (_, role, case) in &cases {
         if !matches!(role, Role::Variant(_)) {
             // This also warms up the servers.
@@ -84,9 +107,10 @@ pub async fn run<S: Store>(size: &Scale, rows: usize) -> Vec<Metric> {
         }
     }
 
+    let prefix = format!("{}{}", S::PREFIX, plan.name);
     let (mut metrics, mut peaks) = (Vec::new(), Vec::new());
     for ((name, role, case), own) in cases.iter().zip(&runs) {
-        let name = format!("{}drain-{name}", S::PREFIX);
+        let name = format!("{prefix}-{name}");
         let mut metric = match role {
             Role::Plain => Metric::from_samples(name, "events/s", rates(own).collect()),
             Role::Rival(goal) => compare(name, &runs[0], own).goal(goal.map(Goal::AtLeast)),
@@ -105,89 +129,100 @@ pub async fn run<S: Store>(size: &Scale, rows: usize) -> Vec<Metric> {
         }
         metrics.push(metric);
     }
-    let (name, peak) = (format!("{}drain-memory", S::PREFIX), Samples::from(peaks));
+    let (name, peak) = (format!("{prefix}-memory"), Samples::from(peaks));
     metrics.push(Metric::from_samples(name, "MiB", vec![peak.max()]).goal(Goal::AtMost(100.0)));
     metrics
 }
 
-async fn cases<S: Store>() -> Vec<(&'static str, Role, Case<S>)> {
+/// Returns `true` if `CASES` names the case or is unset.
+pub fn is_selected(case: &str) -> bool {
+    env_text("CASES").is_none_or(|names| names.split_whitespace().any(|it| it == case))
+}
+
+async fn cases<S: Store, D: Destination>(plan: &Plan) -> Vec<(&'static str, Role, Case<S, D>)> {
     let with = |sinks| Case::Sidecar(Launch::with_sinks(sinks));
-    let ordered = |order| with(vec![Sink::OrderedAmqp(order)]);
-    let sink_down = with(vec![Sink::Amqp, Sink::Hook("http://127.0.0.1:1/".into())]);
-    let mut cases = vec![("plain", Role::Plain, Case::Sidecar(Launch::new()))];
-    for (index, &(name, poller)) in S::Db::POLLERS.iter().enumerate() {
-        let goal = (index == 0).then_some(0.9);
+    let ordered = async |order| with(vec![D::sink(Some(order)).await]);
+    let sink = D::sink(None).await;
+    let sink_down = with(vec![sink.clone(), Sink::Hook("http://127.0.0.1:1/".into())]);
+    let mut cases = vec![("plain", Role::Plain, with(vec![sink.clone()]))];
+    for (index, &(name, poller)) in <S::Db<D> as Db>::POLLERS.iter().enumerate() {
+        let goal = (index == 0).then_some(plan.pump_goal);
         cases.push((name, Role::Rival(goal), Case::Poller(poller)));
     }
-    let baseline = Launch::baseline().map(Case::Sidecar);
-    cases.extend(baseline.map(|case| ("baseline", Role::Rival(None), case)));
-    cases.extend([
+    if let Some(mut launch) = Launch::baseline() {
+        launch.sinks = vec![sink];
+        cases.push(("baseline", Role::Rival(None), Case::Sidecar(launch)));
+    }
+    let variants = [
         ("sink-down", Role::Variant(Some(0.5)), sink_down),
-        ("key", Role::Variant(None), ordered("key")),
-        ("commit", Role::Variant(Some(0.5)), ordered("commit")),
-        ("audit", Role::Variant(None), ordered("audit")),
+        ("key", Role::Variant(None), ordered("key").await),
+        ("commit", Role::Variant(Some(0.5)), ordered("commit").await),
+        ("audit", Role::Variant(None), ordered("audit").await),
         ("distant", Role::Variant(None), Case::Distant),
         ("steady", Role::Variant(None), Case::Steady),
-    ]);
+    ];
+    let variants = variants.into_iter();
+    cases.extend(variants.filter(|(name, ..)| plan.variants.contains(name)));
 
-    let selection = env_text("CASES");
-    let is_selected = |name: &str| {
-        let lists_name = |names: &String| names.split_whitespace().any(|it| it == name);
-        name == "plain" || selection.as_ref().is_none_or(lists_name)
-    };
-    cases.retain(|(name, ..)| is_selected(name));
+    cases.retain(|(name, ..)| *name == "plain" || is_selected(name));
     if is_selected("debezium") {
         if let Some(reason) = debezium::skip_reason() {
             println!("Debezium is skipped: {reason}");
         } else {
             let case = Case::Debezium(Box::new(Debezium::start().await));
-            cases.insert(1, ("debezium", Role::Rival(Some(S::DEBEZIUM_GOAL)), case));
+            cases.insert(1, ("debezium", Role::Rival(plan.debezium_goal), case));
         }
     }
     cases
 }
 
-impl<S: Store> Case<S> {
+/// Returns the binary under test with the default sink for `D`.
+async fn plain_launch<D: Destination>() -> Launch {
+    Launch::with_sinks(vec![D::sink(None).await])
+}
+
+impl<S: Store, D: Destination> Case<S, D> {
     /// Measures once, with a backlog of `rows`. If `verifies` is set, also checks each message.
     async fn measure(&self, store: &S, rows: usize, verifies: bool) -> Run {
-        let check = async |queue: &Queue| {
-            let queued = queue.len().await;
+        let check = async |destination: &D| {
+            let queued = destination.len().await;
             if queued > rows {
                 println!("warning: {queued} messages were queued for {rows} rows");
             }
             if verifies {
-                queue.verify(rows).await;
+                destination.verify(rows).await;
             }
         };
         let launch = match self {
             Self::Debezium(debezium) => {
                 let run = debezium.drain(rows).await;
-                check(debezium.db().queue()).await;
+                check(debezium.db().destination()).await;
                 return run;
             }
-            Self::Steady => return follow_writers(store).await,
+            Self::Steady => return follow_writers::<S, D>(store).await,
             Self::Sidecar(launch) => launch.clone(),
-            Self::Distant | Self::Poller(_) => Launch::new(),
+            Self::Distant | Self::Poller(_) => plain_launch::<D>().await,
         };
-        let db = store.create_db(&launch).await;
+        let db = store.create_db_for::<D>(&launch).await;
         let run = match self {
-            Self::Poller(poller) => drain_with_poller(store, &db, *poller, rows).await,
+            Self::Poller(poller) => drain_with_poller::<S, D>(store, &db, *poller, rows).await,
             Self::Distant => {
                 let proxy = delaying_proxy(store.port()).await;
-                drain_with_sidecar(store, &db, &launch, &db.url_via(proxy.port()), rows).await
+                drain_with_sidecar::<S, D>(store, &db, &launch, &db.url_via(proxy.port()), rows)
+                    .await
             }
-            _ => drain_with_sidecar(store, &db, &launch, db.url(), rows).await,
+            _ => drain_with_sidecar::<S, D>(store, &db, &launch, db.url(), rows).await,
         };
-        check(db.queue()).await;
+        check(db.destination()).await;
         db.delete().await;
         run
     }
 }
 
 /// Drains the backlog that built up while the sidecar was stopped.
-async fn drain_with_sidecar<S: Store>(
+async fn drain_with_sidecar<S: Store, D: Destination>(
     store: &S,
-    db: &S::Db,
+    db: &S::Db<D>,
     launch: &Launch,
     url: &str,
     rows: usize,
@@ -199,16 +234,16 @@ async fn drain_with_sidecar<S: Store>(
         // Once a message has arrived, new rows are past the sink's initial backlog.
         for (rows, queued) in [(1, 1), (2, 3)] {
             db.seed(rows).await;
-            let has_arrived = async || db.queue().len().await >= queued;
+            let has_arrived = async || db.destination().len().await >= queued;
             eventually(TIMEOUT, "the sink has started", has_arrived).await;
         }
     }
     sidecar.stop().await;
-    db.queue().purge().await;
+    db.destination().purge().await;
     db.seed(rows).await;
 
     let sidecar = launch.start(url).await;
-    let meter = sidecar_meter(store, db, launch, &sidecar);
+    let meter = sidecar_meter::<S, D>(store, db, launch, &sidecar);
     let run = meter.drain(rows).await;
     if !run.is_cut_off {
         meter.wait_for(rows).await;
@@ -216,13 +251,13 @@ async fn drain_with_sidecar<S: Store>(
     run
 }
 
-fn sidecar_meter<'a, S: Store>(
+fn sidecar_meter<'a, S: Store, D: Destination>(
     store: &'a S,
-    db: &'a S::Db,
+    db: &'a S::Db<D>,
     launch: &Launch,
     sidecar: &'a Sidecar,
-) -> Meter<'a, S> {
-    let meter = Meter::new(store, db.queue(), sidecar.pid());
+) -> Meter<'a, S, D> {
+    let meter = Meter::new(store, db.destination(), sidecar.pid());
     // An ordered sink waits for its updates, so it cannot send far ahead of them.
     if launch.order().is_some() {
         meter
@@ -231,25 +266,24 @@ fn sidecar_meter<'a, S: Store>(
     }
 }
 
-async fn drain_with_poller<S: Store>(
+async fn drain_with_poller<S: Store, D: Destination>(
     store: &S,
-    db: &S::Db,
-    poller: <S::Db as Db>::Poller,
+    db: &S::Db<D>,
+    poller: <S::Db<D> as Db>::Poller,
     rows: usize,
 ) -> Run {
     db.seed(rows).await;
-    let (publisher, marked) = (Publisher::new(db.queue()).await, Progress::default());
-    let send = async |message| publisher.publish(message).await;
-    let meter = Meter::new(store, db.queue(), process::id()).marked(&marked);
-    let poll = db.poll(poller, MAX_UNCONFIRMED, send, &marked);
+    let (send, marked) = (db.destination().sender().await, Progress::default());
+    let meter = Meter::new(store, db.destination(), process::id()).marked(&marked);
+    let poll = db.poll(poller, D::WINDOW, send, &marked);
     tokio::join!(meter.drain(rows), poll).0
 }
 
 /// The database's costs include those of the writers, who also limit the rate.
-async fn follow_writers<S: Store>(store: &S) -> Run {
-    let mut launch = Launch::new();
+async fn follow_writers<S: Store, D: Destination>(store: &S) -> Run {
+    let mut launch = plain_launch::<D>().await;
     launch.settings.push(("RETENTION", "1s".into()));
-    let db = store.create_db(&launch).await;
+    let db = store.create_db_for::<D>(&launch).await;
     let sidecar = launch.start(db.url()).await;
     sidecar.wait_for_lanes().await;
     let written = Cell::new(0_usize);
@@ -257,11 +291,11 @@ async fn follow_writers<S: Store>(store: &S) -> Run {
         db.write(&event).await;
         written.set(written.get() + 1);
     };
-    let meter = sidecar_meter(store, &db, &launch, &sidecar);
+    let meter = sidecar_meter::<S, D>(store, &db, &launch, &sidecar);
     let measure = async {
         sleep(STEADY_WARMUP).await;
         let run = meter.during(STEADY_DURATION).await;
-        let backlog = written.get().saturating_sub(db.queue().len().await);
+        let backlog = written.get().saturating_sub(db.destination().len().await);
         if backlog as f64 > run.rate {
             println!("warning: the sidecar is {backlog} events behind the writers");
         }

@@ -7,7 +7,8 @@ use futures::{StreamExt, stream};
 
 use crate::{
     Scale,
-    broker::{MAX_UNCONFIRMED, Publisher, Queue, broker},
+    broker::{Publisher, Queue, broker},
+    destination::Destination,
     mongo::{Mongo, row_id},
     progress::Progress,
     report::{Goal, Metric, micros_per_row},
@@ -85,13 +86,13 @@ async fn measure_watch(store: &Mongo, rows: usize, is_marked: bool) -> Duration 
 
 /// Publishes `count` messages, pipelined, and returns the time until the last confirm.
 async fn measure_publish(count: usize) -> Duration {
-    let queue = Queue::declare("raw.orders".into()).await;
+    let queue = Queue::create("raw.orders".into()).await;
     let publisher = Publisher::new(&queue).await;
     let messages = Vec::from_iter((0..count).map(|number| Event::new(number).into()));
     let start = Instant::now();
     let publish = |message| publisher.publish(message);
     stream::iter(messages)
-        .for_each_concurrent(MAX_UNCONFIRMED, publish)
+        .for_each_concurrent(Queue::WINDOW, publish)
         .await;
     let elapsed = start.elapsed();
     queue.delete().await;

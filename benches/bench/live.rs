@@ -45,10 +45,10 @@ pub async fn library(size: &Scale) -> Vec<Metric> {
     let store = Mongo::start().await;
     let db = store.create_db(&Launch::new()).await;
     let raw = store.create_db(&Launch::new()).await;
-    let mut arrivals = consume([db.queue(), raw.queue()]).await;
+    let mut arrivals = consume([db.destination(), raw.destination()]).await;
     let outbox = write::open(&db, |builder| builder).await;
     let (rounds, mut latencies) = (round_count(size), Latencies::new(size));
-    let (publisher, writer) = (Publisher::new(raw.queue()).await, outbox.clone());
+    let (publisher, writer) = (Publisher::new(raw.destination()).await, outbox.clone());
     // Write from a runtime worker thread, as a service would.
     let task = tokio::spawn(async move {
         let mut ticks = tokio::time::interval(COMMIT_INTERVAL);
@@ -108,7 +108,7 @@ pub async fn sidecar(size: &Scale) -> Vec<Metric> {
         sidecars.push(sidecar);
         sides.push(db);
     }
-    let mut arrivals = consume(sides.iter().map(Db::queue)).await;
+    let mut arrivals = consume(sides.iter().map(Db::destination)).await;
     // Deliver one row on each side first, to give the change streams time to open.
     for db in &sides {
         db.insert().await;
@@ -133,7 +133,7 @@ pub async fn postgres(size: &Scale) -> Vec<Metric> {
     let baseline = Launch::baseline().map(|launch| ("pg-latency-baseline", launch));
     for (name, launch) in [("pg-latency", Launch::new())].into_iter().chain(baseline) {
         let db = store.create_db(&launch).await;
-        let mut arrivals = consume([db.queue()]).await;
+        let mut arrivals = consume([db.destination()]).await;
         let _sidecar = launch.start(db.url()).await;
         db.insert().await;
         next(&mut arrivals).await;
@@ -244,7 +244,7 @@ const RELAY_VAR: &str = "BENCH_RELAY";
 impl RawRelay {
     async fn start(db: &MongoDb) -> Self {
         let (amqp, rows) = (broker().await.rabbit.uri(), db.rows());
-        let settings = [db.url(), rows.name(), &amqp, &db.queue().component].join(" ");
+        let settings = [db.url(), rows.name(), &amqp, &db.destination().component].join(" ");
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.env(RELAY_VAR, settings).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();

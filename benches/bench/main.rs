@@ -11,8 +11,11 @@ mod broker;
 mod components;
 mod console;
 mod debezium;
+mod destination;
 mod drain;
 mod idle;
+#[cfg(feature = "kafka")]
+mod kafka;
 mod listener;
 mod live;
 mod meter;
@@ -104,10 +107,13 @@ const fn full(
 
 const BENCHES: &[Bench] = &[
     quick("drain", |size| {
-        Box::pin(drain::run::<Mongo>(size, size.rows(30_000, 100_000)))
+        Box::pin(drain::rabbitmq::<Mongo>(size, size.rows(30_000, 100_000)))
     }),
     quick("pg-drain", |size| {
-        Box::pin(drain::run::<Postgres>(size, size.rows(40_000, 100_000)))
+        Box::pin(drain::rabbitmq::<Postgres>(
+            size,
+            size.rows(40_000, 100_000),
+        ))
     }),
     quick("write", |size| Box::pin(write::mongo(size))),
     quick("pg-write", |size| Box::pin(write::postgres(size))),
@@ -130,6 +136,15 @@ const BENCHES: &[Bench] = &[
     full("console", |size| Box::pin(console::pages(size))),
     full("console-drain", |size| Box::pin(console::drain(size))),
     full("many", |size| Box::pin(components::run(size))),
+    // Last, because the broker then keeps running and would disturb the others.
+    #[cfg(feature = "kafka")]
+    quick("kafka-drain", |size| {
+        Box::pin(kafka::run::<Mongo>(size, size.rows(60_000, 100_000)))
+    }),
+    #[cfg(feature = "kafka")]
+    quick("pg-kafka-drain", |size| {
+        Box::pin(kafka::run::<Postgres>(size, size.rows(100_000, 200_000)))
+    }),
 ];
 
 fn find_bench(name: &str) -> &'static Bench {

@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use crate::{
     TIMEOUT,
-    broker::{Queue, broker},
+    destination::Destination,
     progress::Progress,
     report::Samples,
     store::{Store, Usage},
@@ -53,10 +53,10 @@ pub fn costs(runs: &[Run]) -> String {
     )
 }
 
-/// Watches the process `pid` relay events from `store` to `queue`.
-pub struct Meter<'a, S> {
+/// Watches the process `pid` relay events from `store` to `destination`.
+pub struct Meter<'a, S, D> {
     store: &'a S,
-    queue: &'a Queue,
+    destination: &'a D,
     pid: u32,
     marked: Option<&'a Progress>,
 }
@@ -70,11 +70,11 @@ struct Reading {
     relay_cpu: Duration,
 }
 
-impl<'a, S: Store> Meter<'a, S> {
-    pub fn new(store: &'a S, queue: &'a Queue, pid: u32) -> Self {
+impl<'a, S: Store, D: Destination> Meter<'a, S, D> {
+    pub fn new(store: &'a S, destination: &'a D, pid: u32) -> Self {
         Self {
             store,
-            queue,
+            destination,
             pid,
             marked: None,
         }
@@ -115,7 +115,7 @@ impl<'a, S: Store> Meter<'a, S> {
     }
 
     async fn events(&self) -> usize {
-        let queued = self.queue.len().await;
+        let queued = self.destination.len().await;
         self.marked.map_or(queued, |it| queued.min(it.total()))
     }
 
@@ -137,7 +137,7 @@ impl<'a, S: Store> Meter<'a, S> {
         Reading {
             at: Instant::now(),
             events,
-            broker_cpu: broker().await.rabbit.cpu_time(),
+            broker_cpu: D::broker_cpu_time().await,
             relay_cpu: cpu_time(self.pid),
             database: self.store.usage().await,
         }

@@ -12,7 +12,8 @@ use toa_outbox::Component;
 use uuid::Uuid;
 
 use crate::{
-    broker::{Message, Queue, broker},
+    broker::Queue,
+    destination::{Destination, Message},
     env_text,
     progress::Progress,
     sidecar::Launch,
@@ -34,12 +35,12 @@ impl Store for Mongo {
     const PREFIX: &str = "";
     const DEBEZIUM_GOAL: f64 = 1.3;
 
-    type Db = MongoDb;
+    type Db<D: Destination> = MongoDb<D>;
 
     async fn start() -> Self {
         let cache = env_text("CACHE_GB").unwrap_or_else(|| "4".into());
         let args = ["--wiredTigerCacheSizeGB", &cache];
-        let (server, _) = tokio::join!(ReplicaSet::start_with(1, &args), broker());
+        let server = ReplicaSet::start_with(1, &args).await;
         let client = server.client().await;
         let resize = doc! { "replSetResizeOplog": 1, "size": f64::from(OPLOG_MB) };
         client.database("admin").run_command(resize).await.unwrap();
@@ -69,18 +70,18 @@ impl Store for Mongo {
         }
     }
 
-    async fn create_db(&self, launch: &Launch) -> MongoDb {
-        let db = self.create_conventional_db().await;
+    async fn create_db_for<D: Destination>(&self, launch: &Launch) -> MongoDb<D> {
+        let db = self.create_conventional_db::<D>().await;
         db.init(launch).await
     }
 
-    async fn create_conventional_db(&self) -> MongoDb {
+    async fn create_conventional_db<D: Destination>(&self) -> MongoDb<D> {
         let name = database_name();
         let url = self.server.uri().replace("/?", &format!("/{name}?"));
         MongoDb::conventional(self.client.database(&name), url).await
     }
 
-    async fn debezium_settings(&self, db: &MongoDb) -> Vec<String> {
+    async fn debezium_settings<D: Destination>(&self, db: &MongoDb<D>) -> Vec<String> {
         let router = "io.debezium.connector.mongodb.transforms.outbox.MongoEventRouter";
         vec![
             "connector.class=io.debezium.connector.mongodb.MongoDbConnector".into(),
@@ -115,18 +116,18 @@ enum RowFormat {
 }
 
 #[derive(Clone)]
-pub struct MongoDb {
+pub struct MongoDb<D = Queue> {
     pub database: Database,
     url: String,
-    queue: Queue,
+    destination: D,
     format: RowFormat,
 }
 
-impl MongoDb {
-    /// Creates the collections in an empty `database`, and the queue.
+impl<D: Destination> MongoDb<D> {
+    /// Creates the collections in an empty `database`, and the destination.
     pub async fn conventional(database: Database, url: String) -> Self {
         let db = Self {
-            queue: Queue::declare(format!("{}.orders", database.name())).await,
+            destination: D::create(format!("{}.orders", database.name())).await,
             database,
             url,
             format: RowFormat::Conventional,
@@ -210,13 +211,14 @@ impl MongoDb {
     }
 }
 
-impl Db for MongoDb {
+impl<D: Destination> Db for MongoDb<D> {
+    type Destination = D;
     type Poller = ();
 
     const POLLERS: &[(&str, ())] = &[("pump", ())];
 
-    fn queue(&self) -> &Queue {
-        &self.queue
+    fn destination(&self) -> &D {
+        &self.destination
     }
 
     fn url(&self) -> &str {
@@ -263,7 +265,8 @@ impl Db for MongoDb {
         let read = cursor.unwrap().map(|row| Ok(row.unwrap())).forward(read_tx);
         let send = &send;
         let sent = read_rx.map(|row: RawDocumentBuf| async move {
-            send(message(&row)).await;
+            let convert = if D::IS_KEYED { keyed_message } else { message };
+            send(convert(&row)).await;
             Ok(row_id(&row))
         });
         let sent = sent.buffer_unordered(concurrency).forward(sent_tx);
@@ -272,7 +275,7 @@ impl Db for MongoDb {
     }
 
     async fn delete(self) {
-        self.queue.delete().await;
+        self.destination.delete().await;
         self.database.drop().await.unwrap();
     }
 }
@@ -323,5 +326,16 @@ pub fn message(row: &RawDocument) -> Message {
         id: id.to_string(),
         name: event.get_str("name").unwrap().into(),
         body: serde_json::to_vec(&event.get_document("payload").unwrap()).unwrap(),
+        key: None,
+        created_at: None,
+    }
+}
+
+fn keyed_message(row: &RawDocument) -> Message {
+    let event = row.get_document("event").unwrap();
+    Message {
+        key: Some(event.get_str("key").unwrap().into()),
+        created_at: Some(row.get_i64("pending").unwrap()),
+        ..message(row)
     }
 }

@@ -8,7 +8,8 @@ use sqlx::{AssertSqlSafe, PgPool, Postgres as Driver, Transaction, postgres::PgC
 use test_support::sql::{Engine, SqlServer, TestDatabase};
 
 use crate::{
-    broker::{Message, Queue, broker},
+    broker::Queue,
+    destination::{Destination, Message},
     progress::Progress,
     sidecar::Launch,
     store::{BATCH_SIZE, Db, Store, Usage, database_name},
@@ -56,7 +57,7 @@ impl Postgres {
             "--pg_stat_statements.track_utility=off",
         ];
         let args = [&statistics, args].concat();
-        let (server, _) = tokio::join!(SqlServer::start_with(Engine::Postgres, &args), broker());
+        let server = SqlServer::start_with(Engine::Postgres, &args).await;
         let admin = server.database("admin").await;
         admin.execute("CREATE EXTENSION pg_stat_statements").await;
         let pid = r"SELECT split_part(pg_read_file('postmaster.pid'), E'\n', 1)::bigint";
@@ -65,7 +66,7 @@ impl Postgres {
     }
 
     /// Creates a database without an outbox.
-    async fn create_empty_db(&self) -> PostgresDb {
+    async fn create_empty_db<D: Destination>(&self) -> PostgresDb<D> {
         // The counts of statements that are evicted from a full table would be lost.
         let reset = "SELECT 1 FROM pg_stat_statements_reset()";
         self.admin.execute(reset).await;
@@ -76,7 +77,7 @@ impl Postgres {
         let options: PgConnectOptions = database.url.parse().unwrap();
         PostgresDb {
             pool: PgPool::connect_lazy_with(options.options(planner)),
-            queue: Queue::declare(format!("{}.orders", database.name)).await,
+            destination: D::create(format!("{}.orders", database.name)).await,
             database,
         }
     }
@@ -103,7 +104,7 @@ impl Store for Postgres {
     const PREFIX: &str = "pg-";
     const DEBEZIUM_GOAL: f64 = 1.1;
 
-    type Db = PostgresDb;
+    type Db<D: Destination> = PostgresDb<D>;
 
     async fn start() -> Self {
         Self::start_with(&[]).await
@@ -127,10 +128,10 @@ impl Store for Postgres {
         }
     }
 
-    async fn create_db(&self, launch: &Launch) -> PostgresDb {
-        let db = self.create_empty_db().await;
+    async fn create_db_for<D: Destination>(&self, launch: &Launch) -> PostgresDb<D> {
+        let db = self.create_empty_db::<D>().await;
         launch
-            .init(db.url(), &["--name", &db.queue.component])
+            .init(db.url(), &["--name", db.destination.component()])
             .await;
         for sink in launch.sink_names() {
             let statement = CREATE_GROUP.replace("{sink}", sink);
@@ -139,13 +140,13 @@ impl Store for Postgres {
         db
     }
 
-    async fn create_conventional_db(&self) -> PostgresDb {
-        let db = self.create_empty_db().await;
+    async fn create_conventional_db<D: Destination>(&self) -> PostgresDb<D> {
+        let db = self.create_empty_db::<D>().await;
         db.database.execute(CREATE_CONVENTIONAL).await;
         db
     }
 
-    async fn debezium_settings(&self, db: &PostgresDb) -> Vec<String> {
+    async fn debezium_settings<D: Destination>(&self, db: &PostgresDb<D>) -> Vec<String> {
         let publish = "CREATE PUBLICATION dbz_publication FOR TABLE outbox WITH (publish = insert)";
         db.database.execute(publish).await;
         vec![
@@ -165,13 +166,13 @@ impl Store for Postgres {
 }
 
 #[derive(Clone)]
-pub struct PostgresDb {
+pub struct PostgresDb<D = Queue> {
     database: TestDatabase,
     pub pool: PgPool,
-    queue: Queue,
+    destination: D,
 }
 
-impl PostgresDb {
+impl<D> PostgresDb<D> {
     /// Begins a transaction, and inserts the business row for `event`.
     pub async fn begin(&self, event: &Event) -> Transaction<'static, Driver> {
         let mut tx = self.pool.begin().await.unwrap();
@@ -192,7 +193,8 @@ impl PostgresDb {
     }
 }
 
-impl Db for PostgresDb {
+impl<D: Destination> Db for PostgresDb<D> {
+    type Destination = D;
     type Poller = Poller;
 
     const POLLERS: &[(&str, Poller)] = &[
@@ -201,8 +203,8 @@ impl Db for PostgresDb {
         ("skip-locked-4", Poller::SkipLocked { loops: 4 }),
     ];
 
-    fn queue(&self) -> &Queue {
-        &self.queue
+    fn destination(&self) -> &D {
+        &self.destination
     }
 
     fn url(&self) -> &str {
@@ -243,11 +245,12 @@ impl Db for PostgresDb {
         send: impl AsyncFn(Message),
         marked: &Progress,
     ) {
-        poller.run(&self.pool, concurrency, &send, marked).await;
+        let run = poller.run::<D>(&self.pool, concurrency, &send, marked);
+        run.await;
     }
 
     async fn delete(self) {
-        self.queue.delete().await;
+        self.destination.delete().await;
         // Dropping the database would force a checkpoint.
         self.database.execute("DROP SCHEMA public CASCADE").await;
         tokio::join!(self.pool.close(), self.database.pool.close());

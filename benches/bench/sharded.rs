@@ -27,7 +27,7 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     let database = cluster.client().await.database(&name);
     let routed = MongoDb::conventional(database, cluster.uri(&name)).await;
     let dbs = [routed.init(&launch).await, store.create_db(&launch).await];
-    let mut arrivals = consume(dbs.iter().map(Db::queue)).await;
+    let mut arrivals = consume(dbs.iter().map(Db::destination)).await;
     let mut sidecars = Vec::new();
     for db in &dbs {
         let sidecar = launch.start(db.url()).await;

@@ -26,6 +26,12 @@ pub enum Sink {
     Amqp,
     /// The default sink with an `order`.
     OrderedAmqp(&'static str),
+    /// A Kafka sink with default settings.
+    #[cfg(feature = "kafka")]
+    Kafka {
+        brokers: String,
+        order: Option<&'static str>,
+    },
     /// A webhook with this URL.
     Hook(String),
 }
@@ -34,17 +40,32 @@ impl Sink {
     fn name(&self) -> &'static str {
         match self {
             Self::Amqp | Self::OrderedAmqp(_) => "amqp",
+            #[cfg(feature = "kafka")]
+            Self::Kafka { .. } => "kafka",
             Self::Hook(_) => "hook",
+        }
+    }
+
+    fn order(&self) -> Option<&'static str> {
+        match self {
+            Self::OrderedAmqp(order) => Some(order),
+            #[cfg(feature = "kafka")]
+            Self::Kafka { order, .. } => *order,
+            Self::Amqp | Self::Hook(_) => None,
         }
     }
 
     fn config(&self) -> String {
         let settings = match self {
             Self::Amqp => return String::new(),
-            Self::OrderedAmqp(order) => format!("kind = 'amqp'\norder = '{order}'"),
+            Self::OrderedAmqp(_) => "kind = 'amqp'".into(),
+            #[cfg(feature = "kafka")]
+            Self::Kafka { brokers, .. } => format!("kind = 'kafka'\nbrokers = ['{brokers}']"),
             Self::Hook(url) => format!("kind = 'http'\nurl = '{url}'"),
         };
-        format!("[[sink]]\nname = '{}'\n{settings}\n", self.name())
+        let order = self.order().map(|order| format!("order = '{order}'\n"));
+        let (name, order) = (self.name(), order.unwrap_or_default());
+        format!("[[sink]]\nname = '{name}'\n{settings}\n{order}")
     }
 }
 
@@ -52,7 +73,7 @@ impl Sink {
 #[derive(Clone)]
 pub struct Launch {
     pub binary: PathBuf,
-    sinks: Vec<Sink>,
+    pub sinks: Vec<Sink>,
     /// Environment variables, named without `TOA_OUTBOX_`.
     pub settings: Vec<(&'static str, String)>,
 }
@@ -85,10 +106,7 @@ impl Launch {
     }
 
     pub fn order(&self) -> Option<&'static str> {
-        self.sinks.iter().find_map(|sink| match sink {
-            Sink::OrderedAmqp(order) => Some(*order),
-            Sink::Amqp | Sink::Hook(_) => None,
-        })
+        self.sinks.iter().find_map(Sink::order)
     }
 
     /// Returns `true` if the rows of each key must have sequence numbers.

@@ -23,6 +23,7 @@ use tokio::{net::TcpListener, task::AbortHandle};
 use crate::{
     Scale, TIMEOUT,
     broker::consume,
+    destination::Destination,
     live::{self, Latencies, WARMUP},
     mongo::{Mongo, MongoDb},
     report::{Goal, Metric},
@@ -86,17 +87,17 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
 async fn time_delivery(db: &MongoDb, rows: usize) -> Duration {
     let start = Instant::now();
     let wait = eventually(TIMEOUT, "all messages are in the queue", async || {
-        (db.queue().len().await >= rows).then(Instant::now)
+        (db.destination().len().await >= rows).then(Instant::now)
     });
     let ((), arrived) = tokio::join!(db.seed(rows), wait);
-    assert_eq!(db.queue().purge().await, rows);
+    assert_eq!(db.destination().purge().await, rows);
     arrived - start
 }
 
 /// Measures commit-to-consumer latency, alternating between the two databases. Also returns the
 /// number of rows written to the first.
 async fn measure_latency(sides: [&MongoDb; 2], size: &Scale) -> (Metric, usize) {
-    let mut arrivals = consume(sides.map(Db::queue)).await;
+    let mut arrivals = consume(sides.map(Db::destination)).await;
     let rounds = live::round_count(size);
     let (mut latencies, mut ticks) = (Latencies::new(size), tokio::time::interval(COMMIT_INTERVAL));
     for round in 0..WARMUP + rounds {

@@ -54,7 +54,7 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
         outboxes.push(write::open(&db, configure).await);
         dbs.push(db);
     }
-    let mut arrivals = consume(dbs.iter().map(Db::queue)).await;
+    let mut arrivals = consume(dbs.iter().map(Db::destination)).await;
     let (rounds, mut latencies) = (round_count(size), Latencies::new(size));
     let writers = outboxes.clone();
     // Write from a runtime worker thread, as a service would.

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use crate::{
-    broker::{Message, Queue},
+    broker::Queue,
+    destination::{Destination, Message},
     progress::Progress,
     sidecar::Launch,
     workload::Event,
@@ -26,10 +27,10 @@ pub trait Store: Sized {
     /// Starts the names of this store's results.
     const PREFIX: &str;
 
-    /// The goal for the drain rate, relative to Debezium's.
+    /// The goal for the drain rate to RabbitMQ, relative to Debezium's.
     const DEBEZIUM_GOAL: f64;
 
-    type Db: Db;
+    type Db<D: Destination>: Db<Destination = D>;
 
     async fn start() -> Self;
 
@@ -41,17 +42,24 @@ pub trait Store: Sized {
     async fn usage(&self) -> Usage;
 
     /// Creates a database whose outbox is created by the binary of `launch`.
-    async fn create_db(&self, launch: &Launch) -> Self::Db;
+    async fn create_db_for<D: Destination>(&self, launch: &Launch) -> Self::Db<D>;
+
+    /// Like [`create_db_for`](Self::create_db_for), with a RabbitMQ queue.
+    async fn create_db(&self, launch: &Launch) -> Self::Db<Queue> {
+        self.create_db_for(launch).await
+    }
 
     /// Creates a database with a conventional outbox: only an id, a name, a key and a payload.
-    async fn create_conventional_db(&self) -> Self::Db;
+    async fn create_conventional_db<D: Destination>(&self) -> Self::Db<D>;
 
     /// Prepares a conventional outbox for Debezium, and returns the connector's settings.
-    async fn debezium_settings(&self, db: &Self::Db) -> Vec<String>;
+    async fn debezium_settings<D: Destination>(&self, db: &Self::Db<D>) -> Vec<String>;
 }
 
-/// A database with business rows and an outbox, and the queue that receives its events.
+/// A database with business rows and an outbox, and the destination of its events.
 pub trait Db: Sized {
+    type Destination: Destination;
+
     /// A handwritten relay that uses the driver directly.
     type Poller: Copy + 'static;
 
@@ -59,7 +67,7 @@ pub trait Db: Sized {
     /// marks rows in batches, and buffers let reading, sending and marking overlap.
     const POLLERS: &[(&str, Self::Poller)];
 
-    fn queue(&self) -> &Queue;
+    fn destination(&self) -> &Self::Destination;
 
     fn url(&self) -> &str;
 
@@ -80,7 +88,7 @@ pub trait Db: Sized {
         marked: &Progress,
     );
 
-    /// Deletes the outbox and the queue, so that they do not affect later runs.
+    /// Deletes the outbox and the destination, so that they do not affect later runs.
     async fn delete(self);
 }
 

@@ -11,7 +11,7 @@ use tokio::{net::TcpListener, task::JoinSet};
 
 use crate::{
     Scale,
-    broker::Message,
+    destination::Message,
     mongo::Mongo,
     progress::Progress,
     report::{Goal, Metric},

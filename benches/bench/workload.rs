@@ -105,6 +105,14 @@ impl Event {
         Self::new(NEXT.fetch_add(1, Ordering::Relaxed))
     }
 
+    /// Returns the event whose payload is `body`. Panics if there is none.
+    pub fn verify(body: &[u8]) -> Self {
+        let order: Order = serde_json::from_slice(body).unwrap();
+        let event = Self::new(order.number as usize);
+        assert_eq!(order, event.order);
+        event
+    }
+
     pub fn json(&self) -> String {
         serde_json::to_string(&self.order).expect("an order is valid JSON")
     }

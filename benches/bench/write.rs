@@ -7,7 +7,7 @@ use toa_outbox::{Builder, Component, Outbox, Settings, SqlOutbox};
 
 use crate::{
     Scale,
-    broker::broker,
+    broker::{Queue, broker},
     mongo::{Mongo, MongoDb, business_row},
     postgres::Postgres,
     report::{Goal, Metric, Samples},
@@ -29,7 +29,7 @@ type Write<'a> = &'a dyn Fn(Event) -> LocalBoxFuture<'a, ()>;
 /// delivered.
 pub async fn mongo(size: &Scale) -> Vec<Metric> {
     let (store, launch) = (Mongo::start().await, Launch::new());
-    let conventional = store.create_conventional_db().await;
+    let conventional = store.create_conventional_db::<Queue>().await;
     let plain = store.create_db(&launch).await;
     let mut outboxes = Vec::new();
     for is_ordered in [false, true] {
@@ -61,10 +61,14 @@ pub async fn mongo(size: &Scale) -> Vec<Metric> {
 /// Like [`mongo`]. Also measures the table that `BASELINE` creates.
 pub async fn postgres(size: &Scale) -> Vec<Metric> {
     let (store, launch) = (Postgres::start().await, Launch::new());
-    let conventional = store.create_conventional_db().await;
+    let conventional = store.create_conventional_db::<Queue>().await;
     let plain = store.create_db(&launch).await;
     let db = &store.create_db(&launch).await;
-    let (namespace, name) = db.queue().component.split_once('.').expect("a component");
+    let (namespace, name) = db
+        .destination()
+        .component
+        .split_once('.')
+        .expect("a component");
     let component = Component::new(namespace, name);
     let outbox = SqlOutbox::writer(&db.pool, component, Settings::default()).await;
     let outbox = &outbox.unwrap();

@@ -1,26 +1,36 @@
+import static java.nio.charset.StandardCharsets.UTF_8;
+
 import com.rabbitmq.client.AMQP;
 import com.rabbitmq.client.Channel;
 import com.rabbitmq.client.ConnectionFactory;
 import io.debezium.embedded.Connect;
 import io.debezium.engine.DebeziumEngine;
 import java.io.IOException;
-import java.nio.charset.StandardCharsets;
+import java.time.Instant;
+import java.util.ArrayList;
 import java.util.Date;
+import java.util.List;
 import java.util.Map;
 import java.util.Properties;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Future;
+import org.apache.kafka.clients.producer.KafkaProducer;
+import org.apache.kafka.clients.producer.ProducerRecord;
+import org.apache.kafka.common.serialization.ByteArraySerializer;
+import org.apache.kafka.common.serialization.StringSerializer;
 import org.apache.kafka.connect.json.JsonConverter;
 import org.apache.kafka.connect.source.SourceRecord;
 
 /**
- * Relays an outbox to RabbitMQ with embedded Debezium and its outbox event router.
+ * Relays an outbox to RabbitMQ or Kafka with embedded Debezium and its outbox event router.
  *
- * <p>Like the RabbitMQ sink of Debezium Server, it publishes a batch and then waits for the
- * confirms. A payload that the router yields as text is sent as it is, without a converter.
+ * <p>Like the RabbitMQ sink of Debezium Server, it sends a batch and then waits for the
+ * acknowledgements. A payload that the router yields as text is sent as it is, without a converter.
  */
 public class Relay {
     static final JsonConverter CONVERTER = new JsonConverter();
 
-    /** Arguments: RabbitMQ URI, component, offsets file, and settings as {@code name=value}. */
+    /** Arguments: RabbitMQ URI or Kafka brokers, component, offsets file, and settings as {@code name=value}. */
     public static void main(String[] args) throws Exception {
         Properties settings = new Properties();
         String[][] all = {
@@ -46,50 +56,114 @@ public class Relay {
             settings.setProperty(setting[0], setting[1]);
         }
         CONVERTER.configure(Map.of("schemas.enable", "false"), false);
-        ConnectionFactory factory = new ConnectionFactory();
-        factory.setUri(args[0]);
-        factory.setRequestedHeartbeat(0);
-        var channel = factory.newConnection().createChannel();
-        channel.confirmSelect();
+        Sink sink = args[0].startsWith("amqp:") ? new RabbitSink(args[0], args[1]) : new KafkaSink(args[0], args[1]);
         var engine = DebeziumEngine.create(Connect.class)
             .using(settings)
             .using((DebeziumEngine.CompletionCallback) (success, message, error) -> System.err.println(message))
             .notifying((batch, committer) -> {
                 try {
                     for (var event : batch) {
-                        publish(channel, args[1], event.value());
+                        var id = event.value().headers().lastWithName("id");
+                        // A heartbeat has no id.
+                        if (id != null) {
+                            sink.send(id.value().toString(), event.value());
+                        }
                         committer.markProcessed(event);
                     }
-                    channel.waitForConfirmsOrDie();
-                } catch (IOException error) {
+                    sink.flush();
+                } catch (IOException | ExecutionException error) {
                     throw new RuntimeException(error);
                 }
                 committer.markBatchFinished();
             })
             .build();
         engine.run();
-        // The RabbitMQ connection would keep the process alive after a failure.
+        // The connection to the broker would keep the process alive after a failure.
         System.exit(1);
     }
 
-    /** Publishes to the exchange for the event's name, with the same properties as toa-outbox. */
-    static void publish(Channel channel, String component, SourceRecord record) throws IOException {
-        var id = record.headers().lastWithName("id");
-        // A heartbeat has no id.
-        if (id == null) {
-            return;
-        }
-        var properties = new AMQP.BasicProperties.Builder()
-            .deliveryMode(2)
-            .contentType("application/json")
-            .messageId(id.value().toString())
-            .type(record.topic())
-            .appId(component)
-            .timestamp(new Date())
-            .build();
-        byte[] body = record.value() instanceof String text
-            ? text.getBytes(StandardCharsets.UTF_8)
+    static byte[] body(SourceRecord record) {
+        return record.value() instanceof String text
+            ? text.getBytes(UTF_8)
             : CONVERTER.fromConnectData(record.topic(), record.valueSchema(), record.value());
-        channel.basicPublish(component + "." + record.topic(), "", true, properties, body);
+    }
+
+    /** Sends the same messages as toa-outbox. The router puts the event's name in a record's topic. */
+    interface Sink {
+        void send(String id, SourceRecord record) throws IOException;
+
+        /** Waits until the broker has acknowledged all messages. */
+        void flush() throws IOException, ExecutionException, InterruptedException;
+    }
+
+    static class RabbitSink implements Sink {
+        final Channel channel;
+        final String component;
+
+        RabbitSink(String uri, String component) throws Exception {
+            ConnectionFactory factory = new ConnectionFactory();
+            factory.setUri(uri);
+            factory.setRequestedHeartbeat(0);
+            channel = factory.newConnection().createChannel();
+            channel.confirmSelect();
+            this.component = component;
+        }
+
+        public void send(String id, SourceRecord record) throws IOException {
+            var properties = new AMQP.BasicProperties.Builder()
+                .deliveryMode(2)
+                .contentType("application/json")
+                .messageId(id)
+                .type(record.topic())
+                .appId(component)
+                .timestamp(new Date())
+                .build();
+            channel.basicPublish(component + "." + record.topic(), "", true, properties, body(record));
+        }
+
+        public void flush() throws IOException, InterruptedException {
+            channel.waitForConfirmsOrDie();
+        }
+    }
+
+    static class KafkaSink implements Sink {
+        final KafkaProducer<String, byte[]> producer;
+        final String component;
+        final List<Future<?>> acknowledgements = new ArrayList<>();
+
+        KafkaSink(String brokers, String component) {
+            Map<String, Object> settings = Map.of(
+                "bootstrap.servers", brokers,
+                "acks", "all",
+                "enable.idempotence", true,
+                "linger.ms", 10,
+                // The default holds only about a dozen events.
+                "batch.size", 256 * 1024,
+                // The process may be suspended during a request.
+                "request.timeout.ms", 3_600_000,
+                "delivery.timeout.ms", 7_200_000);
+            producer = new KafkaProducer<>(settings, new StringSerializer(), new ByteArraySerializer());
+            this.component = component;
+        }
+
+        public void send(String id, SourceRecord record) {
+            var message = new ProducerRecord<>(component, record.key().toString(), body(record));
+            String time = Instant.ofEpochMilli(System.currentTimeMillis()).toString();
+            message.headers()
+                .add("content-type", "application/json".getBytes(UTF_8))
+                .add("toa-row", id.getBytes(UTF_8))
+                .add("toa-label", record.topic().getBytes(UTF_8))
+                .add("toa-component", component.getBytes(UTF_8))
+                .add("toa-time", time.getBytes(UTF_8));
+            acknowledgements.add(producer.send(message));
+        }
+
+        public void flush() throws ExecutionException, InterruptedException {
+            producer.flush();
+            for (var acknowledgement : acknowledgements) {
+                acknowledgement.get();
+            }
+            acknowledgements.clear();
+        }
     }
 }

@@ -46,6 +46,11 @@ impl BrokerNode {
         self.process.output()
     }
 
+    /// Returns the CPU time of the running process.
+    pub fn cpu_time(&self) -> Duration {
+        self.process.cpu_time()
+    }
+
     /// Shuts the node down gracefully.
     pub async fn stop(&self) {
         self.process.signal(Signal::TERM);

@@ -3,13 +3,13 @@
 use futures::{StreamExt, channel::mpsc, future::join_all};
 use sqlx::{AssertSqlSafe, PgExecutor, PgPool};
 
-use crate::{broker::Message, progress::Progress, store::BATCH_SIZE};
+use crate::{
+    destination::{Destination, Message},
+    progress::Progress,
+    store::BATCH_SIZE,
+};
 
-/// Reads in the order of the index of new rows.
-const SELECT: &str = "SELECT id, event_id::text, name, payload::text FROM outbox
-    WHERE state = 0 AND not_before IS NULL ORDER BY not_before, id";
-
-type Row = (i64, String, String, String);
+type Row = (i64, String, String, String, Option<String>, Option<i64>);
 
 #[derive(Clone, Copy)]
 pub enum Poller {
@@ -21,7 +21,7 @@ pub enum Poller {
 }
 
 impl Poller {
-    pub async fn run(
+    pub async fn run<D: Destination>(
         self,
         pool: &PgPool,
         concurrency: usize,
@@ -29,19 +29,37 @@ impl Poller {
         marked: &Progress,
     ) {
         match self {
-            Self::Pump => pump(pool, concurrency, send, marked).await,
+            Self::Pump => pump::<D>(pool, concurrency, send, marked).await,
             Self::SkipLocked { loops } => {
-                let run = |_| skip_locked(pool, concurrency / loops, send, marked);
+                let run = |_| skip_locked::<D>(pool, concurrency / loops, send, marked);
                 join_all((0..loops).map(run)).await;
             }
         }
     }
 }
 
-async fn pump(pool: &PgPool, concurrency: usize, send: &impl AsyncFn(Message), marked: &Progress) {
+/// Returns the query for [`Row`]s, which reads in the order of the index of new rows.
+fn select<D: Destination>() -> String {
+    let keyed = if D::IS_KEYED {
+        "msg_key, created_at"
+    } else {
+        "NULL::text, NULL::bigint"
+    };
+    format!(
+        "SELECT id, event_id::text, name, payload::text, {keyed} FROM outbox
+        WHERE state = 0 AND not_before IS NULL ORDER BY not_before, id"
+    )
+}
+
+async fn pump<D: Destination>(
+    pool: &PgPool,
+    concurrency: usize,
+    send: &impl AsyncFn(Message),
+    marked: &Progress,
+) {
     let (read_tx, read_rx) = mpsc::channel(2 * BATCH_SIZE);
     let (sent_tx, sent_rx) = mpsc::channel(2 * BATCH_SIZE);
-    let rows = sqlx::query_as::<_, Row>(SELECT).fetch(pool);
+    let rows = sqlx::query_as::<_, Row>(AssertSqlSafe(select::<D>())).fetch(pool);
     let read = rows.map(|row| Ok(row.unwrap())).forward(read_tx);
     let sent = read_rx.map(|row| send_row(send, row));
     let sent = sent.buffer_unordered(concurrency).map(Ok).forward(sent_tx);
@@ -51,10 +69,16 @@ async fn pump(pool: &PgPool, concurrency: usize, send: &impl AsyncFn(Message), m
     read.and(sent).expect("the next stage is running");
 }
 
-async fn skip_locked(pool: &PgPool, limit: usize, send: &impl AsyncFn(Message), marked: &Progress) {
+async fn skip_locked<D: Destination>(
+    pool: &PgPool,
+    limit: usize,
+    send: &impl AsyncFn(Message),
+    marked: &Progress,
+) {
+    let select = select::<D>();
     loop {
         let mut tx = pool.begin().await.unwrap();
-        let select = AssertSqlSafe(format!("{SELECT} LIMIT {limit} FOR UPDATE SKIP LOCKED"));
+        let select = AssertSqlSafe(format!("{select} LIMIT {limit} FOR UPDATE SKIP LOCKED"));
         let rows: Vec<Row> = sqlx::query_as(select).fetch_all(&mut *tx).await.unwrap();
         if rows.is_empty() {
             return tx.rollback().await.unwrap();
@@ -67,9 +91,17 @@ async fn skip_locked(pool: &PgPool, limit: usize, send: &impl AsyncFn(Message), 
 }
 
 /// Sends a row and returns its id.
-async fn send_row(send: &impl AsyncFn(Message), (row_id, id, name, payload): Row) -> i64 {
+async fn send_row(send: &impl AsyncFn(Message), row: Row) -> i64 {
+    let (row_id, id, name, payload, key, created_at) = row;
     let body = payload.into_bytes();
-    send(Message { id, name, body }).await;
+    let message = Message {
+        id,
+        name,
+        body,
+        key,
+        created_at,
+    };
+    send(message).await;
     row_id
 }
 
