@@ -12,6 +12,7 @@ mod monitor;
 mod probe;
 mod producer;
 mod properties;
+mod round;
 
 use std::{fmt, sync::Arc, time::Duration};
 

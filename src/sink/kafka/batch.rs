@@ -4,15 +4,12 @@
 //! other Kafka partitions. The relay's bisection would repeat the accepted ones. So a batch is sent
 //! in *rounds*, each with as many of the remaining records as [`Accepted`] allows.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::timeout;
 
-use super::{
-    Kafka, is_plain,
-    producer::{Producer, Report},
-};
+use super::{Kafka, is_plain, producer::Producer, round::Accepted};
 use crate::{
     model::lock::lock,
     routing::message::Message,
@@ -36,7 +33,7 @@ pub(super) struct Record<'a> {
     pub(super) message: &'a Message,
     pub(super) headers: Vec<(String, String)>,
     /// In bytes, without framing.
-    size: usize,
+    pub(super) size: usize,
 }
 
 impl<'a> Record<'a> {
@@ -58,65 +55,6 @@ impl<'a> Record<'a> {
     }
 }
 
-/// The most that each topic has accepted in one round. A round ends with the first record that
-/// exceeds it, so no record is in flight behind one that the broker is likely to refuse.
-#[derive(Default)]
-pub(super) struct Accepted(HashMap<String, Load>);
-
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Load {
-    record_bytes: usize,
-    total_bytes: usize,
-    /// A compacted topic refuses records without a key.
-    has_null_key: bool,
-}
-
-impl Load {
-    fn max(self, other: Self) -> Self {
-        Self {
-            record_bytes: self.record_bytes.max(other.record_bytes),
-            total_bytes: self.total_bytes.max(other.total_bytes),
-            has_null_key: self.has_null_key || other.has_null_key,
-        }
-    }
-}
-
-/// Returns each record's topic, and the load of the records for that topic up to and including it.
-fn loads<'a>(records: &[Record<'a>]) -> impl Iterator<Item = (&'a str, Load)> {
-    let mut totals = HashMap::new();
-    records.iter().map(move |record| {
-        let topic = record.message.destination();
-        let total = totals.entry(topic).or_insert(0);
-        *total += record.size;
-        let load = Load {
-            record_bytes: record.size,
-            total_bytes: *total,
-            has_null_key: record.message.routing_key().is_none(),
-        };
-        (topic, load)
-    })
-}
-
-impl Accepted {
-    fn round_len(&self, records: &[Record<'_>]) -> usize {
-        let is_new = |(topic, load)| self.0.get(topic).is_none_or(|it| it.max(load) != *it);
-        let last = loads(records).position(is_new);
-        last.map_or(records.len(), |last| last + 1)
-    }
-
-    fn update(&mut self, round: &[Record<'_>], reports: &[Report]) {
-        let is_success = reports.iter().all(Result::is_ok);
-        for ((topic, load), report) in loads(round).zip(reports) {
-            if report.is_err_and(is_refusal) {
-                self.0.remove(topic);
-            } else if is_success {
-                let accepted = self.0.entry(topic.to_owned()).or_default();
-                *accepted = accepted.max(load);
-            }
-        }
-    }
-}
-
 pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
     let is_ordered = batch.iter().any(|message| message.is_ordered);
     let mut outcomes = vec![None; batch.len()];
@@ -133,6 +71,7 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
     let producer = usable_producer(kafka).await?;
     // Without an order to keep, everything goes in one round until a record is refused.
     let mut since_refusal: Option<Accepted> = None;
+    let mut was_refused = false;
     // The outcome of the records that have none when the rounds end.
     let mut rest = Outcome::throttled(WITHHELD, Some(Duration::ZERO));
     while !pending.is_empty() {
@@ -141,16 +80,18 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
             Some(accepted) => accepted.round_len(&pending),
             None => pending.len(),
         };
-        let round = &pending[..len];
+        let (round, is_exclusive) = (&pending[..len], len == 1 && was_refused);
+        let _turn = producer.turns.acquire(round, is_exclusive).await;
         if !round.iter().all(|it| it.message.deadline.is_valid()) {
             rest = Outcome::throttled(LEASE_ENDED, None);
             break;
         }
         let reports = timeout(kafka.timeout + REPORT_GRACE, producer.produce(round)).await;
         let reports = reports.unwrap_or_else(|_| vec![Err(Code::MessageTimedOut)]);
+        was_refused = reports.iter().any(|it| it.is_err_and(is_refusal));
         if is_ordered {
             lock(&producer.accepted).update(round, &reports);
-        } else if since_refusal.is_some() || reports.iter().any(|it| it.is_err_and(is_refusal)) {
+        } else if since_refusal.is_some() || was_refused {
             let accepted = since_refusal.get_or_insert_default();
             accepted.update(round, &reports);
         }
@@ -158,7 +99,7 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
         for (record, report) in round.iter().zip(reports) {
             match report {
                 Ok(()) => outcomes[record.index] = Some(Outcome::Delivered),
-                Err(code) if is_refusal(code) && len == 1 => {
+                Err(code) if is_refusal(code) && is_exclusive => {
                     outcomes[record.index] = Some(Outcome::Reject(rejection(record, code)));
                     is_blocked = is_ordered;
                 }
@@ -198,7 +139,7 @@ pub(super) fn is_topic(name: &str) -> bool {
 }
 
 /// Returns `true` if the record, or another in its request, is at fault.
-fn is_refusal(code: Code) -> bool {
+pub(super) fn is_refusal(code: Code) -> bool {
     use Code::*;
     let is_invalid = matches!(
         code,

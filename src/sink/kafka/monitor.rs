@@ -67,6 +67,7 @@ struct State {
     /// Since when there is no evidence that a broker accepts messages.
     failing_since: Option<Instant>,
     is_connected: bool,
+    was_ever_up: bool,
     last_error: Option<String>,
     is_reload_requested: bool,
     reload_error: Option<String>,
@@ -97,7 +98,7 @@ impl Monitor {
             if state.failing_since.take().is_some_and(is_past_grace) && !self.brokers.is_empty() {
                 tracing::info!(brokers = self.brokers, "connected to Kafka");
             }
-            state.last_error = None;
+            (state.last_error, state.was_ever_up) = (None, true);
             self.set_ready(true);
         } else {
             let since = *state.failing_since.get_or_insert_with(Instant::now);
@@ -113,20 +114,34 @@ impl Monitor {
     }
 
     pub(super) fn on_log(&self, level: RDKafkaLogLevel, facility: &str, line: &str) {
-        // Drop the suffix, which changes with every attempt.
-        let reason = line.split(" (after ").next().unwrap_or(line);
         let (brokers, state) = (&*self.brokers, &mut *lock(&self.state));
-        if matches!(facility, "FAIL" | "FATAL" | "GETPID")
-            && !matches!(level, RDKafkaLogLevel::Debug)
-        {
-            state.last_error = Some(reason.to_owned());
+        // The details change with every attempt.
+        let (error, details) = line.split_once(" (after ").unwrap_or((line, ""));
+        // A listener closes the connection of a client that speaks another protocol.
+        let hint = match details {
+            _ if state.was_ever_up || !error.contains("Disconnected") => "",
+            _ if details.contains("APIVERSION_QUERY") => "; the listener may require TLS",
+            _ if details.contains("state UP") => "; the listener may require a SASL login",
+            _ => "",
+        };
+        let reason = format!("{error}{hint}");
+        let is_warning = level as i32 <= RDKafkaLogLevel::Warning as i32;
+        let is_failure = match facility {
+            "FAIL" | "FATAL" => !matches!(level, RDKafkaLogLevel::Debug),
+            // Getting a producer id also fails as a result of any other error.
+            "GETPID" => is_warning && state.last_error.is_none(),
+            _ => false,
+        };
+        if brokers.is_empty() || !(is_failure || is_warning) {
+            tracing::debug!(target: "librdkafka", brokers, facility, "{line}");
+        } else {
+            state.log_throttle.log_similar(&reason, |count| {
+                tracing::warn!(brokers, reason, count, "Kafka client error");
+            });
         }
-        if level as i32 > RDKafkaLogLevel::Warning as i32 || brokers.is_empty() {
-            return tracing::debug!(target: "librdkafka", brokers, facility, "{line}");
+        if is_failure {
+            state.last_error = Some(reason);
         }
-        state.log_throttle.log_similar(reason, |count| {
-            tracing::warn!(brokers, reason, count, "Kafka client error");
-        });
     }
 
     /// Returns for how long and why no broker has been accepting messages.

@@ -26,10 +26,11 @@ use rdkafka::{
 use tokio::sync::{oneshot, watch};
 
 use super::{
-    batch::{Accepted, Record},
+    batch::Record,
     invalid_setting,
     monitor::Monitor,
     properties::{ClientSettings, Properties, create},
+    round::{Accepted, Turns},
 };
 use crate::{error::Result, model::lock::lock};
 
@@ -47,7 +48,9 @@ pub(super) struct Producer {
     client: BaseProducer<Context>,
     /// Locked while records are enqueued, so that a purge takes all of them or none.
     is_closed: Mutex<bool>,
+    /// Limits the rounds of all batches in commit order.
     pub(super) accepted: Mutex<Accepted>,
+    pub(super) turns: Turns,
     pub(super) missing_topics: Mutex<HashSet<String>>,
 }
 
@@ -97,6 +100,7 @@ impl Producer {
             client: create(properties, context)?,
             is_closed: Mutex::new(false),
             accepted: Mutex::default(),
+            turns: Turns::default(),
             missing_topics: Mutex::default(),
         }))
     }

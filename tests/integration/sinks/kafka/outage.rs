@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use bson::{Document, doc};
 use futures::TryStreamExt;
 use test_support::{
-    TIMEOUT, eventually,
-    kafka::Kafka as Cluster,
+    Proxy, TIMEOUT, eventually,
+    kafka::{Kafka as Cluster, Listener, PASSWORD, shared},
     state::{self, Outstanding},
 };
 
-use super::{Fixture, event, events, sorted_numbers};
+use super::{Fixture, event, events, login, numbers, sorted_numbers};
 
 #[tokio::test]
 #[ignore = "needs Kafka"]
@@ -22,6 +22,8 @@ async fn outage_rewrites_no_rows_and_bounds_memory() {
     let sidecar = fixture.start().await;
     fixture.write(events("placed", 0..10)).await;
     kafka.wait_for(&topic, 10).await;
+
+    let idle_kib = sidecar.memory();
 
     // The first of these rows are in flight when the sink notices the outage.
     kafka.node().pause();
@@ -40,8 +42,13 @@ async fn outage_rewrites_no_rows_and_bounds_memory() {
     let rows: Vec<_> = rows.await.unwrap().try_collect().await.unwrap();
     let is_untouched = |row: &&Document| state::outstanding(row) == Outstanding::All;
     assert_eq!(rows.iter().filter(is_untouched).count(), 1500);
-    println!("peak memory: {} KiB", sidecar.peak_memory());
-    assert!(sidecar.peak_memory() < 128 * 1024);
+    // The memory of the idle process is mostly the code of a debug build.
+    let growth_mib = (sidecar.peak_memory() - idle_kib) / 1024;
+    println!(
+        "peak memory: {growth_mib} MiB above {} MiB",
+        idle_kib / 1024
+    );
+    assert!(growth_mib < 128);
     assert!(sidecar.logs("Kafka client error").len() < 10);
 
     // Nothing is in flight, so the shutdown does not wait.
@@ -98,4 +105,50 @@ async fn unreachable_cluster_is_explained() {
         );
         assert!(sidecar.stop().await.success());
     }
+}
+
+#[tokio::test]
+#[ignore = "needs Kafka"]
+async fn possibly_persisted_message_is_not_delivered() {
+    let kafka = Cluster::start().await;
+    let fixture = Fixture::new(&kafka.brokers(), "timeout = '3s'\norder = 'commit'").await;
+    let topic = fixture.topic("placed");
+    kafka.create_topic(&topic, 1).await;
+    let sidecar = fixture.start().await;
+    fixture.write(events("placed", 0..1)).await;
+    fixture.store.wait_listed("--state delivered", 1).await;
+
+    // The request reaches the broker's socket, and is stored once the broker resumes.
+    kafka.node().pause();
+    fixture.write(events("placed", 1..2)).await;
+    sidecar.wait_for_log("ordered delivery is blocked").await;
+    fixture.write(events("placed", 2..3)).await;
+    assert_eq!(fixture.store.list("--state delivered").await.len(), 1);
+    kafka.node().resume();
+    fixture.store.wait_listed("--state delivered", 3).await;
+    let mut numbers = numbers(&kafka.read(&topic).await);
+    numbers.dedup();
+    assert_eq!(numbers, [0, 1, 2]);
+}
+
+/// librdkafka gives up for good if the user may write to no topic.
+#[tokio::test]
+#[ignore = "needs Kafka"]
+async fn producer_is_rebuilt_after_a_fatal_error() {
+    let closed = Cluster::start_with(1, &["allow.everyone.if.no.acl.found=false"]).await;
+    let port = |cluster: &Cluster| cluster.node().port() + Listener::Sasl as u16;
+    let proxy = Proxy::start(port(&closed)).await;
+    let brokers = [format!("127.0.0.1:{}", proxy.port())];
+    let fixture = Fixture::new(&brokers, &login("PLAIN", PASSWORD)).await;
+    let (open, topic) = (shared().await, fixture.topic("placed"));
+    open.create_topic(&topic, 1).await;
+    let _sidecar = fixture.start().await;
+    fixture.write(events("placed", 0..10)).await;
+    fixture
+        .wait_status(&["not connected to Kafka", "authorization failed"])
+        .await;
+
+    proxy.retarget(port(open));
+    let records = open.wait_for(&topic, 10).await;
+    assert_eq!(sorted_numbers(&records), Vec::from_iter(0..10));
 }

@@ -53,7 +53,7 @@ async fn failed_handshake_is_explained() {
             "tls = true".into(),
             "certificate verify failed",
         ),
-        (Listener::Tls, String::new(), "SSL listener"),
+        (Listener::Tls, String::new(), "may require TLS"),
         (Listener::MutualTls, ca, "certificate"),
         (Listener::Sasl, login("PLAIN", "hunter2"), "uthentication"),
         (
@@ -61,12 +61,13 @@ async fn failed_handshake_is_explained() {
             login("SCRAM-SHA-512", "hunter2"),
             "uthentication",
         ),
-        (Listener::Sasl, String::new(), "SASL"),
+        (Listener::Sasl, String::new(), "may require a SASL login"),
     ] {
         let keys = keys + "\nproperties.debug = 'security,conf'";
         let mut fixture = Fixture::new(&kafka.brokers_on(listener), &keys).await;
         fixture.store.settings.push(("LOG_LEVEL", "debug".into()));
         let sidecar = fixture.store.start();
+        sidecar.wait_for_log(cause).await;
         fixture
             .wait_status(&["not connected to Kafka", cause])
             .await;

@@ -1,0 +1,103 @@
+//! Decides which records may be in flight together.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::{Arc, Mutex},
+};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::{
+    batch::{Record, is_refusal},
+    producer::Report,
+};
+use crate::model::lock::lock;
+
+/// More rounds than a topic ever has at once.
+const ALL_PERMITS: u32 = 1 << 24;
+
+/// The most that each topic has accepted in one round. A round ends with the first record that
+/// exceeds it, so no record is in flight behind one that the broker is likely to refuse.
+#[derive(Default)]
+pub(super) struct Accepted(HashMap<String, Load>);
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Load {
+    record_bytes: usize,
+    total_bytes: usize,
+    /// A compacted topic refuses records without a key.
+    has_null_key: bool,
+}
+
+impl Load {
+    fn max(self, other: Self) -> Self {
+        Self {
+            record_bytes: self.record_bytes.max(other.record_bytes),
+            total_bytes: self.total_bytes.max(other.total_bytes),
+            has_null_key: self.has_null_key || other.has_null_key,
+        }
+    }
+}
+
+/// Returns each record's topic, and the load of the records for that topic up to and including it.
+fn loads<'a>(records: &[Record<'a>]) -> impl Iterator<Item = (&'a str, Load)> {
+    let mut totals = HashMap::new();
+    records.iter().map(move |record| {
+        let topic = record.message.destination();
+        let total = totals.entry(topic).or_insert(0);
+        *total += record.size;
+        let load = Load {
+            record_bytes: record.size,
+            total_bytes: *total,
+            has_null_key: record.message.routing_key().is_none(),
+        };
+        (topic, load)
+    })
+}
+
+impl Accepted {
+    pub(super) fn round_len(&self, records: &[Record<'_>]) -> usize {
+        let is_new = |(topic, load)| self.0.get(topic).is_none_or(|it| it.max(load) != *it);
+        let last = loads(records).position(is_new);
+        last.map_or(records.len(), |last| last + 1)
+    }
+
+    pub(super) fn update(&mut self, round: &[Record<'_>], reports: &[Report]) {
+        let is_success = reports.iter().all(Result::is_ok);
+        for ((topic, load), report) in loads(round).zip(reports) {
+            if report.is_err_and(is_refusal) {
+                self.0.remove(topic);
+            } else if is_success {
+                let accepted = self.0.entry(topic.to_owned()).or_default();
+                *accepted = accepted.max(load);
+            }
+        }
+    }
+}
+
+/// Lets a round have its topic to itself. librdkafka merges concurrent rounds into one request, so
+/// only then does a refusal show that the round is at fault.
+#[derive(Default)]
+pub(super) struct Turns(Mutex<HashMap<String, Arc<Semaphore>>>);
+
+impl Turns {
+    pub(super) async fn acquire(
+        &self,
+        round: &[Record<'_>],
+        is_exclusive: bool,
+    ) -> Vec<OwnedSemaphorePermit> {
+        let (count, mut permits) = (if is_exclusive { ALL_PERMITS } else { 1 }, Vec::new());
+        let new = || Arc::new(Semaphore::new(ALL_PERMITS as usize));
+        // Sorted, so that rounds with several topics cannot deadlock.
+        let topics: BTreeSet<&str> = round.iter().map(|it| it.message.destination()).collect();
+        for topic in topics {
+            let turns = lock(&self.0)
+                .entry(topic.into())
+                .or_insert_with(new)
+                .clone();
+            // Cannot fail, because the semaphore is never closed.
+            permits.extend(turns.acquire_many_owned(count).await);
+        }
+        permits
+    }
+}
