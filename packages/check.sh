@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Installs the output of build.sh into a temporary directory, and runs each copy of the binary.
+# Also checks that it has every sink, and needs none of their C libraries from the system.
 set -euo pipefail
 cd -P "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -22,3 +23,36 @@ for binary in ./toa-outbox node_modules/.bin/toa-outbox venv/bin/toa-outbox; do
         exit 1
     fi
 done
+
+# librdkafka silently omits a feature whose library it does not find. Setting `builtin.features`
+# makes it check them.
+cat >toa-outbox.toml <<'END'
+store = "sqlite:outbox.db"
+
+[[sink]]
+name = "kafka"
+kind = "kafka"
+events = ["*"]
+brokers = ["localhost:9092"]
+properties = { "builtin.features" = "gzip,lz4,snappy,zstd,ssl,sasl_plain,sasl_scram" }
+
+[[sink]]
+name = "nats"
+kind = "nats"
+events = ["*"]
+url = "nats://localhost:4222"
+END
+if ! env -i ./toa-outbox config >/dev/null; then
+    echo 'check.sh: the binary lacks the Kafka or NATS sink, or a feature of librdkafka' >&2
+    exit 1
+fi
+
+if [[ $OSTYPE == darwin* ]]; then
+    libraries=$(otool -L toa-outbox)
+else
+    libraries=$(ldd toa-outbox)
+fi
+if grep -E 'lib(ssl|crypto|z|zstd|lz4|curl|sasl2|rdkafka)\.' <<<"$libraries" >&2; then
+    echo 'check.sh: the binary must link these libraries statically' >&2
+    exit 1
+fi
