@@ -14,11 +14,12 @@ from functools import partial
 from itertools import islice
 
 import aiokafka
-import aiosqlite
 import confluent_kafka
 import kafka
 import nats
 from pymongo import AsyncMongoClient, MongoClient
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from toa_outbox import AsyncInbox, Inbox, MissingId, sql
 
@@ -99,14 +100,11 @@ async def check_sql(name, messages):
 
 
 async def check_async_sql(name, messages):
-    async with aiosqlite.connect(":memory:", isolation_level=None) as connection:
+    engine = create_async_engine("sqlite+aiosqlite://")
+    async with engine.begin() as connection:
         claim = partial((await sql.AsyncInbox.open(connection)).claim, connection, "billing")
-        await connection.execute("BEGIN")
-
-        async def list_keys():
-            return [key for (key,) in await connection.execute_fetchall(SELECT_KEYS)]
-
-        await check(name, messages, claim, list_keys)
+        await check(name, messages, claim, lambda: connection.scalars(text(SELECT_KEYS)))
+    await engine.dispose()
 
 
 CLIENTS = {
