@@ -3,7 +3,7 @@
 //! A service that updates its database and then publishes an event loses the event if it crashes
 //! in between. A *transactional outbox* avoids this by inserting the event as a *row* of an outbox
 //! collection, in the same transaction as the state change. A *relay* then delivers each committed
-//! row to its *sinks*: RabbitMQ, webhooks, files or your own code.
+//! row to its *sinks*: RabbitMQ, Kafka, NATS, webhooks, files or your own code.
 //!
 //! The relay runs inside your service, or as the `toa-outbox run` sidecar for services in other
 //! languages. Instances share the work through the database and need no other coordinator.
