@@ -68,6 +68,7 @@ pub struct Kafka {
     monitor: Arc<Monitor>,
     format: Format,
     cloud_events: bool,
+    tombstones: bool,
     concurrency: usize,
     batch_size: usize,
     timeout: Duration,

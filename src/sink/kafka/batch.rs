@@ -31,22 +31,26 @@ pub(super) struct Record<'a> {
     /// The position in the batch.
     index: usize,
     pub(super) message: &'a Message,
+    /// `None` for a tombstone.
+    pub(super) value: Option<&'a [u8]>,
     pub(super) headers: Vec<(String, String)>,
     /// In bytes, without framing.
     pub(super) size: usize,
 }
 
 impl<'a> Record<'a> {
-    fn new(index: usize, message: &'a Message, cloud_events: bool) -> Result<Self, String> {
+    fn new(index: usize, message: &'a Message, kafka: &Kafka) -> Result<Self, String> {
         let topic = message.destination();
         if !is_topic(topic) {
             return Err(format!("illegal topic name {topic:?}: {EXPECTED_TOPIC}"));
         }
-        let headers = broker::headers(message, cloud_events.then_some(CLOUD_EVENTS_PREFIX));
+        let headers = broker::headers(message, kafka.cloud_events.then_some(CLOUD_EVENTS_PREFIX));
         let headers = headers.map_err(|error| format!("cannot encode the headers: {error}"))?;
         let sizes = headers.iter().map(|(name, value)| name.len() + value.len());
         let key = message.routing_key().unwrap_or_default();
+        let is_null = !message.is_binary() && message.body() == b"null";
         Ok(Self {
+            value: (!kafka.tombstones || !is_null).then(|| message.body()),
             size: message.body().len() + key.len() + sizes.sum::<usize>(),
             index,
             message,
@@ -60,7 +64,7 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
     let mut outcomes = vec![None; batch.len()];
     let mut pending = Vec::with_capacity(batch.len());
     for (index, message) in batch.iter().enumerate() {
-        match Record::new(index, message, kafka.cloud_events) {
+        match Record::new(index, message, kafka) {
             Ok(record) => pending.push(record),
             Err(reason) => outcomes[index] = Some(Outcome::Reject(reason)),
         }

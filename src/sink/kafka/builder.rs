@@ -61,6 +61,7 @@ pub struct KafkaBuilder {
     pub(super) client: ClientSettings,
     pub(super) format: Format,
     pub(super) cloud_events: bool,
+    pub(super) tombstones: bool,
     pub(super) concurrency: usize,
     pub(super) batch_size: usize,
 }
@@ -78,6 +79,7 @@ impl KafkaBuilder {
                 .destination(Template::built_in(DEFAULT_TOPIC))
                 .routing_key(key),
             cloud_events: false,
+            tombstones: false,
             concurrency: DEFAULT_CONCURRENCY,
             batch_size: DEFAULT_BATCH_SIZE,
         }
@@ -111,6 +113,13 @@ impl KafkaBuilder {
     /// Adds `ce_` headers, as in the binary mode of the CloudEvents 1.0 Kafka binding.
     pub fn cloud_events(mut self) -> Self {
         self.cloud_events = true;
+        self
+    }
+
+    /// Sends a JSON `null` as a record without a value, which deletes its key from a compacted
+    /// topic. Binary payloads are not affected.
+    pub fn tombstones(mut self) -> Self {
+        self.tombstones = true;
         self
     }
 
@@ -220,6 +229,7 @@ impl KafkaBuilder {
             monitor,
             format: self.format,
             cloud_events: self.cloud_events,
+            tombstones: self.tombstones,
             concurrency: self.concurrency,
             batch_size: self.batch_size,
         })

@@ -39,6 +39,7 @@ pub(in crate::sink) struct KafkaTable {
     #[serde(deserialize_with = "de::variant")]
     encoding: Option<Encoding>,
     cloud_events: bool,
+    tombstones: bool,
     #[serde(deserialize_with = "de::variant")]
     compression: Option<KafkaCompression>,
     properties: Map<String, RawValue>,
@@ -88,6 +89,7 @@ impl Table for KafkaTable {
         builder.format.headers = self.headers.compile(section)?;
         builder.format.encoding = self.encoding.unwrap_or_default();
         builder.cloud_events = self.cloud_events;
+        builder.tombstones = self.tombstones;
         builder.concurrency = self.concurrency.map_or(builder.concurrency, |n| n as usize);
         builder.batch_size = self.batch_size.map_or(builder.batch_size, |n| n as usize);
         let client = &mut builder.client;
@@ -159,7 +161,7 @@ impl Target for Cluster {
             "topic": table.topic.as_deref().unwrap_or(DEFAULT_TOPIC),
             "message_key": table.message_key, "headers": table.headers,
             "cloud_events": table.cloud_events, "compression": client.compression,
-            "properties": properties, "tls": client.uses_tls(),
+            "tombstones": table.tombstones, "properties": properties, "tls": client.uses_tls(),
             "sasl_mechanism": table.sasl_mechanism,
             "concurrency": builder.concurrency, "batch_size": builder.batch_size,
             "timeout": format_duration(client.timeout).to_string(),

@@ -127,7 +127,10 @@ impl Producer {
             return (receivers, Some(Code::PurgeQueue));
         }
         for Record {
-            message, headers, ..
+            message,
+            value,
+            headers,
+            ..
         } in records
         {
             let empty = OwnedHeaders::new_with_capacity(headers.len());
@@ -139,7 +142,7 @@ impl Producer {
             // No timestamp is set, because an old one would shorten the record's retention.
             let record = BaseRecord::<str, _, _> {
                 key: message.routing_key(),
-                payload: Some(message.body()),
+                payload: *value,
                 headers: Some(headers),
                 ..BaseRecord::with_opaque_to(message.destination(), Box::new(sender))
             };
