@@ -7,6 +7,8 @@
 mod clients;
 mod commands;
 mod console;
+#[cfg(feature = "kafka")]
+mod debezium;
 mod diagnostics;
 mod key_order;
 mod leases;
