@@ -12,13 +12,19 @@ set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.." || exit
 
 # The modules of tests/integration.
-modules=(library sinks commands diagnostics manifest sidecar console clients leases key_order sharding storm lifecycle)
+modules=(library sinks commands diagnostics manifest sidecar console clients debezium leases key_order sharding storm lifecycle)
 suites=(unit sql scenarios "${modules[@]}" features downstream)
 
 # The integration tests of `core`. They must not need Node, Python or a browser.
 core=(
     _conform commands::init:: commands::inspect:: sidecar::file:: sidecar::delivery::
     sidecar::discovery:: sidecar::toa:: failing_polls first_collection_is_streamed
+)
+
+# The tests of the gate that need Kafka or NATS.
+brokers=(
+    sinks::{kafka,nats}::{conformance,isolation}:: sinks::nats::logins:: keys_land_on_the_partitions
+    every_way_to_connect
 )
 
 # Integration tests that saturate two cores, or are disturbed by others that do. Each runs alone.
@@ -95,7 +101,8 @@ run_gate() {
     run 'unit, sql (sql servers)' --lib --test sql -- --ignored \
         ::{postgres,pgbouncer,mysql,mariadb} --skip={plans,stalls}::
     integration 'shared servers' "${core[@]/#/--skip=}" \
-        --skip={diagnostics,console,leases,key_order,sharding,storm,lifecycle,clients}::
+        --skip={diagnostics,console,debezium,leases,key_order,sharding,storm,lifecycle,clients}::
+    integration 'kafka, nats' --ignored "${brokers[@]}"
     integration manifest --ignored manifest:: --skip=::{mysql,mariadb}
     integration 'clients, browser' clients:: console::demo:: console::dead_letters::dead_letter_is_inspected
     SEED=$fixed_seed integration 'storm, key order' --test-threads=1 --include-ignored --exact \

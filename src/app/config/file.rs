@@ -151,7 +151,7 @@ mod tests {
     };
 
     /// The documents that contain configuration snippets.
-    const PAGES: [&str; 12] = [
+    const PAGES: &[&str] = &[
         include_str!("../../../docs/reference/configuration.md"),
         include_str!("../../../docs/start/sql.md"),
         include_str!("../../../docs/guides/ordering.md"),
@@ -160,6 +160,12 @@ mod tests {
         include_str!("../../../docs/stores/sql.md"),
         include_str!("../../../docs/sinks/overview.md"),
         include_str!("../../../docs/sinks/rabbitmq.md"),
+        #[cfg(feature = "kafka")]
+        include_str!("../../../docs/sinks/kafka.md"),
+        #[cfg(feature = "kafka")]
+        include_str!("../../../docs/guides/debezium.md"),
+        #[cfg(feature = "nats")]
+        include_str!("../../../docs/sinks/nats.md"),
         include_str!("../../../docs/sinks/webhooks.md"),
         include_str!("../../../docs/sinks/files-and-handlers.md"),
         include_str!("../../../docs/operations/console.md"),
@@ -185,7 +191,12 @@ mod tests {
         {
             let (text, _) = block.split_once("```").unwrap();
             // The secret files and variables do not exist here.
-            let text = text.replace("secret_file", "#").replace("${", "$${");
+            let text = text
+                .replace("secret_file", "#")
+                .replace("credentials_file", "#");
+            let text = text
+                .replace("password_file", "password")
+                .replace("${", "$${");
             validate(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
         }
     }
