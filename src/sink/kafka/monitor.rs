@@ -23,9 +23,9 @@ use crate::{
 /// How long an outage lasts before it is reported, and before the messages in flight are given up.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// How long the brokers may be silent. Less than the time after which the relay postpones the rows
-/// that wait for a busy topic.
-const MAX_SILENCE: Duration = Duration::from_millis(1750);
+/// How long the brokers may be silent. With the delay of the samples, this must stay below the time
+/// after which the relay postpones the rows that wait for a busy topic.
+const MAX_SILENCE: Duration = Duration::from_millis(1250);
 
 /// `statistics.interval.ms`, in microseconds.
 const SAMPLE_MICROS: i64 = 500_000;
@@ -43,6 +43,8 @@ struct Statistics {
 struct Broker {
     source: String,
     state: String,
+    /// Requests that are not fully written, and those that await a response.
+    outbuf_cnt: u32,
     waitresp_cnt: u32,
     /// Microseconds since the last response.
     rxidle: i64,
@@ -91,7 +93,8 @@ impl Monitor {
             return;
         };
         brokers.retain(|_, broker| broker.state == "UP" && broker.source != "internal");
-        let responds = |broker: &Broker| broker.waitresp_cnt == 0 || broker.rxidle < SAMPLE_MICROS;
+        let responds =
+            |it: &Broker| it.outbuf_cnt + it.waitresp_cnt == 0 || it.rxidle < SAMPLE_MICROS;
         let mut state = lock(&self.state);
         state.is_connected = !brokers.is_empty();
         if eos.producer_id >= 0 && brokers.values().any(responds) {

@@ -123,7 +123,10 @@ async fn record_has_key_headers_and_a_current_timestamp() {
     ] {
         assert_eq!(record.header(name), Some(value), "{:?}", record.headers);
     }
-    assert!(record.headers.iter().all(|(_, value)| value != "forged"));
+    for (name, value) in [("toa-row", "0"), ("ce_type", "shop.orders.placed")] {
+        let values = record.headers.iter().filter(|header| header.0 == name);
+        assert_eq!(Vec::from_iter(values.map(|header| &*header.1)), [value]);
+    }
 }
 
 #[tokio::test]
