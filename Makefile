@@ -84,10 +84,11 @@ packages: ## build and check the archive and the npm and PyPI packages for this 
 	@packages/check.sh
 
 bench_servers := $(if $(filter pg-%,$(or $(BENCH),pg-drain)),sql)
+bench_kafka := $(if $(findstring kafka,$(BENCH)),kafka)
 
 bench: ## compare with the bare clients, and with Debezium if it is installed; BENCH=drain runs one
-	@$(support)/install.sh rust $(bench_servers)
-	cargo bench --bench bench
+	@$(support)/install.sh rust $(bench_servers) $(bench_kafka)
+	cargo bench $(bench_kafka:%=--features %) --bench bench
 
 bench-full: ## run all benchmarks at full size; installs Debezium if there is a JDK
 	@$(support)/install.sh rust debezium kafka $(bench_servers)

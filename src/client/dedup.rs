@@ -1,6 +1,6 @@
 //! The keys by which inboxes recognize a redelivered message.
 
-#[cfg(any(feature = "kafka", feature = "nats"))]
+#[cfg(feature = "broker")]
 mod headers;
 
 use std::borrow::Cow;
