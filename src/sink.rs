@@ -189,9 +189,6 @@ pub struct Limits {
     /// Timeout for one call. The default, `None`, uses
     /// [`Settings::sink_timeout`](crate::Settings::sink_timeout).
     pub timeout: Option<Duration>,
-    /// Whether the sink can keep the messages of a batch from overtaking one that fails. Defaults
-    /// to `true`. If `false`, each batch in commit order has one message.
-    pub keeps_batch_order: bool,
     /// Whether a batch in commit order may span partitions, rather than end at each change of the
     /// partition. Defaults to `false`. The sink must keep the order within such a batch. If the
     /// batch fails, its messages are sent again one partition at a time.
@@ -208,7 +205,6 @@ impl Default for Limits {
             batch_bytes: 4 * 1024 * 1024,
             concurrency: 1,
             timeout: None,
-            keeps_batch_order: true,
             mixes_partitions: false,
             reports_unroutable: true,
         }

@@ -357,9 +357,6 @@ impl Driver {
 
     /// Returns how many of the leading `messages` may share a batch of the partition `name`.
     fn count_batchable(&self, name: &str, messages: &[impl std::borrow::Borrow<Message>]) -> usize {
-        if !self.limits.keeps_batch_order {
-            return 1;
-        }
         let state = lock(&self.state);
         let is_proven = |name: &str| {
             let partition = state.partitions.get(name);

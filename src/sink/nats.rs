@@ -80,6 +80,25 @@ impl Nats {
         NatsBuilder::new(servers::Secret::Text(urls.into()))
     }
 
+    /// Like [`publish`](Self::publish), but replaces each id that the stream has blocked. It would
+    /// stay unusable for the whole duplicate window.
+    async fn store(
+        &self,
+        connection: &Connection,
+        batch: &[Message],
+    ) -> Result<Vec<Result<Ack, NoReply>>, BatchError> {
+        let messages = Vec::from_iter(batch);
+        let mut replies = self.publish(connection, &messages, None).await?;
+        let is_blocked = |index: &usize| replies[*index].as_ref().is_ok_and(Ack::is_id_blocked);
+        let indexes = Vec::from_iter((0..batch.len()).filter(is_blocked));
+        let messages = Vec::from_iter(indexes.iter().map(|&index| &batch[index]));
+        let resent = self.publish(connection, &messages, Some(rand::random()));
+        for (index, reply) in indexes.into_iter().zip(resent.await?) {
+            replies[index] = reply;
+        }
+        Ok(replies)
+    }
+
     /// Publishes the messages of one subject, and waits for all replies.
     async fn publish(
         &self,
@@ -114,21 +133,22 @@ impl Sink for Nats {
         }
         let connection = self.connector.connection();
         let connection = connection.ok_or_else(|| BatchError::unavailable("not connected"))?;
-        let messages = Vec::from_iter(batch);
-        let mut replies = self.publish(&connection, &messages, None).await?;
-
-        // Such an id stays unusable for the whole duplicate window, so use another.
-        let is_unstored = |index: &usize| replies[*index].as_ref().is_ok_and(Ack::is_unstored);
-        let indexes = Vec::from_iter((0..batch.len()).filter(is_unstored));
-        let messages = Vec::from_iter(indexes.iter().map(|&index| &batch[index]));
-        let resent = self.publish(&connection, &messages, Some(rand::random()));
-        for (index, reply) in indexes.into_iter().zip(resent.await?) {
-            replies[index] = reply;
+        // A stream may refuse one message and store the next, so an order allows no pipelining.
+        let window = if batch[0].is_ordered { 1 } else { batch.len() };
+        let mut replies = Vec::with_capacity(batch.len());
+        for messages in batch.chunks(window) {
+            replies.extend(self.store(&connection, messages).await?);
+            if !matches!(replies.last(), Some(Ok(ack)) if ack.is_stored()) {
+                break;
+            }
         }
-
         // The relay leaves the rows unchanged only if it knows that the whole sink is down.
         self.connector.wait_if_closed(&connection).await;
-        ack::outcomes(subject, replies)
+        let mut outcomes = ack::outcomes(subject, replies)?;
+        if let Some(reason) = outcomes.last().and_then(Outcome::error) {
+            outcomes.resize(batch.len(), Outcome::throttled(reason, None));
+        }
+        Ok(outcomes)
     }
 
     fn limits(&self) -> Limits {

@@ -28,9 +28,13 @@ impl Ack {
         ack.filter(|ack| reply.starts_with(b"{") && !ack.stream.is_empty())
     }
 
+    pub(super) fn is_stored(&self) -> bool {
+        self.error.is_none() && self.seq > 0
+    }
+
     /// Returns `true` if the stream calls the message a duplicate of one that it has not stored.
     /// A replicated stream of NATS 2.10 remembers the ids of the messages that it has refused.
-    pub(super) fn is_unstored(&self) -> bool {
+    pub(super) fn is_id_blocked(&self) -> bool {
         self.error.is_none() && self.seq == 0
     }
 

@@ -178,8 +178,6 @@ impl NatsBuilder {
                 concurrency: self.concurrency,
                 // The sink's own timeout applies, which excludes the wait for a busy connection.
                 timeout: Some(Duration::MAX),
-                // A stream may refuse one message and store the next.
-                keeps_batch_order: false,
                 reports_unroutable: false,
                 ..Limits::default()
             },

@@ -44,6 +44,25 @@ async fn small_message_does_not_overtake_a_refused_one() {
     assert_eq!(payloads(&nats.wait_for(STREAM, 3).await), expected);
 }
 
+#[tokio::test]
+#[ignore = "needs NATS"]
+async fn commit_order_continues_after_a_dead_letter() {
+    let nats = server().await;
+    let outbox = Outbox::new(&nats, "order = 'commit'").await;
+    let payload = |n| match n {
+        3 => json!("x".repeat(2 << 20)),
+        n => json!(n),
+    };
+    outbox
+        .write((0..20).map(|n| event("placed", payload(n))))
+        .await;
+    let sidecar = outbox.start();
+    outbox.wait_listed("dead", 1).await;
+    let expected = Vec::from_iter((0..20).filter(|&n| n != 3));
+    assert_eq!(payloads(&nats.wait_for(STREAM, 19).await), expected);
+    assert_eq!(sidecar.logs("backing off"), [""; 0]);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs NATS"]
 async fn reply_of_a_plain_subscriber_is_no_acknowledgement() {
