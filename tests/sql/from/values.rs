@@ -50,7 +50,9 @@ async fn ids_keys_and_names_are_normalized_and_kept_in_headers() {
             )
             .await;
         }
-        fixture.run(&init_with(&["--unsent", "true"])).await;
+        fixture
+            .run(&init_with(&["--unsent", "true", "--order-by=id"]))
+            .await;
     }
     let messages = deliver(&mut fixture).await;
     assert_eq!(messages.len(), 2 * rows.len());

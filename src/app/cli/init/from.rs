@@ -40,9 +40,9 @@ pub(super) struct FromTable {
     envelope: Option<String>,
     /// Also copy the existing rows that match this SQL condition, such as 'sent_at IS NULL' or
     /// 'true'. Repeating the same condition does not copy them again
-    #[arg(long, value_name = "CONDITION", requires = "source")]
+    #[arg(long, value_name = "CONDITION", requires_all = ["source", "order_by"])]
     unsent: Option<String>,
-    /// With --unsent, the columns that give the order of these rows [default: that of the id]
+    /// With --unsent, the columns that sort these rows from oldest to newest, such as created_at
     #[arg(
         long,
         value_name = "COLUMN",
@@ -100,10 +100,6 @@ impl FromTable {
             },
             None => PayloadFormat::Detect,
         };
-        let mut order_by = self.order_by.clone();
-        if order_by.is_empty() {
-            order_by.extend(column(Field::Id));
-        }
         Ok(Some(CopyTrigger {
             source,
             name: column(Field::Type),
@@ -112,7 +108,7 @@ impl FromTable {
             format,
             headers,
             unsent: self.unsent.clone(),
-            order_by,
+            order_by: self.order_by.clone(),
         }))
     }
 }
