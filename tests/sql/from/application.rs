@@ -133,6 +133,27 @@ async fn writer_cannot_hijack_the_function() {
 
 #[store_test(postgres)]
 #[tokio::test]
+async fn cast_of_the_source_owner_does_not_run() {
+    let (fixture, _) =
+        setup("id boolean, aggregatetype text, aggregateid char(5), type text, payload text").await;
+    let owner = User::create(&fixture, &["CREATE ON SCHEMA public"]).await;
+    let give = format!("ALTER TABLE legacy OWNER TO {}", owner.name);
+    fixture.database.execute(&give).await;
+    fixture.run(INIT).await;
+    let define = "CREATE TYPE kind AS ENUM ('placed');
+        CREATE FUNCTION run_as(kind) RETURNS text LANGUAGE sql AS 'SELECT current_user::text';
+        CREATE CAST (kind AS text) WITH FUNCTION run_as;
+        ALTER TABLE legacy ALTER type TYPE kind USING NULL";
+    owner.execute(define).await.unwrap();
+    owner.execute(&insert("true", "k")).await.unwrap();
+    let rows = fixture.database.rows("outbox").await.unwrap();
+    let headers = rows[0].get_document("headers").unwrap();
+    let values = ["id", "aggregateid", "type"].map(|name| headers.get_str(name).unwrap());
+    assert_eq!(values, ["true", "k", "placed"]);
+}
+
+#[store_test(postgres)]
+#[tokio::test]
 async fn owner_can_add_partitions() {
     let (fixture, _) = setup(COLUMNS).await;
     let owner = User::create(&fixture, &["CREATE ON SCHEMA public"]).await;

@@ -30,11 +30,16 @@ const MYSQL_MARKER: &str =
 pub(super) fn postgres_fields(trigger: &CopyTrigger) -> String {
     let (mut texts, mut flags) = (Vec::new(), Vec::new());
     for column in trigger.columns() {
-        texts.push(format!("\"{column}\"::text"));
         // `coalesce` resolves a domain to its base type.
-        flags.push(format!(
-            "pg_typeof(coalesce(\"{column}\", NULL)) = 'bytea'::regtype"
+        let kind = format!("pg_catalog.pg_typeof(coalesce(\"{column}\", NULL))");
+        // Not a cast: the source's owner can define one, and it would run as the trigger's owner.
+        let text = format!("pg_catalog.concat(\"{column}\")");
+        texts.push(format!(
+            "CASE WHEN pg_catalog.num_nulls(\"{column}\") = 1 THEN NULL \
+             WHEN {kind} = 'boolean'::regtype THEN ({text} = 't')::text \
+             WHEN {kind} = 'character'::regtype THEN pg_catalog.rtrim({text}) ELSE {text} END"
         ));
+        flags.push(format!("{kind} = 'bytea'::regtype"));
     }
     format!("ARRAY[{}], ARRAY[{}]", texts.join(", "), flags.join(", "))
 }
