@@ -47,6 +47,7 @@ lint: lint-release ## check formatting, clippy, licenses, module layering, docs,
 	@! $(others) ! -path 'src/model/transition*' ! -path src/admin/replay.rs | xargs grep -nE '\b(Transition::|RowUpdate)' || { echo 'only the completer and replay may change delivery state'; exit 1; }
 	@! grep -rnE '\b(counter|gauge|histogram)!\("' src || { echo 'declare the metric and its help text in src/telemetry/metrics/catalog.rs'; exit 1; }
 	cargo clippy --workspace --lib --bins --examples --benches --test '*' --features micro,opentelemetry,$(optional) -- -D warnings
+	cargo clippy --workspace --lib --bins --examples --test integration --features opentelemetry -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --no-deps --features $(optional)
 	@python3 $(support)/links.py
 	@if command -v docker-compose >/dev/null; then docker-compose --profile sidecar config -q; fi
@@ -59,7 +60,7 @@ lint-features:
 	cargo clippy --no-default-features --features sqlite,kafka -- -D warnings
 	cargo clippy --no-default-features --features sqlite,nats,cel -- -D warnings
 	cargo clippy --no-default-features -- -D warnings
-	cargo clippy --lib --bins --benches --test cli --test sql --test integration -- -D warnings
+	cargo clippy --lib --bins --benches -- -D warnings
 
 chart := examples/deploy/helm
 release_tools := $(CURDIR)/.servers/release/bin

@@ -96,7 +96,6 @@ impl Sink for Kafka {
             timeout: Some(Duration::MAX),
             mixes_partitions: true,
             reports_unroutable: false,
-            ..Limits::default()
         }
     }
 

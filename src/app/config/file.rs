@@ -194,9 +194,10 @@ mod tests {
             let text = text
                 .replace("secret_file", "#")
                 .replace("credentials_file", "#");
-            let text = text
-                .replace("password_file", "password")
-                .replace("${", "$${");
+            let mut text = text.replace("password_file", "password");
+            while let Some((before, variable)) = text.split_once("${") {
+                text = format!("{before}{}", variable.replacen('}', "", 1));
+            }
             validate(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
         }
     }
