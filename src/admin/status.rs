@@ -232,6 +232,10 @@ async fn observe_outbox(
             records.iter().map(|_| SinkCounts::default()).collect()
         }
     };
+    match outbox.store.schema().detached_sources().await {
+        Ok(sources) => observed.detached_sources = sources,
+        Err(error) => observed.error = observed.error.or(Some(error.to_string())),
+    }
     let sinks = records.into_iter().zip(counts);
     let sinks = sinks.map(|(sink, counts)| SinkStatus::new(sink, membership, registry, counts));
     (observed, sinks.collect())

@@ -21,6 +21,8 @@ pub(crate) struct ObservedOutbox {
     pub(crate) unregistered: Vec<RouteId>,
     /// Whether it had finished rows before it had a manifest, and no retention was chosen since.
     pub(crate) is_unadopted: bool,
+    /// The tables that have lost the trigger that copies their inserts to it.
+    pub(crate) detached_sources: Vec<String>,
 }
 
 pub(super) fn assess(observed: &Observations, report: &mut Report) {
@@ -38,6 +40,21 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
             report.add(Issue {
                 collection: Some(name.clone()),
                 ..error(IssueKind::Unobservable, name, cause, remedy)
+            });
+        }
+        for source in &outbox.detached_sources {
+            let cause = format!(
+                "the trigger that copies from {source} is missing or disabled, so new events in \
+                 that table are not delivered"
+            );
+            let remedy = format!(
+                "repeat `toa-outbox init {name} --from {source}` with its options, and select the \
+                 missed rows with --unsent; if that table is retired, run \
+                 `toa-outbox init --from {source} --remove`"
+            );
+            report.add(Issue {
+                collection: Some(name.clone()),
+                ..error(IssueKind::SourceDetached, name, cause, remedy)
             });
         }
         if let Some(cause) = &outbox.newer_format {

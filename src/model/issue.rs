@@ -89,6 +89,8 @@ pub(crate) enum IssueKind {
     NameConflict,
     /// Finished rows do not expire, because the retention is unknown.
     Unadopted,
+    /// A table has lost the trigger that copies its inserts to the outbox.
+    SourceDetached,
     /// A query that the report depends on failed.
     Unobservable,
     Schema,

@@ -17,6 +17,7 @@ use super::{
     Dispatchers, Relay, dispatcher::Dispatcher, registry::RegistryCache, stats::StatsCollector,
 };
 use crate::{
+    error::Error,
     health::{
         Observations, Report, assess,
         outbox::ObservedOutbox,
@@ -189,6 +190,11 @@ impl Gauges {
         self.issues.values_mut().for_each(|count| *count = 0);
         for issue in &report.issues {
             *self.issues.entry((issue.kind, issue.severity)).or_default() += 1;
+            // No other part of the relay notices that events have stopped arriving.
+            if issue.kind == IssueKind::SourceDetached {
+                self.log_throttle
+                    .log(&issue.cause, |count| tracing::error!(count, "{issue}"));
+            }
         }
         for ((kind, severity), count) in &self.issues {
             metrics::set_issues(kind.to_string(), severity.to_string(), *count);
@@ -212,15 +218,21 @@ impl Gauges {
         };
         let counts = stream::iter(dispatchers).map(|dispatcher| async {
             let sinks = Vec::from_iter(snapshot.sinks_for(dispatcher.store.collection()));
-            let result = OutboxCounts::load(&dispatcher.store, snapshot, &sinks, MAX_ROWS).await;
+            let store = &dispatcher.store;
+            let result = async {
+                let counts = OutboxCounts::load(store, snapshot, &sinks, MAX_ROWS).await?;
+                Ok::<_, Error>((counts, store.schema().detached_sources().await?))
+            };
+            let result = result.await;
             (dispatcher, result)
         });
         let counts = counts.buffer_unordered(CONCURRENCY);
         let mut counts = pin!(counts.take_until(sleep_until(deadline)));
         while let Some((dispatcher, result)) = counts.next().await {
             match result {
-                Ok(counts) => {
-                    self.record(dispatcher.store.collection(), counts, snapshot, observed)
+                Ok((counts, detached)) => {
+                    let collection = dispatcher.store.collection();
+                    self.record(collection, counts, detached, snapshot, observed)
                 }
                 Err(error) => self.warn(&error.to_string()),
             }
@@ -231,6 +243,7 @@ impl Gauges {
         &mut self,
         collection: &str,
         counts: OutboxCounts,
+        detached_sources: Vec<String>,
         snapshot: &RegistrySnapshot,
         observed: &mut Observations,
     ) {
@@ -247,6 +260,7 @@ impl Gauges {
         }
         observed.outboxes.push(ObservedOutbox {
             unpublished: counts.total.rows,
+            detached_sources,
             ..gauges.observe(collection, snapshot)
         });
         gauges.sinks.retain(|name, (metrics, _)| {

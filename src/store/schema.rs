@@ -73,6 +73,12 @@ pub(crate) trait Schema: Send + Sync {
     #[cfg(feature = "sidecar")]
     async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>>;
 
+    /// Returns the tables whose inserts `init --from` copied to the outbox, and whose trigger is
+    /// now missing or disabled.
+    async fn detached_sources(&self) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
     /// Looks for what an outbox without a manifest has retained.
     async fn finished_rows(&self) -> Result<FinishedRows>;
 

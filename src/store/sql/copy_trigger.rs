@@ -9,13 +9,10 @@ use async_trait::async_trait;
 
 use self::script::SOURCE;
 pub(in crate::store) use self::script::Script;
-use super::{Dialect, NO_PARAMS, SqlDatabase, schema::META, update::retry_conflicts};
+use super::{Dialect, NO_PARAMS, Params, SqlDatabase, schema::META, update::retry_conflicts};
 use crate::{
     error::{Error, Result, SqlFailure},
-    store::{
-        check::{Drift, DriftKind},
-        copy_trigger::{CopyTrigger, CopyTriggers, Identifier, Installed, SourceTable},
-    },
+    store::copy_trigger::{CopyTrigger, CopyTriggers, Identifier, Installed, SourceTable},
 };
 
 #[async_trait]
@@ -90,32 +87,23 @@ impl CopyTriggers for SqlDatabase {
 }
 
 impl SqlDatabase {
-    /// Reports the sources of `outbox` that have lost their trigger.
-    pub(super) async fn copy_trigger_drift(&self, outbox: &str) -> Result<Vec<Drift>> {
-        let sql = format!("SELECT name FROM {META} WHERE kind = '{SOURCE}' AND body = '{outbox}'");
-        let names = match self.catalog(NO_PARAMS, &sql).await {
-            Err(error) if error.is_missing_table() => Vec::new(),
+    /// Returns the sources of `outbox` that have lost their trigger.
+    pub(super) async fn detached_sources(&self, outbox: &str) -> Result<Vec<String>> {
+        let mut params = Params::default();
+        let outbox = params.bind(outbox);
+        let sql = format!("SELECT name FROM {META} WHERE kind = '{SOURCE}' AND body = {outbox}");
+        let records = match self.query("listing the sources", META, &sql, &params).await {
+            Err(error) if error.is_missing_table() => return Ok(Vec::new()),
             result => result?,
         };
-        let mut drift = Vec::new();
-        for source in names.iter().filter_map(|name| name.parse().ok()) {
-            if self.has_copy_trigger(&self.script(&source)?).await? {
-                continue;
+        let sources = Vec::from_iter(records.iter().filter_map(|it| it.text(0)?.parse().ok()));
+        let mut detached = Vec::new();
+        for source in &sources {
+            if !self.has_copy_trigger(&self.script(source)?).await? {
+                detached.push(source.to_string());
             }
-            drift.push(Drift {
-                kind: DriftKind::Broken,
-                message: format!(
-                    "the trigger that copies from {source} is missing or disabled, so new events \
-                     in that table are not delivered"
-                ),
-                remedy: format!(
-                    "repeat `toa-outbox init {outbox} --from {source}` with its options, and \
-                     select the missed rows with --unsent; if that table is retired, run \
-                     `toa-outbox init --from {source} --remove`"
-                ),
-            });
         }
-        Ok(drift)
+        Ok(detached)
     }
 
     fn script<'a>(&'a self, source: &'a SourceTable) -> Result<Script<'a>> {

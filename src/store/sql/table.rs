@@ -670,8 +670,12 @@ impl Schema for Table {
         if is_complete {
             drift.extend(self.derived_drift().await?);
         }
-        drift.extend(database.copy_trigger_drift(name).await?);
         Ok(drift)
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn detached_sources(&self) -> Result<Vec<String>> {
+        self.database.detached_sources(&self.name).await
     }
 
     #[cfg(feature = "sidecar")]

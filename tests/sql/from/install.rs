@@ -11,7 +11,7 @@ use test_support::{CliOutput, TIMEOUT, eventually, sql::Engine, store_test, uniq
 use super::{COLUMNS, INIT, copied_ids, init_with, insert, serial_id, setup};
 use crate::fixture::{Fixture, count, engine};
 
-const UNSENT: [&str; 2] = ["--unsent", "sent IS NULL"];
+const UNSENT: [&str; 2] = ["--unsent=sent IS NULL", "--order-by=id"];
 
 fn poller_columns() -> String {
     COLUMNS.replacen("id text", serial_id(), 1) + ", sent integer"
@@ -84,7 +84,7 @@ async fn unsent_rows_can_be_copied_later_and_in_order() {
         assert_eq!(copied_ids(&fixture).await, ["3", "1"]);
     }
     fixture
-        .run(&init_with(&["--unsent", "type LIKE 'c%'"]))
+        .run(&init_with(&["--unsent", "type LIKE 'c%'", "--order-by=id"]))
         .await;
     assert_eq!(copied_ids(&fixture).await, ["3", "1", "2"]);
 }
@@ -109,7 +109,7 @@ async fn printed_statements_install_and_remove() {
 
 #[store_test(sql, pgbouncer)]
 #[tokio::test]
-async fn check_reports_a_lost_trigger_but_not_a_removed_one() {
+async fn lost_trigger_is_reported_but_not_a_removed_one() {
     let (fixture, _pooler) = setup(&poller_columns()).await;
     let report = fixture
         .run(&init_with(&["--json", UNSENT[0], UNSENT[1]]))
@@ -124,6 +124,10 @@ async fn check_reports_a_lost_trigger_but_not_a_removed_one() {
     fixture
         .assert_fails(&["check"], "missing or disabled")
         .await;
+    fixture.run(&["status"]).await.line("missing or disabled");
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("missing or disabled").await;
+    sidecar.stop().await;
     fixture.run(INIT).await;
     fixture.run(&init_with(&UNSENT)).await;
     fixture.run(&["check"]).await;
@@ -154,7 +158,10 @@ async fn mistakes_are_refused_before_anything_is_created() {
             "--from legacy --unsent true --order-by at",
             "lacks the columns at;",
         ),
-        ("--from legacy --unsent sent=0", "the condition of --unsent"),
+        (
+            "--from legacy --unsent sent=0 --order-by id",
+            "the condition of --unsent",
+        ),
         ("--from legacy --column payload=none", "needs a payload"),
         ("--from legacy --column key=id", "expected FIELD=COLUMN"),
         ("--from legacy;", "expected a name"),
@@ -204,11 +211,20 @@ async fn source_may_be_in_another_schema() {
         let insert = insert(source, "k").replacen("legacy", source, 1);
         fixture.database.execute(&insert).await;
         fixture
-            .run(&["init", "--from", source, "--unsent", "true"])
+            .run(&[
+                "init",
+                "--from",
+                source,
+                "--unsent",
+                "true",
+                "--order-by=id",
+            ])
             .await;
         fixture.database.execute(&insert).await;
     }
-    fixture.run(&init_with(&["--unsent", "true"])).await;
+    fixture
+        .run(&init_with(&["--unsent", "true", "--order-by=id"]))
+        .await;
     assert_eq!(copied_ids(&fixture).await, [&*near, &near, &far, &far]);
     fixture.run(&init_with(&["--remove"])).await;
     fixture.run(&["check"]).await;
