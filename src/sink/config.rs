@@ -28,13 +28,13 @@ pub(crate) const DEFAULT_KIND: Kind = Kind::of::<amqp::config::AmqpTable>();
 
 pub(crate) const KINDS: &[Kind] = &[
     DEFAULT_KIND,
-    #[cfg(feature = "kafka")]
-    Kind::of::<super::kafka::config::KafkaTable>(),
     Kind::of::<http::config::HttpTable>(),
-    #[cfg(feature = "nats")]
-    Kind::of::<super::nats::config::NatsTable>(),
     Kind::of::<file::config::FileTable>(),
     Kind::of::<stdout::config::StdoutTable>(),
+    #[cfg(feature = "kafka")]
+    Kind::of::<super::kafka::config::KafkaTable>(),
+    #[cfg(feature = "nats")]
+    Kind::of::<super::nats::config::NatsTable>(),
 ];
 
 /// The kinds that are Cargo features of the same name.
