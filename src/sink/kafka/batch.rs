@@ -2,14 +2,14 @@
 //!
 //! A broker that refuses a record also refuses the others in its request, but accepts those for
 //! other Kafka partitions. The relay's bisection would repeat the accepted ones. So a batch is sent
-//! in *rounds*, each with as many of the remaining records as [`Accepted`] allows.
+//! in *rounds*, each with as many of the remaining records as [`RoundLimits`] allow.
 
 use std::{sync::Arc, time::Duration};
 
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::timeout;
 
-use super::{Kafka, is_plain, producer::Producer, round::Accepted};
+use super::{Kafka, is_plain, producer::Producer, round::RoundLimits};
 use crate::{
     model::lock::lock,
     routing::message::Message,
@@ -74,18 +74,18 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
     }
     let producer = usable_producer(kafka).await?;
     // Without an order to keep, everything goes in one round until a record is refused.
-    let mut since_refusal: Option<Accepted> = None;
+    let mut since_refusal: Option<RoundLimits> = None;
     let mut was_refused = false;
     // The outcome of the records that have none when the rounds end.
     let mut rest = Outcome::throttled(WITHHELD, Some(Duration::ZERO));
     while !pending.is_empty() {
         let len = match &since_refusal {
-            _ if is_ordered => lock(&producer.accepted).round_len(&pending),
-            Some(accepted) => accepted.round_len(&pending),
+            _ if is_ordered => lock(&producer.limits).round_len(&pending),
+            Some(limits) => limits.round_len(&pending),
             None => pending.len(),
         };
         let (round, is_exclusive) = (&pending[..len], len == 1 && was_refused);
-        let _turn = producer.turns.acquire(round, is_exclusive).await;
+        let _locks = producer.topic_locks.acquire(round, is_exclusive).await;
         if !round.iter().all(|it| it.message.deadline.is_valid()) {
             rest = Outcome::throttled(LEASE_ENDED, None);
             break;
@@ -94,10 +94,10 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
         let reports = reports.unwrap_or_else(|_| vec![Err(Code::MessageTimedOut)]);
         was_refused = reports.iter().any(|it| it.is_err_and(is_refusal));
         if is_ordered {
-            lock(&producer.accepted).update(round, &reports);
+            lock(&producer.limits).update(round, &reports);
         } else if since_refusal.is_some() || was_refused {
-            let accepted = since_refusal.get_or_insert_default();
-            accepted.update(round, &reports);
+            let limits = since_refusal.get_or_insert_default();
+            limits.update(round, &reports);
         }
         let (mut failure, mut is_blocked) = (None, false);
         for (record, report) in round.iter().zip(reports) {
@@ -112,7 +112,7 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
             }
         }
         if let Some((topic, code)) = failure {
-            if matches!(code, Code::UnknownTopic | Code::TopicAuthorizationFailed) {
+            if is_missing_topic(code) || code == Code::TopicAuthorizationFailed {
                 lock(&producer.missing_topics).insert(topic.to_owned());
             }
             let (reason, is_outage) = explain(kafka, topic, code);
@@ -156,6 +156,14 @@ pub(super) fn is_refusal(code: Code) -> bool {
         )
 }
 
+fn is_missing_topic(code: Code) -> bool {
+    use Code::*;
+    matches!(
+        code,
+        UnknownTopic | UnknownTopicOrPartition | UnknownPartition
+    )
+}
+
 /// Explains why `record` was refused when it was sent alone.
 fn rejection(record: &Record<'_>, code: Code) -> String {
     let (topic, size) = (record.message.destination(), record.size);
@@ -176,7 +184,7 @@ fn rejection(record: &Record<'_>, code: Code) -> String {
 /// Explains a failure that is not due to a record. Also returns `true` if it is an outage.
 fn explain(kafka: &Kafka, topic: &str, code: Code) -> (String, bool) {
     let reason = match (code, kafka.monitor.outage()) {
-        (Code::UnknownTopic | Code::UnknownTopicOrPartition | Code::UnknownPartition, _) => {
+        _ if is_missing_topic(code) => {
             format!("topic {topic} does not exist; {CREATE_TOPIC}")
         }
         (Code::TopicAuthorizationFailed, _) => {

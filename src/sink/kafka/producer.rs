@@ -30,7 +30,7 @@ use super::{
     invalid_setting,
     monitor::Monitor,
     properties::{ClientSettings, Properties, create},
-    round::{Accepted, Turns},
+    round::{RoundLimits, TopicLocks},
 };
 use crate::{error::Result, model::lock::lock};
 
@@ -49,8 +49,8 @@ pub(super) struct Producer {
     /// Locked while records are enqueued, so that a purge takes all of them or none.
     is_closed: Mutex<bool>,
     /// Limits the rounds of all batches in commit order.
-    pub(super) accepted: Mutex<Accepted>,
-    pub(super) turns: Turns,
+    pub(super) limits: Mutex<RoundLimits>,
+    pub(super) topic_locks: TopicLocks,
     pub(super) missing_topics: Mutex<HashSet<String>>,
 }
 
@@ -99,8 +99,8 @@ impl Producer {
         Ok(Arc::new(Self {
             client: create(properties, context)?,
             is_closed: Mutex::new(false),
-            accepted: Mutex::default(),
-            turns: Turns::default(),
+            limits: Mutex::default(),
+            topic_locks: TopicLocks::default(),
             missing_topics: Mutex::default(),
         }))
     }

@@ -19,17 +19,17 @@ const ALL_PERMITS: u32 = 1 << 24;
 /// The most that each topic has accepted in one round. A round ends with the first record that
 /// exceeds it, so no record is in flight behind one that the broker is likely to refuse.
 #[derive(Default)]
-pub(super) struct Accepted(HashMap<String, Load>);
+pub(super) struct RoundLimits(HashMap<String, RoundSize>);
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Load {
+struct RoundSize {
     record_bytes: usize,
     total_bytes: usize,
     /// A compacted topic refuses records without a key.
     has_null_key: bool,
 }
 
-impl Load {
+impl RoundSize {
     fn max(self, other: Self) -> Self {
         Self {
             record_bytes: self.record_bytes.max(other.record_bytes),
@@ -39,37 +39,37 @@ impl Load {
     }
 }
 
-/// Returns each record's topic, and the load of the records for that topic up to and including it.
-fn loads<'a>(records: &[Record<'a>]) -> impl Iterator<Item = (&'a str, Load)> {
+/// Returns each record's topic, and the size of the records for that topic up to and including it.
+fn sizes<'a>(records: &[Record<'a>]) -> impl Iterator<Item = (&'a str, RoundSize)> {
     let mut totals = HashMap::new();
     records.iter().map(move |record| {
         let topic = record.message.destination();
         let total = totals.entry(topic).or_insert(0);
         *total += record.size;
-        let load = Load {
+        let size = RoundSize {
             record_bytes: record.size,
             total_bytes: *total,
             has_null_key: record.message.routing_key().is_none(),
         };
-        (topic, load)
+        (topic, size)
     })
 }
 
-impl Accepted {
+impl RoundLimits {
     pub(super) fn round_len(&self, records: &[Record<'_>]) -> usize {
-        let is_new = |(topic, load)| self.0.get(topic).is_none_or(|it| it.max(load) != *it);
-        let last = loads(records).position(is_new);
+        let is_new = |(topic, size)| self.0.get(topic).is_none_or(|it| it.max(size) != *it);
+        let last = sizes(records).position(is_new);
         last.map_or(records.len(), |last| last + 1)
     }
 
     pub(super) fn update(&mut self, round: &[Record<'_>], reports: &[Report]) {
         let is_success = reports.iter().all(Result::is_ok);
-        for ((topic, load), report) in loads(round).zip(reports) {
+        for ((topic, size), report) in sizes(round).zip(reports) {
             if report.is_err_and(is_refusal) {
                 self.0.remove(topic);
             } else if is_success {
                 let accepted = self.0.entry(topic.to_owned()).or_default();
-                *accepted = accepted.max(load);
+                *accepted = accepted.max(size);
             }
         }
     }
@@ -78,9 +78,9 @@ impl Accepted {
 /// Lets a round have its topic to itself. librdkafka merges concurrent rounds into one request, so
 /// only then does a refusal show that the round is at fault.
 #[derive(Default)]
-pub(super) struct Turns(Mutex<HashMap<String, Arc<Semaphore>>>);
+pub(super) struct TopicLocks(Mutex<HashMap<String, Arc<Semaphore>>>);
 
-impl Turns {
+impl TopicLocks {
     pub(super) async fn acquire(
         &self,
         round: &[Record<'_>],
@@ -91,12 +91,12 @@ impl Turns {
         // Sorted, so that rounds with several topics cannot deadlock.
         let topics: BTreeSet<&str> = round.iter().map(|it| it.message.destination()).collect();
         for topic in topics {
-            let turns = lock(&self.0)
+            let semaphore = lock(&self.0)
                 .entry(topic.into())
                 .or_insert_with(new)
                 .clone();
             // Cannot fail, because the semaphore is never closed.
-            permits.extend(turns.acquire_many_owned(count).await);
+            permits.extend(semaphore.acquire_many_owned(count).await);
         }
         permits
     }
