@@ -3,7 +3,7 @@
 use sqlx::{AssertSqlSafe, Executor, Row};
 use test_support::{sql::Engine, store_test};
 
-use super::{COLUMNS, INIT, copied_ids, insert, serial_id, setup};
+use super::{COLUMNS, INIT, copied_ids, init_with, insert, serial_id, setup};
 use crate::{
     fixture::{count, engine},
     privileges::{RELAY, User, is_mysql},
@@ -192,4 +192,37 @@ async fn open_sessions_survive_a_migration_of_the_table() {
         connection.execute(AssertSqlSafe(sql)).await.unwrap();
     }
     assert_eq!(copied_ids(&fixture).await, ["1", "2", "3"]);
+}
+
+#[store_test(sql)]
+#[tokio::test]
+async fn renamed_column_loses_nothing() {
+    let (fixture, _) = setup(COLUMNS).await;
+    fixture.run(INIT).await;
+    let rename = "ALTER TABLE legacy RENAME COLUMN payload TO body";
+    fixture.database.execute(rename).await;
+    let renamed = |id| AssertSqlSafe(insert(id, "k").replace("payload", "body"));
+    let result = fixture.database.pool.execute(renamed("1")).await;
+    let mut expected = vec!["2"];
+    match engine() {
+        // It rewrites the trigger.
+        Engine::Sqlite => expected.insert(0, "1"),
+        Engine::Postgres => assert!(result.unwrap_err().to_string().contains("init --from")),
+        _ => assert!(result.unwrap_err().to_string().contains("payload")),
+    }
+    fixture.run(&init_with(&["--column", "payload=body"])).await;
+    fixture.database.pool.execute(renamed("2")).await.unwrap();
+    assert_eq!(copied_ids(&fixture).await, expected);
+    let rows = count(&fixture.database, "legacy").await;
+    assert_eq!(rows, expected.len() as i64);
+}
+
+#[store_test(sqlite)]
+#[tokio::test]
+async fn writer_need_not_trust_the_schema() {
+    let (fixture, _) = setup(COLUMNS).await;
+    fixture.run(INIT).await;
+    let script = format!("PRAGMA trusted_schema = OFF; {}", insert("1", "k"));
+    fixture.database.execute(&script).await;
+    assert_eq!(copied_ids(&fixture).await, ["1"]);
 }

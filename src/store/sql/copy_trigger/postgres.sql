@@ -44,8 +44,18 @@ BEGIN
         CREATE OR REPLACE FUNCTION {function}() RETURNS trigger
         LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
         SET datestyle = iso SET timezone = utc AS %L
-    $create$, format(
-        '%s BEGIN EXECUTE %L INTO field_texts, field_is_binary USING NEW; %s RETURN NULL; END',
+    $create$, format($function$%s
+        BEGIN
+            BEGIN
+                EXECUTE %L INTO field_texts, field_is_binary USING NEW;
+            EXCEPTION WHEN undefined_column THEN
+                RAISE undefined_column USING MESSAGE = format(
+                    'cannot copy from %%s: %%s; repeat `toa-outbox init --from` with the new columns',
+                    TG_TABLE_NAME, SQLERRM);
+            END;
+            %s
+            RETURN NULL;
+        END$function$,
         variables, 'SELECT ' || fields || ' FROM (SELECT ($1).*) inserted', copy_row));
     -- It runs as a superuser only if the outbox's owner could not do its work.
     SELECT * INTO target FROM pg_class WHERE oid = outbox_id;
