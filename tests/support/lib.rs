@@ -65,7 +65,7 @@ pub use debezium::Debezium;
 pub use eventually::{Condition, eventually};
 pub use http_get::http_get;
 pub use isolation::{child_test, run_isolated};
-pub use log_broker::{LogBroker, LogEntry};
+pub use log_broker::{LogBroker, LogEntry, SINK_TIMEOUT};
 pub use mongo::Mongo;
 pub use proxy::Proxy;
 pub use rabbit::Rabbit;

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::{BrokerNode, kafka::Kafka, nats::Nats};
 
 /// The sinks' `timeout`. The default would make every outage that exceeds it slow to test.
-const SINK_TIMEOUT: Duration = Duration::from_secs(6);
+pub const SINK_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Long enough for a sink to abandon its requests, and for a cluster to replace a leader.
 const OUTAGE: Duration = Duration::from_secs(10);

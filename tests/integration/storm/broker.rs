@@ -1,7 +1,9 @@
 //! The broker of a storm: its sinks, its faults, and what it has received.
 
+use std::time::Duration;
+
 use bson::DateTime;
-use test_support::{LogBroker, Rabbit};
+use test_support::{LogBroker, Rabbit, SINK_TIMEOUT};
 
 use crate::storm::{
     history::LABELS,
@@ -54,6 +56,14 @@ impl Broker {
         match self {
             Self::Rabbit(..) => (1, 0),
             Self::Log(_) => (LOGS.len(), LOGS.len()),
+        }
+    }
+
+    /// Returns how many times a sink's timeout can expire during an outage of the broker.
+    pub fn timeouts(&self, outage: Duration) -> usize {
+        match self {
+            Self::Rabbit(..) => 0,
+            Self::Log(_) => outage.div_duration_f64(SINK_TIMEOUT) as usize,
         }
     }
 

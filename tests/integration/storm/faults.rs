@@ -56,6 +56,8 @@ pub struct Fault {
     pub targets: Vec<usize>,
     pub start: DateTime,
     pub end: DateTime,
+    /// How many timeouts of the broker's sinks it outlasted.
+    pub timeouts: usize,
 }
 
 impl fmt::Display for Fault {
@@ -123,11 +125,19 @@ impl Fixture {
                 FaultKind::Switchover => self.switch_over().await,
                 FaultKind::Webhook => self.close_webhook().await,
             };
+            let end = DateTime::now();
+            let timeouts = match kind {
+                FaultKind::Broker | FaultKind::BrokerFreeze => {
+                    self.broker.timeouts(end.saturating_duration_since(start))
+                }
+                _ => 0,
+            };
             let fault = Fault {
                 kind,
                 targets,
                 start,
-                end: DateTime::now(),
+                end,
+                timeouts,
             };
             println!("{fault}");
             faults.push(fault);

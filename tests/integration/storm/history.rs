@@ -238,7 +238,8 @@ pub fn count_by_route<'a>(
 /// The duplicates attributed to one fault.
 struct FaultDuplicates<'a> {
     fault: &'a Fault,
-    messages: HashSet<MessageKey>,
+    /// One entry per duplicate.
+    messages: Vec<MessageKey>,
     /// Per sink, how many of the messages first arrived after the fault started.
     in_flight: HashMap<&'static str, usize>,
 }
@@ -247,30 +248,37 @@ impl<'a> FaultDuplicates<'a> {
     fn new(fault: &'a Fault) -> Self {
         Self {
             fault,
-            messages: HashSet::new(),
+            messages: Vec::new(),
             in_flight: HashMap::new(),
         }
     }
 
     /// Attributes a duplicate to this fault if its previous delivery was in flight or not yet
-    /// recorded during the fault. A fault explains at most one duplicate per message.
+    /// recorded during the fault. A fault explains one duplicate per message, and another for each
+    /// timeout, since a cluster may store a message that it cannot acknowledge.
     fn explains(&mut self, previous: &Arrival, history: &History) -> bool {
         let Fault { start, end, .. } = self.fault;
         let is_completed = start.saturating_duration_since(previous.latest) > COMPLETION_LAG;
         let is_later = previous.earliest.saturating_duration_since(*end) > COMPLETION_LAG;
-        let is_counted = self.messages.contains(&previous.message);
-        if is_completed || is_later || is_counted {
+        let sink = previous.message.0;
+        let earlier = self.messages.iter().filter(|it| **it == previous.message);
+        let earlier = earlier.count();
+        let timeouts = match sink {
+            BROKER | ORDERED => self.fault.timeouts,
+            _ => 0,
+        };
+        if is_completed || is_later || earlier > timeouts {
             return false;
         }
-        if previous.earliest > *start {
-            let sink = previous.message.0;
+        if earlier == 0 && previous.earliest > *start {
             let in_flight = self.in_flight.entry(sink).or_default();
             if *in_flight == self.fault.max_in_flight(sink, history) {
                 return false;
             }
             *in_flight += 1;
         }
-        self.messages.insert(previous.message.clone())
+        self.messages.push(previous.message.clone());
+        true
     }
 }
 
