@@ -32,15 +32,19 @@ impl CopyTriggers for SqlDatabase {
                 _ => name.to_lowercase() == column.as_str().to_lowercase(),
             })
         };
+        let names = Vec::from_iter(existing.iter().map(|(name, _)| &**name)).join(", ");
         let mut missing = BTreeSet::from_iter(trigger.columns());
-        missing.extend(&trigger.order_by);
         missing.retain(|column| find(column).is_none());
         if !missing.is_empty() {
             return Err(self.unsupported(format!(
-                "table {source} lacks the columns {}; it has {}; map each field with --column, \
+                "table {source} lacks the columns {}; it has {names}; map each field with --column, \
                  such as `--column type=event_type`, or `--column aggregatetype=none` to omit it",
                 Vec::from_iter(missing.iter().map(|it| it.as_str())).join(", "),
-                Vec::from_iter(existing.iter().map(|(name, _)| &**name)).join(", "),
+            )));
+        }
+        if let Some(column) = trigger.order_by.iter().find(|it| find(it).is_none()) {
+            return Err(self.unsupported(format!(
+                "table {source} lacks the column {column} of --order-by; it has {names}"
             )));
         }
         if find(&trigger.payload).is_some_and(|(_, kind)| kind == "oid") {
@@ -58,7 +62,12 @@ impl CopyTriggers for SqlDatabase {
             None => "reading the table of --from",
         };
         let result = self.query(operation, source.table.as_str(), &sql, NO_PARAMS);
-        result.await.map(drop)
+        match result.await {
+            Err(error) if error.is_sql(SqlFailure::MissingColumn) => Err(self.unsupported(format!(
+                "the condition of --unsent names a column that table {source} lacks; it has {names}"
+            ))),
+            result => result.map(drop),
+        }
     }
 
     async fn install(&self, trigger: &CopyTrigger, outbox: &str) -> Result<Installed> {

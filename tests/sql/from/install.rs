@@ -156,11 +156,15 @@ async fn mistakes_are_refused_before_anything_is_created() {
         ),
         (
             "--from legacy --unsent true --order-by at",
-            "lacks the columns at;",
+            "lacks the column at of --order-by",
         ),
         (
             "--from legacy --unsent sent=0 --order-by id",
-            "the condition of --unsent",
+            "the condition of --unsent names a column",
+        ),
+        (
+            "--from legacy --unsent id= --order-by id",
+            "checking the condition of --unsent",
         ),
         ("--from legacy --column payload=none", "needs a payload"),
         ("--from legacy --column key=id", "expected FIELD=COLUMN"),
