@@ -262,10 +262,7 @@ impl Segment {
         }
         match (self.eval(message)?, self) {
             #[cfg(feature = "cel")]
-            (Bson::Null, Self::Expression(Expression { source, .. })) => Err(format!(
-                "`{source}` is null in this row; write {{{source} != null ? {source} : 'none'}}"
-            )
-            .into()),
+            (Bson::Null, Self::Expression(expression)) => Err(expression.null_error().into()),
             (Bson::Null, _) => Err("the function returned null; return a default instead".into()),
             (value, _) => Ok(to_text(&value)?.into()),
         }
@@ -376,6 +373,21 @@ mod tests {
         let template = Template::parse("{state.country}").unwrap();
         assert_eq!(template.eval(&null_country).unwrap(), Bson::Null);
         assert!(template.render(&null_country).is_err());
+    }
+
+    #[test]
+    fn suggested_default_covers_null_and_missing_fields() {
+        let messages = [doc! { "a": null }, doc! {}].map(|it| message(Change::created(it)));
+        for source in ["{payload.a}", "{key}", "{true ? null : payload.a}"] {
+            for failing in &messages {
+                let error = Template::parse(source).unwrap().render(failing);
+                let error = error.unwrap_err().to_string();
+                let suggestion = Template::parse(&error[error.rfind('{').unwrap()..]).unwrap();
+                for message in &messages {
+                    assert_eq!(suggestion.render(message).unwrap(), "none", "{error}");
+                }
+            }
+        }
     }
 
     #[test]

@@ -37,6 +37,11 @@ impl Expression {
             let value = expression.eval(message).map_err(|error| {
                 if error.starts_with("No such key") {
                     format!("{error}; guard optional fields, as in has(payload.a) && payload.a > 1")
+                } else if error.contains("no matching overload") {
+                    format!(
+                        "{error}; guard against null and convert other types, as in \
+                         payload.a != null && double(payload.a) > 1"
+                    )
                 } else {
                     error
                 }
@@ -61,12 +66,31 @@ impl Expression {
         let result = eval_payload(&self.parsed, &variables);
         result.map_err(|error| missing_field_hint(&self.source, &variables).unwrap_or(error))
     }
+
+    /// Returns the error for a null result where text is needed.
+    pub(crate) fn null_error(&self) -> String {
+        let (source, example) = (&self.source, with_default(&self.source));
+        format!("`{source}` is null in this row; supply a default, as in {example}")
+    }
+}
+
+fn is_path(source: &str) -> bool {
+    source
+        .chars()
+        .all(|c| c.is_alphanumeric() || "_.".contains(c))
+}
+
+/// Returns a template with a default for `source`, or for an example unless that is a plain path.
+fn with_default(source: &str) -> String {
+    let path = if is_path(source) { source } else { "payload.a" };
+    let guard = path.contains('.').then(|| format!("has({path}) && "));
+    let guard = guard.unwrap_or_default();
+    format!("{{{guard}{path} != null ? {path} : 'none'}}")
 }
 
 fn missing_field_hint(source: &str, variables: &Variables<'_>) -> Option<String> {
-    let is_path = |c: char| c.is_alphanumeric() || "_.".contains(c);
     let (variable, path) = source.split_once('.')?;
-    if !source.chars().all(is_path) || variable == "payload" && variables.has_binary_payload() {
+    if !is_path(source) || variable == "payload" && variables.has_binary_payload() {
         return None;
     }
     if FieldRef::from_path(variables, variable).is_none() {
@@ -75,6 +99,9 @@ fn missing_field_hint(source: &str, variables: &Variables<'_>) -> Option<String>
         ));
     }
     FieldRef::from_path(variables, source).is_none().then(|| {
-        format!("`{source}` is missing in this row; write {{has({source}) ? {source} : 'none'}}")
+        format!(
+            "`{source}` is missing in this row; check its spelling, or supply a default, as in {}",
+            with_default(source)
+        )
     })
 }
