@@ -65,10 +65,12 @@ pub(crate) async fn inspect(
     }
     for sink in topology.sinks {
         let nodes = sink.target.nodes().await?;
+        let (destinations, prefixes) = inspection.destinations(sink, database.has_entities());
         let check = Check {
             sink: &sink.name,
             nodes: &nodes,
-            destinations: inspection.destinations(sink, database.has_entities()),
+            destinations,
+            prefixes,
         };
         let (findings, sink) = (sink.target.check(&check).await?, sink.name.clone());
         probes.extend([Probe::Broker { sink, nodes }, Probe::Sink(findings)]);
@@ -189,23 +191,23 @@ impl Inspection {
         configured.chain(served).chain(registered).collect()
     }
 
-    /// Returns the destinations of `sink` that do not depend on the name or content of an event.
-    fn destinations(&self, sink: &SinkConfig, has_entities: bool) -> Vec<String> {
-        let template = sink.target.format().destination;
-        let mut names = BTreeSet::new();
-        for outbox in &self.outboxes {
-            let routes = outbox.routes.list.iter();
-            for route in routes.filter(|route| *route.id.sink == sink.name) {
-                let has_label = route.id.kind() == EventKind::Change;
-                if has_entities || !has_label {
-                    let template = template.as_ref();
-                    names.extend(
-                        template.and_then(|it| it.for_route(&route.message_type, has_label)),
-                    );
-                }
+    /// Returns the [`destinations`](Check::destinations) and [`prefixes`](Check::prefixes) of `sink`.
+    fn destinations(&self, sink: &SinkConfig, has_entities: bool) -> (Vec<String>, Vec<String>) {
+        let Some(template) = sink.target.format().destination else {
+            return Default::default();
+        };
+        let (mut names, mut prefixes) = (BTreeSet::new(), BTreeSet::new());
+        let routes = self.outboxes.iter().flat_map(|it| it.routes.list.iter());
+        for route in routes.filter(|route| *route.id.sink == sink.name) {
+            let has_label = route.id.kind() == EventKind::Change;
+            if has_entities || !has_label {
+                match template.prefix(&route.message_type, has_label) {
+                    (name, true) => names.insert(name),
+                    (prefix, false) => prefixes.insert(prefix),
+                };
             }
         }
-        Vec::from_iter(names)
+        (Vec::from_iter(names), Vec::from_iter(prefixes))
     }
 
     /// Returns `true` if every outbox has a configured or registered sink and none uses the

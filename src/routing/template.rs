@@ -148,15 +148,15 @@ impl Template {
         self.segments.iter().map(outline).collect()
     }
 
-    /// Returns the text that all messages of a route get, or `None` if it depends on the event.
+    /// Returns the text that all messages of a route start with, and `true` if that is all of it.
     /// `has_label` is `false` for a route of named events.
     #[cfg(feature = "sidecar")]
-    pub(crate) fn for_route(&self, route: &MessageType, has_label: bool) -> Option<String> {
+    pub(crate) fn prefix(&self, route: &MessageType, has_label: bool) -> (String, bool) {
         let is_known = |segment: &&Segment| has_label || !matches!(segment, Segment::Label);
         let segments = self.segments.iter();
-        segments
-            .map(|segment| Some(segment).filter(is_known)?.constant(route))
-            .collect()
+        let known = segments.map_while(|segment| Some(segment).filter(is_known)?.constant(route));
+        let known = Vec::from_iter(known);
+        (known.concat(), known.len() == self.segments.len())
     }
 
     /// Evaluates to a string, unless the template is a single expression, which keeps its type.

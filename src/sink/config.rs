@@ -176,6 +176,9 @@ pub(crate) struct Check<'a> {
     pub(crate) nodes: &'a [NodeStatus],
     /// The distinct destinations that do not depend on the name or the content of an event.
     pub(crate) destinations: Vec<String>,
+    /// What the other destinations start with.
+    #[cfg_attr(not(feature = "broker"), expect(dead_code))]
+    pub(crate) prefixes: Vec<String>,
 }
 
 /// A result of [`Target::check`].

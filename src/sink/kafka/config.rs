@@ -208,7 +208,11 @@ impl Target for Cluster {
         let topics = check.destinations.clone();
         let task =
             tokio::task::spawn_blocking(move || probe::check_topics(&client, &sink, &topics));
-        task.await
-            .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+        let result = task.await;
+        let mut findings =
+            result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
+        let prefixes = check.prefixes.iter();
+        findings.extend(prefixes.map(|prefix| probe::unchecked_topics(check.sink, prefix)));
+        Ok(findings)
     }
 }

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::issue::IssueKind,
+    model::issue::{Issue, IssueKind, Severity},
     sink::config::{Finding, NodeState, NodeStatus},
 };
 
@@ -91,6 +91,16 @@ pub(super) fn check_topics(
         });
     }
     Ok(findings)
+}
+
+pub(super) fn unchecked_topics(sink: &str, prefix: &str) -> Finding {
+    Finding::Issue(Issue::new(
+        IssueKind::Destination,
+        Severity::Note,
+        format!("topics {prefix}*"),
+        format!("not checked, because their names depend on the event (sink {sink})"),
+        "make sure that they exist; `status` reports a missing one once it has events",
+    ))
 }
 
 /// Returns `false` also if the user may not read the broker's configuration.

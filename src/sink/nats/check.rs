@@ -1,6 +1,6 @@
 //! Read-only checks of servers and streams.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use async_nats::HeaderMap;
 use futures::future::join_all;
@@ -39,30 +39,18 @@ pub(super) async fn nodes(servers: Vec<Server>) -> Vec<NodeStatus> {
     join_all(servers.into_iter().map(check)).await
 }
 
-/// Checks the known subjects. If all depend on the event, checks what `template` starts with.
-pub(super) async fn subjects(
-    servers: Vec<Server>,
-    input: &Check<'_>,
-    template: &str,
-) -> Vec<Finding> {
+/// Checks the known subjects, and a pattern for those that depend on the event.
+pub(super) async fn subjects(servers: Vec<Server>, input: &Check<'_>) -> Vec<Finding> {
     let mut servers = servers.into_iter().zip(input.nodes);
     let Some((server, _)) = servers.find(|(_, node)| node.is_reachable()) else {
         return Vec::new();
     };
     let connection = open(server).await;
-    let pattern = match template.split_once('{') {
-        Some((start, _)) => format!("{}>", start.trim_end_matches(|c| c != '.')),
-        None => template.to_owned(),
-    };
-    let is_known = !input.destinations.is_empty();
-    let patterns = [pattern];
-    let subjects = if is_known {
-        &input.destinations[..]
-    } else {
-        &patterns
-    };
+    let pattern = |prefix: &String| format!("{}>", prefix.trim_end_matches(|c| c != '.'));
+    let patterns = BTreeSet::from_iter(input.prefixes.iter().map(pattern));
+    let known = input.destinations.iter().map(|subject| (subject, true));
     let mut checks = Vec::new();
-    for subject in subjects {
+    for (subject, is_known) in known.chain(patterns.iter().map(|subject| (subject, false))) {
         let connection = &connection;
         checks.push(async move {
             let result = match (subject_error(subject).filter(|_| is_known), connection) {
@@ -89,6 +77,10 @@ async fn check_subject(connection: &Connection, subject: &str) -> Result<String,
     if streams.is_empty() {
         let remedy = "create one with `nats stream add`, or change `subject`";
         return Err((Severity::Error, "no stream covers it".into(), remedy));
+    }
+    if subject == ">" {
+        let cause = "not checked, because it depends on the event".into();
+        return Err((Severity::Note, cause, "make sure that streams cover it"));
     }
     // Of several streams that match a pattern, some may never get an event.
     let severity = if subject.ends_with('>') {

@@ -154,6 +154,6 @@ impl Target for NatsTarget {
     }
 
     async fn check(&self, input: &Check<'_>) -> Result<Vec<Finding>> {
-        Ok(check::subjects(self.builder.servers.load()?, input, &self.subject).await)
+        Ok(check::subjects(self.builder.servers.load()?, input).await)
     }
 }

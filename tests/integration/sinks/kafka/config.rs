@@ -63,6 +63,8 @@ async fn config_shows_no_secret() {
 async fn check_names_missing_and_forbidden_topics() {
     let kafka = shared().await;
     let mut fixture = Fixture::with_login(kafka, "").await;
+    let output = fixture.store.run("check").await;
+    assert!(output.line("not checked").contains(&fixture.topic("*")));
     fixture.store.config = fixture.store.config.replace("{label}", "{name}");
     let topic = fixture.topic("orders");
     let check = async || fixture.store.run("check").await.line(&topic).to_owned();

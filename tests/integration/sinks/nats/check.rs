@@ -51,6 +51,22 @@ async fn check_finds_streams_that_would_not_keep_messages() {
 }
 
 #[tokio::test]
+#[ignore = "needs NATS"]
+async fn check_ignores_the_streams_of_other_components() {
+    let nats = Nats::start().await;
+    let stream = json!({ "subjects": ["billing.>"] });
+    nats.create_stream_with("billing", stream).await;
+    let sink = format!("url = '{}'", nats.url());
+    let engine = Some(test_support::sql::Engine::Sqlite);
+    let mut outbox = Outbox::on(engine, "init --name shop.orders", sink).await;
+    let output = outbox.run("check").await.assert_code(1);
+    assert!(output.line("no stream covers it").contains("shop.orders.>"));
+    outbox.sink += "\nsubject = '{payload}'";
+    let output = outbox.run("check").await.assert_code(0);
+    assert!(output.line("not checked").contains("subject >"));
+}
+
+#[tokio::test]
 async fn invalid_keys_are_named() {
     let sink = "url = 'nats://a'".to_owned();
     let mut outbox = Outbox::on(Some(test_support::sql::Engine::Sqlite), "init", sink).await;
