@@ -85,7 +85,7 @@ fn headers<'a>(
 }
 
 impl Destination for Topic {
-    /// The sink's default `concurrency` times its `batch_size`.
+    /// The most that the sink's defaults allow. The relay's `max_in_flight` is a quarter of it.
     const WINDOW: usize = 4000;
 
     const IS_KEYED: bool = true;
