@@ -23,6 +23,10 @@ pub const LABELS: [&str; 2] = ["created", "sync"];
 /// plus the database write and a margin for a busy machine.
 const COMPLETION_LAG: Duration = Duration::from_secs(2);
 
+/// How long after a long outage of its broker an instance may take its lanes back, which is a
+/// rebalance: up to 2 s until it reconnects, and a heartbeat.
+const RECLAIM_LAG: Duration = Duration::from_secs(3);
+
 pub struct History {
     writes: HashMap<String, WriteRecord>,
     commits: Commits,
@@ -258,15 +262,15 @@ impl<'a> FaultDuplicates<'a> {
     /// timeout, since a cluster may store a message that it cannot acknowledge.
     fn explains(&mut self, previous: &Arrival, history: &History) -> bool {
         let Fault { start, end, .. } = self.fault;
-        let is_completed = start.saturating_duration_since(previous.latest) > COMPLETION_LAG;
-        let is_later = previous.earliest.saturating_duration_since(*end) > COMPLETION_LAG;
         let sink = previous.message.0;
+        let (timeouts, lag) = match (sink, self.fault.timeouts) {
+            (BROKER | ORDERED, timeouts @ 1..) => (timeouts, RECLAIM_LAG + COMPLETION_LAG),
+            _ => (0, COMPLETION_LAG),
+        };
+        let is_completed = start.saturating_duration_since(previous.latest) > COMPLETION_LAG;
+        let is_later = previous.earliest.saturating_duration_since(*end) > lag;
         let earlier = self.messages.iter().filter(|it| **it == previous.message);
         let earlier = earlier.count();
-        let timeouts = match sink {
-            BROKER | ORDERED => self.fault.timeouts,
-            _ => 0,
-        };
         if is_completed || is_later || earlier > timeouts {
             return false;
         }
