@@ -30,8 +30,9 @@
 //! | | optional | its value, or null |
 //! | | duration, type | an error: use `string(…)` |
 //!
-//! Numbers of all types compare by value. Arithmetic needs operands of the same type, and a decimal
-//! must first be converted with `double`, `int` or `string`, so it is never rounded implicitly.
+//! Numbers of all types compare by value, except that an int above 2^53 is rounded to compare it
+//! with a double. Arithmetic needs operands of the same type, and a decimal must first be converted
+//! with `double`, `int` or `string`, so it is never rounded implicitly.
 //! `string` formats a timestamp with exactly three fractional digits. `quote` formats a string or
 //! null as JSON.
 //!

@@ -31,8 +31,9 @@ use crate::model::row::Date;
 type CallResult<'b, 'v> = Result<CowVal<'b, 'v>, ExecutionError>;
 
 const STRING: &str = "string";
+const TIMESTAMP: &str = "timestamp";
 
-const REDIRECTED: [&str; 8] = [
+const REDIRECTED: [&str; 9] = [
     EQUALS,
     NOT_EQUALS,
     LESS,
@@ -41,6 +42,7 @@ const REDIRECTED: [&str; 8] = [
     GREATER_EQUALS,
     IN,
     STRING,
+    TIMESTAMP,
 ];
 
 pub(super) static STDLIB: LazyLock<Arc<Env>> = LazyLock::new(|| {
@@ -65,6 +67,12 @@ pub(super) static STDLIB: LazyLock<Arc<Env>> = LazyLock::new(|| {
     });
     add_operator(&mut env, IN, |args| Ok(boolean(is_in(&args)?)));
     add(&mut env, &replacement(STRING), vec![DYN_TYPE], to_string);
+    add(
+        &mut env,
+        &replacement(TIMESTAMP),
+        vec![DYN_TYPE],
+        to_timestamp,
+    );
     add(&mut env, "double", vec![DECIMAL_TYPE.to_owned()], to_double);
     add(&mut env, "int", vec![DECIMAL_TYPE.to_owned()], to_int);
     add(&mut env, "quote", vec![DYN_TYPE], quote);
@@ -190,6 +198,15 @@ fn to_string<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
         Some(standard) => standard(args),
         None => Err(no_overload(STRING, &args)),
     }
+}
+
+/// Converts to UTC, as CEL specifies. The crate keeps a string's offset, and `getHours` would use it.
+fn to_timestamp<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    let standard = STDLIB.find_overload(TIMESTAMP, &args);
+    let value = standard.ok_or_else(|| no_overload(TIMESTAMP, &args))?(args)?;
+    let time = value.downcast_ref::<CelTimestamp>();
+    let utc = time.map(|time| CelTimestamp::from(time.inner().to_utc().fixed_offset()));
+    Ok(utc.map_or(value, CowVal::owned))
 }
 
 fn to_double<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {

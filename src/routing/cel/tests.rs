@@ -141,6 +141,18 @@ fn timestamp_strings_have_milliseconds() {
 }
 
 #[test]
+fn timestamp_fields_are_in_utc_by_default() {
+    for (field, expected) in [
+        ("getDate()", 2_i64),
+        ("getHours()", 22),
+        ("getHours('+03:00')", 1),
+    ] {
+        let text = format!("timestamp('2026-01-03T00:30:00+02:00').{field}");
+        assert_eq!(eval_payload(&text), Ok(expected.into()), "{field}");
+    }
+}
+
+#[test]
 fn missing_field_is_an_error() {
     for (text, expected) in [
         ("state.volume > 1", "when: No such key: volume"),
