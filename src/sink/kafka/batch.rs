@@ -48,15 +48,20 @@ impl<'a> Record<'a> {
         let headers = headers.map_err(|error| format!("cannot encode the headers: {error}"))?;
         let sizes = headers.iter().map(|(name, value)| name.len() + value.len());
         let key = message.routing_key().unwrap_or_default();
-        let is_null = !message.is_binary() && message.body() == b"null";
         Ok(Self {
-            value: (!kafka.tombstones || !is_null).then(|| message.body()),
+            value: (!kafka.tombstones || !is_null(message)).then(|| message.body()),
             size: message.body().len() + key.len() + sizes.sum::<usize>(),
             index,
             message,
             headers,
         })
     }
+}
+
+/// Returns `true` if the body is the null of JSON or MessagePack.
+/// No encoding gives another value the same bytes.
+fn is_null(message: &Message) -> bool {
+    !message.is_binary() && matches!(message.body(), b"null" | b"\xc0")
 }
 
 pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {

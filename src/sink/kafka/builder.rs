@@ -116,7 +116,7 @@ impl KafkaBuilder {
         self
     }
 
-    /// Sends a JSON `null` as a record without a value, which deletes its key from a compacted
+    /// Sends a null payload as a record without a value, which deletes its key from a compacted
     /// topic. Binary payloads are not affected.
     pub fn tombstones(mut self) -> Self {
         self.tombstones = true;

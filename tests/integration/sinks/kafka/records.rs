@@ -157,3 +157,22 @@ async fn property_raises_the_size_limit() {
     let _sidecar = fixture.start().await;
     kafka.wait_for(&topic, 2).await;
 }
+
+#[tokio::test]
+#[ignore = "needs Kafka"]
+async fn only_a_null_payload_is_a_tombstone() {
+    let kafka = shared().await;
+    for encoding in ["json", "msgpack"] {
+        let keys = format!("tombstones = true\nencoding = '{encoding}'");
+        let fixture = Fixture::new(&kafka.brokers(), &keys).await;
+        kafka.create_topic(&fixture.topic("placed"), 1).await;
+        let payloads = [("null", Bson::Null), ("text", "null".into())];
+        let events = payloads.map(|(key, it)| doc! { "name": "placed", "key": key, "payload": it });
+        fixture.write(events).await;
+        let _sidecar = fixture.start().await;
+        for record in kafka.wait_for(&fixture.topic("placed"), 2).await {
+            let is_null = record.key.as_deref() == Some("null");
+            assert_eq!(record.is_tombstone, is_null, "{encoding}");
+        }
+    }
+}
