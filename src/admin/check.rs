@@ -24,6 +24,15 @@ use crate::{
     },
 };
 
+/// What the configuration reveals of a sink's destinations.
+#[derive(Default)]
+struct Destinations {
+    /// See [`Check::destinations`].
+    names: BTreeSet<String>,
+    /// See [`Check::prefixes`].
+    prefixes: BTreeSet<String>,
+}
+
 /// The result of [`inspect`]. Parts that could not be loaded are empty.
 #[derive(Default)]
 pub(crate) struct Inspection {
@@ -65,12 +74,13 @@ pub(crate) async fn inspect(
     }
     for sink in topology.sinks {
         let nodes = sink.target.nodes().await?;
-        let (destinations, prefixes) = inspection.destinations(sink, database.has_entities());
+        let Destinations { names, prefixes } =
+            inspection.destinations(sink, database.has_entities());
         let check = Check {
             sink: &sink.name,
             nodes: &nodes,
-            destinations,
-            prefixes,
+            destinations: Vec::from_iter(names),
+            prefixes: Vec::from_iter(prefixes),
         };
         let (findings, sink) = (sink.target.check(&check).await?, sink.name.clone());
         probes.extend([Probe::Broker { sink, nodes }, Probe::Sink(findings)]);
@@ -191,23 +201,24 @@ impl Inspection {
         configured.chain(served).chain(registered).collect()
     }
 
-    /// Returns the [`destinations`](Check::destinations) and [`prefixes`](Check::prefixes) of `sink`.
-    fn destinations(&self, sink: &SinkConfig, has_entities: bool) -> (Vec<String>, Vec<String>) {
+    fn destinations(&self, sink: &SinkConfig, has_entities: bool) -> Destinations {
+        let mut destinations = Destinations::default();
         let Some(template) = sink.target.format().destination else {
-            return Default::default();
+            return destinations;
         };
-        let (mut names, mut prefixes) = (BTreeSet::new(), BTreeSet::new());
         let routes = self.outboxes.iter().flat_map(|it| it.routes.list.iter());
         for route in routes.filter(|route| *route.id.sink == sink.name) {
             let has_label = route.id.kind() == EventKind::Change;
             if has_entities || !has_label {
-                match template.prefix(&route.message_type, has_label) {
-                    (name, true) => names.insert(name),
-                    (prefix, false) => prefixes.insert(prefix),
-                };
+                let prefix = template.prefix(&route.message_type, has_label);
+                if prefix.is_whole {
+                    destinations.names.insert(prefix.text);
+                } else {
+                    destinations.prefixes.insert(prefix.text);
+                }
             }
         }
-        (Vec::from_iter(names), Vec::from_iter(prefixes))
+        destinations
     }
 
     /// Returns `true` if every outbox has a configured or registered sink and none uses the

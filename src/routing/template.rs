@@ -54,6 +54,14 @@ pub struct Template {
     setting: Option<&'static str>,
 }
 
+/// The start of a template's text that does not depend on the event.
+#[cfg(feature = "sidecar")]
+pub(crate) struct Prefix {
+    pub(crate) text: String,
+    /// `true` if nothing follows it.
+    pub(crate) is_whole: bool,
+}
+
 enum Segment {
     Literal(String),
     Namespace,
@@ -148,15 +156,17 @@ impl Template {
         self.segments.iter().map(outline).collect()
     }
 
-    /// Returns the text that all messages of a route start with, and `true` if that is all of it.
-    /// `has_label` is `false` for a route of named events.
+    /// Returns what all messages of a route share. `has_label` is `false` for named events.
     #[cfg(feature = "sidecar")]
-    pub(crate) fn prefix(&self, route: &MessageType, has_label: bool) -> (String, bool) {
+    pub(crate) fn prefix(&self, route: &MessageType, has_label: bool) -> Prefix {
         let is_known = |segment: &&Segment| has_label || !matches!(segment, Segment::Label);
         let segments = self.segments.iter();
         let known = segments.map_while(|segment| Some(segment).filter(is_known)?.constant(route));
         let known = Vec::from_iter(known);
-        (known.concat(), known.len() == self.segments.len())
+        Prefix {
+            text: known.concat(),
+            is_whole: known.len() == self.segments.len(),
+        }
     }
 
     /// Evaluates to a string, unless the template is a single expression, which keeps its type.
