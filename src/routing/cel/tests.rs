@@ -1,7 +1,10 @@
 use bson::{Binary, DateTime, Document, Timestamp, doc, oid::ObjectId, spec::BinarySubtype};
 
 use super::*;
-use crate::model::{entity_fields::EntityFields, raw_event::RawEvent, row::Change};
+use crate::{
+    model::{entity_fields::EntityFields, raw_event::RawEvent, row::Change},
+    sink::fixtures::event_message,
+};
 
 fn decimal(text: &str) -> Bson {
     Bson::Decimal128(text.parse().unwrap())
@@ -149,6 +152,20 @@ fn timestamp_fields_are_in_utc_by_default() {
     ] {
         let text = format!("timestamp('2026-01-03T00:30:00+02:00').{field}");
         assert_eq!(eval_payload(&text), Ok(expected.into()), "{field}");
+    }
+}
+
+#[test]
+fn filter_error_suggests_a_condition_that_works() {
+    let eval = |source: &str, value: &Bson| {
+        let message = event_message(Change::created(doc! { "a": value }));
+        let filter = Expression::parse_filter(source).unwrap();
+        (filter.condition)(&message).map_err(|error| error.to_string())
+    };
+    for (value, expected) in [(Bson::Null, false), ("2.5".into(), true)] {
+        let error = eval("payload.a > 1", &value).unwrap_err();
+        let (_, example) = error.split_once("as in ").expect(&error);
+        assert_eq!(eval(example, &value), Ok(expected), "{value}");
     }
 }
 
