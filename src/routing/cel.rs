@@ -32,7 +32,9 @@
 //!
 //! Numbers of all types compare by value, except that an int above 2^53 is rounded to compare it
 //! with a double. Arithmetic needs operands of the same type, and a decimal must first be converted
-//! with `double`, `int` or `string`, so it is never rounded implicitly.
+//! with `double`, `int` or `string`, so it is never rounded implicitly. A number in a JSON payload
+//! is a string if it has more than the 34 significant digits of a decimal.
+//!
 //! `string` formats a timestamp with exactly three fractional digits. `quote` formats a string or
 //! null as JSON.
 //!
