@@ -113,9 +113,6 @@ Feature: Recovery
 
       Examples:
         | defect                 | columns                                       |
-        | an empty name          | name = ''                                     |
-        | a slash in its name    | name = 'a/b'                                  |
-        | a list as its headers  | headers = '[1]'                               |
         | a wrong digest         | digest = 'abcd'                               |
         | a number as a delivery | state = 1 and delivery = '{"deliveries":[1]}' |
 
@@ -124,6 +121,9 @@ Feature: Recovery
       When a plain INSERT for the pot "blue", with payload = 'not JSON', expecting an error
       And a plain INSERT for the pot "blue", with headers = 'not JSON', expecting an error
       And a plain INSERT for the pot "blue", with name = NULL, expecting an error
+      And a plain INSERT for the pot "blue", with name = '', expecting an error
+      And a plain INSERT for the pot "blue", with name = 'a/b', expecting an error
+      And a plain INSERT for the pot "blue", with headers = '[1]', expecting an error
       And a plain INSERT for the pot "blue", with event_id = '', expecting an error
       And a plain INSERT for the pot "blue", with lane = 128, expecting an error
       And a plain INSERT for the pot "blue", with lane = -1, expecting an error

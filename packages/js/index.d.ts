@@ -98,7 +98,6 @@ export class Outbox {
    * @returns The event id. Consumers receive its string form as `message_id`.
    * @throws TypeError if the session is not in a transaction or the event is invalid, for example
    * if it contains a promise. Nothing is written.
-   * @throws Error if the payload is binary, and the outbox has not been migrated for that.
    * @throws IdTaken if the outbox has a different event with the same `id`.
    */
   emit<Id extends EventId>(session: Session, event: (Message | Change) & { id: Id }): Promise<Id>

@@ -103,7 +103,6 @@ export interface Message {
  * @param options.integrity Stores a digest, so that the relay rejects the row if it is modified.
  * @returns The event id, which consumers receive as `message_id`.
  * @throws TypeError if there is no transaction or an argument is invalid. Nothing is written.
- * @throws Error if the payload is binary, and the table has not been migrated for that.
  * @throws IdTaken if the outbox has a different event with the same `id`.
  */
 export function emit(tx: Transaction, event: Message, options?: { table?: string; integrity?: boolean }): Promise<string>

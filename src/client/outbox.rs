@@ -157,8 +157,7 @@ impl Outbox {
     /// [`Error::BacklogFull`] or [`Error::Store`]. It may continue after [`Error::IdTaken`].
     ///
     /// Returns [`Error::Unsupported`] if there is a row to store but `session` has no open
-    /// transaction, and on a standalone server, which stores no rows. Also for a binary payload if
-    /// the outbox was not migrated to format version 2; that aborts the transaction.
+    /// transaction, and on a standalone server, which stores no rows.
     pub async fn append(
         &self,
         session: &mut ClientSession,
@@ -336,18 +335,7 @@ impl Outbox {
         }
         // Hold the row before inserting it, so that a local poll cannot also send it.
         let guard = collection.dispatcher.in_flight.hold(&row);
-        match self.inner.store.insert(session, &document).await {
-            Err(error)
-                if error.is_rejected_write() && row.event.payload().content_type().is_some() =>
-            {
-                let problem = format!(
-                    "the validator of {0} rejects binary payloads; migrate it with `toa-outbox init {0}`",
-                    self.inner.store.collection()
-                );
-                return Err(Error::unsupported(self.inner.database.name(), problem));
-            }
-            result => result?,
-        }
+        self.inner.store.insert(session, &document).await?;
         Ok(Some(StagedRow {
             // Scheduled rows are left to the pump.
             publish_now: row.not_before.is_none(),

@@ -26,7 +26,7 @@ use crate::{
     store::{
         DatabaseRef, StoreOptions,
         registry::{Author, Registry},
-        sql::{self, Dialect, Driver, NewPayload, NewRow, TableName, Writer},
+        sql::{self, Driver, NewPayload, NewRow, TableName, Writer},
     },
     telemetry::trace,
 };
@@ -193,8 +193,7 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
 
     /// Writes `event` in `transaction` and returns its id, as [`RowId::Text`].
     ///
-    /// The payload and the headers are stored as [JSON](Event::named), and the key as text. A
-    /// [binary](Event::binary) payload needs a table that has been migrated to format version 2.
+    /// The payload and the headers are stored as [JSON](Event::named), and the key as text.
     /// With [commit order](crate::SinkOptions::commit_order), update the entity before emitting.
     ///
     /// End the transaction through its methods. sqlx does not notice a raw `COMMIT` or `ROLLBACK`,
@@ -211,9 +210,9 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
     /// - [`Error::Store`] if the database fails. Its source is a [`sqlx::Error`].
     pub async fn emit(&self, transaction: &mut Transaction<'_, DB>, event: Event) -> Result<RowId> {
         let (writer, connection) = (&self.inner.writer, DB::erase(transaction));
-        let row = self.inner.build_row(event, DB::DIALECT)?;
+        let row = self.inner.build_row(event)?;
         let admission = match &self.inner.limiter {
-            Some(limiter) => limiter.admit(row.size(DB::DIALECT)).await,
+            Some(limiter) => limiter.admit(row.size()).await,
             None => Ok(()),
         };
         let is_stored = match admission {
@@ -315,7 +314,7 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
 }
 
 impl Inner {
-    fn build_row(&self, event: Event, dialect: Dialect) -> Result<NewRow> {
+    fn build_row(&self, event: Event) -> Result<NewRow> {
         let component = &self.component;
         let mut content = event
             .content
@@ -358,10 +357,10 @@ impl Inner {
             not_before: event.not_before,
             has_digest: component.integrity,
         };
-        if row.size(dialect) > NewRow::MAX_BYTES {
+        if row.size() > NewRow::MAX_BYTES {
             return Err(Error::TooLarge {
                 component: component.id(),
-                size: row.size(dialect),
+                size: row.size(),
                 limit: NewRow::MAX_BYTES,
             });
         }

@@ -218,7 +218,6 @@ pub(super) fn describe(error: &sqlx::Error) -> String {
         }
         SqlFailure::MissingDatabase => "; correct the name, or create the database",
         SqlFailure::MissingTable => "; create it with `toa-outbox init`",
-        SqlFailure::MissingColumn => "; to migrate a table, pass its name to `toa-outbox init`",
         _ => "",
     };
     explain(error) + remedy

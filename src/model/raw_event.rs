@@ -29,10 +29,6 @@ use super::{
 /// The assumed size of decoded headers, as a multiple of their BSON.
 const DECODED_SIZE_FACTOR: usize = 16;
 
-/// The `event.state` of a binary payload. A relay of format version 1 finds it malformed, and so
-/// leaves the row to a newer one instead of sending the bytes as JSON.
-const BINARY_MARKER: &str = "binary";
-
 /// A validated event. Only the fields that every delivery needs are decoded.
 pub(crate) struct RawEvent {
     /// `None` for an entity change.
@@ -99,29 +95,21 @@ impl RawEvent {
     ) -> Result<Self, String> {
         validate(RawBsonRef::Document(fields))
             .map_err(|error| format!("event is invalid BSON: {error}"))?;
-        let state = get(fields, "state");
-        let is_marked = state.as_str() == Some(BINARY_MARKER);
-        let name = match state {
+        let name = match get(fields, "state") {
             RawBsonRef::Document(_) => match get(fields, "origin") {
                 RawBsonRef::Document(_) | RawBsonRef::Null => None,
                 _ => return Err("event.origin is neither a document nor null".into()),
             },
-            _ if is_marked || state == RawBsonRef::Null => Some(parse_name(get(fields, "name"))?),
+            RawBsonRef::Null => Some(parse_name(get(fields, "name"))?),
             _ => return Err("event.state is not a document".into()),
         };
         let binary = name.and_then(|_| get(fields, "payload").as_binary());
         let (payload, key) = match binary.map(|it| (it.bytes, get(fields, "contentType"))) {
-            Some((_, RawBsonRef::String(_))) if !is_marked => {
-                return Err("a binary payload needs event.state to be \"binary\"".into());
-            }
             Some((data, RawBsonRef::String(content_type))) => {
                 let payload = Payload::binary(content_type, data.to_vec())?;
                 (payload, get(fields, "key").into())
             }
-            None | Some((_, RawBsonRef::Null)) if !is_marked => {
-                (Payload::Bson(fields.to_owned()), RawBson::Null)
-            }
-            None => return Err("event.state is \"binary\", but event.payload is not".into()),
+            None | Some((_, RawBsonRef::Null)) => (Payload::Bson(fields.to_owned()), RawBson::Null),
             Some(_) => return Err("event.contentType is not a string".into()),
         };
         // The event is valid, so only the headers can fail.
@@ -227,14 +215,10 @@ impl RawEvent {
 
     /// Returns the event as the `event` document of a MongoDB row.
     pub(crate) fn fields(&self) -> Cow<'_, RawDocument> {
-        if let Payload::Bson(fields) = &self.payload {
-            return Cow::Borrowed(fields);
+        match &self.payload {
+            Payload::Bson(fields) => Cow::Borrowed(fields),
+            Payload::Json(_) | Payload::Binary { .. } => Cow::Owned(self.to_document()),
         }
-        let mut fields = self.to_document();
-        if self.payload.content_type().is_some() {
-            fields.append(cstr!("state"), BINARY_MARKER);
-        }
-        Cow::Owned(fields)
     }
 
     /// Calls `f` with the default payload as BSON. A label can override it.

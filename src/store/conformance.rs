@@ -10,6 +10,7 @@ mod cursors;
 mod fixture;
 mod inspect;
 mod metadata;
+mod migrations;
 mod rows;
 mod transitions;
 

@@ -28,9 +28,6 @@ pub(crate) trait Schema: Send + Sync {
         Ok(())
     }
 
-    /// Returns `true` if the outbox exists and lacks a [migration](super::migration).
-    async fn is_outdated(&self) -> Result<bool>;
-
     /// Prepares the outbox at startup. With `auto_migrate`, creates it and any missing indexes,
     /// except that discovery runs no DDL on SQL. Safe to run concurrently. Missing privileges are
     /// logged as a warning rather than returned.
@@ -44,7 +41,13 @@ pub(crate) trait Schema: Send + Sync {
     /// [`ensure_schema`](Self::ensure_schema), so the outbox may not exist yet.
     async fn ensure_keys(&self, settings: &Settings) -> Result<()>;
 
-    /// Gives the outbox the schema of the latest [migration], creating it if needed. Idempotent.
+    /// Applies `migrations` to an existing outbox. Idempotent. Call [`init`](Self::init) afterwards.
+    #[cfg(feature = "sidecar")]
+    async fn migrate(&self, _migrations: &[migration::Migration]) -> Result<()> {
+        Ok(())
+    }
+
+    /// Creates whatever the outbox lacks of the latest format. Idempotent.
     /// Fails if its name is taken by something that is not an outbox.
     #[cfg(feature = "sidecar")]
     async fn init(&self, options: InitOptions) -> Result<()>;

@@ -1,9 +1,8 @@
 //! An outbox keeps its name, retention and format version through restores, copies and upgrades.
 
+mod constraints;
 pub mod fixture;
 mod formats;
 mod ids;
-mod migration;
 mod names;
 mod retention;
-mod v1;

@@ -27,7 +27,7 @@ fn malformed_row(w: &TestWorld, pot: &str) -> Document {
     let mut row = due_row(w, pot);
     match w.store {
         Store::Mongo(_) => set_path(&mut row, "event", Bson::Null),
-        Store::Sql(_) => set_path(&mut row, "event.name", "not a name".into()),
+        Store::Sql(_) => set_path(&mut row, "digest", "abcd".into()),
     }
     row
 }

@@ -94,10 +94,11 @@ impl SqlStore {
     /// Inserts unpublished rows of named events in one transaction. A row that is not due yet
     /// becomes a scheduled event.
     pub async fn insert_rows(&self, rows: &[Document]) {
-        let values = vec!["(?, ?, ?::json, ?, ?, ?, ?, ?, ?)"; rows.len()].join(", ");
+        let values = vec!["(?, ?, ?, ?::json, ?, ?, ?, ?, ?, ?)"; rows.len()].join(", ");
         let mut insert = sqlx::query(self.statement(&format!(
             "INSERT INTO {{outbox}} \
-             (event_id, name, payload, msg_key, lane, created_at, not_before, state, delivery) \
+             (event_id, name, digest, payload, msg_key, lane, created_at, not_before, state, \
+             delivery) \
              VALUES {values}"
         )));
         let mut index_inserts = Vec::new();
@@ -122,6 +123,7 @@ impl SqlStore {
             insert = insert
                 .bind(test_support::id(row))
                 .bind(event.get_str("name").unwrap())
+                .bind(row.get_str("digest").ok())
                 .bind(json::relaxed(payload.clone()).to_string())
                 .bind(event.get_str("key").unwrap())
                 .bind(row.get_i32("lane").unwrap())

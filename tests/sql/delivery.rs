@@ -2,7 +2,7 @@
 
 use aws_lc_rs::digest::{SHA256, digest};
 use sqlx::{AssertSqlSafe, Executor};
-use test_support::store_test;
+use test_support::{sql::Engine, store_test};
 
 use crate::fixture::{Fixture, count, engine, insert_into, now_millis, wait_count};
 
@@ -104,10 +104,15 @@ async fn malformed_rows_are_reported_and_block_nothing() {
     let mut fixture = Fixture::new().await;
     fixture.add_sink("commit", "order = 'commit'");
     let digest = hex::encode(digest(&SHA256, b"placed\n\n\n[1, 2]"));
+    // Valid JSON that BSON cannot represent.
+    let nul = match engine() {
+        Engine::MySql | Engine::MariaDb => r"\\u0000",
+        Engine::Postgres | Engine::Sqlite => r"\u0000",
+    };
     let insert = format!(
         "INSERT INTO outbox (event_id, name, payload, headers, digest) VALUES
-         ('bad-name', 'two words', '1', NULL, NULL),
-         ('bad-headers', 'placed', '1', '[]', NULL),
+         ('bad-key', 'placed', '1', '{{\"{nul}\": 1}}', NULL),
+         ('bad-payload', 'placed', '{{\"{nul}\": 1}}', NULL, NULL),
          ('bad-digest', 'placed', '[1, 3]', NULL, '{digest}'),
          ('intact', 'placed', '[1, 2]', NULL, '{digest}')"
     );
@@ -125,13 +130,13 @@ async fn malformed_rows_are_reported_and_block_nothing() {
     fixture
         .wait_listed(
             "--state unreadable",
-            &["bad-name", "bad-headers", "bad-digest"],
+            &["bad-key", "bad-payload", "bad-digest"],
         )
         .await;
     let check = fixture.try_run(&["check"]).await;
     assert!(check.stdout.contains("unreadable"), "{check:#?}");
 
-    let repair = "UPDATE outbox SET name = 'placed', payload = '[1, 2]', headers = NULL";
+    let repair = "UPDATE outbox SET payload = '[1, 2]', headers = NULL";
     fixture.database.execute(repair).await;
     fixture.wait_drained().await;
     assert_eq!(

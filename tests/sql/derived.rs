@@ -56,7 +56,7 @@ async fn relay_repairs_the_deliveries_that_printed_ddl_left_empty() {
         .execute("DROP TABLE outbox_deliveries")
         .await;
     let ddl = fixture.run(&["init", "--print"]).await.stdout;
-    fixture.database.repeat_ddl(&ddl).await;
+    fixture.database.execute(&ddl).await;
     let _sidecar = fixture.start();
     fixture.wait_drained().await;
     assert_eq!(fixture.distinct("late"), ROWS);

@@ -116,13 +116,15 @@ async fn invalid_byte_in_sql_ascii_database_blocks_only_its_row() {
     assert_eq!(fixture.distinct("hook"), 2);
 }
 
-#[store_test(sql)]
+/// MySQL checks updates too.
+#[store_test(postgres, sqlite)]
 #[tokio::test]
 async fn huge_name_is_not_logged_whole() {
     let fixture = Fixture::new().await;
     let name = "x".repeat(60_000);
-    let insert = format!("INSERT INTO outbox (name, payload) VALUES ('{name}', '1')");
-    fixture.database.execute(&insert).await;
+    fixture.insert("a").await;
+    let update = format!("UPDATE outbox SET name = '{name}'");
+    fixture.database.execute(&update).await;
     let sidecar = fixture.start_with(FAST);
     sidecar.wait_for_log("fix or delete the row").await;
     let longest = sidecar.logs("").iter().map(String::len).max().unwrap();

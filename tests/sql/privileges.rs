@@ -123,36 +123,6 @@ async fn insert_suffices_with_printed_schema() {
     fixture.run(&["check", "--schema", &schema]).await;
 }
 
-#[store_test(postgres, mysql, mariadb)]
-#[tokio::test]
-async fn only_a_relay_needs_the_migration_that_its_user_may_not_run() {
-    async fn write<DB: SqlDatabase>(url: &str) {
-        let pool = Pool::<DB>::connect_lazy(url).unwrap();
-        let component = Component::new("tea", "pots").outbox("outbox");
-        let outbox = SqlOutbox::writer(&pool, component, Settings::default());
-        let (outbox, mut tx) = (outbox.await.unwrap(), pool.begin().await.unwrap());
-        let event = Event::named("placed", 1);
-        outbox.emit(&mut tx, event).await.unwrap();
-        let event = Event::binary("placed", "a/b", [1]);
-        let error = outbox.emit(&mut tx, event).await.unwrap_err();
-        assert!(error.to_string().contains("toa-outbox init"), "{error}");
-    }
-    let mut fixture = Fixture::empty().await;
-    let ddl = fixture.run(&["init", "--print", "--migration", "1"]).await;
-    fixture.database.execute(&ddl.stdout).await;
-    let writer = User::create(&fixture, &["INSERT ON outbox"]).await;
-    if is_mysql() {
-        write::<sqlx::MySql>(&writer.url).await;
-    } else {
-        write::<sqlx::Postgres>(&writer.url).await;
-    }
-
-    fixture.url = User::create(&fixture, RELAY).await.url;
-    fixture.config += "[[component]]\nnamespace = 'tea'\nname = 'pots'\noutbox = 'outbox'\n";
-    let remedy = "run `toa-outbox init outbox`";
-    fixture.assert_fails(&["run"], remedy).await;
-}
-
 #[store_test(sql)]
 #[tokio::test]
 async fn rust_writer_needs_only_documented_privileges() {

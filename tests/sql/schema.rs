@@ -18,7 +18,7 @@ async fn printed_schema_works_without_auto_migrate() {
     let insert = "INSERT INTO outbox (name, payload, msg_key) VALUES ('placed', '1', 'k')";
     fixture.database.execute(&ddl).await;
     fixture.database.execute(insert).await;
-    fixture.database.repeat_ddl(&ddl).await;
+    fixture.database.execute(&ddl).await;
     fixture.database.execute(insert).await;
 
     fixture.url = fixture.database.url.clone();
@@ -65,19 +65,6 @@ async fn printed_statements_run_one_at_a_time() {
     assert_eq!(count(&fixture.database, "outbox WHERE seq = 1").await, 1);
 }
 
-#[store_test(postgres)]
-#[tokio::test]
-async fn printed_statements_keep_the_lock_timeout() {
-    let fixture = Fixture::empty().await;
-    let ddl = fixture.run(&["init", "--print"]).await.stdout;
-    let mut transaction = fixture.database.pool.begin().await.unwrap();
-    let script = sqlx::raw_sql(AssertSqlSafe(ddl));
-    script.execute(&mut *transaction).await.unwrap();
-    let timeout = sqlx::query_scalar("SELECT current_setting('lock_timeout')");
-    let timeout: String = timeout.fetch_one(&mut *transaction).await.unwrap();
-    assert_eq!(timeout, "0");
-}
-
 #[store_test(sqlite)]
 #[tokio::test]
 async fn printed_inbox_can_be_renamed_or_omitted() {
@@ -88,9 +75,7 @@ async fn printed_inbox_can_be_renamed_or_omitted() {
     };
     let renamed = print(&["--inbox", "handled"]).await;
     assert!(renamed.contains("EXISTS \"handled\"") && !renamed.contains("inbox"));
-    for args in [["--inbox", "none"], ["--migration", "2"]] {
-        assert!(!print(&args).await.contains("message_key"), "{args:?}");
-    }
+    assert!(!print(&["--inbox", "none"]).await.contains("message_key"));
     for (name, error) in [("outbox", "an outbox has this name"), ("a;b", "a-z")] {
         let args = ["init", "--print", "--inbox", name];
         fixture.assert_fails(&args, error).await;

@@ -319,13 +319,6 @@ impl TestDatabase {
         result.unwrap_or_else(|error| panic!("{error}: {sql}"));
     }
 
-    /// Runs printed DDL again, without the statements that SQLite cannot repeat.
-    pub async fn repeat_ddl(&self, ddl: &str) {
-        let mut lines = Vec::from_iter(ddl.lines());
-        lines.retain(|line| self.engine != Engine::Sqlite || !line.starts_with("ALTER TABLE"));
-        self.execute(&lines.join("\n")).await;
-    }
-
     /// Runs a query that returns one integer.
     pub async fn count(&self, sql: &str) -> i64 {
         let row = self.pool.fetch_one(AssertSqlSafe(sql.to_owned())).await;

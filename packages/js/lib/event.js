@@ -14,8 +14,7 @@ function buildEvent({ name, payload, contentType, key, before, after, ...rest })
   if (before === undefined && after === undefined) {
     const message = buildMessage(name, payload, key)
     if (contentType == null) return message
-    // This state makes relays of format version 1 leave the row for a newer one.
-    return { ...message, payload: validateBinary(payload, contentType), contentType, state: 'binary' }
+    return { ...message, payload: validateBinary(payload, contentType), contentType }
   }
 
   const extra = Object.entries({ name, payload, contentType, key }).find(([, value]) => value != null)
@@ -26,7 +25,7 @@ function buildEvent({ name, payload, contentType, key, before, after, ...rest })
 }
 
 function buildMessage(name, payload = null, key = null) {
-  if (typeof name !== 'string' || !/^[^\s*/]{1,128}$/u.test(name)) {
+  if (typeof name !== 'string' || !/^[^\p{White_Space}*/]{1,128}$/u.test(name)) {
     const rule = "1 to 128 characters without whitespace, '*' or '/', such as 'order.placed'"
     throw invalidArgument(`name must be ${rule}, but is ${describe(name)}`)
   }
@@ -53,10 +52,6 @@ function rejectBytes(payload) {
 
 function isBytes(value) {
   return types.isUint8Array(value) || types.isAnyArrayBuffer(value)
-}
-
-function needsMigration(outbox, cause) {
-  return new Error(`Cannot emit event: ${outbox} does not accept binary payloads yet. Migrate it with \`toa-outbox init ${outbox}\``, { cause })
 }
 
 function buildChange(before, after) {
@@ -127,4 +122,4 @@ function invalidArgument(reason) {
   return new TypeError(`Cannot emit event: ${reason}`)
 }
 
-module.exports = { buildEvent, buildMessage, describe, formatKey, invalidArgument, isShortString, needsMigration, orderingKey, rejectBytes, validateBinary, validateHeaders, validateId, validateNotBefore }
+module.exports = { buildEvent, buildMessage, describe, formatKey, invalidArgument, isShortString, orderingKey, rejectBytes, validateBinary, validateHeaders, validateId, validateNotBefore }

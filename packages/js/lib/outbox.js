@@ -4,7 +4,7 @@ const { randomInt } = require('node:crypto')
 const { isDeepStrictEqual } = require('node:util')
 const { requireStorable, toUuid } = require('./bson')
 const { openDatabase } = require('./database')
-const { buildEvent, describe, needsMigration, orderingKey, rejectBytes, validateHeaders, validateId, validateNotBefore } = require('./event')
+const { buildEvent, describe, orderingKey, rejectBytes, validateHeaders, validateId, validateNotBefore } = require('./event')
 const { withTrace } = require('./trace')
 const { inTransaction } = require('./transaction')
 const { uuid7 } = require('./uuid')
@@ -14,7 +14,6 @@ const DEFAULT_TRANSACTION_LIMIT_SECONDS = 60
 
 const UNAUTHORIZED = 13
 const NAMESPACE_EXISTS = 48
-const DOCUMENT_VALIDATION_FAILURE = 121
 /** CommandNotFound, InvalidOptions, CommandNotSupported, APIStrictError and AtlasError. */
 const UNSUPPORTED = [59, 72, 115, 323, 8000]
 
@@ -84,10 +83,7 @@ class Outbox {
 
     if (id != null && (await this.#isDuplicate(session, row))) return id
     if (key) Object.assign(row, await this.#nextSequence(session, key))
-    await this.rows.insertOne(row, { session }).catch((error) => {
-      // The validator of format version 1 rejects binary rows.
-      throw isBinary && error.code === DOCUMENT_VALIDATION_FAILURE ? needsMigration(this.rows.collectionName, error) : error
-    })
+    await this.rows.insertOne(row, { session })
     return row._id
   }
 

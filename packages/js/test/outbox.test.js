@@ -37,12 +37,6 @@ test('bytes of any type are one binary payload', async () => {
   await assert.rejects(emit({ before: null, after: {}, contentType: 'a/b' }), /contentType cannot be combined/)
 })
 
-test('a binary payload needs a migrated outbox', async () => {
-  await db.createCollection('old_outbox', { validator: { 'event.state': null } })
-  outbox = await Outbox.open(db, 'old')
-  await assert.rejects(emit({ name: 'placed', payload: Buffer.of(1), contentType: 'a/b' }), /toa-outbox init old_outbox/)
-})
-
 test('open rejects a collection name that is not a string', async () => {
   for (const other of [db.collection('orders'), undefined]) {
     await assert.rejects(Outbox.open(db, other), /TypeError.*collection name/)

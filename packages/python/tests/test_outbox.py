@@ -90,11 +90,6 @@ class Emit(Writer):
         with self.assertRaisesRegex(ValueError, "content_type cannot be combined"):
             await self.emit(before=None, after={}, content_type="a/b")
 
-    async def test_binary_payload_needs_a_migrated_outbox(self):
-        await self.call(self.db.command, "collMod", "orders_outbox", validator={"event.state": None})
-        with self.assertRaisesRegex(RuntimeError, "toa-outbox init orders_outbox"):
-            await self.emit("placed", b"a", content_type="a/b")
-
     async def test_row_has_required_fields(self):
         for _ in range(20):
             before = time.time() * 1000

@@ -296,12 +296,16 @@ impl Init {
         let collection = &component.outbox_collection();
         let store = database.store(collection, StoreOptions::default());
         let (ordered, max_size) = (self.ordered, self.max_size);
+        let before = snapshot.manifest(collection);
+        let pending = migration::after(before.map_or(0, |it| it.version));
+        if before.is_some() {
+            store.schema().migrate(pending).await?;
+        }
         store
             .schema()
             .init(InitOptions { ordered, max_size })
             .await?;
 
-        let before = snapshot.manifest(collection);
         let former_name = before.and_then(|it| it.name.as_ref());
         let first_name = former_name.is_none().then(|| component.id());
         let author = Author::Init {
@@ -322,7 +326,7 @@ impl Init {
         };
         let mut lines = vec![format!("{collection}: ready")];
         let mut report = |text: String| lines.push(format!("{collection}: {text}"));
-        for applied in migration::after(before.map_or(0, |it| it.version)) {
+        for applied in pending {
             report(format!(
                 "applied migration {}: {}",
                 applied.version, applied.summary

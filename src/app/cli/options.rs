@@ -86,7 +86,7 @@ pub(super) struct Options {
     /// Heartbeat interval; leases expire after three misses; default 2s [TOA_ATOMICITY_INTERVAL]
     #[arg(long, global = true, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
     heartbeat: Option<String>,
-    /// Create or migrate outboxes and indexes at startup; default true [TOA_OUTBOX_AUTO_MIGRATE]
+    /// Create outboxes and indexes at startup; default true [TOA_OUTBOX_AUTO_MIGRATE]
     #[arg(long, global = true, value_name = "BOOL", help_heading = RELAY, hide_short_help = true)]
     auto_migrate: Option<String>,
     /// Identity, version and deletion fields of entities; default "_id _version _deleted"

@@ -44,11 +44,10 @@ fn only_bytes_with_a_content_type_are_binary() {
         event.ok().map(|it| it.payload().content_type().is_some())
     };
     let binary = |content_type: bson::Bson| {
-        doc! { "payload": bytes(), "contentType": content_type, "state": "binary" }
+        doc! { "payload": bytes(), "contentType": content_type }
     };
     for (fields, expected) in [
         (binary("a/b".into()), Some(true)),
-        (doc! { "payload": bytes(), "contentType": "a/b" }, None),
         (doc! { "payload": bytes() }, Some(false)),
         (
             doc! { "payload": "text", "contentType": "a/b" },
@@ -56,14 +55,20 @@ fn only_bytes_with_a_content_type_are_binary() {
         ),
         (binary("a/b\n".into()), None),
         (binary(7.into()), None),
-        (doc! { "payload": bytes(), "state": "binary" }, None),
-        (
-            doc! { "payload": "text", "contentType": "a/b", "state": "binary" },
-            None,
-        ),
     ] {
         assert_eq!(content_type(fields.clone()), expected, "{fields}");
     }
+}
+
+#[test]
+fn databases_know_the_characters_that_a_name_must_not_contain() {
+    let is_refused = |c: &char| event_name_error(c.encode_utf8(&mut [0; 4])).is_some();
+    let mut listed = Vec::from_iter(crate::model::row::NOT_IN_NAME.chars());
+    listed.sort_unstable();
+    assert_eq!(
+        listed,
+        Vec::from_iter(('\0'..='\u{ffff}').filter(is_refused))
+    );
 }
 
 #[test]
@@ -93,7 +98,7 @@ fn full_event_has_standard_fields_in_order() {
     for fields in [
         doc! { "input": 1, "extra": 2, "state": { "a": 1 } },
         doc! { "key": 1, "state": null, "name": "placed" },
-        doc! { "contentType": "a/b", "state": "binary", "name": "placed", "payload": bytes() },
+        doc! { "contentType": "a/b", "name": "placed", "payload": bytes() },
     ] {
         let event = parse(fields);
         let expected = RawDocumentBuf::try_from(event.decode().into_document()).unwrap();

@@ -167,6 +167,14 @@ impl Fixture {
         }
     }
 
+    /// Returns `None` on MongoDB.
+    pub(super) fn sql(&self) -> Option<&TestDatabase> {
+        match &self.writer {
+            Writer::Mongo(_) => None,
+            Writer::Sql(database) => Some(database),
+        }
+    }
+
     /// Returns `false` if an open transaction blocks all other writes.
     pub(super) fn has_concurrent_writers(&self) -> bool {
         !matches!(&self.writer, Writer::Sql(database) if database.engine == Engine::Sqlite)

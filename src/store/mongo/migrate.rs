@@ -19,7 +19,12 @@ use super::{
 };
 use crate::{
     error::{Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
-    model::{lane::LANES, retention::Retention, row::MAX_KEY_LEN, transition::SkipCause},
+    model::{
+        lane::LANES,
+        retention::Retention,
+        row::{MAX_KEY_LEN, MAX_NAME_LEN, NOT_IN_NAME},
+        transition::SkipCause,
+    },
     store::{
         Schema, Store,
         mongo::codec::REQUIRED_FIELDS,
@@ -87,7 +92,7 @@ impl MongoStore {
         }
         let to_error = |error| self.error("initializing the outbox collection", error);
         self.check_index_conflicts().await?;
-        self.migrate().await.map_err(to_error)?;
+        self.create_missing_indexes().await.map_err(to_error)?;
         self.install_validator().await.map_err(to_error)
     }
 
@@ -95,11 +100,7 @@ impl MongoStore {
         if !may_migrate {
             return self.check_index_conflicts().await;
         }
-        let mut result = self.migrate().await;
-        // Only `init` gives an outbox a validator, but a relay keeps it up to date.
-        if result.is_ok() && self.has_first_validator().await? {
-            result = self.install_validator().await;
-        }
+        let result = self.create_missing_indexes().await;
         if result.is_err() {
             self.check_index_conflicts().await?;
         }
@@ -109,7 +110,7 @@ impl MongoStore {
                 tracing::warn!(
                     outbox = self.name(),
                     %error,
-                    "not authorized to create the outbox or update its indexes and validator; \
+                    "not authorized to create the outbox or update its indexes; \
                      ask an administrator to run `toa-outbox init --database {} {}`, \
                      or set TOA_OUTBOX_AUTO_MIGRATE=0 to skip this step",
                     self.handle.name(),
@@ -139,7 +140,7 @@ impl MongoStore {
     }
 
     /// Takes a single request if the indexes are up to date.
-    async fn migrate(&self) -> Result<(), DriverError> {
+    async fn create_missing_indexes(&self) -> Result<(), DriverError> {
         let indexes = self.indexes().await?;
         self.create_indexes(schema_check::missing_indexes(&indexes).collect())
             .await
@@ -167,22 +168,6 @@ impl MongoStore {
             Err(error) if code(&error) == Some(NAMESPACE_NOT_FOUND) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
-    }
-
-    /// Returns `true` if the validator is that of format version 1, which rejects binary rows, and
-    /// `false` if the user may not see it.
-    pub(super) async fn has_first_validator(&self) -> Result<bool> {
-        let query = async {
-            let name = doc! { "name": self.collection() };
-            let mut collections = self.database().list_collections().filter(name).await?;
-            collections.try_next().await
-        };
-        let validator = match query.await {
-            Ok(collection) => collection.and_then(|it| it.options.validator),
-            Err(error) if code(&error) == Some(UNAUTHORIZED) => None,
-            Err(error) => return Err(self.error("reading the validator", error)),
-        };
-        Ok(validator == Some(first_validator()))
     }
 
     async fn install_validator(&self) -> Result<(), DriverError> {
@@ -246,32 +231,6 @@ pub(super) fn index(keys: Document, options: IndexOptions) -> IndexModel {
     IndexModel::builder().keys(keys).options(options).build()
 }
 
-/// Returns the collection validator.
-pub(super) fn validator() -> Document {
-    let binary = doc! {
-        "required": ["name", "payload", "contentType", "state"],
-        "properties": {
-            "name": event_name(),
-            "payload": { "bsonType": "binData" },
-            "contentType": { "bsonType": "string", "pattern": r"^(?=.*/)[ -~]{1,255}\z" },
-            "state": { "enum": ["binary"] },
-        },
-    };
-    // Without its `state`, a relay of version 1 would deliver a binary payload as JSON.
-    let mut named = named_event();
-    let unmarked = doc! {
-        "required": ["payload", "contentType"],
-        "properties": { "payload": { "bsonType": "binData" } },
-    };
-    named.insert("not", unmarked);
-    validator_with([entity_change(), named, binary])
-}
-
-/// Returns the validator of format version 1.
-pub(super) fn first_validator() -> Document {
-    validator_with([entity_change(), named_event()])
-}
-
 fn entity_change() -> Document {
     doc! {
         "required": ["state"],
@@ -283,23 +242,33 @@ fn entity_change() -> Document {
 }
 
 fn named_event() -> Document {
+    let forbidden = NOT_IN_NAME.chars().map(u32::from);
+    let forbidden = String::from_iter(forbidden.map(|code| format!(r"\x{{{code:x}}}")));
+    let name = format!(r"^[^{forbidden}]{{1,{MAX_NAME_LEN}}}\z");
+    // Only bytes have a content type.
+    let content_type =
+        doc! { "bsonType": ["string", "null"], "pattern": r"^(?=.*/)[ -~]{1,255}\z" };
     doc! {
         "required": ["name"],
-        "properties": { "name": event_name(), "state": { "bsonType": "null" } },
+        "properties": {
+            "name": { "bsonType": "string", "pattern": name },
+            "state": { "bsonType": "null" },
+        },
+        "anyOf": [
+            { "properties": { "payload": { "not": { "bsonType": "binData" } } } },
+            { "properties": { "contentType": content_type } },
+        ],
     }
 }
 
-fn event_name() -> Document {
-    doc! { "bsonType": "string", "pattern": r"^[^\s*/]{1,128}$" }
-}
-
-/// Returns a validator that accepts these kinds of `events`. A row inserted with `published: true`
-/// would never be delivered, so that value requires `publishedAt` or `dead`, which only the relay
-/// sets.
-fn validator_with(events: impl IntoIterator<Item = Document>) -> Document {
+/// Returns the collection validator. A row inserted with `published: true` would never be
+/// delivered, so that value requires `publishedAt` or `dead`, which only the relay sets.
+pub(super) fn validator() -> Document {
     let number = doc! { "bsonType": ["int", "long", "double", "decimal"] };
     let mut lane = number.clone();
     lane.extend(doc! { "minimum": 0, "maximum": i32::from(LANES) - 1, "multipleOf": 1 });
+    let mut pending = number;
+    pending.extend(doc! { "minimum": i64::MIN, "maximum": i64::MAX });
     let string = doc! { "bsonType": "string" };
     let route = doc! {
         "bsonType": "object",
@@ -311,10 +280,9 @@ fn validator_with(events: impl IntoIterator<Item = Document>) -> Document {
         "bsonType": "object",
         "required": REQUIRED_FIELDS,
         "properties": {
-            "_id": { "bsonType": ["binData", "objectId", "string"] },
             "lane": lane,
             "published": { "bsonType": "bool" },
-            "pending": number,
+            "pending": pending,
             "seq": {
                 "bsonType": ["int", "long", "double", "decimal", "null"],
                 "minimum": 1,
@@ -325,7 +293,7 @@ fn validator_with(events: impl IntoIterator<Item = Document>) -> Document {
             "dead": routes.clone(),
             "skipped": routes.clone(),
             "reopened": routes,
-            "event": { "bsonType": "object", "anyOf": Vec::from_iter(events) },
+            "event": { "bsonType": "object", "anyOf": [entity_change(), named_event()] },
             "headers": { "bsonType": ["object", "null"] },
         },
     };
@@ -334,8 +302,16 @@ fn validator_with(events: impl IntoIterator<Item = Document>) -> Document {
     doc! {
         "$jsonSchema": schema,
         "$or": [{ "published": false }, delivered, dead],
+        "$and": [has_supported_id()],
         "$expr": { "$and": [has_key_if_numbered(), is_not_due_early()] },
     }
+}
+
+/// Binary values sort by length and subtype first, so the range has exactly the UUIDs.
+fn has_supported_id() -> Document {
+    let [first, last] = [0, u8::MAX].map(|byte| bson::Uuid::from_bytes([byte; 16]));
+    let is_uuid = doc! { "_id": { "$gte": first, "$lte": last } };
+    doc! { "$or": [is_uuid, { "_id": { "$type": ["objectId", "string"] } }] }
 }
 
 /// An expression rather than a schema, because `maxLength` counts characters instead of bytes.

@@ -58,10 +58,6 @@ impl Schema for MongoStore {
         Self::check_sharding(self, ordered_sink).await
     }
 
-    async fn is_outdated(&self) -> Result<bool> {
-        self.has_first_validator().await
-    }
-
     async fn ensure_schema(&self, settings: &Settings, _: RelayRole) -> Result<()> {
         Self::ensure_schema(self, settings.auto_migrate).await
     }

@@ -35,8 +35,6 @@ pub(crate) enum SchemaDrift {
     ForeignTtl { name: String, expiry: Duration },
     #[error("the validator is missing or different, so malformed rows may be accepted")]
     Validator,
-    #[error("it has format version 1, whose validator rejects binary payloads")]
-    Outdated,
 }
 
 impl SchemaDrift {
@@ -62,7 +60,7 @@ impl SchemaDrift {
                 Self::Index(_) | Self::IndexConflict(_) => DriftKind::Broken,
                 Self::Retention { .. } => DriftKind::Retention,
                 Self::ForeignTtl { .. } => DriftKind::Unmanaged,
-                Self::Validator | Self::Outdated => DriftKind::Validator,
+                Self::Validator => DriftKind::Validator,
             },
             message: self.to_string(),
             remedy: self.remedy(collection),
@@ -89,12 +87,8 @@ impl MongoStore {
         let mut drift: Vec<_> = index_drift(&indexes)
             .chain(ttl_drift(&indexes, retention))
             .collect();
-        match collection.options.validator {
-            Some(validator) if validator == migrate::validator() => {}
-            Some(validator) if validator == migrate::first_validator() => {
-                drift.push(SchemaDrift::Outdated);
-            }
-            _ => drift.push(SchemaDrift::Validator),
+        if collection.options.validator != Some(migrate::validator()) {
+            drift.push(SchemaDrift::Validator);
         }
         Ok(drift)
     }

@@ -21,7 +21,7 @@ use crate::{
     store::{
         DEFAULT_RETENTION, FinishedRows, Store,
         discover::Contents,
-        migration::{LATEST, MIGRATIONS, Migration},
+        migration::{LATEST, Migration},
     },
 };
 
@@ -155,7 +155,7 @@ struct Update<'a> {
     finished_rows: Option<FinishedRows>,
     /// `false` if no sink can have rows outstanding under the derived name.
     is_in_use: bool,
-    /// The format version of the outbox's schema.
+    /// The latest format of the author's release.
     format: Migration,
 }
 
@@ -163,7 +163,9 @@ impl Update<'_> {
     fn apply(&self, record: &mut Document) -> EditResult {
         self.apply_name(record)?;
         self.apply_retention(record);
-        if get_number(record, "version").is_none_or(|version| version < self.format.version) {
+        // Only `init` applies migrations.
+        let is_init = matches!(self.author, Author::Init { .. });
+        if get_number(record, "version").is_none_or(|it| is_init && it < self.format.version) {
             record.insert("version", self.format.version);
             record.insert("minVersion", self.format.min_version);
         }
@@ -466,11 +468,6 @@ impl Registry {
             Some(manifest) if manifest.is_settled() => None,
             _ => Some(store.schema().finished_rows().await?),
         };
-        let format = match snapshot.manifest(collection) {
-            Some(manifest) if manifest.version >= LATEST.version => LATEST,
-            _ if store.schema().is_outdated().await? => MIGRATIONS[0],
-            _ => LATEST,
-        };
         let update = Update {
             author,
             retention,
@@ -478,7 +475,7 @@ impl Registry {
             namespace: snapshot.namespaces()[0].to_owned(),
             finished_rows,
             is_in_use: !matches!(author, Author::Init { .. }) || store.has_rows().await?,
-            format,
+            format: LATEST,
         };
         let (operation, id) = ("writing the manifest of an outbox", outbox_id(collection));
         let written = self.upsert(operation, &id, |record, _| {
@@ -502,6 +499,7 @@ mod tests {
     use bson::doc;
 
     use super::*;
+    use crate::store::migration::FUTURE_MIGRATION;
 
     const HOUR: Retention = Retention::For(Duration::from_secs(3600));
     const INIT: Author<'_> = Author::Init {
@@ -566,6 +564,21 @@ mod tests {
         assert_eq!(retention(&[indexed]), Some(HOUR));
         let copy = discovered(FinishedRows::Expiring(DEFAULT_RETENTION));
         assert_eq!(retention(&[copy]), Some(DEFAULT_RETENTION));
+    }
+
+    #[test]
+    fn only_init_raises_the_version() {
+        let current = || update(INIT, None, FinishedRows::None);
+        let future = |author| Update {
+            format: FUTURE_MIGRATION,
+            ..update(author, None, FinishedRows::None)
+        };
+        let attached = written(&[current(), future(Author::Discovery)]);
+        assert_eq!(Manifest::parse_newer(&attached), None);
+        let migrated = written(&[current(), future(INIT), current()]);
+        let manifest = Manifest::parse_newer(&migrated).unwrap();
+        assert!(manifest.is_too_new());
+        assert_eq!(manifest.version, FUTURE_MIGRATION.version);
     }
 
     #[test]

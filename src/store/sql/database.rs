@@ -58,8 +58,6 @@ pub(crate) struct SqlDatabase {
     pub(super) renewals: Arc<RenewalLog>,
     /// See [`Table::write_batch`].
     pub(super) next_batch_at: Arc<Mutex<Instant>>,
-    /// See [`migrate`](Self::migrate).
-    pub(super) next_migration_at: Arc<Mutex<Instant>>,
 }
 
 impl SqlDatabase {
@@ -117,7 +115,6 @@ impl SqlDatabase {
             priority: Priority::Normal,
             renewals: Arc::default(),
             next_batch_at: Arc::new(Mutex::new(Instant::now())),
-            next_migration_at: Arc::new(Mutex::new(Instant::now())),
         })
     }
 

@@ -12,13 +12,6 @@ use crate::{
     store::{DdlOptions, migration::Migration, registry::outbox_id},
 };
 
-/// PostgreSQL's migrations limit lock waits for the rest of the transaction, in which a tool may go
-/// on to run the application's migrations. Outside a transaction, these statements do nothing.
-const SAVE_LOCK_TIMEOUT: &str =
-    "SELECT set_config('toa_outbox.lock_timeout', current_setting('lock_timeout'), true);";
-const RESTORE_LOCK_TIMEOUT: &str = "SELECT set_config('lock_timeout', saved, true)
-FROM current_setting('toa_outbox.lock_timeout', true) AS saved WHERE saved <> '';";
-
 /// Returns the statements that create `tables`. Each starts with its comments and ends with a
 /// semicolon.
 pub(in crate::store) fn statements(
@@ -53,11 +46,6 @@ pub(in crate::store) fn statements(
             parts.extend(Section::Inbox.ddl(migration, dialect, schema, &inbox.table));
         }
     }
-    if dialect == Dialect::Postgres {
-        // The first part is a heading.
-        parts.insert(1, SAVE_LOCK_TIMEOUT.into());
-        parts.push(RESTORE_LOCK_TIMEOUT.into());
-    }
     Ok(split(&parts.join("\n")))
 }
 
@@ -79,7 +67,7 @@ pub(super) fn split(script: &str) -> Vec<String> {
         if line.trim_start().starts_with("--") {
             continue;
         }
-        if line.starts_with("DO $") || line.ends_with("BEGIN") {
+        if line.starts_with("DO $") || line.ends_with("AS $$") || line.ends_with("BEGIN") {
             is_in_block = true;
         } else if line.starts_with("END") {
             is_in_block = false;

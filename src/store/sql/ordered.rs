@@ -19,7 +19,7 @@ use super::{
     BATCH_SIZE, NO_PARAMS, Params, Record, Table,
     database::{MAX_POLL_DELAY, MIN_POLL_DELAY},
     metadata::{REGISTRY, parse_document, record_name},
-    row::{self, NEW, Projection, SIZE, STAMP, UNSCHEDULED, column},
+    row::{self, NEW, Projection, STAMP, UNSCHEDULED, column},
     scan::Rows,
     schema::META,
 };
@@ -315,9 +315,9 @@ impl Feed<'_> {
         let mut queries = vec![
             table
                 .scan_unscheduled()
-                .select(&format!("id, {SIZE} AS bytes, {STAMP} AS stamp"), limit),
+                .select(&format!("id, size AS bytes, {STAMP} AS stamp"), limit),
         ];
-        let [size, stamp] = [SIZE, STAMP].map(|column| table.lookup(column, "TRUE"));
+        let [size, stamp] = ["size", STAMP].map(|column| table.lookup(column, "TRUE"));
         let columns = format!("row_id, {size} AS bytes, {stamp} AS stamp");
         for route in self
             .options

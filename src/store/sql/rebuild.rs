@@ -141,7 +141,7 @@ impl Table {
         }
         let sql = format!(
             "SELECT (SELECT bytes FROM {}_usage) \
-             IS NOT coalesce(sum(size + coalesce(length(payload_bytes), 0)), 0) FROM {} \
+             IS NOT coalesce(sum(size), 0) FROM {} \
              WHERE state < {FINISHED}",
             self.name,
             self.quoted(),

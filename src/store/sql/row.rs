@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bson::{Bson, Document, RawDocumentBuf, doc};
 
-use super::{Dialect, Record, metadata::parse_document, schema::is_binary_marker};
+use super::{Dialect, Record, metadata::parse_document};
 use crate::{
     model::{
         canonical,
@@ -41,9 +41,6 @@ pub(super) const MAYBE_JSON: &str = "text/x-maybe-json";
 /// An expression for a row's [`Stamp`](crate::model::row::Stamp): 20 bits of `id` and 42 of
 /// `created_at`. The time tells a row from a former one, and the id from one of the same statement.
 pub(super) const STAMP: &str = "(id % 1048576 * 4398046511104 + created_at % 4398046511104)";
-
-/// An expression for the size of a row's payload and headers.
-pub(super) const SIZE: &str = "(size + coalesce(length(payload_bytes), 0))";
 
 /// What to read of a row.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -87,7 +84,7 @@ impl Projection {
         // The size does not cover the other texts, so read only enough to validate them.
         let summary = format!(
             "id, event_id, substr(name, 1, 129), msg_key, seq, lane, pending, not_before, \
-             {SIZE}, {state}, {STAMP}"
+             size, {state}, {STAMP}"
         );
         if self == Self::Summary {
             return summary;
@@ -97,7 +94,7 @@ impl Projection {
             dialect.cast("headers", "text"),
             dialect.select_bytes("payload_bytes"),
         ]
-        .map(|value| format!("CASE WHEN {SIZE} <= {MAX_BYTES} THEN {value} END"));
+        .map(|value| format!("CASE WHEN size <= {MAX_BYTES} THEN {value} END"));
         format!(
             "{summary}, {payload}, {headers}, substr(digest, 1, 65), \
              substr({}, 1, 256), {bytes}",
@@ -187,7 +184,7 @@ fn try_decode(
     if record.count(column::SIZE) > MAX_BYTES as u64 {
         return Err("payload and headers are larger than 16 MiB".into());
     }
-    let json = record.take_text(column::PAYLOAD).ok_or("payload is null")?;
+    let json = record.take_text(column::PAYLOAD);
     let [name, key, headers, content_type] = [
         column::NAME,
         column::KEY,
@@ -196,27 +193,29 @@ fn try_decode(
     ]
     .map(|column| record.text(column));
     let name = name.ok_or("name is null")?;
-    let content: &[&[u8]] = match (&bytes, content_type) {
-        // Some tables had a `content_type` of their own before migration 2.
-        (None, _) => &[json.as_bytes()],
-        (Some(_), None) => return Err("payload_bytes is set, but content_type is null".into()),
-        // Without the marker, a relay of version 1 would deliver `payload` instead.
-        (Some(_), Some(_)) if !is_binary_marker(&json) => {
-            return Err("both payload and payload_bytes are set; leave payload out".into());
-        }
-        (Some(bytes), Some(content_type)) => &[content_type.as_bytes(), bytes],
+    let verify = |content: &[&[u8]]| {
+        let stored = record.text(column::DIGEST)?;
+        Some(stored.eq_ignore_ascii_case(&digest(name, key, headers, content)))
     };
-    let is_intact =
-        |stored: &str| stored.eq_ignore_ascii_case(&digest(name, key, headers, content));
-    let is_intact = record.text(column::DIGEST).map(is_intact);
-    let payload = match bytes.zip(content_type) {
-        Some((bytes, MAYBE_JSON)) => Payload::json_or_text(bytes),
-        Some((bytes, content_type)) => Payload::binary(content_type, bytes)?,
-        None if is_binary_marker(&json) => {
-            return Err("neither payload nor payload_bytes is set".into());
+    let (is_intact, payload) = match (json, bytes, content_type) {
+        (Some(json), None, Some(MAYBE_JSON)) => (
+            verify(&[json.as_bytes()]),
+            Payload::json_or_text(json.into_bytes()),
+        ),
+        (Some(json), None, _) => (verify(&[json.as_bytes()]), Payload::json(json)?),
+        (None, Some(bytes), Some(MAYBE_JSON)) => (
+            verify(&[MAYBE_JSON.as_bytes(), &bytes]),
+            Payload::json_or_text(bytes),
+        ),
+        (None, Some(bytes), Some(content_type)) => (
+            verify(&[content_type.as_bytes(), &bytes]),
+            Payload::binary(content_type, bytes)?,
+        ),
+        (None, Some(_), None) => {
+            return Err("payload_bytes is set, but content_type is null".into());
         }
-        None if content_type == Some(MAYBE_JSON) => Payload::json_or_text(json.into_bytes()),
-        None => Payload::json(json)?,
+        (Some(_), Some(_), _) => return Err("both payload and payload_bytes are set".into()),
+        (None, None, _) => return Err("neither payload nor payload_bytes is set".into()),
     };
     match is_intact {
         None if require_digest => return Err(DIGEST_MISSING.into()),

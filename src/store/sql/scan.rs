@@ -8,7 +8,7 @@ use async_trait::async_trait;
 
 use super::{
     BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, Table, list,
-    row::{self, FINISHED, NEW, PARTIAL, Projection, SIZE, column},
+    row::{self, FINISHED, NEW, PARTIAL, Projection, column},
 };
 use crate::{
     error::Result,
@@ -99,7 +99,7 @@ impl Table {
             ),
             params: Params::default(),
             order: (time, "id"),
-            size: SIZE.into(),
+            size: "size".into(),
             after: None,
             is_descending: false,
         }
@@ -150,7 +150,7 @@ impl Table {
             source: format!("{source} WHERE {time} IS NOT NULL AND {}", self.is_live()),
             params: Params::default(),
             order: (time, "row_id"),
-            size: self.lookup(SIZE, row_condition),
+            size: self.lookup("size", row_condition),
             after: None,
             is_descending: false,
         }

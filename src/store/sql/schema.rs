@@ -2,28 +2,23 @@
 //!
 //! A relay runs DDL only for what is missing, because even DDL without effect blocks inserts.
 
-use std::time::Duration;
-
-use tokio::time::{Instant, sleep_until};
-
 use super::{
-    Dialect, NO_PARAMS, Params, SqlDatabase, indexes::without_indexes, numbering::Numbering,
-    session::Session,
+    Dialect, NO_PARAMS, Params, SqlDatabase, indexes::without_indexes, list, numbering::Numbering,
+    session::Session, update::retry_conflicts,
 };
 use crate::{
     error::{Error, Result, SqlFailure},
-    model::settings::mask_uris,
+    model::{row::NOT_IN_NAME, settings::mask_uris},
     store::migration::{MIGRATIONS, Migration},
 };
 
 /// Holds the registry, the groups, statistics and the audit log of all outboxes in a schema.
 pub(super) const META: &str = "outbox_meta";
 
-/// The columns of format version 1, by which an outbox is recognized.
-pub(super) const OUTBOX_COLUMNS: &str = "id, event_id, name, payload, headers, msg_key, \
-    not_before, digest, seq, lane, created_at, pending, size, state, delivery, done_at";
-/// The columns that migration 2 adds.
-const BINARY_COLUMNS: &str = "content_type, payload_bytes";
+/// The columns by which an outbox is recognized.
+pub(super) const OUTBOX_COLUMNS: &str = "id, event_id, name, payload, content_type, \
+    payload_bytes, headers, msg_key, not_before, digest, seq, lane, created_at, pending, size, \
+    state, delivery, done_at";
 pub(super) const DELIVERY_COLUMNS: &str =
     "row_id, sink, label, due, dead_at, replays, attempts, error, msg_key, seq, unroutable";
 
@@ -38,9 +33,6 @@ const DDL_LOCK: i64 = i64::from_be_bytes(*b"toa-outb");
 
 /// How long to wait for another process that runs the same DDL on MySQL.
 const DDL_LOCK_SECONDS: u32 = 10;
-
-/// The time between failed attempts of a relay to migrate an outbox on MySQL.
-const MIGRATION_PAUSE: Duration = Duration::from_secs(20);
 
 /// A validated table name. Only lowercase is allowed, because the databases fold case differently
 /// and the registry must know a table under one name.
@@ -97,34 +89,26 @@ pub(super) enum Section {
     Inbox,
 }
 
-/// The statements of each migration for PostgreSQL, MySQL and SQLite.
-const TEMPLATES: [[&str; 3]; MIGRATIONS.len()] = [
-    [
-        include_str!("migrations/001/postgres.sql"),
-        include_str!("migrations/001/mysql.sql"),
-        include_str!("migrations/001/sqlite.sql"),
-    ],
-    [
-        include_str!("migrations/002/postgres.sql"),
-        include_str!("migrations/002/mysql.sql"),
-        include_str!("migrations/002/sqlite.sql"),
-    ],
-];
-
-/// Returns the `payload` of a binary row: JSON that the column accepts and version 1 cannot parse.
-pub(super) fn binary_marker(dialect: Dialect) -> &'static str {
+/// Returns an expression for the characters that an event name must not contain: on SQLite a text
+/// of them, and otherwise a regular expression.
+pub(super) fn not_in_name(dialect: Dialect) -> String {
+    let codes = NOT_IN_NAME.chars().map(u32::from);
     match dialect {
-        // With `\u0000` in one row, PostgreSQL's JSON operators would fail on the whole table.
-        Dialect::Postgres => r#"{"payload_bytes":1e999}"#,
-        Dialect::MySql | Dialect::Sqlite => r#"{"\u0000":"payload_bytes"}"#,
+        // Its `[:space:]` depends on the locale. `SQL_ASCII` takes each byte for a character.
+        Dialect::Postgres => {
+            let class = |limit| {
+                let codes = codes.clone().filter(|code| *code < limit);
+                String::from_iter(codes.map(|code| format!(r"\\u{code:04x}")))
+            };
+            format!(
+                "(CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN E'[{}]' ELSE E'[{}]' END)",
+                class(0x80),
+                class(u32::MAX)
+            )
+        }
+        Dialect::MySql => "'[[:space:]/*]'".into(),
+        Dialect::Sqlite => format!("char({})", list(codes)),
     }
-}
-
-/// Accepts the marker of any dialect, because rows can be copied between databases.
-pub(super) fn is_binary_marker(payload: &str) -> bool {
-    [Dialect::Postgres, Dialect::MySql, Dialect::Sqlite]
-        .map(binary_marker)
-        .contains(&payload)
 }
 
 /// Returns the section `title` of a migration, if it has one.
@@ -135,7 +119,7 @@ pub(super) fn render(
     schema: Option<&str>,
     table: &str,
 ) -> Option<String> {
-    let [postgres, mysql, sqlite] = TEMPLATES[migration.version as usize - 1];
+    let [postgres, mysql, sqlite] = migration.scripts;
     let template = match dialect {
         Dialect::Postgres => postgres,
         Dialect::MySql => mysql,
@@ -144,11 +128,9 @@ pub(super) fn render(
     let mut sections = template.split("-- section: ");
     let section = sections.find_map(|it| it.strip_prefix(title))?.trim();
     let prefix = schema.map_or_else(String::new, |it| dialect.quote(it) + ".");
-    let database = schema.map_or_else(|| "database()".into(), |it| format!("'{it}'"));
     let sql = section
         .replace("{schema}", &prefix)
-        .replace("{database}", &database)
-        .replace("{marker}", binary_marker(dialect))
+        .replace("{not_in_name}", &not_in_name(dialect))
         .replace("{table}", table);
     Some(sql.replace("{now}", dialect.now()))
 }
@@ -194,13 +176,8 @@ pub(super) enum Presence {
     Missing,
     /// An index or a trigger is missing or does not work, as the text describes.
     Broken(String),
-    /// The outbox lacks only a migration. Writers of JSON events can use it, but relays cannot.
-    Outdated,
     Complete,
 }
-
-/// Describes [`Presence::Outdated`].
-pub(super) const OUTDATED: &str = "it has format version 1, and needs a migration";
 
 impl SqlDatabase {
     pub(super) async fn table_names(&self) -> Result<Vec<String>> {
@@ -268,7 +245,6 @@ impl SqlDatabase {
                 }
             }
         }
-        let is_outdated = section == Section::Outbox && self.is_outdated(table).await?;
         if is_missing {
             return Ok(Presence::Missing);
         }
@@ -290,23 +266,8 @@ impl SqlDatabase {
         }
         Ok(match self.missing_index(section, table).await? {
             Some(problem) => Presence::Broken(problem),
-            None if is_outdated => Presence::Outdated,
             None => Presence::Complete,
         })
-    }
-
-    /// Returns `true` if the outbox exists and lacks a migration.
-    pub(super) async fn is_outdated(&self, table: &str) -> Result<bool> {
-        let missing = self.missing_columns(table, BINARY_COLUMNS).await?;
-        match missing.as_deref() {
-            None | Some("") => Ok(false),
-            // The migration adds this one first, so the other column is the user's.
-            Some("content_type") => Err(self.unsupported(format!(
-                "table {table} has a column payload_bytes, but format version 2 needs that name; \
-                 rename the column, then run `toa-outbox init {table}`"
-            ))),
-            Some(_) => Ok(true),
-        }
     }
 
     /// Fails if the configured schema is unusable, which PostgreSQL reports only as missing tables.
@@ -335,7 +296,7 @@ impl SqlDatabase {
             .collect())
     }
 
-    /// Creates or migrates the section if `may_create` is set. Fails unless it is complete.
+    /// Creates the section if `may_create` is set. Fails unless it is complete.
     pub(super) async fn ensure(
         &self,
         section: Section,
@@ -346,11 +307,7 @@ impl SqlDatabase {
         // Building an index of an existing outbox blocks its writers, so that is left to `init`.
         let is_cheap = !matches!(presence, Presence::Broken(_)) || section != Section::Outbox;
         if presence != Presence::Complete && may_create && is_cheap {
-            if presence == Presence::Outdated {
-                self.migrate(table).await?;
-            } else {
-                self.create(section, table).await?;
-            }
+            self.create(section, table).await?;
             presence = self.presence(section, table).await?;
         }
         let problem = match presence {
@@ -362,7 +319,6 @@ impl SqlDatabase {
                 format!("table {table}, or one that belongs to it, does not exist")
             }
             Presence::Broken(problem) => format!("table {table} is not usable: {problem}"),
-            Presence::Outdated => format!("table {table} is not usable: {OUTDATED}"),
         };
         let arguments = match section {
             Section::Keys => format!(" --ordered {table}"),
@@ -392,24 +348,6 @@ impl SqlDatabase {
             && (!is_ordered || self.presence(Section::Keys, table).await? == Presence::Complete))
     }
 
-    /// Migrates an outbox without an operator, if the user is allowed to.
-    async fn migrate(&self, table: &str) -> Result<()> {
-        let result = if self.dialect == Dialect::MySql {
-            // Each attempt that waits for an open transaction blocks inserts for a whole second.
-            let mut next_at = self.next_migration_at.lock().await;
-            sleep_until(*next_at).await;
-            let result = self.try_create(Section::Outbox, table).await;
-            result.inspect_err(|_| *next_at = Instant::now() + MIGRATION_PAUSE)
-        } else {
-            self.create(Section::Outbox, table).await
-        };
-        match result {
-            // Only the owner may alter a table, so the remedy is `init` rather than a grant.
-            Err(error) if error.is_unauthorized() => Ok(()),
-            result => result,
-        }
-    }
-
     /// Returns `true` if a PostgreSQL outbox has lost the trigger that validates inserts.
     #[cfg(feature = "sidecar")]
     pub(super) async fn lacks_insert_trigger(&self, table: &str) -> Result<bool> {
@@ -427,8 +365,25 @@ impl SqlDatabase {
 
     /// Runs the section's DDL. Idempotent, and safe to run concurrently.
     pub(super) async fn create(&self, section: Section, table: &str) -> Result<()> {
+        // Migrations are idempotent, so this also repairs what an earlier one created.
+        self.migrate(section, table, &MIGRATIONS).await
+    }
+
+    /// Runs the statements that `migrations` have for the section, if any.
+    pub(super) async fn migrate(
+        &self,
+        section: Section,
+        table: &str,
+        migrations: &[Migration],
+    ) -> Result<()> {
         self.enable_wal().await?;
-        super::update::retry_conflicts(|| self.try_create(section, table)).await
+        for migration in migrations {
+            if let Some(ddl) = section.ddl(migration, self.dialect, None, table) {
+                let creates = migration.version == 1;
+                retry_conflicts(|| self.run_ddl(section, table, &ddl, creates)).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Starts a transaction for DDL.
@@ -457,9 +412,12 @@ impl SqlDatabase {
         Ok(session)
     }
 
-    async fn try_create(&self, section: Section, table: &str) -> Result<()> {
+    /// Runs `ddl`, allowing for tables that were restored, copied or renamed. `creates` is `true`
+    /// for the first migration.
+    async fn run_ddl(&self, section: Section, table: &str, ddl: &str, creates: bool) -> Result<()> {
         // Asked first, because a pooler may have no second connection while the transaction is open.
-        let has_numbers = section == Section::Keys && self.has_numbered_backlog(table).await?;
+        let has_numbers =
+            creates && section == Section::Keys && self.has_numbered_backlog(table).await?;
         let mut session = self.ddl_session("creating the schema", table).await?;
         let has_definer = (self.dialect, section) == (Dialect::MySql, Section::Keys);
         if self.dialect == Dialect::MySql && matches!(section, Section::Outbox | Section::Keys) {
@@ -472,24 +430,27 @@ impl SqlDatabase {
             // The script replaces the triggers, so of concurrent callers only the first runs it.
             // Of the other connections, only the reserved one is sure to become free.
             let catalog = self.prioritized();
-            if catalog.presence(section, table).await? == Presence::Complete {
+            if creates && catalog.presence(section, table).await? == Presence::Complete {
                 return Ok(());
             }
             catalog.require_trigger_names(table).await?;
             // MariaDB's triggers cannot use their definer's roles, so the script must not either.
             session.script("/*M! SET ROLE NONE */").await?;
         }
-        // Migrations are idempotent, so this also repairs what an earlier one created.
-        for migration in &MIGRATIONS {
-            if let Some(ddl) = section.ddl(migration, self.dialect, None, table) {
-                // The counters must continue from the rows before a trigger uses them.
-                if has_numbers && let Some((create_table, _)) = ddl.split_once(";\n") {
-                    session.script(create_table).await?;
-                    self.raise_counters(&mut session, table).await?;
-                }
-                self.run_ddl(&mut session, section, table, &ddl).await?;
-            }
+        // The counters must continue from the rows before a trigger uses them.
+        if has_numbers && let Some((create_table, _)) = ddl.split_once(";\n") {
+            session.script(create_table).await?;
+            self.raise_counters(&mut session, table).await?;
         }
+        self.remove_stale_links(&mut session, section, table)
+            .await?;
+        match section {
+            Section::Outbox => session.script(&without_indexes(ddl)).await?,
+            Section::Meta | Section::Keys | Section::Inbox => session.script(ddl).await?,
+        }
+        self.remove_stale_links(&mut session, section, table)
+            .await?;
+        self.create_indexes(&mut session, section, table).await?;
         session.commit().await?;
         if has_definer && let Some(definer) = self.definer(table).await? {
             tracing::info!(
@@ -499,47 +460,6 @@ impl SqlDatabase {
             );
         }
         Ok(())
-    }
-
-    /// Runs `ddl`, allowing for tables that were restored, copied or renamed.
-    async fn run_ddl(
-        &self,
-        session: &mut Session,
-        section: Section,
-        table: &str,
-        ddl: &str,
-    ) -> Result<()> {
-        self.remove_stale_links(session, section, table).await?;
-        match section {
-            Section::Outbox => {
-                let ddl = self.without_added_columns(session, table, ddl).await?;
-                session.script(&without_indexes(&ddl)).await?;
-            }
-            Section::Meta | Section::Keys | Section::Inbox => session.script(ddl).await?,
-        }
-        self.remove_stale_links(session, section, table).await?;
-        self.create_indexes(session, section, table).await
-    }
-
-    /// Returns `ddl` without the lines that add an existing column, which SQLite cannot skip.
-    async fn without_added_columns(
-        &self,
-        session: &mut Session,
-        table: &str,
-        ddl: &str,
-    ) -> Result<String> {
-        if self.dialect != Dialect::Sqlite {
-            return Ok(ddl.to_owned());
-        }
-        let sql =
-            format!("SELECT ' ADD COLUMN ' || name || ' ' FROM pragma_table_xinfo('{table}')");
-        let clauses = session.query(&sql, NO_PARAMS).await?;
-        let is_applied = |line: &str| {
-            let mut clauses = clauses.iter().filter_map(|it| it.text(0));
-            clauses.any(|clause| line.contains(clause))
-        };
-        let lines = ddl.split_inclusive('\n');
-        Ok(lines.filter(|line| !is_applied(line)).collect())
     }
 
     /// Switches SQLite to its write-ahead log, without which polls would block writers.
@@ -556,7 +476,7 @@ impl SqlDatabase {
                 NO_PARAMS,
             )
         };
-        super::update::retry_conflicts(request).await.map(drop)
+        retry_conflicts(request).await.map(drop)
     }
 
     /// Fails unless the user may update `column` and delete from `table`, and insert into it if

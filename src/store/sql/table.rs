@@ -11,7 +11,7 @@ use super::{
     indexes::Hints,
     list,
     ordered::SqlCursor,
-    row::{self, FINISHED, NEW, PARTIAL, Projection, SIZE, STAMP, UNSCHEDULED},
+    row::{self, FINISHED, NEW, PARTIAL, Projection, STAMP, UNSCHEDULED},
     schema::Section,
     tail::{self, Tail},
 };
@@ -426,11 +426,11 @@ impl Store for Table {
     ) -> Result<Box<dyn RowCursor>> {
         let (mut params, labels) = (Params::default(), named(labels));
         let keys = format!("IN ({})", params.bind_all(keys));
-        let columns = format!("row_id, {} AS bytes", self.lookup(SIZE, "TRUE"));
+        let columns = format!("row_id, {} AS bytes", self.lookup("size", "TRUE"));
         // A routed row has up to one entry per label.
         let sql = format!(
             "SELECT * FROM ({} LIMIT {}) routed UNION ALL SELECT * FROM (\
-             SELECT msg_key, seq, id, {SIZE} AS bytes FROM {} WHERE state = {NEW} AND seq > 0 \
+             SELECT msg_key, seq, id, size AS bytes FROM {} WHERE state = {NEW} AND seq > 0 \
              AND msg_key {keys} AND not_before + 0 IS NULL ORDER BY msg_key, seq LIMIT {limit}) unrouted",
             self.select_sequenced(&columns, sink, &labels, &keys, &mut params),
             limit as usize * labels.len(),
@@ -559,14 +559,10 @@ impl Schema for Table {
             .await
     }
 
-    async fn is_outdated(&self) -> Result<bool> {
-        self.database.is_outdated(&self.name).await
-    }
-
     async fn ensure_schema(&self, settings: &Settings, role: RelayRole) -> Result<()> {
-        let may_migrate = settings.auto_migrate && role != RelayRole::Discovering;
+        let may_create = settings.auto_migrate && role != RelayRole::Discovering;
         self.database
-            .ensure(Section::Outbox, &self.name, may_migrate)
+            .ensure(Section::Outbox, &self.name, may_create)
             .await
     }
 
@@ -585,6 +581,19 @@ impl Schema for Table {
         self.database
             .ensure(Section::Keys, &self.name, settings.auto_migrate)
             .await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn migrate(&self, migrations: &[crate::store::migration::Migration]) -> Result<()> {
+        let (database, name) = (&self.database, self.name.as_str());
+        for migration in migrations.chunks(1) {
+            database.migrate(Section::Meta, META, migration).await?;
+            database.migrate(Section::Outbox, name, migration).await?;
+            if database.presence(Section::Keys, name).await? != Presence::Missing {
+                database.migrate(Section::Keys, name, migration).await?;
+            }
+        }
+        Ok(())
     }
 
     #[cfg(feature = "sidecar")]
@@ -641,10 +650,9 @@ impl Schema for Table {
             }
             Presence::Missing => add(DriftKind::Missing, "the table does not exist".into(), init),
             Presence::Broken(problem) => add(DriftKind::Broken, problem, init),
-            Presence::Outdated => add(DriftKind::Broken, super::schema::OUTDATED.into(), init),
             Presence::Complete if database.lacks_insert_trigger(name).await? => {
                 let message = "the trigger toa_outbox_check is missing or disabled, so malformed \
-                               rows may be accepted and binary ones refused";
+                               rows may be accepted";
                 add(DriftKind::Validator, message.into(), init);
             }
             Presence::Complete => {}

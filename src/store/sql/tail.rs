@@ -15,7 +15,7 @@ use super::{
     NO_PARAMS, Record, Table,
     database::MAX_POLL_DELAY,
     list,
-    row::{Projection, SIZE, column},
+    row::{Projection, column},
     scan::{Entry, Rows},
 };
 use crate::{
@@ -103,7 +103,7 @@ impl Tail {
 
 fn select(table: &Table) -> String {
     let source = table.dialect().by_primary_key(&table.name);
-    format!("SELECT id, {SIZE} AS bytes, created_at FROM {source}")
+    format!("SELECT id, size AS bytes, created_at FROM {source}")
 }
 
 /// Follows the rows that are inserted into `tables` from now on.

@@ -11,7 +11,7 @@ use super::{
     Dialect, NO_PARAMS, Params, SqlDatabase, TableName,
     driver::{Connection, list, or_null},
     row::{self, NEW},
-    schema::{META, Presence, Section, binary_marker},
+    schema::{META, Section},
 };
 use crate::{
     error::{Error, Result, SqlFailure},
@@ -31,11 +31,7 @@ fn has_code(error: &sqlx::Error, code: &str) -> bool {
 
 pub(crate) enum NewPayload {
     Json(String),
-    /// Needs the columns of format version 2, which no statement for JSON may mention.
-    Binary {
-        content_type: String,
-        data: Bytes,
-    },
+    Binary { content_type: String, data: Bytes },
 }
 
 /// The columns that a writer sets. `headers` is JSON.
@@ -54,10 +50,10 @@ pub(crate) struct NewRow {
 impl NewRow {
     pub(crate) const MAX_BYTES: usize = row::MAX_BYTES;
 
-    pub(crate) fn size(&self, dialect: Dialect) -> usize {
+    pub(crate) fn size(&self) -> usize {
         let payload = match &self.payload {
             NewPayload::Json(json) => json.len(),
-            NewPayload::Binary { data, .. } => data.len() + binary_marker(dialect).len(),
+            NewPayload::Binary { data, .. } => data.len(),
         };
         payload + self.headers.as_ref().map_or(0, String::len)
     }
@@ -211,12 +207,9 @@ impl Writer {
     async fn insert_row(&self, connection: &mut dyn Connection, row: &NewRow) -> Result<Inserted> {
         let (key, headers, mut params) =
             (row.key.as_deref(), row.headers.as_deref(), Params::binary());
-        let (payload, content): (&str, &[&[u8]]) = match &row.payload {
-            NewPayload::Json(json) => (json, &[json.as_bytes()]),
-            NewPayload::Binary { content_type, data } => (
-                binary_marker(self.dialect),
-                &[content_type.as_bytes(), data],
-            ),
+        let (payload, content): (Option<&str>, &[&[u8]]) = match &row.payload {
+            NewPayload::Json(json) => (Some(json), &[json.as_bytes()]),
+            NewPayload::Binary { content_type, data } => (None, &[content_type.as_bytes(), data]),
         };
         let digest = row
             .has_digest
@@ -227,7 +220,7 @@ impl Writer {
         let mut values = vec![
             text(Some(&row.id)),
             text(Some(&row.name)),
-            self.dialect.cast(&text(Some(payload)), "json"),
+            self.dialect.cast(&text(payload), "json"),
             self.dialect.cast(&text(headers), "json"),
             text(key),
             or_null(row.not_before),
@@ -424,16 +417,9 @@ fn is_same_json(a: &str, b: &str) -> bool {
 }
 
 impl SqlDatabase {
-    /// Checks the tables of an outbox, and creates or migrates them. A failed migration is only
-    /// logged, because JSON events can be written without it.
+    /// Checks the tables of an outbox, and creates those that are missing.
     pub(crate) async fn ensure_outbox(&self, table: &str, is_ordered: bool) -> Result<()> {
-        if let Err(error) = self.ensure(Section::Outbox, table, true).await {
-            let presence = self.presence(Section::Outbox, table).await;
-            if !matches!(presence, Ok(Presence::Outdated)) {
-                return Err(error);
-            }
-            tracing::warn!(table, %error, "cannot migrate the outbox, so it takes no binary payloads");
-        }
+        self.ensure(Section::Outbox, table, true).await?;
         if is_ordered {
             self.ensure(Section::Keys, table, true).await?;
         }

@@ -65,8 +65,7 @@ async fn tail_streams_rows_until_interrupted() {
 
     let (subtype, bytes) = (BinarySubtype::Generic, vec![0xff]);
     let payload = Binary { subtype, bytes };
-    let event =
-        doc! { "name": "placed", "payload": payload, "contentType": "a/b", "state": "binary" };
+    let event = doc! { "name": "placed", "payload": payload, "contentType": "a/b" };
     fixture
         .insert([with(row("bytes", 0), "event", event)])
         .await;

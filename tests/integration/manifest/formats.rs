@@ -8,7 +8,7 @@ use super::fixture::{Fixture, OUTBOX};
 const UPGRADE: &str = "upgrade toa-outbox";
 
 fn newer_manifest() -> Document {
-    doc! { "version": 4, "minVersion": 3, "retention": { "rows": 5 } }
+    doc! { "version": 3, "minVersion": 2, "retention": { "rows": 5 } }
 }
 
 /// Asserts that relays and commands fail, and change neither rows nor the registry.
@@ -75,7 +75,7 @@ async fn running_relay_stops_serving_only_the_migrated_outbox() {
     let fixture = Fixture::new().await;
     fixture.run(&["init", OTHER]).await;
     // A compatible migration: this release goes on, and keeps what it does not know.
-    let compatible = doc! { "version": 3, "minVersion": 2, "shards": 4 };
+    let compatible = doc! { "version": 2, "minVersion": 1, "shards": 4 };
     fixture
         .edit_record("outbox", OTHER, compatible.clone())
         .await;

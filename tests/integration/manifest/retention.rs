@@ -123,7 +123,7 @@ async fn printed_ddl_stores_name_and_retention() {
     .await;
     print(&["--retention", "forever"]).await;
     let ddl = fixture.run(&["init", OUTBOX, "--print"]).await.stdout;
-    fixture.sql().repeat_ddl(&ddl).await;
+    fixture.sql().execute(&ddl).await;
     fixture.insert(OUTBOX, 5).await;
     fixture.finish_long_ago(OUTBOX).await;
 
@@ -131,7 +131,7 @@ async fn printed_ddl_stores_name_and_retention() {
     assert_kept(&fixture, OUTBOX, 5).await;
     fixture.run(&["status"]).await.line("shop.sales");
     fixture
-        .try_run(&["init", "--print", "--migration", "3"])
+        .try_run(&["init", "--print", "--migration", "2"])
         .await
         .assert_code(2);
 }
@@ -175,7 +175,7 @@ async fn running_relay_restores_the_manifest() {
     fixture.lose_metadata().await;
     if let Store::Sql(database) = &fixture.store {
         database
-            .repeat_ddl(&fixture.run(&["init", OUTBOX, "--print"]).await.stdout)
+            .execute(&fixture.run(&["init", OUTBOX, "--print"]).await.stdout)
             .await;
     }
     fixture.run(&["init", OUTBOX]).await;

@@ -151,14 +151,16 @@ fn sql(store: &AnyStore) -> &TestDatabase {
 #[tokio::test]
 async fn invalid_utf8_in_a_column() {
     let (store, _hook) = with_webhooks(Engine::current()).await;
-    let invalid = match Engine::current() {
-        Some(Engine::Sqlite) => "CAST(x'eda080' AS text)",
-        _ => "CONVERT(x'eda080' USING utf8mb4)",
+    // MariaDB refuses such a name.
+    let (invalid, name, digest) = match Engine::current() {
+        Some(Engine::Sqlite) => ("CAST(x'eda080' AS text)", None, Some("NULL")),
+        _ => ("CONVERT(x'eda080' USING utf8mb4)", Some("'placed'"), None),
     };
+    let [name, digest] = [name, digest].map(|value| value.unwrap_or(invalid));
     let insert = format!(
-        "INSERT INTO {OUTBOX} (event_id, name, payload, msg_key) VALUES \
-         ({invalid}, 'placed', '1', NULL), ('name', {invalid}, '1', NULL), \
-         ('key', 'placed', '1', {invalid})"
+        "INSERT INTO {OUTBOX} (event_id, name, payload, msg_key, digest) VALUES \
+         ({invalid}, 'placed', '1', NULL, NULL), ('text', {name}, '1', NULL, {digest}), \
+         ('key', 'placed', '1', {invalid}, NULL)"
     );
     sql(&store).execute(&insert).await;
     assert_reported_and_discard(&store, &store.start(), 3, "not UTF-8").await;

@@ -40,21 +40,20 @@ async fn insert_binary(store: &AnyStore, id: &str, content_type: &str, bytes: &[
             let (subtype, bytes, mut row) = (BinarySubtype::Generic, bytes.into(), named_row(id));
             let event = doc! {
                 "name": "placed", "key": "k", "payload": Binary { subtype, bytes },
-                "contentType": content_type, "state": "binary",
+                "contentType": content_type,
             };
             row.insert("event", event);
             rows.insert_one(row).await.unwrap();
         }
         Rows::Sql(database) => {
             let hex = hex::encode(bytes);
-            let (columns, values) = match database.engine {
-                Engine::Postgres => ("payload_bytes", format!("decode('{hex}', 'hex')")),
-                Engine::MySql | Engine::MariaDb => ("payload_bytes", format!("x'{hex}'")),
-                Engine::Sqlite => ("payload_bytes, payload", format!("x'{hex}', 'null'")),
+            let bytes = match database.engine {
+                Engine::Postgres => format!("decode('{hex}', 'hex')"),
+                _ => format!("x'{hex}'"),
             };
             let insert = format!(
-                "INSERT INTO {OUTBOX} (event_id, name, msg_key, content_type, {columns}) \
-                 VALUES ('{id}', 'placed', 'k', '{content_type}', {values})"
+                "INSERT INTO {OUTBOX} (event_id, name, msg_key, content_type, payload_bytes) \
+                 VALUES ('{id}', 'placed', 'k', '{content_type}', {bytes})"
             );
             database.execute(&insert).await;
         }
@@ -385,7 +384,7 @@ async fn library_emits_bytes() {
         }
     }
     let result = service
-        .emit(Event::binary("placed", PROTOBUF, vec![0; 16 << 20]))
+        .emit(Event::binary("placed", PROTOBUF, vec![0; (16 << 20) + 1]))
         .await;
     assert!(matches!(result, Err(Error::TooLarge { .. })), "{result:?}");
     service
@@ -518,43 +517,4 @@ async fn another_encoding_does_not_round_numbers() {
     let message = service.deliver("a", event).await;
     let values: (u64, f64, String) = rmp_serde::from_slice(message.body()).unwrap();
     assert_eq!(values, (u64::MAX, 0.1 + 0.2, i128::MIN.to_string()));
-}
-
-#[store_test(sql)]
-#[tokio::test]
-async fn only_bytes_need_a_migrated_table() {
-    async fn test<DB: toa_outbox::SqlDatabase>(pool: Pool<DB>) {
-        let settings = Settings {
-            auto_migrate: false,
-            ..Settings::default()
-        };
-        let outbox = SqlOutbox::writer(&pool, orders().outbox("old"), settings)
-            .await
-            .unwrap();
-        let mut tx = pool.begin().await.unwrap();
-        outbox
-            .emit(&mut tx, Event::named("placed", 1).id(id("a")))
-            .await
-            .unwrap();
-        let result = outbox
-            .emit(&mut tx, Event::binary("placed", PROTOBUF, [1]))
-            .await;
-        let error = result.unwrap_err().to_string();
-        assert!(error.contains("toa-outbox init"), "{error}");
-    }
-    let Rows::Sql(database) = AnyStore::new(Engine::current()).await.rows else {
-        panic!("expected a SQL store");
-    };
-    let columns = "event_id, name, payload, headers, msg_key, not_before, digest";
-    database
-        .execute(&format!(
-            "CREATE TABLE old AS SELECT {columns} FROM {OUTBOX}"
-        ))
-        .await;
-    let url = &database.url;
-    match database.engine {
-        Engine::Postgres => test(Pool::<Postgres>::connect_lazy(url).unwrap()).await,
-        Engine::MySql | Engine::MariaDb => test(Pool::<MySql>::connect_lazy(url).unwrap()).await,
-        Engine::Sqlite => test(Pool::<Sqlite>::connect_lazy(url).unwrap()).await,
-    }
 }

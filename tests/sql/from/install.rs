@@ -100,7 +100,7 @@ async fn printed_statements_install_and_remove() {
     let printed = fixture
         .run(&init_with(&["--print", UNSENT[0], UNSENT[1]]))
         .await;
-    fixture.database.repeat_ddl(&printed.stdout).await;
+    fixture.database.execute(&printed.stdout).await;
     migrate(&fixture, &init_with(&["--remove"])).await;
     fixture.database.execute(&insert("3", "k")).await;
     assert_eq!(copied_ids(&fixture).await, ["1", "2"]);

@@ -1,6 +1,4 @@
 -- toa-outbox migration 1: create the outbox and its manifest
-SELECT set_config('toa_outbox.lock_timeout', current_setting('lock_timeout'), true);
--- --> statement-breakpoint
 CREATE TABLE IF NOT EXISTS outbox_meta (
     kind       text NOT NULL,
     name       text NOT NULL,
@@ -16,21 +14,25 @@ CREATE TABLE IF NOT EXISTS "outbox" (
     event_id   varchar(255) COLLATE "C" NOT NULL DEFAULT (
                    lpad(to_hex((floor(extract(epoch FROM statement_timestamp()) * 1000)::bigint)), 12, '0')
                    || '7' || substr(replace(gen_random_uuid()::text, '-', ''), 14)
-               )::uuid::text CHECK (octet_length(event_id) BETWEEN 1 AND 255),
+               )::uuid::text,
     name       text NOT NULL,
-    payload    json NOT NULL,
+    -- A row has either a JSON payload, or bytes with their content type.
+    payload    json,
+    content_type text,
+    payload_bytes bytea,
     headers    json,
-    msg_key    varchar(255) COLLATE "C" CHECK (octet_length(msg_key) BETWEEN 1 AND 255),
+    msg_key    varchar(255) COLLATE "C",
     -- All times are Unix milliseconds.
     not_before bigint,
     digest     text,
     -- Writers do not set the remaining columns.
     seq        bigint,
-    lane       smallint NOT NULL DEFAULT floor(random() * 128) CHECK (lane BETWEEN 0 AND 127),
+    lane       smallint NOT NULL DEFAULT floor(random() * 128),
     created_at bigint NOT NULL DEFAULT (floor(extract(epoch FROM statement_timestamp()) * 1000)::bigint),
     pending    bigint GENERATED ALWAYS AS (greatest(created_at, not_before)) STORED,
     size       bigint GENERATED ALWAYS AS (
-                   octet_length(payload::text) + coalesce(octet_length(headers::text), 0)
+                   coalesce(octet_length(payload::text), octet_length(payload_bytes), 0)
+                   + coalesce(octet_length(headers::text), 0)
                ) STORED,
     -- 0 new, 1 partly delivered, 2 only dead letters left, 3 finished.
     state      smallint NOT NULL DEFAULT 0 CHECK (state BETWEEN 0 AND 3),
@@ -53,6 +55,48 @@ CREATE INDEX IF NOT EXISTS outbox_by_key ON "outbox" (msg_key, seq)
     WHERE state = 0 AND seq > 0;
 -- --> statement-breakpoint
 CREATE INDEX IF NOT EXISTS outbox_done ON "outbox" (done_at, id) WHERE state = 3;
+-- --> statement-breakpoint
+-- A trigger is cheaper than CHECK constraints, which the server parses again for each statement.
+-- Those on `state` are needed, because an UPDATE that broke them would hide the row from the relay.
+CREATE OR REPLACE FUNCTION toa_outbox_check_outbox() RETURNS trigger
+LANGUAGE plpgsql AS $$
+DECLARE
+    problem text := CASE
+        WHEN length(NEW.name) NOT BETWEEN 1 AND 128 OR NEW.name COLLATE "C" ~ (CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN E'[\\u002a\\u002f\\u0020\\u0009\\u000a\\u000b\\u000c\\u000d]' ELSE E'[\\u002a\\u002f\\u0020\\u0009\\u000a\\u000b\\u000c\\u000d\\u0085\\u00a0\\u1680\\u2000\\u2001\\u2002\\u2003\\u2004\\u2005\\u2006\\u2007\\u2008\\u2009\\u200a\\u2028\\u2029\\u202f\\u205f\\u3000]' END)
+            THEN 'name must have 1 to 128 characters, without whitespace, * or /'
+        WHEN octet_length(NEW.event_id) NOT BETWEEN 1 AND 255
+            OR octet_length(NEW.msg_key) NOT BETWEEN 1 AND 255
+            THEN 'event_id and msg_key must have 1 to 255 bytes'
+        WHEN NEW.lane NOT BETWEEN 0 AND 127 THEN 'lane must be between 0 and 127'
+        WHEN json_typeof(NEW.headers::json) NOT IN ('object', 'null')
+            THEN 'headers must be a JSON object'
+        WHEN (NEW.payload IS NULL) = (NEW.payload_bytes IS NULL)
+            THEN 'set either payload or payload_bytes'
+        WHEN NEW.payload_bytes IS NOT NULL
+            AND coalesce(NEW.content_type, '') !~ '^(?=.*/)[ -~]{1,255}$'
+            THEN 'payload_bytes needs a content_type such as application/x-protobuf'
+    END;
+BEGIN
+    IF problem IS NOT NULL THEN
+        RAISE check_violation USING MESSAGE = problem;
+    END IF;
+    RETURN NEW;
+END $$;
+-- --> statement-breakpoint
+CREATE OR REPLACE TRIGGER toa_outbox_check BEFORE INSERT ON "outbox" FOR EACH ROW
+    EXECUTE FUNCTION toa_outbox_check_outbox();
+-- --> statement-breakpoint
+-- PostgreSQL 18 has a cheaper way to generate the default message id.
+DO $do$
+BEGIN
+    IF to_regprocedure('pg_catalog.uuidv7()') IS NOT NULL AND EXISTS (
+        SELECT FROM pg_attrdef JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum)
+        WHERE adrelid = '"outbox"'::regclass AND attname = 'event_id'
+            AND pg_get_expr(adbin, adrelid) LIKE '%lpad(to_hex(%gen_random_uuid()%')
+    THEN
+        ALTER TABLE "outbox" ALTER COLUMN event_id SET DEFAULT uuidv7()::text;
+    END IF;
+END $do$;
 -- --> statement-breakpoint
 -- Indexes the outstanding, dead and unroutable entries of the delivery column.
 CREATE TABLE IF NOT EXISTS outbox_deliveries (
@@ -142,73 +186,3 @@ CREATE TABLE IF NOT EXISTS "inbox" (
 );
 -- --> statement-breakpoint
 CREATE INDEX IF NOT EXISTS inbox_handled ON "inbox" (handled_at);
--- --> statement-breakpoint
--- toa-outbox migration 2: allow binary payloads
--- Nothing here reads or rewrites rows. Inserts queue behind a statement that waits for its lock, so
--- the wait is limited.
-DO $do$
-DECLARE
-    outbox_id regclass := '"outbox"';
-    replaced name;
-BEGIN
-    IF current_setting('lock_timeout') = '0' THEN
-        SET LOCAL lock_timeout = '1s';
-    END IF;
-    ALTER TABLE "outbox"
-        ADD COLUMN IF NOT EXISTS content_type text,
-        ADD COLUMN IF NOT EXISTS payload_bytes bytea;
-    -- A trigger replaces CHECK constraints, which the server parses again for each statement. Those
-    -- on `state` stay, because an UPDATE that broke them would hide the row from the relay.
-    CREATE OR REPLACE FUNCTION toa_outbox_check_outbox() RETURNS trigger
-    LANGUAGE plpgsql AS $$
-    BEGIN
-        IF octet_length(NEW.event_id) NOT BETWEEN 1 AND 255
-            OR octet_length(NEW.msg_key) NOT BETWEEN 1 AND 255
-        THEN
-            RAISE check_violation USING MESSAGE = 'event_id and msg_key must have 1 to 255 bytes';
-        ELSIF NEW.lane NOT BETWEEN 0 AND 127 THEN
-            RAISE check_violation USING MESSAGE = 'lane must be between 0 and 127';
-        ELSIF NEW.payload_bytes IS NULL THEN
-            RETURN NEW;
-        ELSIF NEW.content_type IS NULL OR NEW.content_type::text !~ '^(?=.*/)[ -~]{1,255}$' THEN
-            RAISE check_violation USING
-                MESSAGE = 'payload_bytes needs a content_type such as application/x-protobuf';
-        ELSIF NEW.payload::text NOT IN ('null', '{"payload_bytes":1e999}') THEN
-            RAISE check_violation USING MESSAGE = 'set either payload or payload_bytes, not both';
-        END IF;
-        -- Relays of version 1 cannot parse this JSON, so they leave the row for a newer one.
-        NEW.payload := '{"payload_bytes":1e999}';
-        RETURN NEW;
-    END $$;
-    CREATE OR REPLACE TRIGGER toa_outbox_check BEFORE INSERT ON "outbox" FOR EACH ROW
-        EXECUTE FUNCTION toa_outbox_check_outbox();
-    -- By definition, because a renamed or copied table has other names, and may have the user's.
-    FOR replaced IN SELECT conname FROM pg_constraint
-        WHERE conrelid = outbox_id AND pg_get_expr(conbin, conrelid, true) IN (
-            'octet_length(event_id::text) >= 1 AND octet_length(event_id::text) <= 255',
-            'octet_length(msg_key::text) >= 1 AND octet_length(msg_key::text) <= 255',
-            'lane >= 0 AND lane <= 127')
-    LOOP
-        EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', outbox_id, replaced);
-    END LOOP;
-    -- PostgreSQL 18 has a cheaper way to generate the default message id.
-    IF to_regprocedure('pg_catalog.uuidv7()') IS NOT NULL AND EXISTS (
-        SELECT FROM pg_attrdef JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum)
-        WHERE adrelid = outbox_id AND attname = 'event_id'
-            AND pg_get_expr(adbin, adrelid) LIKE '%lpad(to_hex(%gen_random_uuid()%')
-    THEN
-        ALTER TABLE "outbox" ALTER COLUMN event_id SET DEFAULT uuidv7()::text;
-    END IF;
-END $do$;
--- --> statement-breakpoint
-INSERT INTO outbox_meta AS stored (kind, name, body)
-VALUES ('registry', '{"outbox":"outbox"}', ('{"_id":{"outbox":"outbox"},"minVersion":1,"name":"shop.orders","version":2}'::jsonb || '{}')::text)
-ON CONFLICT (kind, name) DO UPDATE
-SET body = (excluded.body::jsonb || stored.body::jsonb || '{}')::text;
--- --> statement-breakpoint
-UPDATE outbox_meta SET body = jsonb_set(body::jsonb, '{version}', '2')::text
-WHERE kind = 'registry' AND name = '{"outbox":"outbox"}'
-    AND body::jsonb -> 'version' IN ('1', '{"$numberInt":"1"}', '{"$numberLong":"1"}');
--- --> statement-breakpoint
-SELECT set_config('lock_timeout', saved, true)
-FROM current_setting('toa_outbox.lock_timeout', true) AS saved WHERE saved <> '';

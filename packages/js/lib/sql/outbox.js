@@ -2,7 +2,7 @@
 
 const { createHash } = require('node:crypto')
 const { isDeepStrictEqual, types } = require('node:util')
-const { buildMessage, describe, formatKey, invalidArgument, isShortString, needsMigration, rejectBytes, validateBinary, validateHeaders, validateNotBefore } = require('../event')
+const { buildMessage, describe, formatKey, invalidArgument, isShortString, rejectBytes, validateBinary, validateHeaders, validateNotBefore } = require('../event')
 const { IdTaken } = require('../outbox')
 const { withTrace } = require('../trace')
 const { uuid7Text } = require('../uuid')
@@ -17,14 +17,8 @@ function emit(tx, event = {}, { table = 'outbox', integrity = false, ...rest } =
   return runInTransaction(tx, function* (adapter) {
     rejectUnknownOptions('emit', rest)
     const row = buildRow(event, integrity)
-    const outbox = yield* openTable(adapter, table)
-    row.payload ??= outbox.binaryMarker
     validateSize(row)
-    try {
-      return yield* writeEvent(outbox, row, event.id != null)
-    } catch (error) {
-      throw row.payload_bytes && outbox.isMissingColumn(error) ? needsMigration(table, error) : error
-    }
+    return yield* writeEvent(yield* openTable(adapter, table), row, event.id != null)
   })
 }
 
@@ -33,7 +27,6 @@ function* writeEvent(outbox, row, hasOwnId) {
   if (hasOwnId) duplicate = yield* outbox.insertEventOnce(row)
   else if (!(yield* outbox.insert(row))) duplicate = ['event_id', row.event_id]
   if (!duplicate) return row.event_id
-  // A JSON event does not name the binary columns, which a table of format version 1 lacks.
   const columns = ['name', 'msg_key', ...(row.payload_bytes ? ['content_type', 'payload_bytes'] : ['payload'])]
   const stored = yield* outbox.readEvent(columns, ...duplicate)
   // Inserting again is not safe, because the caller may have queued a ROLLBACK in the meantime.

@@ -3,7 +3,6 @@
 // Locking, isolation, character sets and session state on PostgreSQL and MySQL.
 
 const assert = require('node:assert/strict')
-const { execFileSync } = require('node:child_process')
 const { createHash, randomUUID } = require('node:crypto')
 const { readFileSync } = require('node:fs')
 const { beforeEach, test } = require('node:test')
@@ -77,20 +76,11 @@ test('bytes of any type are one binary payload', async () => {
       await assert.rejects(emit(db, { ...event, ...change }), IdTaken)
     }
     await assert.rejects(emit(db, { name: 'placed', payload: event.payload }), /TypeError: .*needs a contentType/)
-    for (const large of [{ ...event, payload: Buffer.alloc(16 << 20) }, { name: 'placed', payload: 'a'.repeat(16 << 20) }]) {
+    for (const large of [{ ...event, payload: Buffer.alloc((16 << 20) + 1) }, { name: 'placed', payload: 'a'.repeat(16 << 20) }]) {
       await assert.rejects(emit(db, large), /TypeError: .*16 MiB/)
     }
   })
   assert.deepEqual(await committed(), ['a', 'b', 'c'])
-})
-
-test('a table of format version 1 accepts only JSON', async () => {
-  const ddl = execFileSync('toa-outbox', ['init', 'js_outbox', '--print', '--migration', '1'], { encoding: 'utf8' })
-  for (const statement of ddl.match(/CREATE (TABLE IF NOT EXISTS .js_outbox[`"]|UNIQUE).*?;$/gms)) await query(statement)
-  const write = (event) => transaction((db) => emit(db, { name: 'placed', id: 'a', ...event }, { table: 'js_outbox' }))
-  for (const id of [await write({}), await write({}), undefined]) {
-    await assert.rejects(write({ id, payload: Buffer.of(1), contentType: 'a/b' }), /toa-outbox init js_outbox/)
-  }
 })
 
 test('pools and idle connections are refused', async () => {

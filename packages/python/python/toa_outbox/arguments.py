@@ -68,12 +68,6 @@ def validate_binary(payload: object, content_type: object) -> bytes:
     return bytes(payload)
 
 
-def needs_migration(outbox: str) -> RuntimeError:
-    return RuntimeError(
-        f"Cannot emit event: {outbox} does not accept binary payloads yet. Migrate it with `toa-outbox init {outbox}`."
-    )
-
-
 def with_trace(headers: Document | None) -> Document:
     """Returns `headers` with the current trace context added."""
     headers = {} if headers is None else headers

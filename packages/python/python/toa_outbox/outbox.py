@@ -17,7 +17,7 @@ from pymongo.collection import Collection
 from pymongo.database import Database
 from pymongo.errors import OperationFailure
 
-from .arguments import MISSING, Document, describe, needs_migration
+from .arguments import MISSING, Document, describe
 from .cancellation import DEFAULT_LIMIT_SECONDS, LIMIT_PARAMETER, Cancellation, deletions
 from .guard import TransactionGuard
 from .ids import uuid7
@@ -26,7 +26,6 @@ from .transactions import require_async, require_sync, require_transactions
 
 _UNAUTHORIZED = 13
 _NAMESPACE_EXISTS = 48
-_DOCUMENT_VALIDATION_FAILURE = 121
 
 # Unauthorized, CommandNotFound, InvalidOptions (mongos), CommandNotSupported, APIStrictError and
 # AtlasError (shared tiers).
@@ -161,7 +160,6 @@ class Outbox:
         Raises:
             IdTaken: A different event has this `id`. The transaction can continue.
             InvalidOperation: `session` is not in a transaction, or that ends during the call.
-            RuntimeError: The payload is binary, and the outbox has not been migrated for that.
             TypeError: An argument is a coroutine or a future, so an `await` is missing.
             ValueError: An argument is invalid.
         """
@@ -180,8 +178,7 @@ class Outbox:
                 counter = self.keys.find_one_and_update({"_id": key}, **increment, **guard.options())
                 assert counter is not None  # an upsert always returns a document
                 row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
-            with _explain_rejection(event, self.rows.name):
-                self.rows.insert_one(row, **guard.options())
+            self.rows.insert_one(row, **guard.options())
         return row_id
 
     def cancel(self, session: ClientSession, id: EventId) -> Cancellation:
@@ -314,8 +311,7 @@ class AsyncOutbox:
                 counter = await self.keys.find_one_and_update({"_id": key}, **increment, **guard.options())
                 assert counter is not None  # an upsert always returns a document
                 row.update(key=key, seq=Int64(counter["seq"]), lane=counter["lane"])
-            with _explain_rejection(event, self.rows.name):
-                await self.rows.insert_one(row, **guard.options())
+            await self.rows.insert_one(row, **guard.options())
         return row_id
 
     async def cancel(self, session: AsyncClientSession, id: EventId) -> Cancellation:
@@ -356,17 +352,6 @@ def _ignore_exists_or_unauthorized() -> Iterator[None]:
     except OperationFailure as error:
         if error.code not in (_NAMESPACE_EXISTS, _UNAUTHORIZED):
             raise
-
-
-@contextmanager
-def _explain_rejection(event: Document, collection: str) -> Iterator[None]:
-    """The validator of format version 1 rejects binary rows."""
-    try:
-        yield
-    except OperationFailure as error:
-        if error.code == _DOCUMENT_VALIDATION_FAILURE and "contentType" in event:
-            raise needs_migration(collection) from error
-        raise
 
 
 def _increment(lane: int) -> dict[str, Any]:

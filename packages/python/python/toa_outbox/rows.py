@@ -56,8 +56,7 @@ def build_event(
     if before is MISSING and after is MISSING:
         event = {"name": validate_name(name), "payload": payload, "key": to_bson(key, "key", codec)}
         if content_type is not None:
-            # This state makes relays of format version 1 leave the row for a newer one.
-            event.update(payload=validate_binary(payload, content_type), contentType=content_type, state="binary")
+            event.update(payload=validate_binary(payload, content_type), contentType=content_type)
         else:
             reject_bytes(payload)
             event["payload"] = to_bson(payload, "payload", codec)

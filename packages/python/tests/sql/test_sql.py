@@ -3,7 +3,6 @@ import base64
 import hashlib
 import json
 import re
-import subprocess
 import sys
 import unittest
 from concurrent.futures import ThreadPoolExecutor
@@ -111,21 +110,8 @@ class Sql(unittest.TestCase):
 
     def test_bytes_need_a_content_type_and_payloads_are_limited(self):
         self.assertRaisesRegex(ValueError, "needs a content_type", emit, self.db, "placed", b"a")
-        for payload, content_type in (bytes(16 << 20), "a/b"), ("a" * (16 << 20), None):
+        for payload, content_type in (bytes((16 << 20) + 1), "a/b"), ("a" * (16 << 20), None):
             self.assertRaisesRegex(ValueError, "16 MiB", emit, self.db, "placed", payload, content_type=content_type)
-
-    def test_table_of_format_version_1_accepts_only_json(self):
-        ddl = subprocess.check_output(["toa-outbox", "init", "py_outbox", "--print", "--migration", "1"], text=True)
-        create = re.search(r"(?s)(CREATE TABLE IF NOT EXISTS .py_outbox.*?);\n(?:--.*?\n)?(CREATE UNIQUE.*?;)?", ddl)
-        for statement in filter(None, create.groups()):
-            self.admin.cursor().execute(statement)
-        with self.engine().connect() as connection:
-            for source in self.db, connection:
-                for _ in range(2):
-                    emit(source, "placed", id="a", table="py_outbox")
-                with self.assertRaisesRegex(RuntimeError, "toa-outbox init py_outbox"):
-                    emit(source, "placed", b"a", content_type="a/b", id="a", table="py_outbox")
-                source.rollback()
 
     def test_cursor_keeps_its_results(self):
         cursor = self.db.cursor()

@@ -7,7 +7,7 @@ use crate::{
     model::row::{MAX_KEY_LEN, MAX_NAME_LEN},
     store::{
         copy_trigger::{CopyTrigger, Identifier, PayloadFormat},
-        sql::{Dialect, row::MAYBE_JSON},
+        sql::{Dialect, row::MAYBE_JSON, schema::not_in_name},
     },
 };
 
@@ -21,10 +21,6 @@ const OCTET_STREAM: &str = "application/octet-stream";
 
 /// MySQL's `json_valid` fails on more levels, instead of returning false.
 const MYSQL_MAX_DEPTH: usize = 100;
-
-/// [`binary_marker`](crate::store::sql::schema::binary_marker), valid in every SQL mode.
-const MYSQL_MARKER: &str =
-    r#"concat('{"', CONVERT(unhex('5c') USING utf8mb4), 'u0000":"payload_bytes"}')"#;
 
 /// Returns the select list for PostgreSQL's variables `field_texts` and `field_is_binary`.
 pub(super) fn postgres_fields(trigger: &CopyTrigger) -> String {
@@ -72,21 +68,17 @@ impl Values<'_> {
             return format!("'{DEFAULT_NAME}'");
         };
         let name = format!("substr({}, 1, {MAX_NAME_LEN})", self.label(column));
-        let spaces = (char::MIN..=char::MAX).filter(|c| c.is_whitespace());
-        let spaces = spaces.map(u32::from);
+        let forbidden = not_in_name(self.dialect);
         let name = match self.dialect {
-            // Its `[:space:]` depends on the locale.
             Dialect::Postgres => {
-                let spaces = String::from_iter(spaces.map(|code| format!(r"\\u{code:04x}")));
-                format!("regexp_replace({name} COLLATE \"C\", E'[*/{spaces}]', '_', 'g')")
+                format!("regexp_replace({name} COLLATE \"C\", {forbidden}, '_', 'g')")
             }
-            Dialect::MySql => format!("regexp_replace({name}, '[[:space:]/*]', '_')"),
+            Dialect::MySql => format!("regexp_replace({name}, {forbidden}, '_')"),
             // It has no regular expressions, and cannot nest one call for each character.
             Dialect::Sqlite => format!(
-                "(WITH RECURSIVE cleaned(name, rest) AS (SELECT {name}, '*/' || char({}) \
+                "(WITH RECURSIVE cleaned(name, rest) AS (SELECT {name}, {forbidden} \
                  UNION ALL SELECT replace(name, substr(rest, 1, 1), '_'), substr(rest, 2) \
-                 FROM cleaned WHERE rest <> '') SELECT name FROM cleaned WHERE rest = '')",
-                Vec::from_iter(spaces.map(|code| code.to_string())).join(",")
+                 FROM cleaned WHERE rest <> '') SELECT name FROM cleaned WHERE rest = '')"
             ),
         };
         format!("coalesce(nullif({name}, ''), '{DEFAULT_NAME}')")
@@ -146,12 +138,12 @@ impl Values<'_> {
             ),
         };
         let is_json = format!("{value} IS NULL OR {is_json}");
-        let (placeholder, raw) = match self.dialect {
-            Dialect::Postgres => ("'null'", format!("{text}::bytea")),
-            Dialect::MySql => (MYSQL_MARKER, format!("CAST({value} AS binary)")),
-            Dialect::Sqlite => ("'null'", value),
+        let raw = match self.dialect {
+            Dialect::Postgres => format!("{text}::bytea"),
+            Dialect::MySql => format!("CAST({value} AS binary)"),
+            Dialect::Sqlite => value,
         };
-        let payload = format!("CASE WHEN {is_json} THEN {json} ELSE {placeholder} END");
+        let payload = format!("CASE WHEN {is_json} THEN {json} END");
         [
             self.dialect.cast(&payload, "json"),
             content_type,

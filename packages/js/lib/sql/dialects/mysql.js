@@ -4,7 +4,6 @@ const { noTransactionError, unwrapError } = require('../errors')
 const { Table, valueOf } = require('./table')
 
 const BAD_NULL = '1048'
-const BAD_FIELD = '1054'
 const DUPLICATE_ENTRY = '1062'
 const NO_SUCH_TABLE = '1146'
 const UNSUPPORTED_PREPARED_STATEMENT = '1295'
@@ -21,7 +20,6 @@ const FOUND_ID = `nullif(${FOUND}, 0)`
 
 class MysqlTable extends Table {
   encoding = 'base64'
-  binaryMarker = '{"\\u0000":"payload_bytes"}'
   now = "(timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(3)) DIV 1000)"
 
   // Binding on the server would leave prepared statements in the session.
@@ -29,7 +27,6 @@ class MysqlTable extends Table {
   decodeBytes = (parameter) => `from_base64(${parameter})`
   decodeText = (parameter) => `CONVERT(from_base64(${parameter}) USING utf8mb4)`
   encodeColumn = (column) => `to_base64(${column})`
-  isMissingColumn = (error) => unwrapError(error).code === BAD_FIELD
 
   constructor(adapter, name) {
     super(adapter, name, '`')

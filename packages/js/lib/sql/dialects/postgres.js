@@ -1,10 +1,9 @@
 'use strict'
 
-const { noTransactionError, unwrapError } = require('../errors')
+const { noTransactionError } = require('../errors')
 const { Table, valueOf } = require('./table')
 
 const JSON_COLUMNS = ['headers', 'payload']
-const UNDEFINED_COLUMN = '42703'
 
 // The setting ends with the transaction, so in autocommit mode the next statement does not see it.
 const MARK_TRANSACTION = "SELECT set_config('toa_outbox.in_transaction', 'on', true)"
@@ -12,15 +11,12 @@ const IN_TRANSACTION = "current_setting('toa_outbox.in_transaction', true) = 'on
 
 class PostgresTable extends Table {
   encoding = 'base64'
-  /** The `payload` of a binary row. Relays of format version 1 cannot parse it, and leave the row for a newer one. */
-  binaryMarker = '{"payload_bytes":1e999}'
   now = '(floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint)'
 
   addParameter = (value, parameters) => `$${parameters.push(value)}`
   decodeBytes = (parameter) => `decode(${parameter}, 'base64')`
   decodeText = (parameter) => `convert_from(${this.decodeBytes(parameter)}, 'UTF8')`
-  encodeColumn = (column) => `encode(${column === 'payload_bytes' ? column : `convert_to(${column}::text, 'UTF8')`}, 'base64')`
-  isMissingColumn = (error) => unwrapError(error).code === UNDEFINED_COLUMN;
+  encodeColumn = (column) => `encode(${column === 'payload_bytes' ? column : `convert_to(${column}::text, 'UTF8')`}, 'base64')`;
 
   /** Returns false if the value of column `unique` is taken. The transaction stays usable. */
   *insert(row, unique, condition = 'true', conditionValues = []) {

@@ -9,13 +9,11 @@ const CHECK = { execute: 'BEGIN /* toa-outbox expects this to fail */' }
 
 class SqliteTable extends Table {
   encoding = 'hex'
-  binaryMarker = '{"\\u0000":"payload_bytes"}'
   now = "(CAST(round((julianday('now') - 2440587.5) * 86400000) AS integer))"
 
   decodeBytes = (parameter) => `unhex(${parameter})`
   decodeText = (parameter) => `CAST(unhex(${parameter}) AS text)`
   encodeColumn = (column) => `iif(${column} IS NULL, NULL, hex(${column}))`
-  isMissingColumn = (error) => unwrapError(error).message.includes(' has no column named ')
 
   constructor(adapter, name) {
     if (name.includes('.')) throw new TypeError(`table must be without a schema on SQLite, but is '${name}'`)

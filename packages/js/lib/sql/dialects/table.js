@@ -11,7 +11,7 @@
 // placeholder syntax alters.
 
 /**
- * A dialect defines `encoding`, `now` and `binaryMarker`; the SQL fragments `addParameter`,
+ * A dialect defines `encoding` and `now`; the SQL fragments `addParameter`,
  * `decodeText`, `decodeBytes` and `encodeColumn`; and the steps `insert`, `insertEventOnce`,
  * `deleteEvent`, `readColumns` and `createInbox`, which PostgresTable documents.
  */

@@ -8,21 +8,14 @@ from datetime import datetime
 from typing import Any
 from uuid import UUID
 
-from ..arguments import Document, id_taken, invalid_argument, needs_migration
+from ..arguments import Document, id_taken, invalid_argument
 from ..cancellation import Cancellation
 from .adapters.base import Adapter, Operation
 from .calls import call, call_async
 from .database import Table, to_bytes
-from .errors import is_missing_column
 from .rows import build_row, encode_id
 
 _MAX_BYTES = 16 << 20
-
-# The `payload` of a binary row. Relays of format version 1 cannot parse it, and leave the row for a newer one.
-_BINARY_MARKERS = {
-    "postgres": '{"payload_bytes":1e999}',
-    **dict.fromkeys(["mysql", "sqlite"], r'{"\u0000":"payload_bytes"}'),
-}
 
 
 def emit(
@@ -60,8 +53,7 @@ def emit(
 
     Raises:
         IdTaken: A different event has this `id`. The transaction can continue.
-        RuntimeError: The connection is not in a transaction, or the payload is binary and the table
-            has not been migrated for that.
+        RuntimeError: The connection is not in a transaction.
         TypeError: `connection` is async or not supported, or an `await` is missing.
         ValueError: An argument is invalid. No statement was run.
     """
@@ -115,20 +107,12 @@ def cancel_async(connection: Any, id: str | UUID, *, table: str = "outbox") -> C
 
 def _emit(table: str, row: dict[str, Any], *, has_own_id: bool) -> Operation[str]:
     async def operation(adapter: Adapter) -> str:
-        outbox, event_id, is_binary = Table(adapter, table), str(row["event_id"]), "payload_bytes" in row
-        if is_binary:
-            row["payload"] = _BINARY_MARKERS[outbox.dialect]
+        outbox, event_id = Table(adapter, table), str(row["event_id"])
         if sum(len(to_bytes(row.get(column))) for column in ("headers", "payload", "payload_bytes")) > _MAX_BYTES:
             raise invalid_argument(
                 "payload and headers are larger than 16 MiB. Store the data elsewhere, and emit its id."
             )
-        try:
-            is_stored = await outbox.in_transaction(lambda: _write_event(outbox, row, has_own_id=has_own_id))
-        except Exception as error:
-            if is_binary and is_missing_column(error):
-                raise needs_migration(table) from error
-            raise
-        if not is_stored:
+        if not await outbox.in_transaction(lambda: _write_event(outbox, row, has_own_id=has_own_id)):
             raise id_taken(event_id, table)
         return event_id
 
@@ -156,7 +140,6 @@ async def _delete_event(outbox: Table, event_id: str) -> bool:
 
 async def _write_event(outbox: Table, row: dict[str, Any], *, has_own_id: bool) -> bool:
     """Inserts the row unless its id is stored. Returns False if a different event has that id."""
-    # A JSON event does not name the binary columns, which a table of format version 1 lacks.
     columns = ["name", "msg_key", *(["content_type", "payload_bytes"] if "payload_bytes" in row else ["payload"])]
     # On MySQL, a failed insert keeps locks that block other inserts, so look first.
     found = await outbox.find_event(row["event_id"]) if has_own_id and outbox.dialect == "mysql" else None
@@ -188,6 +171,8 @@ async def _read_event(
 
 def _canonical(column: str, value: Any) -> bytes | None:
     """Ignores the field order and whitespace of JSON. Unlike `==`, it distinguishes `true` from `1`."""
+    if value is None:
+        return None
     if column == "payload":
         return json.dumps(json.loads(to_bytes(value)), sort_keys=True).encode()
-    return None if value is None else to_bytes(value)
+    return to_bytes(value)

@@ -13,7 +13,10 @@ CREATE TABLE IF NOT EXISTS {schema}`{table}` (
     -- The message id.
     event_id   varchar(255) NOT NULL DEFAULT (uuid()) CHECK (length(event_id) BETWEEN 1 AND 255),
     name       text NOT NULL,
-    payload    longtext NOT NULL CHECK (json_valid(payload)),
+    -- A row has either a JSON payload, or bytes with their content type.
+    payload    longtext CHECK (json_valid(payload)),
+    content_type text,
+    payload_bytes longblob,
     headers    longtext CHECK (json_valid(headers)),
     msg_key    varchar(255) CHECK (length(msg_key) BETWEEN 1 AND 255),
     -- All times are Unix milliseconds.
@@ -24,12 +27,27 @@ CREATE TABLE IF NOT EXISTS {schema}`{table}` (
     lane       smallint NOT NULL DEFAULT (floor(rand() * 128)) CHECK (lane BETWEEN 0 AND 127),
     created_at bigint NOT NULL DEFAULT {now},
     pending    bigint AS (greatest(created_at, coalesce(not_before, created_at))) STORED,
-    size       bigint AS (length(payload) + coalesce(length(headers), 0)) STORED,
+    size       bigint AS (
+                   coalesce(length(payload), length(payload_bytes), 0) + coalesce(length(headers), 0)
+               ) STORED,
     -- 0 new, 1 partly delivered, 2 only dead letters left, 3 finished.
     state      smallint NOT NULL DEFAULT 0 CHECK (state BETWEEN 0 AND 3),
     delivery   mediumtext,
     done_at    bigint,
     CHECK (state = 0 OR delivery IS NOT NULL),
+    -- An error shows only the name of its constraint. Names with this prefix follow a renamed table.
+    CONSTRAINT {table}_chk_name_1_to_128_chars CHECK (char_length(name) BETWEEN 1 AND 128),
+    CONSTRAINT {table}_chk_name_no_whitespace CHECK (
+        -- MariaDB takes U+180E for a space.
+        replace(name, CONVERT(x'e1a08e' USING utf8mb4), '') NOT REGEXP '[[:space:]]'
+    ),
+    CONSTRAINT {table}_chk_name_no_star_slash CHECK (instr(name, '*') + instr(name, '/') = 0),
+    CONSTRAINT {table}_chk_headers_are_object CHECK (json_type(headers) IN ('OBJECT', 'NULL')),
+    CONSTRAINT {table}_chk_payload_or_bytes CHECK ((payload IS NULL) <> (payload_bytes IS NULL)),
+    CONSTRAINT {table}_chk_bytes_content_type CHECK (payload_bytes IS NULL OR (
+        instr(coalesce(content_type, ''), '/') > 0 AND length(content_type) <= 255
+        AND content_type NOT REGEXP '[^ -~]'
+    )),
     UNIQUE KEY {table}_by_event (event_id),
     KEY {table}_due (state, pending, id),
     KEY {table}_new (state, not_before, id),

@@ -15,21 +15,25 @@ CREATE TABLE IF NOT EXISTS {schema}"{table}" (
     event_id   varchar(255) COLLATE "C" NOT NULL DEFAULT (
                    lpad(to_hex({now}), 12, '0')
                    || '7' || substr(replace(gen_random_uuid()::text, '-', ''), 14)
-               )::uuid::text CHECK (octet_length(event_id) BETWEEN 1 AND 255),
+               )::uuid::text,
     name       text NOT NULL,
-    payload    json NOT NULL,
+    -- A row has either a JSON payload, or bytes with their content type.
+    payload    json,
+    content_type text,
+    payload_bytes bytea,
     headers    json,
-    msg_key    varchar(255) COLLATE "C" CHECK (octet_length(msg_key) BETWEEN 1 AND 255),
+    msg_key    varchar(255) COLLATE "C",
     -- All times are Unix milliseconds.
     not_before bigint,
     digest     text,
     -- Writers do not set the remaining columns.
     seq        bigint,
-    lane       smallint NOT NULL DEFAULT floor(random() * 128) CHECK (lane BETWEEN 0 AND 127),
+    lane       smallint NOT NULL DEFAULT floor(random() * 128),
     created_at bigint NOT NULL DEFAULT {now},
     pending    bigint GENERATED ALWAYS AS (greatest(created_at, not_before)) STORED,
     size       bigint GENERATED ALWAYS AS (
-                   octet_length(payload::text) + coalesce(octet_length(headers::text), 0)
+                   coalesce(octet_length(payload::text), octet_length(payload_bytes), 0)
+                   + coalesce(octet_length(headers::text), 0)
                ) STORED,
     -- 0 new, 1 partly delivered, 2 only dead letters left, 3 finished.
     state      smallint NOT NULL DEFAULT 0 CHECK (state BETWEEN 0 AND 3),
@@ -47,6 +51,47 @@ CREATE INDEX IF NOT EXISTS {table}_new ON {schema}"{table}" (not_before, id) WHE
 CREATE INDEX IF NOT EXISTS {table}_by_key ON {schema}"{table}" (msg_key, seq)
     WHERE state = 0 AND seq > 0;
 CREATE INDEX IF NOT EXISTS {table}_done ON {schema}"{table}" (done_at, id) WHERE state = 3;
+
+-- A trigger is cheaper than CHECK constraints, which the server parses again for each statement.
+-- Those on `state` are needed, because an UPDATE that broke them would hide the row from the relay.
+CREATE OR REPLACE FUNCTION {schema}toa_outbox_check_{table}() RETURNS trigger
+LANGUAGE plpgsql AS $$
+DECLARE
+    problem text := CASE
+        WHEN length(NEW.name) NOT BETWEEN 1 AND 128 OR NEW.name COLLATE "C" ~ {not_in_name}
+            THEN 'name must have 1 to 128 characters, without whitespace, * or /'
+        WHEN octet_length(NEW.event_id) NOT BETWEEN 1 AND 255
+            OR octet_length(NEW.msg_key) NOT BETWEEN 1 AND 255
+            THEN 'event_id and msg_key must have 1 to 255 bytes'
+        WHEN NEW.lane NOT BETWEEN 0 AND 127 THEN 'lane must be between 0 and 127'
+        WHEN json_typeof(NEW.headers::json) NOT IN ('object', 'null')
+            THEN 'headers must be a JSON object'
+        WHEN (NEW.payload IS NULL) = (NEW.payload_bytes IS NULL)
+            THEN 'set either payload or payload_bytes'
+        WHEN NEW.payload_bytes IS NOT NULL
+            AND coalesce(NEW.content_type, '') !~ '^(?=.*/)[ -~]{1,255}$'
+            THEN 'payload_bytes needs a content_type such as application/x-protobuf'
+    END;
+BEGIN
+    IF problem IS NOT NULL THEN
+        RAISE check_violation USING MESSAGE = problem;
+    END IF;
+    RETURN NEW;
+END $$;
+CREATE OR REPLACE TRIGGER toa_outbox_check BEFORE INSERT ON {schema}"{table}" FOR EACH ROW
+    EXECUTE FUNCTION {schema}toa_outbox_check_{table}();
+
+-- PostgreSQL 18 has a cheaper way to generate the default message id.
+DO $do$
+BEGIN
+    IF to_regprocedure('pg_catalog.uuidv7()') IS NOT NULL AND EXISTS (
+        SELECT FROM pg_attrdef JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum)
+        WHERE adrelid = '{schema}"{table}"'::regclass AND attname = 'event_id'
+            AND pg_get_expr(adbin, adrelid) LIKE '%lpad(to_hex(%gen_random_uuid()%')
+    THEN
+        ALTER TABLE {schema}"{table}" ALTER COLUMN event_id SET DEFAULT uuidv7()::text;
+    END IF;
+END $do$;
 
 -- Indexes the outstanding, dead and unroutable entries of the delivery column.
 CREATE TABLE IF NOT EXISTS {schema}{table}_deliveries (

@@ -18,7 +18,10 @@ CREATE TABLE IF NOT EXISTS "{table}" (
                    random() & 0xfff, 0x8000 | (random() & 0x3fff), random() & 0xffffffffffff
                )) CHECK (length(CAST(event_id AS blob)) BETWEEN 1 AND 255),
     name       text NOT NULL,
-    payload    text NOT NULL CHECK (json_valid(payload)),
+    -- A row has either a JSON payload, or bytes with their content type.
+    payload    text CHECK (payload IS NULL OR json_valid(payload)),
+    content_type text,
+    payload_bytes blob,
     headers    text CHECK (headers IS NULL OR json_valid(headers)),
     msg_key    text CHECK (length(CAST(msg_key AS blob)) BETWEEN 1 AND 255),
     -- All times are Unix milliseconds.
@@ -29,7 +32,10 @@ CREATE TABLE IF NOT EXISTS "{table}" (
     lane       integer NOT NULL DEFAULT (random() & 127) CHECK (lane BETWEEN 0 AND 127),
     created_at integer NOT NULL DEFAULT {now},
     pending    integer AS (max(created_at, coalesce(not_before, created_at))) STORED,
-    size       integer AS (length(CAST(payload || coalesce(headers, '') AS blob))) STORED,
+    size       integer AS (
+                   coalesce(length(CAST(payload AS blob)), length(payload_bytes), 0)
+                   + coalesce(length(CAST(headers AS blob)), 0)
+               ) STORED,
     -- 0 new, 1 partly delivered, 2 only dead letters left, 3 finished.
     state      integer NOT NULL DEFAULT 0 CHECK (state BETWEEN 0 AND 3),
     delivery   text,
@@ -71,7 +77,18 @@ CREATE INDEX IF NOT EXISTS {table}_deliveries_unroutable
 CREATE TABLE IF NOT EXISTS {table}_usage (bytes integer NOT NULL, max_bytes integer) STRICT;
 INSERT INTO {table}_usage (bytes) SELECT 0 WHERE NOT EXISTS (SELECT 1 FROM {table}_usage);
 UPDATE {table}_usage SET bytes = (SELECT coalesce(sum(size), 0) FROM "{table}" WHERE state < 3);
+-- Unlike a constraint, this also fails an INSERT OR IGNORE.
 CREATE TRIGGER IF NOT EXISTS {table}_inserted AFTER INSERT ON "{table}" WHEN NEW.state < 3 BEGIN
+    SELECT RAISE(ABORT, 'name must have 1 to 128 characters, without whitespace, * or /')
+    WHERE length(NEW.name) NOT BETWEEN 1 AND 128
+        OR NEW.name GLOB '*[' || {not_in_name} || ']*';
+    SELECT RAISE(ABORT, 'headers must be a JSON object')
+    WHERE json_type(NEW.headers) NOT IN ('object', 'null');
+    SELECT RAISE(ABORT, 'set either payload or payload_bytes')
+    WHERE (NEW.payload IS NULL) = (NEW.payload_bytes IS NULL);
+    SELECT RAISE(ABORT, 'payload_bytes needs a content_type such as application/x-protobuf')
+    WHERE NEW.payload_bytes IS NOT NULL AND (instr(coalesce(NEW.content_type, ''), '/') = 0
+        OR NEW.content_type GLOB '*[^ -~]*' OR length(NEW.content_type) > 255);
     UPDATE {table}_usage SET bytes = bytes + NEW.size;
     SELECT RAISE(ABORT, 'the outbox is full') FROM {table}_usage WHERE bytes > max_bytes;
 END;

@@ -1,0 +1,39 @@
+//! The migration runner, with a migration that exists only in tests.
+
+use super::*;
+use crate::store::{DdlOptions, ddl, migration::FUTURE_MIGRATION};
+
+const COUNT_NOTES: &str = "SELECT count(*) FROM tea_pots_outbox_notes";
+
+#[store_test(mongodb, sql, pgbouncer)]
+#[tokio::test]
+async fn migration_is_repeatable_and_keeps_the_rows() {
+    let fixture = Fixture::new().await;
+    let (ids, schema) = (fixture.fill(2).await, fixture.store.schema());
+    for _ in 0..2 {
+        schema.migrate(&[FUTURE_MIGRATION]).await.unwrap();
+        schema.init(INIT).await.unwrap();
+    }
+    if let Some(database) = fixture.sql() {
+        assert_eq!(database.count(COUNT_NOTES).await, 0);
+    }
+    assert_eq!(fixture.due().await, ids);
+}
+
+#[store_test(sql)]
+#[tokio::test]
+async fn migration_is_printed_alone() {
+    let fixture = Fixture::new().await;
+    let database = fixture.sql().unwrap();
+    let options = DdlOptions {
+        migrations: &[FUTURE_MIGRATION],
+        ordered: true,
+        inbox: Some("inbox"),
+        name: None,
+        retention: None,
+    };
+    let statements = ddl(&database.url, None, &[OUTBOX.into()], &options).unwrap();
+    assert_eq!(statements.len(), 1, "{statements:?}");
+    database.execute(&statements[0]).await;
+    assert_eq!(database.count(COUNT_NOTES).await, 0);
+}
