@@ -170,6 +170,33 @@ async fn columns_of_any_name_and_type_are_mapped() {
     assert_eq!(json!(headers), expected);
 }
 
+/// One row is written before the trigger exists, because the copy has its own statement.
+#[store_test(sql)]
+#[tokio::test]
+async fn generated_columns_are_copied() {
+    for kind in ["VIRTUAL", "STORED"] {
+        let fields = ["id", "aggregatetype", "aggregateid", "type", "payload"];
+        let columns = fields.iter().zip(1..).map(|(field, start)| {
+            format!("{field} text GENERATED ALWAYS AS (substr(digits, {start})) {kind}")
+        });
+        let columns = format!("digits text, {}", Vec::from_iter(columns).join(", "));
+        let (mut fixture, _) = setup(&columns).await;
+        let insert = "INSERT INTO legacy (digits) VALUES ('123456')";
+        fixture.database.execute(insert).await;
+        let init = init_with(&["--unsent", "true", "--order-by=id"]);
+        fixture.run(&init).await;
+        fixture.database.execute(insert).await;
+
+        let messages = deliver(&mut fixture).await;
+        assert_eq!(messages.len(), 2);
+        let headers = json!({ "id": "123456", "aggregatetype": "23456", "aggregateid": "3456", "type": "456" });
+        for message in messages {
+            let actual = ["headers", "entity", "label", "body"].map(|field| &message[field]);
+            assert_eq!(json!(actual), json!([headers, "3456", "456", 56]), "{kind}");
+        }
+    }
+}
+
 #[store_test(mysql, mariadb)]
 #[tokio::test]
 async fn other_character_sets_are_converted() {

@@ -45,6 +45,7 @@ BEGIN
         LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
         SET datestyle = iso SET timezone = utc AS %L
     $create$, format($function$%s
+            computed text;
         BEGIN
             BEGIN
                 EXECUTE %L INTO field_texts, field_is_binary USING NEW;
@@ -53,10 +54,25 @@ BEGIN
                     'cannot copy from %%s: %%s; repeat `toa-outbox init --from` with the new columns',
                     TG_TABLE_NAME, SQLERRM);
             END;
+            -- A trigger sees virtual columns as null, so it has to compute them.
+            IF array_position(field_texts, NULL) IS NOT NULL THEN
+                SELECT string_agg(CASE attgenerated
+                    WHEN 'v' THEN format('(%%s)::%%s AS %%I',
+                        pg_get_expr(adbin, adrelid), format_type(atttypid, atttypmod), attname)
+                    ELSE quote_ident(attname) END, ', ') INTO computed
+                FROM pg_attribute LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
+                WHERE attrelid = TG_RELID AND attnum > 0 AND NOT attisdropped
+                HAVING bool_or(attgenerated = 'v');
+                IF FOUND THEN
+                    EXECUTE %L || computed || ' FROM (SELECT ($1).*) stored) inserted'
+                    INTO field_texts, field_is_binary USING NEW;
+                END IF;
+            END IF;
             %s
             RETURN NULL;
         END$function$,
-        variables, 'SELECT ' || fields || ' FROM (SELECT ($1).*) inserted', copy_row));
+        variables, 'SELECT ' || fields || ' FROM (SELECT ($1).*) inserted',
+        'SELECT ' || fields || ' FROM (SELECT ', copy_row));
     -- It runs as a superuser only if the outbox's owner could not do its work.
     SELECT * INTO target FROM pg_class WHERE oid = outbox_id;
     IF current_setting('is_superuser')::boolean AND NOT target.relforcerowsecurity
