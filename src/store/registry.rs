@@ -15,6 +15,8 @@
 #[cfg(feature = "sidecar")]
 mod admin;
 mod consumers;
+#[cfg(feature = "sql")]
+mod copies;
 mod edit;
 mod health;
 mod manifest;
@@ -45,6 +47,8 @@ use crate::{
 use edit::{EditResult, array, entries_for, remove_entries, set_default};
 
 pub(crate) use consumers::ConsumerHistory;
+#[cfg(feature = "sql")]
+pub(super) use copies::merge_copies;
 pub(crate) use health::{HealthIssue, ISSUE_TTL};
 pub(crate) use manifest::Author;
 pub(crate) use records::RegistrationId;

@@ -22,6 +22,7 @@ pub(super) mod ddl;
 mod deliveries;
 mod dialect;
 mod driver;
+mod duplicates;
 mod file;
 mod idle;
 mod indexes;

@@ -21,6 +21,7 @@ mod plans;
 mod pooler;
 mod privileges;
 mod replay;
+mod restore;
 mod reused_ids;
 mod schema;
 mod sqlite;

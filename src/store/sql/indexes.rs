@@ -2,7 +2,9 @@
 //!
 //! Names prove nothing: a renamed table keeps those of its indexes, and a copy gets new ones.
 
-use super::{Dialect, NO_PARAMS, Params, SqlDatabase, Table, schema::Section, session::Session};
+use super::{
+    Dialect, NO_PARAMS, Params, SqlDatabase, Table, duplicates, schema::Section, session::Session,
+};
 use crate::{error::Result, model::lock::lock};
 
 const OPERATION: &str = "reading the indexes";
@@ -236,6 +238,9 @@ impl SqlDatabase {
                 continue;
             }
             let table = format!("{table}{}", index.table);
+            if self.dialect == Dialect::Postgres && index.is_unique() {
+                duplicates::resolve(session, &table, index.columns).await?;
+            }
             let (quoted, definition) = (self.dialect.quote(&table), index.definition());
             let sql = if self.dialect == Dialect::MySql && index.name == PRIMARY_KEY {
                 format!("ALTER TABLE {quoted} ADD PRIMARY KEY {definition}")

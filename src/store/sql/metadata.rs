@@ -32,7 +32,7 @@ use crate::{
 
 // The values of the `kind` column.
 pub(super) const REGISTRY: &str = "registry";
-const MEMBERS: &str = "members";
+pub(super) const MEMBERS: &str = "members";
 const STATS: &str = "stats";
 #[cfg(feature = "sidecar")]
 const ACTIONS: &str = "actions";
