@@ -34,6 +34,7 @@ name = "kafka"
 kind = "kafka"
 events = ["*"]
 brokers = ["localhost:9092"]
+order = "none"
 properties = { "builtin.features" = "gzip,lz4,snappy,zstd,ssl,sasl_plain,sasl_scram" }
 
 [[sink]]

@@ -63,9 +63,8 @@ impl Sink {
             Self::Kafka { brokers, .. } => format!("kind = 'kafka'\nbrokers = ['{brokers}']"),
             Self::Hook(url) => format!("kind = 'http'\nurl = '{url}'"),
         };
-        let order = self.order().map(|order| format!("order = '{order}'\n"));
-        let (name, order) = (self.name(), order.unwrap_or_default());
-        format!("[[sink]]\nname = '{name}'\n{settings}\n{order}")
+        let (name, order) = (self.name(), self.order().unwrap_or("none"));
+        format!("[[sink]]\nname = '{name}'\n{settings}\norder = '{order}'\n")
     }
 }
 

@@ -325,11 +325,23 @@ impl<D> Builder<D> {
 
     fn validate(&self) -> Result<()> {
         let mut names = HashSet::new();
-        for SinkSpec { name, patterns, .. } in &self.sinks {
+        for SinkSpec {
+            name,
+            patterns,
+            options,
+            ..
+        } in &self.sinks
+        {
             let problem = match name_error(name) {
                 Some(problem) => Some(problem),
                 None if !names.insert(name) => Some("duplicate sink name"),
                 None if patterns.is_empty() => Some("expected at least one event pattern"),
+                None if options.requires_order => Some(
+                    "this sink requires an order, because sharing a partition does not order \
+                     events; add it with `sink_with` and `SinkOptions::key_order()` for the order \
+                     of each key, `commit_order()` for that of the whole outbox, or `new()` if \
+                     consumers accept any order",
+                ),
                 None => None,
             };
             if let Some(problem) = problem {

@@ -49,6 +49,9 @@ pub(super) trait Table: DeserializeOwned {
     /// are retried forever by default.
     const DESTINATION: Option<&'static str> = None;
 
+    /// Whether `order` has no default, because the destination's users would assume one.
+    const REQUIRES_ORDER: bool = false;
+
     /// The `tracing` targets of a client library that logs secrets. Their events are dropped, so
     /// the sink must log the relevant errors itself.
     const SECRET_LOG_TARGETS: &'static [&'static str] = &[];
@@ -70,6 +73,8 @@ pub(crate) struct Kind {
     pub(crate) name: &'static str,
     /// See [`Table::DESTINATION`].
     pub(crate) destination: Option<&'static str>,
+    /// See [`Table::REQUIRES_ORDER`].
+    pub(crate) requires_order: bool,
     /// See [`Table::SECRET_LOG_TARGETS`].
     pub(crate) secret_log_targets: &'static [&'static str],
     pub(crate) keys: fn() -> &'static [&'static str],
@@ -82,6 +87,7 @@ impl Kind {
         Self {
             name: T::KIND,
             destination: T::DESTINATION,
+            requires_order: T::REQUIRES_ORDER,
             secret_log_targets: T::SECRET_LOG_TARGETS,
             keys: de::keys::<T>,
             load: |table, context| {

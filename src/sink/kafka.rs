@@ -22,7 +22,7 @@ use self::{monitor::Monitor, producer::Producer};
 use super::{BatchError, Limits, Outcome, Sink, options::SinkOptions};
 use crate::{
     error::Error,
-    model::{retry::RetryPolicy, sink::HealthIssue},
+    model::sink::HealthIssue,
     routing::{format::Format, message::Message},
 };
 
@@ -60,8 +60,14 @@ const BATCH_BYTES: usize = 512 * 1024;
 /// | A policy violation | `Throttled` |
 /// | An oversized or invalid record, or an illegal topic name | `Reject` |
 ///
-/// By default, messages are [retried forever](RetryPolicy::forever). Credential files are read
-/// again on [`reload`](Sink::reload), and while the sink cannot connect.
+/// Credential files are read again on [`reload`](Sink::reload), and while the sink cannot connect.
+///
+/// # Order
+///
+/// Sharing a partition does not order events, so this sink has no default options, and opening an
+/// outbox fails if it was added with [`Builder::sink`](crate::Builder::sink). Pass it to
+/// [`Builder::sink_with`](crate::Builder::sink_with), with [`SinkOptions::key_order`],
+/// [`SinkOptions::commit_order`], or [`SinkOptions::new`] for no order.
 pub struct Kafka {
     /// The current producer. Dropping this receiver stops it, without blocking.
     producer: watch::Receiver<Arc<Producer>>,
@@ -104,7 +110,10 @@ impl Sink for Kafka {
     }
 
     fn default_options(&self) -> SinkOptions {
-        SinkOptions::new().retry(RetryPolicy::forever())
+        SinkOptions {
+            requires_order: true,
+            ..SinkOptions::new()
+        }
     }
 
     fn readiness(&self) -> Option<watch::Receiver<bool>> {

@@ -28,6 +28,8 @@ const ORDERED_MAX_ATTEMPTS: u32 = 5;
 pub struct SinkOptions {
     pub(crate) retry: RetryPolicy,
     pub(crate) order: Order,
+    /// Set in the default options of a sink whose user has to choose the order.
+    pub(crate) requires_order: bool,
     pub(crate) kind: SinkKind,
     /// How long a route stays registered while no instance serves it, if not the default.
     pub(crate) grace: Option<Duration>,

@@ -31,6 +31,11 @@ use crate::{
 
 const DEFAULT_RATE_WINDOW: Duration = Duration::from_secs(60);
 
+const ORDER_REQUIRED: &str = "this kind of sink requires `order`, because sharing a partition \
+    does not order events; set \"key\" for the order of each key (needs an ordered outbox), \
+    \"commit\" for the order of the whole outbox (one instance sends), \"audit\" for that without \
+    dead letters, or \"none\" if consumers accept any order (the fastest)";
+
 #[derive(Default, Deserialize)]
 #[serde(default, expecting = "a [[sink]] table")]
 pub(super) struct SinkTable {
@@ -222,6 +227,9 @@ impl SinkTable {
             settings,
         };
         let target = (kind.load)(table, &context)?;
+        if kind.requires_order && self.order.is_none() {
+            return Err(section.error("order", ORDER_REQUIRED));
+        }
         let order = self.order.unwrap_or(Order::None);
         let (mut options, default_start, default_retry) = match order {
             Order::None if is_broker => (SinkOptions::new(), Start::Backlog, Retry::Forever),

@@ -69,6 +69,7 @@ struct Cluster {
 impl Table for KafkaTable {
     const KIND: &'static str = "kafka";
     const DESTINATION: Option<&'static str> = Some("topic");
+    const REQUIRES_ORDER: bool = true;
 
     fn build(self, context: &Context<'_>) -> Result<Box<dyn Target>> {
         let section = context.section;

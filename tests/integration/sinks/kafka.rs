@@ -27,7 +27,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Uses MongoDB. `keys` are further keys of the sink's table.
+    /// Uses MongoDB. `keys` are further keys of the sink's table, by default with no order.
     async fn new(brokers: &[String], keys: &str) -> Self {
         Self::with_store(None, brokers, keys).await
     }
@@ -38,6 +38,9 @@ impl Fixture {
             "[[sink]]\nname = 'events'\nkind = 'kafka'\nbrokers = {brokers:?}\n\
              topic = '{prefix}.{{label}}'\n{keys}\n"
         );
+        if !keys.contains("order =") {
+            store.config += "order = 'none'\n";
+        }
         Self { store, prefix }
     }
 

@@ -17,8 +17,9 @@ async fn inboxes_accept_messages_of_every_client() {
     let kafka = kafka::shared().await;
     let (address, topic) = (&kafka.brokers()[0], &unique("inbox"));
     kafka.create_topic(topic, 1).await;
-    let sink =
-        format!("kind = 'kafka'\nevents = ['*']\nbrokers = ['{address}']\ntopic = '{topic}'");
+    let sink = format!(
+        "kind = 'kafka'\norder = 'none'\nevents = ['*']\nbrokers = ['{address}']\ntopic = '{topic}'"
+    );
     let relayed = Relayed::to(&format!(
         "[[sink]]\nname = 'plain'\n{sink}\n[[sink]]\nname = 'cloud'\ncloud_events = true\n{sink}"
     ))

@@ -1,6 +1,7 @@
 //! The keys of the sink, and `check`.
 
 use test_support::{kafka::shared, sql::Engine};
+use toa_outbox::{Component, Kafka, Settings, SqlOutbox};
 
 use super::Fixture;
 
@@ -44,6 +45,24 @@ async fn invalid_keys_are_explained() {
             "{error}"
         );
     }
+}
+
+#[tokio::test]
+async fn order_is_required() {
+    let mut store = offline("").await.store;
+    store.config = store.config.replace("order = 'none'\n", "");
+    let error = store.run("config").await.assert_code(2).stderr;
+    for text in ["`sink[0].order`", "\"key\"", "\"commit\"", "\"none\""] {
+        assert!(error.contains(text), "{error}");
+    }
+
+    let pool = sqlx::SqlitePool::connect(&store.settings[0].1).await;
+    let orders = Component::new("shop", "orders");
+    let kafka = Kafka::builder(["127.0.0.1:1"]).build().unwrap();
+    let builder = SqlOutbox::builder(&pool.unwrap(), orders, Settings::default());
+    let result = builder.sink("events", ["*"], kafka).open().await;
+    let error = result.err().unwrap().to_string();
+    assert!(error.contains("SinkOptions::key_order()"), "{error}");
 }
 
 #[tokio::test]

@@ -86,7 +86,6 @@ impl SinkHarness for Harness {
             .sasl(SaslMechanism::ScramSha512, USER, PASSWORD)
             .topic(Template::literal(TOPIC))
             .message_key(key);
-        // The suite expects a dead letter, which the sink's default options never produce.
         builder.sink_with(name, [labels], sink.build().unwrap(), SinkOptions::new())
     }
 
