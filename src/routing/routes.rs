@@ -36,7 +36,7 @@ pub(crate) struct Routes {
 }
 
 /// Returns a short digest by which instances compare their configuration.
-pub(super) fn short_digest(text: &str) -> String {
+pub(crate) fn short_digest(text: &str) -> String {
     hex::encode(&canonical::digest(text.as_bytes())[..4])
 }
 

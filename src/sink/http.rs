@@ -5,6 +5,7 @@ mod builder;
 #[cfg(feature = "sidecar")]
 pub(super) mod config;
 mod credentials;
+mod destinations;
 mod headers;
 mod response;
 mod signature;
@@ -26,6 +27,7 @@ use reqwest::{
 use self::{
     body::BodyFormat,
     credentials::{CredentialStore, Credentials},
+    destinations::Destinations,
     response::Response,
     signature::{batch_id, sign},
     templates::Templates,
@@ -104,7 +106,7 @@ const ORIGIN: &str = "http sink";
 /// | 429, 503 | `Throttled` if `Retry-After` is positive seconds or a future date, else [`Overloaded`] |
 /// | 502, 504 | [`Overloaded`] |
 /// | 3xx, 401, 402, 405 to 407, 414, 421, 423, 425, 426, 499 | `Throttled` without a delay; redirects are never followed |
-/// | 410 | `Pause` |
+/// | 410 | `Pause`, or `Reject` if the URL is a template |
 /// | Other 4xx, including 409 and 413 | `Reject` |
 /// | 403, 404, 408, other 5xx, or no response | `Retry` |
 ///
@@ -126,6 +128,10 @@ const ORIGIN: &str = "http sink";
 /// A 2xx response fails the request if it is cut off, has a larger JSON body, or has an invalid
 /// disposition such as `"disposition":"ok"`.
 ///
+/// If the URL is a template, no response pauses the sink. A URL that fails becomes a
+/// [partition](Sink::partition) of its own until it accepts a message, so that its backoff, its
+/// `Retry-After` and its `paused` disposition delay no other URL.
+///
 /// # Credential files
 ///
 /// Files are read again on [`reload`](Sink::reload), after a connection error, and after a 401 or
@@ -138,7 +144,9 @@ const ORIGIN: &str = "http sink";
 pub struct Http {
     /// The path and query must never be displayed, because they often contain a token.
     url: Url,
-    templates: Templates,
+    templates: Arc<Templates>,
+    /// `None` if the URL is constant.
+    destinations: Option<Destinations>,
     encoding: Encoding,
     format: BodyFormat,
     limits: Limits,
@@ -259,7 +267,12 @@ impl Sink for Http {
         } else {
             String::new()
         };
-        response.classify(batch, &excerpt)
+        match (&self.destinations, batch) {
+            (Some(destinations), [message]) => {
+                destinations.confine(message, response.classify_for_url(batch, &excerpt))
+            }
+            _ => response.classify(batch, &excerpt),
+        }
     }
 
     fn limits(&self) -> Limits {
@@ -267,7 +280,14 @@ impl Sink for Http {
     }
 
     fn format(&self) -> Format {
-        Format::default().encoding(self.encoding)
+        Format {
+            destination: self.destinations.as_ref().map(Destinations::template),
+            ..Format::default().encoding(self.encoding)
+        }
+    }
+
+    fn partition<'a>(&self, message: &'a Message) -> &'a str {
+        destinations::partition(message)
     }
 
     fn health(&self) -> Vec<HealthIssue> {

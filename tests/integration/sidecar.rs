@@ -41,6 +41,7 @@ mod scheduled;
 mod shutdown;
 mod sinks;
 mod start;
+mod tenants;
 mod toa;
 mod unroutable;
 mod webhook;

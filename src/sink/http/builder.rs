@@ -8,6 +8,7 @@ use super::{
     Http,
     body::BodyFormat,
     credentials::{CredentialSources, CredentialStore, Scheme, Secret, Source},
+    destinations::Destinations,
     invalid_setting,
     templates::{Templates, constant_prefix},
 };
@@ -209,8 +210,10 @@ impl HttpBuilder {
             }
         }
         let credentials = CredentialStore::new(self.sources, url.clone(), self.timeout)?;
+        let templates = Arc::new(templates);
         Ok(Http {
             url,
+            destinations: (templates.has_url()).then(|| Destinations::new(templates.clone())),
             templates,
             encoding: self.encoding,
             format: BodyFormat {
@@ -222,6 +225,7 @@ impl HttpBuilder {
                 batch_bytes: BATCH_BYTES,
                 concurrency: self.concurrency,
                 timeout: Some(self.timeout),
+                reports_unroutable: false,
                 ..Limits::default()
             },
             captures_response: self.captures_response,

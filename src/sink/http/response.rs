@@ -137,6 +137,21 @@ impl Response {
         Ok(batch.iter().map(outcome).collect())
     }
 
+    /// Like [`classify`](Self::classify), for a sink that has other URLs than this response's.
+    pub(super) fn classify_for_url(
+        &self,
+        batch: &[Message],
+        excerpt: &str,
+    ) -> Result<Vec<Outcome>, BatchError> {
+        let outcomes = self.classify(batch, excerpt)?;
+        if self.status == StatusCode::GONE && matches!(outcomes[..], [Outcome::Pause { .. }]) {
+            return Ok(vec![Outcome::Reject(format!(
+                "the destination returned HTTP 410; the URL of this message is gone{excerpt}"
+            ))]);
+        }
+        Ok(outcomes)
+    }
+
     /// Fails if the body has, or may have, a disposition that cannot be read.
     fn dispositions(&self, batch: &[Message]) -> Result<Dispositions, &'static str> {
         let mut json = self.json()?;

@@ -81,6 +81,10 @@ impl Templates {
         Ok(templates)
     }
 
+    pub(super) fn has_url(&self) -> bool {
+        self.url.is_some()
+    }
+
     /// Returns `None` if the URL is constant.
     pub(super) fn url(&self, message: &Message) -> Result<Option<Url>, BoxError> {
         let Some(template) = &self.url else {
