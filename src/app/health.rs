@@ -37,7 +37,7 @@ use crate::{
     model::{clock::ticker, issue::Severity, lock::lock, sink::IssueScope},
     relay::{operations::Operations, worker::Worker},
     store::DatabaseRef,
-    telemetry::metrics::process,
+    telemetry::{log::Escaped, metrics::process},
 };
 
 // The interval plus the timeout must stay below 10 s, the target for detecting an outage.
@@ -334,7 +334,7 @@ fn respond(checks: &[Check], headers: &HeaderMap, failure_status: StatusCode) ->
     }
     let line = |check: &Check| {
         let status = check.status.as_str();
-        format!("{}: {status}: {}\n", check.name, check.message)
+        format!("{}: {status}: {}\n", check.name, Escaped(&check.message))
     };
     let lines: String = checks.iter().map(line).collect();
     (status, response(TEXT, lines)).into_response()

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::Serialize;
 
 use super::row::Date;
+use crate::telemetry::log::Escaped;
 
 /// Something that an operator should know, and what to do about it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -189,11 +190,12 @@ impl Issue {
 impl fmt::Display for Issue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Server errors may contain newlines.
-        write!(f, "{}: {}", self.subject, self.cause.replace('\n', " "))?;
+        let cause = self.cause.replace('\n', " ");
+        write!(f, "{}: {}", Escaped(&self.subject), Escaped(cause))?;
         if let Some(since) = self.since {
             write!(f, " (since {since})")?;
         }
-        write!(f, "; {}", self.remedy)
+        write!(f, "; {}", Escaped(&self.remedy))
     }
 }
 

@@ -7,6 +7,7 @@ use serde::{Serialize, Serializer};
 use uuid::Uuid;
 
 use super::{lane::LANES, raw_event::RawEvent};
+use crate::telemetry::log::Escaped;
 
 /// An entity change, the input of a label's condition and payload.
 #[derive(Clone, Debug, PartialEq)]
@@ -219,9 +220,10 @@ impl<Id: PartialEq> RowRef<Id> {
     }
 }
 
+/// Formats the id for a log message, with control characters escaped.
 impl fmt::Display for RowRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.id.fmt(f)
+        Escaped(&self.id).fmt(f)
     }
 }
 

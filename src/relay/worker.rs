@@ -50,7 +50,7 @@ use crate::{
     sink::{DynSink, Outcome, options::SinkOptions},
     store::{Attempt, DeliveryUpdate, sanitize_error},
     telemetry::{
-        log::LogThrottle,
+        log::{Escaped, LogThrottle, shell_word},
         metrics::{FailureKind, InFlightGuard, SinkMetrics},
     },
 };
@@ -307,6 +307,7 @@ impl SinkHandle {
         let route = self.all_routes.list.get(route);
         let label = name.or(route.map(|route| &*route.id.label));
         let (sink, label) = (&*worker.name, label.unwrap_or_default());
+        let row = Escaped(row);
         match outcome {
             Outcome::Delivered | Outcome::Unroutable => {}
             // Debug level, because the driver logs outages and pauses.
@@ -333,7 +334,7 @@ impl SinkHandle {
                 attempts = attempt.attempts + 1,
                 reason = &**error,
                 "message dead-lettered; fix the cause, then run `toa-outbox replay {}`",
-                row
+                shell_word(row.0)
             );
         }
         update

@@ -8,6 +8,7 @@ use super::RemainingRoutes;
 use crate::{
     error::Result,
     model::row::{Row, RowRef, Sequence},
+    telemetry::log::Escaped,
 };
 
 pub(super) const NOT_UTF8: &str = "it contains text that is not UTF-8";
@@ -20,7 +21,7 @@ pub(crate) type Fetched = Result<(Arc<Row>, RemainingRoutes), Box<Malformed>>;
 
 /// A row that cannot be decoded, and therefore cannot be delivered.
 #[derive(Debug, thiserror::Error)]
-#[error("row {id} cannot be published: {problem}")]
+#[error("row {} cannot be published: {}", Escaped(id), Escaped(problem))]
 pub(crate) struct Malformed {
     /// The id as it is displayed.
     pub(crate) id: String,

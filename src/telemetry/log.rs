@@ -1,6 +1,44 @@
-//! Throttling of repeated log messages.
+//! Throttling of repeated log messages, and escaping of the data in them.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, fmt};
+
+/// Displays a value on one line, with JSON escapes for the characters that control a terminal.
+///
+/// Ids, keys and errors come from other programs, and must not be able to forge output.
+pub(crate) struct Escaped<T>(pub(crate) T);
+
+impl<T: fmt::Display> fmt::Display for Escaped<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = self.0.to_string();
+        let mut start = 0;
+        for (index, c) in text.char_indices().filter(|&(_, c)| needs_escape(c)) {
+            f.write_str(&text[start..index])?;
+            start = index + c.len_utf8();
+            match c {
+                '\n' => f.write_str("\\n")?,
+                '\r' => f.write_str("\\r")?,
+                '\t' => f.write_str("\\t")?,
+                _ => write!(f, "\\u{:04x}", u32::from(c))?,
+            }
+        }
+        f.write_str(&text[start..])
+    }
+}
+
+/// Matches control characters, line separators, and the overrides that reorder text.
+fn needs_escape(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Formats a value for a suggested command, so that a shell reads it as one literal argument.
+pub(crate) fn shell_word(value: impl fmt::Display) -> String {
+    let text = Escaped(value).to_string();
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-:@/".contains(c);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        return text;
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
 
 /// All counts are reset when this many distinct keys are exceeded.
 const MAX_KEYS: usize = 1000;
@@ -57,6 +95,15 @@ fn is_number(word: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn control_characters_are_escaped() {
+        let text = "ü\n\x1b[2J\u{9b}\u{202e}.";
+        let expected = r"ü\n\u001b[2J\u009b\u202e.";
+        assert_eq!(Escaped(text).to_string(), expected);
+        assert_eq!(shell_word("0193-a"), "0193-a");
+        assert_eq!(shell_word("$(a)'\n"), r"'$(a)'\''\n'");
+    }
 
     #[test]
     fn logs_at_powers_of_ten() {

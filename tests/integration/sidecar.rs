@@ -10,6 +10,7 @@ mod declarations;
 mod delivery;
 mod discovery;
 mod embedded;
+mod escaping;
 mod evidence;
 mod exchanges;
 mod faults;

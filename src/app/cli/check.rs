@@ -8,9 +8,9 @@ use serde_json::json;
 use super::{
     failure::{CliError, CliResult},
     options::Options,
-    output::{Output, colored},
+    output::Output,
     run::listen,
-    status::format_issue,
+    status::severity_label,
     target::Target,
 };
 use crate::{
@@ -39,11 +39,11 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let mut output = Output::best_effort(options.json);
     for Passed { subject, message } in &report.passed {
         let document = json!({ "severity": "ok", "subject": subject, "message": message });
-        let ok = colored(AnsiColor::Green, "ok");
-        output.print(&document, format_args!("{ok}: {subject}: {message}"))?;
+        let text = format!("{subject}: {message}");
+        output.labeled(&document, (AnsiColor::Green, "ok"), text)?;
     }
     for issue in &report.issues {
-        output.print(issue, format_issue(issue))?;
+        output.labeled(issue, severity_label(issue), issue)?;
     }
     if report.has_errors() {
         return Err(CliError::Reported(ExitCode::FAILURE));

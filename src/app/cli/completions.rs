@@ -11,5 +11,5 @@ pub(super) fn run(shell: Shell) -> CliResult {
     // looks up subcommands under different names.
     let script = String::from_utf8_lossy(&script);
     let script = script.replace("toa__subcmd__outbox", "toa__outbox");
-    Ok(Output::new(false).line(script.trim_end())?)
+    Ok(Output::new(false).verbatim(script.trim_end())?)
 }

@@ -32,7 +32,8 @@ pub(super) fn run(options: &Options) -> CliResult {
                 Value::String(namespace) => format!("{namespace}.{name}"),
                 _ => name,
             };
-            output.line(format_args!("\n{title} {name}  {origin}"))?;
+            output.line("")?;
+            output.line(format_args!("{title} {name}  {origin}"))?;
             for (key, value) in fields(table) {
                 // Print each custom label on its own line.
                 let values = match value {

@@ -159,5 +159,5 @@ fn console_url(mut address: SocketAddr) -> String {
 }
 
 fn print(text: &str) -> CliResult {
-    Ok(Output::new(false).line(text)?)
+    Ok(Output::new(false).verbatim(text)?)
 }

@@ -5,7 +5,7 @@ use std::{
     process::ExitCode,
 };
 
-use crate::{admin::AdminError, error::Error, store::describe_error};
+use crate::{admin::AdminError, error::Error, store::describe_error, telemetry::log::Escaped};
 
 pub(super) type CliResult = Result<(), CliError>;
 
@@ -65,5 +65,5 @@ impl CliError {
 
 /// Prints a line to stderr, ignoring write errors.
 pub(super) fn print_stderr(text: &str) {
-    let _ = writeln!(io::stderr(), "toa-outbox: {text}");
+    let _ = writeln!(io::stderr(), "toa-outbox: {}", Escaped(text));
 }

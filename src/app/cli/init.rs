@@ -111,8 +111,11 @@ impl Init {
         }
         if self.print {
             let statements = self.ddl(&url, &config, trigger.as_ref())?;
-            let json = json!({ "statements": statements });
-            return Ok(Output::new(options.json).print(&json, statements.join(BREAKPOINT))?);
+            let mut output = Output::new(options.json);
+            if output.is_json {
+                return Ok(output.json(&json!({ "statements": statements }))?);
+            }
+            return Ok(output.verbatim(statements.join(BREAKPOINT))?);
         }
         config.process.may_create = trigger.is_none();
         let database = config.connect().await?;
@@ -159,7 +162,11 @@ impl Init {
             let (json, lines) = self
                 .init(outbox, copy, &config, &database, &snapshot)
                 .await?;
-            output.print(&json, lines.join("\n"))?;
+            if output.is_json {
+                output.json(&json)?;
+            } else {
+                lines.iter().try_for_each(|line| output.line(line))?;
+            }
         }
         Ok(())
     }

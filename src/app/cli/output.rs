@@ -1,4 +1,6 @@
 //! Writes text or JSON Lines to stdout. Unlike `println!`, does not panic on a closed pipe.
+//!
+//! Everything but [`Output::verbatim`] escapes control characters, because it may show row data.
 
 use std::{
     fmt::Display,
@@ -10,6 +12,8 @@ use anstream::AutoStream;
 use clap::builder::styling::{AnsiColor, Style};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
+
+use crate::telemetry::log::Escaped;
 
 /// A table column's heading and cell formatter.
 pub(super) type Column<T> = (&'static str, fn(&T) -> String);
@@ -39,6 +43,37 @@ impl Output {
     }
 
     pub(super) fn line(&mut self, text: impl Display) -> io::Result<()> {
+        self.verbatim(Escaped(text))
+    }
+
+    /// Prints a value as indented JSON, followed by `suffix`.
+    pub(super) fn pretty(&mut self, value: &serde_json::Value, suffix: &str) -> io::Result<()> {
+        let text = format!("{value:#}{suffix}");
+        text.lines().try_for_each(|line| self.line(line))
+    }
+
+    /// Prints tab-separated values.
+    pub(super) fn fields(&mut self, fields: &[String]) -> io::Result<()> {
+        let fields = Vec::from_iter(fields.iter().map(|field| Escaped(field).to_string()));
+        self.verbatim(fields.join("\t"))
+    }
+
+    /// Like [`print`](Self::print), but the text starts with a colored label.
+    pub(super) fn labeled(
+        &mut self,
+        document: &impl Serialize,
+        (color, label): (AnsiColor, impl Display),
+        text: impl Display,
+    ) -> io::Result<()> {
+        if self.is_json {
+            return self.json(document);
+        }
+        let style = Style::new().fg_color(Some(color.into()));
+        self.verbatim(format_args!("{style}{label}{style:#}: {}", Escaped(text)))
+    }
+
+    /// Prints text that this program has composed, such as a script. It may have several lines.
+    pub(super) fn verbatim(&mut self, text: impl Display) -> io::Result<()> {
         // Stdout is line-buffered, so no flush is needed.
         match writeln!(self.stream, "{text}") {
             Err(error) if self.ignore_broken_pipe && error.kind() == io::ErrorKind::BrokenPipe => {
@@ -91,7 +126,7 @@ impl Output {
         } else if is_terminal() {
             self.line(align(&cells(item, columns), widths))
         } else {
-            self.line(cells(item, columns).join("\t"))
+            self.fields(&cells(item, columns))
         }
     }
 
@@ -119,7 +154,8 @@ fn names<T>(columns: &[Column<T>]) -> Vec<String> {
 }
 
 fn cells<T>(item: &T, columns: &[Column<T>]) -> Vec<String> {
-    columns.iter().map(|(_, cell)| cell(item)).collect()
+    let cells = columns.iter().map(|(_, cell)| Escaped(cell(item)));
+    cells.map(|cell| cell.to_string()).collect()
 }
 
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
@@ -150,11 +186,6 @@ fn is_terminal() -> bool {
 
 pub(super) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".into(), |value| value.to_string())
-}
-
-pub(super) fn colored(color: AnsiColor, text: &str) -> String {
-    let style = Style::new().fg_color(Some(color.into()));
-    format!("{style}{text}{style:#}")
 }
 
 #[cfg(test)]

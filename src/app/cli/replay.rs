@@ -1,5 +1,7 @@
 //! The `replay` and `discard` commands.
 
+use std::process::ExitCode;
+
 use bson::DateTime;
 use clap::Args;
 use serde_json::json;
@@ -164,7 +166,8 @@ impl ReplayArgs {
         if unchanged.is_empty() {
             return Ok(());
         }
-        Err(CliError::Failed(unchanged.join("\n")))
+        unchanged.iter().for_each(|line| print_stderr(line));
+        Err(CliError::Reported(ExitCode::FAILURE))
     }
 }
 

@@ -175,10 +175,9 @@ pub(super) async fn show(id: &str, target: &Target, options: &Options) -> CliRes
 }
 
 fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
-    output.line(format_args!(
-        "{} in {}\n{:#}\n",
-        row.component, row.namespace, row.row
-    ))?;
+    output.line(format_args!("{} in {}", row.component, row.namespace))?;
+    output.pretty(&row.row, "")?;
+    output.line("")?;
     if let Some(problem) = &row.problem {
         output.line(format_args!("unreadable: {problem}"))?;
     }
@@ -192,18 +191,18 @@ fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
                 ": this configuration does not route the event".into()
             }
             Rendered::Message(rendered) => {
-                let message = &rendered.message;
                 let destination = rendered.destination().map(|it| format!(": to {it}"));
-                format!(
-                    "{}\n{:#}\n{:#}{}",
-                    destination.unwrap_or_default(),
-                    rendered.properties,
-                    body_json(message),
-                    if message.is_binary() { " (base64)" } else { "" },
-                )
+                destination.unwrap_or_default()
             }
         };
-        output.line(format_args!("\n{}{text}", delivery.route))?;
+        output.line("")?;
+        output.line(format_args!("{}{text}", delivery.route))?;
+        if let Rendered::Message(rendered) = rendered {
+            let message = &rendered.message;
+            let suffix = if message.is_binary() { " (base64)" } else { "" };
+            output.pretty(&rendered.properties, "")?;
+            output.pretty(&body_json(message), suffix)?;
+        }
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::{
     failure::{CliError, CliResult},
     options::Options,
-    output::{Column, Output, colored, or_dash},
+    output::{Column, Output, or_dash},
     sinks::format_count,
     target::Target,
 };
@@ -84,7 +84,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
         }
     }
     for issue in &health.issues {
-        output.print(&json!({ "issue": issue }), format_issue(issue))?;
+        output.labeled(&json!({ "issue": issue }), severity_label(issue), issue)?;
     }
     if !is_complete {
         return Err(CliError::Reported(ExitCode::FAILURE));
@@ -92,13 +92,13 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     Ok(())
 }
 
-pub(super) fn format_issue(issue: &Issue) -> String {
+pub(super) fn severity_label(issue: &Issue) -> (AnsiColor, Severity) {
     let color = match issue.severity {
         Severity::Note => AnsiColor::Cyan,
         Severity::Warning => AnsiColor::Yellow,
         Severity::Error => AnsiColor::Red,
     };
-    format!("{}: {issue}", colored(color, &issue.severity.to_string()))
+    (color, issue.severity)
 }
 
 fn broker_nodes(probes: &[Probe]) -> Vec<BrokerNode> {

@@ -76,16 +76,18 @@ impl Tail {
 }
 
 fn print_row(output: &mut Output, row: &CommittedRow) -> std::io::Result<()> {
-    let (lane, pending) = (or_dash(row.lane), or_dash(row.pending));
-    let name = or_dash(row.name.as_ref());
-    let key = or_dash(row.key.as_ref());
-    let state = row.state.as_ref();
-    let state = state.map(|state| format!("\t{state}")).unwrap_or_default();
-    let content_type = row.content_type.as_ref().map(|it| format!("\t{it}"));
-    let content_type = content_type.unwrap_or_default();
-    let text = format!(
-        "{}\t{}\t{lane}\t{pending}\t{name}\t{key}{state}{content_type}",
-        row.id, row.component
-    );
-    output.print(row, text)
+    if output.is_json {
+        return output.json(row);
+    }
+    let mut fields = vec![
+        row.id.to_string(),
+        row.component.to_string(),
+        or_dash(row.lane),
+        or_dash(row.pending),
+        or_dash(row.name.as_ref()),
+        or_dash(row.key.as_ref()),
+    ];
+    fields.extend(row.state.as_ref().map(ToString::to_string));
+    fields.extend(row.content_type.as_ref().map(ToString::to_string));
+    output.fields(&fields)
 }
