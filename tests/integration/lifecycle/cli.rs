@@ -12,10 +12,17 @@ pub struct Cli {
 }
 
 impl Cli {
-    /// Runs a command with space-separated arguments. Returns its documents, or why it failed.
+    /// Runs a command with space-separated arguments, which may be in single quotes. Returns its
+    /// documents, or why it failed.
     pub async fn try_run(&self, args: &str) -> Result<Vec<Value>, String> {
         let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
-        command.args(args.split(' '));
+        for (index, part) in args.split('\'').enumerate() {
+            if index % 2 == 0 {
+                command.args(part.split_whitespace());
+            } else {
+                command.arg(part);
+            }
+        }
         command.args(["--json", "--store", &self.store]);
         command.stdin(Stdio::null()).kill_on_drop(true);
         let Ok(output) = timeout(TIMEOUT, command.output()).await else {
@@ -40,6 +47,14 @@ impl Cli {
         let mut lines = self.run("status").await;
         lines.retain(|line| line["isServed"].is_boolean() && !is_copy(text(line, "outbox")));
         lines
+    }
+
+    /// Returns the issues that `status` reports.
+    pub async fn issues(&self) -> Vec<Value> {
+        let lines = self.run("status").await.into_iter();
+        lines
+            .filter_map(|line| line.get("issue").cloned())
+            .collect()
     }
 
     /// Returns the rows that match a filter of `list`, except for those of copies.

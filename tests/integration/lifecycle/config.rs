@@ -7,6 +7,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
+use crate::lifecycle::writers::Event;
+
 /// The name of an instance, sink, label or component. Component `pots` is `tea.pots`.
 pub type Name = &'static str;
 
@@ -14,6 +16,13 @@ pub type Name = &'static str;
 pub const STARTS_NOW: Name = "now";
 pub const ORDERED: Name = "ordered";
 pub const HANDLER: Name = "handler";
+/// A handler that expires after [`SHORT_GRACE_SECS`] without an instance.
+pub const EXPIRING: Name = "expiring";
+/// Sinks whose `events` change while they have a backlog.
+pub const NARROWED: [Name; 2] = ["narrowed", "narrowed-ordered"];
+
+/// The component of [`EXPIRING`]. Its rows are retained for long enough to be replayed.
+pub const RETAINED: Name = "tasks";
 
 /// A custom label for the changes whose `size` is at least [`Config::large_from`].
 pub const LARGE: Name = "large";
@@ -27,6 +36,7 @@ const DEFAULT_LABELS: [Name; 2] = ["created", "updated"];
 pub const INTERVAL_MS: u64 = 1000;
 pub const HEARTBEAT_MS: u64 = 1000;
 pub const RETENTION_SECS: u64 = 2;
+pub const SHORT_GRACE_SECS: u64 = 6;
 pub const MAX_ATTEMPTS: u32 = 2;
 pub const SECRET: &str = "whsec_c2lnbmluZyBrZXkgb2YgdGhlIHRlc3QgcmVjZWl2ZXI=";
 
@@ -38,6 +48,9 @@ pub const UNQUALIFIED: Name = "cups";
 pub const ARCHIVE: &str = "archived_outbox";
 /// On SQL, a copy that also has the indexes and the related tables.
 pub const CLONE: &str = "cloned_outbox";
+
+/// The name that the outbox of [`UNQUALIFIED`] is rotated to.
+pub const ROTATED: &str = "cups_old_outbox";
 
 pub fn collection(component: &str) -> String {
     if component == UNQUALIFIED {
@@ -121,6 +134,13 @@ impl Config {
             && (self.is_discovering() || self.components.contains(component))
     }
 
+    /// Returns `true` if the instance's patterns select the message of `event` with this label.
+    pub fn selects(&self, event: &Event, sink: Name, label: &str) -> bool {
+        let mut routes = self.routes(event.component, sink).into_iter();
+        self.covers(event.component, sink)
+            && routes.any(|route| event.message_label(&route.label) == Some(label))
+    }
+
     /// Returns the routes of one sink for one component.
     pub fn routes(&self, component: Name, sink: Name) -> BTreeSet<Route> {
         let mut labels = BTreeSet::new();
@@ -177,7 +197,7 @@ impl Config {
             }
             toml += match *name {
                 STARTS_NOW => "start = 'now'\n",
-                ORDERED => "order = 'commit'\n",
+                name if name.ends_with(ORDERED) => "order = 'commit'\n",
                 _ => "",
             };
         }

@@ -3,10 +3,13 @@
 use test_support::{sql::Engine, store_test};
 
 use crate::lifecycle::{
-    config::{Config, LARGE, Name, ORDERED, STARTS_NOW, UNQUALIFIED},
+    config::{Config, LARGE, NARROWED, Name, ORDERED, STARTS_NOW, UNQUALIFIED},
     fixture::Fixture,
     receiver::Fault,
-    schedule::Step::{self, *},
+    schedule::{
+        Step::{self, *},
+        expire_and_return,
+    },
     store::Loss,
 };
 
@@ -150,4 +153,23 @@ async fn operator_steps_lose_nothing() {
         steps.extend([step, Write(15), Recover]);
     }
     Fixture::new(0, engine).await.run(steps, MIN_EXPECTED).await;
+}
+
+/// Fails if a backlog stays behind with its old patterns or its old outbox, or if the events that
+/// an expired sink has missed cannot be replayed.
+#[store_test(mongodb, postgres)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backlog_survives_reconfiguration() {
+    let relay = |patterns| {
+        let sinks = NARROWED.into_iter();
+        let config = sinks.fold(Config::discovering(), |it, sink| it.sink(sink, patterns));
+        Deploy("relay", config)
+    };
+    let mut steps = vec![CreateOutbox(UNQUALIFIED), relay(&["*"]), Write(10)];
+    steps.extend(NARROWED.map(|sink| Fail(sink, Fault::Outage)));
+    steps.extend([Write(20), Rotate, relay(&["*.placed"]), Write(8), Recover]);
+    steps.extend(NARROWED.map(AwaitReceived));
+    steps.extend(expire_and_return());
+    let fixture = Fixture::new(0, Engine::current()).await;
+    fixture.run(steps, MIN_EXPECTED).await;
 }

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use crate::lifecycle::{
     cli::{Cli, text},
-    config::{Config, Name, Route, collection},
+    config::{Config, EXPIRING, Name, RETAINED, Route, collection},
     instance::{Instance, TIMEOUT},
     oracle::{self, Lifetime, Missing, Oracle},
     receiver::Receiver,
@@ -168,6 +168,7 @@ impl Fixture {
             Step::RestoreAs(name) => self.restore_as(name).await,
             Step::CopyOutbox => self.copy().await,
             Step::Truncate(component) => self.truncate(component).await,
+            Step::Rotate => self.rotate().await,
             Step::LoseMetadata(loss) => self.lose_metadata(loss).await,
             Step::SlowDown => self.receiver.slow_down(),
             Step::Fail(sink, fault) => self.receiver.fail(sink, fault),
@@ -186,6 +187,9 @@ impl Fixture {
                 })
                 .await;
             }
+            Step::AwaitReceived(sink) => self.await_received(sink).await,
+            Step::AwaitExpiry => self.await_expiry().await,
+            Step::ReplayGap => self.replay_gap().await,
             Step::AwaitOvertaken => {
                 let first = self.writers.state().log.len();
                 eventually(TIMEOUT, "a relay passes an uncommitted row", async || {
@@ -215,6 +219,57 @@ impl Fixture {
         // Finds the messages that are lost, for which waiting is futile.
         self.audit().await;
         self.oracle.check_progress(&self.cli, &self.receiver).await;
+    }
+
+    async fn await_received(&mut self, sink: Name) {
+        self.pause_writers().await;
+        let stranded = || {
+            let mut missing = self.oracle.missing(&self.receiver, |it| it.sink == sink);
+            missing.retain(|Missing { event, key, .. }| {
+                let mut running = self.running.values();
+                running.any(|it| it.config.selects(event, sink, &key.2))
+            });
+            missing
+        };
+        holds_within(TIMEOUT, async || stranded().is_empty()).await;
+        for Missing { key, details, .. } in stranded() {
+            self.oracle
+                .report(oracle::STRANDED, oracle::subject(&key), &details);
+        }
+    }
+
+    async fn await_expiry(&mut self) {
+        let filter = format!("--state all --component {}", collection(RETAINED));
+        let first = self.writers.state().log.len();
+        eventually(TIMEOUT, "a row is finished without the sink", async || {
+            self.wait_for_writes(5).await;
+            let mut rows = self.cli.rows(&filter).await;
+            rows.retain(|row| !row["publishedAt"].is_null());
+            let log = &self.writers.state().log[first..];
+            let is_new = |id| log.iter().any(|write| write.event.id == id);
+            rows.iter().any(|row| is_new(text(row, "id")))
+        })
+        .await;
+    }
+
+    async fn replay_gap(&mut self) {
+        let remedy = async || {
+            let mut issues = self.cli.issues().await.into_iter();
+            let issue = issues.find(|it| it["sink"] == EXPIRING && it["kind"] == "missed")?;
+            let (_, command) = text(&issue, "remedy").split_once("`toa-outbox ")?;
+            Some(command.split('`').next()?.to_owned())
+        };
+        holds_within(REACTION_TIMEOUT, async || remedy().await.is_some()).await;
+        let Some(command) = remedy().await else {
+            let details = "the sink has returned after it expired";
+            return self
+                .oracle
+                .report(oracle::UNREPORTED, EXPIRING.into(), details);
+        };
+        self.note(&command);
+        if let Err(error) = self.cli.try_run(&command).await {
+            self.oracle.report(oracle::COMMAND_FAILED, command, &error);
+        }
     }
 
     fn note(&mut self, text: &str) {

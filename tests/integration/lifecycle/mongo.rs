@@ -161,14 +161,28 @@ impl MongoStore {
     pub async fn try_copy(&self, name: &str) -> Option<Vec<&'static str>> {
         let rows = self.documents(name).await;
         rows.iter().find(|row| state::published_at(row).is_some())?;
-        let (client, temporary) = (self.database.client(), self.collection("temporary"));
+        let temporary = self.collection("temporary");
         temporary.insert_many(rows).await.unwrap();
-        let rename = doc! {
-            "renameCollection": temporary.namespace().to_string(),
-            "to": self.collection(ARCHIVE).namespace().to_string(),
-        };
-        client.database("admin").run_command(rename).await.unwrap();
+        self.rename(temporary.name(), ARCHIVE).await;
         Some(vec![ARCHIVE])
+    }
+
+    pub async fn rename(&self, from: &str, to: &str) {
+        let rename = doc! {
+            "renameCollection": self.collection(from).namespace().to_string(),
+            "to": self.collection(to).namespace().to_string(),
+        };
+        let admin = self.database.client().database("admin");
+        admin.run_command(rename).await.unwrap();
+    }
+
+    pub async fn move_unfinished(&self, from: &str, to: &str) -> usize {
+        let (from, unfinished) = (self.collection(from), doc! { "publishedAt": null });
+        let count = from.count_documents(unfinished.clone()).await.unwrap();
+        let pipeline = [doc! { "$match": unfinished }, doc! { "$merge": to }];
+        from.aggregate(pipeline).await.unwrap();
+        from.drop().await.unwrap();
+        count as usize
     }
 
     pub async fn truncate(&self, name: &str) {

@@ -35,6 +35,9 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const LOST: &str =
     "guarantee 1 or 3: an expected message is neither received, outstanding nor dead";
 pub const STUCK: &str = "guarantee 1: an expected message was not received after healing";
+pub const STRANDED: &str = "guarantee 1: a running instance selects a message, but did not send it";
+pub const UNREPORTED: &str =
+    "guarantee 9: `status` has no issue about events that need an operator";
 pub const NOT_RESTORED: &str = "guarantee 1: a deleted registration was not restored";
 const RENAMED: &str = "a message does not carry the original name of its component";
 const PHANTOM: &str = "guarantee 2: a rolled-back event was received";

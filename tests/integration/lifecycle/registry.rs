@@ -7,10 +7,10 @@ use std::{
     time::Instant,
 };
 
-use crate::lifecycle::config::{Config, Name, Route};
+use crate::lifecycle::config::{Config, Name, RETAINED, Route};
 
 /// Every component that a schedule may use.
-const COMPONENTS: [Name; 6] = ["pots", "cups", "jugs", "mugs", "bills", "notes"];
+const COMPONENTS: [Name; 7] = ["pots", "cups", "jugs", "mugs", "bills", "notes", RETAINED];
 
 /// What `sinks remove` removes from a sink.
 #[derive(Clone, Copy, Debug)]

@@ -10,7 +10,10 @@ use rand::{
 use test_support::sql::Engine;
 
 use crate::lifecycle::{
-    config::{Config, HANDLER, LARGE, Name, ORDERED, STARTS_NOW, UNQUALIFIED},
+    config::{
+        Config, EXPIRING, HANDLER, LARGE, NARROWED, Name, ORDERED, RETAINED, STARTS_NOW,
+        UNQUALIFIED,
+    },
     receiver::Fault,
     registry::Removal,
     store::Loss,
@@ -49,6 +52,9 @@ pub enum Step {
     /// Copies the outbox of [`UNQUALIFIED`], whose rows must be getting finished.
     CopyOutbox,
     Truncate(Name),
+    /// Renames the outbox of [`UNQUALIFIED`], and creates a new one. Once `status` has reported the
+    /// rows that were left behind, moves them to the new outbox.
+    Rotate,
     /// Deletes all metadata. The running relays must have loaded the registry.
     LoseMetadata(Loss),
     /// Delays the responses to all sinks.
@@ -71,6 +77,12 @@ pub enum Step {
     /// Waits until this many more events are committed.
     Write(usize),
     AwaitDead(Name),
+    /// Waits until a sink has received what its running instances select, with no operator step.
+    AwaitReceived(Name),
+    /// Waits until rows are written and finished without [`EXPIRING`], which must be stopped.
+    AwaitExpiry,
+    /// Runs the replay that `status` suggests for the events that [`EXPIRING`] has missed.
+    ReplayGap,
     /// Waits until a new transaction commits after a relay has processed a row with a higher id.
     AwaitOvertaken,
     /// Runs the oracle.
@@ -86,6 +98,10 @@ const DECLARED: Name = "declared";
 const REPLICA: Name = "replica";
 const SERVICE: Name = "service";
 const SINKLESS: Name = "sinkless";
+
+/// Two services that run only while [`EXPIRING`] is registered. One has it, and one only writes.
+const WORKER: Name = "worker";
+const WRITER: Name = "writer";
 
 /// A discovering sink that is also declared at some point.
 const SHARED: Name = "shared";
@@ -106,14 +122,15 @@ const PATTERNS: [&[Name]; 4] = [
 type Action = fn(&mut Generator) -> Option<()>;
 
 /// These may register a new discovering sink.
-const REGISTERING: [Action; 4] = [
+const REGISTERING: [Action; 5] = [
     |it| it.add_sink(STARTS_NOW),
     |it| it.add_sink(ORDERED),
     Generator::change_patterns,
+    Generator::narrow_with_backlog,
     Generator::remove_pattern,
 ];
 
-const OTHERS: [Action; 22] = [
+const OTHERS: [Action; 24] = [
     |it| it.interrupt(Step::Stop),
     |it| it.interrupt(Step::Kill),
     Generator::crash_loop,
@@ -132,6 +149,8 @@ const OTHERS: [Action; 22] = [
     Generator::restore_in_place,
     Generator::restore_elsewhere,
     Generator::truncate,
+    Generator::rotate,
+    Generator::expire_and_return,
     Generator::lose_metadata,
     |it| it.fail(Fault::Outage),
     |it| it.fail(Fault::Errors),
@@ -177,6 +196,29 @@ pub fn random(seed: u64, max_actions: usize, engine: Option<Engine>) -> Vec<Step
         generator.vary();
     }
     generator.steps
+}
+
+/// Returns the steps in which a handler expires while a service keeps writing, and then returns.
+///
+/// The audits come after the replay, because the missed events are finished until then.
+pub fn expire_and_return() -> Vec<Step> {
+    vec![
+        Step::Deploy(WORKER, Config::service(RETAINED).sink(EXPIRING, &["*"])),
+        Step::Deploy(WRITER, Config::service(RETAINED)),
+        Step::Write(10),
+        Step::Stop(WORKER),
+        Step::AwaitExpiry,
+        Step::Start(WORKER),
+        Step::Write(10),
+        Step::ReplayGap,
+        // What was outstanding when the sink expired has become dead letters.
+        Step::Replay,
+        Step::AwaitReceived(EXPIRING),
+        Step::Audit,
+        Step::Stop(WRITER),
+        Step::Stop(WORKER),
+        Step::Remove(EXPIRING, Removal::Sink),
+    ]
 }
 
 struct Generator {
@@ -380,6 +422,19 @@ impl Generator {
         Some(())
     }
 
+    /// Changes the `events` of a failing sink to patterns that still select a part of its backlog.
+    fn narrow_with_backlog(&mut self) -> Option<()> {
+        let (name, sink) = (self.choose([FIRST, DECLARED])?, self.choose(NARROWED)?);
+        self.deploy(name, self.config(name).sink(sink, &["*"]));
+        self.steps
+            .extend([Step::Fail(sink, Fault::Outage), Step::Write(30)]);
+        let patterns = self.choose([PATTERNS[2], PATTERNS[3]])?;
+        self.deploy(name, self.config(name).sink(sink, patterns));
+        self.steps
+            .extend([Step::Write(8), Step::Recover, Step::AwaitReceived(sink)]);
+        Some(())
+    }
+
     /// Adds or drops a label, and changes the condition of the custom one.
     fn change_labels(&mut self) -> Option<()> {
         let name = self.choose([DECLARED, REPLICA, SERVICE])?;
@@ -530,7 +585,7 @@ impl Generator {
         Some(())
     }
 
-    /// Erases rows while some are in flight, and lets new rows take their ids.
+    /// Takes rows away while some are in flight, and lets new rows take their ids.
     fn erase(&mut self, step: Step) {
         let before = [Step::Audit, Step::SlowDown, Step::Write(8)];
         let after = [Step::Write(15), Step::Recover, Step::AwaitProgress];
@@ -560,6 +615,23 @@ impl Generator {
         self.start_relay();
         let component = self.choose(["pots", UNQUALIFIED])?;
         self.erase(Step::Truncate(component));
+        Some(())
+    }
+
+    fn rotate(&mut self) -> Option<()> {
+        if !matches!(self.engine, None | Some(Engine::Postgres)) {
+            return None;
+        }
+        self.start_relay();
+        self.erase(Step::Rotate);
+        Some(())
+    }
+
+    fn expire_and_return(&mut self) -> Option<()> {
+        // A sink expires only while another relay runs.
+        if !self.is_sqlite() {
+            self.steps.extend(expire_and_return());
+        }
         Some(())
     }
 

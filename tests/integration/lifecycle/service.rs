@@ -18,8 +18,8 @@ use tokio::{
 
 use crate::lifecycle::{
     config::{
-        Config, HANDLER, HEARTBEAT_MS, INTERVAL_MS, LARGE, MAX_ATTEMPTS, ORDERED, RETENTION_SECS,
-        SECRET, STARTS_NOW,
+        Config, EXPIRING, HANDLER, HEARTBEAT_MS, INTERVAL_MS, LARGE, MAX_ATTEMPTS, ORDERED,
+        RETAINED, RETENTION_SECS, SECRET, SHORT_GRACE_SECS, STARTS_NOW,
     },
     sql::insert_order,
     writers::Event,
@@ -143,7 +143,7 @@ fn configure(config: &Config) -> (Component, Settings) {
         _ => Label::new(label),
     });
     let component = Component::new("tea", *config.components.first().unwrap()).labels(labels);
-    let settings = Settings {
+    let mut settings = Settings {
         interval: Duration::from_millis(INTERVAL_MS),
         heartbeat: Duration::from_millis(HEARTBEAT_MS),
         retention: Some(Retention::For(Duration::from_secs(RETENTION_SECS))),
@@ -151,6 +151,10 @@ fn configure(config: &Config) -> (Component, Settings) {
         events: [(events_variable(config), Vec::new())].into(),
         ..Settings::default()
     };
+    if config.components.contains(RETAINED) {
+        settings.retention = Some(Retention::Forever);
+        settings.consumer_grace = Duration::from_secs(SHORT_GRACE_SECS);
+    }
     (component, settings)
 }
 
@@ -158,7 +162,7 @@ fn add_sinks<D>(mut builder: Builder<D>, launch: Launch) -> Builder<D> {
     for (name, patterns) in launch.config.sinks {
         let http = Http::builder(format!("{}{name}", launch.receiver));
         let http = http.secret(SECRET).build().unwrap();
-        if name == HANDLER {
+        if [HANDLER, EXPIRING].contains(&name) {
             let http = Arc::new(http);
             for pattern in patterns {
                 let http = http.clone();
@@ -169,7 +173,7 @@ fn add_sinks<D>(mut builder: Builder<D>, launch: Launch) -> Builder<D> {
         }
         let options = match name {
             STARTS_NOW => SinkOptions::new().start_now(),
-            ORDERED => SinkOptions::commit_order(),
+            name if name.ends_with(ORDERED) => SinkOptions::commit_order(),
             _ => SinkOptions::new(),
         };
         let retry = RetryPolicy::backoff().max_attempts(MAX_ATTEMPTS);

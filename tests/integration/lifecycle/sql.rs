@@ -130,6 +130,25 @@ impl SqlStore {
         run_script(&self.database, &script).await;
     }
 
+    pub async fn rename(&self, from: &str, to: &str) {
+        run_script(
+            &self.database,
+            &format!("ALTER TABLE {from} RENAME TO {to}"),
+        )
+        .await;
+    }
+
+    pub async fn move_unfinished(&self, from: &str, to: &str) -> usize {
+        let count = self.select_ids(from, "state < 3").await.len();
+        let columns = "event_id, name, payload, not_before";
+        let script = format!(
+            "INSERT INTO {to} ({columns}) SELECT {columns} FROM {from} WHERE state < 3 ORDER BY id; \
+             DROP TABLE {from}"
+        );
+        run_script(&self.database, &script).await;
+        count
+    }
+
     pub async fn lose_metadata(&self, loss: Loss) {
         match loss {
             Loss::Emptied => run_script(&self.database, "DELETE FROM outbox_meta").await,

@@ -143,6 +143,21 @@ impl Store {
         }
     }
 
+    pub async fn rename(&self, from: &str, to: &str) {
+        match self {
+            Self::Mongo(store) => store.rename(from, to).await,
+            Self::Sql(store) => store.rename(from, to).await,
+        }
+    }
+
+    /// Moves the unfinished rows of a renamed outbox back, drops it, and returns their number.
+    pub async fn move_unfinished(&self, from: &str, to: &str) -> usize {
+        match self {
+            Self::Mongo(store) => store.move_unfinished(from, to).await,
+            Self::Sql(store) => store.move_unfinished(from, to).await,
+        }
+    }
+
     /// Deletes the registry, the leases, the statistics and the audit log.
     pub async fn lose_metadata(&self, loss: Loss) {
         match self {
