@@ -49,7 +49,7 @@ function cancel(tx, id, { table = 'outbox', ...rest } = {}) {
 /** Returns the form in which a column's text or bytes are compared. */
 function canonical(column, value) {
   if (value === null) return null
-  return column === 'payload' ? JSON.parse(value.toString()) : Buffer.from(value)
+  return column === 'payload' ? { json: JSON.parse(value.toString()) } : Buffer.from(value)
 }
 
 function buildRow({ name, payload, contentType, key, headers, id, notBefore, ...rest }, integrity) {
