@@ -6,6 +6,7 @@ mod console;
 mod health;
 mod preflight;
 mod privacy;
+mod server;
 mod sidecar;
 
 pub use cli::main;

@@ -29,7 +29,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    app::privacy::Privacy,
+    app::{privacy::Privacy, server},
     health::{
         Observations, Report, assess,
         instance::{Instance, LocalSink},
@@ -46,9 +46,6 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often to run Prometheus recorder upkeep, which bounds memory when nothing scrapes.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-
-/// How long in-flight requests may delay shutdown.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
@@ -267,17 +264,8 @@ pub(crate) async fn serve(
     stop: CancellationToken,
 ) {
     let router = routes(health, metrics.clone()).merge(console);
-    let service = router.into_make_service_with_connect_info::<SocketAddr>();
-    let server =
-        axum::serve(listener, service).with_graceful_shutdown(stop.clone().cancelled_owned());
-    let deadline = async {
-        stop.cancelled().await;
-        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
-    };
     tokio::select! {
-        // `axum::serve` never returns an error; it handles connection errors itself.
-        _ = server.into_future() => {}
-        () = deadline => {}
+        () = server::serve(listener, router, stop) => {}
         () = upkeep(&metrics) => {}
     }
 }

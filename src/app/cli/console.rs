@@ -1,6 +1,8 @@
 //! The `console` command: serves the web console without a relay.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
+
+use tokio_util::sync::CancellationToken;
 
 use super::{
     failure::{CliResult, print_stderr},
@@ -8,7 +10,7 @@ use super::{
     options::Options,
     run::{SighupListener, Signals, bind},
 };
-use crate::app::console::Console;
+use crate::app::{console::Console, server};
 
 /// One above the sidecar's usual port, so that both can run on the same host.
 const DEFAULT_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 9465);
@@ -25,9 +27,8 @@ pub(super) async fn run(options: &Options) -> CliResult {
     let local_addr = listener.local_addr()?;
     print_stderr(&format!("console listening on http://{local_addr}/"));
     let router = Console::new(&database, config.into(), address).router();
-    let service = router.into_make_service_with_connect_info::<SocketAddr>();
     tokio::select! {
-        result = axum::serve(listener, service).into_future() => Ok(result?),
+        () = server::serve(listener, router, CancellationToken::new()) => Ok(()),
         () = signals.next() => Ok(()),
     }
 }

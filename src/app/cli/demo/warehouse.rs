@@ -5,11 +5,13 @@ use std::{
     io,
 };
 
-use axum::{http::StatusCode, routing::post};
+use axum::{Router, http::StatusCode, routing::post};
 use serde_json::{Value, json};
 use tokio::{net::TcpListener, sync::watch};
+use tokio_util::sync::CancellationToken;
 
 use super::shop::{Fault, OrderEvent};
+use crate::app::server;
 
 /// An order number, and the position of an event in that order.
 type EventId = (u32, u32);
@@ -98,6 +100,7 @@ pub(super) async fn serve(warehouse: watch::Sender<Warehouse>) -> io::Result<Str
     };
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("http://{}/", listener.local_addr()?);
-    tokio::spawn(axum::serve(listener, post(receive)).into_future());
+    let router = Router::new().route("/", post(receive));
+    tokio::spawn(server::serve(listener, router, CancellationToken::new()));
     Ok(url)
 }

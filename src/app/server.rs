@@ -1,0 +1,210 @@
+//! The HTTP server behind every listener. It limits what a client can make the process hold.
+//!
+//! At the connection limit, a new connection replaces an old one instead of waiting, so that no
+//! client can keep a probe out. That also ends responses that a client never reads.
+
+use std::{
+    convert::Infallible,
+    net::SocketAddr,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use axum::{
+    Router,
+    body::{Body, to_bytes},
+    extract::ConnectInfo,
+    http::{Request, StatusCode},
+    response::{IntoResponse, Response},
+    serve::Listener,
+};
+use futures::future::join_all;
+use hyper::{
+    body::Incoming,
+    server::conn::http1,
+    service::{Service, service_fn},
+};
+use hyper_util::{
+    rt::{TokioIo, TokioTimer},
+    service::TowerToHyperService,
+};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    task::JoinHandle,
+    time::timeout,
+};
+use tokio_util::sync::CancellationToken;
+
+/// Far below the usual limit of 1,024 open files, which the database and the sinks need too.
+const MAX_CONNECTIONS: usize = 128;
+
+/// The time allowed for the headers of a request, including the idle time before them, and again
+/// for its body.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The limit on the headers of a request, and on its body.
+const MAX_REQUEST_BYTES: usize = 256 * 1024;
+
+/// How long in-flight requests may delay shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+struct Connection {
+    task: JoinHandle<()>,
+    /// Whether the client has sent the headers of any request.
+    is_used: Arc<AtomicBool>,
+}
+
+/// Serves `router` until `stop` is cancelled. Handlers can extract `ConnectInfo<SocketAddr>`.
+pub(crate) async fn serve(mut listener: TcpListener, router: Router, stop: CancellationToken) {
+    // Oldest first.
+    let mut connections: Vec<Connection> = Vec::new();
+    // Unlike the inherent method, this one retries after an error.
+    while let Some((stream, peer)) = stop
+        .run_until_cancelled(Listener::accept(&mut listener))
+        .await
+    {
+        connections.retain(|connection| !connection.task.is_finished());
+        if connections.len() >= MAX_CONNECTIONS {
+            evict(&mut connections).await;
+        }
+        let is_used = Arc::<AtomicBool>::default();
+        let task = serve_connection(stream, peer, router.clone(), is_used.clone(), stop.clone());
+        let task = tokio::spawn(task);
+        connections.push(Connection { task, is_used });
+    }
+    drop(listener);
+    let tasks = connections.into_iter().map(|connection| connection.task);
+    let _ = timeout(SHUTDOWN_TIMEOUT, join_all(tasks)).await;
+}
+
+/// Closes the oldest of the used connections or of the unused ones, whichever are more. Silent
+/// clients thus cannot end a live stream, nor slow ones displace a probe that has just connected.
+async fn evict(connections: &mut Vec<Connection>) {
+    let is_used = |connection: &Connection| connection.is_used.load(Relaxed);
+    let most_are_used = connections.iter().filter(|it| is_used(it)).count() > connections.len() / 2;
+    let oldest = connections
+        .iter()
+        .position(|it| is_used(it) == most_are_used);
+    let task = connections.remove(oldest.unwrap_or(0)).task;
+    task.abort();
+    // The socket is open until the task has ended.
+    let _ = task.await;
+}
+
+async fn serve_connection(
+    stream: TcpStream,
+    peer: SocketAddr,
+    router: Router,
+    is_used: Arc<AtomicBool>,
+    stop: CancellationToken,
+) {
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        is_used.store(true, Relaxed);
+        request.extensions_mut().insert(ConnectInfo(peer));
+        respond(router.clone(), request)
+    });
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(READ_TIMEOUT)
+        .max_buf_size(MAX_REQUEST_BYTES)
+        .serve_connection(TokioIo::new(stream), service);
+    let mut connection = pin!(connection);
+    // An error concerns only this client, and logging it would let a stranger fill the log.
+    if stop
+        .run_until_cancelled(connection.as_mut())
+        .await
+        .is_none()
+    {
+        connection.as_mut().graceful_shutdown();
+        let _ = connection.await;
+    }
+}
+
+/// Reads the body, so that no handler waits for a client, and then routes the request.
+async fn respond(router: Router, request: Request<Incoming>) -> Result<Response, Infallible> {
+    let (head, body) = request.into_parts();
+    let body = match timeout(READ_TIMEOUT, to_bytes(Body::new(body), MAX_REQUEST_BYTES)).await {
+        Ok(Ok(body)) => Body::from(body),
+        // After any other error, the client is gone.
+        Ok(Err(_)) => return Ok(StatusCode::PAYLOAD_TOO_LARGE.into_response()),
+        Err(_) => return Ok(StatusCode::REQUEST_TIMEOUT.into_response()),
+    };
+    let response = TowerToHyperService::new(router).call(Request::from_parts(head, body));
+    response.await
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::routing::get;
+    use futures::stream;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    const GET: &str = "GET / HTTP/1.1\r\nHost: here\r\n\r\n";
+    const STREAM: &str = "GET /stream HTTP/1.1\r\nHost: here\r\n\r\n";
+    const SLOW_BODY: &str = "POST / HTTP/1.1\r\nHost: here\r\nContent-Length: 9\r\n\r\nslow";
+
+    async fn start() -> SocketAddr {
+        let endless = async || Body::from_stream(stream::pending::<Result<String, Infallible>>());
+        let router = Router::new().route("/", get(async || "ok"));
+        let router = router.route("/stream", get(endless));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(serve(listener, router, CancellationToken::new()));
+        address
+    }
+
+    async fn send(address: SocketAddr, request: &str) -> TcpStream {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        stream
+    }
+
+    async fn assert_ok(stream: &mut TcpStream) {
+        let mut response = [0; 1024];
+        let length = stream.read(&mut response).await.unwrap();
+        assert!(response[..length].starts_with(b"HTTP/1.1 200"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_and_idle_clients_are_disconnected() {
+        let address = start().await;
+        for request in ["", "GET / HT", SLOW_BODY, GET] {
+            let mut stream = send(address, request).await;
+            // Only the end matters, which may be a reset.
+            let _ = stream.read_to_end(&mut Vec::new()).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn streams_make_room_for_a_probe() {
+        let (address, mut streams) = (start().await, Vec::new());
+        for _ in 0..MAX_CONNECTIONS {
+            streams.push(send(address, STREAM).await);
+            assert_ok(streams.last_mut().unwrap()).await;
+        }
+        let mut probe = send(address, "").await;
+        assert_ok(&mut send(address, STREAM).await).await;
+        probe.write_all(GET.as_bytes()).await.unwrap();
+        assert_ok(&mut probe).await;
+        assert_eq!(streams[0].read(&mut [0]).await.unwrap(), 0);
+    }
+
+    #[tokio::test]
+    async fn silent_clients_do_not_end_a_stream() {
+        let (address, mut silent) = (start().await, Vec::new());
+        let mut stream = send(address, STREAM).await;
+        assert_ok(&mut stream).await;
+        for _ in 0..MAX_CONNECTIONS {
+            silent.push(send(address, "").await);
+        }
+        assert_eq!(silent[0].read(&mut [0]).await.unwrap(), 0);
+        let error = stream.try_read(&mut [0]).unwrap_err();
+        assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock);
+    }
+}
