@@ -40,7 +40,10 @@
 //!
 //! A missing field, or a field of a null `origin`, is an error that fails the delivery. Guard such
 //! fields: `origin != null && has(origin.size) && origin.size > 1`.
+//!
+//! An evaluation also fails if it exceeds its [budget].
 
+mod budget;
 mod decimal;
 mod expression;
 mod functions;
@@ -48,6 +51,7 @@ mod functions;
 mod label;
 mod message;
 mod payload;
+mod regex;
 mod scope;
 mod value;
 

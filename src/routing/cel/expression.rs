@@ -1,21 +1,28 @@
 //! Parses and evaluates a CEL expression.
 
 use std::{
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     thread,
 };
 
 use bson::{Bson, Document};
 use cel::{
     Context, ExecutionError, IdedExpr, ParseErrors, Value,
-    common::{ast::Expr, value::CowVal},
+    common::{
+        ast::Expr,
+        value::{CowVal, Val},
+    },
     context::VariableResolver,
 };
 
 use super::{
+    budget,
     decimal::DECIMAL_TYPE,
     functions::{STDLIB, redirect},
-    scope, value,
+    regex, scope, value,
 };
 use crate::{
     model::{
@@ -53,13 +60,14 @@ pub(super) fn parse(text: &str, extra: &[&str]) -> Result<IdedExpr, String> {
 fn parse_and_check(text: &str, extra: &[&str]) -> Result<IdedExpr, String> {
     let parsed = STDLIB.parser().parse(text);
     let mut parsed = parsed.map_err(|errors| format_parse_error(&errors))?;
+    scope::check_names(&parsed, extra)?;
+    budget::meter(&mut parsed);
     let depth = scope::depth(&parsed);
     if depth > MAX_DEPTH {
         return Err(format!(
             "expected at most {MAX_DEPTH} levels of nesting, found {depth}"
         ));
     }
-    scope::check_names(&parsed, extra)?;
     redirect(&mut parsed);
     Ok(parsed)
 }
@@ -76,16 +84,21 @@ pub(super) fn eval_constant(expression: &IdedExpr) -> Result<Option<Bson>, Strin
 pub(super) fn evaluate(expression: &IdedExpr, variables: &Variables<'_>) -> Result<Bson, String> {
     let resolver = Resolver {
         variables,
+        converted: OnceLock::new(),
         needs_binary: AtomicBool::new(false),
     };
     let mut context = Context::with_env(STDLIB.clone());
     context.set_variable_resolver(&resolver);
-    let result = Value::resolve_val(expression, &context);
+    let result = budget::enforce(|| {
+        let result = Value::resolve_val(expression, &context);
+        let result = result.map_err(|error| format_execution_error(&error))?;
+        value::to_bson(result.as_ref())
+    });
+    regex::clear();
     if resolver.needs_binary.load(Relaxed) {
         return Err(BINARY_PAYLOAD.into());
     }
-    let result = result.map_err(|error| format_execution_error(&error))?;
-    value::to_bson(result.as_ref())
+    result
 }
 
 /// The source of an expression's variables.
@@ -112,9 +125,18 @@ impl<'a> Variables<'a> {
 
 struct Resolver<'a> {
     variables: &'a Variables<'a>,
+    /// The paths that were looked up, so that a loop converts each only once.
+    converted: OnceLock<Box<Converted<'a>>>,
     /// Set once a binary payload is looked up. An error would not do, because `||` and `&&` can
     /// absorb it, and the expression would take the other operand's value.
     needs_binary: AtomicBool,
+}
+
+/// A linked list, because it can grow while its values are borrowed.
+struct Converted<'a> {
+    path: String,
+    value: Box<dyn Val + 'a>,
+    next: OnceLock<Box<Converted<'a>>>,
 }
 
 /// CEL tries the longest path first (`state.a.b`, then `state.a`), so only referenced values are
@@ -124,13 +146,22 @@ impl VariableResolver for Resolver<'_> {
         if self.variables.has_binary_payload() && name.split('.').next() == Some("payload") {
             self.needs_binary.store(true, Relaxed);
         }
-        Some(CowVal::Owned(
-            match FieldRef::from_path(self.variables, name)? {
-                FieldRef::Value(value) => value::from_bson(value),
-                FieldRef::Document(document) => value::from_document(document),
-                FieldRef::Text(text) => value::from_str(text),
-            },
-        ))
+        let mut slot = &self.converted;
+        while let Some(converted) = slot.get() {
+            if converted.path == name {
+                return Some(CowVal::Borrowed(&*converted.value));
+            }
+            slot = &converted.next;
+        }
+        let value = match FieldRef::from_path(self.variables, name)? {
+            FieldRef::Value(value) => value::from_bson(value),
+            FieldRef::Document(document) => value::from_document(document),
+            FieldRef::Text(text) => value::from_str(text),
+        };
+        budget::record_input(&*value);
+        let (path, next) = (name.to_owned(), OnceLock::new());
+        let converted = slot.get_or_init(|| Box::new(Converted { path, value, next }));
+        Some(CowVal::Borrowed(&*converted.value))
     }
 }
 

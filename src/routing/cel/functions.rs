@@ -12,7 +12,7 @@ use cel::{
     Env, ExecutionError, IdedExpr,
     common::{
         ast::{
-            EntryExpr, Expr, MapExpr, StructExpr,
+            Expr,
             operators::{EQUALS, GREATER, GREATER_EQUALS, IN, LESS, LESS_EQUALS, NOT_EQUALS},
         },
         functions::Function,
@@ -25,15 +25,21 @@ use cel::{
     },
 };
 
-use super::decimal::{self, DECIMAL_TYPE, Decimal, is_decimal};
+use super::{
+    budget::{self, BYTES_PER_STEP, shallow_size},
+    decimal::{self, DECIMAL_TYPE, Decimal, is_decimal},
+    regex,
+    scope::children_mut,
+};
 use crate::model::row::Date;
 
-type CallResult<'b, 'v> = Result<CowVal<'b, 'v>, ExecutionError>;
+pub(super) type CallResult<'b, 'v> = Result<CowVal<'b, 'v>, ExecutionError>;
 
+const MATCHES: &str = "matches";
 const STRING: &str = "string";
 const TIMESTAMP: &str = "timestamp";
 
-const REDIRECTED: [&str; 9] = [
+const REDIRECTED: [&str; 10] = [
     EQUALS,
     NOT_EQUALS,
     LESS,
@@ -41,18 +47,15 @@ const REDIRECTED: [&str; 9] = [
     GREATER,
     GREATER_EQUALS,
     IN,
+    MATCHES,
     STRING,
     TIMESTAMP,
 ];
 
 pub(super) static STDLIB: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut env = Env::stdlib();
-    add_operator(&mut env, EQUALS, |args| {
-        Ok(boolean(equals(&*args[0], &*args[1])))
-    });
-    add_operator(&mut env, NOT_EQUALS, |args| {
-        Ok(boolean(!equals(&*args[0], &*args[1])))
-    });
+    add_operator(&mut env, EQUALS, |args| Ok(boolean(are_equal(&args)?)));
+    add_operator(&mut env, NOT_EQUALS, |args| Ok(boolean(!are_equal(&args)?)));
     add_operator(&mut env, LESS, |args| {
         Ok(boolean(compare(LESS, &args)?.is_lt()))
     });
@@ -66,6 +69,7 @@ pub(super) static STDLIB: LazyLock<Arc<Env>> = LazyLock::new(|| {
         Ok(boolean(compare(GREATER_EQUALS, &args)?.is_ge()))
     });
     add_operator(&mut env, IN, |args| Ok(boolean(is_in(&args)?)));
+    add_operator(&mut env, MATCHES, matches);
     add(&mut env, &replacement(STRING), vec![DYN_TYPE], to_string);
     add(
         &mut env,
@@ -76,6 +80,14 @@ pub(super) static STDLIB: LazyLock<Arc<Env>> = LazyLock::new(|| {
     add(&mut env, "double", vec![DECIMAL_TYPE.to_owned()], to_double);
     add(&mut env, "int", vec![DECIMAL_TYPE.to_owned()], to_int);
     add(&mut env, "quote", vec![DYN_TYPE], quote);
+    for (name, arity, function) in budget::FUNCTIONS {
+        add(
+            &mut env,
+            name,
+            (0..arity).map(|_| DYN_TYPE).collect(),
+            function,
+        );
+    }
     Arc::new(env)
 });
 
@@ -96,40 +108,25 @@ fn replacement(name: &str) -> String {
 
 /// Renames the calls that this module replaces, at any depth.
 pub(super) fn redirect(expression: &mut IdedExpr) {
-    match &mut expression.expr {
-        Expr::Unspecified | Expr::Ident(_) | Expr::Literal(_) => {}
-        Expr::Call(call) => {
-            if let Some(target) = &mut call.target {
-                redirect(target);
-            } else if REDIRECTED.contains(&call.func_name.as_str()) {
-                call.func_name = replacement(&call.func_name);
-            }
-            call.args.iter_mut().for_each(redirect);
+    if let Expr::Call(call) = &mut expression.expr {
+        if let Some(target) = call.target.take_if(|_| call.func_name == MATCHES) {
+            call.args.insert(0, *target);
         }
-        Expr::Comprehension(comprehension) => {
-            redirect(&mut comprehension.iter_range);
-            redirect(&mut comprehension.accu_init);
-            redirect(&mut comprehension.loop_cond);
-            redirect(&mut comprehension.loop_step);
-            redirect(&mut comprehension.result);
+        if call.target.is_none() && REDIRECTED.contains(&call.func_name.as_str()) {
+            call.func_name = replacement(&call.func_name);
         }
-        Expr::List(list) => list.elements.iter_mut().for_each(redirect),
-        Expr::Map(MapExpr { entries }) | Expr::Struct(StructExpr { entries, .. }) => {
-            for entry in entries {
-                match &mut entry.expr {
-                    EntryExpr::StructField(field) => redirect(&mut field.value),
-                    EntryExpr::MapEntry(entry) => {
-                        redirect(&mut entry.key);
-                        redirect(&mut entry.value);
-                    }
-                }
-            }
-        }
-        Expr::Select(select) => redirect(&mut select.operand),
     }
+    children_mut(expression).into_iter().for_each(redirect);
+}
+
+/// Compares the two arguments, unless the budget is exceeded.
+fn are_equal(args: &[CowVal<'_, '_>]) -> Result<bool, ExecutionError> {
+    budget::spend(0)?;
+    Ok(equals(&*args[0], &*args[1]))
 }
 
 fn equals(left: &dyn Val, right: &dyn Val) -> bool {
+    budget::record(shallow_size(left).min(shallow_size(right)));
     if is_decimal(left) || is_decimal(right) {
         return decimal::compare(left, right) == Some(Ordering::Equal);
     }
@@ -145,6 +142,7 @@ fn equals(left: &dyn Val, right: &dyn Val) -> bool {
     {
         return left.inner().len() == right.inner().len()
             && left.inner().iter().all(|(key, value)| {
+                budget::record(shallow_size(key.inner()));
                 Indexer::get(right, key.inner()).is_ok_and(|other| equals(&**value, &*other))
             });
     }
@@ -171,6 +169,7 @@ fn compare(operator: &str, args: &[CowVal<'_, '_>]) -> Result<Ordering, Executio
 }
 
 fn is_in(args: &[CowVal<'_, '_>]) -> Result<bool, ExecutionError> {
+    budget::spend(0)?;
     let (value, container) = (&*args[0], &*args[1]);
     if let Some(list) = container.downcast_ref::<CelList<'_>>() {
         return Ok(list.inner().iter().any(|item| equals(&**item, value)));
@@ -184,6 +183,15 @@ fn is_in(args: &[CowVal<'_, '_>]) -> Result<bool, ExecutionError> {
         Some(container) => container.contains(value),
         None => Err(no_overload(IN, args)),
     }
+}
+
+fn matches<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    let text = args[0].downcast_ref::<CelString>();
+    let pattern = args[1].downcast_ref::<CelString>();
+    let (text, pattern) = text
+        .zip(pattern)
+        .ok_or_else(|| no_overload(MATCHES, &args))?;
+    regex::is_match(text.inner(), pattern.inner()).map(boolean)
 }
 
 fn to_string<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
@@ -256,6 +264,8 @@ fn quote<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
         }
     }
     json.push('"');
+    // Each nested call can double the length.
+    budget::spend(json.len() / BYTES_PER_STEP)?;
     Ok(CowVal::owned(CelString::from(json)))
 }
 

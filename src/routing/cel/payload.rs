@@ -8,13 +8,14 @@ use cel::{
 
 use super::{
     as_bool,
+    budget::unmetered,
     expression::{FieldRef, Variables, evaluate},
 };
 
 /// Evaluates maps, lists and conditionals outside CEL, so that plain paths inside them keep their
 /// BSON type and field order.
 pub(super) fn eval_payload(payload: &IdedExpr, variables: &Variables<'_>) -> Result<Bson, String> {
-    match &payload.expr {
+    match &unmetered(payload).expr {
         Expr::Map(map) => {
             let Some(fields) = literal_fields(map) else {
                 return evaluate(payload, variables);

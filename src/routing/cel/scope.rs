@@ -8,7 +8,7 @@ use cel::{
 use super::functions::STDLIB;
 use crate::model::row::EVENT_FIELDS;
 
-const OPTIONAL_NAMESPACE: &str = "optional";
+pub(super) const OPTIONAL_NAMESPACE: &str = "optional";
 
 /// The variables that filters and templates have in addition to the fields of the event.
 pub(super) const MESSAGE_FIELDS: [&str; 3] = ["id", "component", "label"];
@@ -86,7 +86,7 @@ impl<'e> References<'e> {
 }
 
 /// Returns the direct subexpressions in source order.
-fn children(expression: &IdedExpr) -> Vec<&IdedExpr> {
+pub(super) fn children(expression: &IdedExpr) -> Vec<&IdedExpr> {
     match &expression.expr {
         Expr::Unspecified | Expr::Ident(_) | Expr::Literal(_) => Vec::new(),
         Expr::Call(call) => {
@@ -109,6 +109,33 @@ fn children(expression: &IdedExpr) -> Vec<&IdedExpr> {
             children.collect()
         }
         Expr::Select(select) => vec![&select.operand],
+    }
+}
+
+/// Like [`children`], for changing them.
+pub(super) fn children_mut(expression: &mut IdedExpr) -> Vec<&mut IdedExpr> {
+    match &mut expression.expr {
+        Expr::Unspecified | Expr::Ident(_) | Expr::Literal(_) => Vec::new(),
+        Expr::Call(call) => {
+            let target = call.target.as_deref_mut().into_iter();
+            target.chain(&mut call.args).collect()
+        }
+        Expr::Comprehension(comprehension) => vec![
+            &mut comprehension.iter_range,
+            &mut comprehension.accu_init,
+            &mut comprehension.loop_cond,
+            &mut comprehension.loop_step,
+            &mut comprehension.result,
+        ],
+        Expr::List(list) => list.elements.iter_mut().collect(),
+        Expr::Map(MapExpr { entries }) | Expr::Struct(StructExpr { entries, .. }) => {
+            let children = entries.iter_mut().flat_map(|entry| match &mut entry.expr {
+                EntryExpr::StructField(field) => vec![&mut field.value],
+                EntryExpr::MapEntry(entry) => vec![&mut entry.key, &mut entry.value],
+            });
+            children.collect()
+        }
+        Expr::Select(select) => vec![&mut *select.operand],
     }
 }
 

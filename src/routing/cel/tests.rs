@@ -337,6 +337,70 @@ fn evaluates_deeply_nested_event() {
     assert_eq!(size.unwrap(), Some(Bson::Int64(2)));
 }
 
+/// Evaluates `condition` on an event of about 400 KB.
+fn eval_on_large_event(condition: &str) -> Result<bool, String> {
+    let items = vec![doc! { "qty": 1, "sku": "a1" }; 15_000];
+    let text = "ab".repeat(50_000);
+    let state = doc! { "items": items, "text": text, "prices": { "a1": 2 }, "half": 0.5 };
+    let event = Change::created(state).into();
+    compile_condition(condition)?(&event, &EntityFields::default()).map_err(|it| it.to_string())
+}
+
+#[test]
+fn linear_expressions_fit_the_budget() {
+    for text in [
+        "!payload.items.exists(i, has(payload.vip) && i.qty > 5)",
+        "payload.items.all(i, i.qty < size(payload.items) && payload.items[0] == i)",
+        "payload.items.all(i, i.sku in payload.prices && payload['prices'][i.sku] == 2)",
+        "payload.items.all(i, payload.items != null && payload.?vip.orValue(true))",
+        "payload.items.filter(i, i.qty > 0).map(i, i.sku).size() == 15000",
+        r"payload.items.all(i, i.sku.matches('^\\w+$')) && matches(payload.text, '^(ab)+$')",
+    ] {
+        assert_eq!(eval_on_large_event(text), Ok(true), "{text}");
+    }
+}
+
+#[test]
+fn expensive_expressions_fail() {
+    let doubled = format!(
+        "['ab']{}.size() > 0",
+        ".map(s, s + s + s + s + s + s + s + s)".repeat(9)
+    );
+    let quoted = format!(r"{}'\\'{} != ''", "quote(".repeat(28), ")".repeat(28));
+    for text in [
+        "payload.items.exists(a, payload.items.exists(b, a.qty > b.qty)) || true",
+        "payload.items.map(i, payload.text).size() > 0",
+        "payload.items.exists(i, payload.?text.hasValue() && false)",
+        "payload.items.exists(i, payload.text.contains(i.sku))",
+        "payload.items.exists(i, size(payload.text) == 0)",
+        "payload.items.exists(i, payload.text != payload.text)",
+        "payload.items.exists(i, i.qty in payload.items)",
+        "payload.text.matches('a[ab]{5000}c')",
+        "'a'.matches(payload.text)",
+        &doubled,
+        &quoted,
+    ] {
+        let error = eval_on_large_event(text).unwrap_err();
+        assert!(error.contains("exceeds its budget"), "{text}: {error}");
+    }
+    let error = eval_on_large_event("payload.items.all(i, payload.items[payload.half] == i)");
+    assert!(error.unwrap_err().contains("expected an int, found 0.5"));
+}
+
+/// The evaluation waits for another task, which needs the runtime's only thread.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn expensive_evaluation_frees_its_thread() {
+    let evaluate = || {
+        budget::spend(100_000).map_err(|error| error.to_string())?;
+        let (sender, receiver) = std::sync::mpsc::channel();
+        tokio::spawn(async move { sender.send(()) });
+        let result = receiver.recv_timeout(std::time::Duration::from_secs(60));
+        result.map_err(|error| error.to_string())
+    };
+    let result = tokio::spawn(async move { budget::enforce(evaluate) }).await;
+    assert_eq!(result.unwrap(), Ok(()));
+}
+
 #[test]
 fn key_is_the_configured_identity_field() {
     let fields = EntityFields::new("id", "VERSION", "DELETED");
