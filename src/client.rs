@@ -6,6 +6,7 @@ mod backlog;
 pub(crate) mod builder;
 pub(crate) mod dedup;
 pub(crate) mod event;
+pub(crate) mod health;
 #[cfg(feature = "mongodb")]
 pub(crate) mod inbox;
 mod key;

@@ -6,7 +6,6 @@
 //! To add an issue, add its [`IssueKind`], a field for what was observed, and a rule in the module
 //! of its subject. Unless it is a note, it degrades the sinks that it affects.
 
-#[cfg(feature = "sidecar")]
 pub(crate) mod instance;
 mod members;
 pub(crate) mod outbox;
@@ -40,7 +39,6 @@ pub(crate) struct Observations {
     pub(crate) configured: Vec<ConfiguredSink>,
     #[cfg(feature = "sidecar")]
     pub(crate) probes: Vec<probe::Probe>,
-    #[cfg(feature = "sidecar")]
     pub(crate) instance: Option<instance::Instance>,
 }
 
@@ -81,11 +79,9 @@ pub(crate) struct UnboundSink {
 pub(crate) fn assess(observed: Observations) -> Report {
     let mut report = Report::default();
     #[cfg(feature = "sidecar")]
-    {
-        probe::assess(&observed.probes, &mut report);
-        if let Some(instance) = &observed.instance {
-            instance.assess(&mut report);
-        }
+    probe::assess(&observed.probes, &mut report);
+    if let Some(instance) = &observed.instance {
+        instance.assess(&mut report);
     }
     members::assess(&observed, &mut report);
     outbox::assess(&observed, &mut report);

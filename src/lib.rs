@@ -63,6 +63,7 @@
 //! - **Deliver** to RabbitMQ, webhooks, [`JsonLines`], [`Stdout`] or your own [`Sink`]. Tune each
 //!   with [`SinkOptions`], [`RetryPolicy`] and [`RateLimit`].
 //! - **Consume** in process with [`Builder::consume`], or watch commits with [`Outbox::subscribe`].
+//! - **Monitor** the relay with [`Outbox::health`].
 //! - **Configure** the relay with [`Settings`], in code or from the environment.
 
 #![forbid(unsafe_code)]
@@ -102,6 +103,7 @@ pub use client::{
     builder::Builder,
     dedup::InboxMessage,
     event::{Cancellation, Event},
+    health::HealthReport,
     subscription::{Subscription, SubscriptionEvent},
 };
 #[cfg(feature = "mongodb")]
@@ -113,6 +115,7 @@ pub use error::{AsStdError, BoxError, Error, Result};
 pub use model::{
     backlog_limit::BacklogLimit,
     entity_fields::EntityFields,
+    issue::{Issue, Severity},
     lane::LANES,
     rate_limit::RateLimit,
     retention::Retention,

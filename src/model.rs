@@ -10,6 +10,7 @@ pub(crate) mod issue;
 pub(crate) mod json;
 pub(crate) mod lane;
 pub(crate) mod lock;
+pub(crate) mod panic;
 pub(crate) mod pause;
 pub(crate) mod payload;
 pub(crate) mod rate_limit;

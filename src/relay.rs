@@ -41,7 +41,10 @@ mod watchdog;
 pub(crate) mod worker;
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -57,6 +60,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     error::Result,
+    health::instance::Instance,
     model::{
         lock::lock,
         settings::Settings,
@@ -112,9 +116,10 @@ pub(crate) struct Relay {
     stop: CancellationToken,
     /// Cancelled once all delivery tasks have ended.
     drained: CancellationToken,
-    /// Cancelled when a task panics, which also shuts the relay down.
-    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
+    /// Cancelled when a task panics or the runtime drops it, which also ends the relay.
     pub(crate) crashed: CancellationToken,
+    /// Whether [`observe`](Self::observe) has seen every lease held.
+    has_leased: AtomicBool,
     _stop_guard: DropGuard,
     finished: Shared<BoxFuture<'static, ShutdownReport>>,
 }
@@ -195,7 +200,12 @@ impl Relay {
             dispatchers: dispatchers.clone(),
             shutdown_timeout: settings.shutdown_timeout,
         };
-        let supervise = supervisor.run().inspect(move |_| drop(guard));
+        // Nothing supervises the supervisor, so it counts as crashed unless it returns.
+        let crash_guard = crashed.clone().drop_guard();
+        let supervise = supervisor.run().inspect(move |_| {
+            crash_guard.disarm();
+            drop(guard);
+        });
         let finished = tokio::spawn(supervise).map(Result::unwrap_or_default);
         Self {
             settings: settings.clone(),
@@ -212,6 +222,7 @@ impl Relay {
             stop,
             drained,
             crashed,
+            has_leased: AtomicBool::new(false),
             finished: finished.boxed().shared(),
         }
     }
@@ -439,6 +450,24 @@ impl Relay {
             // A shutdown that times out never releases its in-flight rows.
             _ = self.finished.clone() => Ok(()),
             result = poll => result,
+        }
+    }
+
+    /// Returns the state of a library's relay, whose sinks are active once its outbox is open. It
+    /// needs no ping, because an outage of the database fails its operations.
+    pub(crate) fn observe(&self) -> Instance {
+        let workers = &self.dispatchers.workers;
+        let has_leases = workers
+            .iter()
+            .all(|it| self.dispatchers.has_lease(&it.name));
+        Instance {
+            sinks: workers.iter().map(|worker| worker.observe()).collect(),
+            is_active: true,
+            has_leased: self.has_leased.fetch_or(has_leases, Relaxed) || has_leases,
+            failures: self.operations.failures(),
+            is_draining: self.is_stopping(),
+            has_crashed: self.crashed.is_cancelled(),
+            ..Instance::default()
         }
     }
 

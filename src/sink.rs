@@ -34,7 +34,9 @@ use futures::{FutureExt, future::BoxFuture};
 use tokio::sync::watch;
 
 use crate::{
+    error::BoxError,
     model::{
+        panic::catch_panic,
         row::Row,
         sink::{AMQP, HealthIssue},
     },
@@ -91,6 +93,12 @@ const SEQUENCE_HEADER: &str = "toa-seq";
 /// poison message cannot keep the breaker open. A delivered probe closes it, and the number of
 /// messages in flight doubles with each round trip until it reaches the limits.
 ///
+/// # Panics
+///
+/// A panic in `send` or [`partition`](Self::partition) fails only the message that causes it. One
+/// in [`health`](Self::health) becomes an issue of the sink, and one in `abort` or `reload` is
+/// logged. The other methods run before the relay starts, so their panics reach the caller.
+///
 /// # Cancel safety
 ///
 /// The `send` future is dropped on timeout, rebalance and shutdown, and its messages then count as
@@ -140,8 +148,8 @@ pub trait Sink: Send + Sync + 'static {
     /// Returns the part of the destination that `message` goes to, such as an exchange or a topic.
     ///
     /// Partitions fail independently: each has its own batches, concurrency and circuit breaker.
-    /// Defaults to [`Message::destination`]. The empty string denotes the whole sink. Must not
-    /// panic.
+    /// Defaults to [`Message::destination`]. The empty string denotes the whole sink. Called once
+    /// for each rendered message.
     fn partition<'a>(&self, message: &'a Message) -> &'a str {
         message.destination()
     }
@@ -308,17 +316,18 @@ impl BatchError {
     }
 }
 
-/// A dyn-compatible version of [`Sink`].
+/// A dyn-compatible version of [`Sink`], through which the relay makes every call. It catches the
+/// panics of the methods that run in the relay's tasks.
 pub(crate) trait DynSink: Send + Sync {
     fn send<'a>(&'a self, batch: &'a [Message]) -> BoxFuture<'a, Result<Vec<Outcome>, BatchError>>;
     fn limits(&self) -> Limits;
     fn format(&self) -> Format;
-    fn partition<'a>(&self, message: &'a Message) -> &'a str;
+    fn partition<'a>(&self, message: &'a Message) -> Result<&'a str, BoxError>;
     fn readiness(&self) -> Option<watch::Receiver<bool>>;
     fn health(&self) -> Vec<HealthIssue>;
-    fn abort(&self);
+    fn abort(&self) -> Result<(), BoxError>;
     #[cfg(feature = "sidecar")]
-    fn reload(&self);
+    fn reload(&self) -> Result<(), BoxError>;
 }
 
 impl<S: Sink> DynSink for S {
@@ -335,8 +344,8 @@ impl<S: Sink> DynSink for S {
         Sink::format(self)
     }
 
-    fn partition<'a>(&self, message: &'a Message) -> &'a str {
-        Sink::partition(self, message)
+    fn partition<'a>(&self, message: &'a Message) -> Result<&'a str, BoxError> {
+        guard("partition", || Sink::partition(self, message))
     }
 
     fn readiness(&self) -> Option<watch::Receiver<bool>> {
@@ -344,17 +353,22 @@ impl<S: Sink> DynSink for S {
     }
 
     fn health(&self) -> Vec<HealthIssue> {
-        Sink::health(self)
+        let issues = guard("health", || Sink::health(self));
+        issues.unwrap_or_else(|error| vec![HealthIssue::new(error.to_string())])
     }
 
-    fn abort(&self) {
-        Sink::abort(self);
+    fn abort(&self) -> Result<(), BoxError> {
+        guard("abort", || Sink::abort(self))
     }
 
     #[cfg(feature = "sidecar")]
-    fn reload(&self) {
-        Sink::reload(self);
+    fn reload(&self) -> Result<(), BoxError> {
+        guard("reload", || Sink::reload(self))
     }
+}
+
+fn guard<T>(method: &str, call: impl FnOnce() -> T) -> Result<T, BoxError> {
+    catch_panic(|| Ok(call())).map_err(|error| format!("the sink's `{method}` {error}").into())
 }
 
 /// Returns why `name` is not a valid sink name. Names appear in rows, routes and CLI arguments.

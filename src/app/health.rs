@@ -150,6 +150,7 @@ impl Health {
         let mut instance = lock(&self.0.instance).clone();
         let outage = lock(&self.0.database).clone().err();
         instance.outage = outage.map(|(since, reason)| (since.elapsed(), reason));
+        instance.has_crashed = self.0.dead_task.get().is_some();
         let sinks = self.0.sinks.iter();
         instance.sinks = sinks.map(|it| observe_sink(it, privacy)).collect();
         let failures = self.0.operations.get().into_iter();
@@ -163,16 +164,14 @@ impl Health {
 }
 
 fn observe_sink(worker: &Worker, privacy: Privacy) -> LocalSink {
-    let describe = |(scope, reason): (IssueScope, Arc<str>)| match scope {
+    let describe = |(scope, reason): (IssueScope, String)| match scope {
         // Keys are event data, and this endpoint needs no token.
         IssueScope::Key => (scope, "keys are blocked, see `toa-outbox status`".into()),
-        _ => (scope, privacy.apply(reason.to_string())),
+        _ => (scope, privacy.apply(reason)),
     };
-    LocalSink {
-        name: worker.name.to_string(),
-        is_connected: worker.driver.is_ready(),
-        problems: worker.health_issues().into_iter().map(describe).collect(),
-    }
+    let mut sink = worker.observe();
+    sink.problems = sink.problems.into_iter().map(describe).collect();
+    sink
 }
 
 /// Returns one check per subject, with the status of its most severe issue.

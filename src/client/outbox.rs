@@ -17,11 +17,13 @@ use super::{
     backlog::BacklogLimiter,
     builder::Builder,
     event::{Content, Event},
+    health::HealthReport,
     key::ordering_key,
     subscription::{self, Subscription, SubscriptionHub},
 };
 use crate::{
     error::{BoxError, Error, Result},
+    health::instance::Instance,
     model::{
         canonical,
         clock::millis,
@@ -262,6 +264,31 @@ impl Outbox {
             return Err(Error::standalone(&inner.database, reason));
         };
         inner.subscriptions.subscribe(relay, outbox, pattern).await
+    }
+
+    /// Returns the current issues of this instance's relay. Does no I/O.
+    ///
+    /// Writes succeed even while nothing is delivered, so include this in the service's own health
+    /// check.
+    ///
+    /// ```no_run
+    /// # fn example(pots: toa_outbox::Outbox) {
+    /// for issue in pots.health().issues() {
+    ///     eprintln!("{}: {issue}", issue.severity());
+    /// }
+    /// # }
+    /// ```
+    pub fn health(&self) -> HealthReport {
+        HealthReport::new(match &self.inner.mode {
+            Mode::Relayed(relay, _) => relay.observe(),
+            Mode::Inline { workers, .. } => Instance {
+                sinks: workers.iter().map(|worker| worker.observe()).collect(),
+                is_active: true,
+                has_leased: true,
+                has_crashed: workers.iter().any(|worker| worker.has_stopped()),
+                ..Instance::default()
+            },
+        })
     }
 
     /// Stops the relay gracefully and reports what it left unfinished.

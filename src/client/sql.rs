@@ -11,6 +11,7 @@ use super::{
     backlog::BacklogLimiter,
     builder::{Builder, StartedRelay},
     event::{Cancellation, Event},
+    health::HealthReport,
     key::ordering_key,
     subscription::{Subscription, SubscriptionHub, check_pattern},
     value::Value,
@@ -302,6 +303,15 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
             .subscriptions
             .subscribe(&started.relay, &started.outbox, pattern)
             .await
+    }
+
+    /// Returns the current issues of this instance's relay, like
+    /// [`Outbox::health`](crate::Outbox::health). A [writer](Self::writer) has none.
+    pub fn health(&self) -> HealthReport {
+        match &self.inner.started {
+            Some(started) => HealthReport::new(started.relay.observe()),
+            None => HealthReport::default(),
+        }
     }
 
     /// Stops the relay gracefully, like [`Outbox::shutdown`](crate::Outbox::shutdown).

@@ -30,6 +30,8 @@ pub(crate) struct Instance {
     /// Why each operation that is failing or stalled does not succeed.
     pub(crate) failures: Vec<String>,
     pub(crate) is_draining: bool,
+    /// Whether one of its own tasks has died.
+    pub(crate) has_crashed: bool,
 }
 
 #[derive(Clone)]
@@ -41,6 +43,11 @@ pub(crate) struct LocalSink {
 
 impl Instance {
     pub(super) fn assess(&self, report: &mut Report) {
+        if self.has_crashed {
+            let cause = "a task of the relay has died, so this instance delivers nothing";
+            let remedy = "restart the process; rows stay in the outbox, and the log has the cause";
+            return report.add(error(IssueKind::Crashed, "relay", cause, remedy));
+        }
         self.sinks.iter().for_each(|sink| sink.assess(report));
         if let Some((duration, reason)) = &self.outage {
             let cause = format!("unreachable for {} s: {reason}", duration.as_secs());

@@ -8,8 +8,11 @@ use super::row::Date;
 use crate::telemetry::log::Escaped;
 
 /// Something that an operator should know, and what to do about it.
+///
+/// It displays as one line, and serializes like the issues of `toa-outbox status --json`. Its
+/// texts can quote event data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Issue {
+pub struct Issue {
     pub(crate) kind: IssueKind,
     pub(crate) severity: Severity,
     /// What the issue is about, as shown to the operator.
@@ -27,11 +30,13 @@ pub(crate) struct Issue {
     pub(crate) since: Option<Date>,
 }
 
+/// How urgent an [`Issue`] is, from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Severity {
+pub enum Severity {
     /// Needs no action, and leaves every sink's state unchanged.
     Note,
+    /// Needs attention, such as a failing destination.
     Warning,
     /// Fails `check` and `/readyz`.
     Error,
@@ -77,6 +82,8 @@ pub(crate) enum IssueKind {
     RecordingFailing,
     /// One of this instance's own operations fails or makes no progress.
     OperationFailing,
+    /// One of this instance's own tasks has died.
+    Crashed,
     IncompatibleGroup,
     Starting,
     Draining,
@@ -141,6 +148,31 @@ impl SinkState {
 }
 
 impl Issue {
+    /// Returns the stable name of the issue's class, such as `sink_failing` or `crashed`.
+    pub fn kind(&self) -> String {
+        self.kind.to_string()
+    }
+
+    /// Returns how urgent the issue is.
+    pub fn severity(&self) -> Severity {
+        self.severity
+    }
+
+    /// Returns the name of the affected sink, if the issue is limited to one.
+    pub fn sink(&self) -> Option<&str> {
+        self.sink.as_deref()
+    }
+
+    /// Returns what is wrong.
+    pub fn cause(&self) -> &str {
+        &self.cause
+    }
+
+    /// Returns what to do about it.
+    pub fn remedy(&self) -> &str {
+        &self.remedy
+    }
+
     /// Creates an issue that affects no sink.
     pub(crate) fn new(
         kind: IssueKind,

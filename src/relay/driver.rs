@@ -32,6 +32,7 @@ use tokio::{
 
 use super::stats::StatsCollector;
 use crate::{
+    error::BoxError,
     model::{
         clock::sleep_until_opt,
         lock::lock,
@@ -190,8 +191,11 @@ impl Driver {
         &self.name
     }
 
-    pub(super) fn partition<'a>(&self, message: &'a Message) -> &'a str {
-        self.sink.partition(message)
+    /// Asks the sink for the partition of a newly rendered message. Fails if the sink panics.
+    pub(super) fn assign_partition(&self, message: &mut Message) -> Result<(), BoxError> {
+        let name = self.sink.partition(message)?;
+        message.partition = (name != message.destination()).then(|| name.into());
+        Ok(())
     }
 
     /// Keeps [`availability`](Self::availability) current as the sink's readiness changes and
@@ -261,7 +265,7 @@ impl Driver {
     /// Returns `true` if `message` has recently failed alone, without using an attempt.
     pub(super) fn is_suspect(&self, message: &Message) -> bool {
         let state = lock(&self.state);
-        let partition = state.partitions.get(self.partition(message));
+        let partition = state.partitions.get(message.partition());
         partition.is_some_and(|it| it.is_suspect(message))
     }
 
@@ -339,7 +343,7 @@ impl Driver {
 
     /// Waits for a slot for a prefix of `messages`, which must not be empty. Cancel safe.
     pub(super) async fn acquire(&self, messages: &[impl std::borrow::Borrow<Message>]) -> Slot<'_> {
-        let (name, mut changes) = (self.partition(messages[0].borrow()), self.changes());
+        let (name, mut changes) = (messages[0].borrow().partition(), self.changes());
         loop {
             let prefix = &messages[..self.count_batchable(name, messages)];
             let prefix = prefix.iter().map(|it| it.borrow());
@@ -365,7 +369,7 @@ impl Driver {
         // With `mandatory`, any partition may return a message, which the others would overtake.
         let may_mix =
             self.limits.mixes_partitions && self.mandatory != Some(true) && is_proven(name);
-        let names = messages.iter().map(|it| self.partition(it.borrow()));
+        let names = messages.iter().map(|it| it.borrow().partition());
         names
             .take_while(|&it| it == name || may_mix && is_proven(it))
             .count()
@@ -376,8 +380,8 @@ impl Driver {
     fn record_partitions(&self, state: &mut State, batch: &[Message], outcomes: &[Outcome]) {
         let is_success = !outcomes.is_empty() && outcomes.iter().all(|it| it.error().is_none());
         let mut outcomes = outcomes.iter();
-        for run in batch.chunk_by(|a, b| self.partition(a) == self.partition(b)) {
-            let name = self.partition(&run[0]);
+        for run in batch.chunk_by(|a, b| a.partition() == b.partition()) {
+            let name = run[0].partition();
             if let Some(partition) = state.partitions.by_name.get_mut(name) {
                 partition.is_proven = is_success;
             }
@@ -409,7 +413,7 @@ impl Driver {
 
     /// Opens the breaker of the partition of `message`, for an outage that the caller has detected.
     pub(super) fn report_outage(&self, message: &Message, reason: &str) {
-        let (mut state, name) = (lock(&self.state), self.partition(message));
+        let (mut state, name) = (lock(&self.state), message.partition());
         let breaker = &state.partitions.entry(name).breaker;
         if breaker.opened_at().is_none() {
             self.open(&mut state, name, reason, None);
@@ -420,7 +424,7 @@ impl Driver {
 
     /// Ends the backoff of the partition of `message`, so that a second probe can follow at once.
     pub(super) fn skip_backoff(&self, message: &Message) {
-        let (mut state, name) = (lock(&self.state), self.partition(message));
+        let (mut state, name) = (lock(&self.state), message.partition());
         let partition = state.partitions.entry(name);
         partition.breaker.skip_backoff(Instant::now());
     }
@@ -485,7 +489,9 @@ impl Driver {
     /// Cancels the batches in flight, including what the sink has buffered. Later ones still work.
     pub(super) fn abort(&self) {
         self.aborts.send_replace(());
-        self.sink.abort();
+        if let Err(error) = self.sink.abort() {
+            tracing::error!(sink = self.name(), %error, "abort failed, messages may arrive twice");
+        }
     }
 
     pub(super) fn aborts(&self) -> watch::Receiver<()> {
@@ -495,7 +501,9 @@ impl Driver {
     /// Makes the sink read its credential files again.
     #[cfg(feature = "sidecar")]
     pub(crate) fn reload(&self) {
-        self.sink.reload();
+        if let Err(error) = self.sink.reload() {
+            tracing::error!(sink = self.name(), %error, "reloading credential files failed");
+        }
     }
 
     /// Applies what the registry knows about the consumers of the sink's partitions.
@@ -595,7 +603,7 @@ impl Slot<'_> {
         {
             let consumers = &lock(&driver.state).consumers;
             for message in &mut *batch {
-                message.consumers = consumers.state(driver.partition(message));
+                message.consumers = consumers.state(message.partition());
                 message.mandatory = driver.mandatory;
                 message.is_ordered = driver.is_ordered;
             }
@@ -641,7 +649,7 @@ impl Slot<'_> {
             )))
         };
         let result = result.unwrap_or_else(timed_out);
-        let is_mixed = batch.iter().any(|it| driver.partition(it) != name);
+        let is_mixed = batch.iter().any(|it| it.partition() != name);
         let cause = match &result {
             Err(
                 BatchError::Unavailable(reason)

@@ -78,7 +78,6 @@ impl Operations {
     }
 
     /// Describes every operation that is failing or stalled.
-    #[cfg(any(test, feature = "sidecar"))]
     pub(crate) fn failures(&self) -> Vec<String> {
         let records = self.records();
         records.iter().filter_map(|it| it.failure()).collect()

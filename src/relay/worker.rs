@@ -14,12 +14,14 @@ mod tests;
 use std::{
     pin::pin,
     sync::{Arc, Mutex, Weak},
+    time::Duration,
 };
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::{
     sync::{mpsc, oneshot},
-    task::JoinSet,
+    task::{JoinSet, yield_now},
+    time::Instant,
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -33,8 +35,9 @@ use super::{
 };
 use crate::{
     error::BoxError,
+    health::instance::LocalSink,
     model::{
-        clock::sleep_until_opt,
+        clock::{LeaseDeadline, sleep_until_opt},
         lock::lock,
         retry::{RetryDecision, RetryPolicy},
         row::{EventKind, Row, RowId, now_millis},
@@ -45,7 +48,7 @@ use crate::{
     routing::{
         format::Renderer,
         message::Message,
-        routes::{Rendering, RouteSet, Routes},
+        routes::{Rendering, Route, RouteSet, Routes},
     },
     sink::{DynSink, Outcome, options::SinkOptions},
     store::{Attempt, DeliveryUpdate, sanitize_error},
@@ -59,6 +62,9 @@ use queues::{Queues, Reply};
 /// How many jobs are rendered before the worker attends to the sink again.
 const RECEIVE_BATCH: usize = 256;
 
+/// How long a task renders rows before it lets others run. User code and expressions can be slow.
+pub(super) const RENDER_SLICE: Duration = Duration::from_millis(50);
+
 pub(crate) struct Worker {
     pub(crate) name: Arc<str>,
     pub(crate) options: SinkOptions,
@@ -68,6 +74,8 @@ pub(crate) struct Worker {
     pub(super) jobs: mpsc::UnboundedSender<Job>,
     /// One per outbox if the sink has key order. They report its blocked keys.
     pub(super) sequencers: Mutex<Vec<Weak<Sequencer>>>,
+    /// Why its ordered streams are blocked. Other processes learn that from the cursors.
+    blockages: Mutex<Vec<Weak<str>>>,
     log_throttle: Mutex<LogThrottle>,
 }
 
@@ -101,6 +109,7 @@ impl Workers {
             limit: InFlightLimit::new(settings),
             jobs,
             sequencers: Mutex::default(),
+            blockages: Mutex::default(),
             log_throttle: Mutex::default(),
         });
         self.workers.push(worker.clone());
@@ -144,12 +153,55 @@ impl Worker {
         issues.collect()
     }
 
+    /// Returns the state of the sink, for the health report of this instance.
+    pub(crate) fn observe(&self) -> LocalSink {
+        let blockages = lock(&self.blockages).clone().into_iter();
+        let blockages = blockages.filter_map(|it| Some((IssueScope::Sink, it.upgrade()?)));
+        let issues = self.health_issues().into_iter().chain(blockages);
+        LocalSink {
+            name: self.name.to_string(),
+            is_connected: self.driver.is_ready(),
+            problems: issues
+                .map(|(scope, reason)| (scope, reason.to_string()))
+                .collect(),
+        }
+    }
+
+    /// Reports that an ordered stream is blocked, until the returned text is dropped.
+    pub(super) fn report_blockage(&self, reason: &str) -> Arc<str> {
+        let (reason, mut blockages) = (sanitize_error(reason), lock(&self.blockages));
+        blockages.retain(|it| it.strong_count() > 0);
+        blockages.push(Arc::downgrade(&reason));
+        reason
+    }
+
+    /// Returns `true` if the worker's task accepts no more jobs.
+    #[cfg(feature = "mongodb")]
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.jobs.is_closed()
+    }
+
+    /// Renders `row` for this sink. Every ordering mode does so here, so user code that fails or
+    /// panics on a message does it before the message reaches the driver.
+    pub(super) fn render(
+        &self,
+        route: &Route,
+        row: &Arc<Row>,
+        attempt: Attempt,
+        deadline: &LeaseDeadline,
+    ) -> Result<Rendering, BoxError> {
+        let mut rendering = route.render(row, &self.renderer, attempt, deadline)?;
+        if let Rendering::Message(message) = &mut rendering {
+            self.driver.assign_partition(message)?;
+        }
+        Ok(rendering)
+    }
+
     /// Processes jobs until `stop` is cancelled, then drains the queued and in-flight ones.
     async fn run(self: Arc<Self>, mut jobs: mpsc::UnboundedReceiver<Job>, stop: CancellationToken) {
         let (mut changes, mut aborts) = (self.driver.changes(), self.driver.aborts());
         let (mut monitor, mut stopped) = (pin!(self.driver.monitor()), pin!(stop.cancelled()));
         let (mut queues, mut sending) = (Queues::new(&self.driver), FuturesUnordered::new());
-        let mut received = Vec::new();
         loop {
             changes.mark_unchanged();
             let wake_at =
@@ -164,8 +216,16 @@ impl Worker {
                 () = &mut stopped, if !jobs.is_closed() => jobs.close(),
                 () = &mut monitor => {}
                 Some(finished) = sending.next() => queues.finish(finished),
-                _ = jobs.recv_many(&mut received, RECEIVE_BATCH), if is_receiving => {
-                    received.drain(..).for_each(|job| job.start(&mut queues));
+                first = jobs.recv(), if is_receiving => {
+                    let rest = std::iter::from_fn(|| jobs.try_recv().ok());
+                    let yield_at = Instant::now() + RENDER_SLICE;
+                    for job in first.into_iter().chain(rest).take(RECEIVE_BATCH) {
+                        job.start(&mut queues);
+                        if Instant::now() >= yield_at {
+                            yield_now().await;
+                            break;
+                        }
+                    }
                 }
                 _ = changes.changed() => {}
                 () = sleep_until_opt(wake_at) => {}
@@ -193,7 +253,7 @@ struct Progress {
 impl ActiveJob {
     /// Records the outcome of the message for `routes`.
     fn record(&self, routes: RouteSet, message: &Message, outcome: &Outcome) {
-        let partition = self.sink.worker.driver.partition(message);
+        let partition = message.partition();
         let progress = &mut *lock(&self.progress);
         for (index, route) in routes.iter().enumerate() {
             let attempt = progress.completion.attempts.get(route);
@@ -286,8 +346,8 @@ impl Job {
         let Some(route) = self.sink.all_routes.list.get(route) else {
             return Ok(Rendering::Unmatched);
         };
-        let renderer = &self.sink.worker.renderer;
-        route.render(&self.row, renderer, attempt, &self.lease.deadline)
+        let worker = &self.sink.worker;
+        worker.render(route, &self.row, attempt, &self.lease.deadline)
     }
 }
 

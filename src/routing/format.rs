@@ -6,12 +6,11 @@ use bson::{Bson, Document};
 
 use super::{
     encoding::{Encoding, to_text},
-    label::catch_panic,
     message::Message,
     routes::short_digest,
     template::Template,
 };
-use crate::error::BoxError;
+use crate::{error::BoxError, model::panic::catch_panic};
 
 /// The template of an event's full name.
 pub(crate) const EVENT_NAME: &str = "{namespace}.{name}.{label}";

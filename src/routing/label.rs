@@ -10,6 +10,7 @@ use crate::{
     error::BoxError,
     model::{
         entity_fields::EntityFields,
+        panic::catch_panic,
         raw_event::RawEvent,
         row::{Change, EventData},
     },
@@ -136,24 +137,10 @@ impl Label {
     }
 }
 
-/// Converts a panic in a user closure to an error. Unwind safe because its inputs are immutable.
-pub(crate) fn catch_panic<T>(f: impl FnOnce() -> Result<T, BoxError>) -> Result<T, BoxError> {
-    std::panic::catch_unwind(std::panic::AssertUnwindSafe(f))
-        .unwrap_or_else(|panic| Err(panic_message(&*panic).into()))
-}
-
 impl fmt::Debug for Label {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Label").field(&self.name).finish()
     }
-}
-
-pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
-    let text = panic
-        .downcast_ref::<&str>()
-        .copied()
-        .or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    format!("panicked: {}", text.unwrap_or("no message"))
 }
 
 #[cfg(test)]

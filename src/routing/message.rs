@@ -37,6 +37,8 @@ pub struct Message {
     pub(crate) encoding: Encoding,
     pub(crate) message_type: Arc<MessageType>,
     pub(crate) address: Address,
+    /// The sink's [partition](crate::Sink::partition), unless that is the destination.
+    pub(crate) partition: Option<Box<str>>,
     pub(crate) entity: OnceLock<Box<Entity>>,
     pub(crate) attempt: u32,
     pub(crate) replays: u32,
@@ -115,6 +117,10 @@ impl Message {
     /// or a topic. It is empty if the sink has no such template.
     pub fn destination(&self) -> &str {
         &self.address.destination
+    }
+
+    pub(crate) fn partition(&self) -> &str {
+        self.partition.as_deref().unwrap_or(self.destination())
     }
 
     /// Returns the sink's rendered [routing key](crate::Format::routing_key), or `None` if the sink

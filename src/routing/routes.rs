@@ -11,6 +11,7 @@ use crate::{
         canonical,
         clock::LeaseDeadline,
         entity_fields::EntityFields,
+        panic::catch_panic,
         payload::to_shared,
         raw_event::{RawEvent, to_raw},
         route::{NAMED_PREFIX, RouteId},
@@ -20,7 +21,7 @@ use crate::{
     },
     routing::{
         format::{Address, Renderer},
-        label::{Label, catch_panic, pattern},
+        label::{Label, pattern},
         message::{Message, MessageType},
     },
     telemetry::metrics::SinkMetrics,
@@ -115,8 +116,18 @@ impl Route {
         }
     }
 
-    /// Renders `row` for the given attempt.
+    /// Renders `row` for the given attempt. A panic is an error.
     pub(crate) fn render(
+        &self,
+        row: &Arc<Row>,
+        renderer: &Renderer,
+        attempt: Attempt,
+        deadline: &LeaseDeadline,
+    ) -> Result<Rendering, BoxError> {
+        catch_panic(|| self.render_unguarded(row, renderer, attempt, deadline))
+    }
+
+    fn render_unguarded(
         &self,
         row: &Arc<Row>,
         renderer: &Renderer,
@@ -135,13 +146,13 @@ impl Route {
             _ => None,
         };
         let payload = payload.as_ref().map(to_raw).transpose()?;
-        let body = catch_panic(|| match &payload {
+        let body = match &payload {
             Some(payload) => encoding
                 .encode_raw(payload.as_raw_bson_ref())
                 .map(to_shared),
             None if full_event => encoding.encode_full_event(&row.event).map(to_shared),
             None => encoding.encode_payload(&row.event),
-        })?;
+        }?;
         let mut message = Message {
             row_id: row.id.to_string(),
             row: row.clone(),
@@ -154,6 +165,7 @@ impl Route {
                 Some(name) => Arc::new(self.message_type.with_label(name)),
             },
             address: Address::default(),
+            partition: None,
             entity: OnceLock::new(),
             attempt: attempt.attempts.saturating_add(1),
             replays: attempt.replays,

@@ -13,10 +13,12 @@ use bson::Bson;
 use super::cel::Expression;
 use super::{
     encoding::to_text,
-    label::catch_panic,
     message::{Message, MessageType},
 };
-use crate::error::{BoxError, Error};
+use crate::{
+    error::{BoxError, Error},
+    model::panic::catch_panic,
+};
 
 type TemplateFn = dyn Fn(&Message) -> Result<Bson, BoxError> + Send + Sync;
 

@@ -63,6 +63,7 @@ pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encodin
         message_type: Arc::new(route),
         encoding,
         address: Address::default(),
+        partition: None,
         entity: std::sync::OnceLock::new(),
         attempt: 1,
         replays: 0,

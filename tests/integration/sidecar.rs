@@ -3,6 +3,7 @@
 
 pub mod any_store;
 mod brokers;
+mod budgets;
 mod cluster;
 mod collections;
 mod consumer_order;

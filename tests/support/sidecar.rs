@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 use serde_json::Value;
 use tempfile::NamedTempFile;
 
@@ -75,9 +75,19 @@ impl Sidecar {
 
     /// Sends a GET request to the health server and returns the status and body.
     pub async fn get(&self, path: &str) -> (u16, String) {
+        http_get(&self.address().await, path).await.unwrap()
+    }
+
+    /// Returns the address of the health server.
+    pub async fn address(&self) -> String {
         let line = self.wait_for_log("serving /livez").await;
-        let (_, address) = line.split_once("address=").unwrap();
-        http_get(address.trim(), path).await.unwrap()
+        line.split_once("address=").unwrap().1.trim().to_owned()
+    }
+
+    pub fn limit_open_files(&self, limit: u64) {
+        let (current, maximum) = (Some(limit), Some(limit));
+        let pid = Some(Pid::from_child(&self.child));
+        prlimit(pid, Resource::Nofile, Rlimit { current, maximum }).unwrap();
     }
 
     /// Returns the CPU time used so far.

@@ -108,7 +108,7 @@ impl<'a> Queues<'a> {
     }
 
     fn queue_for(&mut self, message: &Message) -> &mut VecDeque<Entry> {
-        let partition = self.driver.partition(message).to_owned();
+        let partition = message.partition().to_owned();
         &mut self.by_partition.entry(partition).or_default().0
     }
 
@@ -159,7 +159,7 @@ impl<'a> Queues<'a> {
                 let is_batch_delayed = requested_delay(&outcomes).is_some();
                 for ((message, reply), mut outcome) in entries.zip(outcomes) {
                     if let Outcome::Throttled { retry_after, .. } = &mut outcome {
-                        let deferral = self.driver.deferral(self.driver.partition(&message));
+                        let deferral = self.driver.deferral(message.partition());
                         let needs_update = deferral.is_some() || !is_batch_delayed;
                         *retry_after = retry_after.or(deferral).filter(|_| needs_update);
                     }
@@ -168,7 +168,7 @@ impl<'a> Queues<'a> {
             }
             BatchResult::Overloaded(reason) => {
                 for (message, reply) in entries {
-                    let deferral = self.driver.deferral(self.driver.partition(&message));
+                    let deferral = self.driver.deferral(message.partition());
                     reply.send(&message, &Outcome::throttled(&reason, deferral));
                 }
             }

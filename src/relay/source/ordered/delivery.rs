@@ -1,6 +1,6 @@
 //! Sends the queued rows of an ordered stream through the sink's driver, one request at a time.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bson::DateTime;
 use tokio::{
@@ -59,6 +59,8 @@ struct Stall {
     retry_at: Instant,
     /// When to read the row again. No later than `retry_at`.
     reload_at: Instant,
+    /// Keeps the stall in the health report of this instance.
+    blockage: Option<Arc<str>>,
 }
 
 impl Stall {
@@ -69,6 +71,7 @@ impl Stall {
             since: Instant::now(),
             retry_at: Instant::now(),
             reload_at: Instant::now(),
+            blockage: None,
         }
     }
 }
@@ -332,7 +335,7 @@ impl<'a> DeliveryLoop<'a> {
             }
             let is_dead = matches!(outcome, Outcome::Reject(_)) && stream.policy().dead_letters();
             if is_dead || outcome.error().is_none() {
-                item.finish(offset, attempt, outcome, stream.driver());
+                item.finish(offset, attempt, outcome);
             } else {
                 failed = Some(position);
             }
@@ -368,7 +371,7 @@ impl<'a> DeliveryLoop<'a> {
             Outcome::Throttled { retry_after, .. } => {
                 policy.cancel_test();
                 // There is no deferral while the breaker paces the whole sink.
-                let deferral = driver.deferral(driver.partition(message));
+                let deferral = driver.deferral(message.partition());
                 Decision::Retry(retry_after.unwrap_or(deferral.unwrap_or_default().min(interval)))
             }
             _ if policy.step == Step::Neighbour => policy.on_neighbour(outcome),
@@ -387,7 +390,7 @@ impl<'a> DeliveryLoop<'a> {
                     replays: 0,
                     attempts,
                 };
-                self.queue[0].finish(0, attempt, outcome, driver);
+                self.queue[0].finish(0, attempt, outcome);
                 self.end_stall();
                 self.collect();
             }
@@ -419,6 +422,9 @@ impl<'a> DeliveryLoop<'a> {
         stall.retry_at = now + delay;
         stall.reload_at = now + delay.min(stream.dispatcher.interval);
         let (row, failures) = (stall.row.clone(), stall.policy.failures);
+        let outbox = stream.dispatcher.store.collection();
+        let blockage = format!("ordered delivery from {outbox} is blocked by row {row}: {reason}");
+        stall.blockage = Some(stream.sink.worker.report_blockage(&blockage));
         self.log_throttle.log(&format!("{row}: {reason}"), |_| {
             tracing::warn!(
                 outbox = stream.dispatcher.store.name(),

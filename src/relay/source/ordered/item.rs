@@ -7,7 +7,6 @@ use crate::{
     model::row::RowRef,
     relay::{
         completer::{Completion, EventKey},
-        driver::Driver,
         in_flight::Attempts,
         worker::SinkHandle,
     },
@@ -73,17 +72,11 @@ impl Item {
     }
 
     /// Records the final outcome of the unsent message at `index`.
-    pub(super) fn finish(
-        &mut self,
-        index: usize,
-        attempt: Attempt,
-        outcome: &Outcome,
-        driver: &Driver,
-    ) {
+    pub(super) fn finish(&mut self, index: usize, attempt: Attempt, outcome: &Outcome) {
         let (routes, message) = self.unsent.remove(index);
         if *outcome == Outcome::Unroutable {
             self.partitions
-                .push((routes, driver.partition(&message).to_owned()));
+                .push((routes, message.partition().to_owned()));
         }
         let results = routes.iter().map(|route| (route, attempt, outcome.clone()));
         self.results.extend(results);

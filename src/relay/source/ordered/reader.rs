@@ -3,13 +3,20 @@
 use std::sync::Arc;
 
 use bson::Bson;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    task::yield_now,
+    time::Instant,
+};
 
 use super::{OrderedStream, StopReason, item::Item};
 use crate::{
     error::Result,
     model::clock::LeaseDeadline,
-    relay::{completer::EventKey, worker::add_message},
+    relay::{
+        completer::EventKey,
+        worker::{RENDER_SLICE, add_message},
+    },
     routing::routes::Rendering,
     sink::Outcome,
     store::{
@@ -43,8 +50,12 @@ impl OrderedStream {
             now: &|| self.dispatcher.registry.now(),
         };
         let mut feed = self.cursors.feed(cursor, options);
-        let mut is_first = true;
+        let (mut is_first, mut yielded_at) = (true, Instant::now());
         loop {
+            if yielded_at.elapsed() >= RENDER_SLICE {
+                yield_now().await;
+                yielded_at = Instant::now();
+            }
             let entry = feed.next().await?;
             if std::mem::take(&mut is_first) {
                 self.operation.set_error(None);
@@ -98,7 +109,6 @@ impl OrderedStream {
         };
         let event = EventKey::new(&row.event);
         (item.created_at, item.event) = (Some(row.created_at()), Some(event));
-        let renderer = &self.sink.worker.renderer;
         let position: Option<Arc<str>> =
             item.token.as_ref().and_then(token_position).map(Arc::from);
         // The pump handles deliveries that have a `nextAttemptAt`.
@@ -114,7 +124,11 @@ impl OrderedStream {
                 continue;
             };
             let first_result = |result: Outcome| (index, Attempt::default(), result);
-            match route.render(&row, renderer, Attempt::default(), deadline) {
+            match self
+                .sink
+                .worker
+                .render(route, &row, Attempt::default(), deadline)
+            {
                 Ok(Rendering::Unmatched) => item.results.push(first_result(Outcome::Delivered)),
                 Ok(Rendering::Filtered) => item.filtered.insert(index),
                 Ok(Rendering::Message(mut message)) => {

@@ -1,0 +1,40 @@
+//! The health of an outbox's relay, as the application sees it.
+
+use crate::{
+    health::{Observations, assess, instance::Instance},
+    model::issue::{Issue, Severity},
+};
+
+/// The issues of this instance's relay, by the rules of the sidecar's `/readyz`.
+///
+/// It does not cover other instances, the backlog or dead letters; `toa-outbox status` does.
+#[derive(Clone, Debug, Default)]
+pub struct HealthReport {
+    issues: Vec<Issue>,
+}
+
+impl HealthReport {
+    pub(super) fn new(instance: Instance) -> Self {
+        let report = assess(Observations {
+            instance: Some(instance),
+            ..Observations::default()
+        });
+        Self {
+            issues: report.issues,
+        }
+    }
+
+    /// Returns `true` if no issue is an [error](Severity::Error).
+    ///
+    /// It is `false` until the relay has its leases, while a sink is disconnected, while the relay
+    /// cannot poll or record results, and once it has shut down or one of its tasks has died. A
+    /// failing destination is only a warning, because the other sinks are still served.
+    pub fn is_ready(&self) -> bool {
+        self.issues.iter().all(|it| it.severity != Severity::Error)
+    }
+
+    /// Returns the issues, most severe first.
+    pub fn issues(&self) -> &[Issue] {
+        &self.issues
+    }
+}
