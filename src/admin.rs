@@ -21,7 +21,8 @@ use crate::{
     model::{retention::Retention, settings::mask_uris},
     routing::{component::Component, routes::Routes},
     store::{
-        DEFAULT_RETENTION, DatabaseRef, FinishedRows, SkipReason, StoreOptions, StoreRef, discover,
+        DEFAULT_RETENTION, DatabaseRef, FinishedRows, RenamedOutbox, SkipReason, StoreOptions,
+        StoreRef, discover,
         registry::{Registry, RegistrySnapshot},
         undeclared_outboxes,
     },
@@ -75,6 +76,23 @@ impl Outboxes {
                 skipped.push((collection, SkipReason::NewerFormat { cause }));
                 false
             });
+        }
+        // These need not be named like an outbox.
+        for renamed in RenamedOutbox::find_all(database, &registry).await? {
+            let collection = renamed.collection.clone();
+            if components
+                .iter()
+                .any(|it| it.outbox_collection() == collection)
+            {
+                continue;
+            }
+            skipped.retain(|(other, _)| *other != collection);
+            if renamed.has_unfinished_rows(database).await {
+                skipped.push((collection, SkipReason::Renamed(renamed)));
+            } else if registry.component(&collection).is_some() {
+                let former = renamed.former;
+                skipped.push((collection, SkipReason::Archived { former }));
+            }
         }
         if !only.is_empty() {
             retain_named(&mut components, &mut skipped, only, database, &registry)?;

@@ -19,6 +19,7 @@ pub(crate) mod copy_trigger;
 pub(crate) mod cursors;
 mod database;
 mod discover;
+pub(crate) mod evidence;
 pub(crate) mod feed;
 mod fetched;
 mod id;
@@ -30,6 +31,8 @@ pub(crate) mod migration;
 #[cfg(feature = "mongodb")]
 pub(crate) mod mongo;
 pub(crate) mod registry;
+#[cfg(feature = "sidecar")]
+mod renamed;
 mod schema;
 #[cfg(feature = "sql")]
 pub(crate) mod sql;
@@ -82,6 +85,8 @@ pub(crate) use id::value_candidates;
 pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref};
 #[cfg(feature = "mongodb")]
 pub use mongo::init;
+#[cfg(feature = "sidecar")]
+pub(crate) use renamed::RenamedOutbox;
 #[cfg(feature = "sidecar")]
 pub(crate) use schema::{DdlOptions, InitOptions};
 pub(crate) use schema::{FinishedRows, Schema};

@@ -55,6 +55,8 @@ enum Step {
     Resend,
     /// Make a skipped delivery outstanding again.
     Unskip,
+    /// Replay or discard a delivery whose row someone else has finished.
+    Unconfirmed,
     /// Retry an outstanding delivery now.
     ClearBackoff,
     /// Leave a due delivery unchanged. It can only be waiting for the backoff of its sink.
@@ -67,9 +69,20 @@ enum Step {
 }
 
 impl Step {
+    fn unconfirmed(row: &RowMatch) -> Self {
+        if row.is_toa_managed {
+            Self::Skip(SkipReason::ToaManaged)
+        } else {
+            Self::Unconfirmed
+        }
+    }
+
     /// Returns `true` if a replay sends a message that was not outstanding.
     fn sends_again(&self) -> bool {
-        matches!(self, Self::Dead(_) | Self::Resend | Self::Unskip)
+        matches!(
+            self,
+            Self::Dead(_) | Self::Resend | Self::Unskip | Self::Unconfirmed
+        )
     }
 }
 
@@ -90,6 +103,10 @@ pub(crate) enum SkipReason {
     Scheduled,
     #[error("the row is unreadable or too large; discard it for all sinks by omitting --sink")]
     NeedsWholeRow,
+    #[error(
+        "the row belongs to Toa; once Toa has published it, unset its `outstanding` field and try again"
+    )]
+    ToaManaged,
     #[error("its state changed concurrently")]
     Conflict,
 }
@@ -231,7 +248,8 @@ impl<'a> Plan<'a> {
             };
             drop_empty_resends(&mut steps, collection, &row).await?;
             // An id alone resends nothing that was delivered if a skipped delivery can be replayed.
-            if !is_explicit(&filter) && steps.iter().any(|(_, step)| matches!(step, Step::Unskip)) {
+            let is_skipped = |step: &Step| matches!(step, Step::Unskip | Step::Unconfirmed);
+            if !is_explicit(&filter) && steps.iter().any(|(_, step)| is_skipped(step)) {
                 steps.retain(|(_, step)| !matches!(step, Step::Resend));
             }
             for (route, step) in &mut steps {
@@ -362,6 +380,10 @@ impl<'a> Plan<'a> {
                     }
                     Step::Dead(dead) => Some(Transition::Discard(dead)),
                     Step::Resend | Step::Unskip => Some(Transition::Reopen(route)),
+                    Step::Unconfirmed if self.operation == Operation::Replay => {
+                        Some(Transition::ReopenUnconfirmed(route))
+                    }
+                    Step::Unconfirmed => Some(Transition::DiscardUnconfirmed(route)),
                     Step::ClearBackoff => Some(Transition::ClearBackoff(route)),
                     Step::DiscardOutstanding => {
                         Some(Transition::DiscardOutstanding { registry, route })
@@ -629,10 +651,12 @@ fn discard_steps(
             is_selected.then_some(Step::DiscardOutstanding)
         }
         RouteState::Skipped(skipped) => {
-            let is_selected = selects(StateFilter::Skipped)
-                && skipped.cause == SkipCause::Unroutable
-                && filter.matches_skipped(row, skipped);
-            is_selected.then_some(Step::DiscardUnroutable)
+            let step = match skipped.cause {
+                SkipCause::Unroutable => Step::DiscardUnroutable,
+                SkipCause::Unconfirmed => Step::unconfirmed(stored),
+                _ => return None,
+            };
+            (selects(StateFilter::Skipped) && filter.matches_skipped(row, skipped)).then_some(step)
         }
         RouteState::Delivered => None,
     };
@@ -723,6 +747,7 @@ fn replay_steps(
         RouteState::Skipped(skipped) => {
             let is_selected = selects(StateFilter::Skipped) && may_reopen;
             let step = match registry.registration(&stored.collection, route) {
+                Some(_) if skipped.cause == SkipCause::Unconfirmed => Step::unconfirmed(stored),
                 Some(_) => Step::Unskip,
                 None => Step::Skip(SkipReason::Orphaned),
             };
@@ -747,7 +772,8 @@ fn replay_steps(
 }
 
 /// Removes the resends whose label condition the event does not meet. The relay would complete
-/// them without sending anything, which would also pass for a successful canary.
+/// them without sending anything, which would also pass for a successful canary. An unconfirmed
+/// delivery is kept, because it would otherwise remain an issue.
 async fn drop_empty_resends(
     steps: &mut Vec<(RouteId, Step)>,
     collection: &OutboxHandle,

@@ -306,6 +306,7 @@ impl Delivery {
             SkipCause::Unroutable => "no queue was bound, so the broker dropped the message",
             SkipCause::BeforeStart => "the row predates the sink or route",
             SkipCause::Filtered => FILTER_UNMET,
+            SkipCause::Unconfirmed => "another pump or a person marked the row as finished",
         };
         let reason = skipped.cause.as_str();
         let attempt = Attempt {
@@ -425,9 +426,9 @@ fn describe_row(
         for route in routes {
             let rendered = render(collection, row, &route);
             let registration = registry.registration(name, &route);
-            if let Some(registration) = registration {
-                summary.skip_if_predates(&route, registration.since.into());
-            }
+            // A route that is only configured has had no row yet.
+            let since = registration.map_or(Date(i64::MIN), |it| it.since.into());
+            summary.skip_unless_sent(&route, since);
             let mut delivery = delivery_status(&summary, &route, &rendered);
             delivery.issue = find_issue(&delivery, &rendered, registry, name);
             if delivery.state == DeliveryState::Outstanding

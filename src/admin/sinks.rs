@@ -228,6 +228,9 @@ impl Resumption<'_> {
         let mut has_dead = false;
         for ((store, sink), rows) in self.sinks.iter().zip(canaries) {
             for row in store.inspector().summaries(rows).await? {
+                if row.is_published && !row.was_relayed() {
+                    continue;
+                }
                 let mut states = sink.routes.iter().map(|entry| row.state(&entry.route));
                 // Nothing is sent during a pause, so a newer dead letter dates from this resume.
                 let is_dead =

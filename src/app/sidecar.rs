@@ -74,6 +74,8 @@ pub(crate) struct Sidecar {
     unmatched: Mutex<HashMap<String, usize>>,
     /// The last logged skip reason of each skipped collection.
     skipped: Mutex<HashMap<String, Discriminant<SkipReason>>>,
+    /// The renamed outboxes that were found to have only finished rows.
+    archived: Mutex<HashSet<String>>,
     /// The declared components that could not be attached at startup.
     deferred: Vec<Component>,
     health: Health,
@@ -133,6 +135,7 @@ impl Sidecar {
             new_outbox: Arc::default(),
             attached: Mutex::default(),
             skipped: Mutex::default(),
+            archived: Mutex::default(),
             deferred: Vec::new(),
             health: health.clone(),
             config,
@@ -190,12 +193,15 @@ impl Sidecar {
             };
             let mut problems = match discover(&self.database, is_known).await {
                 Ok(outboxes) => {
-                    let (components, unreadable) = self.filter_attachable(outboxes);
+                    let (components, unreadable) = self.filter_attachable(outboxes).await;
                     [unreadable, self.try_attach(components, &[]).await].concat()
                 }
                 Err(error) => vec![error.to_string()],
             };
             self.report_discovery(&problems);
+            if let Err(error) = self.registry.record_ids(&snapshot).await {
+                problems.push(error.to_string());
+            }
             if let Some(watermarks) = &self.watermarks
                 && let Err(error) = watermarks.advance().await
             {
@@ -238,11 +244,25 @@ impl Sidecar {
     }
 
     /// Returns the discovered outboxes that this sidecar may attach, and the problems with those
-    /// that are unreadable. Logs each other skipped one once.
-    fn filter_attachable(&self, outboxes: Vec<Candidate>) -> (Vec<Component>, Vec<String>) {
+    /// that are unreadable or were renamed with a backlog. Logs each other skipped one once.
+    async fn filter_attachable(&self, outboxes: Vec<Candidate>) -> (Vec<Component>, Vec<String>) {
         let is_local = |sink: &String| self.workers().iter().any(|it| *it.name == **sink);
         let (mut components, mut problems) = (Vec::new(), Vec::new());
         for outbox in outboxes {
+            if let Some(SkipReason::Renamed(renamed)) = &outbox.sidecar_skip_reason {
+                let name = &renamed.collection;
+                let is_archived = lock(&self.archived).contains(name);
+                if !is_archived && renamed.has_unfinished_rows(&self.database).await {
+                    problems.push(format!("skipping outbox {name}: {renamed}"));
+                } else if lock(&self.archived).insert(name.clone()) {
+                    let former = renamed.former.clone();
+                    tracing::info!(
+                        "skipping outbox {name}: {}",
+                        SkipReason::Archived { former }
+                    );
+                }
+                continue;
+            }
             match outbox.sidecar_skip_reason {
                 None => components.push(outbox.component),
                 Some(SkipReason::Unreadable { cause }) => {
@@ -290,7 +310,7 @@ impl Sidecar {
         }
         let outboxes = discover(&self.database, |_| false).await?;
         // An unreadable outbox keeps its backlog, even for a sink that starts now.
-        let (components, mut problems) = self.filter_attachable(outboxes);
+        let (components, mut problems) = self.filter_attachable(outboxes).await;
         let stores: Vec<StoreRef> = components
             .iter()
             .filter(|it| snapshot.newer_format(&it.outbox_collection()).is_none())

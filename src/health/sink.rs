@@ -19,10 +19,13 @@ use crate::{
         row::Date,
         row::EventKind,
         sink::{IssueScope, Order},
+        transition::SkipCause,
     },
+    routing::routes::matches_name,
     store::{
         StoreRef,
         backlog::{BacklogStats, OldestRow, RowFilter},
+        evidence::UnconfirmedRow,
         members::{instance_of, snapshot::MembershipSnapshot},
         registry::{HealthIssue, Registration, RegistrySnapshot, SinkRecord},
         sanitize_error,
@@ -90,6 +93,8 @@ pub(crate) struct SinkStatus {
     pub(crate) dead_more: bool,
     /// The rows with a dropped message, for each partition that has had a consumer.
     pub(crate) unroutable: BTreeMap<String, u64>,
+    /// The rows that someone else finished, although the sink should have had them.
+    pub(crate) unconfirmed: u64,
 }
 
 /// Whether a sink is registered for the outbox by name, or for all discovered outboxes.
@@ -117,6 +122,7 @@ pub(crate) struct SinkCounts {
     pub(crate) outstanding: BacklogStats,
     pub(crate) dead: u64,
     pub(crate) unroutable: BTreeMap<String, u64>,
+    pub(crate) unconfirmed: u64,
 }
 
 /// The rows of one outbox.
@@ -137,6 +143,11 @@ impl OutboxCounts {
     ) -> Result<Self> {
         let mut total = store.backlog().stats(RowFilter::New, max).await?;
         let partial = store.backlog().stats(RowFilter::Partial, max).await?;
+        let routes = sinks.iter().flat_map(|sink| &sink.routes);
+        let unconfirmed = match routes.map(|it| Date::from(it.since)).min() {
+            Some(since) => store.backlog().find_unconfirmed(since, MAX_COUNT).await?,
+            None => Vec::new(),
+        };
         let mut counts = Vec::new();
         for sink in sinks {
             let mut outstanding = if partial.rows == 0 {
@@ -155,6 +166,7 @@ impl OutboxCounts {
                 outstanding,
                 dead,
                 unroutable,
+                unconfirmed: count_unconfirmed(&unconfirmed, sink),
             });
         }
         total.merge(partial);
@@ -163,6 +175,20 @@ impl OutboxCounts {
             sinks: counts,
         })
     }
+}
+
+fn count_unconfirmed(rows: &[UnconfirmedRow], sink: &SinkRecord) -> u64 {
+    let is_missed = |row: &&UnconfirmedRow| {
+        sink.routes.iter().any(|Registration { route, since, .. }| {
+            let cause = row.evidence.skip_cause(route, (*since).into());
+            cause == Some(SkipCause::Unconfirmed)
+                && match &row.name {
+                    Some(name) => matches_name(route, name),
+                    None => route.kind() == EventKind::Change,
+                }
+        })
+    };
+    rows.iter().filter(is_missed).count() as u64
 }
 
 /// Counts the dropped messages that someone may be missing.
@@ -195,6 +221,7 @@ impl SinkStatus {
             outstanding,
             dead,
             unroutable,
+            unconfirmed,
         } = counts;
         let mut routes = sink.routes.clone();
         // Hide the labels that no row can have, unless the sink would then appear to have no route.
@@ -260,6 +287,7 @@ impl SinkStatus {
             dead,
             dead_more: is_truncated(dead),
             unroutable,
+            unconfirmed,
         }
     }
 
@@ -327,6 +355,9 @@ impl SinkStatus {
         for (partition, &rows) in &self.unroutable {
             report.add(self.unroutable_issue(partition, rows));
         }
+        if self.unconfirmed > 0 {
+            report.add(self.unconfirmed_issue());
+        }
         let age = self.oldest.as_ref().map_or(0, |oldest| oldest.age.max(0));
         let is_old = Duration::from_millis(age.unsigned_abs()) > LAG_AGE;
         // The backlog of a sink that cannot send needs no further explanation.
@@ -365,11 +396,7 @@ impl SinkStatus {
             filter += &format!(" --exchange '{name}'");
             target = format!(" to {name}");
         }
-        let approval = if rows > APPROVAL_THRESHOLD {
-            " --approval TICKET"
-        } else {
-            ""
-        };
+        let approval = approval_option(rows);
         let issue = self.issue(
             IssueKind::Unroutable,
             format!("{count} messages{target} were unroutable and have reached no consumer"),
@@ -382,6 +409,25 @@ impl SinkStatus {
             partition: partition.map(str::to_owned),
             ..issue
         }
+    }
+
+    fn unconfirmed_issue(&self) -> Issue {
+        let count = at_least(self.unconfirmed, is_truncated(self.unconfirmed));
+        let filter = format!(
+            "--component {} --sink {} --state skipped --reason unconfirmed --limit 0",
+            self.collection, self.sink
+        );
+        let approval = approval_option(self.unconfirmed);
+        self.issue(
+            IssueKind::Unconfirmed,
+            format!(
+                "{count} rows were marked as finished by another pump or by hand, with no record of a delivery to this sink"
+            ),
+            format!(
+                "stop whatever finishes them and, before they expire, run `toa-outbox replay {filter}{approval}`; \
+                 or `discard` them with that filter"
+            ),
+        )
     }
 
     fn orphan_issue(&self, remaining: u64) -> Issue {
@@ -568,6 +614,15 @@ pub(super) fn reported(sink: &str, scope: &IssueScope, reason: &str) -> Issue {
         issue.severity = Severity::Note;
     }
     issue
+}
+
+/// Returns what a command that replays `rows` needs in addition to its filter.
+fn approval_option(rows: u64) -> &'static str {
+    if rows > APPROVAL_THRESHOLD {
+        " --approval TICKET"
+    } else {
+        ""
+    }
 }
 
 fn at_least(count: u64, is_truncated: bool) -> String {

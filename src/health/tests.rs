@@ -41,6 +41,7 @@ fn idle_sink(collection: &str) -> SinkStatus {
         dead: 0,
         dead_more: false,
         unroutable: [].into(),
+        unconfirmed: 0,
     }
 }
 
@@ -74,7 +75,7 @@ fn report(sink: &mut SinkStatus, scope: IssueScope) {
 type Change = fn(&mut SinkStatus);
 
 /// Each change to an idle sink of `pots`, and the state that it causes, in ascending order.
-const CASES: [(Change, SinkState); 17] = [
+const CASES: [(Change, SinkState); 18] = [
     (|_| {}, Healthy),
     (|sink| set_age(sink, 30), Healthy),
     (|sink| sink.declarations = 2, Healthy),
@@ -86,6 +87,7 @@ const CASES: [(Change, SinkState); 17] = [
     (|sink| sink.outstanding_more = true, Lagging),
     (|sink| sink.retrying = 1, Degraded),
     (|sink| sink.dead = 1, Degraded),
+    (|sink| sink.unconfirmed = 1, Degraded),
     (
         |sink| sink.unroutable = [("orders".into(), 2)].into(),
         Degraded,

@@ -56,6 +56,8 @@ pub(crate) enum IssueKind {
     Dropping,
     /// Messages were dropped by a partition that has had a consumer, and can still be replayed.
     Unroutable,
+    /// Someone else finished rows that the sink should have had.
+    Unconfirmed,
     KeyBlocked,
     Unnumbered,
     OrderLost,

@@ -107,6 +107,15 @@ pub(crate) enum Transition<'a> {
     /// Makes a delivered or skipped delivery outstanding again.
     #[cfg(feature = "sidecar")]
     Reopen(&'a RouteId),
+    /// Makes an [unconfirmed](SkipCause::Unconfirmed) delivery outstanding.
+    ///
+    /// Any transition revives the deliveries that a row still listed when someone else finished it.
+    /// Unlike [`Reopen`](Self::Reopen), this therefore also matches an outstanding one.
+    #[cfg(feature = "sidecar")]
+    ReopenUnconfirmed(&'a RouteId),
+    /// Discards an unconfirmed delivery. Matches like [`ReopenUnconfirmed`](Self::ReopenUnconfirmed).
+    #[cfg(feature = "sidecar")]
+    DiscardUnconfirmed(&'a RouteId),
     /// Makes a failed delivery due now. Does not match a delivery that was never attempted, which
     /// keeps its schedule, or one that an ordered sink's cursor schedules.
     #[cfg(feature = "sidecar")]
@@ -192,9 +201,12 @@ pub(crate) enum SkipCause {
     BeforeStart,
     /// The sink's filter was false.
     Filtered,
+    /// Someone else finished the row. This is derived from the row, and never stored.
+    Unconfirmed,
 }
 
 impl SkipCause {
+    /// The causes that are stored.
     #[cfg(any(feature = "sidecar", feature = "sql"))]
     pub(crate) const ALL: [Self; 6] = [
         Self::Discarded,
@@ -213,6 +225,7 @@ impl SkipCause {
             Self::Unroutable => "unroutable",
             Self::BeforeStart => "before start",
             Self::Filtered => "filtered",
+            Self::Unconfirmed => "unconfirmed",
         }
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde::{Serialize, Serializer};
 
+use super::evidence::UnconfirmedRow;
 use crate::{
     error::Result,
     model::{backlog_limit::BacklogLimit, row::Date},
@@ -29,6 +30,10 @@ pub(crate) trait Backlog: Send + Sync {
         partitions: &[&str],
         max: u64,
     ) -> Result<Vec<(String, u64)>>;
+
+    /// Returns up to `max` rows that someone else has finished, but none that was finished before
+    /// `since`. Reads no others.
+    async fn find_unconfirmed(&self, since: Date, max: u64) -> Result<Vec<UnconfirmedRow>>;
 
     /// Measures unpublished and dead-lettered rows in the unit of `limit`, stopping at the limit.
     async fn size(&self, limit: BacklogLimit) -> Result<u64>;

@@ -11,6 +11,7 @@ use super::{
     copy_trigger::CopyTriggers,
     cursors::Watermarks,
     feed::{Collections, InsertFeed},
+    registry::RegistrySnapshot,
 };
 use super::{StoreRef, change_stream::ChangeSource, discover::Contents, metadata::Metadata};
 use crate::{
@@ -43,6 +44,16 @@ pub(crate) trait Database: Metadata + Send + Sync {
 
     /// Returns the names of all collections that are named like an outbox.
     async fn outbox_names(&self) -> Result<Vec<String>>;
+
+    /// Returns the name and the id of every collection, or of `only` one, if the database has ids
+    /// that survive a rename and the user may read them.
+    async fn collection_ids(&self, _only: Option<&str>) -> Result<Vec<(String, String)>> {
+        Ok(Vec::new())
+    }
+
+    /// Returns the collections that were an outbox under another name, each with that name.
+    #[cfg(feature = "sidecar")]
+    async fn former_names(&self, registry: &RegistrySnapshot) -> Result<Vec<(String, String)>>;
 
     /// Returns every reason why a relay could not run here. Changes nothing.
     async fn check_relay(&self, settings: &Settings, role: RelayRole) -> Vec<(IssueKind, Error)>;

@@ -6,7 +6,7 @@ use futures::{StreamExt, stream};
 
 #[cfg(feature = "sidecar")]
 use super::{
-    DatabaseRef, FinishedRows, StoreOptions,
+    DatabaseRef, FinishedRows, RenamedOutbox, StoreOptions,
     registry::{Registry, RegistrySnapshot},
 };
 #[cfg(feature = "sidecar")]
@@ -84,14 +84,20 @@ pub(crate) enum SkipReason {
     #[cfg(feature = "sidecar")]
     #[error("it cannot be read: {cause}")]
     Unreadable { cause: String },
-    /// Under a derived name, its rows would be finished without the sinks of the former one.
+    #[cfg(feature = "sidecar")]
+    #[error("{0}")]
+    Renamed(RenamedOutbox),
+    #[cfg(feature = "sidecar")]
+    #[error("it was renamed from {former}, and all of its rows are finished")]
+    Archived { former: String },
+    /// It may have been restored under another name, which leaves no trace of the former one.
     #[cfg(feature = "sidecar")]
     #[error(
         "it was relayed before but has no name, and the outbox of {} is gone; give it that name or \
          another with `toa-outbox init {collection} --name NAME`",
         .vacant.join(", ")
     )]
-    Renamed {
+    Unnamed {
         collection: String,
         vacant: Vec<String>,
     },
@@ -103,7 +109,7 @@ impl SkipReason {
     pub(crate) fn needs_action(&self) -> bool {
         !matches!(
             self,
-            Self::Empty | Self::Foreign { .. } | Self::Embedded { .. }
+            Self::Empty | Self::Foreign { .. } | Self::Embedded { .. } | Self::Archived { .. }
         )
     }
 
@@ -177,27 +183,30 @@ impl Candidate {
         }
     }
 
-    /// Skips the outbox if it may be a renamed one that had one of the `vacant` names.
+    /// Skips the outbox if it is among the `renamed`, or may have had one of the `vacant` names.
     async fn check_renamed(
         mut self,
         database: &DatabaseRef,
         registry: &RegistrySnapshot,
+        renamed: &[RenamedOutbox],
         vacant: &[String],
     ) -> Result<Self> {
         let collection = self.component.outbox_collection();
+        if let Some(renamed) = renamed.iter().find(|it| it.collection == collection) {
+            self.skip_reason = Some(SkipReason::Renamed(renamed.clone()));
+            self.sidecar_skip_reason = self.skip_reason.clone();
+        }
         if vacant.is_empty()
             || vacant.contains(&self.component.id())
             || self.skip_reason.is_some()
-            || registry
-                .manifest(&collection)
-                .is_some_and(|it| it.name.is_some())
+            || registry.stored_name(&collection).is_some()
         {
             return Ok(self);
         }
         let store = database.store(&collection, StoreOptions::default());
         if store.schema().finished_rows().await? != FinishedRows::None {
             let vacant = vacant.to_vec();
-            self.skip_reason = Some(SkipReason::Renamed { collection, vacant });
+            self.skip_reason = Some(SkipReason::Unnamed { collection, vacant });
             self.sidecar_skip_reason = self.skip_reason.clone();
         }
         Ok(self)
@@ -232,6 +241,14 @@ pub(crate) async fn discover(
     }
     // Must be loaded after sampling; see `Candidate::sidecar_skip_reason`.
     let registry = Registry::new(database).load().await?;
+    let renamed = if sampled
+        .iter()
+        .all(|it| registry.stored_name(&it.0).is_some())
+    {
+        Vec::new()
+    } else {
+        RenamedOutbox::find_all(database, &registry).await?
+    };
     let (vacant, mut candidates) = (registry.vacant_names(&listed), Vec::new());
     for (name, contents, is_initialized) in sampled {
         let Some(component) = registry.component(&name) else {
@@ -239,7 +256,9 @@ pub(crate) async fn discover(
         };
         let inspect = async {
             let candidate = Candidate::new(component.clone(), contents?, is_initialized, &registry);
-            candidate.check_renamed(database, &registry, &vacant).await
+            candidate
+                .check_renamed(database, &registry, &renamed, &vacant)
+                .await
         };
         let candidate = inspect.await;
         candidates.push(candidate.unwrap_or_else(|error| Candidate::unreadable(component, &error)));
@@ -260,7 +279,7 @@ pub(crate) async fn undeclared_outboxes(
         .filter(|it| {
             matches!(
                 it.sidecar_skip_reason,
-                None | Some(SkipReason::Renamed { .. })
+                None | Some(SkipReason::Unnamed { .. })
             )
         })
         .map(|candidate| candidate.component.outbox_collection())

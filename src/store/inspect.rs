@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use super::{
     Fetched, StoredId,
     backlog::{LaneBacklog, RowFilter},
+    evidence::Evidence,
 };
 use crate::{
     error::Result,
@@ -114,7 +115,7 @@ pub(crate) struct RowSummary {
     #[serde(skip)]
     pub(super) reopened: Vec<(RouteId, u32)>,
     #[serde(skip)]
-    pub(super) routed: Option<Vec<i32>>,
+    pub(super) evidence: Evidence,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
     /// The ordering key, or else the key of a named event or the id of the changed entity.
@@ -125,7 +126,8 @@ pub(crate) struct RowSummary {
 }
 
 pub(crate) enum RouteState<'a> {
-    /// Not outstanding, dead or skipped, which includes routes that never applied to the row.
+    /// Not outstanding, dead or skipped. Before [`RowSummary::skip_unless_sent`], that includes the
+    /// routes that never had the row.
     Delivered,
     /// Implicitly outstanding, because the row has no `deliveries`.
     Unattempted,
@@ -202,25 +204,39 @@ impl RowSummary {
         entry.map(|(_, replays)| *replays)
     }
 
-    /// Adds `route` to `skipped` if it was not in effect when the row was routed. A row that Toa
-    /// completed does not record its routes, so its time is compared with the registration's,
-    /// `since`. Must agree with the query's `predates`.
-    pub(crate) fn skip_if_predates(&mut self, route: &RouteId, since: Date) {
-        let predates = match &self.routed {
-            Some(routed) => !routed.contains(&route.fingerprint()),
-            None => self.published_at.is_some_and(|at| at < since),
-        };
-        if predates
-            && self.replays(route).is_none()
+    /// Returns `true` if the row is finished, a relay has taken it on, and nothing was skipped.
+    pub(crate) fn is_delivered(&self) -> bool {
+        self.published_at.is_some() && self.was_relayed() && self.skipped.is_empty()
+    }
+
+    /// Returns `false` if the row is new, or only someone else has handled it.
+    pub(crate) fn was_relayed(&self) -> bool {
+        self.evidence.routed.is_some() || !self.reopened.is_empty()
+    }
+
+    /// Adds `route`, registered at `since`, to `skipped` unless the row has [`Evidence`] for it.
+    pub(crate) fn skip_unless_sent(&mut self, route: &RouteId, since: Date) {
+        if let Some(cause) = self.evidence.skip_cause(route, since)
             && matches!(self.state(route), RouteState::Delivered)
         {
             self.skipped.push(SkippedDelivery {
                 route: route.clone(),
                 replays: 0,
-                cause: SkipCause::BeforeStart,
+                cause,
                 partition: None,
-                at: since,
+                at: match cause {
+                    SkipCause::Unconfirmed => self.evidence.finished_at,
+                    _ => since,
+                },
             });
         }
+    }
+
+    /// Skips the deliveries that were outstanding when someone else finished the row.
+    pub(super) fn with_abandoned(mut self) -> Self {
+        for route in self.evidence.abandoned.clone() {
+            self.skip_unless_sent(&route, Date(i64::MIN));
+        }
+        self
     }
 }

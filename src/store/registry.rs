@@ -79,6 +79,7 @@ pub(super) const FIELDS: &[&str] = &[
     "retention",
     "version",
     "minVersion",
+    "ids",
     "components",
     "embedded",
     "discoveredBy",

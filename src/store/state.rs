@@ -8,6 +8,7 @@
 //!   skipped: [{ sink, label, replays, reason, partition, at }],  // ended without being delivered
 //!   reopened: [{ sink, label, replays }],             // ever replayed or backfilled
 //!   routed,            // fingerprints of the routes that were registered when it was routed
+//!   finishedElsewhereAt,  // replaces the first `publishedAt` of a row that no relay routed
 //!   publishedAt }      // set once nothing is outstanding or dead; the TTL index uses it
 //! ```
 //!
@@ -15,8 +16,8 @@
 //!
 //! Empty arrays are removed. `published` is `true` once nothing is outstanding.
 //!
-//! A delivered route has no entry. `routed` and `reopened` tell it from a route that was
-//! not in effect for the row. They affect only what is shown, never what is delivered.
+//! A delivered route has no entry. `routed` and `reopened` are the [evidence](super::evidence) that
+//! tells it from a route that never had the row.
 //!
 //! `nextAttemptAt` is the earliest time at which any instance may attempt the delivery, in Unix
 //! milliseconds of server time. It starts as the row's `pending`. It is absent for deliveries that
@@ -35,6 +36,9 @@ use crate::model::{route::RouteId, transition::SkipCause};
 pub(crate) use crate::model::transition::{
     Attempt, DeliveryUpdate, PendingDelivery, RegisteredRoutes,
 };
+
+/// The arrays that have entries for routes.
+pub(super) const LISTS: [&str; 4] = ["deliveries", "dead", "skipped", "reopened"];
 
 pub(super) const MAX_ERROR_LEN: usize = 256;
 
@@ -65,7 +69,7 @@ pub(crate) fn sanitize_error(reason: &str) -> Arc<str> {
 
 /// Returns `false` if the row was routed without any of `routes`, and none was added later.
 pub(super) fn was_routed_to(raw: &RawDocument, routes: &[RouteId]) -> bool {
-    let mut reopened = entries(raw, "reopened").filter_map(parse_route);
+    let mut reopened = self::routes(raw, "reopened");
     let has_route = |routed: Vec<i32>| routes.iter().any(|it| routed.contains(&it.fingerprint()));
     parse_routed(raw).is_none_or(has_route) || reopened.any(|route| routes.contains(&route))
 }
@@ -75,6 +79,14 @@ pub(super) fn discarded(raw: &RawDocument) -> Vec<RouteId> {
     let cause = Some(SkipCause::Discarded.as_str());
     let discarded = entries(raw, "skipped").filter(|entry| entry.get_str("reason").ok() == cause);
     discarded.filter_map(parse_route).collect()
+}
+
+/// Returns the routes that have an entry in `list`.
+pub(super) fn routes<'a>(
+    raw: &'a RawDocument,
+    list: &str,
+) -> impl Iterator<Item = RouteId> + use<'a> {
+    entries(raw, list).filter_map(parse_route)
 }
 
 pub(super) fn parse_routed(raw: &RawDocument) -> Option<Vec<i32>> {

@@ -6,3 +6,5 @@ mod formats;
 mod ids;
 mod names;
 mod retention;
+mod rotation;
+mod unconfirmed;

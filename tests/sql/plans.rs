@@ -19,6 +19,9 @@ const FINISHED: u32 = 800_000;
 const SCHEDULED: u32 = 100_000;
 const BACKLOG: u32 = 100_000;
 
+/// The delivery state of a row that a relay has finished.
+const ROUTED: &str = r#"{"routed":[]}"#;
+
 /// The most rows that one scan may read, well below each of the groups above.
 const MAX_SCANNED_ROWS: f64 = 20_000.0;
 
@@ -96,7 +99,7 @@ async fn load(database: &TestDatabase) {
         );
         database.execute(&statement).await;
     };
-    let finished = format!("3, '{{}}', {now}");
+    let finished = format!("3, '{ROUTED}', {now}");
     insert("analyzed", 100, "state, delivery, done_at", &finished).await;
     database.execute("ANALYZE").await;
     insert("finished", FINISHED, "state, delivery, done_at", &finished).await;
@@ -153,7 +156,7 @@ async fn run_relay(fixture: &Fixture, server: &SqlServer) -> (Vec<Scan>, Vec<Sca
 
     // Skip the rest of the backlog. The snapshot keeps its old row versions in every index.
     let finish = format!(
-        "UPDATE outbox SET state = 3, delivery = '{{}}', done_at = {}
+        "UPDATE outbox SET state = 3, delivery = '{ROUTED}', done_at = {}
          WHERE state < 3 AND not_before IS NULL; DELETE FROM outbox_deliveries",
         now_millis()
     );
@@ -243,6 +246,7 @@ async fn polls_use_indexes_and_inserts_never_wait() {
         "new",
         "by_key",
         "done",
+        "unconfirmed",
         "deliveries_due",
         "deliveries_by_key",
     ] {

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use bson::{Bson, DateTime, Document, doc};
 use futures::TryStreamExt;
 use mongodb::{Collection, Database};
@@ -90,9 +91,31 @@ pub fn published_at(row: &Document) -> Option<DateTime> {
     at.filter(|_| is_done)
 }
 
-/// Returns the fields of a row completed at `at`. Also usable as a filter.
+/// The routes on which a seeded row counts as delivered, unless it lists them.
+const SEEDED_ROUTES: [&str; 8] = [
+    "amqp/created",
+    "amqp/updated",
+    "amqp/deleted",
+    "amqp/*",
+    "mail/*:ship*",
+    "shop/created",
+    "shop/*",
+    "till/created",
+];
+
+/// Returns the value by which a row records that it was routed to `routes` and [`SEEDED_ROUTES`].
+fn routed(routes: &[&str]) -> Vec<i32> {
+    let fingerprint = |route: &&str| {
+        let hash = digest(&SHA256, route.as_bytes());
+        i32::from_be_bytes(*hash.as_ref().first_chunk().expect("32 bytes"))
+    };
+    let routes = SEEDED_ROUTES.iter().chain(routes);
+    routes.map(fingerprint).collect()
+}
+
+/// Returns the fields of a row that a relay completed at `at`.
 pub fn published_fields(at: DateTime) -> Document {
-    doc! { "published": true, "publishedAt": at }
+    doc! { "published": true, "publishedAt": at, "routed": routed(&[]) }
 }
 
 /// Returns the fields of a row with only these routes outstanding, all due now.
@@ -103,14 +126,14 @@ pub fn outstanding_fields<const N: usize>(routes: [&str; N]) -> Document {
         entry.insert("nextAttemptAt", now);
         entry
     };
-    doc! { DELIVERIES: routes.map(due_entry).to_vec() }
+    doc! { DELIVERIES: routes.map(due_entry).to_vec(), "routed": routed(&routes) }
 }
 
 /// Returns the fields of a row whose only outstanding route is parked behind an earlier row.
 pub fn parked_fields(route: &str) -> Document {
     let mut entry = entry(route);
     entry.insert("nextAttemptAt", i64::MAX);
-    doc! { DELIVERIES: [entry] }
+    doc! { DELIVERIES: [entry], "routed": routed(&[route]) }
 }
 
 /// Returns the fields of a row with these routes dead-lettered and none outstanding.
@@ -125,7 +148,7 @@ pub fn dead_fields_at<const N: usize>(routes: [&str; N], at: DateTime) -> Docume
         entry.extend(doc! { "attempts": 1_i64, "error": "no such account", "at": at });
         entry
     };
-    doc! { "published": true, "dead": routes.map(dead_entry).to_vec() }
+    doc! { "published": true, "dead": routes.map(dead_entry).to_vec(), "routed": routed(&routes) }
 }
 
 /// Counts the rows whose outstanding routes are exactly `routes`.
@@ -270,7 +293,7 @@ pub async fn insert_dead(rows: &Rows, bodies: Vec<Document>, route: &str) {
     let documents = bodies.into_iter().map(|mut row| {
         let mut dead = entry(route);
         dead.extend(doc! { "attempts": 1_i64, "error": "seeded failure", "at": DateTime::now() });
-        row.extend(doc! { "published": true, "dead": [dead] });
+        row.extend(doc! { "published": true, "dead": [dead], "routed": routed(&[route]) });
         row
     });
     rows.insert_many(documents).await.expect("rows");
@@ -283,7 +306,7 @@ pub async fn insert_retrying(rows: &Rows, bodies: Vec<Document>, route: &str, re
         let due_ms = retry_at.timestamp_millis();
         delivery
             .extend(doc! { "attempts": 1_i64, "error": "seeded failure", "nextAttemptAt": due_ms });
-        row.extend(doc! { DELIVERIES: [delivery] });
+        row.extend(doc! { DELIVERIES: [delivery], "routed": routed(&[route]) });
         row
     });
     rows.insert_many(documents).await.expect("rows");
@@ -556,7 +579,7 @@ pub async fn cursor(rows: &Rows, sink: &str) -> Option<Cursor> {
 /// Returns the fields of a row with only `route` outstanding and unscheduled, as for an ordered
 /// sink.
 pub fn ordered_fields(route: &str) -> Document {
-    doc! { DELIVERIES: [entry(route)] }
+    doc! { DELIVERIES: [entry(route)], "routed": routed(&[route]) }
 }
 
 /// Rewrites the resume token of an ordered sink.
@@ -626,6 +649,7 @@ pub async fn is_indexed(rows: &Rows) -> bool {
         doc! { "deliveries.sink": 1, "key": 1, "seq": 1 },
         doc! { "dead.sink": 1, "dead.at": 1 },
         doc! { "skipped.sink": 1, "skipped.partition": 1 },
+        doc! { "finishedElsewhereAt": 1, "publishedAt": 1 },
         doc! { "publishedAt": 1 },
     ];
     // Plus the `_id` index.

@@ -55,6 +55,8 @@ CREATE INDEX IF NOT EXISTS outbox_by_key ON "outbox" (msg_key, seq)
     WHERE state = 0 AND seq > 0;
 -- --> statement-breakpoint
 CREATE INDEX IF NOT EXISTS outbox_done ON "outbox" (done_at, id) WHERE state = 3;
+CREATE INDEX IF NOT EXISTS outbox_unconfirmed ON "outbox" (done_at, id)
+    WHERE state = 3 AND (strpos(delivery, '"routed":') = 0 OR strpos(delivery, '"deliveries":') > 0);
 -- --> statement-breakpoint
 -- A trigger is cheaper than CHECK constraints, which the server parses again for each statement.
 -- Those on `state` are needed, because an UPDATE that broke them would hide the row from the relay.

@@ -22,7 +22,7 @@ use crate::{
         naming::{DEFAULT_OUTBOX, is_valid_name},
     },
     store::{
-        self, DatabaseRef, DdlOptions, InitOptions, StoreOptions,
+        self, DatabaseRef, DdlOptions, InitOptions, RenamedOutbox, StoreOptions,
         check::DriftKind,
         copy_trigger::{CopyTrigger, CopyTriggers},
         migration::{self, LATEST, MIGRATIONS, Migration},
@@ -236,14 +236,20 @@ impl Init {
         let (id, collection) = (outbox.component.id(), outbox.component.outbox_collection());
         let is_named = self.name.is_some()
             || !matches!(outbox.component.origin, Origin::Discovered)
-            || snapshot
-                .manifest(&collection)
-                .is_some_and(|it| it.name.is_some());
+            || snapshot.stored_name(&collection).is_some();
         if is_named || !outbox.is_chosen {
             return Ok(());
         }
-        let vacant = snapshot.vacant_names(&database.outbox_names().await?);
         let store = database.store(&collection, StoreOptions::default());
+        let renamed = RenamedOutbox::find_all(database, snapshot).await?;
+        if let Some(renamed) = renamed.iter().find(|it| it.collection == collection)
+            && store.has_rows().await?
+        {
+            return Err(CliError::Failed(format!(
+                "cannot derive a name for {collection}: {renamed}; to start anew, pass --name {id}"
+            )));
+        }
+        let vacant = snapshot.vacant_names(&database.outbox_names().await?);
         if vacant.is_empty() || vacant.contains(&id) || !store.has_rows().await? {
             return Ok(());
         }

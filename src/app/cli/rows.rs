@@ -110,7 +110,7 @@ pub(super) async fn list(Selector { filter, target }: &Selector, options: &Optio
 
 fn format_state(row: &RowSummary) -> String {
     if let Some(at) = row.published_at {
-        let state = if row.skipped.is_empty() {
+        let state = if row.is_delivered() {
             "delivered"
         } else {
             "skipped"
@@ -119,6 +119,9 @@ fn format_state(row: &RowSummary) -> String {
     }
     if let Some(dead) = row.dead.last().filter(|_| row.is_published) {
         return format!("dead {}", dead.at);
+    }
+    if row.is_published && !row.skipped.is_empty() {
+        return "skipped".into();
     }
     if let Some(due) = row.scheduled_for() {
         return format!("scheduled {due}");
@@ -148,6 +151,7 @@ fn format_undelivered(row: &RowSummary) -> String {
     let routes = routes.chain(skipped);
     match (&row.outstanding, routes.collect::<Vec<_>>().join(",")) {
         (None, _) => "all".into(),
+        (Some(_), routes) if routes.is_empty() && !row.was_relayed() => "unknown".into(),
         (Some(_), routes) if routes.is_empty() => "none".into(),
         (Some(_), routes) => routes,
     }

@@ -88,11 +88,15 @@ fn issue_action(issue: &Issue, session: &Session) -> Option<(String, &'static st
         .into_iter()
         .filter_map(|(name, value)| Some((name, value.as_deref()?)));
     match issue.kind {
-        IssueKind::Unroutable if session.can_write => {
+        IssueKind::Unroutable | IssueKind::Unconfirmed if session.can_write => {
+            let reason = match issue.kind {
+                IssueKind::Unroutable => "unroutable",
+                _ => "unconfirmed",
+            };
             let replay = [
                 ("action", "replay"),
                 ("state", "skipped"),
-                ("reason", "unroutable"),
+                ("reason", reason),
             ];
             Some((url("/review", scope.chain(replay)), "Replay …"))
         }

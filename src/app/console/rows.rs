@@ -310,11 +310,12 @@ fn key_cell(row: &RowSummary) -> Markup {
 fn cells(item: &RowMatch) -> Vec<Markup> {
     let row = &item.row;
     let state = match (row.published_at, row.pending) {
-        (Some(at), _) if !row.skipped.is_empty() => {
+        (Some(at), _) if !row.is_delivered() => {
             html! { (badge("plain", "skipped")) " " (relative_time(at)) }
         }
         (Some(at), _) => html! { (badge("good", "delivered")) " " (relative_time(at)) },
         (None, _) if item.problem.is_some() && row.dead.is_empty() => badge("bad", "unreadable"),
+        (None, _) if row.is_published && row.dead.is_empty() => badge("plain", "skipped"),
         (None, _) if row.is_published => badge("bad", "dead"),
         (None, Some(due)) if row.scheduled_for().is_some() => {
             html! { (badge("plain", "scheduled")) " " (relative_time(due)) }

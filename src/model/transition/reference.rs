@@ -93,6 +93,13 @@ impl Transition<'_> {
                 row.reopen(route, now)
             }
             #[cfg(feature = "sidecar")]
+            Self::ReopenUnconfirmed(route) => row.reopen(route, now),
+            #[cfg(feature = "sidecar")]
+            Self::DiscardUnconfirmed(route) => {
+                row.clear(route);
+                row.skip(route.clone(), 0, SkipCause::Discarded, now);
+            }
+            #[cfg(feature = "sidecar")]
             Self::Discard(letter) => {
                 row.skip_dead(|dead| dead.route == letter.route, SkipCause::Discarded, now);
             }
@@ -186,6 +193,10 @@ impl Transition<'_> {
             Self::DiscardUnroutable(route) => row.is_routed() && row.unroutable(route).is_some(),
             #[cfg(feature = "sidecar")]
             Self::Reopen(route) => row.is_routed() && !row.is_unfinished(route),
+            #[cfg(feature = "sidecar")]
+            Self::ReopenUnconfirmed(route) | Self::DiscardUnconfirmed(route) => {
+                row.is_routed() && row.dead.iter().all(|dead| dead.route != *route)
+            }
             #[cfg(feature = "sidecar")]
             Self::ClearBackoff(route) => {
                 let has_failed = |entry: &PendingDelivery| {

@@ -205,7 +205,7 @@ impl Model {
                 dead: summary.dead,
                 skipped: summary.skipped,
                 reopened: summary.reopened,
-                routed: summary.routed,
+                routed: summary.evidence.routed,
                 published_at: summary.published_at,
             };
             (Arc::unwrap_or_clone(row), normalize(state))

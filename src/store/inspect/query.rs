@@ -33,7 +33,7 @@ pub(crate) enum StateFilter {
     Dead,
     /// Finished on every sink and not unroutable, or delivered to the one given with --sink
     Delivered,
-    /// Discarded, expired, cancelled, unroutable, or from before the sink's start
+    /// Discarded, expired, cancelled, unroutable, unconfirmed, or from before the sink's start
     Skipped,
     /// Malformed, altered or too large, so it cannot be delivered
     Unreadable,
@@ -117,12 +117,12 @@ pub(crate) struct RowMatch {
 }
 
 impl RowMatch {
-    /// Shows the row as skipped on those of `routes` that it predates. They are as for
+    /// Shows the row as skipped on those of `routes` that never had it. They are as for
     /// [`Inspector::query`](super::Inspector::query).
     pub(in crate::store) fn with_routes(mut self, routes: &[(RouteId, Date)]) -> Self {
         for (route, since) in routes {
             if self.is_carried_by(route) {
-                self.row.skip_if_predates(route, *since);
+                self.row.skip_unless_sent(route, *since);
             }
         }
         self

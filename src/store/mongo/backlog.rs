@@ -30,7 +30,11 @@ use crate::{
         row::{Date, now_millis},
         transition::SkipCause,
     },
-    store::backlog::{Backlog, BacklogStats, OldestRow, RowFilter},
+    store::{
+        backlog::{Backlog, BacklogStats, OldestRow, RowFilter},
+        evidence::{FINISHED_ELSEWHERE_AT, UnconfirmedRow},
+        state::LISTS,
+    },
 };
 
 /// The server-side time limit for counts that a write is waiting for.
@@ -147,6 +151,31 @@ impl Backlog for MongoStore {
         let count =
             |it: &RawDocumentBuf| Some((it.get_str("_id").ok()?.into(), get_u64(it, "rows")));
         Ok(groups.iter().filter_map(count).collect())
+    }
+
+    async fn find_unconfirmed(&self, since: Date, max: u64) -> Result<Vec<UnconfirmedRow>> {
+        // As a negated range, this also has index bounds for the rows that lack the field.
+        let is_recent = doc! { "$not": { "$lt": since } };
+        let mut filter = migrate::finished_elsewhere();
+        filter.extend(doc! { FINISHED_ELSEWHERE_AT: &is_recent, "publishedAt": &is_recent });
+        let is_change = doc! { "$eq": [{ "$type": "$event.state" }, "object"] };
+        let mut fields = doc! {
+            "_id": 0, "published": 1, "publishedAt": 1, "pending": 1, "routed": 1,
+            FINISHED_ELSEWHERE_AT: 1, "name": { "$cond": [is_change, null, "$event.name"] },
+        };
+        fields.extend(LISTS.map(|list| (list.to_owned(), Bson::from(1))));
+        let stages = [
+            doc! { "$match": filter },
+            limit_stage(max),
+            doc! { "$project": fields },
+        ];
+        let query = self.aggregate(&stages, migrate::UNCONFIRMED_INDEX, Default::default());
+        let rows = fetch_all(&self.rows(), "finding unconfirmed rows", query).await?;
+        let parse = |raw: &RawDocumentBuf| UnconfirmedRow {
+            name: raw.get_str("name").ok().map(str::to_owned),
+            evidence: codec::read_evidence(raw),
+        };
+        Ok(rows.iter().map(parse).collect())
     }
 
     async fn size(&self, limit: BacklogLimit) -> Result<u64> {

@@ -14,10 +14,11 @@ use crate::{
         canonical,
         lane::LANES,
         raw_event::{RawEvent, validate},
-        row::{MAX_KEY_LEN, Row, RowRef, Sequence, Stamp},
+        row::{Date, MAX_KEY_LEN, Row, RowRef, Sequence, Stamp},
     },
     store::{
         Defect, Fetched, Malformed, StoredId,
+        evidence::Evidence,
         fetched::{DIGEST_MISMATCH, DIGEST_MISSING, NOT_UTF8},
         id, state,
     },
@@ -37,6 +38,12 @@ pub(super) fn exclude_toa_managed(mut filter: Document) -> Document {
     let not_array = bson::doc! { "$not": { "$type": "array" } };
     filter.insert(OUTSTANDING_FIELD, not_array);
     filter
+}
+
+pub(super) fn read_evidence(raw: &RawDocument) -> Evidence {
+    let published_at = raw.get_datetime("publishedAt").ok().map(Date::from);
+    let time = published_at.or(get_i64(raw, "pending").map(Date));
+    Evidence::parse(raw, raw.get_bool("published").unwrap_or(false), time)
 }
 
 pub(super) const DIGEST_FIELD: &str = "digest";

@@ -29,6 +29,7 @@ use crate::{
         check::{ClockSkew, ServerReport, Wording},
         cursors::Watermarks,
         feed::InsertFeed,
+        registry::RegistrySnapshot,
     },
 };
 
@@ -94,6 +95,17 @@ impl Database for MongoDatabase {
 
     async fn outbox_names(&self) -> Result<Vec<String>> {
         discover::outbox_names(&self.database()).await
+    }
+
+    async fn collection_ids(&self, only: Option<&str>) -> Result<Vec<(String, String)>> {
+        discover::collection_ids(&self.database(), only).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn former_names(&self, registry: &RegistrySnapshot) -> Result<Vec<(String, String)>> {
+        let ids = self.collection_ids(None).await?.into_iter();
+        let names = ids.filter_map(|(name, id)| Some((name, registry.outbox_with_id(&id)?.into())));
+        Ok(names.collect())
     }
 
     async fn check_relay(&self, settings: &Settings, role: RelayRole) -> Vec<(IssueKind, Error)> {

@@ -58,6 +58,20 @@ pub(super) async fn list_outboxes(database: &Database) -> Result<Vec<(String, bo
         .collect())
 }
 
+/// Returns the names and UUIDs of collections, or none if the user may not list them.
+pub(super) async fn collection_ids(
+    database: &Database,
+    only: Option<&str>,
+) -> Result<Vec<(String, String)>> {
+    let filter = only.map_or_else(Document::new, |name| doc! { "name": name });
+    let collections = match list_collections(database, filter).await {
+        Err(error) if error.is_unauthorized() => Vec::new(),
+        result => result?,
+    };
+    let to_pair = |it: CollectionSpecification| Some((it.name, hex::encode(it.info.uuid?.bytes)));
+    Ok(collections.into_iter().filter_map(to_pair).collect())
+}
+
 fn outbox_filter() -> Document {
     doc! { "name": { "$regex": OUTBOX_PATTERN }, "type": "collection" }
 }

@@ -27,6 +27,7 @@ use crate::{
     },
     store::{
         Schema, Store,
+        evidence::FINISHED_ELSEWHERE_AT,
         mongo::codec::REQUIRED_FIELDS,
         registry::{Author, Registry},
     },
@@ -42,6 +43,7 @@ pub(super) const DELIVERIES_INDEX: &str = "toa_outbox_deliveries";
 pub(super) const KEYS_INDEX: &str = "toa_outbox_keys";
 pub(super) const DEAD_INDEX: &str = "toa_outbox_dead";
 pub(super) const UNROUTABLE_INDEX: &str = "toa_outbox_unroutable";
+pub(super) const UNCONFIRMED_INDEX: &str = "toa_outbox_unconfirmed";
 pub(super) const TTL_INDEX: &str = "toa_outbox_ttl";
 #[cfg(feature = "sidecar")]
 pub(super) const ID_INDEX: &str = "_id_";
@@ -183,7 +185,7 @@ impl MongoStore {
 }
 
 /// Returns the indexes for polling. They are partial, so they are nearly empty without a backlog.
-pub(super) fn query_indexes() -> [IndexModel; 5] {
+pub(super) fn query_indexes() -> [IndexModel; 6] {
     let partial = |name: &str, keys, filter| {
         let options = IndexOptions::builder()
             .name(name.to_owned())
@@ -214,7 +216,17 @@ pub(super) fn query_indexes() -> [IndexModel; 5] {
             doc! { "skipped.sink": 1, "skipped.partition": 1 },
             doc! { "skipped.reason": SkipCause::Unroutable.as_str() },
         ),
+        partial(
+            UNCONFIRMED_INDEX,
+            doc! { FINISHED_ELSEWHERE_AT: 1, "publishedAt": 1 },
+            finished_elsewhere(),
+        ),
     ]
+}
+
+/// Matches the rows that someone else has finished, before or after a relay routed them.
+pub(super) fn finished_elsewhere() -> Document {
+    doc! { "published": true, "$or": [{ "routed": null }, { "deliveries": { "$exists": true } }] }
 }
 
 /// Returns the TTL index. It is partial, so an unpublished row with a `publishedAt` never expires.

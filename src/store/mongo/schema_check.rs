@@ -249,7 +249,7 @@ mod tests {
 
     #[test]
     fn index_with_another_filter_counts_as_missing() {
-        assert_eq!(missing_indexes(&[]).count(), 5);
+        assert_eq!(missing_indexes(&[]).count(), 6);
         let mut existing = migrate::query_indexes();
         existing[0].options = None;
         let missing: Vec<_> = missing_indexes(&existing).map(|index| index.keys).collect();

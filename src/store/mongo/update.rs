@@ -24,13 +24,11 @@ use crate::{
             RegisteredRoutes, SkipCause, Transition, UpdateGroup,
         },
     },
-    store::{StoredId, id::stored_refs},
+    store::{StoredId, evidence::FINISHED_ELSEWHERE_AT, id::stored_refs, state::LISTS},
 };
 
 /// A larger row may have no room for its delivery state within MongoDB's limit of 16 MiB.
 pub(super) const MAX_ROW_BYTES: usize = (16 << 20) - (4 << 10);
-
-const LISTS: [&str; 4] = ["deliveries", "dead", "skipped", "reopened"];
 
 /// The size of the changes at which an update ends, to stay within the size limit of a command.
 const MAX_CHANGES_BYTES: usize = 8 << 20;
@@ -283,6 +281,10 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             doc! { "$or": is_routed(), "deliveries": &absent, "dead": &absent }
         }
         #[cfg(feature = "sidecar")]
+        Transition::ReopenUnconfirmed(route) | Transition::DiscardUnconfirmed(route) => {
+            doc! { "$or": is_routed(), "dead": { "$not": has_entry(route) } }
+        }
+        #[cfg(feature = "sidecar")]
         Transition::ClearBackoff(route) => {
             let failed = doc! {
                 "sink": &*route.sink,
@@ -301,7 +303,11 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             let fields = doc! { "published": true, "routed": registry.fingerprints() };
             return doc! { "$set": fields, "$currentDate": { "publishedAt": true } }.into();
         }
-        Transition::RenewTtl => return doc! { "$currentDate": { "publishedAt": true } }.into(),
+        Transition::RenewTtl => {
+            let fields =
+                doc! { FINISHED_ELSEWHERE_AT: finished_elsewhere_at(), "publishedAt": "$$NOW" };
+            return vec![doc! { "$set": fields }].into();
+        }
         Transition::Complete { registry, updates } => (Some(registry), complete(updates)),
         Transition::DeadLetterOrphans { registry, route } => {
             let fields = doc! {
@@ -358,6 +364,21 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
         #[cfg(feature = "sidecar")]
         Transition::DiscardUnroutable(route) => {
             let change = skip("skipped", &matches_route(route), SkipCause::Discarded);
+            (None, vec![change])
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::ReopenUnconfirmed(route) => (None, vec![reopen(route)]),
+        #[cfg(feature = "sidecar")]
+        Transition::DiscardUnconfirmed(route) => {
+            let (is_route, cause) = (matches_route(route), SkipCause::Discarded.as_str());
+            let entry = doc! {
+                "sink": literal(&route.sink), "label": literal(&route.label),
+                "reason": cause, "at": "$$NOW",
+            };
+            let change = doc! {
+                "deliveries": without("$deliveries", &is_route),
+                "skipped": { "$concatArrays": [without("$skipped", &is_route), [entry]] },
+            };
             (None, vec![change])
         }
         #[cfg(feature = "sidecar")]
@@ -583,6 +604,7 @@ fn expand(registry: Option<&RegisteredRoutes>) -> Document {
         (list.to_owned(), Bson::from(array))
     };
     let mut fields = Document::from_iter(LISTS.map(array_or_empty));
+    fields.insert(FINISHED_ELSEWHERE_AT, finished_elsewhere_at());
     let Some(registry) = registry else {
         return fields;
     };
@@ -610,6 +632,16 @@ fn expand(registry: Option<&RegisteredRoutes>) -> Document {
         "routed": { "$cond": [is_routed, "$routed", registry.fingerprints()] },
     });
     fields
+}
+
+/// Returns the value of [`FINISHED_ELSEWHERE_AT`], which is missing if a relay routed the row.
+fn finished_elsewhere_at() -> Document {
+    let stored = format!("${FINISHED_ELSEWHERE_AT}");
+    let is_date = doc! { "$eq": [{ "$type": "$publishedAt" }, "date"] };
+    let millis = doc! { "$convert": { "input": "$pending", "to": "long", "onError": 0_i64, "onNull": 0_i64 } };
+    let time = doc! { "$cond": [is_date, "$publishedAt", { "$toDate": millis }] };
+    let is_foreign = doc! { "$and": ["$published", { "$not": [{ "$isArray": "$routed" }] }] };
+    doc! { "$cond": [is_foreign, { "$ifNull": [&stored, time] }, &stored] }
 }
 
 /// Recomputes `published` and `publishedAt`, and removes empty lists.

@@ -259,8 +259,16 @@ impl RegistrySnapshot {
         names
     }
 
-    fn stored_name(&self, collection: &str) -> Option<&String> {
+    pub(crate) fn stored_name(&self, collection: &str) -> Option<&String> {
         self.manifest(collection)?.name.as_ref()
+    }
+
+    /// Returns the outbox that the collection with this id is or was.
+    #[cfg(all(feature = "sidecar", feature = "mongodb"))]
+    pub(crate) fn outbox_with_id(&self, id: &str) -> Option<&str> {
+        let mut outboxes = self.outboxes.iter();
+        let (name, _) = outboxes.find(|(_, it)| it.ids.iter().any(|own| own == id))?;
+        Some(name)
     }
 
     /// Returns the other names under which patterns match `collection`: the declared and the former
@@ -477,10 +485,14 @@ impl Registry {
             is_in_use: !matches!(author, Author::Init { .. }) || store.has_rows().await?,
             format: LATEST,
         };
+        let ids = self.database.collection_ids(Some(collection)).await?;
         let (operation, id) = ("writing the manifest of an outbox", outbox_id(collection));
         let written = self.upsert(operation, &id, |record, _| {
             if Manifest::parse_newer(record).is_none() {
                 update.apply(record)?;
+                for (_, id) in &ids {
+                    add_names(record, "ids", &[id])?;
+                }
             }
             Ok(record.clone())
         });

@@ -52,6 +52,19 @@ impl Registry {
             .await
     }
 
+    /// Records the ids of the outboxes that were recreated since their manifests were written.
+    #[cfg(feature = "sidecar")]
+    pub(crate) async fn record_ids(&self, snapshot: &RegistrySnapshot) -> Result<()> {
+        for (collection, id) in self.database.collection_ids(None).await? {
+            let record = snapshot.outbox(&collection);
+            if record.is_some_and(|it| it.manifest.name.is_some() && !it.ids.contains(&id)) {
+                self.update_outbox(&collection, |outbox| add_names(outbox, "ids", &[&id]))
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns an embedded outbox to discovery. Returns `false` if it was not embedded.
     #[cfg(feature = "sidecar")]
     pub(crate) async fn clear_embedded(&self, collection: &str) -> Result<bool> {

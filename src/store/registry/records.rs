@@ -8,7 +8,7 @@
 //!
 //! { _id: { outbox },
 //!   name, namespace, adopted, retention, version, minVersion,  // the manifest
-//!   components, embedded, discoveredBy, omitWindow }
+//!   ids, components, embedded, discoveredBy, omitWindow }
 //! ```
 //!
 //! For discovered outboxes, the label of each `route` is a [`Selector`] instead.
@@ -122,6 +122,8 @@ pub(super) struct Tombstone {
 pub(crate) struct OutboxRecord {
     #[serde(skip)]
     pub(super) manifest: Manifest,
+    /// The [ids](crate::store::Database::collection_ids) of the collections that have had its name.
+    pub(super) ids: Vec<String>,
     /// The component names under which it was declared, and its former names.
     pub(crate) components: Vec<String>,
     /// Whether a service relays it itself, which excludes it from discovery.

@@ -42,6 +42,7 @@ impl RegistrySnapshot {
         self.outbox(name).is_none_or(|new| {
             !new.manifest.is_too_new()
                 && (old.manifest.is_lost_in(&new.manifest, &new.components)
+                    || !is_subset(&old.ids, &new.ids)
                     || !is_subset(&old.components, &new.components)
                     || !is_subset(&old.discovered_by, &new.discovered_by)
                     || new.omit_window < old.omit_window)
@@ -64,6 +65,7 @@ impl Registry {
             let operation = "restoring the record of an outbox";
             self.upsert(operation, &outbox_id(name), |stored, _| {
                 outbox.manifest.restore(stored, &current.aliases(name))?;
+                add_names(stored, "ids", &outbox.ids)?;
                 add_names(stored, "components", &outbox.components)?;
                 add_names(stored, "discoveredBy", &outbox.discovered_by)?;
                 set_default(stored, "embedded", outbox.embedded);

@@ -6,13 +6,16 @@ use async_trait::async_trait;
 
 use super::{
     NO_PARAMS, Params, Record, Table,
-    row::{DEAD, NEW, PARTIAL},
+    row::{self, DEAD, NEW, PARTIAL, Projection, column},
     scan::Scan,
 };
 use crate::{
     error::Result,
     model::{backlog_limit::BacklogLimit, row::Date},
-    store::backlog::{Backlog, BacklogStats, OldestRow, RowFilter},
+    store::{
+        backlog::{Backlog, BacklogStats, OldestRow, RowFilter},
+        evidence::UnconfirmedRow,
+    },
 };
 
 const OPERATION: &str = "reading backlog statistics";
@@ -190,6 +193,24 @@ impl Backlog for Table {
         Ok(groups
             .filter_map(|it| Some((it.text(0)?.to_owned(), it.count(1))))
             .collect())
+    }
+
+    async fn find_unconfirmed(&self, since: Date, max: u64) -> Result<Vec<UnconfirmedRow>> {
+        let mut dated = self.scan_unconfirmed().and_time(">=", since.0);
+        // Rows stay in the index once they are replayed, and must not hide later ones.
+        dated.is_descending = true;
+        let mut records = self.read([dated, self.scan_undated()], Projection::Summary);
+        let mut rows = Vec::new();
+        while (rows.len() as u64) < max
+            && let Some(batch) = records.next().await?
+        {
+            rows.extend(batch.iter().map(|record| UnconfirmedRow {
+                name: record.text(column::NAME).map(str::to_owned),
+                evidence: row::read_evidence(record),
+            }));
+        }
+        rows.truncate(usize::try_from(max).unwrap_or(usize::MAX));
+        Ok(rows)
     }
 
     async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {

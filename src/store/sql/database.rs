@@ -33,6 +33,7 @@ use crate::{
         check::{ClockSkew, ServerReport, Wording},
         copy_trigger::CopyTriggers,
         feed::{Collections, InsertFeed},
+        registry::RegistrySnapshot,
     },
 };
 
@@ -291,6 +292,11 @@ impl Database for SqlDatabase {
         names.retain(|name| name == DEFAULT_OUTBOX || name.ends_with("_outbox"));
         names.retain(|name| TableName::parse(name).is_ok_and(|it| it.schema.is_none()));
         Ok(names)
+    }
+
+    #[cfg(feature = "sidecar")]
+    async fn former_names(&self, _: &RegistrySnapshot) -> Result<Vec<(String, String)>> {
+        self.renamed_tables().await
     }
 
     async fn check_relay(&self, _: &Settings, role: RelayRole) -> Vec<(IssueKind, Error)> {

@@ -99,6 +99,23 @@ impl Dialect {
         self.hint(table, &format!("{table}_{index}"))
     }
 
+    /// Returns the condition of the index of the rows that someone else has finished. MySQL has no
+    /// partial indexes, so there it is part of the column `unconfirmed_at`.
+    pub(super) fn unconfirmed(self) -> Option<&'static str> {
+        match self {
+            // The casts make it read like the catalog's version.
+            Self::Postgres => Some(
+                "state = 3 AND (strpos(delivery, '\"routed\":'::text) = 0 \
+                 OR strpos(delivery, '\"deliveries\":'::text) > 0)",
+            ),
+            Self::Sqlite => Some(
+                "state = 3 AND (instr(delivery, '\"routed\":') = 0 \
+                 OR instr(delivery, '\"deliveries\":') > 0)",
+            ),
+            Self::MySql => None,
+        }
+    }
+
     /// Like [`indexed`](Self::indexed), but takes the whole name of the index.
     pub(super) fn hint(self, table: &str, index: &str) -> String {
         let (quoted, index) = (self.quote(table), self.quote(index));

@@ -50,6 +50,10 @@ impl Index {
                 index("", "new", new, "state = 0"),
                 index("", "by_key", by_key, "state = 0 AND seq > 0"),
                 index("", "done", "done_at, id", "state = 3"),
+                match dialect.unconfirmed() {
+                    Some(condition) => index("", "unconfirmed", "done_at, id", condition),
+                    None => index("", "unconfirmed", "unconfirmed_at, id", ""),
+                },
                 deliveries(PRIMARY_KEY, "row_id, sink, label", ""),
                 deliveries("due", "sink, label, due, row_id", "due IS NOT NULL"),
                 deliveries("by_key", "sink, msg_key, seq", "seq IS NOT NULL"),

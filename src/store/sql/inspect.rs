@@ -66,7 +66,7 @@ impl Table {
 
     fn search_scans(&self, filter: &Filter) -> Vec<Scan> {
         let states = |states: &[i64]| Vec::from_iter(states.iter().map(|&it| self.scan_state(it)));
-        let scans = match (filter.state(), &filter.sink) {
+        let mut scans = match (filter.state(), &filter.sink) {
             (StateFilter::Outstanding, _) => states(&[NEW, PARTIAL]),
             (StateFilter::Unreadable, _) => states(&[NEW, PARTIAL, DEAD]),
             (StateFilter::Scheduled, _) => vec![self.scan_state(NEW).and_time(">", now_millis())],
@@ -81,6 +81,9 @@ impl Table {
             }
             (StateFilter::All, _) => states(&[NEW, PARTIAL, DEAD, FINISHED]),
         };
+        if matches!(filter.state(), StateFilter::Skipped | StateFilter::All) {
+            scans.push(self.scan_undated());
+        }
         let restrict = |mut scan: Scan| {
             for (operator, time) in [(">=", filter.since), ("<", filter.until)] {
                 if let Some(time) = time {
@@ -364,8 +367,8 @@ fn is_selected(filter: &Filter, matched: &RowMatch, routes: &[(RouteId, Date)]) 
             let is_lost = row
                 .skipped
                 .iter()
-                .any(|it| it.cause == SkipCause::Unroutable);
-            row.published_at.is_some() && (filter.allows_skipped || !is_lost)
+                .any(|it| matches!(it.cause, SkipCause::Unroutable | SkipCause::Unconfirmed));
+            row.published_at.is_some() && row.was_relayed() && (filter.allows_skipped || !is_lost)
         }
         StateFilter::Delivered => {
             implied.any(|route| matches!(row.state(route), RouteState::Delivered))

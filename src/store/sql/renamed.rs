@@ -1,4 +1,4 @@
-//! Detaches what a renamed outbox has left behind.
+//! Finds renamed outboxes, and detaches what they have left behind.
 //!
 //! Triggers and foreign keys follow a table when it is renamed, but the tables that belong to it
 //! keep their names. A new outbox with the old name would then share them with the renamed one.
@@ -13,6 +13,30 @@ pub(super) struct StaleLink {
 }
 
 impl SqlDatabase {
+    /// Returns each table whose indexes are named after another one, and that name.
+    #[cfg(feature = "sidecar")]
+    pub(super) async fn renamed_tables(&self) -> Result<Vec<(String, String)>> {
+        let sql = match self.dialect {
+            Dialect::Postgres => {
+                "SELECT tablename::text, indexname::text FROM pg_indexes \
+                 WHERE schemaname = current_schema() AND strpos(indexname, '_by_event') > 0"
+            }
+            Dialect::MySql => {
+                "SELECT CAST(table_name AS binary), CAST(index_name AS binary) \
+                 FROM information_schema.statistics WHERE table_schema = database() \
+                 AND column_name = 'event_id'"
+            }
+            Dialect::Sqlite => "SELECT tbl_name, name FROM sqlite_master WHERE type = 'index'",
+        };
+        let indexes = self.query("reading the catalog", "*", sql, NO_PARAMS);
+        let indexes = indexes.await?;
+        let renamed = indexes.iter().filter_map(|index| {
+            let (table, (former, _)) = (index.text(0)?, index.text(1)?.rsplit_once("_by_event")?);
+            (table != former).then(|| (table.to_owned(), former.to_owned()))
+        });
+        Ok(renamed.collect())
+    }
+
     pub(super) async fn find_stale_links(
         &self,
         section: Section,

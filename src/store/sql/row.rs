@@ -17,8 +17,9 @@ use crate::{
     },
     store::{
         Defect, Fetched, Malformed, RemainingRoutes, StoredId,
+        evidence::{Evidence, FINISHED_ELSEWHERE_AT},
         fetched::{DIGEST_MISMATCH, DIGEST_MISSING, NOT_UTF8},
-        state,
+        state::{self, LISTS},
     },
 };
 
@@ -254,6 +255,12 @@ pub(super) fn is_published(record: &Record) -> bool {
     record.int(column::STATE) >= DEAD
 }
 
+pub(super) fn read_evidence(record: &Record) -> Evidence {
+    let time = record.int_opt(column::DONE_AT);
+    let time = time.or(record.int_opt(column::PENDING)).map(Date);
+    Evidence::parse(&read_delivery(record), is_published(record), time)
+}
+
 pub(super) fn parse_state(record: &Record) -> RowState {
     let (date, delivery) = (|it| record.int_opt(it).map(Date), &read_delivery(record));
     let (dead, published_at) = (state::parse_dead(delivery), date(column::DONE_AT));
@@ -264,7 +271,8 @@ pub(super) fn parse_state(record: &Record) -> RowState {
         is_toa_managed: false,
         has_malformed_dead: false,
         // A row whose dead letters are unreadable is routed again, rather than finished.
-        is_published: is_published(record) && (published_at.is_some() || !dead.is_empty()),
+        is_published: record.int(column::STATE) == FINISHED
+            || is_published(record) && (published_at.is_some() || !dead.is_empty()),
         deliveries: match state::parse_remaining(delivery) {
             Ok(RemainingRoutes::Only(deliveries)) => Some(deliveries),
             Ok(RemainingRoutes::All) | Err(_) => None,
@@ -293,9 +301,6 @@ pub(super) fn is_outstanding(record: &Record, selects: impl Fn(&PendingDelivery)
     }
 }
 
-/// The lists of the `delivery` column.
-const LISTS: [&str; 4] = ["deliveries", "dead", "skipped", "reopened"];
-
 /// Returns the values of the `state` and `delivery` columns. Keeps whatever this version does not
 /// understand of the `stored` delivery state, which was parsed as `before`.
 pub(super) fn encode_state(
@@ -312,6 +317,13 @@ pub(super) fn encode_state(
             _ if LISTS.contains(&&*field) || field == "routed" => {}
             value => drop(delivery.insert(field, value)),
         }
+    }
+    if before.is_published
+        && before.routed.is_none()
+        && !delivery.contains_key(FINISHED_ELSEWHERE_AT)
+    {
+        let time = before.published_at.or(before.pending.map(Date));
+        delivery.insert(FINISHED_ELSEWHERE_AT, time);
     }
     let state = match (row.is_published, &row.deliveries, row.published_at) {
         (false, None, _) => NEW,

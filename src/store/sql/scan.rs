@@ -123,6 +123,24 @@ impl Table {
         }
     }
 
+    /// Scans the rows that someone else has finished, by `done_at`.
+    pub(super) fn scan_unconfirmed(&self) -> Scan {
+        match self.dialect().unconfirmed() {
+            Some(condition) => self.scan("unconfirmed", condition, "done_at"),
+            None => self.scan("unconfirmed", "TRUE", "unconfirmed_at"),
+        }
+    }
+
+    /// Scans the rows that someone else has finished without a `done_at`, by `pending`.
+    pub(super) fn scan_undated(&self) -> Scan {
+        let mut scan = self.scan_unconfirmed().and(match self.dialect() {
+            Dialect::MySql => "unconfirmed_at = -1",
+            Dialect::Postgres | Dialect::Sqlite => "done_at IS NULL",
+        });
+        scan.order.0 = "pending";
+        scan
+    }
+
     /// Scans the new rows that are due when each query runs.
     pub(super) fn scan_due(&self) -> Scan {
         let now = self.dialect().now();

@@ -134,7 +134,7 @@ impl Fixture {
             .unwrap();
         let ttl = indexes
             .into_iter()
-            .find(|index| index.keys.contains_key("publishedAt"))?;
+            .find(|index| index.keys == doc! { "publishedAt": 1 })?;
         ttl.options?.expire_after
     }
 

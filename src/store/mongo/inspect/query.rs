@@ -21,13 +21,15 @@ use crate::{
     store::{
         StoredId,
         backlog::RowFilter,
+        evidence::FINISHED_ELSEWHERE_AT,
         inspect::{Filter, RowMatch, SCAN_WINDOW, StateFilter, cause},
         mongo::{
             MongoStore,
-            migrate::{ID_INDEX, TTL_INDEX},
+            migrate::{ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere},
             opaque, timed,
             update::has_entry,
         },
+        state::LISTS,
         value_candidates,
     },
 };
@@ -220,20 +222,26 @@ impl Filter {
         let has_skip = doc! { "$and": [{ "skipped": { "$type": "array" } }, elem_match("skipped", &skip_entry)] };
         let selected = routes
             .iter()
-            .filter_map(|(route, since)| Some((self.carries(route)?, predates(route, *since))));
-        let mut skipped = vec![has_skip.clone()];
-        if self
-            .reason
-            .as_ref()
-            .is_none_or(|reason| reason == SkipCause::BeforeStart.as_str())
-        {
-            skipped.extend(
-                selected
-                    .clone()
-                    .map(|(carries, predates)| doc! { "$and": [carries, predates] }),
-            );
+            .filter_map(|(route, since)| Some((self.carries(route)?, unsent(route, *since))));
+        let (mut skipped, mut unconfirmed) = (vec![has_skip.clone()], Vec::new());
+        for (carries, causes) in selected.clone() {
+            for (cause, condition) in causes {
+                let condition = doc! { "$and": [&carries, condition] };
+                if cause == SkipCause::Unconfirmed {
+                    unconfirmed.push(condition.clone());
+                }
+                if self.reason.as_ref().is_none_or(|it| it == cause.as_str()) {
+                    skipped.push(condition);
+                }
+            }
         }
         let skipped = doc! { "$or": skipped };
+        // Someone else may finish a row without `publishedAt`, which no other scan finds.
+        let undated = |residual| {
+            let mut base = finished_elsewhere();
+            base.extend(doc! { "publishedAt": null, "dead": null });
+            scan(base, Some(UNCONFIRMED_INDEX), "pending", false, residual)
+        };
 
         let mut scans = Vec::new();
         match state {
@@ -258,14 +266,25 @@ impl Filter {
                 let lost = Vec::from_iter(
                     (!self.allows_skipped).then_some(SkipCause::Unroutable.as_str()),
                 );
-                scans.push(finished(doc! { "skipped.reason": { "$nin": lost } }))
+                let mut delivered = doc! {
+                    "skipped.reason": { "$nin": lost },
+                    "$or": [{ "routed": { "$type": "array" } }, { "reopened": { "$type": "array" } }],
+                };
+                if !self.allows_skipped {
+                    unconfirmed.push(doc! { "deliveries": { "$type": "object" } });
+                    delivered.insert("$nor", unconfirmed);
+                }
+                scans.push(finished(delivered))
             }
             StateFilter::Delivered if is_implied => {
-                let routed = selected
-                    .map(|(carries, predates)| doc! { "$and": [carries], "$nor": [predates] });
+                let routed = selected.map(|(carries, causes)| {
+                    let conditions = causes.map(|(_, condition)| condition);
+                    doc! { "$and": [carries], "$nor": conditions.to_vec() }
+                });
                 let mut delivered = doc! { "$or": Vec::from_iter(routed) };
                 if !self.allows_skipped {
-                    delivered.insert("$nor", vec![has_skip]);
+                    unconfirmed.push(has_skip);
+                    delivered.insert("$nor", unconfirmed);
                 }
                 scans.push(finished(delivered.clone()));
                 if self.sink.is_some() {
@@ -275,6 +294,7 @@ impl Filter {
             StateFilter::Delivered => {}
             StateFilter::Skipped => {
                 scans.push(finished(skipped.clone()));
+                scans.push(undated(skipped.clone()));
                 scans.extend(unfinished(skipped));
             }
             StateFilter::All => {
@@ -282,6 +302,7 @@ impl Filter {
                 clauses.extend(is_implied.then(|| implied.clone()));
                 scans.extend(is_implied.then_some(new));
                 scans.push(finished(doc! { "$or": &clauses }));
+                scans.push(undated(doc! { "$or": &clauses }));
                 clauses.extend(stored);
                 scans.extend(unfinished(doc! { "$or": clauses }));
             }
@@ -385,16 +406,30 @@ impl Filter {
     }
 }
 
-/// Matches the rows that `RowSummary::skip_if_predates` shows as skipped on `route`.
-fn predates(route: &RouteId, since: Date) -> Document {
-    let lists = ["deliveries", "dead", "skipped", "reopened"];
-    doc! {
-        "$or": [
-            { "routed": { "$type": "array", "$ne": route.fingerprint() } },
-            { "routed": null, "publishedAt": { "$lt": since } },
-        ],
-        "$nor": lists.map(|list| doc! { list: has_entry(route) }).to_vec(),
-    }
+/// Returns each cause that `Evidence::skip_cause` gives for `route`, and the rows that have it.
+fn unsent(route: &RouteId, since: Date) -> [(SkipCause, Document); 2] {
+    let is_unlisted = doc! { "$nor": LISTS.map(|list| doc! { list: has_entry(route) }).to_vec() };
+    let is_foreign = doc! {
+        "routed": null,
+        "$or": [{ "published": true }, { "deliveries": { "$type": "object" } }],
+    };
+    let is_earlier = bson::bson!([
+        { FINISHED_ELSEWHERE_AT: { "$lt": since } },
+        { FINISHED_ELSEWHERE_AT: null, "publishedAt": { "$lt": since } },
+        { FINISHED_ELSEWHERE_AT: null, "publishedAt": null, "pending": { "$lt": since.0 } },
+    ]);
+    let predates = doc! { "$and": [&is_unlisted], "$or": [
+        { "routed": { "$type": "array", "$ne": route.fingerprint() } },
+        { "$and": [&is_foreign], "$or": &is_earlier },
+    ] };
+    let unconfirmed = doc! { "$or": [
+        { "published": true, "deliveries": has_entry(route) },
+        { "$and": [is_unlisted, is_foreign], "$nor": is_earlier },
+    ] };
+    [
+        (SkipCause::BeforeStart, predates),
+        (SkipCause::Unconfirmed, unconfirmed),
+    ]
 }
 
 impl MongoStore {

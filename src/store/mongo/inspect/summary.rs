@@ -53,11 +53,12 @@ pub(in crate::store::mongo) fn summarize(raw: &RawDocument) -> RowSummary {
         dead: state::parse_dead(raw),
         skipped: state::parse_skipped(raw),
         reopened: state::parse_reopened(raw),
-        routed: state::parse_routed(raw),
+        evidence: codec::read_evidence(raw),
         name: event.and_then(|event| Some(event.get_str("name").ok()?.to_owned())),
         key: key.or_else(event_key),
         seq: number("seq"),
     }
+    .with_abandoned()
 }
 
 impl MongoStore {

@@ -22,7 +22,7 @@ use crate::{
 const SEEDS: u64 = 40;
 const ROWS: usize = 12;
 const STEPS: usize = 20;
-const VARIANTS: usize = 15;
+const VARIANTS: usize = 17;
 
 /// Times are either long past or whole hours from the start, so the server's clock can be rounded.
 const HOUR: i64 = 3_600_000;
@@ -311,6 +311,8 @@ async fn transitions_match_their_definition() {
                 Transition::Discard(dead),
                 Transition::DiscardOutstanding { registry, route },
                 Transition::Reopen(route),
+                Transition::ReopenUnconfirmed(route),
+                Transition::DiscardUnconfirmed(route),
                 Transition::ClearBackoff(route),
                 Transition::DeadLetterScheduled(route),
             ];

@@ -31,11 +31,12 @@ pub(in crate::store::sql) fn summarize(record: &Record) -> RowSummary {
         dead: state.dead,
         skipped: state.skipped,
         reopened: state.reopened,
-        routed: state.routed,
+        evidence: row::read_evidence(record),
         name: record.text(column::NAME).map(str::to_owned),
         key: record.text(column::KEY).map(str::to_owned),
         seq: record.int_opt(column::SEQ),
     }
+    .with_abandoned()
 }
 
 impl Table {

@@ -34,6 +34,12 @@ CREATE TABLE IF NOT EXISTS {schema}`{table}` (
     state      smallint NOT NULL DEFAULT 0 CHECK (state BETWEEN 0 AND 3),
     delivery   mediumtext,
     done_at    bigint,
+    -- Set if the row was finished by something other than a relay.
+    unconfirmed_at bigint AS (CASE
+                   WHEN state = 3
+                       AND (instr(delivery, '"routed":') = 0 OR instr(delivery, '"deliveries":') > 0)
+                   THEN coalesce(done_at, -1)
+               END) STORED,
     CHECK (state = 0 OR delivery IS NOT NULL),
     -- An error shows only the name of its constraint. Names with this prefix follow a renamed table.
     CONSTRAINT {table}_chk_name_1_to_128_chars CHECK (char_length(name) BETWEEN 1 AND 128),
@@ -52,7 +58,8 @@ CREATE TABLE IF NOT EXISTS {schema}`{table}` (
     KEY {table}_due (state, pending, id),
     KEY {table}_new (state, not_before, id),
     KEY {table}_by_key (state, msg_key, seq),
-    KEY {table}_done (done_at, id)
+    KEY {table}_done (done_at, id),
+    KEY {table}_unconfirmed (unconfirmed_at, id)
 ) ENGINE InnoDB /*!80017 COLLATE utf8mb4_0900_bin */ /*M! COLLATE utf8mb4_nopad_bin */;
 
 -- Indexes the outstanding, dead and unroutable entries of the delivery column.

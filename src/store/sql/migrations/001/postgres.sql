@@ -51,6 +51,8 @@ CREATE INDEX IF NOT EXISTS {table}_new ON {schema}"{table}" (not_before, id) WHE
 CREATE INDEX IF NOT EXISTS {table}_by_key ON {schema}"{table}" (msg_key, seq)
     WHERE state = 0 AND seq > 0;
 CREATE INDEX IF NOT EXISTS {table}_done ON {schema}"{table}" (done_at, id) WHERE state = 3;
+CREATE INDEX IF NOT EXISTS {table}_unconfirmed ON {schema}"{table}" (done_at, id)
+    WHERE state = 3 AND (strpos(delivery, '"routed":') = 0 OR strpos(delivery, '"deliveries":') > 0);
 
 -- A trigger is cheaper than CHECK constraints, which the server parses again for each statement.
 -- Those on `state` are needed, because an UPDATE that broke them would hide the row from the relay.

@@ -47,6 +47,8 @@ CREATE INDEX IF NOT EXISTS {table}_due ON "{table}" (state, pending, id) WHERE s
 CREATE INDEX IF NOT EXISTS {table}_new ON "{table}" (not_before, id) WHERE state = 0;
 CREATE INDEX IF NOT EXISTS {table}_by_key ON "{table}" (msg_key, seq) WHERE state = 0 AND seq > 0;
 CREATE INDEX IF NOT EXISTS {table}_done ON "{table}" (done_at, id) WHERE state = 3;
+CREATE INDEX IF NOT EXISTS {table}_unconfirmed ON "{table}" (done_at, id)
+    WHERE state = 3 AND (instr(delivery, '"routed":') = 0 OR instr(delivery, '"deliveries":') > 0);
 
 -- Indexes the outstanding, dead and unroutable entries of the delivery column.
 CREATE TABLE IF NOT EXISTS {table}_deliveries (

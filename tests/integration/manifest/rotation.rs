@@ -1,0 +1,134 @@
+//! The rows of a renamed outbox are delivered under the name that they were written for.
+
+use bson::doc;
+use test_support::{Sidecar, TIMEOUT, eventually, store_test};
+
+use super::fixture::{Fixture, OUTBOX, Store, collection};
+
+const ROTATED: &str = "orders_old_outbox";
+const WAITING: &str = "it was renamed from orders_outbox, so its rows wait";
+
+/// Returns a fixture whose sink `placed` selects the returned event, and whose sinks have run.
+async fn relayed(is_declared: bool) -> (Fixture, String, Sidecar) {
+    let mut fixture = Fixture::new().await;
+    let component = format!("{}.orders", fixture.name);
+    let event = format!("{component}.placed");
+    fixture.add_sink("placed", &format!("events = ['{event}']"));
+    if is_declared {
+        fixture.declare(&component);
+    }
+    let (ids, sidecar) = (fixture.insert(OUTBOX, 1).await, fixture.start());
+    fixture.wait_received("placed", &ids).await;
+    eventually(TIMEOUT, "the row is finished", async || {
+        fixture.run(&["list", "--json"]).await.json().is_empty()
+    })
+    .await;
+    (fixture, event, sidecar)
+}
+
+/// Renames the outbox, and puts a new one with one row in its place.
+async fn rotate(fixture: &Fixture, to: &str) -> Vec<String> {
+    fixture.rename(OUTBOX, to).await;
+    if let Store::Sql(_) = fixture.store {
+        fixture.run(&["init", OUTBOX]).await;
+    }
+    fixture.insert(OUTBOX, 1).await
+}
+
+/// Runs the command that the issue of a renamed outbox quotes.
+async fn give_name(fixture: &Fixture) {
+    let status = fixture.run(&["status"]).await;
+    let command = status.line(WAITING).split('`').nth(1).unwrap().to_owned();
+    fixture
+        .run(&Vec::from_iter(command.split(' ').skip(1)))
+        .await;
+}
+
+/// Follows "Rotating an outbox" in `docs/operations/backup.md`.
+async fn move_back(fixture: &Fixture, from: &str) {
+    match &fixture.store {
+        Store::Mongo(database) => {
+            let (rows, unfinished) = (collection(database, from), doc! { "publishedAt": null });
+            let merge = [doc! { "$match": &unfinished }, doc! { "$merge": OUTBOX }];
+            rows.aggregate(merge).await.unwrap();
+            rows.delete_many(unfinished).await.unwrap();
+        }
+        Store::Sql(database) => {
+            let columns = "event_id, name, payload, content_type, payload_bytes, headers, msg_key, \
+                           not_before, digest";
+            let unfinished = format!("FROM {from} WHERE state < 3");
+            let select = format!("SELECT {columns} {unfinished} ORDER BY id");
+            let insert = format!("INSERT INTO {OUTBOX} ({columns}) {select}");
+            database.execute(&insert).await;
+            database.execute(&format!("DELETE {unfinished}")).await;
+        }
+    }
+}
+
+async fn assert_released(fixture: &Fixture, ids: &[String], event: &str) {
+    for sink in ["placed", "all"] {
+        assert_eq!(fixture.wait_received(sink, ids).await, [event]);
+    }
+    let status = fixture.run(&["status"]).await;
+    assert!(!status.stdout.contains(WAITING), "{status:?}");
+}
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn rotated_outbox_waits_for_its_name() {
+    let (fixture, event, sidecar) = relayed(false).await;
+    assert!(sidecar.stop().await.success());
+    let waiting = fixture.insert(OUTBOX, 5).await;
+    let later = rotate(&fixture, ROTATED).await;
+
+    let sidecar = fixture.start();
+    fixture.wait_received("placed", &later).await;
+    sidecar.wait_for_log(WAITING).await;
+    assert_eq!(fixture.received_as("all", &waiting[0]), None);
+    fixture.try_run(&["init", ROTATED]).await.assert_code(1);
+
+    give_name(&fixture).await;
+    assert_released(&fixture, &waiting, &event).await;
+}
+
+/// The second collection has no indexes or validator, because a writer has created it.
+#[store_test(mongodb)]
+#[tokio::test]
+async fn outbox_is_rotated_twice_under_a_running_relay() {
+    let (fixture, event, sidecar) = relayed(false).await;
+    let later = rotate(&fixture, "orders_2025_outbox").await;
+    fixture.wait_received("placed", &later).await;
+    eventually(TIMEOUT, "the new collection is recorded", async || {
+        let record = fixture.record("outbox", OUTBOX).await.unwrap();
+        record.get_array("ids").unwrap().len() == 2
+    })
+    .await;
+    let status = fixture.run(&["status"]).await;
+    status.line("all of its rows are finished");
+
+    rotate(&fixture, "orders_2026_outbox").await;
+    let waiting = fixture.insert("orders_2026_outbox", 5).await;
+    sidecar.wait_for_log("skipping outbox orders_2026").await;
+    give_name(&fixture).await;
+    assert_released(&fixture, &waiting, &event).await;
+}
+
+/// A name would not help: nothing discovers the outbox, or its sinks are declared for the other.
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn rows_that_no_relay_can_reach_are_reported() {
+    let check = async |is_declared, rotated| {
+        let (fixture, event, sidecar) = relayed(is_declared).await;
+        assert!(sidecar.stop().await.success());
+        let waiting = fixture.insert(OUTBOX, 5).await;
+        rotate(&fixture, rotated).await;
+
+        let status = fixture.run(&["status"]).await;
+        let issue = status.line(WAITING);
+        assert!(issue.contains(rotated) && issue.contains("move"), "{issue}");
+        move_back(&fixture, rotated).await;
+        let _sidecar = fixture.start();
+        assert_released(&fixture, &waiting, &event).await;
+    };
+    tokio::join!(check(false, "orders_outbox_2026"), check(true, ROTATED));
+}
