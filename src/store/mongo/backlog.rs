@@ -156,8 +156,8 @@ impl Backlog for MongoStore {
     async fn find_unconfirmed(&self, since: Date, max: u64) -> Result<Vec<UnconfirmedRow>> {
         // As a negated range, this also has index bounds for the rows that lack the field.
         let is_recent = doc! { "$not": { "$lt": since } };
-        let mut filter = migrate::finished_elsewhere();
-        filter.extend(doc! { FINISHED_ELSEWHERE_AT: &is_recent, "publishedAt": &is_recent });
+        let times = doc! { FINISHED_ELSEWHERE_AT: &is_recent, "publishedAt": &is_recent };
+        let filter = migrate::finished_elsewhere(&times);
         let is_change = doc! { "$eq": [{ "$type": "$event.state" }, "object"] };
         let mut fields = doc! {
             "_id": 0, "published": 1, "publishedAt": 1, "pending": 1, "routed": 1,

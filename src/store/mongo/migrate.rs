@@ -219,14 +219,23 @@ pub(super) fn query_indexes() -> [IndexModel; 6] {
         partial(
             UNCONFIRMED_INDEX,
             doc! { FINISHED_ELSEWHERE_AT: 1, "publishedAt": 1 },
-            finished_elsewhere(),
+            finished_elsewhere(&doc! {}),
         ),
     ]
 }
 
-/// Matches the rows that someone else has finished, before or after a relay routed them.
-pub(super) fn finished_elsewhere() -> Document {
-    doc! { "published": true, "$or": [{ "routed": null }, { "deliveries": { "$exists": true } }] }
+/// Matches the rows with `conditions` that someone else has finished, before or after a relay
+/// routed them. The server derives index bounds only if each branch repeats the conditions.
+pub(super) fn finished_elsewhere(conditions: &Document) -> Document {
+    let branches = [
+        doc! { "published": true, "routed": null },
+        doc! { "published": true, "deliveries": { "$exists": true } },
+    ];
+    let branches = branches.map(|mut branch| {
+        branch.extend(conditions.clone());
+        branch
+    });
+    doc! { "$or": branches.to_vec() }
 }
 
 /// Returns the TTL index. It is partial, so an unpublished row with a `publishedAt` never expires.

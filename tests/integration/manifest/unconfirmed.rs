@@ -144,3 +144,26 @@ async fn row_finished_while_it_is_retried_is_an_issue() {
     assert_eq!(listed(&fixture, "--state delivered").await, ids);
     assert_eq!(fixture.received("all"), ids);
 }
+
+#[store_test(mongodb)]
+#[tokio::test]
+async fn health_report_reads_no_history() {
+    let fixture = Fixture::new().await;
+    fixture.insert(OUTBOX, 200).await;
+    finish(&fixture, true).await;
+    let (ids, sidecar) = (fixture.insert(OUTBOX, 200).await, fixture.start());
+    fixture.wait_received("all", &ids).await;
+    wait_drained(&fixture).await;
+    assert!(sidecar.stop().await.success());
+
+    let Store::Mongo(database) = &fixture.store else {
+        panic!("expected MongoDB");
+    };
+    database.run_command(doc! { "profile": 2 }).await.unwrap();
+    assert_eq!(issue(&fixture, "all").await, None);
+    database.run_command(doc! { "profile": 0 }).await.unwrap();
+    let profile = collection(database, "system.profile");
+    let search = profile.find_one(doc! { "command.hint": "toa_outbox_unconfirmed" });
+    let search = search.await.unwrap().expect("a search for such rows");
+    assert_eq!(search.get_i32("docsExamined").ok(), Some(0), "{search}");
+}

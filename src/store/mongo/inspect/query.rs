@@ -238,8 +238,8 @@ impl Filter {
         let skipped = doc! { "$or": skipped };
         // Someone else may finish a row without `publishedAt`, which no other scan finds.
         let undated = |residual| {
-            let mut base = finished_elsewhere();
-            base.extend(doc! { "publishedAt": null, "dead": null });
+            let lacks = doc! { FINISHED_ELSEWHERE_AT: null, "publishedAt": null, "dead": null };
+            let base = finished_elsewhere(&lacks);
             scan(base, Some(UNCONFIRMED_INDEX), "pending", false, residual)
         };
 
