@@ -134,9 +134,22 @@ pub(crate) fn value_candidates(text: &str) -> Vec<Bson> {
     } else if let Ok(value @ (Value::Object(_) | Value::Number(_) | Value::Bool(_))) =
         serde_json::from_str(text)
     {
-        values.extend(Bson::try_from(value));
+        values.extend(Bson::try_from(value).ok().filter(is_literal));
     }
     values
+}
+
+/// Returns `false` if `$in` would run `value` as a pattern, or reject it as an operator.
+#[cfg(feature = "sidecar")]
+fn is_literal(value: &Bson) -> bool {
+    match value {
+        Bson::RegularExpression(_) => false,
+        Bson::Document(fields) => {
+            let first = fields.keys().next();
+            first.is_none_or(|name| !name.starts_with('$') || name == "$ref")
+        }
+        _ => true,
+    }
 }
 
 #[cfg(all(test, feature = "sidecar"))]
@@ -163,6 +176,14 @@ mod tests {
             let id = StoredId::from_bson(value.clone());
             assert_eq!(id.to_bson(), value);
             assert!(StoredId::candidates(&id.to_string()).contains(&id), "{id}");
+        }
+    }
+
+    #[test]
+    fn operators_and_patterns_are_only_text() {
+        let pattern = r#"{"$regularExpression": {"pattern": "", "options": ""}}"#;
+        for text in [r#"{"$gt": ""}"#, r#"{"$regex": "."}"#, pattern] {
+            assert_eq!(value_candidates(text), [Bson::from(text)]);
         }
     }
 

@@ -85,7 +85,7 @@ impl Outbox {
     {
         let (id, input) = (id.into(), input.into());
         for attempt in 0..MAX_ATTEMPTS {
-            let entity = self.find(doc! { "_id": id.clone() }).await?;
+            let entity = self.find(equals("_id", &id)).await?;
             let origin = entity.ok_or_else(|| self.not_found(&id))?;
             let (mut state, mut trailers) = (origin.clone(), Document::new());
             update(&mut state, &mut trailers)?;
@@ -132,6 +132,8 @@ impl Outbox {
     /// Applies MongoDB update operators to one entity matching `filter` and returns the new state.
     ///
     /// Increments `_version` and emits the exact states before and after, without trailers.
+    ///
+    /// `filter` is a query. Wrap an untrusted value in `$eq`, or it could be read as an operator.
     ///
     /// # Errors
     ///
@@ -214,7 +216,8 @@ impl Outbox {
     /// See [`assign`](Self::assign). An already deleted entity is an [`Error::NotFound`].
     pub async fn terminate(&self, id: impl Into<Bson>, input: impl Into<Bson>) -> Result<Document> {
         let field = &*self.inner.component.fields().deleted;
-        let filter = doc! { "_id": id.into(), field: { "$in": [null, false] } };
+        let mut filter = equals("_id", &id.into());
+        filter.insert(field, doc! { "$in": [null, false] });
         let update = doc! { "$set": { field: DateTime::now() } };
         self.assign(filter, update, input).await
     }
@@ -264,8 +267,14 @@ fn rename_ids(mut change: Change, fields: &EntityFields) -> Change {
 
 /// Matches the entity at the version in `state`. A missing version matches as `null`.
 fn version_filter(state: &Document, field: &str) -> Document {
-    let version = state.get(field).cloned().unwrap_or(Bson::Null);
-    doc! { "_id": state.get("_id").cloned().unwrap_or(Bson::Null), field: version }
+    let conditions =
+        ["_id", field].map(|name| equals(name, state.get(name).unwrap_or(&Bson::Null)));
+    conditions.into_iter().flatten().collect()
+}
+
+/// Compares literally. Without `$eq`, a document could be an operator, and a regex would be run.
+fn equals(field: &str, value: &Bson) -> Document {
+    doc! { field: { "$eq": value } }
 }
 
 fn version(state: &Document, field: &str) -> i64 {

@@ -22,6 +22,10 @@ fn to_bson(value: &Value) -> Bson {
 fn parse_event(input: &Value) -> Option<Event> {
     let fields = input.as_object().unwrap();
     let has = |field: &str| fields.contains_key(field);
+    if has("id") {
+        // A `RowId` cannot be a document or a pattern.
+        return None;
+    }
     let event = match (has("name"), has("before"), has("after")) {
         (true, false, false) if has("contentType") => {
             let Bson::Binary(data) = to_bson(&input["payload"]) else {

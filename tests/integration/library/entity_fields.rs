@@ -32,3 +32,27 @@ async fn entity_helpers_use_the_configured_fields() {
     assert_eq!(fixture.count(numbered).await, 3);
     outbox.shutdown().await;
 }
+
+#[tokio::test]
+async fn ids_and_versions_are_compared_literally() {
+    let outbox = Fixture::shared().await.open().await;
+    let stored = outbox.create(doc! { "_id": "a" }, 1).await.unwrap();
+    let pattern = serde_json::json!({ "$regularExpression": { "pattern": ".", "options": "" } });
+    let pattern = bson::Bson::try_from(pattern).unwrap();
+    for id in [doc! { "$gt": "" }.into(), pattern.clone()] {
+        let terminated = outbox.terminate(id.clone(), 1).await;
+        let changed = outbox.transit(id, 1, |_, _| Ok(())).await;
+        for result in [terminated, changed] {
+            assert!(
+                matches!(result, Err(toa_outbox::Error::NotFound { .. })),
+                "{result:?}"
+            );
+        }
+    }
+    let entities = outbox.entities();
+    assert_eq!(entities.find_one(doc! {}).await.unwrap(), Some(stored));
+
+    let entity = doc! { "_id": "b", "_version": { "$lt": 0 } };
+    entities.insert_one(entity).await.unwrap();
+    outbox.transit("b", 1, |_, _| Ok(())).await.unwrap();
+}
