@@ -77,7 +77,7 @@ use in_flight::InFlight;
 use lease::{Leases, Membership};
 use operations::Operations;
 use rebalance::Rebalance;
-use registry::{RegistryCache, RegistryMaintainer};
+use registry::{RegistryCache, RegistryMaintainer, gaps::GapKeeper};
 use reporter::Reporter;
 use source::{
     keyed::{KeyedDelivery, Sequencer},
@@ -272,6 +272,17 @@ impl Relay {
                 configured: self.settings.retention,
             };
             self.spawn_cancellable(cleaner.run(self.settings.interval));
+            let gaps = GapKeeper {
+                store: store.clone(),
+                routes: routes.clone(),
+                cache: self.registry.clone(),
+                operation: self.operations.add_for(
+                    format!("updating the missed rows of {}", store.name()),
+                    &sinks,
+                    IssueScope::Results(store.collection().to_owned()),
+                ),
+            };
+            self.spawn_cancellable(gaps.run());
             let completer = Completer {
                 store: store.clone(),
                 routes: routes.clone(),

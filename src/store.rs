@@ -104,6 +104,15 @@ pub(crate) type StoreRef = Arc<dyn Store>;
 
 pub(crate) type RowPredicate<'a> = dyn Fn(&Row, &RemainingRoutes) -> bool + Sync + 'a;
 
+/// A class of rows that have been routed. Each is served by an index.
+#[derive(Clone, Copy)]
+pub(crate) enum RoutedRows {
+    Outstanding,
+    /// With a dead letter and nothing outstanding.
+    Dead,
+    FinishedSince(i64),
+}
+
 /// The rows of one outbox.
 ///
 /// Reads return only committed rows, and a write is durable once it returns. Times are Unix
@@ -163,6 +172,9 @@ pub(crate) trait Store: Send + Sync {
 
     /// Returns the scheduled rows that are not routed yet and have no dead letter on `route`.
     async fn find_scheduled(&self, route: &RouteId) -> Result<Box<dyn RowCursor>>;
+
+    /// Returns the rows of one class that have `fingerprint` among those they were routed with.
+    async fn find_routed(&self, class: RoutedRows, fingerprint: i32) -> Result<Box<dyn RowCursor>>;
 
     /// Passes the rows that are due and have no `deliveries` to `each`.
     async fn list_due(&self, each: &mut (dyn FnMut(RowRef) -> Result<()> + Send)) -> Result<()>;

@@ -386,7 +386,10 @@ pub(crate) async fn remove(
             }
         }
     }
-    require_sink(name, &snapshot, database)?;
+    let gaps = args.gaps(collections, &snapshot);
+    if gaps.is_empty() {
+        require_sink(name, &snapshot, database)?;
+    }
     let membership = MembershipSnapshot::load(database).await?;
     let selectors = match (&args.collection, &args.label) {
         (None, None) => snapshot.selectors(name, args.events.as_deref()),
@@ -437,7 +440,21 @@ pub(crate) async fn remove(
         }
         targets.push((sink, routes));
     }
-    if targets.is_empty() && selectors.is_empty() {
+    let mut expired = gaps.clone();
+    expired.retain(|store| reports.iter().all(|it| it.collection != store.collection()));
+    for store in &expired {
+        let dead = store.backlog().count_dead(name, MAX_COUNT).await?;
+        reports.push(RemovalReport {
+            sink: name.to_owned(),
+            collection: store.collection().to_owned(),
+            outstanding: 0,
+            outstanding_more: false,
+            dead,
+            dead_more: is_truncated(dead),
+            done: !args.dry_run,
+        });
+    }
+    if reports.is_empty() && selectors.is_empty() {
         let expected = format!("sink {name} has no matching route; see `toa-outbox status`");
         let (option, value) = match (&args.events, &args.label) {
             (Some(pattern), _) => ("--events", &**pattern),
@@ -452,6 +469,7 @@ pub(crate) async fn remove(
     // A discovering sidecar joins the sink's group even while it has no outbox to serve.
     if targets.is_empty()
         && args.events.is_none()
+        && args.collection.is_none()
         && !args.force
         && let Some(group) = membership.groups.get(name).filter(|it| it.live_count() > 0)
     {
@@ -482,6 +500,12 @@ pub(crate) async fn remove(
             completer::prune_dead(store, name, DateTime::MAX, SkipCause::Discarded).await?;
         }
     }
+    for store in &gaps {
+        registry.close_gap(store.collection(), name, None).await?;
+    }
+    for store in expired.iter().filter(|_| args.discard_dead) {
+        completer::prune_dead(store, name, DateTime::MAX, SkipCause::Discarded).await?;
+    }
     // With `--force`, an instance may still serve the sink and must keep its position.
     if !args.force {
         registry.reset_sink(name).await?;
@@ -496,6 +520,24 @@ impl RemoveArgs {
     fn includes(&self, collection: &str) -> bool {
         let only = self.collection.as_deref();
         only.is_none_or(|only| only == collection)
+    }
+
+    /// Returns the outboxes in which the sink has expired before, if these arguments remove all of
+    /// it from them.
+    fn gaps<'a>(
+        &self,
+        outboxes: &'a [OutboxHandle],
+        snapshot: &RegistrySnapshot,
+    ) -> Vec<&'a StoreRef> {
+        let is_whole = self.label.is_none() && self.events.is_none();
+        let has_gap = |name: &str| {
+            snapshot.expired_sinks(name).contains(&self.name)
+                || snapshot.gaps(name).any(|(sink, _)| sink == self.name)
+        };
+        let selected = outboxes
+            .iter()
+            .filter(|it| is_whole && self.includes(it.name()) && has_gap(it.name()));
+        selected.map(|outbox| &outbox.store).collect()
     }
 
     /// Returns the routes of `sink` that these arguments select.

@@ -209,6 +209,7 @@ async fn observe_outbox(
     let mut observed = ObservedOutbox {
         collection: name.to_owned(),
         component: outbox.component.id(),
+        expired: registry.expired_sinks(name),
         is_unadopted: outbox.retention(registry).await.is_none(),
         ..ObservedOutbox::default()
     };

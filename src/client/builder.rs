@@ -169,8 +169,9 @@ impl<D> Builder<D> {
     /// [`consume_once`](Self::consume_once) to deduplicate them. To change the order or the retry
     /// policy, use [`handler_options`](Self::handler_options).
     ///
-    /// If no instance runs the handler for [`Settings::consumer_grace`], it is unregistered and its
-    /// outstanding messages are dead-lettered. If it returns, older messages need a replay.
+    /// If no instance runs the handler for [`Settings::consumer_grace`], it expires and its
+    /// outstanding messages are dead-lettered. When it returns, so are the retained ones that it
+    /// has missed since, and the health report shows how to replay them.
     ///
     /// ```no_run
     /// # use toa_outbox::{Component, Outbox, Result, Settings};
@@ -428,7 +429,7 @@ impl<D> Builder<D> {
         }
         let id = self.component.id();
         let author = Author::Declaration(&id);
-        if !requests.is_empty() || snapshot.has_sinks(collection) {
+        if !requests.is_empty() || snapshot.needs_rows(collection) {
             store
                 .schema()
                 .ensure_schema(settings, RelayRole::Embedded)

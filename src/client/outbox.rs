@@ -32,8 +32,8 @@ use crate::{
         settings::Settings,
     },
     relay::{
-        AttachedOutbox, Relay, ShutdownReport, in_flight::HoldGuard, stats::DetachedStatsWriter,
-        worker::Worker,
+        AttachedOutbox, Relay, ShutdownReport, dispatcher::Dispatcher, in_flight::HoldGuard,
+        stats::DetachedStatsWriter, worker::Worker,
     },
     routing::{component::Component, redact::Redact, routes::Routes},
     store::{
@@ -59,7 +59,8 @@ const MAX_ROW_BYTES: usize = 16 * 1024 * 1024 - 16 * 1024;
 /// [`Settings::shutdown_timeout`]. Call [`shutdown`](Self::shutdown) to wait for that.
 ///
 /// While no instance has registered a sink for the component, transactions still commit but write
-/// no rows. Writing starts a few seconds after a sink is registered.
+/// no rows. Writing starts a few seconds after a sink is registered, and goes on until an operator
+/// removes it, even if it expires.
 ///
 /// # Standalone servers
 ///
@@ -176,14 +177,23 @@ impl Outbox {
             .await
     }
 
-    /// Starts delivering a row from [`append`](Self::append). Call this only after the commit.
+    /// Starts delivering a row from [`append`](Self::append). Call this after the commit.
+    ///
+    /// The transaction's write concern is unknown here, so the row is sent in the background, once
+    /// a read has shown that a majority has it. A row that is rolled back is never sent. If
+    /// replication takes more than about a second, a later poll delivers the row.
     pub fn publish(&self, staged: StagedRow) {
-        if let Mode::Relayed(_, collection) = &self.inner.mode
-            && !self.inner.settings.defer
+        if let Mode::Relayed(relay, collection) = &self.inner.mode
             && staged.publish_now
         {
-            drop(staged.guard);
-            collection.dispatcher.publish(&staged.row);
+            let (store, dispatcher) = (self.inner.store.clone(), collection.dispatcher.clone());
+            relay.spawn_cancellable(async move {
+                match store.wait_durable(&staged.row.to_ref()).await {
+                    Ok(true) => staged.send(&dispatcher),
+                    Ok(false) => {}
+                    Err(error) => tracing::debug!(%error, "leaving the row to a later poll"),
+                }
+            });
         }
     }
 
@@ -311,6 +321,10 @@ impl Outbox {
         &self.inner.entities
     }
 
+    fn is_inline(&self) -> bool {
+        matches!(self.inner.mode, Mode::Inline { .. })
+    }
+
     /// Returns `true` if events must be stored as rows.
     fn has_sinks(&self) -> bool {
         matches!(&self.inner.mode, Mode::Relayed(_, outbox) if outbox.dispatcher.has_consumers())
@@ -365,7 +379,7 @@ impl Outbox {
         self.inner.store.insert(session, &document).await?;
         Ok(Some(StagedRow {
             // Scheduled rows are left to the pump.
-            publish_now: row.not_before.is_none(),
+            publish_now: row.not_before.is_none() && !self.inner.settings.defer,
             row: Arc::new(row),
             guard,
         }))
@@ -472,7 +486,7 @@ fn encode_error(component: &Component, subject: &'static str, reason: impl ToStr
 /// A row written by [`Outbox::append`]. Polls in this process skip it while this value exists.
 pub struct StagedRow {
     row: Arc<Row>,
-    /// `false` for scheduled rows and duplicates.
+    /// `false` for scheduled rows and duplicates, and with [`Settings::defer`].
     publish_now: bool,
     guard: Option<HoldGuard>,
 }
@@ -481,6 +495,14 @@ impl StagedRow {
     /// Returns the row id, which together with a label identifies a message.
     pub fn id(&self) -> &RowId {
         &self.row.id
+    }
+
+    /// Sends the row without reading it. Its transaction must be majority-committed.
+    fn send(self, dispatcher: &Dispatcher) {
+        if self.publish_now {
+            drop(self.guard);
+            dispatcher.publish(&self.row);
+        }
     }
 }
 

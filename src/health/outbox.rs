@@ -19,6 +19,8 @@ pub(crate) struct ObservedOutbox {
     pub(crate) error: Option<String>,
     /// The routes in the local configuration that are neither registered nor served.
     pub(crate) unregistered: Vec<RouteId>,
+    /// The sinks that have expired, and were neither removed nor started again.
+    pub(crate) expired: Vec<String>,
     /// Whether it had finished rows before it had a manifest, and no retention was chosen since.
     pub(crate) is_unadopted: bool,
     /// The tables that have lost the trigger that copies their inserts to it.
@@ -78,6 +80,20 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
                 "it had finished rows but no manifest, like a copy, so none of its rows expire",
                 format!(
                     "choose a retention, or `forever`: `toa-outbox init {name} --retention DURATION`"
+                ),
+            ));
+        }
+        for sink in &outbox.expired {
+            report.add(Issue::new(
+                IssueKind::Expired,
+                Severity::Note,
+                name,
+                format!(
+                    "sink {sink} has expired, so rows are kept for it only for their retention"
+                ),
+                format!(
+                    "start it and replay what it missed or, if it is retired, run \
+                     `toa-outbox sinks remove {sink} --outbox {name}`"
                 ),
             ));
         }

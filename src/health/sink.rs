@@ -19,7 +19,7 @@ use crate::{
         row::Date,
         row::EventKind,
         sink::{IssueScope, Order},
-        transition::SkipCause,
+        transition::{ORPHANED, SkipCause},
     },
     routing::routes::matches_name,
     store::{
@@ -91,6 +91,8 @@ pub(crate) struct SinkStatus {
     pub(crate) reported: Vec<HealthIssue>,
     pub(crate) dead: u64,
     pub(crate) dead_more: bool,
+    /// Those of the dead letters that no instance was running for, and that can be replayed now.
+    pub(crate) missed: u64,
     /// The rows with a dropped message, for each partition that has had a consumer.
     pub(crate) unroutable: BTreeMap<String, u64>,
     /// The rows that someone else finished, although the sink should have had them.
@@ -121,6 +123,7 @@ pub(crate) struct OrphanedRoute {
 pub(crate) struct SinkCounts {
     pub(crate) outstanding: BacklogStats,
     pub(crate) dead: u64,
+    pub(crate) missed: u64,
     pub(crate) unroutable: BTreeMap<String, u64>,
     pub(crate) unconfirmed: u64,
 }
@@ -161,10 +164,17 @@ impl OutboxCounts {
                 outstanding.merge(total.clone());
             }
             let dead = store.backlog().count_dead(&sink.sink, MAX_COUNT).await?;
+            let mut missed = 0;
+            if dead > 0 && !sink.is_removed() {
+                let labels = Vec::from_iter(sink.routes.iter().map(|it| &*it.route.label));
+                let count = store.backlog().count_missed(&sink.sink, &labels, MAX_COUNT);
+                missed = count.await?;
+            }
             let unroutable = count_unroutable(store, registry, sink).await?;
             counts.push(SinkCounts {
                 outstanding,
                 dead,
+                missed,
                 unroutable,
                 unconfirmed: count_unconfirmed(&unconfirmed, sink),
             });
@@ -220,6 +230,7 @@ impl SinkStatus {
         let SinkCounts {
             outstanding,
             dead,
+            missed,
             unroutable,
             unconfirmed,
         } = counts;
@@ -286,6 +297,7 @@ impl SinkStatus {
                 .collect(),
             dead,
             dead_more: is_truncated(dead),
+            missed,
             unroutable,
             unconfirmed,
         }
@@ -342,8 +354,11 @@ impl SinkStatus {
                 "fix the cause; retries continue automatically",
             ));
         }
-        if self.dead > 0 {
-            let count = at_least(self.dead, self.dead_more);
+        if self.missed > 0 {
+            report.add(self.missed_issue());
+        }
+        if self.dead > self.missed {
+            let count = at_least(self.dead - self.missed, self.dead_more);
             report.add(self.issue(
                 IssueKind::DeadLetters,
                 format!("{count} deliveries are dead-lettered"),
@@ -380,6 +395,20 @@ impl SinkStatus {
             collection: Some(self.collection.clone()),
             ..of_sink(&self.sink, kind, cause, remedy)
         }
+    }
+
+    fn missed_issue(&self) -> Issue {
+        let (name, outbox) = (&self.sink, &self.collection);
+        let count = at_least(self.missed, self.dead_more);
+        let approval = approval_option(self.missed);
+        self.issue(
+            IssueKind::Missed,
+            format!("{count} deliveries were missed and dead-lettered, because no instance ran the sink for too long"),
+            format!(
+                "send them with `toa-outbox replay --sink {name} --component {outbox} --state dead \
+                 --reason '{ORPHANED}' --limit 0{approval}`, or `discard` them with that filter"
+            ),
+        )
     }
 
     fn unroutable_issue(&self, partition: &str, rows: u64) -> Issue {

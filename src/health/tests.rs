@@ -40,6 +40,7 @@ fn idle_sink(collection: &str) -> SinkStatus {
         reported: Vec::new(),
         dead: 0,
         dead_more: false,
+        missed: 0,
         unroutable: [].into(),
         unconfirmed: 0,
     }

@@ -63,6 +63,10 @@ pub(crate) enum IssueKind {
     OrderLost,
     Retrying,
     DeadLetters,
+    /// Deliveries were dead-lettered without an attempt, because their sink had expired.
+    Missed,
+    /// A sink has expired, and was neither removed nor started again.
+    Expired,
     Lagging,
     /// No instance serves any route of a registered sink.
     Unserved,

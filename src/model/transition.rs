@@ -62,6 +62,9 @@ pub(crate) enum Transition<'a> {
     },
     /// Adds a dead letter for an orphaned route to a scheduled row, without routing the row.
     DeadLetterScheduled(&'a RouteId),
+    /// Adds dead letters for routes that a row was routed without, because their sink had expired.
+    /// Does not match a row that has any entry for that sink, so no replay or discard is undone.
+    DeadLetterMissed(&'a [RouteId]),
     /// Skips `routes` as [`SkipCause::BeforeStart`]. Matches only rows that are not routed yet.
     SkipBacklog {
         routes: &'a [RouteId],
@@ -282,13 +285,22 @@ pub(crate) struct RegisteredRoute {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegisteredRoutes {
     pub(crate) routes: Vec<RegisteredRoute>,
+    /// The sinks that have expired, and therefore miss the rows that are routed now.
+    pub(crate) expired: Vec<String>,
     pub(crate) read_at: i64,
+}
+
+/// Returns the fingerprint by which a row records that it was routed while `sink` was expired.
+pub(crate) fn missed_fingerprint(sink: &str) -> i32 {
+    // No route has an empty label.
+    RouteId::new(sink, "").fingerprint()
 }
 
 impl RegisteredRoutes {
     pub(crate) fn fingerprints(&self) -> Vec<i32> {
-        let routes = self.routes.iter();
-        routes.map(|entry| entry.route.fingerprint()).collect()
+        let routes = self.routes.iter().map(|entry| entry.route.fingerprint());
+        let missed = self.expired.iter().map(|sink| missed_fingerprint(sink));
+        routes.chain(missed).collect()
     }
 
     pub(crate) fn for_writer(mut self, serves: impl Fn(&RouteId) -> bool) -> Self {

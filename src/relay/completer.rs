@@ -717,6 +717,17 @@ pub(super) async fn skip_backlog(
     store.apply(rows, &transition).await
 }
 
+/// Dead-letters `routes` in those of `rows` that do not name their sink, and returns their number.
+pub(super) async fn dead_letter_missed(
+    store: &StoreRef,
+    rows: &[RowRef],
+    routes: &[RouteId],
+) -> Result<u64> {
+    store
+        .apply(rows, &Transition::DeadLetterMissed(routes))
+        .await
+}
+
 /// Lists the registered routes as outstanding in those of `rows` that are not routed yet.
 pub(super) async fn route_rows(
     store: &StoreRef,

@@ -354,13 +354,13 @@ impl Dispatcher {
         sinks.any(|sink| sink.worker.driver.is_available())
     }
 
-    /// Returns `false` if this outbox is known to have no sink, so that a new row would stay
-    /// unpublished forever.
+    /// Returns `false` if this outbox is known to have no sink, not even an expired one, so that a
+    /// new row would stay unpublished forever.
     pub(crate) fn has_consumers(&self) -> bool {
         if !self.routes.list.is_empty() {
             return true;
         }
         let snapshot = self.registry.snapshot();
-        snapshot.has_sinks(self.store.collection()) || snapshot.age() >= omit_window(self.interval)
+        snapshot.needs_rows(self.store.collection()) || snapshot.age() >= omit_window(self.interval)
     }
 }

@@ -75,6 +75,7 @@ impl OutboxGauges {
             collection: collection.to_owned(),
             component: self.component.clone(),
             newer_format: snapshot.newer_format(collection),
+            expired: snapshot.expired_sinks(collection),
             ..ObservedOutbox::default()
         }
     }

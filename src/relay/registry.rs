@@ -1,6 +1,7 @@
 //! Registers and renews this instance's routes, caches the registry, and expires orphaned routes.
 
 mod expiry;
+pub(super) mod gaps;
 mod spool;
 pub(crate) mod startup;
 

@@ -107,7 +107,7 @@ impl Route {
         }
     }
 
-    fn matches(&self, event: &RawEvent) -> Result<bool, BoxError> {
+    pub(crate) fn matches(&self, event: &RawEvent) -> Result<bool, BoxError> {
         match (event.kind(), &self.label) {
             (EventKind::Change, Some(label)) => {
                 label.matches(event, &self.message_type.entity_fields)

@@ -71,6 +71,7 @@ fn registry(sinks: &[&str]) -> RegisteredRoutes {
     });
     RegisteredRoutes {
         routes: routes.collect(),
+        expired: Vec::new(),
         read_at: FUTURE,
     }
 }

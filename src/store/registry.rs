@@ -18,6 +18,7 @@ mod consumers;
 #[cfg(feature = "sql")]
 mod copies;
 mod edit;
+mod gaps;
 mod health;
 mod manifest;
 mod outboxes;
@@ -49,6 +50,7 @@ use edit::{EditResult, array, entries_for, remove_entries, set_default};
 pub(crate) use consumers::ConsumerHistory;
 #[cfg(feature = "sql")]
 pub(super) use copies::merge_copies;
+pub(crate) use gaps::Gap;
 pub(crate) use health::{HealthIssue, ISSUE_TTL};
 pub(crate) use manifest::Author;
 pub(crate) use records::RegistrationId;
@@ -73,6 +75,7 @@ pub(super) const FIELDS: &[&str] = &[
     "activeAt",
     "routes",
     "removed",
+    "gap",
     "name",
     "namespace",
     "adopted",

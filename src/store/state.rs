@@ -17,7 +17,8 @@
 //! Empty arrays are removed. `published` is `true` once nothing is outstanding.
 //!
 //! A delivered route has no entry. `routed` and `reopened` are the [evidence](super::evidence) that
-//! tells it from a route that never had the row.
+//! tells it from a route that never had the row. `routed` also marks the sinks that had expired,
+//! which get a dead letter if they return.
 //!
 //! `nextAttemptAt` is the earliest time at which any instance may attempt the delivery, in Unix
 //! milliseconds of server time. It starts as the row's `pending`. It is absent for deliveries that

@@ -8,6 +8,7 @@ mod consumer;
 mod contract;
 mod deliveries;
 mod entity_fields;
+mod expiry;
 mod fixture;
 mod inbox;
 mod init;

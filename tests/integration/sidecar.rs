@@ -14,6 +14,7 @@ mod embedded;
 mod escaping;
 mod evidence;
 mod exchanges;
+pub mod expiry;
 mod faults;
 mod file;
 mod filter;

@@ -173,7 +173,7 @@ fn stat_tiles(status: &Status) -> Markup {
             (tile("/rows", "Unpublished rows", format_count(unpublished, truncated), false))
             (tile("/rows", "Oldest unpublished row", oldest.map_or_else(|| "-".into(), format_secs), has_issue(IssueKind::Lagging)))
             (tile("/failures", "Retrying", format_count(retrying, retrying_more), has_issue(IssueKind::Retrying)))
-            (tile("/rows?state=dead", "Dead letters", format_count(dead, dead_more), has_issue(IssueKind::DeadLetters)))
+            (tile("/rows?state=dead", "Dead letters", format_count(dead, dead_more), has_issue(IssueKind::DeadLetters) || has_issue(IssueKind::Missed)))
         }
     }
 }

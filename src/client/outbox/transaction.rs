@@ -72,8 +72,22 @@ impl Transaction {
     ///
     /// # Errors
     ///
-    /// See [`emit`](Self::emit).
+    /// See [`emit`](Self::emit). Also returns [`Error::Unsupported`] if only one of the two
+    /// outboxes was opened on a standalone server.
     pub async fn emit_to(&mut self, outbox: &Outbox, event: impl Into<Event>) -> Result<()> {
+        if outbox.is_inline() != self.outbox.is_inline() {
+            let inline = if outbox.is_inline() {
+                outbox
+            } else {
+                &self.outbox
+            };
+            let problem = format!(
+                "{} was opened while the server was standalone, so it cannot share a transaction \
+                 with an outbox on a replica set; open it again",
+                inline.inner.component.id()
+            );
+            return Err(Error::unsupported(inline.inner.database.name(), problem));
+        }
         let event = event.into();
         let index = self.emitted;
         self.emitted += 1;
@@ -235,10 +249,13 @@ impl Outbox {
             inline_rows: Vec::new(),
         };
         let timeout = self.inner.settings.transaction_timeout;
-        if matches!(self.inner.mode, Mode::Relayed(..)) {
+        if !self.is_inline() {
             let value = run_transaction(&collection, timeout, &mut tx, &mut body).await?;
             for (outbox, staged) in tx.staged {
-                outbox.publish(staged);
+                // The commit was acknowledged by a majority.
+                if let Mode::Relayed(_, attached) = &outbox.inner.mode {
+                    staged.send(&attached.dispatcher);
+                }
             }
             return Ok(value);
         }

@@ -61,6 +61,11 @@ impl Transition<'_> {
                 (row.has_malformed_dead, row.published_at) = (false, None);
                 return Some(row);
             }
+            Self::DeadLetterMissed(routes) => {
+                for route in routes {
+                    row.dead_letter(route, Attempt::default(), ORPHANED, now);
+                }
+            }
             Self::SkipBacklog { routes, .. } => {
                 for route in routes {
                     row.skip_delivery(route, SkipCause::BeforeStart, now);
@@ -164,6 +169,9 @@ impl Transition<'_> {
             Self::Complete { .. } | Self::DeadLetterOrphans { .. } => {
                 !row.is_published || has_ended_any
             }
+            Self::DeadLetterMissed(routes) => {
+                row.is_routed() && !routes.iter().any(|route| row.names(&route.sink))
+            }
             Self::SkipBacklog { .. } => !row.is_routed(),
             Self::AddRoutes { .. } => true,
             Self::Cancel { route, read_at } => is_fresh(read_at) && row.delivery(route).is_some(),
@@ -211,6 +219,16 @@ impl Transition<'_> {
 impl RowState {
     fn is_routed(&self) -> bool {
         self.is_published || self.deliveries.is_some()
+    }
+
+    /// Returns `true` if any list has an entry for `sink`.
+    fn names(&self, sink: &str) -> bool {
+        let outstanding = self.deliveries.iter().flatten().map(|it| &it.route);
+        outstanding
+            .chain(self.dead.iter().map(|it| &it.route))
+            .chain(self.skipped.iter().map(|it| &it.route))
+            .chain(self.reopened.iter().map(|it| &it.0))
+            .any(|route| *route.sink == *sink)
     }
 
     pub(crate) fn is_unfinished(&self, route: &RouteId) -> bool {

@@ -17,7 +17,7 @@ use crate::{
 const SEEDS: u64 = 3;
 const STEPS: usize = 40;
 const ROWS: usize = 14;
-const VARIANTS: usize = 17;
+const VARIANTS: usize = 18;
 
 /// Allows for the resolution of the server's clock, in milliseconds.
 const CLOCK_MARGIN: i64 = 20;
@@ -96,6 +96,7 @@ impl Arguments {
             });
         let registry = RegisteredRoutes {
             routes: registered.collect(),
+            expired: vec!["expired".into()],
             read_at: if rng.random_bool(0.1) { PAST } else { FUTURE },
         };
         // Callers reopen or dead-letter only a route that carries the row's event.
@@ -156,6 +157,7 @@ impl Arguments {
             Transition::DiscardRow(std::slice::from_ref(route)),
             Transition::Reopen(route),
             Transition::ClearBackoff(route),
+            Transition::DeadLetterMissed(std::slice::from_ref(route)),
         ]
     }
 }

@@ -28,7 +28,7 @@ use crate::{
         clock::millis,
         lane::LANES,
         row::{Date, now_millis},
-        transition::SkipCause,
+        transition::{ORPHANED, SkipCause},
     },
     store::{
         backlog::{Backlog, BacklogStats, OldestRow, RowFilter},
@@ -116,14 +116,15 @@ impl Backlog for MongoStore {
     }
 
     async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
-        let entries = doc! { "$filter": {
-            "input": "$dead",
-            "cond": { "$eq": ["$$this.sink", { "$literal": sink }] },
-        } };
-        let group = doc! { "_id": null, "dead": { "$sum": { "$size": entries } } };
-        let query = self.aggregate_totals(RowFilter::DeadFor(sink), max, group, None);
-        let totals = timed(&self.rows(), "counting dead letters", query).await?;
-        Ok(get_u64(&totals, "dead"))
+        self.count_dead_if(sink, true.into(), max).await
+    }
+
+    async fn count_missed(&self, sink: &str, labels: &[&str], max: u64) -> Result<u64> {
+        let is_missed = doc! { "$and": [
+            { "$eq": ["$$this.error", ORPHANED] },
+            { "$in": ["$$this.label", { "$literal": labels }] },
+        ] };
+        self.count_dead_if(sink, is_missed.into(), max).await
     }
 
     async fn count_unroutable(
@@ -197,6 +198,18 @@ impl Backlog for MongoStore {
 }
 
 impl MongoStore {
+    /// Counts the dead letters of `sink` that meet `condition`, in up to `max` rows.
+    async fn count_dead_if(&self, sink: &str, condition: Bson, max: u64) -> Result<u64> {
+        let entries = doc! { "$filter": {
+            "input": "$dead",
+            "cond": { "$and": [{ "$eq": ["$$this.sink", { "$literal": sink }] }, condition] },
+        } };
+        let group = doc! { "_id": null, "dead": { "$sum": { "$size": entries } } };
+        let query = self.aggregate_totals(RowFilter::DeadFor(sink), max, group, None);
+        let totals = timed(&self.rows(), "counting dead letters", query).await?;
+        Ok(get_u64(&totals, "dead"))
+    }
+
     /// Returns the filter of `kind`, restricted by the schedule at the server's current time.
     async fn current_filter(&self, kind: RowFilter<'_>) -> Result<Document, DriverError> {
         let mut filter = kind.filter();

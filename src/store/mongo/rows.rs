@@ -1,15 +1,18 @@
 //! Polls and updates the rows of an outbox. The other operations have their own modules.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
 };
 
 use async_trait::async_trait;
 use bson::{Document, RawDocument, RawDocumentBuf, doc};
 use futures::TryStreamExt;
 use mongodb::{
-    options::{FindOptions, ReadConcern},
+    options::{FindOptions, Hint, ReadConcern},
     raw_batch_cursor::{RawBatch, RawBatchCursor},
 };
 
@@ -37,14 +40,19 @@ use crate::{
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
     store::{
-        BATCH_SIZE, Fetched, RowBatch, RowCursor, RowPredicate, Schema, Store, StoredId,
-        backlog::Backlog,
+        BATCH_SIZE, Fetched, RoutedRows, RowBatch, RowCursor, RowPredicate, Schema, Store,
+        StoredId,
+        backlog::{Backlog, RowFilter},
         cursors::CursorStore,
         feed::{InsertFeed, Position},
+        id::stored_refs,
     },
 };
 
 const MORE_OPERATION: &str = "fetching more due rows";
+
+/// The milliseconds before each read of a row that may not have reached a majority yet.
+const REPLICATION_DELAYS: [u64; 6] = [0, 5, 20, 75, 200, 700];
 
 #[async_trait]
 impl Store for MongoStore {
@@ -129,6 +137,28 @@ impl Store for MongoStore {
         let filter = update::is_scheduled_for(route);
         self.find(filter, migrate::DUE_INDEX, BATCH_SIZE as u32)
             .await
+    }
+
+    async fn find_routed(&self, class: RoutedRows, fingerprint: i32) -> Result<Box<dyn RowCursor>> {
+        let (mut filter, index) = match class {
+            RoutedRows::Outstanding => (RowFilter::Partial.filter(), RowFilter::Partial.index()),
+            RoutedRows::Dead => (RowFilter::Dead.filter(), RowFilter::Dead.index()),
+            RoutedRows::FinishedSince(since) => {
+                let since = bson::DateTime::from_millis(since);
+                let filter = doc! { "published": true, "publishedAt": { "$gte": since } };
+                (filter, migrate::TTL_INDEX)
+            }
+        };
+        filter.insert("routed", fingerprint);
+        let collection = &self.rows();
+        // An outbox that keeps its rows forever has no TTL index, which is not worth a warning.
+        let query = with_hint(Some(index), |hint| {
+            let options = FindOptions::builder().hint(hint).build();
+            let rows = collection.find(filter.clone()).with_options(options);
+            let rows = rows.batch_size(BATCH_SIZE as u32);
+            rows.read_concern(ReadConcern::majority()).batch()
+        });
+        Ok(self.batches(timed(collection, "querying routed rows", query).await?))
     }
 
     async fn list_due(&self, each: &mut (dyn FnMut(RowRef) -> Result<()> + Send)) -> Result<()> {
@@ -258,6 +288,28 @@ impl Store for MongoStore {
 }
 
 impl MongoStore {
+    /// Waits briefly for a new row to be majority-committed. Returns `false` if it is not, or if it
+    /// has been routed already.
+    pub(crate) async fn wait_durable(&self, row: &RowRef) -> Result<bool> {
+        let collection = &self.rows();
+        let mut filter = update::is_one_of(&stored_refs(std::slice::from_ref(row)));
+        filter.extend(RowFilter::New.filter());
+        for delay in REPLICATION_DELAYS {
+            if delay > 0 {
+                tokio::time::sleep(Duration::from_millis(delay)).await;
+            }
+            let query = collection
+                .find_one(filter.clone())
+                .projection(doc! { "_id": 1 });
+            let query = query.hint(Hint::Keys(doc! { "_id": 1 }));
+            let query = query.read_concern(ReadConcern::majority());
+            if timed(collection, "reading a row", query).await?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     async fn update_rows(&self, update: RowUpdate) -> Result<u64> {
         #[cfg(test)]
         let update = match &self.interceptor {

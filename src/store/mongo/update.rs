@@ -57,6 +57,7 @@ impl RowUpdate {
         if let Transition::Complete { updates: [], .. }
         | Transition::DeadLetterOrphans { .. }
         | Transition::DeadLetterScheduled(_)
+        | Transition::DeadLetterMissed(_)
         | Transition::SkipBacklog { .. }
         | Transition::AddRoutes { .. }
         | Transition::Cancel { .. }
@@ -230,6 +231,13 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             }
         }
         Transition::DeadLetterScheduled(route) => is_scheduled_for(route),
+        Transition::DeadLetterMissed(routes) => {
+            let sinks = Vec::from_iter(routes.iter().map(|route| &*route.sink));
+            let absent = doc! { "$not": { "$elemMatch": { "sink": { "$in": sinks } } } };
+            let mut filter = doc! { "$or": is_routed() };
+            filter.extend(LISTS.map(|list| (list.to_owned(), Bson::from(&absent))));
+            filter
+        }
         Transition::SkipBacklog { registry, .. } => {
             doc! { "published": false, "deliveries": null, "$expr": is_fresh(registry.read_at) }
         }
@@ -318,13 +326,14 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             (Some(registry), vec![change])
         }
         Transition::DeadLetterScheduled(route) => {
-            let entry = doc! {
-                "sink": literal(&route.sink), "label": literal(&route.label),
-                "attempts": 0_i64, "error": ORPHANED, "at": "$$NOW",
-            };
             let dead = doc! { "$cond": [{ "$isArray": "$dead" }, "$dead", []] };
-            let dead = doc! { "$concatArrays": [dead, [entry]] };
+            let dead = doc! { "$concatArrays": [dead, [orphan_entry(route)]] };
             return vec![doc! { "$set": { "dead": dead, "publishedAt": "$$REMOVE" } }].into();
+        }
+        Transition::DeadLetterMissed(routes) => {
+            let entries = Vec::from_iter(routes.iter().map(orphan_entry));
+            let change = doc! { "dead": { "$concatArrays": ["$dead", entries] } };
+            (None, vec![change])
         }
         Transition::SkipBacklog { routes, registry } => {
             let change = skip("deliveries", &matches_any(routes), SkipCause::BeforeStart);
@@ -683,6 +692,14 @@ fn is_named() -> Document {
         { "$eq": [{ "$type": "$event.name" }, "string"] },
         { "$ne": [{ "$type": "$event.state" }, "object"] },
     ] }
+}
+
+/// Returns the dead letter of a delivery that was never outstanding.
+fn orphan_entry(route: &RouteId) -> Document {
+    doc! {
+        "sink": literal(&route.sink), "label": literal(&route.label),
+        "attempts": 0_i64, "error": ORPHANED, "at": "$$NOW",
+    }
 }
 
 fn new_entry(registered: &RegisteredRoute) -> Document {

@@ -4,7 +4,8 @@
 //! { _id: { collection, sink },  // `collection` is null for a sink of all discovered outboxes
 //!   kind, order, mandatory, since, activeAt, creator,
 //!   routes: [{ route, at, grace, since, outboxes }],
-//!   removed: [{ route, at, byOperator, masks, cleaned }] }
+//!   removed: [{ route, at, byOperator, masks, cleaned }],
+//!   gap: { since, at, closed } }  // only with a `collection`
 //!
 //! { _id: { outbox },
 //!   name, namespace, adopted, retention, version, minVersion,  // the manifest
@@ -23,7 +24,7 @@ use serde::{
     de::{DeserializeOwned, Error},
 };
 
-use super::{DEFAULT_GRACE, manifest::Manifest, millis};
+use super::{DEFAULT_GRACE, Gap, manifest::Manifest, millis};
 use crate::model::{
     route::RouteId,
     sink::{Order, SinkKind},
@@ -74,6 +75,7 @@ pub(super) struct StoredSink {
     pub(super) routes: Vec<StoredRoute>,
     #[serde(default)]
     pub(super) removed: Vec<Tombstone>,
+    pub(super) gap: Option<Gap>,
 }
 
 impl StoredSink {

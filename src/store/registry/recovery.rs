@@ -82,7 +82,8 @@ impl Registry {
             );
             self.restore_sink(sink).await?;
         }
-        Ok(!sinks.is_empty() || !outboxes.is_empty())
+        let has_lost_gaps = self.restore_gaps(previous, current).await?;
+        Ok(!sinks.is_empty() || !outboxes.is_empty() || has_lost_gaps)
     }
 
     /// Adds the routes of `sink` that are not registered, with their old renewal times. Idempotent.

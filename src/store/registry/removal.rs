@@ -1,9 +1,11 @@
-//! Removal and expiry of routes. Both leave tombstones.
+//! Removal and expiry of routes. Both leave tombstones, and the expiry of a sink's last route
+//! also opens a [`Gap`].
 
 use bson::{Bson, DateTime, Document, doc};
 
 use super::{
-    DEFAULT_GRACE, RegistrationId, Registry, RemovedRegistration, SinkRecord, consumers,
+    DEFAULT_GRACE, Gap, Registration, RegistrationId, Registry, RemovedRegistration, SinkRecord,
+    consumers,
     edit::{array, entries_for, get_number, is_listed, remove_entries},
     get_datetime, millis, pause_id,
 };
@@ -14,7 +16,16 @@ const OPERATION: &str = "removing routes from a sink";
 impl Registry {
     /// Removes those of `routes` that were not renewed within their grace period. Idempotent.
     pub(crate) async fn expire_routes(&self, sink: &SinkRecord, routes: &[RouteId]) -> Result<()> {
-        self.remove_routes(sink, routes, false).await
+        self.remove_routes(sink, routes, false).await?;
+        if sink.is_ordered() {
+            // Without a cursor, a sink that returns starts over, and so gets the rows it missed.
+            let snapshot = self.load_routes(&sink.collection).await?;
+            let expired = snapshot.expired_sinks(&sink.collection);
+            if expired.contains(&sink.sink) {
+                self.delete_cursor(sink).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Limits an expired selector to the outboxes that exist now. Its routes in those expire one by
@@ -52,6 +63,9 @@ impl Registry {
                 tombstone.insert("masks", selectors);
                 removed.push(tombstone.into());
             }
+            if !by_operator && sink.routes.iter().all(Registration::is_expired) {
+                Gap::open(stored, now);
+            }
             Ok(())
         })
         .await
@@ -76,6 +90,9 @@ impl Registry {
                 // Recovery would restore a route that is newer than its tombstone.
                 let at = get_datetime(entry, "since").map_or(now, |since| since.max(now));
                 removed.push(tombstone(entry.get("route"), at, by_operator).into());
+            }
+            if !by_operator && !dropped.is_empty() && array(stored, "routes")?.is_empty() {
+                Gap::open(stored, now);
             }
             Ok(())
         })

@@ -217,9 +217,10 @@ impl RegistrySnapshot {
         !self.outboxes.is_empty()
     }
 
-    pub(crate) fn has_sinks(&self, collection: &str) -> bool {
+    /// Returns `false` only if `collection` never had a sink, or an operator removed them all.
+    pub(crate) fn needs_rows(&self, collection: &str) -> bool {
         let records = self.records(collection);
-        records.iter().any(|sink| !sink.is_removed())
+        records.iter().any(|sink| !sink.is_removed()) || !self.expired_sinks(collection).is_empty()
     }
 
     /// Returns `true` if `sink` is registered for `collection`, and no other sink is.
@@ -241,7 +242,7 @@ impl RegistrySnapshot {
     }
 
     /// Returns `true` if the selectors of `sink` apply to `collection`.
-    fn is_discoverable(&self, collection: &str, sink: &str) -> bool {
+    pub(super) fn is_discoverable(&self, collection: &str, sink: &str) -> bool {
         let declared = self.stored_sink(Some(collection), sink);
         let outbox = self.outbox(collection);
         declared.is_none_or(|declared| declared.routes.is_empty())
@@ -273,8 +274,11 @@ impl RegistrySnapshot {
                 });
             }
         }
+        let mut expired = self.expired_sinks(collection);
+        expired.retain(|sink| routes.iter().all(|it| *it.route.sink != **sink));
         RegisteredRoutes {
             routes,
+            expired,
             read_at: self.read_at,
         }
     }
@@ -333,7 +337,9 @@ impl RegistrySnapshot {
     /// Returns `true` if the sink was never registered in this scope, or an operator removed it.
     pub(crate) fn is_first(&self, id: &RegistrationId) -> bool {
         let is_unused = self.stored.get(id).is_none_or(|sink| {
-            sink.routes.is_empty() && sink.removed.iter().all(|removed| removed.by_operator)
+            sink.routes.is_empty()
+                && sink.open_gap().is_none()
+                && sink.removed.iter().all(|removed| removed.by_operator)
         });
         let is_discovered = id.collection.as_ref().is_some_and(|collection| {
             let records = self.records(collection);

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::{backlog_limit::BacklogLimit, row::Date},
+    model::{backlog_limit::BacklogLimit, row::Date, transition::ORPHANED},
     store::{
         backlog::{Backlog, BacklogStats, OldestRow, RowFilter},
         evidence::UnconfirmedRow,
@@ -218,6 +218,20 @@ impl Backlog for Table {
             .measure(&self.scans(RowFilter::DeadFor(sink)).await?, max)
             .await?
             .0)
+    }
+
+    async fn count_missed(&self, sink: &str, labels: &[&str], max: u64) -> Result<u64> {
+        let mut scan = self.scan_dead("TRUE").and_equals("sink", sink);
+        let (error, labels) = (scan.params.bind(ORPHANED), scan.params.bind_all(labels));
+        // Filter after the limit, which bounds the cost.
+        let sql = format!(
+            "SELECT count(*) FROM ({}) entries WHERE error = {error} AND label IN ({labels})",
+            scan.select("label, error", max),
+        );
+        Ok(self
+            .fetch_one(OPERATION, &sql, &scan.params)
+            .await?
+            .count(0))
     }
 
     async fn size(&self, limit: BacklogLimit) -> Result<u64> {

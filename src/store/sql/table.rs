@@ -11,7 +11,7 @@ use super::{
     indexes::Hints,
     list,
     ordered::SqlCursor,
-    row::{self, FINISHED, NEW, PARTIAL, Projection, STAMP, UNSCHEDULED},
+    row::{self, DEAD, FINISHED, NEW, PARTIAL, Projection, STAMP, UNSCHEDULED},
     schema::Section,
     tail::{self, Tail},
 };
@@ -27,7 +27,8 @@ use crate::{
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
     store::{
-        Fetched, FinishedRows, RelayRole, RowCursor, RowPredicate, Schema, Store, StoredId,
+        Fetched, FinishedRows, RelayRole, RoutedRows, RowCursor, RowPredicate, Schema, Store,
+        StoredId,
         backlog::Backlog,
         cursors::CursorStore,
         feed::{InsertFeed, Position},
@@ -356,6 +357,21 @@ impl Store for Table {
         };
         Ok(Box::new(
             self.read([scan], Projection::Full).filter(is_alive),
+        ))
+    }
+
+    async fn find_routed(&self, class: RoutedRows, fingerprint: i32) -> Result<Box<dyn RowCursor>> {
+        let scan = match class {
+            RoutedRows::Outstanding => self.scan_state(PARTIAL),
+            RoutedRows::Dead => self.scan_state(DEAD),
+            RoutedRows::FinishedSince(since) => self.scan_state(FINISHED).starting_at(since),
+        };
+        let is_match = move |record: &Record| {
+            let routed = row::parse_state(record).routed;
+            routed.is_some_and(|routed| routed.contains(&fingerprint))
+        };
+        Ok(Box::new(
+            self.read([scan], Projection::Full).filter(is_match),
         ))
     }
 

@@ -128,3 +128,17 @@ async fn append_fails_on_standalone_server() {
         "{error:?}"
     );
 }
+
+#[tokio::test]
+#[ignore = "starts its own servers"]
+async fn transaction_cannot_mix_inline_and_relayed_outboxes() {
+    let mongo = Mongo::standalone().await;
+    let inline = open_standalone(&mongo, RejectingSink(Arc::default())).await;
+    let relayed = Fixture::shared().await.open().await;
+    for (own, other) in [(&relayed, &inline), (&inline, &relayed)] {
+        let event = Event::created(doc! { "_id": 1 });
+        let result = own.transaction(async |tx| tx.emit_to(other, event.clone()).await);
+        let error = result.await.unwrap_err();
+        assert!(error.to_string().contains("standalone"), "{error}");
+    }
+}

@@ -138,3 +138,50 @@ async fn server_crash_under_load_loses_nothing() {
 async fn failover_under_load_loses_nothing() {
     kill_under_load(3, 2).await;
 }
+
+/// An election would roll back a commit that only the primary has.
+#[tokio::test]
+#[ignore = "starts its own servers"]
+async fn appended_row_is_sent_only_once_a_majority_has_it() {
+    let set = ReplicaSet::start(2).await;
+    let mut fixture = Fixture::new(&set.uri(), "amqp://127.0.0.1:1").await;
+    fixture.settings.amqp.clear();
+    fixture.settings.interval = Duration::from_secs(5);
+    let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
+    let outbox = Outbox::builder(&fixture.database, fixture.component, fixture.settings).consume(
+        "billing",
+        "*.placed",
+        move |message| {
+            sender.send(message.payload::<i32>().unwrap()).unwrap();
+            async { Ok(()) }
+        },
+    );
+    let outbox = outbox.open().await.unwrap();
+    let mut session = fixture.database.client().start_session().await.unwrap();
+    let mut place = async |order: i32| {
+        let concern = mongodb::options::WriteConcern::nodes(1);
+        session
+            .start_transaction()
+            .write_concern(concern)
+            .await
+            .unwrap();
+        let staged = outbox
+            .append(&mut session, Event::named("placed", order))
+            .await;
+        session.commit_transaction().await.unwrap();
+        outbox.publish(staged.unwrap().unwrap());
+    };
+    // A poll would find the row only after 15 seconds.
+    place(1).await;
+    let first = tokio::time::timeout(Duration::from_secs(10), received.recv()).await;
+    assert_eq!(first, Ok(Some(1)));
+
+    let secondary = 1 - set.primary_index().await;
+    set.pause(secondary);
+    place(2).await;
+    let second = tokio::time::timeout(Duration::from_secs(2), received.recv()).await;
+    set.resume(secondary);
+    assert!(second.is_err(), "{second:?}");
+    let second = tokio::time::timeout(TIMEOUT, received.recv()).await;
+    assert_eq!(second, Ok(Some(2)));
+}

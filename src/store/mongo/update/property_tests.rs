@@ -22,7 +22,7 @@ use crate::{
 const SEEDS: u64 = 40;
 const ROWS: usize = 12;
 const STEPS: usize = 20;
-const VARIANTS: usize = 17;
+const VARIANTS: usize = 18;
 
 /// Times are either long past or whole hours from the start, so the server's clock can be rounded.
 const HOUR: i64 = 3_600_000;
@@ -156,6 +156,7 @@ impl Generator {
         });
         RegisteredRoutes {
             routes: routes.collect(),
+            expired: Vec::new(),
             // A snapshot from the future stays fresh however slowly the test runs.
             read_at: self.pick(&[
                 self.now - HOUR,
@@ -315,6 +316,7 @@ async fn transitions_match_their_definition() {
                 Transition::DiscardUnconfirmed(route),
                 Transition::ClearBackoff(route),
                 Transition::DeadLetterScheduled(route),
+                Transition::DeadLetterMissed(std::slice::from_ref(route)),
             ];
             // `Complete` has the most cases.
             let variant = if random.chance(0.2) {

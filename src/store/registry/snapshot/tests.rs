@@ -134,3 +134,26 @@ fn damaged_registration_is_an_error() {
     damaged.insert("routes", "hook/created");
     assert!(RegistrySnapshot::default().insert(damaged).is_err());
 }
+
+#[test]
+fn expired_sink_needs_rows_until_its_gap_is_closed() {
+    let with_gap = |labels: &[&str], closed| {
+        let mut own = declared(labels);
+        own.insert(
+            "gap",
+            doc! { "since": at(20), "at": at(20), "closed": closed },
+        );
+        snapshot(&[own])
+    };
+    assert!(with_gap(&[], false).needs_rows(POTS));
+    assert_eq!(with_gap(&[], false).expired_sinks(POTS), ["hook"]);
+    assert!(with_gap(&["created"], false).expired_sinks(POTS).is_empty());
+    assert!(!with_gap(&[], true).needs_rows(POTS));
+}
+
+#[test]
+fn expired_selector_needs_the_rows_of_later_outboxes_that_it_selects() {
+    let snapshot = snapshot(&[discovered("tea.cups.*", 10, vec![POTS])]);
+    assert!(snapshot.needs_rows("tea_cups_outbox"));
+    assert!(!snapshot.needs_rows("tea_spoons_outbox"));
+}
