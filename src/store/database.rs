@@ -45,9 +45,9 @@ pub(crate) trait Database: Metadata + Send + Sync {
     /// Returns the names of all collections that are named like an outbox.
     async fn outbox_names(&self) -> Result<Vec<String>>;
 
-    /// Returns the name and the id of every collection, or of `only` one, if the database has ids
-    /// that survive a rename and the user may read them.
-    async fn collection_ids(&self, _only: Option<&str>) -> Result<Vec<(String, String)>> {
+    /// Returns those of `names` that exist, each with an id that survives a rename. Returns none if
+    /// the database has no such ids, or the user may not read them.
+    async fn collection_ids(&self, _names: &[&str]) -> Result<Vec<(String, String)>> {
         Ok(Vec::new())
     }
 

@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-#[cfg(feature = "sidecar")]
 use bson::doc;
 use tokio::sync::OnceCell;
 
@@ -97,15 +96,19 @@ impl Database for MongoDatabase {
         discover::outbox_names(&self.database()).await
     }
 
-    async fn collection_ids(&self, only: Option<&str>) -> Result<Vec<(String, String)>> {
-        discover::collection_ids(&self.database(), only).await
+    async fn collection_ids(&self, names: &[&str]) -> Result<Vec<(String, String)>> {
+        discover::collection_ids(&self.database(), doc! { "name": { "$in": names } }).await
     }
 
     #[cfg(feature = "sidecar")]
     async fn former_names(&self, registry: &RegistrySnapshot) -> Result<Vec<(String, String)>> {
-        let ids = self.collection_ids(None).await?.into_iter();
-        let names = ids.filter_map(|(name, id)| Some((name, registry.outbox_with_id(&id)?.into())));
-        Ok(names.collect())
+        let outboxes = registry.outboxes_by_id();
+        let uuids = outboxes.keys().flat_map(bson::Uuid::parse_str);
+        let filter = doc! { "info.uuid": { "$in": Vec::from_iter(uuids) } };
+        let ids = discover::collection_ids(&self.database(), filter).await?;
+        let with_former =
+            |(name, id): (String, String)| Some((name, outboxes.get(&*id)?.to_string()));
+        Ok(ids.into_iter().filter_map(with_former).collect())
     }
 
     async fn check_relay(&self, settings: &Settings, role: RelayRole) -> Vec<(IssueKind, Error)> {

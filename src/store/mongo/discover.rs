@@ -58,17 +58,19 @@ pub(super) async fn list_outboxes(database: &Database) -> Result<Vec<(String, bo
         .collect())
 }
 
-/// Returns the names and UUIDs of collections, or none if the user may not list them.
+/// Returns the names and UUIDs of the matching collections, or none if the user may not list them.
 pub(super) async fn collection_ids(
     database: &Database,
-    only: Option<&str>,
+    filter: Document,
 ) -> Result<Vec<(String, String)>> {
-    let filter = only.map_or_else(Document::new, |name| doc! { "name": name });
     let collections = match list_collections(database, filter).await {
         Err(error) if error.is_unauthorized() => Vec::new(),
         result => result?,
     };
-    let to_pair = |it: CollectionSpecification| Some((it.name, hex::encode(it.info.uuid?.bytes)));
+    let to_pair = |it: CollectionSpecification| {
+        let uuid = it.info.uuid?.to_uuid().ok()?;
+        Some((it.name, uuid.to_string()))
+    };
     Ok(collections.into_iter().filter_map(to_pair).collect())
 }
 

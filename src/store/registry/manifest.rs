@@ -263,12 +263,12 @@ impl RegistrySnapshot {
         self.manifest(collection)?.name.as_ref()
     }
 
-    /// Returns the outbox that the collection with this id is or was.
+    /// Maps the id of a collection to the outbox that it is or was.
     #[cfg(all(feature = "sidecar", feature = "mongodb"))]
-    pub(crate) fn outbox_with_id(&self, id: &str) -> Option<&str> {
-        let mut outboxes = self.outboxes.iter();
-        let (name, _) = outboxes.find(|(_, it)| it.ids.iter().any(|own| own == id))?;
-        Some(name)
+    pub(crate) fn outboxes_by_id(&self) -> std::collections::HashMap<&str, &str> {
+        let outboxes = self.outboxes.iter();
+        let ids = outboxes.flat_map(|(name, it)| it.ids.iter().map(move |id| (&**id, &**name)));
+        ids.collect()
     }
 
     /// Returns the other names under which patterns match `collection`: the declared and the former
@@ -485,7 +485,7 @@ impl Registry {
             is_in_use: !matches!(author, Author::Init { .. }) || store.has_rows().await?,
             format: LATEST,
         };
-        let ids = self.database.collection_ids(Some(collection)).await?;
+        let ids = self.database.collection_ids(&[collection]).await?;
         let (operation, id) = ("writing the manifest of an outbox", outbox_id(collection));
         let written = self.upsert(operation, &id, |record, _| {
             if Manifest::parse_newer(record).is_none() {

@@ -55,9 +55,11 @@ impl Registry {
     /// Records the ids of the outboxes that were recreated since their manifests were written.
     #[cfg(feature = "sidecar")]
     pub(crate) async fn record_ids(&self, snapshot: &RegistrySnapshot) -> Result<()> {
-        for (collection, id) in self.database.collection_ids(None).await? {
+        let names = snapshot.outboxes.keys().map(String::as_str);
+        let names = Vec::from_iter(names.filter(|it| snapshot.stored_name(it).is_some()));
+        for (collection, id) in self.database.collection_ids(&names).await? {
             let record = snapshot.outbox(&collection);
-            if record.is_some_and(|it| it.manifest.name.is_some() && !it.ids.contains(&id)) {
+            if record.is_some_and(|it| !it.ids.contains(&id)) {
                 self.update_outbox(&collection, |outbox| add_names(outbox, "ids", &[&id]))
                     .await?;
             }
