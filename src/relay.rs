@@ -22,6 +22,7 @@ pub(crate) mod completer;
 pub(crate) mod dispatcher;
 pub(crate) mod driver;
 mod gauges;
+mod handover;
 pub(crate) mod in_flight;
 pub(crate) mod lease;
 mod limit;
@@ -53,7 +54,7 @@ use futures::{
     future::{BoxFuture, Shared},
 };
 use tokio::{
-    sync::{Notify, mpsc, watch},
+    sync::{Notify, mpsc, oneshot, watch},
     task::JoinSet,
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -73,6 +74,7 @@ use crate::{
 use completer::{Completer, PumpTimer};
 use dispatcher::{Dispatcher, routes_to};
 use gauges::Gauges;
+use handover::Handover;
 use in_flight::InFlight;
 use lease::{Leases, Membership};
 use operations::Operations;
@@ -340,7 +342,7 @@ impl Relay {
     }
 
     /// Starts one pump for new rows, shared by the sinks without a cursor, one retry pump per sink,
-    /// and the delivery task of each sink that keeps an order.
+    /// and the tasks of each sink.
     fn start_sources(
         &self,
         dispatcher: Arc<Dispatcher>,
@@ -370,17 +372,36 @@ impl Relay {
         for pump in &pumps {
             self.spawn_cancellable(pump::run(pump.clone()));
         }
-        for sequencer in &dispatcher.sequencers {
-            let delivery = KeyedDelivery::new(&dispatcher, sequencer, &self.operations);
-            self.spawn(Task::Delivery(delivery.run(self.stop.clone()).boxed()));
-        }
-        let streams = ordered.sinks.iter();
-        for stream in
-            streams.filter_map(|sink| OrderedStream::new(&ordered, sink, &self.operations))
-        {
-            self.spawn(Task::Delivery(stream.run(self.stop.clone()).boxed()));
+        for source in [&dispatcher, &ordered] {
+            for sink in &source.sinks {
+                self.start_sink(source, sink);
+            }
         }
         AttachedOutbox { dispatcher, pumps }
+    }
+
+    /// Takes over the deliveries of the sink's other patterns. If it keeps an order, starts its
+    /// delivery task only then, so that later events do not overtake them.
+    fn start_sink(&self, dispatcher: &Arc<Dispatcher>, sink: &Arc<SinkHandle>) {
+        let (operations, stop) = (&self.operations, self.stop.clone());
+        let (done, is_done) = oneshot::channel();
+        self.spawn_cancellable(Handover::new(dispatcher, sink, operations).run(done));
+        let mut sequencers = dispatcher.sequencers.iter();
+        let delivery = if let Some(sequencer) = sequencers.find(|it| Arc::ptr_eq(&it.sink, sink)) {
+            KeyedDelivery::new(dispatcher, sequencer, operations)
+                .run(stop)
+                .boxed()
+        } else if let Some(stream) = OrderedStream::new(dispatcher, sink, operations) {
+            stream.run(stop).boxed()
+        } else {
+            return;
+        };
+        self.spawn(Task::Delivery(Box::pin(async move {
+            // Fails if the relay has stopped.
+            if is_done.await.is_ok() {
+                delivery.await;
+            }
+        })));
     }
 
     /// Keeps renewing `requests`, which must be registered already.

@@ -19,7 +19,6 @@ use super::{
 };
 use crate::{
     error::Result,
-    health::sink::OrphanedRoute,
     model::{
         route::RouteId,
         row::RowRef,
@@ -92,7 +91,7 @@ pub(crate) enum SkipReason {
     #[error("already outstanding; it is not due yet, or its sink is paused or has no relay")]
     Outstanding,
     #[error(
-        "the sink no longer has this route; start a relay that has it and replay again, or, after a change of `events`, replay the row's skipped delivery on the new route"
+        "the sink no longer has this route; start a relay whose `events` select the event, and replay again"
     )]
     Orphaned,
     #[error("the row is unreadable: {0}")]
@@ -125,6 +124,15 @@ struct PlanItem<'a> {
     steps: Vec<(RouteId, Step)>,
     /// The routes that were changed, or would be in a dry run.
     changed: Vec<RouteId>,
+}
+
+/// Splits the `steps` of a row by delivery. An event with a `name` has a step for each pattern of
+/// a sink that it is listed under.
+fn by_delivery<'a>(
+    steps: &'a [(RouteId, Step)],
+    name: Option<&'a str>,
+) -> impl Iterator<Item = &'a [(RouteId, Step)]> {
+    steps.chunk_by(move |(a, _), (b, _)| a.for_event(name) == b.for_event(name))
 }
 
 impl PlanItem<'_> {
@@ -253,7 +261,12 @@ impl<'a> Plan<'a> {
                 steps.retain(|(_, step)| !matches!(step, Step::Resend));
             }
             for (route, step) in &mut steps {
-                if !is_running(&row.collection, route) {
+                let carriers = registry.carriers(&row.collection, route, row.row.name.as_deref());
+                if !carriers
+                    .iter()
+                    .chain([&*route])
+                    .any(|it| is_running(&row.collection, it))
+                {
                     continue;
                 }
                 if matches!(step, Step::Skip(SkipReason::Outstanding))
@@ -265,7 +278,7 @@ impl<'a> Plan<'a> {
                     retried_sinks.insert(route.sink.to_string());
                 }
             }
-            summary.remaining += steps.len() as u64;
+            summary.remaining += by_delivery(&steps, row.row.name.as_deref()).count() as u64;
             if !steps.is_empty() {
                 items.push(PlanItem {
                     store: &collection.store,
@@ -300,18 +313,20 @@ impl<'a> Plan<'a> {
 
     pub(crate) fn dead_letters(&self) -> impl Iterator<Item = SelectedDeadLetter> {
         self.items.iter().flat_map(|item| {
-            item.steps.iter().filter_map(move |(_, step)| match step {
-                Step::Dead(dead) => {
-                    let mut dead = dead.clone();
-                    dead.route = dead.route.for_event(item.name.as_deref());
-                    Some(SelectedDeadLetter {
-                        id: item.id.clone(),
-                        name: item.name.clone(),
-                        key: item.key.clone(),
-                        dead,
-                    })
+            by_delivery(&item.steps, item.name.as_deref()).filter_map(move |steps| {
+                match &steps[0].1 {
+                    Step::Dead(dead) => {
+                        let mut dead = dead.clone();
+                        dead.route = dead.route.for_event(item.name.as_deref());
+                        Some(SelectedDeadLetter {
+                            id: item.id.clone(),
+                            name: item.name.clone(),
+                            key: item.key.clone(),
+                            dead,
+                        })
+                    }
+                    _ => None,
                 }
-                _ => None,
             })
         })
     }
@@ -372,54 +387,72 @@ impl<'a> Plan<'a> {
                 .registry
                 .registered_routes(item.store.collection(), &Routes::default());
             let routes = Vec::from_iter(item.steps.iter().map(|(route, _)| route.clone()));
-            for (route, step) in &item.steps {
-                let transition = match step {
-                    Step::Skip(_) | Step::RetrySink => None,
-                    Step::Dead(dead) if self.operation == Operation::Replay => {
-                        Some(Transition::Replay(dead))
+            let (collection, name) = (item.store.collection(), item.name.as_deref());
+            for steps in by_delivery(&item.steps, name) {
+                let (mut changed, mut skipped) = (None, None);
+                for (route, step) in steps {
+                    let transition = match step {
+                        Step::Skip(_) | Step::RetrySink => None,
+                        Step::Dead(dead) if self.operation == Operation::Replay => {
+                            Some(Transition::Replay(dead))
+                        }
+                        Step::Dead(dead) => Some(Transition::Discard(dead)),
+                        Step::Resend | Step::Unskip => Some(Transition::Reopen(route)),
+                        Step::Unconfirmed if self.operation == Operation::Replay => {
+                            Some(Transition::ReopenUnconfirmed(route))
+                        }
+                        Step::Unconfirmed => Some(Transition::DiscardUnconfirmed(route)),
+                        Step::ClearBackoff => Some(Transition::ClearBackoff(route)),
+                        Step::DiscardOutstanding => {
+                            Some(Transition::DiscardOutstanding { registry, route })
+                        }
+                        Step::DiscardUnroutable => Some(Transition::DiscardUnroutable(route)),
+                        Step::DiscardRow => Some(Transition::DiscardRow(&routes)),
+                    };
+                    let rows = std::slice::from_ref(&item.stored);
+                    let is_applied = match transition {
+                        Some(_) if dry_run => true,
+                        // The row's first step has covered this one.
+                        Some(Transition::DiscardRow(_)) if *route != routes[0] => {
+                            changed.is_some() || !item.changed.is_empty()
+                        }
+                        Some(transition) => {
+                            match item.store.apply_stored(rows, &transition).await {
+                                Err(error) if error.is_too_large() && item.is_unreadable => false,
+                                result => result? > 0,
+                            }
+                        }
+                        None => matches!(step, Step::RetrySink),
+                    };
+                    if !is_applied {
+                        skipped = skipped.or(Some(match step {
+                            Step::Skip(reason) => reason,
+                            Step::DiscardOutstanding if item.is_unreadable => {
+                                &SkipReason::NeedsWholeRow
+                            }
+                            _ => &SkipReason::Conflict,
+                        }));
+                        continue;
                     }
-                    Step::Dead(dead) => Some(Transition::Discard(dead)),
-                    Step::Resend | Step::Unskip => Some(Transition::Reopen(route)),
-                    Step::Unconfirmed if self.operation == Operation::Replay => {
-                        Some(Transition::ReopenUnconfirmed(route))
+                    changed = Some(route.clone());
+                    // The sink's patterns may have changed since the row was routed.
+                    let to = &self.registry.carriers(collection, route, name);
+                    let is_replayed = self.operation == Operation::Replay && step.sends_again();
+                    if is_replayed && !dry_run && to.iter().any(|it| it != route) {
+                        let transition = Transition::Reassign { from: route, to };
+                        item.store.apply_stored(rows, &transition).await?;
+                        changed = to.first().cloned();
                     }
-                    Step::Unconfirmed => Some(Transition::DiscardUnconfirmed(route)),
-                    Step::ClearBackoff => Some(Transition::ClearBackoff(route)),
-                    Step::DiscardOutstanding => {
-                        Some(Transition::DiscardOutstanding { registry, route })
-                    }
-                    Step::DiscardUnroutable => Some(Transition::DiscardUnroutable(route)),
-                    Step::DiscardRow => Some(Transition::DiscardRow(&routes)),
-                };
-                let rows = std::slice::from_ref(&item.stored);
-                let is_applied = match transition {
-                    Some(_) if dry_run => true,
-                    // The row's first step has covered this one.
-                    Some(Transition::DiscardRow(_)) if *route != routes[0] => {
-                        !item.changed.is_empty()
-                    }
-                    Some(transition) => match item.store.apply_stored(rows, &transition).await {
-                        Err(error) if error.is_too_large() && item.is_unreadable => false,
-                        result => result? > 0,
-                    },
-                    None => matches!(step, Step::RetrySink),
-                };
-                let skipped = match step {
-                    Step::Skip(reason) => Some(reason),
-                    _ if is_applied => None,
-                    Step::DiscardOutstanding if item.is_unreadable => {
-                        Some(&SkipReason::NeedsWholeRow)
-                    }
-                    _ => Some(&SkipReason::Conflict),
-                };
+                }
                 summary.remaining -= 1;
+                let skipped = skipped.filter(|_| changed.is_none());
                 if skipped.is_some() {
                     summary.skipped += 1;
                 } else {
                     summary.deliveries += 1;
-                    item.changed.push(route.clone());
                 }
-                report(&item.id, &route.for_event(item.name.as_deref()), skipped);
+                item.changed.extend(changed);
+                report(&item.id, &steps[0].0.for_event(name), skipped);
             }
             if item.changed.is_empty() {
                 continue;
@@ -485,21 +518,23 @@ impl<'a> Plan<'a> {
         for item in &self.items {
             let steps = item.steps.iter();
             let steps = steps.filter(|(_, step)| !matches!(step, Step::Skip(SkipReason::Orphaned)));
-            routes.extend(steps.map(|(route, _)| (item.store.collection(), route)));
+            let (collection, name) = (item.store.collection(), item.name.as_deref());
+            routes.extend(steps.map(|(route, _)| (collection, route, name)));
         }
         let membership = MembershipSnapshot::load(self.database).await?;
         let mut warnings = BTreeSet::new();
-        for (collection, route) in routes {
+        for (collection, route, name) in routes {
             let sink = &route.sink;
-            let registration = self.registry.registration(collection, route);
+            let carriers = self.registry.carriers(collection, route, name);
             if let Some(pause) = self.registry.paused.get(&**sink) {
                 let reason = &pause.reason;
                 warnings.insert(format!(
                     "sink {sink} is paused ({reason}); its deliveries wait until it is resumed"
                 ));
-            } else if registration.is_none_or(|registration| {
-                OrphanedRoute::detect(registration, collection, &membership).is_some()
-            }) {
+            } else if !carriers
+                .iter()
+                .any(|it| membership.is_covered(collection, it))
+            {
                 warnings.insert(format!("no relay is running for sink {sink} of {collection}; its deliveries wait until one starts"));
             }
         }
@@ -713,12 +748,16 @@ fn replay_steps(
         |candidate| [candidate, StateFilter::All, StateFilter::Unreadable].contains(&state);
     // An id alone replays only unfinished deliveries, so other sinks get no duplicates.
     let may_reopen = is_explicit(filter) || row.unfinished().next().is_none();
+    let is_carried = |route: &RouteId| {
+        let carriers = registry.carriers(&stored.collection, route, row.name.as_deref());
+        !carriers.is_empty()
+    };
     let step = |route: &RouteId| match row.state(route) {
         RouteState::Dead(dead) => {
             let is_selected = selects(StateFilter::Dead)
                 && filter.dead_deliveries(stored).any(|other| other == dead);
-            let is_orphaned = registry.registration(&stored.collection, route).is_none()
-                && registry.sinks_named(&route.sink).next().is_some();
+            let is_orphaned =
+                !is_carried(route) && registry.sinks_named(&route.sink).next().is_some();
             let step = if is_orphaned {
                 Step::Skip(SkipReason::Orphaned)
             } else {
@@ -746,10 +785,10 @@ fn replay_steps(
         }
         RouteState::Skipped(skipped) => {
             let is_selected = selects(StateFilter::Skipped) && may_reopen;
-            let step = match registry.registration(&stored.collection, route) {
-                Some(_) if skipped.cause == SkipCause::Unconfirmed => Step::unconfirmed(stored),
-                Some(_) => Step::Unskip,
-                None => Step::Skip(SkipReason::Orphaned),
+            let step = match skipped.cause {
+                _ if !is_carried(route) => Step::Skip(SkipReason::Orphaned),
+                SkipCause::Unconfirmed => Step::unconfirmed(stored),
+                _ => Step::Unskip,
             };
             (is_selected && filter.matches_skipped(row, skipped)).then_some(step)
         }

@@ -439,7 +439,7 @@ fn describe_row(
             }
             delivery.route = summary.display_route(&route);
             delivery.route_label = (delivery.route != route).then(|| route.label.to_string());
-            deliveries.push((delivery, rendered));
+            add_delivery(&mut deliveries, (delivery, rendered));
         }
     }
     RowDetails {
@@ -454,6 +454,27 @@ fn describe_row(
         row: stored.fields,
         problem: stored.problem,
         routes: deliveries,
+    }
+}
+
+/// Adds a delivery. Of the entries for a named event under several patterns of a sink, keeps the one
+/// that says most about it.
+fn add_delivery(deliveries: &mut Vec<(Delivery, Rendered)>, new: (Delivery, Rendered)) {
+    let rank = |(delivery, rendered): &(Delivery, Rendered)| {
+        let state = match delivery.state {
+            DeliveryState::Scheduled | DeliveryState::Outstanding => 0,
+            DeliveryState::Dead => 1,
+            _ if delivery.skip_reason == Some(SkipCause::BeforeStart.as_str()) => 4,
+            DeliveryState::Skipped => 2,
+            DeliveryState::Delivered => 3,
+        };
+        let is_unknown = matches!(rendered, Rendered::Unknown);
+        (state, delivery.dead_in_seconds.is_some(), is_unknown)
+    };
+    match deliveries.iter_mut().find(|it| it.0.route == new.0.route) {
+        Some(known) if rank(&new) < rank(known) => *known = new,
+        Some(_) => {}
+        None => deliveries.push(new),
     }
 }
 
@@ -505,13 +526,18 @@ fn candidate_routes(
     configured.into_iter().chain(others).cloned().collect()
 }
 
-/// Renders `row` for a route. Falls back to the same label on another sink, and to the default
-/// format for a sink that is not configured here.
+/// Renders `row` for a route. Falls back to another pattern of the sink or the same label on another
+/// sink, and to the default format for a sink that is not configured here.
 pub(super) fn render(collection: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Rendered {
     let routes = &collection.routes;
     let by_label = || routes.list.iter().find(|route| route.id.label == id.label);
     let exact = routes.list.iter().find(|route| route.id == *id);
-    let Some(route) = exact.or_else(by_label) else {
+    let by_name = || {
+        let name = row.event.name().filter(|name| matches_name(id, name))?;
+        let mut routes = routes.list.iter();
+        routes.find(|route| route.id.sink == id.sink && matches_name(&route.id, name))
+    };
+    let Some(route) = exact.or_else(by_name).or_else(by_label) else {
         return Rendered::Unknown;
     };
     let (preview, default) = (collection.previews.get(&*id.sink), Renderer::default());

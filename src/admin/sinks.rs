@@ -2,7 +2,7 @@
 //!
 //! Actions are stored in the registry. Each instance applies them when it next reloads it.
 
-use std::{sync::Arc, time::Instant};
+use std::{collections::HashSet, sync::Arc, time::Instant};
 
 use bson::DateTime;
 use clap::Args;
@@ -19,10 +19,16 @@ use super::{
 use crate::{
     error::Result,
     health::sink::{MAX_COUNT, SinkCounts, SinkStatus, is_truncated},
-    model::{pause::Pause, route::RouteId, row::Row, transition::SkipCause},
+    model::{
+        pause::Pause,
+        route::RouteId,
+        row::{EventKind, Row},
+        transition::SkipCause,
+    },
     relay::completer,
+    routing::routes::matches_name,
     store::{
-        DatabaseRef, StoreOptions, StoreRef, StoredId,
+        DatabaseRef, RemainingRoutes, StoreOptions, StoreRef, StoredId,
         backlog::{BacklogStats, RowFilter},
         inspect::RouteState,
         members::snapshot::MembershipSnapshot,
@@ -43,6 +49,34 @@ async fn sink_backlog(store: &StoreRef, sink: &SinkRecord) -> Result<BacklogStat
         outstanding.merge(store.backlog().stats(RowFilter::New, MAX_COUNT).await?);
     }
     Ok(outstanding)
+}
+
+/// Counts the rows with a delivery on the `removed` routes that none of the `kept` patterns selects.
+/// Returns `None` if no patterns are involved, or if there are too many rows to read.
+async fn count_dropped(
+    store: &StoreRef,
+    removed: &[RouteId],
+    kept: &[RouteId],
+) -> Result<Option<u64>> {
+    let has_pattern = |routes: &[RouteId]| routes.iter().any(|it| it.kind() == EventKind::Named);
+    if !has_pattern(removed) || !has_pattern(kept) {
+        return Ok(None);
+    }
+    let mut dropped = HashSet::new();
+    for route in removed {
+        let is_unaffected = |row: &Row, _: &RemainingRoutes| match row.event.name() {
+            Some(name) => {
+                !matches_name(route, name) || kept.iter().any(|it| matches_name(it, name))
+            }
+            None => route.kind() == EventKind::Named || kept.contains(route),
+        };
+        let (rows, has_more) = store.find_outstanding(route, true, &is_unaffected).await?;
+        if has_more {
+            return Ok(None);
+        }
+        dropped.extend(rows.into_iter().filter(|it| !it.1).map(|it| it.0));
+    }
+    Ok(Some(dropped.len() as u64))
 }
 
 /// Returns a hint that lists the registered sinks, or `None` if `name` is one of them.
@@ -357,7 +391,8 @@ pub(crate) struct RemovalReport {
     pub(crate) done: bool,
 }
 
-/// Removes a sink, or one of its routes, and drops its outstanding deliveries.
+/// Removes a sink, or one of its routes, and drops the outstanding deliveries that none of its
+/// remaining patterns selects.
 ///
 /// Removing only a declaration hands the outbox to discovering sidecars with the same sink, and
 /// keeps the deliveries that they can send. Instances with a stale registry snapshot may still
@@ -407,12 +442,15 @@ pub(crate) async fn remove(
         }
         let store = database.store(&sink.collection, StoreOptions::default());
         let after = remaining.without(&sink.source(), &routes);
-        let is_kept = |route| after.registration(&sink.collection, route).is_some();
-        let outstanding = if sink.is_declared() && routes.iter().all(is_kept) {
-            BacklogStats::default()
-        } else {
-            sink_backlog(&store, sink).await?
-        };
+        let mut kept = after.routes_to(&sink.collection, name);
+        // A discovered route is removed by a tombstone, which `after` does not have.
+        kept.retain(|route| sink.is_declared() || !routes.contains(route));
+        let mut outstanding = BacklogStats::default();
+        if !routes.iter().all(|route| kept.contains(route)) {
+            outstanding = sink_backlog(&store, sink).await?;
+            let dropped = count_dropped(&store, &routes, &kept).await?;
+            outstanding.rows = dropped.unwrap_or(outstanding.rows);
+        }
         let dead = store.backlog().count_dead(name, MAX_COUNT).await?;
         reports.push(RemovalReport {
             sink: name.to_owned(),
@@ -488,9 +526,12 @@ pub(crate) async fn remove(
     for (sink, routes) in &targets {
         registry.remove(sink, routes).await?;
     }
+    let current = registry.load().await?;
     for (sink, routes) in &targets {
         let store = &database.store(&sink.collection, StoreOptions::default());
+        let kept = current.routes_to(&sink.collection, name);
         for route in routes {
+            completer::reassign_route(store, route, &kept).await?;
             while completer::release_route(store, route, &registry)
                 .await?
                 .is_some()

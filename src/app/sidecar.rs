@@ -595,8 +595,7 @@ impl Sidecar {
             );
             return Ok(None);
         }
-        let name = component.outbox_collection();
-        startup::complete_routes(&mut routes, &name, snapshot, self.workers());
+        startup::complete_routes(&mut routes, self.workers());
         Ok(Some(routes))
     }
 }

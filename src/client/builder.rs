@@ -417,7 +417,7 @@ impl<D> Builder<D> {
         let cache = RegistryCache::open(registry.clone()).await?;
         let (snapshot, workers) = (cache.snapshot(), self.build_workers(&routes)?);
         let settings = &self.settings;
-        startup::complete_routes(&mut routes, collection, &snapshot, &workers.workers);
+        startup::complete_routes(&mut routes, &workers.workers);
         let requests = startup::declared_requests(collection, &routes, &workers.workers, settings);
         startup::check_orders(&requests, &snapshot)?;
         if database.is_sharded() && !requests.is_empty() {

@@ -15,7 +15,7 @@ use crate::{
         issue::{Issue, IssueKind, Severity, SinkState},
         pause::Pause,
         retry::APPROVAL_THRESHOLD,
-        route::events_of,
+        route::{NAMED_PREFIX, RouteId, events_of},
         row::Date,
         row::EventKind,
         sink::{IssueScope, Order},
@@ -58,10 +58,6 @@ pub(crate) struct SinkStatus {
     pub(crate) events: BTreeSet<String>,
     /// The labels of the routes that an instance serves.
     #[serde(skip)]
-    #[cfg_attr(
-        not(feature = "sidecar"),
-        expect(dead_code, reason = "only commands read it")
-    )]
     pub(crate) served_routes: Vec<String>,
     pub(crate) since: Date,
     pub(crate) active_at: Date,
@@ -263,7 +259,12 @@ impl SinkStatus {
         let instances = serving.iter().map(|member| instance_of(member));
         let silent = instances.filter(|instance| !snapshot.has_report(&sink.sink, instance));
         let labels = routes.iter().map(|it| &*it.route.label);
-        let is_served = |label: &&str| orphaned.iter().all(|it| it.label != *label);
+        let is_served = |label: &&str| {
+            let route = RouteId::new(&sink.sink, label);
+            let is_replaced = membership.served_by(&sink.collection, &route).is_empty()
+                && membership.is_covered(&sink.collection, &route);
+            !is_replaced && orphaned.iter().all(|it| it.label != *label)
+        };
         Self {
             sink: sink.sink.clone(),
             collection: sink.collection.clone(),
@@ -460,23 +461,12 @@ impl SinkStatus {
     }
 
     fn orphan_issue(&self, remaining: u64) -> Issue {
-        let name = &self.sink;
-        let labels = self.orphaned.iter().map(|orphan| &*orphan.label);
+        let (name, remaining) = (&self.sink, format_secs(remaining));
         // Limit the command to this outbox. Others may still use a sink with this name.
         let remove = format!(
             "toa-outbox sinks remove {name} --outbox {}",
             self.collection
         );
-        let (kind, target, remove) = if self.is_served {
-            let command = |label| format!("{remove} --route '{label}' --yes");
-            let commands = Vec::from_iter(labels.clone().map(command));
-            let events = BTreeSet::from_iter(labels.map(events_of));
-            let target = format!("events {}", Vec::from_iter(events).join(", "));
-            (IssueKind::Orphaned, target, commands.join(" && "))
-        } else {
-            let target = "this sink".to_owned();
-            (IssueKind::Unserved, target, format!("{remove} --yes"))
-        };
         let alternative = match self.scope {
             Scope::Declared if self.is_served => String::new(),
             Scope::Declared => {
@@ -486,29 +476,54 @@ impl SinkStatus {
                 "; after a change of `events`, run `toa-outbox sinks remove {name} --events 'OLD' --yes` instead"
             ),
         };
-        let count = at_least(self.outstanding, self.outstanding_more);
+        if !self.is_served {
+            let count = at_least(self.outstanding, self.outstanding_more);
+            return self.issue(
+                IssueKind::Unserved,
+                format!(
+                    "no instance serves this sink; {count} outstanding rows will be dead-lettered in {remaining}"
+                ),
+                format!(
+                    "start a relay that serves this sink or, to cancel those deliveries, run `{remove} --yes`{alternative}"
+                ),
+            );
+        }
+        let labels = Vec::from_iter(self.orphaned.iter().map(|orphan| &*orphan.label));
+        let list = |labels: &[&str]| {
+            let events = BTreeSet::from_iter(labels.iter().map(|label| events_of(label)));
+            Vec::from_iter(events).join(", ")
+        };
+        // An orphaned pattern may overlap with those that are served.
+        let is_pattern = |label: &&str| label.starts_with(NAMED_PREFIX);
+        let served = self.served_routes.iter().map(String::as_str);
+        let served = Vec::from_iter(served.filter(is_pattern));
+        let mut events = list(&labels);
+        if labels.iter().any(is_pattern) && !served.is_empty() {
+            events += &format!(" (other than {})", list(&served));
+        }
+        let command = |label: &&str| format!("{remove} --route '{label}' --yes");
+        let commands = Vec::from_iter(labels.iter().map(command)).join(" && ");
         self.issue(
-            kind,
+            IssueKind::Orphaned,
             format!(
-                "no instance serves {target}; {count} outstanding rows will be dead-lettered in {}",
-                format_secs(remaining)
+                "no instance serves events {events}; any such events are kept, and will be dead-lettered in {remaining}"
             ),
             format!(
-                "start a relay that serves {target} or, to cancel those deliveries, run `{remove}`{alternative}"
+                "the events that are served need no action; start a relay that serves the rest or, to drop only the rest, run `{commands}`{alternative}"
             ),
         )
     }
 }
 
 impl OrphanedRoute {
-    /// Returns `None` if a live member serves the route.
+    /// Returns `None` if a live member serves the route, or a pattern that covers it.
     pub(crate) fn detect(
         registration: &Registration,
         collection: &str,
         membership: &MembershipSnapshot,
     ) -> Option<Self> {
-        let served_by = membership.served_by(collection, &registration.route);
-        served_by.is_empty().then(|| Self {
+        let is_covered = membership.is_covered(collection, &registration.route);
+        (!is_covered).then(|| Self {
             label: registration.route.label.to_string(),
             last_seen_seconds: registration.age.as_secs(),
             dead_in_seconds: registration

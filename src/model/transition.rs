@@ -75,6 +75,13 @@ pub(crate) enum Transition<'a> {
         routes: &'a [RouteId],
         registry: &'a RegisteredRoutes,
     },
+    /// Lists a named event's delivery that is outstanding under the pattern `from` under each of
+    /// the sink's patterns `to` instead, with the same attempts and schedule. `to` must not be
+    /// empty, and may include `from`. Drops the row's dead and skipped entries for that delivery.
+    Reassign {
+        from: &'a RouteId,
+        to: &'a [RouteId],
+    },
     /// Skips the outstanding deliveries of a removed route, keeping its dead letters. Does not
     /// match if `read_at` is stale, because the route may have been registered again.
     Cancel { route: &'a RouteId, read_at: i64 },

@@ -39,10 +39,12 @@ use crate::{
     error::Result,
     model::{
         clock::sleep_until_opt,
+        lane::LANES,
         raw_event::RawEvent,
         route::RouteId,
         row::{EventKind, Row, RowRef},
-        transition::{RegisteredRoute, SkipCause, Transition, UpdateGroup},
+        sink::Order,
+        transition::{PARKED, RegisteredRoute, SkipCause, Transition, UpdateGroup},
     },
     routing::routes::{RouteSet, Routes, matches_name},
     store::{
@@ -557,14 +559,22 @@ impl Completer {
         let updates = indexed
             .filter_map(|(route, update)| Some((self.routes.list.get(route)?.id.clone(), update)));
         let mut updates: Vec<_> = updates.collect();
-        // Also complete the sink's other patterns for a named event, clearing their dead letters.
-        if let Some(EventKey::Named(_)) = outcome.event {
-            for RegisteredRoute { route, .. } in &registrations.routes {
-                let has_update = updates.iter().any(|(id, _)| id == route);
-                if !has_update && self.is_done(outcome, route) {
-                    updates.push((route.clone(), DeliveryUpdate::Delivered));
-                }
+        let Some(EventKey::Named(name)) = &outcome.event else {
+            return updates;
+        };
+        // The delivery is listed under each of the sink's patterns that selects the event.
+        for RegisteredRoute { route, .. } in &registrations.routes {
+            if updates.iter().any(|(id, _)| id == route) {
+                continue;
             }
+            let update = if self.is_done(outcome, route) {
+                Some(DeliveryUpdate::Delivered)
+            } else {
+                let mut own = updates.iter();
+                let own = own.find(|(id, _)| id.sink == route.sink && matches_name(id, name));
+                own.map(|(_, update)| update.clone())
+            };
+            updates.extend(update.map(|update| (route.clone(), update)));
         }
         updates
     }
@@ -704,6 +714,41 @@ pub(crate) async fn expire_route(
         }
     }
     Ok(has_more)
+}
+
+/// Lists each delivery that is outstanding under the pattern `from` under those of its sink's routes
+/// `to` that select the event instead. Leaves it as it is if there are none. Idempotent.
+pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[RouteId]) -> Result<()> {
+    let is_other = |route: &RouteId| route != from && route.kind() == EventKind::Named;
+    if from.kind() != EventKind::Named || !to.iter().any(is_other) {
+        return Ok(());
+    }
+    let (labels, lanes) = ([&*from.label], Vec::from_iter(0..LANES));
+    // Without an order, every delivery is due at the end of time.
+    let (order, end, size) = (Order::None, PARKED - 1, BATCH_SIZE as u32);
+    let query = store.find_due_for_sink(&from.sink, &labels, order, end, &lanes, size);
+    let mut batches = query.await?;
+    while let Some(mut batch) = batches.next_batch().await? {
+        let mut groups = HashMap::<Vec<RouteId>, Vec<RowRef>>::new();
+        for (row, remaining) in batch.rows().flatten() {
+            // Routing lists a row under all patterns, so `from` may not select it.
+            let Some(name) = row.event.name().filter(|name| matches_name(from, name)) else {
+                continue;
+            };
+            let to = Vec::from_iter(to.iter().filter(|it| matches_name(it, name)).cloned());
+            let is_listed = to.contains(from) && to.iter().all(|it| remaining.contains(it));
+            if !to.is_empty() && !is_listed {
+                groups.entry(to).or_default().push(row.to_ref());
+            }
+        }
+        drop(batch);
+        for (to, rows) in &groups {
+            store
+                .apply(rows, &Transition::Reassign { from, to })
+                .await?;
+        }
+    }
+    Ok(())
 }
 
 /// Marks `routes` as skipped in those of `rows` that name no sink yet, and returns their number.

@@ -276,24 +276,6 @@ impl Routes {
         }
     }
 
-    /// Adds the `registered` routes that a local pattern covers. After a pattern is widened, rows
-    /// can still have deliveries or dead letters on the narrower route.
-    pub(crate) fn adopt_covered<'a>(&mut self, registered: impl Iterator<Item = &'a RouteId>) {
-        for route in registered {
-            let wider = self.list.iter().find(|wider| covers(&wider.id, route));
-            if let Some(wider) = wider
-                && self.index_of(route).is_none()
-                && self.list.len() < RouteSet::CAPACITY
-            {
-                self.list.push(Route {
-                    id: route.clone(),
-                    label: None,
-                    ..wider.clone()
-                });
-            }
-        }
-    }
-
     pub(crate) fn for_sink_mut(&mut self, sink: &str) -> impl Iterator<Item = &mut Route> {
         let routes = self.list.iter_mut();
         routes.filter(move |route| &*route.id.sink == sink)

@@ -8,6 +8,8 @@ pub(crate) mod watch;
 
 use std::fmt::Display;
 
+use crate::{model::route::RouteId, routing::routes::covers};
+
 pub(crate) use owners::Owners;
 
 /// Lives in the same database as the outboxes.
@@ -16,6 +18,18 @@ pub(crate) const COLLECTION: &str = "outbox_members";
 /// Returns the name of an outbox's route in a group document.
 pub(crate) fn route_name(collection: &str, route: impl Display) -> String {
     format!("{collection}/{route}")
+}
+
+/// Returns `true` if the route with the [name](route_name) `route` carries every event of `other`.
+pub(crate) fn covers_route(route: &str, other: &str) -> bool {
+    let label = |rest: &str| RouteId::new("", &format!("*{rest}"));
+    match (route.split_once("/*"), other.split_once("/*")) {
+        _ if route == other => true,
+        (Some((sink, wide)), Some((other_sink, narrow))) => {
+            sink == other_sink && covers(&label(wide), &label(narrow))
+        }
+        _ => false,
+    }
 }
 
 /// Returns the name under which a member lists its declaration of an outbox among its routes. It

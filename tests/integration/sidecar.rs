@@ -32,6 +32,7 @@ mod offline;
 mod ordered;
 mod ordered_history;
 mod ownership;
+mod patterns;
 mod payloads;
 mod privileges;
 mod quickstart;

@@ -148,7 +148,9 @@ fn format_undelivered(row: &RowSummary) -> String {
         let route = row.display_route(&entry.route);
         format!("skipped: {route} ({})", entry.cause.as_str())
     });
-    let routes = routes.chain(skipped);
+    // A named event is listed under each pattern of a sink that selects it.
+    let mut seen = std::collections::HashSet::new();
+    let routes = routes.chain(skipped).filter(|it| seen.insert(it.clone()));
     match (&row.outstanding, routes.collect::<Vec<_>>().join(",")) {
         (None, _) => "all".into(),
         (Some(_), routes) if routes.is_empty() && !row.was_relayed() => "unknown".into(),

@@ -72,6 +72,7 @@ impl Transition<'_> {
                 }
             }
             Self::AddRoutes { routes, .. } => routes.iter().for_each(|route| row.add_route(route)),
+            Self::Reassign { from, to } => row.reassign(from, to),
             Self::Cancel { route, .. } => row.skip_delivery(route, SkipCause::Cancelled, now),
             Self::PruneDead {
                 sink,
@@ -174,6 +175,7 @@ impl Transition<'_> {
             }
             Self::SkipBacklog { .. } => !row.is_routed(),
             Self::AddRoutes { .. } => true,
+            Self::Reassign { from, .. } => row.delivery(from).is_some(),
             Self::Cancel { route, read_at } => is_fresh(read_at) && row.delivery(route).is_some(),
             Self::PruneDead { sink, before, .. } => {
                 let is_old = |dead: &DeadDelivery| *dead.route.sink == *sink && dead.at < before;
@@ -399,6 +401,31 @@ impl RowState {
         if self.reopened.iter().all(|(other, _)| other != route) {
             self.reopened.push((route.clone(), 0));
         }
+    }
+
+    fn reassign(&mut self, from: &RouteId, to: &[RouteId]) {
+        let Some(entry) = self.delivery(from).cloned() else {
+            return;
+        };
+        for route in to {
+            if self.delivery(route).is_some() {
+                continue;
+            }
+            let copy = PendingDelivery {
+                route: route.clone(),
+                ..entry.clone()
+            };
+            self.deliveries.get_or_insert_default().push(copy);
+            if self.reopened.iter().all(|(other, _)| other != route) {
+                self.reopened.push((route.clone(), entry.attempt.replays));
+            }
+        }
+        if !to.contains(from) {
+            self.take_delivery(from);
+        }
+        let is_same = |route: &RouteId| route.sink == from.sink && route.kind() == EventKind::Named;
+        self.dead.retain(|dead| !is_same(&dead.route));
+        self.skipped.retain(|skipped| !is_same(&skipped.route));
     }
 
     #[cfg(feature = "sidecar")]

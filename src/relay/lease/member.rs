@@ -323,7 +323,9 @@ fn should_yield(
         .members
         .iter()
         .filter(|member| *member.id != *member_id);
-    if others.any(|other| !other.routes.is_disjoint(routes)) {
+    let is_covered = |route: &Route| routes.iter().any(|own| members::covers_route(own, route));
+    if others.any(|other| !other.routes.is_disjoint(routes) || other.routes.iter().any(is_covered))
+    {
         return Some(true);
     }
     let is_first = snapshot

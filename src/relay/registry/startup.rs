@@ -18,7 +18,7 @@ use crate::{
     error::{BoxError, Error, Result},
     model::{route::RouteId, row::Date, settings::Settings},
     relay::{
-        completer::{BATCH_SIZE, skip_backlog},
+        completer::{BATCH_SIZE, reassign_route, skip_backlog},
         worker::Worker,
     },
     routing::routes::Routes,
@@ -32,16 +32,8 @@ use crate::{
 /// The number of concurrent registrations.
 const CONCURRENCY: usize = 16;
 
-/// Adds the registered routes that a local pattern covers, and gives each route its sink's settings.
-pub(crate) fn complete_routes(
-    routes: &mut Routes,
-    collection: &str,
-    snapshot: &RegistrySnapshot,
-    workers: &[Arc<Worker>],
-) {
-    let records = snapshot.records(collection);
-    let registered = records.iter().flat_map(|sink| &sink.routes);
-    routes.adopt_covered(registered.map(|registration| &registration.route));
+/// Gives each route its sink's settings.
+pub(crate) fn complete_routes(routes: &mut Routes, workers: &[Arc<Worker>]) {
     for worker in workers {
         let digest = worker.renderer.digest();
         for route in routes.for_sink_mut(&worker.name) {
@@ -218,8 +210,8 @@ async fn activate(cache: &RegistryCache, requests: &[RegistrationRequest]) -> Re
     Ok(Activation::new(requests, &snapshot))
 }
 
-/// Dead-letters the deliveries on the routes that a declaration has displaced, and removes those
-/// routes. The registry maintainer would do the same, but only after new rows have arrived.
+/// Removes the routes that a declaration has displaced, and dead-letters those of their deliveries
+/// that it does not select. The registry maintainer would do so only after new rows have arrived.
 async fn expire_displaced(cache: &RegistryCache, store: &StoreRef) -> Result<()> {
     let collection = store.collection();
     for sink in cache.snapshot().sinks_for(collection) {
@@ -228,7 +220,10 @@ async fn expire_displaced(cache: &RegistryCache, store: &StoreRef) -> Result<()>
         if displaced.is_empty() {
             continue;
         }
+        let routes = sink.routes.iter().map(|entry| entry.route.clone());
+        let declared = Vec::from_iter(routes.filter(|route| !displaced.contains(route)));
         for route in &displaced {
+            reassign_route(store, route, &declared).await?;
             while cache.expire_route(store, &Routes::default(), route).await? {}
         }
         cache.registry.expire_routes(sink, &displaced).await?;
@@ -237,8 +232,8 @@ async fn expire_displaced(cache: &RegistryCache, store: &StoreRef) -> Result<()>
             outbox = collection,
             sink = sink.sink,
             ?labels,
-            "the declaration leaves out labels that were discovered; any outstanding deliveries on \
-             them were dead-lettered"
+            "the declaration leaves out labels that were discovered; any outstanding deliveries that \
+             it does not select were dead-lettered"
         );
         cache.refresh().await?;
     }

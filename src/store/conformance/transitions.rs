@@ -17,7 +17,7 @@ use crate::{
 const SEEDS: u64 = 3;
 const STEPS: usize = 40;
 const ROWS: usize = 14;
-const VARIANTS: usize = 18;
+const VARIANTS: usize = 19;
 
 /// Allows for the resolution of the server's clock, in milliseconds.
 const CLOCK_MARGIN: i64 = 20;
@@ -158,6 +158,10 @@ impl Arguments {
             Transition::Reopen(route),
             Transition::ClearBackoff(route),
             Transition::DeadLetterMissed(std::slice::from_ref(route)),
+            Transition::Reassign {
+                from: route,
+                to: std::slice::from_ref(&dead.route),
+            },
         ]
     }
 }
@@ -407,17 +411,12 @@ impl Model {
             .unwrap();
         let is_for_sink = |it: &PendingDelivery| *it.route.sink == *sink;
         assert_eq!(stats.rows, self.count(|it| has_delivery(it, is_for_sink)));
-        let deliveries = self.states().flat_map(|it| it.deliveries.iter().flatten());
-        let failed = deliveries.filter(|it| is_for_sink(it) && it.attempt.attempts > 0);
-        assert_eq!(stats.failed, failed.count() as u64);
+        let has_failed = |it: &PendingDelivery| is_for_sink(it) && it.attempt.attempts > 0;
+        assert_eq!(stats.failed, self.count(|it| has_delivery(it, has_failed)));
 
-        let letters = self
-            .states()
-            .flat_map(|it| &it.dead)
-            .filter(|it| *it.route.sink == *sink);
         assert_eq!(
             store.backlog().count_dead(sink, 100).await.unwrap(),
-            letters.count() as u64
+            self.count(|it| it.dead.iter().any(|dead| *dead.route.sink == *sink))
         );
         let last = store
             .inspector()

@@ -1,16 +1,17 @@
-//! Assigns the lanes of a sink that keeps an order across its routes.
+//! Assigns the lanes of a sink whose members differ in their routes.
 //!
-//! Normally each route is split among the members that serve it. While members differ in their
-//! routes, the routes of one lane could then have different owners.
+//! Normally each route is split among the members that serve it. The routes of one lane could then
+//! have different owners. That would break an order across routes, and would send an event once for
+//! each pattern that selects it.
 
 use std::{collections::BTreeSet, ops::Bound};
 
-use super::route_name;
+use super::{covers_route, route_name};
 use crate::{
     membership::{GroupState, Member, Route},
     model::{
         lane::{LANES, Slot},
-        route::RouteId,
+        route::{NAMED_PREFIX, RouteId},
         sink::Order,
     },
     routing::routes::covers,
@@ -21,6 +22,8 @@ pub(crate) struct Owners<'a> {
     group: &'a GroupState,
     /// The members that share all routes that they serve. They serve the same ones.
     preferred: Vec<&'a Member>,
+    /// The routes of named events that any member serves.
+    patterns: BTreeSet<&'a Route>,
 }
 
 impl<'a> Owners<'a> {
@@ -42,7 +45,19 @@ impl<'a> Owners<'a> {
                 Vec::from_iter(index.map(|index| widest[index].0))
             }
         };
-        Self { group, preferred }
+        let prefix = route_name(collection, RouteId::new(sink, NAMED_PREFIX));
+        let patterns = group.members.iter().flat_map(|member| {
+            let names = member
+                .routes
+                .range::<str, _>((Bound::Included(&*prefix), Bound::Unbounded));
+            names.take_while(|name| name.starts_with(&prefix))
+        });
+        let patterns = patterns.collect();
+        Self {
+            group,
+            preferred,
+            patterns,
+        }
     }
 
     /// Returns `true` if the member is preferred. For a sink with a cursor, it owns the cursor.
@@ -52,8 +67,10 @@ impl<'a> Owners<'a> {
 
     /// Returns the member's lanes on the route with the [name](route_name) `route`.
     pub(crate) fn slot(&self, member_id: &str, route: &Route) -> Option<Slot> {
-        if !self.preferred.iter().any(|it| it.routes.contains(route)) {
-            return self.group.slot(member_id, route);
+        let wider = self.patterns.iter().copied();
+        let mut carriers = wider.filter(|it| covers_route(it, route)).chain([route]);
+        if !carriers.any(|route| self.preferred.iter().any(|it| it.routes.contains(route))) {
+            return self.group.slot(member_id, self.widest_cover(route));
         }
         // Ranks by id like `GroupState::slot`, so that equal members get their usual lanes.
         let rank = self.preferred.iter().filter(|it| *it.id < *member_id);
@@ -62,6 +79,17 @@ impl<'a> Owners<'a> {
             u8::try_from(self.preferred.len()),
         );
         Slot::new(rank.ok()?, count.ok()?).filter(|_| self.prefers(member_id))
+    }
+
+    /// Returns the widest served pattern that covers `route`. Its owners send the events of both.
+    fn widest_cover<'r>(&'r self, route: &'r Route) -> &'r Route {
+        let is_widest = |pattern: &Route| {
+            let mut wider = self.patterns.iter().filter(|it| covers_route(it, pattern));
+            wider.all(|it| covers_route(pattern, it))
+        };
+        let mut patterns = self.patterns.iter().copied();
+        let widest = patterns.find(|it| covers_route(it, route) && is_widest(it));
+        widest.unwrap_or(route)
     }
 }
 
@@ -163,6 +191,20 @@ mod tests {
             slots([&new, &other, &new], "c"),
             [None, Slot::new(0, 1), None]
         );
+    }
+
+    #[test]
+    fn pattern_follows_the_lanes_of_a_wider_one() {
+        let group = group([&["*:placed", "*:shipped"], &["*:p*"], &["*:p*", "*:paid"]]);
+        let slots = |label: &str| {
+            let owners = Owners::new(&group, "outbox0", "hook", Order::None);
+            let route = route_name("outbox0", RouteId::new("hook", label)).into();
+            ["0", "1", "2"].map(|member| owners.slot(member, &route))
+        };
+        for label in ["*:p*", "*:placed", "*:paid"] {
+            assert_eq!(slots(label), [None, Slot::new(0, 2), Slot::new(1, 2)]);
+        }
+        assert_eq!(slots("*:shipped"), [Slot::new(0, 1), None, None]);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::{
 
 use bson::{Bson, DateTime, Document};
 
-use super::{Owners, codec, declaration_name, instance_of, route_name};
+use super::{Owners, codec, covers_route, declaration_name, instance_of, route_name};
 use crate::{
     error::Result,
     membership::{GroupState, Member},
@@ -87,6 +87,18 @@ impl MembershipSnapshot {
         let name = route_name(collection, route);
         let members = group.live().filter(|member| member.routes.contains(&*name));
         members.map(|member| &*member.id).collect()
+    }
+
+    /// Returns `true` if a live member sends the events of a route, perhaps under a wider pattern.
+    pub(crate) fn is_covered(&self, collection: &str, route: &RouteId) -> bool {
+        let name = route_name(collection, route);
+        let members = self
+            .groups
+            .get(&*route.sink)
+            .into_iter()
+            .flat_map(Group::live);
+        let mut served = members.flat_map(|member| member.routes.iter());
+        served.any(|served| covers_route(served, &name))
     }
 
     /// Counts the distinct combinations of declaration and routes with which live members serve

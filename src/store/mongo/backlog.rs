@@ -18,7 +18,9 @@ use mongodb::{
 
 #[cfg(feature = "sidecar")]
 use super::with_hint;
-use super::{BAD_HINT, MongoStore, codec, fetch_all, migrate, server_now, timed};
+use super::{
+    BAD_HINT, MongoStore, codec, fetch_all, migrate, server_now, timed, update::distinct_deliveries,
+};
 #[cfg(feature = "sidecar")]
 use crate::store::{StoredId, backlog::LaneBacklog};
 use crate::{
@@ -204,7 +206,8 @@ impl MongoStore {
             "input": "$dead",
             "cond": { "$and": [{ "$eq": ["$$this.sink", { "$literal": sink }] }, condition] },
         } };
-        let group = doc! { "_id": null, "dead": { "$sum": { "$size": entries } } };
+        let group =
+            doc! { "_id": null, "dead": { "$sum": { "$size": distinct_deliveries(entries) } } };
         let query = self.aggregate_totals(RowFilter::DeadFor(sink), max, group, None);
         let totals = timed(&self.rows(), "counting dead letters", query).await?;
         Ok(get_u64(&totals, "dead"))
@@ -404,7 +407,7 @@ fn stats_group(kind: RowFilter<'_>) -> Document {
         let failed =
             doc! { "$filter": { "input": entries, "cond": { "$gt": ["$$this.attempts", 0] } } };
         group.extend(doc! {
-            "failed": { "$sum": { "$size": &failed } },
+            "failed": { "$sum": { "$size": distinct_deliveries(failed.clone()) } },
             "error": { "$max": { "$max": { "$map": { "input": failed, "in": "$$this.error" } } } },
         });
     }

@@ -60,6 +60,7 @@ impl RowUpdate {
         | Transition::DeadLetterMissed(_)
         | Transition::SkipBacklog { .. }
         | Transition::AddRoutes { .. }
+        | Transition::Reassign { .. }
         | Transition::Cancel { .. }
         | Transition::PruneDead { .. }
         | Transition::Schedule(_) = transition
@@ -242,6 +243,7 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             doc! { "published": false, "deliveries": null, "$expr": is_fresh(registry.read_at) }
         }
         Transition::AddRoutes { registry, .. } => doc! { "$expr": is_fresh(registry.read_at) },
+        Transition::Reassign { from, .. } => doc! { "deliveries": has_entry(from) },
         Transition::Cancel { route, read_at } => {
             doc! { "deliveries": has_entry(route), "$expr": is_fresh(read_at) }
         }
@@ -342,6 +344,7 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
         Transition::AddRoutes { routes, registry } => {
             (Some(registry), routes.iter().map(add_route).collect())
         }
+        Transition::Reassign { from, to } => (None, reassign(from, to)),
         Transition::Cancel { route, .. } => {
             let change = skip("deliveries", &matches_route(route), SkipCause::Cancelled);
             (None, vec![change])
@@ -544,6 +547,32 @@ fn add_route(route: &RouteId) -> Document {
     }
 }
 
+fn reassign(from: &RouteId, to: &[RouteId]) -> Vec<Document> {
+    let source = doc! { "$filter": { "input": "$deliveries", "cond": matches_route(from) } };
+    let copy = |route: &RouteId| {
+        let is_in = |list: &str| doc! { "$in": [route_key(route), entry_keys(list)] };
+        let append = |list: &str, entry: Document| {
+            doc! { "$concatArrays": [list, { "$map": { "input": &source, "in": entry } }] }
+        };
+        let mut key = doc! { "sink": literal(&route.sink), "label": literal(&route.label) };
+        let deliveries = append("$deliveries", doc! { "$mergeObjects": ["$$this", &key] });
+        key.insert("replays", "$$this.replays");
+        let is_recorded = doc! { "$or": [is_in("$deliveries"), is_in("$reopened")] };
+        doc! {
+            "deliveries": { "$cond": [is_in("$deliveries"), "$deliveries", deliveries] },
+            "reopened": { "$cond": [is_recorded, "$reopened", append("$reopened", key)] },
+        }
+    };
+    let is_sink = doc! { "$eq": ["$$this.sink", literal(&from.sink)] };
+    let is_same = doc! { "$and": [is_sink, is_pattern("$$this.label")] };
+    let mut removals =
+        doc! { "dead": without("$dead", &is_same), "skipped": without("$skipped", &is_same) };
+    if !to.contains(from) {
+        removals.insert("deliveries", without("$deliveries", &matches_route(from)));
+    }
+    to.iter().map(copy).chain([removals]).collect()
+}
+
 /// Makes the route due now, with one replay more than any of its entries has.
 #[cfg(feature = "sidecar")]
 fn reopen(route: &RouteId) -> Document {
@@ -700,6 +729,24 @@ fn orphan_entry(route: &RouteId) -> Document {
         "sink": literal(&route.sink), "label": literal(&route.label),
         "attempts": 0_i64, "error": ORPHANED, "at": "$$NOW",
     }
+}
+
+/// Returns an expression that is true if `label` starts with `*`. It cannot fail on a non-string.
+fn is_pattern(label: &str) -> Document {
+    doc! { "$and": [{ "$gte": [label, "*"] }, { "$lt": [label, "+"] }] }
+}
+
+/// Returns an expression for `entries` with one entry per delivery, although a named event is
+/// listed under each pattern of a sink that selects it.
+pub(super) fn distinct_deliveries(entries: Document) -> Document {
+    let patterns =
+        doc! { "$filter": { "input": "$$value", "as": "it", "cond": is_pattern("$$it.label") } };
+    let sinks = doc! { "$map": { "input": patterns, "as": "it", "in": "$$it.sink" } };
+    let is_listed =
+        doc! { "$and": [is_pattern("$$this.label"), { "$in": ["$$this.sink", sinks] }] };
+    let next =
+        doc! { "$cond": [is_listed, "$$value", { "$concatArrays": ["$$value", ["$$this"]] }] };
+    doc! { "$reduce": { "input": entries, "initialValue": [], "in": next } }
 }
 
 fn new_entry(registered: &RegisteredRoute) -> Document {

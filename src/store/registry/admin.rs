@@ -7,7 +7,10 @@ use bson::{DateTime, doc};
 use super::{
     Registration, RegistrationId, Registry, RegistrySnapshot, RouteId, SinkRecord, pause_id,
 };
-use crate::{error::Result, routing::selector::Selector};
+use crate::{
+    error::Result,
+    routing::{routes::matches_name, selector::Selector},
+};
 
 impl RegistrySnapshot {
     /// Returns the names of the registered sinks, including those that match no outbox yet.
@@ -30,6 +33,28 @@ impl RegistrySnapshot {
         let routes = stored.flat_map(|sink| &sink.routes);
         let routes = routes.map(|entry| entry.route.clone());
         routes.filter(is_selected).collect()
+    }
+
+    /// Returns the registered routes from `collection` to `sink`.
+    pub(crate) fn routes_to(&self, collection: &str, sink: &str) -> Vec<RouteId> {
+        let records = self.records(collection);
+        let records = records.iter().filter(|record| record.sink == sink);
+        let routes = records.flat_map(|record| &record.routes);
+        routes.map(|entry| entry.route.clone()).collect()
+    }
+
+    /// Returns the registered routes that carry the delivery that a row lists under `route`. For an
+    /// event with a `name`, those are all of the sink's patterns that select it.
+    pub(crate) fn carriers(
+        &self,
+        collection: &str,
+        route: &RouteId,
+        name: Option<&str>,
+    ) -> Vec<RouteId> {
+        let name = name.filter(|name| matches_name(route, name));
+        let mut routes = self.routes_to(collection, &route.sink);
+        routes.retain(|it| it == route || name.is_some_and(|name| matches_name(it, name)));
+        routes
     }
 
     /// Returns a copy of the snapshot as it would be if `id` did not store `routes`.

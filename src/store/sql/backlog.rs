@@ -122,6 +122,7 @@ impl Backlog for Table {
         // The due times and ids of the rows that may be the oldest.
         let mut candidates = Vec::new();
         if let RowFilter::OutstandingFor(sink) = kind {
+            let mut failed = HashSet::new();
             let mut start = Some((">=", String::new()));
             while let Some((operator, label)) = start.take() {
                 let mut records = self.list_outstanding(sink, operator, &label, max).await?;
@@ -137,12 +138,17 @@ impl Backlog for Table {
                     });
                 }
                 candidates.extend(records.iter().map(|it| (it.int(1), it.int(0))));
+                failed.extend(
+                    records
+                        .iter()
+                        .filter_map(|it| it.text(2).map(|_| it.int(0))),
+                );
                 let errors = records.iter().filter_map(|it| it.text(2));
-                stats.failed += errors.clone().count() as u64;
                 stats.error = stats.error.max(errors.max().map(str::to_owned));
             }
             let ids: HashSet<i64> = candidates.iter().map(|(_, id)| *id).collect();
             stats.rows = max.min(ids.len() as u64);
+            stats.failed = failed.len() as u64;
             stats.failed_truncated = stats.failed > 0 && stats.rows >= max;
         } else {
             let scans = self.scans(kind).await?;
@@ -214,10 +220,18 @@ impl Backlog for Table {
     }
 
     async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
+        let scans = self.scans(RowFilter::DeadFor(sink)).await?;
+        let (entries, _) = self.measure(&scans, max).await?;
+        let Some(scan) = scans.first().filter(|_| (2..max).contains(&entries)) else {
+            return Ok(entries);
+        };
+        // A row has an entry for each of the sink's patterns that selects it.
+        let entries = scan.select("row_id", max);
+        let sql = format!("SELECT count(DISTINCT row_id) FROM ({entries}) entries");
         Ok(self
-            .measure(&self.scans(RowFilter::DeadFor(sink)).await?, max)
+            .fetch_one(OPERATION, &sql, &scan.params)
             .await?
-            .0)
+            .count(0))
     }
 
     async fn count_missed(&self, sink: &str, labels: &[&str], max: u64) -> Result<u64> {

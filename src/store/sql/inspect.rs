@@ -170,7 +170,7 @@ impl Inspector for Table {
         let outstanding =
             routes.map(|route| (false, self.scan_route(&route.sink, &route.label, "TRUE")));
         let [name, id] = ["name", "event_id"].map(|column| self.lookup(column, "TRUE"));
-        let mut failures = Vec::new();
+        let (mut failures, mut seen) = (Vec::new(), HashSet::new());
         for (is_dead, scan) in Vec::from_iter(outstanding.chain([(true, self.scan_dead("TRUE"))])) {
             let sql = format!(
                 "SELECT sink, error, attempts, dead_at, {name}, {id} FROM ({}) {} WHERE error IS NOT NULL",
@@ -182,6 +182,10 @@ impl Inspector for Table {
                 .await?
             {
                 let text = |column| record.text(column).unwrap_or_default().to_owned();
+                // A row has an entry for each of the sink's patterns that selects it.
+                if !seen.insert((is_dead, text(0), text(5))) {
+                    continue;
+                }
                 let dead_at = record.int_opt(3).map(Date);
                 failures.push(FailureStats {
                     sink: text(0),

@@ -117,24 +117,33 @@ async fn replay_clears_dead_letter_of_overlapping_pattern() {
     assert_eq!(sink.received(), [1]);
 }
 
-/// The pattern widens while a row is delivered to the broker but still outstanding for the sink.
-#[tokio::test]
-async fn widened_pattern_receives_backlog() {
+/// The pattern changes while a row is delivered to the broker but still outstanding for the sink.
+async fn assert_backlog_survives(old: &str, old_route: &str, new: &str) {
     let (fixture, sink) = (Fixture::shared().await, RecordingSink::default());
     sink.is_down.store(true, Relaxed);
-    let outbox = sink.open(&fixture, &["placed"], SinkOptions::new()).await;
+    let outbox = sink.open(&fixture, &[old], SinkOptions::new()).await;
     place_order(&outbox, 1).await;
     eventually(TIMEOUT, "only the sink is outstanding", async || {
-        state::count_outstanding(&fixture.rows(), &["hook/*:placed"]).await == 1
+        state::count_outstanding(&fixture.rows(), &[old_route]).await == 1
     })
     .await;
     outbox.shutdown().await;
     sink.is_down.store(false, Relaxed);
-    let outbox = sink.open(&fixture, &["*"], SinkOptions::new()).await;
+    let outbox = sink.open(&fixture, &[new], SinkOptions::new()).await;
     place_order(&outbox, 2).await;
     fixture.drained().await;
     outbox.shutdown().await;
     assert_eq!(sink.received(), [1, 2]);
+}
+
+#[tokio::test]
+async fn widened_pattern_receives_backlog() {
+    assert_backlog_survives("placed", "hook/*:placed", "*").await;
+}
+
+#[tokio::test]
+async fn narrowed_pattern_receives_backlog() {
+    assert_backlog_survives("*", "hook/*", "placed").await;
 }
 
 #[tokio::test]
@@ -149,8 +158,8 @@ async fn dead_letter_replays_after_pattern_widens() {
     .await;
     outbox.shutdown().await;
     sink.rejects.store(false, Relaxed);
-    let outbox = sink.open(&fixture, &["*"], SinkOptions::new()).await;
     state::replay_one(&fixture.rows(), &state::dead(&fixture.rows()).await[0]).await;
+    let outbox = sink.open(&fixture, &["*"], SinkOptions::new()).await;
     fixture.drained().await;
     outbox.shutdown().await;
     assert_eq!(sink.received(), [1]);

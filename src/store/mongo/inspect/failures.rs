@@ -8,7 +8,7 @@ use crate::{
     store::{
         backlog::RowFilter,
         inspect::{FailureStats, MAX_LABELS, cause, group_by_cause},
-        mongo::{MongoStore, codec, timed},
+        mongo::{MongoStore, codec, timed, update::distinct_deliveries},
     },
 };
 
@@ -36,11 +36,15 @@ impl MongoStore {
 /// Groups by the exact error, because only the client can tell its cause.
 fn pipeline(field: &str, max_rows: u64) -> Vec<Document> {
     let path = |name: &str| format!("${field}.{name}");
+    let list = format!("${field}");
+    let failed = doc! { "$filter": {
+        "input": { "$cond": [{ "$isArray": &list }, &list, []] },
+        "cond": { "$ne": [{ "$type": "$$this.error" }, "missing"] },
+    } };
     vec![
         doc! { "$limit": i64::try_from(max_rows).unwrap_or(i64::MAX) },
-        doc! { "$project": { field: 1, "event.name": 1 } },
-        doc! { "$unwind": format!("${field}") },
-        doc! { "$match": { format!("{field}.error"): { "$exists": true } } },
+        doc! { "$project": { field: distinct_deliveries(failed), "event.name": 1 } },
+        doc! { "$unwind": list },
         doc! { "$group": {
             "_id": { "sink": path("sink"), "error": path("error") },
             "deliveries": { "$sum": 1_i64 },

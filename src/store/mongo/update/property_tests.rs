@@ -22,7 +22,7 @@ use crate::{
 const SEEDS: u64 = 40;
 const ROWS: usize = 12;
 const STEPS: usize = 20;
-const VARIANTS: usize = 18;
+const VARIANTS: usize = 19;
 
 /// Times are either long past or whole hours from the start, so the server's clock can be rounded.
 const HOUR: i64 = 3_600_000;
@@ -317,6 +317,10 @@ async fn transitions_match_their_definition() {
                 Transition::ClearBackoff(route),
                 Transition::DeadLetterScheduled(route),
                 Transition::DeadLetterMissed(std::slice::from_ref(route)),
+                Transition::Reassign {
+                    from: route,
+                    to: routes,
+                },
             ];
             // `Complete` has the most cases.
             let variant = if random.chance(0.2) {
