@@ -310,7 +310,6 @@ impl Error {
     }
 
     /// Returns `true` if an update would make a MongoDB document exceed the size limit.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn is_too_large(&self) -> bool {
         #[cfg(feature = "mongodb")]
         if self.mongo_source().is_some_and(mongo::is_too_large) {

@@ -69,9 +69,8 @@ use crate::{
     },
     routing::routes::Routes,
     store::{DatabaseRef, NewRows, RelayGuard, StoreRef, registry::RegistrationRequest},
-    telemetry::log::LogThrottle,
 };
-use completer::{Completer, PumpTimer};
+use completer::{Completer, PumpTimer, Rejections};
 use dispatcher::{Dispatcher, routes_to};
 use gauges::Gauges;
 use handover::Handover;
@@ -186,10 +185,11 @@ impl Relay {
             flush_tx,
             leave: membership.leave.clone(),
         };
+        let stats_writer = StatsWriter::new(database, stats.clone(), &membership.operations);
         let mut lease_tasks = JoinSet::new();
         lease_tasks.spawn(membership.task);
         lease_tasks.spawn(rebalance.run(membership.groups));
-        lease_tasks.spawn(StatsWriter::new(database, stats.clone()).run(membership.leave.clone()));
+        lease_tasks.spawn(stats_writer.run(membership.leave.clone()));
         let supervisor = Supervisor {
             delivery_tasks,
             completion_tasks: JoinSet::new(),
@@ -263,7 +263,13 @@ impl Relay {
                 // A poll may read a delivered row again until it is marked.
                 linger = linger.min(max / 2);
             }
-            self.spawn_cancellable(repair::run(store.clone(), self.registry.clone()));
+            let maintenance = |action: &str| {
+                let scope = IssueScope::Maintenance(Some(store.collection().to_owned()));
+                self.operations
+                    .add_for_all(format!("{action} in {}", store.name()), scope)
+            };
+            let repairs = maintenance("verifying the index of deliveries");
+            self.spawn_cancellable(repair::run(store.clone(), self.registry.clone(), repairs));
             if self.database.is_sharded() && !sinks.is_empty() {
                 let operations = self.operations.clone();
                 self.spawn_cancellable(sharding::monitor(store.clone(), sinks.clone(), operations));
@@ -272,6 +278,7 @@ impl Relay {
                 store: store.clone(),
                 registry: self.registry.clone(),
                 configured: self.settings.retention,
+                operation: maintenance("deleting expired rows"),
             };
             self.spawn_cancellable(cleaner.run(self.settings.interval));
             let gaps = GapKeeper {
@@ -285,6 +292,14 @@ impl Relay {
                 ),
             };
             self.spawn_cancellable(gaps.run());
+            let recording = || {
+                let scope = IssueScope::Results(store.collection().to_owned());
+                self.operations.add_for(
+                    format!("recording results in {}", store.name()),
+                    &sinks,
+                    scope,
+                )
+            };
             let completer = Completer {
                 store: store.clone(),
                 routes: routes.clone(),
@@ -294,11 +309,11 @@ impl Relay {
                 flush_rx: self.flush_rx.clone(),
                 timer: timer.clone(),
                 sinks: sinks.clone(),
-                operation: self.operations.add_for(
-                    format!("recording results in {}", store.name()),
-                    &sinks,
-                    IssueScope::Results(store.collection().to_owned()),
-                ),
+                operation: recording(),
+                rejections: Rejections {
+                    invalid: recording(),
+                    oversized: maintenance("recording a result"),
+                },
             };
             self.spawn(Task::Completion(
                 completer.run(receiver, self.drained.clone()).boxed(),
@@ -442,7 +457,9 @@ impl Relay {
             assigned: self.leases.assigned(),
             discovery: discovery.clone(),
             all_outboxes,
-            log_throttle: LogThrottle::default(),
+            operation: self
+                .operations
+                .add_for_all("reading the change stream".into(), IssueScope::Auxiliary),
         };
         self.spawn_cancellable(listener.run());
     }
@@ -497,6 +514,7 @@ impl Relay {
             is_active: true,
             has_leased: self.has_leased.fetch_or(has_leases, Relaxed) || has_leases,
             failures: self.operations.failures(),
+            warnings: self.operations.warnings(),
             is_draining: self.is_stopping(),
             has_crashed: self.crashed.is_cancelled(),
             ..Instance::default()

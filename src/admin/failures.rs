@@ -12,7 +12,7 @@ use crate::{
         SinkHealth,
         sink::{MAX_COUNT, SinkStatus, is_truncated},
     },
-    model::row::now_millis,
+    model::{row::now_millis, sink::IssueScope},
     store::inspect::{FailureStats, cause, merge_by_cause},
 };
 
@@ -40,6 +40,8 @@ pub(crate) struct FailureSummary {
 pub(crate) enum LikelyCause {
     /// The sink is paused, by an operator or at the destination's request.
     Paused,
+    /// The relay cannot read the rows or record their results.
+    Database,
     /// The destination appears to be down, or is throttling these deliveries.
     Destination,
     /// Other rows were delivered to every sink after the failure or shortly before it.
@@ -117,7 +119,6 @@ fn blocking_reasons(sink: &SinkStatus, is_masked: bool) -> Vec<(LikelyCause, Fai
         (reason, Some(pause.since))
     });
     let issues = sink.reported.iter().filter(|issue| !issue.is_partial());
-    let issues = issues.map(|issue| (issue.reason.clone(), issue.since));
     let reason = |(error, since): (String, _)| FailureStats {
         sink: sink.sink.clone(),
         // A mask already stands for a cause, and looks like an id.
@@ -136,7 +137,13 @@ fn blocking_reasons(sink: &SinkStatus, is_masked: bool) -> Vec<(LikelyCause, Fai
         row: sink.oldest.as_ref().map(|oldest| oldest.row.clone()),
     };
     let paused = paused.map(|it| (LikelyCause::Paused, reason(it)));
-    let issues = issues.map(|it| (LikelyCause::Destination, reason(it)));
+    let issues = issues.map(|issue| {
+        let likely_cause = match issue.scope {
+            IssueScope::Sink => LikelyCause::Destination,
+            _ => LikelyCause::Database,
+        };
+        (likely_cause, reason((issue.reason.clone(), issue.since)))
+    });
     paused.chain(issues).collect()
 }
 

@@ -495,7 +495,11 @@ fn find_issue(
     };
     let mut issues = registry.issues(collection, &delivery.route.sink);
     let issue = issues.find(|issue| match &issue.scope {
-        IssueScope::Sink | IssueScope::Outbox(_) | IssueScope::Results(_) => is_outstanding,
+        IssueScope::Sink
+        | IssueScope::Outbox(_)
+        | IssueScope::Results(_)
+        | IssueScope::Coordination => is_outstanding,
+        IssueScope::Maintenance(_) | IssueScope::Auxiliary => false,
         IssueScope::Sharding(_) | IssueScope::Order | IssueScope::Key | IssueScope::Unnumbered => {
             false
         }

@@ -156,6 +156,9 @@ impl Health {
         let failures = self.0.operations.get().into_iter();
         let failures = failures.flat_map(Operations::failures);
         instance.failures = failures.map(|it| privacy.message(it)).collect();
+        let warnings = self.0.operations.get().into_iter();
+        let warnings = warnings.flat_map(Operations::warnings);
+        instance.warnings = warnings.map(|it| privacy.message(it)).collect();
         assess(Observations {
             instance: Some(instance),
             ..Observations::default()

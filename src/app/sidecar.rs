@@ -21,7 +21,7 @@ use crate::{
     admin::{locate_all, open_store},
     app::{config::Config, health::Health, preflight},
     error::{Error, Result},
-    model::lock::lock,
+    model::{lock::lock, sink::IssueScope},
     relay::{
         Relay, ShutdownReport, create_cursors,
         lease::Membership,
@@ -178,6 +178,12 @@ impl Sidecar {
             return std::future::pending().await;
         }
         let mut log_throttle = LogThrottle::default();
+        let [records, advances] =
+            ["recording the ids of outboxes", "advancing watermarks"].map(|name| {
+                self.relay
+                    .operations
+                    .add_for_all(name.into(), IssueScope::Maintenance(None))
+            });
         loop {
             sleep(MIN_DISCOVERY_INTERVAL).await;
             // With no outbox attached, there is no change stream to announce the first one.
@@ -191,7 +197,7 @@ impl Sidecar {
                 lock(&self.attached).contains(name)
                     || lock(&self.unmatched).get(name) == Some(&snapshot.aliases(name).len())
             };
-            let mut problems = match discover(&self.database, is_known).await {
+            let problems = match discover(&self.database, is_known).await {
                 Ok(outboxes) => {
                     let (components, unreadable) = self.filter_attachable(outboxes).await;
                     [unreadable, self.try_attach(components, &[]).await].concat()
@@ -199,13 +205,9 @@ impl Sidecar {
                 Err(error) => vec![error.to_string()],
             };
             self.report_discovery(&problems);
-            if let Err(error) = self.registry.record_ids(&snapshot).await {
-                problems.push(error.to_string());
-            }
-            if let Some(watermarks) = &self.watermarks
-                && let Err(error) = watermarks.advance().await
-            {
-                problems.push(error.to_string());
+            records.set_error(self.registry.record_ids(&snapshot).await.err().as_ref());
+            if let Some(watermarks) = &self.watermarks {
+                advances.set_error(watermarks.advance().await.err().as_ref());
             }
             for problem in problems {
                 log_throttle.log_similar(&problem, |count| {
@@ -376,9 +378,13 @@ impl Sidecar {
                     activation.wait().await;
                     deferred = rest;
                 }
-                Err(error) => log_throttle.log_similar(&error.to_string(), |count| {
-                    tracing::error!(count, %error, "cannot attach a declared outbox, retrying");
-                }),
+                Err(error) => {
+                    let problems = deferred.iter().map(|it| attach_problem(it, &error));
+                    self.report_discovery(&Vec::from_iter(problems));
+                    log_throttle.log_similar(&error.to_string(), |count| {
+                        tracing::error!(count, %error, "cannot attach a declared outbox, retrying");
+                    });
+                }
             }
         }
     }

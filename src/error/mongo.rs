@@ -125,13 +125,19 @@ pub(super) fn is_bad_document(error: &DriverError) -> bool {
     write_code(error).is_some_and(|code| BAD_DOCUMENT_CODES.contains(&code))
 }
 
-#[cfg(feature = "sidecar")]
 pub(super) fn is_too_large(error: &DriverError) -> bool {
     is_bad_document(error) && write_code(error) != Some(VALIDATION_FAILURE)
 }
 
 /// Describes a driver error without the raw server reply, which its `Display` includes.
 pub(super) fn describe(error: &DriverError) -> String {
+    use mongodb::error::{ErrorKind::Write, WriteFailure::WriteError};
+    // The details of a failed validation are long, and quote the document.
+    if let Write(WriteError(failure)) = error.kind.as_ref()
+        && is_bad_document(error)
+    {
+        return format!("{} (code {})", failure.message, failure.code);
+    }
     let custom = error.get_custom::<String>().cloned();
     custom.unwrap_or_else(|| error.kind.to_string()) + privilege_hint(error)
 }

@@ -30,6 +30,8 @@ pub(crate) enum SqlFailure {
     Full,
     /// A value that its column or a constraint does not allow.
     InvalidData,
+    /// A PostgreSQL publication cannot identify the rows of the table, so it forbids changing them.
+    ReplicaIdentity,
     Other,
 }
 
@@ -135,6 +137,16 @@ impl SqlFailure {
                 _ => {}
             }
         }
+        #[cfg(feature = "postgres")]
+        let routine = error
+            .try_downcast_ref::<sqlx::postgres::PgDatabaseError>()
+            .and_then(|error| error.routine());
+        #[cfg(not(feature = "postgres"))]
+        let routine = None;
+        // Its SQLSTATEs are generic, and its messages are translated.
+        if routine == Some("CheckCmdReplicaIdentity") {
+            return Self::ReplicaIdentity;
+        }
         // A SQLSTATE, or else a result code of SQLite.
         match (&*error.code().unwrap_or_default(), error.message()) {
             _ if error.is_unique_violation() => Self::Duplicate,
@@ -198,6 +210,7 @@ impl SqlFailure {
                 | Duplicate
                 | Conflict
                 | InvalidData
+                | ReplicaIdentity
         )
     }
 }
@@ -218,6 +231,9 @@ pub(super) fn describe(error: &sqlx::Error) -> String {
         }
         SqlFailure::MissingDatabase => "; correct the name, or create the database",
         SqlFailure::MissingTable => "; create it with `toa-outbox init`",
+        SqlFailure::ReplicaIdentity => {
+            "; give the table REPLICA IDENTITY DEFAULT, or remove it from the publication"
+        }
         _ => "",
     };
     explain(error) + remedy

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Report, error, sink::reported};
+use super::{Report, error, sink::reported, warning};
 use crate::model::{
     issue::{Issue, IssueKind, Severity},
     lane::LANES,
@@ -29,6 +29,8 @@ pub(crate) struct Instance {
     pub(crate) attach_errors: Vec<String>,
     /// Why each operation that is failing or stalled does not succeed.
     pub(crate) failures: Vec<String>,
+    /// The same for the operations that delivery does not depend on.
+    pub(crate) warnings: Vec<String>,
     pub(crate) is_draining: bool,
     /// Whether one of its own tasks has died.
     pub(crate) has_crashed: bool,
@@ -75,6 +77,10 @@ impl Instance {
         }
         for cause in &self.failures {
             report.add(error(IssueKind::OperationFailing, "relay", cause, RESUMES));
+        }
+        for cause in &self.warnings {
+            let remedy = "fix the cause in the database; delivery goes on meanwhile";
+            report.add(warning(IssueKind::Database, "maintenance", cause, remedy));
         }
         if self.is_draining {
             let (cause, remedy) = ("shutting down", "other instances take over its lanes");

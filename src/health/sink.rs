@@ -326,7 +326,7 @@ impl SinkStatus {
             report.add(of_sink(
                 name,
                 IssueKind::Unverified,
-                format!("{instance} holds a lease, but has no current health report"),
+                format!("{instance} holds a lease, but has no current health report in the database"),
                 "unless it has just started or stopped, read its log; its database requests may be hanging or denied",
             ));
         }
@@ -625,10 +625,16 @@ fn paused(sink: &str, pause: &Pause) -> Issue {
 /// Classifies a problem that an instance or a cursor reports.
 pub(super) fn reported(sink: &str, scope: &IssueScope, reason: &str) -> Issue {
     const RESUMES: &str = "fix the cause; delivery then resumes automatically";
+    const IN_DATABASE: &str = "fix the cause in the database; the relay then recovers by itself";
     let (kind, remedy): (_, &str) = match scope {
         IssueScope::Sink => (IssueKind::SinkFailing, RESUMES),
-        IssueScope::Outbox(_) => (IssueKind::PollFailing, RESUMES),
-        IssueScope::Results(_) => (IssueKind::RecordingFailing, RESUMES),
+        IssueScope::Outbox(_) => (IssueKind::PollFailing, IN_DATABASE),
+        IssueScope::Results(_) => (IssueKind::RecordingFailing, IN_DATABASE),
+        IssueScope::Coordination | IssueScope::Maintenance(_) => (IssueKind::Database, IN_DATABASE),
+        IssueScope::Auxiliary => (
+            IssueKind::Database,
+            "fix the cause in the database; delivery goes on meanwhile",
+        ),
         IssueScope::Partition(_) => (IssueKind::PartitionFailing, RESUMES),
         IssueScope::Sharding(_) => (IssueKind::Sharding, "see docs/stores/sharding.md"),
         IssueScope::Dropping(_) => (
@@ -654,7 +660,7 @@ pub(super) fn reported(sink: &str, scope: &IssueScope, reason: &str) -> Issue {
     };
     let mut issue = of_sink(sink, kind, reason.to_owned(), remedy);
     // Many labels have no consumer on purpose. If one is expected, `Unroutable` counts its losses.
-    if kind == IssueKind::Dropping {
+    if kind == IssueKind::Dropping || *scope == IssueScope::Auxiliary {
         issue.severity = Severity::Note;
     }
     issue

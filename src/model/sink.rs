@@ -103,6 +103,12 @@ pub(crate) enum IssueScope {
     Outbox(String),
     /// The results of the sink, which cannot be recorded in one outbox.
     Results(String),
+    /// The registry or the sink's lease, which the database does not let an instance maintain.
+    Coordination,
+    /// Work in one outbox, or in all, that fails in the database while delivery goes on.
+    Maintenance(Option<String>),
+    /// Database requests that only statistics or latency depend on.
+    Auxiliary,
     /// The sharding of one outbox, which is not supported.
     Sharding(String),
     /// One partition, such as an exchange, whose messages stay outstanding.
@@ -122,6 +128,7 @@ impl IssueScope {
     pub(crate) fn collection(&self) -> Option<&str> {
         match self {
             Self::Outbox(name) | Self::Results(name) | Self::Sharding(name) => Some(name),
+            Self::Maintenance(name) => name.as_deref(),
             _ => None,
         }
     }

@@ -10,10 +10,13 @@
 //! checks for new routes, so a sink receives every row committed after its registration.
 //!
 //! Transient errors are retried indefinitely. Meanwhile the rows stay
-//! [in flight](super::in_flight), which applies backpressure to the sources.
+//! [in flight](super::in_flight), which applies backpressure to the sources. A result that the
+//! server rejects for its row is [set aside](rejected) instead, so that it blocks no other row.
+
+mod rejected;
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, HashMap},
     mem,
     pin::pin,
     sync::Arc,
@@ -53,6 +56,9 @@ use crate::{
         retry_delays,
     },
 };
+use rejected::{Rejected, RejectedQueue};
+
+pub(super) use rejected::Rejections;
 
 /// Maximum rows per update. Larger batches gain little and hold document locks longer.
 pub(super) const BATCH_SIZE: usize = 1000;
@@ -109,7 +115,7 @@ pub(super) enum Written {
     /// All were delivered, dead-lettered or skipped.
     Finished,
     Outstanding,
-    /// The server rejects every update of the row.
+    /// The server rejects the update, because the row has no room for it.
     Refused,
 }
 
@@ -261,6 +267,7 @@ pub(crate) struct Completer {
     pub(super) timer: Arc<PumpTimer>,
     pub(super) sinks: Vec<Arc<SinkHandle>>,
     pub(super) operation: Operation,
+    pub(super) rejections: Rejections,
 }
 
 /// Wakes an outbox's pumps before their next interval.
@@ -316,7 +323,7 @@ impl Completer {
         mut receiver: mpsc::UnboundedReceiver<Completion>,
         drained: CancellationToken,
     ) {
-        let mut batch = Batch::default();
+        let (mut batch, mut rejected) = (Batch::default(), RejectedQueue::default());
         let mut buffer = Vec::with_capacity(BATCH_SIZE);
         loop {
             let is_drained = drained.is_cancelled() && receiver.is_empty();
@@ -328,8 +335,18 @@ impl Completer {
             } else {
                 (PARTIAL_LINGER, self.linger)
             };
-            if let Some(completions) = batch.take_due(partial_linger, batch_linger) {
-                let mut write = pin!(self.write(completions));
+            let is_blocked = rejected.is_full();
+            let due = (!is_blocked).then(|| batch.take_due(partial_linger, batch_linger));
+            let (due, is_retry_due) = (due.flatten(), rejected.is_due());
+            if due.is_some() || is_retry_due {
+                let mut write = pin!(async {
+                    if let Some(completions) = due {
+                        rejected.extend(self.write(completions).await);
+                    }
+                    if is_retry_due {
+                        self.retry(&mut rejected).await;
+                    }
+                });
                 // Keep receiving, so that new completions count towards the unwritten limit.
                 loop {
                     tokio::select! {
@@ -345,12 +362,15 @@ impl Completer {
             if is_drained {
                 return;
             }
+            let deadline = batch.next_deadline(partial_linger, batch_linger);
+            let deadline = deadline.filter(|_| !is_blocked).into_iter();
+            let deadline = deadline.chain(rejected.retry_at()).min();
             tokio::select! {
                 biased;
                 _ = receiver.recv_many(&mut buffer, BATCH_SIZE), if !receiver.is_closed() || !receiver.is_empty() => {
                     buffer.drain(..).for_each(|completion| self.enqueue(&mut batch, completion));
                 }
-                () = sleep_until_opt(batch.next_deadline(partial_linger, batch_linger)) => {}
+                () = sleep_until_opt(deadline) => {}
                 () = drained.cancelled(), if !drained.is_cancelled() => {}
                 Ok(()) = self.flush_rx.changed() => {}
             }
@@ -381,16 +401,15 @@ impl Completer {
         }
     }
 
-    /// Writes the completions, retrying transient errors indefinitely.
-    async fn write(&self, completions: Vec<Completion>) {
+    /// Writes the completions, retrying transient errors indefinitely. Returns the rejected ones.
+    async fn write(&self, completions: Vec<Completion>) -> Vec<Rejected> {
         self.operation.expect_within(Duration::ZERO);
         let mut backoff = retry_delays();
         while let Err(error) = self.registry.sync_routes(self.store.collection()).await {
-            tracing::warn!(%error, rows = completions.len(), "cannot record deliveries, retrying");
             self.operation.set_error(Some(&error));
             tokio::time::sleep(backoff.next().unwrap_or_default()).await;
         }
-        let mut refused = HashSet::new();
+        let mut refused = HashMap::new();
         for round in rounds(&completions) {
             let updates = round.chunks(BATCH_SIZE).map(|chunk| self.complete(chunk));
             refused.extend(join_all(updates).await.into_iter().flatten());
@@ -400,7 +419,8 @@ impl Completer {
         }
         self.operation.set_idle();
         for sink in &self.sinks {
-            let is_done = |completion: &&Completion| completion.finishes(sink.routes);
+            let is_done =
+                |it: &&Completion| it.finishes(sink.routes) && !refused.contains_key(&it.row);
             sink.metrics
                 .record_completed(completions.iter().filter(is_done).count());
         }
@@ -410,7 +430,8 @@ impl Completer {
             .zip(&spent)
             .filter(|(completion, _)| completion.holds_claim())
             .map(|(completion, spent)| (&completion.row, completion.outcome.routes(), spent));
-        self.in_flight.mark_written(written, &refused);
+        self.in_flight
+            .mark_written(written, &refused.keys().cloned().collect());
         if completions
             .iter()
             .any(|completion| !completion.unattempted().is_empty())
@@ -418,37 +439,46 @@ impl Completer {
             // The rows now list their unattempted routes, so the per-sink pumps can find them.
             self.timer.wake();
         }
+        let mut rejected = Vec::new();
         for mut completion in completions {
-            if let Some(ack) = completion.ack.take() {
-                // The sender may have stopped in the meantime.
-                let _ = ack.send(completion.written(refused.contains(&completion.row)));
+            let is_oversized = refused.get(&completion.row).copied();
+            let written = completion.written(is_oversized.is_some());
+            // A sender that keeps an order waits for any other rejection to end.
+            if let Some(ack) = completion
+                .ack
+                .as_mut()
+                .filter(|_| is_oversized != Some(false))
+            {
+                // A retry must still hold no claim. The sender may have stopped in the meantime.
+                let _ = mem::replace(ack, oneshot::channel().0).send(written);
             }
+            rejected.extend(is_oversized.map(|is_oversized| Rejected {
+                completion,
+                is_oversized,
+            }));
         }
+        rejected
     }
 
-    /// Writes a part of one of the [`rounds`]. If the server rejects the update permanently,
-    /// bisects the batch and returns the rows that cause the rejection.
+    /// Writes a part of one of the [`rounds`]. If the server rejects the update, bisects the batch.
+    /// Returns the rows that cause the rejection, each with `true` if it is oversized.
     ///
     /// Sets the operation's error on a transient failure. The caller must clear it.
-    async fn complete(&self, batch: &[&Completion]) -> Vec<RowRef> {
+    async fn complete(&self, batch: &[&Completion]) -> Vec<(RowRef, bool)> {
         let (mut chunks, mut refused, mut backoff) = (vec![batch], Vec::new(), retry_delays());
         while let Some(chunk) = chunks.pop() {
             match (self.try_complete(chunk).await, chunk) {
                 (Ok(true), _) => {}
                 (Ok(false), _) => chunks.push(chunk),
                 (Err(error), [Completion { row, .. }]) if error.is_rejected_write() => {
-                    tracing::error!(
-                        %row, %error,
-                        "row update rejected, the row will be redelivered after a restart; run `toa-outbox discard {row}`"
-                    );
-                    refused.push(row.clone());
+                    self.rejections.report(row, &error);
+                    refused.push((row.clone(), error.is_too_large()));
                 }
                 (Err(error), _) if error.is_rejected_write() => {
                     let (first, second) = chunk.split_at(chunk.len() / 2);
                     chunks.extend([second, first]);
                 }
                 (Err(error), _) => {
-                    tracing::warn!(%error, rows = chunk.len(), "row update failed, retrying");
                     self.operation.set_error(Some(&error));
                     chunks.push(chunk);
                     tokio::time::sleep(backoff.next().unwrap_or_default()).await;

@@ -140,8 +140,6 @@ impl Handover {
     async fn reassign(&self, registered: &Registered) {
         let mut backoff = retry_delays();
         while let Err(error) = self.try_reassign(registered).await {
-            let sink = &*self.sink.worker.name;
-            tracing::warn!(sink, %error, "cannot take over deliveries, retrying");
             self.operation.set_error(Some(&error));
             sleep(backoff.next().unwrap_or_default()).await;
         }

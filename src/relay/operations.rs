@@ -2,6 +2,9 @@
 //!
 //! Each operation has its own record, so one's success never clears another's failure. An
 //! operation that hangs returns no error, so it also states when its next progress is due.
+//!
+//! The relay handles every failed database request through [`Operation::set_error`], which both
+//! logs it and puts it in the health report.
 
 use std::{
     sync::{Arc, Mutex, Weak},
@@ -15,10 +18,14 @@ use crate::{
     error::Error,
     model::{lock::lock, sink::IssueScope},
     store::sanitize_error,
+    telemetry::log::LogThrottle,
 };
 
 /// An operation is stalled once its progress is this late. Longer than a MongoDB election.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// After this long without a failure, an operation's next one is logged like its first.
+const LOG_RESET: Duration = Duration::from_secs(60);
 
 /// All operations of one instance.
 #[derive(Clone, Default)]
@@ -32,8 +39,10 @@ pub(crate) struct Operation(Arc<Record>);
 struct Record {
     /// Such as `polling shop.outbox`.
     name: String,
-    /// The sinks that depend on the operation, and the part of them that does.
-    dependents: Option<(Vec<Arc<str>>, IssueScope)>,
+    /// The part of a sink that depends on the operation. Without one, no sink reports it.
+    scope: Option<IssueScope>,
+    /// The sinks that depend on the operation, or `None` for all.
+    sinks: Option<Vec<Arc<str>>>,
     state: Mutex<State>,
 }
 
@@ -42,12 +51,24 @@ struct State {
     error: Option<String>,
     /// `None` while there is nothing to do.
     due_at: Option<Instant>,
+    failed_at: Option<Instant>,
+    log_throttle: LogThrottle,
 }
 
 impl Operations {
-    /// Adds an operation of the instance as a whole.
+    /// Adds an operation that only this instance's readiness reports.
     pub(super) fn add(&self, name: String) -> Operation {
-        self.insert(name, None)
+        self.insert(name, None, None)
+    }
+
+    /// Adds an operation whose failure is also an issue of every sink.
+    pub(crate) fn add_for_all(&self, name: String, scope: IssueScope) -> Operation {
+        self.insert(name, Some(scope), None)
+    }
+
+    /// Adds an operation whose failure is also an issue of one sink.
+    pub(super) fn add_for_sink(&self, name: String, sink: &str, scope: IssueScope) -> Operation {
+        self.insert(name, Some(scope), Some(vec![sink.into()]))
     }
 
     /// Adds an operation whose failure is also an issue of `sinks`.
@@ -58,13 +79,19 @@ impl Operations {
         scope: IssueScope,
     ) -> Operation {
         let sinks = sinks.into_iter().map(|sink| sink.worker.name.clone());
-        self.insert(name, Some((sinks.collect(), scope)))
+        self.insert(name, Some(scope), Some(sinks.collect()))
     }
 
-    fn insert(&self, name: String, dependents: Option<(Vec<Arc<str>>, IssueScope)>) -> Operation {
+    fn insert(
+        &self,
+        name: String,
+        scope: Option<IssueScope>,
+        sinks: Option<Vec<Arc<str>>>,
+    ) -> Operation {
         let record = Arc::new(Record {
             name,
-            dependents,
+            scope,
+            sinks,
             state: Mutex::default(),
         });
         let mut records = lock(&self.0);
@@ -77,19 +104,27 @@ impl Operations {
         lock(&self.0).iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Describes every operation that is failing or stalled.
+    /// Describes every failing or stalled operation that delivery depends on.
     pub(crate) fn failures(&self) -> Vec<String> {
-        let records = self.records();
-        records.iter().filter_map(|it| it.failure()).collect()
+        let records = self.records().into_iter().filter(|it| it.is_essential());
+        records.filter_map(|it| it.failure()).collect()
     }
 
-    /// Returns one failure for each part of `sink` that has any.
+    /// Describes the other failing operations.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let records = self.records().into_iter().filter(|it| !it.is_essential());
+        records.filter_map(|it| it.failure()).collect()
+    }
+
+    /// Returns the failures that affect `sink`.
     pub(super) fn failures_of(&self, sink: &Arc<str>) -> Vec<(IssueScope, Arc<str>)> {
         let mut failures: Vec<(IssueScope, Arc<str>)> = Vec::new();
         for record in self.records() {
             if let Some(scope) = record.scope_for(sink)
-                && failures.iter().all(|(known, _)| known != scope)
                 && let Some(failure) = record.failure()
+                // The readers of an outbox fail together, so the first speaks for all.
+                && !(matches!(scope, IssueScope::Outbox(_))
+                    && failures.iter().any(|(known, _)| known == scope))
             {
                 failures.push((scope.clone(), sanitize_error(&failure)));
             }
@@ -109,8 +144,13 @@ impl Operations {
 
 impl Record {
     fn scope_for(&self, sink: &Arc<str>) -> Option<&IssueScope> {
-        let (sinks, scope) = self.dependents.as_ref()?;
-        sinks.contains(sink).then_some(scope)
+        let is_dependent = self.sinks.as_ref().is_none_or(|it| it.contains(sink));
+        self.scope.as_ref().filter(|_| is_dependent)
+    }
+
+    fn is_essential(&self) -> bool {
+        use IssueScope::{Auxiliary, Maintenance};
+        !matches!(self.scope, Some(Maintenance(_) | Auxiliary))
     }
 
     fn failure(&self) -> Option<String> {
@@ -131,9 +171,30 @@ impl State {
 }
 
 impl Operation {
-    /// Sets the error of the latest attempt, or clears it.
-    pub(super) fn set_error(&self, error: Option<&Error>) {
-        lock(&self.0.state).error = error.map(Error::to_string);
+    /// Reports and logs the error of the latest attempt, or clears it. The log is throttled.
+    pub(crate) fn set_error(&self, error: Option<&Error>) {
+        match error {
+            Some(error) => self.fail(error, ""),
+            None => lock(&self.0.state).error = None,
+        }
+    }
+
+    /// Like [`set_error`](Self::set_error), and appends `advice` to the error.
+    pub(super) fn fail(&self, error: &Error, advice: &str) {
+        let (cause, mut state) = (error.to_string(), lock(&self.0.state));
+        let previous = state.failed_at.replace(Instant::now());
+        if previous.is_some_and(|at| at.elapsed() > LOG_RESET) {
+            state.log_throttle = LogThrottle::default();
+        }
+        let error = format!("{cause}{advice}");
+        state.log_throttle.log_similar(&cause, |count| {
+            tracing::warn!(%error, count, "{} failed, retrying", self.0.name);
+        });
+        state.error = Some(error);
+    }
+
+    pub(super) fn is_failing(&self) -> bool {
+        lock(&self.0.state).error.is_some()
     }
 
     /// Records progress, and that the next is due after `delay`.
@@ -189,5 +250,19 @@ mod tests {
         assert_eq!(operations.failures(), [expected]);
         polling.set_idle();
         assert_eq!(operations.failures(), [""; 0]);
+    }
+
+    #[test]
+    fn failed_maintenance_is_reported_but_keeps_the_instance_ready() {
+        let (operations, scope) = (Operations::default(), IssueScope::Maintenance(None));
+        let pruning = operations.add_for_all("pruning".into(), scope.clone());
+        pruning.set_error(Some(&Error::store("deleting", "shop.outbox", "refused")));
+        let expected = "deleting on shop.outbox: refused";
+        assert_eq!(operations.failures(), [""; 0]);
+        assert_eq!(operations.warnings(), [expected]);
+        let sink = "hook".into();
+        assert_eq!(operations.failures_of(&sink), [(scope, expected.into())]);
+        pruning.set_error(None);
+        assert_eq!(operations.failures_of(&sink), []);
     }
 }

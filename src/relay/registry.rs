@@ -5,7 +5,7 @@ pub(super) mod gaps;
 mod spool;
 pub(crate) mod startup;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bson::DateTime;
 use futures::future::select_all;
@@ -19,14 +19,14 @@ use super::{
     Dispatchers, Relay,
     completer::{expire_route, prune_dead, release_route},
     dispatcher::Dispatcher,
-    operations::Operation,
+    operations::{Operation, Operations},
     worker::Worker,
 };
 use crate::{
     error::Result,
     model::{
         clock::ticker, lock::lock, pause::Pause, route::RouteId, settings::Settings,
-        transition::SkipCause,
+        sink::IssueScope, transition::SkipCause,
     },
     routing::routes::Routes,
     store::{
@@ -37,7 +37,6 @@ use crate::{
         },
         retry_delays,
     },
-    telemetry::log::LogThrottle,
 };
 use expiry::ExpiryTracker;
 
@@ -181,8 +180,14 @@ pub(super) struct RegistryMaintainer {
     requests: Arc<std::sync::Mutex<Vec<RegistrationRequest>>>,
     /// After a failure to store a pause: the number of failures, and when to try again.
     pause_backoff: Option<(usize, Instant)>,
-    log_throttle: LogThrottle,
+    operations: Operations,
+    /// Stalls if any step of a refresh hangs.
+    progress: Operation,
     refreshes: Operation,
+    consumers: Operation,
+    selectors: Operation,
+    /// By outbox.
+    cleanups: HashMap<String, Operation>,
     pauses: Operation,
     formats: Operation,
     pruned_at: Instant,
@@ -191,16 +196,21 @@ pub(super) struct RegistryMaintainer {
 
 impl RegistryMaintainer {
     pub(super) fn new(relay: &Relay) -> Self {
+        let add = |name: &str, scope| relay.operations.add_for_all(name.into(), scope);
         Self {
             requests: relay.requests.clone(),
             pause_backoff: None,
             cache: relay.registry.clone(),
             dispatchers: relay.dispatchers.clone(),
             settings: relay.settings.clone(),
-            log_throttle: LogThrottle::default(),
-            refreshes: relay.operations.add("refreshing the registry".into()),
+            operations: relay.operations.clone(),
+            progress: relay.operations.add("maintaining the registry".into()),
+            refreshes: add("refreshing the registry", IssueScope::Coordination),
+            consumers: add("storing consumers", IssueScope::Maintenance(None)),
+            selectors: add("expiring a discovering sink", IssueScope::Maintenance(None)),
+            cleanups: HashMap::new(),
             formats: relay.operations.add("checking formats".into()),
-            pauses: relay.operations.add("storing a pause".into()),
+            pauses: add("storing a pause", IssueScope::Coordination),
             pruned_at: Instant::now(),
             expiry: ExpiryTracker::default(),
         }
@@ -227,9 +237,7 @@ impl RegistryMaintainer {
                 // Store it promptly, so that a crash is unlikely to lose it.
                 () = consumers_due => {
                     store_consumers_at = Instant::now() + CONSUMER_WRITE_INTERVAL;
-                    if let Some(Err(error)) = stop.run_until_cancelled(self.store_consumers()).await {
-                        tracing::debug!(%error, "cannot store consumers, retrying at the next refresh");
-                    }
+                    let _ = stop.run_until_cancelled(self.store_consumers()).await;
                     continue;
                 }
                 () = pause_due => {
@@ -242,22 +250,12 @@ impl RegistryMaintainer {
                     continue;
                 }
             }
-            self.refreshes.expect_within(Duration::ZERO);
+            self.progress.expect_within(Duration::ZERO);
             let Some(result) = stop.run_until_cancelled(self.run_once()).await else {
                 break;
             };
-            self.refreshes.set_idle();
+            self.progress.set_idle();
             self.refreshes.set_error(result.as_ref().err());
-            if let Err(error) = result {
-                let message = error.to_string();
-                self.log_throttle.log_similar(&message, |count| {
-                    tracing::warn!(
-                        count,
-                        error = message,
-                        "registry refresh failed, deliveries cannot be recorded until it is readable"
-                    );
-                });
-            }
         }
         // Best effort: the next delivery records a consumer again.
         let _ = timeout(CLEANUP_TIMEOUT, self.store_consumers()).await;
@@ -272,25 +270,52 @@ impl RegistryMaintainer {
         for request in &due {
             self.cache.registry.register(request, &snapshot).await?;
         }
-        self.store_consumers().await?;
+        self.store_consumers().await;
+        self.clean_up_outboxes(&snapshot).await;
+        let result = self.close_selectors(&snapshot).await;
+        self.selectors.set_error(result.as_ref().err());
+        Ok(())
+    }
+
+    /// Cleans up the routes and dead letters of each outbox, even if another one fails.
+    async fn clean_up_outboxes(&mut self, snapshot: &RegistrySnapshot) {
         let deadline = Instant::now() + CLEANUP_BUDGET;
-        let dispatchers = self.usable_outboxes(&snapshot);
-        for dispatcher in &dispatchers {
-            for sink in snapshot.sinks_for(dispatcher.store.collection()) {
-                self.clean_up(dispatcher, sink, deadline).await?;
-            }
+        let is_prune_due = self.pruned_at.elapsed() >= self.settings.interval * PRUNE_INTERVALS;
+        for dispatcher in self.usable_outboxes(snapshot) {
+            let collection = dispatcher.store.collection();
+            let operation = self.cleanups.entry(collection.to_owned());
+            let operation = operation.or_insert_with(|| {
+                let name = format!("cleaning up {}", dispatcher.store.name());
+                let scope = IssueScope::Maintenance(Some(collection.to_owned()));
+                self.operations.add_for_all(name, scope)
+            });
+            let operation = operation.clone();
+            let result = async {
+                for sink in snapshot.sinks_for(collection) {
+                    self.clean_up(&dispatcher, sink, deadline).await?;
+                }
+                if is_prune_due || operation.is_failing() {
+                    self.prune(&dispatcher).await?;
+                }
+                Ok(())
+            };
+            let result: Result<()> = result.await;
+            operation.set_error(result.as_ref().err());
         }
+        if is_prune_due {
+            self.pruned_at = Instant::now();
+        }
+    }
+
+    async fn close_selectors(&self, snapshot: &RegistrySnapshot) -> Result<()> {
         for selector in snapshot.open_selectors() {
             if self.expiry.is_expired(None, &selector, Instant::now())
                 && let Err(error) = self.cache.registry.close_selector(&selector.route).await
-            {
                 // A service may lack the privilege to list collections. A sidecar has it.
-                tracing::debug!(%error, "cannot expire a discovering sink");
+                && !error.is_unauthorized()
+            {
+                return Err(error);
             }
-        }
-        if self.pruned_at.elapsed() >= self.settings.interval * PRUNE_INTERVALS {
-            self.prune(&dispatchers).await?;
-            self.pruned_at = Instant::now();
         }
         Ok(())
     }
@@ -308,7 +333,12 @@ impl RegistryMaintainer {
         usable
     }
 
-    async fn store_consumers(&self) -> Result<()> {
+    async fn store_consumers(&self) {
+        let result = self.try_store_consumers().await;
+        self.consumers.set_error(result.as_ref().err());
+    }
+
+    async fn try_store_consumers(&self) -> Result<()> {
         for worker in self.dispatchers.workers.iter() {
             let partitions = worker.driver.unstored_consumers();
             if !partitions.is_empty() {
@@ -326,14 +356,10 @@ impl RegistryMaintainer {
     async fn store_pauses(&mut self) {
         let result = self.try_store_pauses().await;
         self.pauses.set_error(result.as_ref().err());
-        self.pause_backoff = result.err().map(|error| {
+        self.pause_backoff = result.is_err().then(|| {
             let failures = self.pause_backoff.map_or(0, |(failures, _)| failures);
             // The delay reaches its maximum long before the tenth failure.
             let retry_in = retry_delays().nth(failures.min(10)).unwrap_or_default();
-            let error = error.to_string();
-            self.log_throttle.log_similar(&error, |count| {
-                tracing::warn!(count, error, ?retry_in, "cannot store a pause, retrying");
-            });
             (failures + 1, Instant::now() + retry_in)
         });
     }
@@ -416,17 +442,15 @@ impl RegistryMaintainer {
     }
 
     /// Deletes dead letters that are older than their sink's retention.
-    async fn prune(&self, dispatchers: &[Arc<Dispatcher>]) -> Result<()> {
+    async fn prune(&self, dispatcher: &Dispatcher) -> Result<()> {
         for worker in self.dispatchers.workers.iter() {
             let Some(retention) = worker.options.retry.retention() else {
                 continue;
             };
             let retention = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
             let cutoff = DateTime::from_millis(self.cache.now().saturating_sub(retention));
-            for dispatcher in dispatchers {
-                if !dispatcher.routes.for_sink(&worker.name).is_empty() {
-                    prune_dead(&dispatcher.store, &worker.name, cutoff, SkipCause::Expired).await?;
-                }
+            if !dispatcher.routes.for_sink(&worker.name).is_empty() {
+                prune_dead(&dispatcher.store, &worker.name, cutoff, SkipCause::Expired).await?;
             }
         }
         Ok(())

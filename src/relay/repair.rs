@@ -5,32 +5,37 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep_until};
 
-use super::registry::RegistryCache;
-use crate::{model::clock::next_tick, store::StoreRef, telemetry::log::LogThrottle};
+use super::{operations::Operation, registry::RegistryCache};
+use crate::{model::clock::next_tick, store::StoreRef};
 
 /// The time between pages of rows that need no repair.
 const PAUSE: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(store: StoreRef, registry: Arc<RegistryCache>) {
+/// The same after a failure, which is reported until a whole pass succeeds.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+pub(super) async fn run(store: StoreRef, registry: Arc<RegistryCache>, operation: Operation) {
     tokio::select! {
         () = registry.wait_newer_format(store.collection()) => {}
-        () = repair_forever(&store) => {}
+        () = repair_forever(&store, &operation) => {}
     }
 }
 
-async fn repair_forever(store: &StoreRef) {
-    let (collection, mut log_throttle) = (store.name(), LogThrottle::default());
+async fn repair_forever(store: &StoreRef, operation: &Operation) {
     loop {
-        match store.schema().repair_index(PAUSE).await {
-            Ok(0) => {}
-            Ok(rows) => tracing::warn!(
-                outbox = collection,
+        let pause = if operation.is_failing() {
+            RETRY_PAUSE
+        } else {
+            PAUSE
+        };
+        let result = store.schema().repair_index(pause).await;
+        operation.set_error(result.as_ref().err());
+        if let Ok(rows @ 1..) = result {
+            tracing::warn!(
+                outbox = store.name(),
                 rows,
                 "repaired the index of deliveries"
-            ),
-            Err(error) => log_throttle.log_similar(&error.to_string(), |count| {
-                tracing::warn!(%error, count, "cannot verify the index of deliveries, retrying");
-            }),
+            );
         }
         sleep_until(next_tick(Instant::now(), PAUSE)).await;
     }

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{operations::Operations, worker::Worker};
 use crate::{
-    model::clock::ticker,
+    model::{clock::ticker, sink::IssueScope},
     store::registry::{ISSUE_TTL, Registry},
 };
 
@@ -41,6 +41,10 @@ impl Reporter {
     async fn report(&self, worker: &Worker) {
         let (sink, mut tick) = (&worker.name, ticker(CHECK_INTERVAL));
         let (mut stored, mut renew_at) = (Vec::new(), Instant::now());
+        let name = format!("storing the health report of sink {sink}");
+        let operation = self
+            .operations
+            .add_for_sink(name, sink, IssueScope::Maintenance(None));
         loop {
             tick.tick().await;
             let mut issues = worker.health_issues();
@@ -48,13 +52,11 @@ impl Reporter {
             if issues == stored && Instant::now() < renew_at {
                 continue;
             }
-            match self
-                .registry
-                .report_issues(sink, &self.instance, &issues)
-                .await
-            {
-                Ok(()) => (stored, renew_at) = (issues, Instant::now() + ISSUE_TTL / 3),
-                Err(error) => tracing::debug!(%error, "cannot store a health report"),
+            let report = self.registry.report_issues(sink, &self.instance, &issues);
+            let result = report.await;
+            operation.set_error(result.as_ref().err());
+            if result.is_ok() {
+                (stored, renew_at) = (issues, Instant::now() + ISSUE_TTL / 3);
             }
         }
     }

@@ -4,12 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep_until};
 
-use super::registry::RegistryCache;
+use super::{operations::Operation, registry::RegistryCache};
 use crate::{
     error::Result,
     model::{clock::next_tick, retention::Retention},
     store::{StoreRef, registry::RegistrySnapshot},
-    telemetry::log::LogThrottle,
 };
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,17 +18,14 @@ pub(super) struct Cleaner {
     pub(super) registry: Arc<RegistryCache>,
     /// This instance's setting. A restored backup can bring back a shorter one in the manifest.
     pub(super) configured: Option<Retention>,
+    pub(super) operation: Operation,
 }
 
 impl Cleaner {
     pub(super) async fn run(self, interval: Duration) {
-        let mut log_throttle = LogThrottle::default();
         loop {
-            if let Err(error) = self.delete_all().await {
-                log_throttle.log_similar(&error.to_string(), |count| {
-                    tracing::warn!(%error, count, "cannot delete expired rows, retrying");
-                });
-            }
+            let result = self.delete_all().await;
+            self.operation.set_error(result.as_ref().err());
             sleep_until(next_tick(Instant::now(), interval.max(MIN_INTERVAL))).await;
         }
     }

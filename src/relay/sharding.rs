@@ -7,7 +7,6 @@ use crate::{
     error::Error,
     model::{clock::ticker, sink::IssueScope},
     store::StoreRef,
-    telemetry::log::LogThrottle,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -18,20 +17,18 @@ pub(super) async fn monitor(store: StoreRef, sinks: Vec<Arc<SinkHandle>>, operat
     let ordered = ordered.map(|sink| &*sink.worker.name);
     let scope = IssueScope::Sharding(store.collection().to_owned());
     let name = format!("checking the sharding of {}", store.name());
-    let operation = operations.add_for(name, &sinks, scope);
-    let (mut tick, mut log_throttle) = (ticker(CHECK_INTERVAL), LogThrottle::default());
+    let verdict = operations.add_for(name.clone(), &sinks, scope);
+    let requests = operations.add_for(name, &sinks, IssueScope::Auxiliary);
+    let mut tick = ticker(CHECK_INTERVAL);
     loop {
         tick.tick().await;
-        let problem = store.schema().check_sharding(ordered).await.err();
-        if let Some(error) = &problem {
-            log_throttle.log_similar(&error.to_string(), |count| {
-                tracing::error!(%error, count, "sharding check failed");
-            });
-            // Keep the last result during an outage, which other tasks report.
-            if !matches!(error, Error::Unsupported { .. }) {
-                continue;
+        match store.schema().check_sharding(ordered).await.err() {
+            problem @ (None | Some(Error::Unsupported { .. })) => {
+                verdict.set_error(problem.as_ref());
+                requests.set_error(None);
             }
+            // Keep the last verdict.
+            Some(error) => requests.set_error(Some(&error)),
         }
-        operation.set_error(problem.as_ref());
     }
 }

@@ -17,18 +17,19 @@ use futures::{
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::operations::{Operation, Operations};
 use crate::{
     error::Result,
     model::{
         clock::millis,
         lock::lock,
         row::now_millis,
+        sink::IssueScope,
         stats::{Counts, MINUTE_MS, WINDOW_MINUTES, minute_of},
     },
     routing::message::Message,
     sink::Outcome,
     store::{DatabaseRef, stats::SinkMinute},
-    telemetry::log::LogThrottle,
 };
 
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
@@ -111,17 +112,21 @@ pub(crate) struct StatsWriter {
     /// Distinguishes the documents of this writer, so that it is the only one to update them.
     instance: ObjectId,
     is_prepared: bool,
-    log_throttle: LogThrottle,
+    operation: Operation,
 }
 
 impl StatsWriter {
-    pub(crate) fn new(database: &DatabaseRef, collector: StatsCollector) -> Self {
+    pub(crate) fn new(
+        database: &DatabaseRef,
+        collector: StatsCollector,
+        operations: &Operations,
+    ) -> Self {
         Self {
             collector,
             database: database.clone(),
             instance: ObjectId::new(),
             is_prepared: false,
-            log_throttle: LogThrottle::default(),
+            operation: operations.add_for_all("storing statistics".into(), IssueScope::Auxiliary),
         }
     }
 
@@ -149,18 +154,12 @@ impl StatsWriter {
 
     async fn flush(&mut self) {
         match self.write_changes().await {
-            Ok(()) => {}
             Err(error) if error.is_unauthorized() => {
-                self.log_throttle.log("unauthorized", |count| {
-                    tracing::warn!(
-                        count,
-                        "the console's charts omit this instance; grant it insert, update and \
-                         createIndex on outbox_stats"
-                    );
-                });
+                let advice =
+                    "; the console's charts need insert, update and createIndex on outbox_stats";
+                self.operation.fail(&error, advice);
             }
-            // Debug level, because the delivery tasks report database outages.
-            Err(error) => tracing::debug!(%error, "failed to write delivery statistics"),
+            result => self.operation.set_error(result.as_ref().err()),
         }
     }
 

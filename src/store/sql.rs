@@ -33,6 +33,8 @@ mod numbering;
 mod ordered;
 mod pool;
 #[cfg(feature = "sidecar")]
+mod publication;
+#[cfg(feature = "sidecar")]
 mod rebuild;
 mod renamed;
 mod renewals;
@@ -43,6 +45,7 @@ mod session;
 mod settings;
 mod table;
 mod tail;
+mod text;
 mod update;
 mod writer;
 #[cfg(feature = "sidecar")]

@@ -36,6 +36,7 @@ mod patterns;
 mod payloads;
 mod privileges;
 mod quickstart;
+mod refusals;
 mod registry;
 mod restored;
 mod rolling;

@@ -4,10 +4,10 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 use sqlx::{Executor, Pool, mysql::MySqlPoolOptions, postgres::PgPoolOptions};
-use test_support::{sql::Engine, store_test};
+use test_support::{Reply, sql::Engine, store_test};
 use toa_outbox::{Cancellation, Component, Event, RowId, Settings, SqlDatabase, SqlOutbox};
 
-use crate::fixture::{Fixture, count, engine, wait_count};
+use crate::fixture::{Fixture, count, engine, fresh_database, wait_count};
 
 const TEXT: &str = "Привет🙂";
 
@@ -109,4 +109,50 @@ async fn session_charset_does_not_alter_events() {
         }
     });
     futures::future::join_all(runs).await;
+}
+
+#[store_test(postgres, mysql)]
+#[tokio::test]
+async fn latin1_database_stores_any_error() {
+    let database = fresh_database().await;
+    let name = &database.name;
+    if engine() == Engine::Postgres {
+        // The pool is lazy, so the database has no connections yet.
+        let admin = fresh_database().await;
+        admin.execute(&format!("DROP DATABASE {name}")).await;
+        let create =
+            format!("CREATE DATABASE {name} ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0");
+        admin.execute(&create).await;
+    }
+    let mut fixture = Fixture::with_database(database).await;
+    fixture.config += "capture_response = true\n";
+    fixture.run(&["init"]).await;
+    if engine() == Engine::MySql {
+        let alter = "ALTER TABLE outbox MODIFY delivery mediumtext CHARACTER SET latin1; \
+                     ALTER TABLE outbox_deliveries MODIFY error text CHARACTER SET latin1; \
+                     ALTER TABLE outbox_meta MODIFY body longtext CHARACTER SET latin1 NOT NULL";
+        fixture.database.execute(alter).await;
+    }
+    fixture
+        .hook
+        .respond_with(|request| match request.header("toa-row") {
+            "rejected" => Reply::body(422, format!("{TEXT}\0")),
+            _ => Reply::body(500, TEXT),
+        });
+    fixture.insert("rejected").await;
+    let _sidecar = fixture.start();
+    fixture.wait_listed("--state dead", &["rejected"]).await;
+    fixture.insert("failing").await;
+    fixture.wait_listed("--state retrying", &["failing"]).await;
+    fixture
+        .run(&["sinks", "pause", "hook", "--reason", TEXT])
+        .await;
+
+    let status = fixture.run(&["status"]).await.stdout;
+    assert!(status.contains(&format!("paused: {TEXT}")), "{status}");
+    assert!(!status.contains("\\u"), "{status}");
+    let row = fixture.run(&["show", "rejected"]).await.stdout;
+    assert!(row.contains("response: Привет"), "{row}");
+    // Compares the index of deliveries with the rows.
+    fixture.run(&["check"]).await;
 }

@@ -71,7 +71,7 @@ async fn locked_registry_does_not_exhaust_the_server() {
     let mut fixture = Fixture::new().await;
     let (relays, user) = start_two_relays(&mut fixture).await;
     let lock = lock_table(&fixture, "outbox_meta").await;
-    watch_stall(&fixture, &relays, &user, "registry refresh failed").await;
+    watch_stall(&fixture, &relays, &user, "refreshing the registry failed").await;
     drop(lock);
     fixture.insert("after").await;
     fixture.wait_drained().await;
@@ -92,7 +92,7 @@ async fn locked_outbox_does_not_stop_another() {
     let sidecar = fixture.start_with(&[("MAX_CONNECTIONS", "2")]);
     fixture.wait_received("hook", "first").await;
     let _lock = lock_table(&fixture, "outbox").await;
-    sidecar.wait_for_log("polling the outbox failed").await;
+    sidecar.wait_for_log(".outbox failed, retrying").await;
     insert("second").await;
     fixture.wait_received("hook", "second").await;
 }

@@ -203,3 +203,43 @@ async fn check_fails_on_taken_port_unless_a_relay_has_it() {
     wait_page(&sidecar, "/livez", 200, "").await;
     fixture.run(&["check", "--listen", &address]).await;
 }
+
+#[store_test(postgres)]
+#[tokio::test]
+async fn unusable_replica_identity_fails_check() {
+    let fixture = Fixture::new().await;
+    fixture.run(&["init", "--ordered"]).await;
+    let set_identity = async |table: &str, identity: &str| {
+        let sql = format!("ALTER TABLE {table} REPLICA IDENTITY {identity}");
+        fixture.database.execute(&sql).await;
+    };
+    fixture
+        .database
+        .execute("CREATE PUBLICATION everything FOR ALL TABLES")
+        .await;
+    fixture.run(&["check"]).await;
+    for table in ["outbox", "outbox_deliveries", "outbox_keys", "outbox_meta"] {
+        set_identity(table, "NOTHING").await;
+        let remedy = format!("ALTER TABLE \"{table}\" REPLICA IDENTITY DEFAULT");
+        fixture.assert_fails(&["check"], &remedy).await;
+        set_identity(table, "DEFAULT").await;
+    }
+
+    // The generated columns are then part of the identity, but not published.
+    set_identity("outbox", "FULL").await;
+    fixture
+        .assert_fails(&["check"], "REPLICA IDENTITY DEFAULT")
+        .await;
+    fixture.insert("pot").await;
+    let _sidecar = fixture.start();
+    eventually(TIMEOUT, "the database is the likely cause", async || {
+        let status = fixture.run(&["status"]).await.stdout;
+        let is_blamed = |line: &str| line.contains("  database  ");
+        let is_shown = status.lines().any(is_blamed) && status.contains("REPLICA IDENTITY DEFAULT");
+        is_shown.then_some(()).ok_or(status)
+    })
+    .await;
+    set_identity("outbox", "DEFAULT").await;
+    fixture.wait_drained().await;
+    wait_state(&fixture, "hook", Some("outbox"), "healthy").await;
+}

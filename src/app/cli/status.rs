@@ -198,6 +198,7 @@ const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [
     ("SINCE", |failure| or_dash(failure.reason.since)),
     ("LIKELY CAUSE", |failure| match failure.likely_cause {
         LikelyCause::Paused => "paused".into(),
+        LikelyCause::Database => "database".into(),
         LikelyCause::Destination => "destination".into(),
         LikelyCause::Message => "message".into(),
         LikelyCause::Unknown => "-".into(),

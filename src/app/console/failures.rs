@@ -59,6 +59,9 @@ fn cells(group: &FailureSummary, session: &Session) -> Vec<Markup> {
             LikelyCause::Paused => {
                 html! { strong { "Paused" } br; small { "waiting to be resumed" } }
             }
+            LikelyCause::Database => {
+                html! { strong { "Database" } br; small { "failing the relay's requests" } }
+            }
             LikelyCause::Destination => {
                 html! { strong { "Destination" } br; small { "not accepting messages" } }
             }

@@ -16,7 +16,7 @@ use crate::{
     },
     error::{BoxError, Error, Result},
     model::sink::Order,
-    relay::{registry::startup::Activation, stats::StatsWriter},
+    relay::{operations::Operations, registry::startup::Activation, stats::StatsWriter},
     routing::{message::Message, routes::Routes},
     sink::BatchError,
     store::{
@@ -178,7 +178,7 @@ impl Builder<Database> {
         routes: Routes,
     ) -> Result<(Arc<Routes>, Mode)> {
         let workers = self.build_workers(&routes)?;
-        let stats = StatsWriter::new(database, workers.stats.clone());
+        let stats = StatsWriter::new(database, workers.stats.clone(), &Operations::default());
         let (workers, _shutdown_guard) = workers.detach();
         if let Some(worker) = workers.iter().find(|it| it.options.order != Order::None) {
             let reason = format!(

@@ -212,6 +212,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
         timer: Arc::default(),
         sinks: Vec::new(),
         operation: Default::default(),
+        rejections: Default::default(),
     };
     let drained = CancellationToken::new();
     let task = tokio::spawn(completer.run(receiver, drained.clone()));

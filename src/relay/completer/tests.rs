@@ -46,6 +46,7 @@ async fn completer(
         timer: Arc::default(),
         sinks: Vec::new(),
         operation: Default::default(),
+        rejections: Default::default(),
     };
     (completer, in_flight)
 }

@@ -16,7 +16,10 @@ use tokio_util::sync::CancellationToken;
 use super::{LaneSubscriber, Revocation, SinkLanes, Subscriptions, UnhealthySinks};
 use crate::{
     membership::{self, Epoch, Input, Output, Ownership, Protocol, Route, Routes, Timing},
-    model::clock::{BootInstant, ClockSample, LeaseDeadline, SharedDeadline},
+    model::{
+        clock::{BootInstant, ClockSample, LeaseDeadline, SharedDeadline},
+        sink::IssueScope,
+    },
     relay::operations::Operations,
     routing::routes::RouteSet,
     store::{
@@ -76,9 +79,10 @@ impl GroupMember {
         let timing = Timing::new(shared.heartbeat);
         let sample = ClockSample::now();
         let database = shared.database.clone();
+        let name = format!("maintaining the lease of sink {sink}");
         let operation = shared
             .operations
-            .add(format!("maintaining the lease of sink {sink}"));
+            .add_for_sink(name, &sink, IssueScope::Coordination);
         Self {
             protocol: Protocol::new(&shared.instance, Routes::default(), timing, sample.now),
             timing,

@@ -21,7 +21,6 @@ use crate::{
         RoutedRows, StoreRef,
         registry::{Gap, PROPAGATION_DELAY, RegistrySnapshot},
     },
-    telemetry::log::LogThrottle,
 };
 
 pub(in crate::relay) struct GapKeeper {
@@ -37,17 +36,12 @@ type Searches = HashMap<String, (Gap, Instant)>;
 impl GapKeeper {
     /// Runs after every refresh of the registry. Sends no request unless there is a gap.
     pub(in crate::relay) async fn run(self) {
-        let (mut searches, mut log_throttle) = (Searches::new(), LogThrottle::default());
+        let mut searches = Searches::new();
         let mut snapshots = self.cache.snapshot.subscribe();
         snapshots.mark_changed();
         while snapshots.changed().await.is_ok() {
             let result = self.run_once(&self.cache.snapshot(), &mut searches).await;
             self.operation.set_error(result.as_ref().err());
-            if let Err(error) = result {
-                log_throttle.log_similar(&error.to_string(), |count| {
-                    tracing::warn!(%error, count, "cannot update the rows of an expired sink, retrying");
-                });
-            }
         }
     }
 

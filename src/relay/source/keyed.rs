@@ -340,9 +340,8 @@ impl KeyedDelivery {
             let result = lookup.run(&self.dispatcher, sink).await;
             drop(turn);
             self.lookups.set_error(result.as_ref().err());
-            match result {
-                Ok(result) => break result,
-                Err(error) => tracing::warn!(sink, %error, "looking up keys failed, retrying"),
+            if let Ok(result) = result {
+                break result;
             }
             sleep(backoff.next().unwrap_or_default()).await;
         };
@@ -375,9 +374,6 @@ impl KeyedDelivery {
             let scan = async {
                 let result = self.scan().await;
                 self.scans.set_error(result.as_ref().err());
-                if let Err(error) = &result {
-                    tracing::warn!(%error, "scanning for waiting keys failed, retrying");
-                }
                 let is_done = result.unwrap_or(false);
                 sleep(interval * if is_done { SCAN_INTERVALS } else { 1 }).await;
             };

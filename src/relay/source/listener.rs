@@ -20,7 +20,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::super::{Dispatchers, dispatcher::Dispatcher, in_flight::Source};
+use super::super::{Dispatchers, dispatcher::Dispatcher, in_flight::Source, operations::Operation};
 use crate::{
     error::Result,
     model::lock::lock,
@@ -29,10 +29,7 @@ use crate::{
         change_stream::{ChangeSource, InsertEvent, has_passed},
         feed::Collections,
     },
-    telemetry::{
-        log::LogThrottle,
-        metrics::{self, Counter},
-    },
+    telemetry::metrics::{self, Counter},
 };
 
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,7 +48,7 @@ pub(crate) struct ChangeListener {
     pub(crate) discovery: Arc<Notify>,
     /// Whether to watch unattached outboxes too.
     pub(crate) all_outboxes: bool,
-    pub(crate) log_throttle: LogThrottle,
+    pub(crate) operation: Operation,
 }
 
 impl ChangeListener {
@@ -65,6 +62,7 @@ impl ChangeListener {
         self.assigned.mark_unchanged();
         let lanes = self.lanes();
         if lanes.is_empty() {
+            self.operation.set_error(None);
             // Use a timeout, because renewing an expired lease sends no notification.
             if let Ok(Err(_)) = tokio::time::timeout(REOPEN_INTERVAL, self.assigned.changed()).await
             {
@@ -80,13 +78,7 @@ impl ChangeListener {
         let result = self.listen(&lanes).await;
         drop(guard);
         if let Err(error) = result {
-            self.log_throttle.log_similar(&error.to_string(), |count| {
-                tracing::warn!(
-                    %error,
-                    count,
-                    "change stream failed, reopening; polling covers the gap"
-                );
-            });
+            self.operation.fail(&error, "; polling covers the gap");
             metrics::record_reopen();
             tokio::time::sleep_until(reopen_at).await;
         }
@@ -119,7 +111,7 @@ impl ChangeListener {
         // The pumps find the rows committed before the stream opened.
         self.dispatchers.progress.mark_caught_up();
         self.wake_pumps();
-        let mut fences = FenceTracker::default();
+        let (mut fences, mut is_first) = (FenceTracker::default(), true);
         loop {
             fences.refresh(&*self.source, &self.dispatchers).await?;
             let started = Instant::now();
@@ -129,6 +121,9 @@ impl ChangeListener {
                 _ = self.assigned.changed() => return Ok(()),
                 event = stream.next() => event?,
             };
+            if std::mem::take(&mut is_first) {
+                self.operation.set_error(None);
+            }
             match event.as_deref().and_then(InsertEvent::cluster_time) {
                 Some(commit_time) => self.dispatchers.progress.set_position(Some(commit_time)),
                 None if self.dispatchers.progress.mark_caught_up() => self.wake_pumps(),
@@ -350,7 +345,7 @@ mod tests {
             assigned,
             discovery: Arc::default(),
             all_outboxes: true,
-            log_throttle: LogThrottle::default(),
+            operation: Operation::default(),
         };
         let result = tokio::time::timeout(REOPEN_INTERVAL * 2, listener.run_once()).await;
         assert!(result.is_ok());

@@ -58,6 +58,7 @@ pub(in crate::relay) struct OrderedStream {
     order: OrderOptions,
     cursors: Arc<dyn CursorStore>,
     operation: Operation,
+    saves: Operation,
 }
 
 #[derive(Debug)]
@@ -97,6 +98,11 @@ impl OrderedStream {
             sink: sink.clone(),
             order: sink.worker.options.cursor()?,
             cursors: dispatcher.store.cursor(&sink.worker.name),
+            saves: operations.add_for(
+                format!("saving the cursor of sink {}", sink.worker.name),
+                [sink],
+                IssueScope::Results(dispatcher.store.collection().to_owned()),
+            ),
             operation: operations.add_for(
                 format!("following {}", dispatcher.store.name()),
                 [sink],
@@ -111,7 +117,7 @@ impl OrderedStream {
         let mut log_throttle = LogThrottle::default();
         // Every instance snapshots, because retention could delete rows before an owner is chosen.
         if let Some(Err(reason)) = stop.run_until_cancelled(self.snapshot()).await {
-            self.log_stop(&reason, &mut log_throttle);
+            self.report_stop(&reason, &mut log_throttle);
         }
         while !stop.is_cancelled() {
             match lanes.lanes().cursor_lease() {
@@ -122,10 +128,7 @@ impl OrderedStream {
                         stop: &stop,
                     };
                     if let Err(reason) = owner.run(&mut log_throttle).await {
-                        self.log_stop(&reason, &mut log_throttle);
-                        if let StopReason::Failed(error) = reason {
-                            self.operation.set_error(Some(&error));
-                        }
+                        self.report_stop(&reason, &mut log_throttle);
                     }
                 }
                 None => {
@@ -187,12 +190,12 @@ impl OrderedStream {
         metrics::set_cursor_lag(self.routes().component(), self.driver().name(), age);
     }
 
-    fn log_stop(&self, stop_reason: &StopReason, log_throttle: &mut LogThrottle) {
+    fn report_stop(&self, stop_reason: &StopReason, log_throttle: &mut LogThrottle) {
         let message = match stop_reason {
             StopReason::Cancelled => return,
             StopReason::Superseded => "another instance took over the cursor".to_owned(),
             StopReason::HistoryLost(reason) => reason.clone(),
-            StopReason::Failed(error) => error.to_string(),
+            StopReason::Failed(error) => return self.operation.set_error(Some(error)),
         };
         let (collection, sink) = (self.dispatcher.store.name(), self.driver().name());
         log_throttle.log_similar(&message, |count| {

@@ -170,14 +170,8 @@ impl Pump {
     async fn poll(&mut self, kind: PollKind) -> Option<u64> {
         let started = Instant::now();
         let result = self.try_poll(kind).await;
-        match &result {
-            Ok(0) => {}
-            Ok(rows) => {
-                tracing::debug!(rows, sink = self.sink.as_deref(), took = ?started.elapsed(), "polled due rows");
-            }
-            Err(error) => {
-                tracing::warn!(%error, "polling the outbox failed, retrying at the next interval");
-            }
+        if let Ok(rows @ 1..) = result {
+            tracing::debug!(rows, sink = self.sink.as_deref(), took = ?started.elapsed(), "polled due rows");
         }
         self.operation.set_error(result.as_ref().err());
         self.operation.expect_within(self.dispatcher.interval);

@@ -1,6 +1,6 @@
 //! Bounded counts of unfinished rows.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use async_trait::async_trait;
 
@@ -8,6 +8,7 @@ use super::{
     NO_PARAMS, Params, Record, Table,
     row::{self, DEAD, NEW, PARTIAL, Projection, column},
     scan::Scan,
+    text,
 };
 use crate::{
     error::Result,
@@ -144,7 +145,7 @@ impl Backlog for Table {
                         .filter_map(|it| it.text(2).map(|_| it.int(0))),
                 );
                 let errors = records.iter().filter_map(|it| it.text(2));
-                stats.error = stats.error.max(errors.max().map(str::to_owned));
+                stats.error = stats.error.max(errors.max().map(text::decode));
             }
             let ids: HashSet<i64> = candidates.iter().map(|(_, id)| *id).collect();
             stats.rows = max.min(ids.len() as u64);
@@ -182,6 +183,8 @@ impl Backlog for Table {
         partitions: &[&str],
         max: u64,
     ) -> Result<Vec<(String, u64)>> {
+        let names =
+            HashMap::<_, _>::from_iter(partitions.iter().map(|&it| (text::encode_key(it), it)));
         let mut params = Params::default();
         let sql = format!(
             "SELECT unroutable, count(DISTINCT row_id) FROM (SELECT unroutable, row_id FROM {} \
@@ -189,7 +192,7 @@ impl Backlog for Table {
              ORDER BY unroutable, row_id LIMIT {max}) entries GROUP BY unroutable",
             self.dialect().indexed(&self.deliveries(), "unroutable"),
             params.bind(sink),
-            params.bind_all(partitions),
+            params.bind_all(names.keys()),
             self.is_live(),
         );
         let groups = self
@@ -197,7 +200,7 @@ impl Backlog for Table {
             .await?;
         let groups = groups.iter();
         Ok(groups
-            .filter_map(|it| Some((it.text(0)?.to_owned(), it.count(1))))
+            .filter_map(|it| Some(((*names.get(it.text(0)?)?).to_owned(), it.count(1))))
             .collect())
     }
 

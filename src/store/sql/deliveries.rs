@@ -8,6 +8,7 @@
 //! - A missing or wrong entry hides a delivery, so relays keep looking for those, and repair them.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeSet, HashMap},
     time::Duration,
 };
@@ -20,6 +21,7 @@ use super::{
     scan::Rows,
     schema::DELIVERY_COLUMNS,
     session::Session,
+    text,
 };
 use crate::{
     error::Result,
@@ -39,7 +41,7 @@ const INSERT_SIZE: usize = 1000;
 /// The condition that a row has entries. A finished one does only if a message was unroutable.
 const HAS_ENTRIES: &str = "delivery IS NOT NULL AND (state + 0 < 3 OR delivery LIKE '%partition%')";
 
-/// The columns after `row_id`.
+/// The columns after `row_id`, as they are [stored](text).
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Entry<'a> {
     sink: &'a str,
@@ -48,33 +50,35 @@ struct Entry<'a> {
     dead_at: Option<i64>,
     replays: i64,
     attempts: i64,
-    error: Option<&'a str>,
+    error: Option<Cow<'a, str>>,
     key: Option<&'a str>,
     seq: Option<i64>,
-    unroutable: Option<&'a str>,
+    unroutable: Option<String>,
 }
 
 impl<'a> Entry<'a> {
     /// Returns the entries of the row in `record`, if its state is `row`.
     fn derive(record: &'a Record, row: &'a RowState) -> Vec<Self> {
-        let entry = |route: &'a RouteId, attempt: Attempt, error, due: Option<i64>| {
-            let is_in_sequence = due.is_some() && attempt.replays == 0 && row.not_before.is_none();
-            let sequence = record.text(column::KEY).zip(record.int_opt(column::SEQ));
-            let (key, seq) = sequence.filter(|_| is_in_sequence).unzip();
-            let dead = row.dead.iter().find(|dead| dead.route == *route);
-            Self {
-                sink: &route.sink,
-                label: &route.label,
-                due,
-                dead_at: dead.map(|it| it.at.0),
-                replays: attempt.replays.into(),
-                attempts: attempt.attempts.into(),
-                error,
-                key,
-                seq,
-                unroutable: None,
-            }
-        };
+        let entry =
+            |route: &'a RouteId, attempt: Attempt, error: Option<&'a str>, due: Option<i64>| {
+                let is_in_sequence =
+                    due.is_some() && attempt.replays == 0 && row.not_before.is_none();
+                let sequence = record.text(column::KEY).zip(record.int_opt(column::SEQ));
+                let (key, seq) = sequence.filter(|_| is_in_sequence).unzip();
+                let dead = row.dead.iter().find(|dead| dead.route == *route);
+                Self {
+                    sink: &route.sink,
+                    label: &route.label,
+                    due,
+                    dead_at: dead.map(|it| it.at.0),
+                    replays: attempt.replays.into(),
+                    attempts: attempt.attempts.into(),
+                    error: error.map(text::encode),
+                    key,
+                    seq,
+                    unroutable: None,
+                }
+            };
         let outstanding = row.deliveries.as_deref().unwrap_or_default();
         // A route is both outstanding and dead if it was orphaned while the row was scheduled.
         let dead = row.dead.iter();
@@ -91,7 +95,7 @@ impl<'a> Entry<'a> {
         let unroutable = skipped.filter(|it| it.partition.is_some()).map(|it| Self {
             sink: &it.route.sink,
             label: &it.route.label,
-            unroutable: it.partition.as_deref(),
+            unroutable: it.partition.as_deref().map(text::encode_key),
             ..Self::default()
         });
         outstanding.chain(dead).chain(unroutable).collect()
@@ -106,10 +110,10 @@ impl<'a> Entry<'a> {
             dead_at: record.int_opt(4),
             replays: record.int(5),
             attempts: record.int(6),
-            error: record.text(7),
+            error: record.text(7).map(Cow::from),
             key: record.text(8),
             seq: record.int_opt(9),
-            unroutable: record.text(10),
+            unroutable: record.text(10).map(str::to_owned),
         }
     }
 
@@ -122,10 +126,10 @@ impl<'a> Entry<'a> {
             or_null(self.dead_at),
             self.replays.to_string(),
             self.attempts.to_string(),
-            params.bind_opt(self.error),
+            params.bind_opt(self.error.as_deref()),
             params.bind_opt(self.key),
             or_null(self.seq),
-            params.bind_opt(self.unroutable),
+            params.bind_opt(self.unroutable.as_deref()),
         ];
         format!("({})", columns.join(", "))
     }

@@ -186,11 +186,12 @@ impl Inspector for Table {
                 if !seen.insert((is_dead, text(0), text(5))) {
                     continue;
                 }
+                let error = super::text::decode(&text(1));
                 let dead_at = record.int_opt(3).map(Date);
                 failures.push(FailureStats {
                     sink: text(0),
-                    error: text(1),
-                    cause: cause::of(&text(1)),
+                    cause: cause::of(&error),
+                    error,
                     is_dead,
                     deliveries: 1,
                     was_attempted: record.int(2) > 0,

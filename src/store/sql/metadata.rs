@@ -14,6 +14,7 @@ use super::{
     renewals::{Renewal, Renewals},
     schema::META,
     session::Session,
+    text,
     update::MAX_RETRIES,
 };
 #[cfg(feature = "sidecar")]
@@ -181,7 +182,7 @@ impl SqlDatabase {
             }
             let is_renewal = (old.as_ref().zip(new.as_ref()))
                 .is_some_and(|(old, new)| self.renewals.accepts(old, new));
-            let body = new.map(|it| Bson::from(it).into_canonical_extjson().to_string());
+            let body = new.map(|it| text::to_json(&Bson::from(it).into_canonical_extjson()));
             let sql = match (self.file(), stored, body) {
                 (Some(file), Some(stored), Some(renewed)) if is_renewal => {
                     let renewal = Renewal { stored, renewed };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bson::{Bson, Document, RawDocumentBuf, doc};
 
-use super::{Dialect, Record, metadata::parse_document};
+use super::{Dialect, Record, metadata::parse_document, text};
 use crate::{
     model::{
         canonical,
@@ -333,7 +333,7 @@ pub(super) fn encode_state(
     };
     (
         state,
-        Bson::from(delivery).into_relaxed_extjson().to_string(),
+        text::to_json(&Bson::from(delivery).into_relaxed_extjson()),
     )
 }
 

@@ -693,6 +693,7 @@ impl Schema for Table {
         }
         if is_complete {
             drift.extend(self.derived_drift().await?);
+            drift.extend(self.publication_drift().await?);
         }
         Ok(drift)
     }

@@ -81,7 +81,7 @@ async fn running_relay_marks_no_row_under_unsupported_shard_key() {
 
     let later = fixture.insert("pots", 1).await;
     fixture.wait_received(UNORDERED.name, &later).await;
-    let line = sidecar.wait_for_log("row update failed").await;
+    let line = sidecar.wait_for_log("recording results in").await;
     assert!(line.contains("shard key"), "{line}");
     assert_eq!(unpublished().await, 1);
     eventually(TIMEOUT, "/readyz names the shard key", async || {

@@ -5,7 +5,7 @@ use test_support::{Mongo, ReplicaSet, Sidecar, TIMEOUT, eventually, servers, sta
 
 use crate::sidecar::fixture::{Fixture, row};
 
-const STREAM_FAILED: &str = "change stream failed, reopening";
+const STREAM_FAILED: &str = "reading the change stream failed";
 
 #[tokio::test]
 #[ignore = "starts its own servers"]

@@ -327,7 +327,7 @@ async fn revoked_privilege_fails_readiness_and_completes_no_row() {
         })
         .await;
         if collection == "outbox_sinks" {
-            sidecar.wait_for_log("cannot record deliveries").await;
+            sidecar.wait_for_log("recording results in").await;
         }
         // A lease outlives the privilege to renew it, so that row may still be completed.
         if collection != "outbox_members" {

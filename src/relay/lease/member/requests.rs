@@ -26,6 +26,8 @@ pub(super) struct RequestRunner {
     in_flight: FuturesUnordered<BoxFuture<'static, FinishedRequest>>,
     /// When the last successful reply arrived.
     last_reply: BootInstant,
+    /// When a write last succeeded. Other replies do not show that writes are possible.
+    last_write: BootInstant,
     /// Until this time, requests fail without being sent.
     muted_until: BootInstant,
     operation: Operation,
@@ -51,6 +53,7 @@ impl RequestRunner {
             timing,
             in_flight: FuturesUnordered::new(),
             last_reply: now,
+            last_write: now,
             muted_until: now,
             operation,
         }
@@ -91,16 +94,19 @@ impl RequestRunner {
         log.on_response(&finished.request, &finished.outcome);
         let now = BootInstant::now();
         match &finished.outcome {
-            Ok(_) => {
-                self.last_reply = now;
+            Ok(Response::Written(_)) => {
+                (self.last_reply, self.last_write) = (now, now);
                 self.operation.set_error(None);
             }
+            Ok(_) => self.last_reply = now,
             Err(RequestError::NotSent) => {}
-            Err(error) if now.duration_since(self.last_reply) > self.timing.lease => {
+            Err(error) if now.duration_since(self.last_write) > self.timing.lease => {
                 let name = self.database.metadata_name(COLLECTION);
                 let failure = Error::store("maintaining the lease", name, error.to_string());
                 self.operation.set_error(Some(&failure));
-                if matches!(error, RequestError::Unacknowledged(_)) {
+                if matches!(error, RequestError::Unacknowledged(_))
+                    && now.duration_since(self.last_reply) > self.timing.lease
+                {
                     self.muted_until = now + self.timing.lease + self.timing.heartbeat;
                     log.on_muted();
                 }

@@ -127,14 +127,15 @@ impl Checkpoint {
         last_save.has_failure &= !has_row;
         let (row, token) = (this.row.as_ref(), this.token.as_ref());
         let mut backoff = retry_delays();
+        let saves = &owner.stream.saves;
         loop {
-            match owner.stream.cursors.save(cursor, row, token).await {
-                Ok(saved) => return check_saved(saved),
-                Err(error) => {
-                    tracing::warn!(%error, "cannot save the cursor of an ordered sink, retrying");
-                }
+            let result = owner.stream.cursors.save(cursor, row, token).await;
+            saves.set_error(result.as_ref().err());
+            if let Ok(saved) = result {
+                return check_saved(saved);
             }
-            owner.check_lease()?;
+            // From then on, the cursor is the next owner's to save.
+            owner.check_lease().inspect_err(|_| saves.set_error(None))?;
             sleep(backoff.next().unwrap_or_default()).await;
         }
     }
