@@ -196,6 +196,10 @@ impl Route {
 }
 
 /// What a route makes of a row.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "it is never stored, and a box would cost an allocation per message"
+)]
 pub(crate) enum Rendering {
     Message(Message),
     /// The label's condition is false, or the route carries other events.
