@@ -71,6 +71,10 @@ async fn init_repairs_a_restore_that_raced_with_relays_and_writers() {
     let both = "outbox_meta WHERE name LIKE '%collection%' AND body LIKE '%pots.a%' AND body LIKE '%pots.b%'";
     assert_eq!(count(database, both).await, 1);
     assert_eq!(count(database, "outbox_keys WHERE seq = 5").await, 1);
+    assert_eq!(
+        count(database, "pg_constraint WHERE contype = 'f'").await,
+        1
+    );
     emit(&fixture, "after", "a").await;
     assert_eq!(count(database, "outbox").await, 7);
 

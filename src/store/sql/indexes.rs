@@ -254,6 +254,14 @@ impl SqlDatabase {
                 format!("CREATE {unique}INDEX {name} ON {quoted} {definition}")
             };
             session.script(&sql).await?;
+            // No foreign key can have referred to the outbox without its primary key.
+            if self.dialect == Dialect::Postgres && index.columns == "id" {
+                let sql = format!(
+                    "ALTER TABLE {table}_deliveries ADD FOREIGN KEY (row_id) \
+                     REFERENCES {quoted} (id) ON DELETE CASCADE NOT VALID"
+                );
+                session.script(&sql).await?;
+            }
         }
         Ok(())
     }
