@@ -89,7 +89,7 @@ pub use mongo::init;
 pub(crate) use renamed::RenamedOutbox;
 #[cfg(feature = "sidecar")]
 pub(crate) use schema::{DdlOptions, InitOptions};
-pub(crate) use schema::{FinishedRows, Schema};
+pub(crate) use schema::{FinishedRows, Hazard, Schema};
 pub(crate) use state::{
     Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error,
 };

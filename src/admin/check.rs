@@ -138,12 +138,14 @@ impl Inspection {
         outbox: &OutboxHandle,
     ) -> OutboxProbe {
         let store = &outbox.store;
+        let mut observed = self.observed.outboxes.iter();
         let mut probe = OutboxProbe {
             name: store.name(),
             collection: outbox.name().to_owned(),
             wording: database.wording(),
             ordered_across_shards: None,
             drift: Vec::new(),
+            is_at_risk: observed.any(|it| it.collection == outbox.name() && !it.hazards.is_empty()),
             writers: None,
             postdated: None,
             unreadable: None,

@@ -237,6 +237,10 @@ async fn observe_outbox(
         Ok(sources) => observed.detached_sources = sources,
         Err(error) => observed.error = observed.error.or(Some(error.to_string())),
     }
+    match outbox.store.schema().hazards().await {
+        Ok(hazards) => observed.hazards = hazards,
+        Err(error) => observed.error = observed.error.or(Some(error.to_string())),
+    }
     let sinks = records.into_iter().zip(counts);
     let sinks = sinks.map(|(sink, counts)| SinkStatus::new(sink, membership, registry, counts));
     (observed, sinks.collect())

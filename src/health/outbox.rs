@@ -3,9 +3,12 @@
 use std::collections::HashMap;
 
 use super::{Observations, Report, error, warning};
-use crate::model::{
-    issue::{Issue, IssueKind, Severity},
-    route::RouteId,
+use crate::{
+    model::{
+        issue::{Issue, IssueKind, Severity},
+        route::RouteId,
+    },
+    store::Hazard,
 };
 
 #[derive(Default)]
@@ -25,6 +28,7 @@ pub(crate) struct ObservedOutbox {
     pub(crate) is_unadopted: bool,
     /// The tables that have lost the trigger that copies their inserts to it.
     pub(crate) detached_sources: Vec<String>,
+    pub(crate) hazards: Vec<Hazard>,
 }
 
 pub(super) fn assess(observed: &Observations, report: &mut Report) {
@@ -57,6 +61,12 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
             report.add(Issue {
                 collection: Some(name.clone()),
                 ..error(IssueKind::SourceDetached, name, cause, remedy)
+            });
+        }
+        for Hazard { cause, remedy } in &outbox.hazards {
+            report.add(Issue {
+                collection: Some(name.clone()),
+                ..error(IssueKind::RowsAtRisk, name, cause, remedy)
             });
         }
         if let Some(cause) = &outbox.newer_format {

@@ -76,6 +76,8 @@ pub(crate) struct OutboxProbe {
     /// A sink with commit or audit order, if the database is a sharded cluster.
     pub(crate) ordered_across_shards: Option<String>,
     pub(crate) drift: Vec<Drift>,
+    /// Whether the outbox has a hazard, which its own rules report.
+    pub(crate) is_at_risk: bool,
     pub(crate) writers: Option<Writers>,
     /// The id of a row that is due later, although it is not scheduled.
     pub(crate) postdated: Option<String>,
@@ -323,7 +325,7 @@ impl OutboxProbe {
                 RETRY,
             ));
         }
-        if issues.is_empty() {
+        if issues.is_empty() && !self.is_at_risk {
             report.pass(name, self.wording.valid_outbox);
         }
         for issue in issues {

@@ -105,6 +105,8 @@ pub(crate) enum IssueKind {
     Unadopted,
     /// A table has lost the trigger that copies its inserts to the outbox.
     SourceDetached,
+    /// The database can delete unfinished rows, as through a TTL index.
+    RowsAtRisk,
     /// A query that the report depends on failed.
     Unobservable,
     Schema,

@@ -191,8 +191,11 @@ impl Gauges {
         self.issues.values_mut().for_each(|count| *count = 0);
         for issue in &report.issues {
             *self.issues.entry((issue.kind, issue.severity)).or_default() += 1;
-            // No other part of the relay notices that events have stopped arriving.
-            if issue.kind == IssueKind::SourceDetached {
+            // No other part of the relay notices that events go missing.
+            if matches!(
+                issue.kind,
+                IssueKind::SourceDetached | IssueKind::RowsAtRisk
+            ) {
                 self.log_throttle
                     .log(&issue.cause, |count| tracing::error!(count, "{issue}"));
             }
@@ -222,7 +225,12 @@ impl Gauges {
             let store = &dispatcher.store;
             let result = async {
                 let counts = OutboxCounts::load(store, snapshot, &sinks, MAX_ROWS).await?;
-                Ok::<_, Error>((counts, store.schema().detached_sources().await?))
+                let seen = ObservedOutbox {
+                    detached_sources: store.schema().detached_sources().await?,
+                    hazards: store.schema().hazards().await?,
+                    ..ObservedOutbox::default()
+                };
+                Ok::<_, Error>((counts, seen))
             };
             let result = result.await;
             (dispatcher, result)
@@ -231,9 +239,9 @@ impl Gauges {
         let mut counts = pin!(counts.take_until(sleep_until(deadline)));
         while let Some((dispatcher, result)) = counts.next().await {
             match result {
-                Ok((counts, detached)) => {
+                Ok((counts, seen)) => {
                     let collection = dispatcher.store.collection();
-                    self.record(collection, counts, detached, snapshot, observed)
+                    self.record(collection, counts, seen, snapshot, observed)
                 }
                 Err(error) => self.warn(&error.to_string()),
             }
@@ -244,7 +252,7 @@ impl Gauges {
         &mut self,
         collection: &str,
         counts: OutboxCounts,
-        detached_sources: Vec<String>,
+        seen: ObservedOutbox,
         snapshot: &RegistrySnapshot,
         observed: &mut Observations,
     ) {
@@ -261,7 +269,8 @@ impl Gauges {
         }
         observed.outboxes.push(ObservedOutbox {
             unpublished: counts.total.rows,
-            detached_sources,
+            detached_sources: seen.detached_sources,
+            hazards: seen.hazards,
             ..gauges.observe(collection, snapshot)
         });
         gauges.sinks.retain(|name, (metrics, _)| {

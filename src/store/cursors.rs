@@ -74,8 +74,9 @@ pub(crate) trait CursorStore: Send + Sync {
     /// Reads the latest version of a row that the feed has returned, for a sink with `routes`.
     async fn reload(&self, row: &RowRef, routes: &[RouteId]) -> Result<StoredRow>;
 
-    /// Returns those of `rows` that an operator has discarded for this sink, with the routes.
-    async fn find_discarded(&self, rows: &[RowRef]) -> Result<Vec<(RowRef, Vec<RouteId>)>>;
+    /// Returns those of `rows` that still exist, each with the routes of this sink that an operator
+    /// has discarded.
+    async fn find_existing(&self, rows: &[RowRef]) -> Result<Vec<(RowRef, Vec<RouteId>)>>;
 
     /// Resets `cursor` to deliver what is outstanding on `routes` in id order, and then stream from
     /// now. The caller saves it. Returns whether anything is outstanding, or `None` if ownership
@@ -192,8 +193,8 @@ pub(crate) struct FeedEntry {
     pub(crate) phase: Phase,
     /// Never a new row with `notBefore`.
     pub(crate) row: Option<Fetched>,
-    /// When the delivery state of `row` was read, if that is known. In Unix milliseconds by the
-    /// local clock.
+    /// When `row` was seen to exist and not to be discarded, if that is known. In Unix milliseconds
+    /// by the local clock.
     pub(crate) read_at: Option<i64>,
     /// The resume token after this entry, if the feed has positions.
     pub(crate) token: Option<Bson>,

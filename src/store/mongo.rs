@@ -12,6 +12,7 @@ mod cursors;
 mod database;
 mod discover;
 mod handle;
+mod hazards;
 #[cfg(feature = "sidecar")]
 mod inspect;
 pub(crate) mod keys;
@@ -20,6 +21,8 @@ mod migrate;
 #[cfg(feature = "sidecar")]
 mod opaque;
 mod ordered_feed;
+mod pacing;
+mod pointers;
 #[cfg(feature = "sidecar")]
 mod rebuild;
 mod retention;

@@ -82,6 +82,23 @@ pub(crate) trait Schema: Send + Sync {
         Ok(Vec::new())
     }
 
+    /// Returns what can delete unfinished rows, as far as the user may read the catalog. The outbox
+    /// need not exist.
+    async fn hazards(&self) -> Result<Vec<Hazard>>;
+
+    /// Fails if the outbox called `name` has a [hazard](Self::hazards).
+    #[cfg(any(feature = "mongodb", feature = "sidecar"))]
+    async fn refuse_hazards(&self, database: &str, name: &str) -> Result<()> {
+        let hazards = self.hazards().await?;
+        if hazards.is_empty() {
+            return Ok(());
+        }
+        let describe = |it: &Hazard| format!("{}; {}", it.cause, it.remedy);
+        let hazards = Vec::from_iter(hazards.iter().map(describe)).join("; also, ");
+        let problem = format!("{name} is not safe as an outbox: {hazards}");
+        Err(crate::error::Error::unsupported(database, problem))
+    }
+
     /// Looks for what an outbox without a manifest has retained.
     async fn finished_rows(&self) -> Result<FinishedRows>;
 
@@ -95,6 +112,13 @@ pub(crate) trait Schema: Send + Sync {
     async fn repair_index(&self, _pause: Duration) -> Result<usize> {
         Ok(0)
     }
+}
+
+/// A property of an outbox that lets the database delete unfinished rows. We never change it.
+#[derive(Debug)]
+pub(crate) struct Hazard {
+    pub(crate) cause: String,
+    pub(crate) remedy: String,
 }
 
 /// What an outbox without a manifest reveals about its retention.

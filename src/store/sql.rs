@@ -24,6 +24,7 @@ mod dialect;
 mod driver;
 mod duplicates;
 mod file;
+mod hazards;
 mod idle;
 mod indexes;
 #[cfg(feature = "sidecar")]

@@ -75,11 +75,12 @@ pub(super) fn was_routed_to(raw: &RawDocument, routes: &[RouteId]) -> bool {
     parse_routed(raw).is_none_or(has_route) || reopened.any(|route| routes.contains(&route))
 }
 
-/// Returns the routes that an operator has discarded.
-pub(super) fn discarded(raw: &RawDocument) -> Vec<RouteId> {
+/// Returns the routes of `sink` that an operator has discarded.
+pub(super) fn discarded(raw: &RawDocument, sink: &str) -> Vec<RouteId> {
     let cause = Some(SkipCause::Discarded.as_str());
     let discarded = entries(raw, "skipped").filter(|entry| entry.get_str("reason").ok() == cause);
-    discarded.filter_map(parse_route).collect()
+    let routes = discarded.filter_map(parse_route);
+    routes.filter(|route| &*route.sink == sink).collect()
 }
 
 /// Returns the routes that have an entry in `list`.

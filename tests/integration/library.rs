@@ -23,6 +23,7 @@ mod mongodb;
 mod named_events;
 mod ordered;
 mod patterns;
+mod pool;
 mod pump;
 mod replay;
 mod returns;

@@ -309,15 +309,14 @@ impl Init {
         let collection = &component.outbox_collection();
         let store = database.store(collection, StoreOptions::default());
         let (ordered, max_size) = (self.ordered, self.max_size);
+        let schema = store.schema();
+        schema.refuse_hazards(database.name(), collection).await?;
         let before = snapshot.manifest(collection);
         let pending = migration::after(before.map_or(0, |it| it.version));
         if before.is_some() {
-            store.schema().migrate(pending).await?;
+            schema.migrate(pending).await?;
         }
-        store
-            .schema()
-            .init(InitOptions { ordered, max_size })
-            .await?;
+        schema.init(InitOptions { ordered, max_size }).await?;
 
         let former_name = before.and_then(|it| it.name.as_ref());
         let first_name = former_name.is_none().then(|| component.id());

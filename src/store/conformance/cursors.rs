@@ -180,19 +180,18 @@ async fn lookups_see_the_latest_state() {
         reload("published", "c").await,
         StoredRow::Unrouted
     ));
-    let rows = ids.map(row_id);
-    let discarded = store.find_discarded(&rows).await.unwrap().into_iter();
-    assert_eq!(
-        Vec::from_iter(discarded.map(|(row, routes)| (row.to_string(), routes))),
-        [("discarded".to_owned(), vec![route("a")])]
-    );
-    assert_eq!(
-        fixture
-            .store
-            .cursor("b")
-            .find_discarded(&rows)
-            .await
-            .unwrap(),
-        []
-    );
+    let rows = ["discarded", "missing", "new"].map(row_id);
+    for (sink, discarded) in [("a", vec![route("a")]), ("b", vec![])] {
+        let cursor = fixture.store.cursor(sink);
+        let mut existing = cursor.find_existing(&rows).await.unwrap();
+        existing.sort_by_key(|(row, _)| row.to_string());
+        let existing = existing.into_iter();
+        assert_eq!(
+            Vec::from_iter(existing.map(|(row, routes)| (row.to_string(), routes))),
+            [
+                ("discarded".to_owned(), discarded),
+                ("new".to_owned(), vec![])
+            ]
+        );
+    }
 }

@@ -21,7 +21,7 @@ use crate::{
     model::{
         route::RouteId,
         row::RowRef,
-        transition::{RegisteredRoutes, SkipCause, Transition},
+        transition::{RegisteredRoutes, Transition},
     },
     routing::routes::Routes,
     store::{
@@ -315,18 +315,17 @@ impl MongoCursor {
         })
     }
 
-    pub(crate) async fn find_discarded(
+    pub(crate) async fn find_existing(
         &self,
         rows: &[RowRef],
     ) -> Result<Vec<(RowRef, Vec<RouteId>)>> {
         let collection = &self.outbox.rows();
-        let entry = doc! { "sink": &self.sink, "reason": SkipCause::Discarded.as_str() };
-        let (mut filter, mut projection) = (is_one_of(&stored_refs(rows)), ref_projection());
-        filter.insert("skipped", doc! { "$elemMatch": entry });
+        let (filter, mut projection) = (is_one_of(&stored_refs(rows)), ref_projection());
         projection.insert("skipped", 1);
         let query = collection.find(filter).projection(projection);
         let rows = fetch_all(&self.cursors(), READ_OPERATION, query).await?;
-        let parse = |raw: &RawDocumentBuf| Some((codec::read_ref(raw)?, state::discarded(raw)));
+        let parse =
+            |raw: &RawDocumentBuf| Some((codec::read_ref(raw)?, state::discarded(raw, &self.sink)));
         Ok(rows.iter().filter_map(parse).collect())
     }
 

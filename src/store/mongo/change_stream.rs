@@ -9,7 +9,7 @@ use mongodb::{
     options::ReadConcern,
 };
 
-use super::{Handle, MongoStore, OUTBOX_PATTERN, codec, primary, server::Hello};
+use super::{Handle, MongoStore, OUTBOX_PATTERN, codec, pacing::Pacer, primary, server::Hello};
 use crate::{
     error::{Error, Result},
     store::{
@@ -22,16 +22,23 @@ use crate::{
 /// How long the server holds an idle `getMore`, and so how soon an empty result arrives.
 const MAX_AWAIT: Duration = Duration::from_millis(250);
 
+/// Replaces [`MAX_AWAIT`] in a stream that has a [`Pacer`]. Zero can mean no limit.
+const MIN_AWAIT: Duration = Duration::from_millis(1);
+
 /// Without a limit, the server fills batches up to 16 MB.
 const BATCH_SIZE: u32 = 1000;
 
 /// The stream is considered dead if the server does not reply within this time.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
+const READ_OPERATION: &str = "reading the change stream";
+
 /// A change stream of inserts. Always reads from the primary, which sees commits first.
 pub(crate) struct InsertStream {
     stream: mongodb::change_stream::ChangeStream<RawDocumentBuf>,
     database: String,
+    /// Set if the stream uses the application's connection pool.
+    pacer: Option<Pacer>,
     /// Applies to the rows of the [`InsertFeed`].
     require_digest: bool,
     /// Set once the server has ended the stream because the collection was dropped or renamed.
@@ -41,26 +48,22 @@ pub(crate) struct InsertStream {
 impl InsertStream {
     /// Watches unpublished rows inserted into `lanes` from now on. The server applies the filter,
     /// so rows of other instances are not transferred.
-    pub(crate) async fn open(
-        database: &Database,
+    pub(super) async fn open(
+        handle: &Handle,
         collections: &Collections,
         lanes: &[u8],
     ) -> Result<Self> {
         let lanes: Vec<i32> = lanes.iter().map(|&lane| lane.into()).collect();
         let filter =
             doc! { "fullDocument.published": false, "fullDocument.lane": { "$in": lanes } };
-        Self::open_with(
-            database,
-            database.watch(),
-            inserts_into(collections, filter),
-        )
-        .await
+        let pipeline = inserts_into(collections, filter);
+        Self::open_with(handle, handle.database().watch(), pipeline).await
     }
 
     /// Watches all inserts, including malformed rows. Empties `event` unless `with_payload` is set.
     #[cfg(feature = "sidecar")]
-    pub(crate) async fn open_all(
-        database: &Database,
+    pub(super) async fn open_all(
+        handle: &Handle,
         collections: &Collections,
         with_payload: bool,
     ) -> Result<Self> {
@@ -73,7 +76,7 @@ impl InsertStream {
         let event = doc! { "$cond": [has_event, summary, "$$REMOVE"] };
         let mut pipeline = inserts_into(collections, doc! {});
         pipeline.extend((!with_payload).then(|| doc! { "$set": { "fullDocument.event": event } }));
-        Self::open_with(database, database.watch(), pipeline).await
+        Self::open_with(handle, handle.database().watch(), pipeline).await
     }
 
     /// Watches unpublished rows inserted into one outbox. Ends if the collection is dropped.
@@ -82,12 +85,12 @@ impl InsertStream {
         let rows = store.stream_rows();
         Ok(Self {
             require_digest: store.require_digest,
-            ..Self::open_with(&store.database(), rows.watch(), vec![inserts(filter)]).await?
+            ..Self::open_with(&store.handle, rows.watch(), vec![inserts(filter)]).await?
         })
     }
 
     /// Watches one outbox from the token `after`, or else from `start`. Includes malformed rows
-    /// unless they have `published: true`.
+    /// unless they have `published: true`. Each row has only the fields that identify and route it.
     pub(crate) async fn resume_outbox(
         store: &MongoStore,
         start: Timestamp,
@@ -99,18 +102,24 @@ impl InsertStream {
             Some(token) => rows.watch().resume_after(token),
             None => rows.watch().start_at_operation_time(start),
         };
-        Self::open_with(&store.database(), stream, vec![inserts(filter)]).await
+        let pointer = doc! { "$project": {
+            "clusterTime": 1,
+            "size": { "$bsonSize": "$fullDocument" },
+            "fullDocument": { "_id": 1, "lane": 1, "pending": 1, "notBefore": 1, "deliveries": 1 },
+        } };
+        Self::open_with(&store.handle, stream, vec![inserts(filter), pointer]).await
     }
 
     async fn open_with(
-        database: &Database,
+        handle: &Handle,
         stream: Watch<'_>,
         pipeline: Vec<Document>,
     ) -> Result<Self> {
-        let name = database.name().to_owned();
+        let name = handle.name().to_owned();
+        let pacer = handle.is_borrowed.then(Pacer::default);
         let request = stream
             .pipeline(pipeline)
-            .max_await_time(MAX_AWAIT)
+            .max_await_time(pacer.as_ref().map_or(MAX_AWAIT, |_| MIN_AWAIT))
             .batch_size(BATCH_SIZE)
             // The server refuses every other level.
             .read_concern(ReadConcern::majority())
@@ -123,6 +132,7 @@ impl InsertStream {
         Ok(Self {
             stream: stream.with_type(),
             database: name,
+            pacer,
             require_digest: false,
             is_closed: false,
         })
@@ -130,7 +140,13 @@ impl InsertStream {
 
     /// See [`ChangeStream::next`].
     pub(super) async fn next_event(&mut self) -> Result<Option<ChangeEvent>> {
+        if let Some(pacer) = &self.pacer {
+            pacer.wait().await;
+        }
         let next = tokio::time::timeout(READ_TIMEOUT, self.stream.next_if_any()).await;
+        if let Some(pacer) = &mut self.pacer {
+            pacer.record(matches!(next, Ok(Ok(Some(_)))));
+        }
         match next.unwrap_or_else(|_| Err(timeout_error())) {
             Ok(None) if !self.stream.is_alive() => {
                 self.is_closed = true;
@@ -147,15 +163,8 @@ impl InsertStream {
         bson::serialize_to_bson(&self.stream.resume_token()?).ok()
     }
 
-    /// Returns the error for a stream that responds but has not advanced for `duration`.
-    pub(crate) fn stalled_error(&self, duration: Duration) -> Error {
-        let seconds = duration.as_secs();
-        let message = format!("it has not advanced for {seconds}s; check that every shard is up");
-        self.error(DriverError::custom(message))
-    }
-
     fn error(&self, error: DriverError) -> Error {
-        Error::store("reading the change stream", &self.database, error)
+        Error::store(READ_OPERATION, &self.database, error)
     }
 }
 
@@ -205,6 +214,12 @@ impl ChangeEvent {
         self.0.get_document("fullDocument").ok()
     }
 
+    /// Returns the size of the whole row in bytes, in a stream that returns only a part of it.
+    pub(super) fn size(&self) -> usize {
+        let size = self.0.get_i32("size").ok();
+        size.and_then(|size| size.try_into().ok()).unwrap_or(0)
+    }
+
     pub(super) fn resume_token(&self) -> Option<Bson> {
         let token = self.0.get_document("_id").ok()?;
         Document::try_from(token).ok().map(Bson::from)
@@ -230,7 +245,7 @@ impl InsertEvent for ChangeEvent {
 impl ChangeSource for Handle {
     async fn open(&self, collections: &Collections, lanes: &[u8]) -> Result<Box<dyn ChangeStream>> {
         Ok(Box::new(
-            InsertStream::open(&self.database(), collections, lanes).await?,
+            InsertStream::open(self, collections, lanes).await?,
         ))
     }
 
@@ -277,6 +292,17 @@ pub(super) async fn next_operation_time(database: &Database) -> Result<Timestamp
 
 pub(crate) fn parse_token(token: &Bson) -> Result<ResumeToken, String> {
     bson::deserialize_from_bson(token.clone()).map_err(|error| error.to_string())
+}
+
+/// Returns the error for a stream that responds but has not advanced for `duration`.
+pub(super) fn stalled_error(store: &MongoStore, duration: Duration) -> Error {
+    let seconds = duration.as_secs();
+    let message = format!("it has not advanced for {seconds}s; check that every shard is up");
+    Error::store(
+        READ_OPERATION,
+        store.handle.name(),
+        DriverError::custom(message),
+    )
 }
 
 fn timeout_error() -> DriverError {

@@ -193,8 +193,8 @@ impl CursorStore for MongoCursor {
         Self::reload(self, row, routes).await
     }
 
-    async fn find_discarded(&self, rows: &[RowRef]) -> Result<Vec<(RowRef, Vec<RouteId>)>> {
-        Self::find_discarded(self, rows).await
+    async fn find_existing(&self, rows: &[RowRef]) -> Result<Vec<(RowRef, Vec<RouteId>)>> {
+        Self::find_existing(self, rows).await
     }
 }
 

@@ -70,7 +70,7 @@ impl MongoDatabase {
 
     /// Opens the change stream that a sidecar listens to, and discards it.
     async fn try_watch(&self) -> Result<()> {
-        let stream = InsertStream::open(&self.database(), &Collections::All, &[]).await;
+        let stream = InsertStream::open(&self.handle, &Collections::All, &[]).await;
         stream.map(drop)
     }
 }
@@ -232,7 +232,7 @@ impl Database for MongoDatabase {
                            (one member is enough)";
             return Err(Error::unsupported(self.name(), problem));
         }
-        let stream = InsertStream::open_all(&self.database(), collections, with_payload).await?;
+        let stream = InsertStream::open_all(&self.handle, collections, with_payload).await?;
         Ok(Box::new(stream))
     }
 

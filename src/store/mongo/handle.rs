@@ -15,6 +15,8 @@ use crate::model::lock::lock;
 pub(super) struct Handle {
     name: Arc<str>,
     clients: Arc<Mutex<Clients>>,
+    /// Whether the client, and so its connection pool, belongs to the application.
+    pub(super) is_borrowed: bool,
 }
 
 #[derive(Clone)]
@@ -24,11 +26,15 @@ struct Clients {
 }
 
 impl Handle {
+    /// Uses the application's client.
     pub(super) fn new(database: &Database) -> Self {
-        Self::with_streams(database, database)
+        Self {
+            is_borrowed: true,
+            ..Self::with_streams(database, database)
+        }
     }
 
-    /// `streams` is the same database, for the change streams of outboxes.
+    /// Uses clients of our own. `streams` is the same database, for the change streams of outboxes.
     pub(super) fn with_streams(database: &Database, streams: &Database) -> Self {
         Self {
             name: database.name().into(),
@@ -36,6 +42,7 @@ impl Handle {
                 requests: with_own_options(database),
                 streams: with_own_options(streams),
             })),
+            is_borrowed: false,
         }
     }
 

@@ -61,7 +61,8 @@ pub(super) const ID_INDEX: &str = "_id_";
 /// # Errors
 ///
 /// - [`Error::Unsupported`] if the collection holds documents that are not outbox rows, has a
-///   different index under the name of an outbox index, or has the format of a newer release.
+///   different index under the name of an outbox index, or has the format of a newer release. Also
+///   if it can delete undelivered rows, because it is capped or has a TTL on another field.
 /// - [`Error::Store`] if a MongoDB operation fails, for example for lack of a privilege.
 pub async fn init(
     database: &Database,
@@ -74,6 +75,7 @@ pub async fn init(
         MongoStore::new(database, collection),
     );
     snapshot.check_format(collection)?;
+    store.refuse_hazards(database.name(), collection).await?;
     store.create().await?;
     let (name, is_chosen) = (None, true);
     let author = Author::Init { name, is_chosen };

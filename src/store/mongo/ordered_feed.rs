@@ -8,23 +8,25 @@
 use std::{collections::HashMap, time::Duration};
 
 use async_trait::async_trait;
-use bson::{RawDocumentBuf, Timestamp};
+use bson::{RawDocument, RawDocumentBuf, Timestamp};
 use mongodb::Cursor as Rows;
 use tokio::time::Instant;
 
 use super::{
-    MongoStore,
     backfill::IdScan,
-    change_stream::{self, ChangeEvent, InsertStream},
+    change_stream::{self, ChangeEvent},
     codec,
     cursors::MongoCursor,
+    pointers::PointerStream,
 };
 use crate::{
-    error::{Error, Result},
+    error::Result,
     model::row::RowRef,
     store::{
-        change_stream::{ChangeStream, has_passed},
+        Fetched,
+        change_stream::has_passed,
         cursors::{Cursor, FeedEntry, FeedError, FeedOptions, OrderedFeed, Phase},
+        state,
     },
 };
 
@@ -43,7 +45,7 @@ pub(super) struct Feed<'a> {
     options: FeedOptions<'a>,
     backlog: Option<Rows<RawDocumentBuf>>,
     dedup: BacklogDedup,
-    stream: Option<InsertStream>,
+    stream: Option<PointerStream<'a>>,
     scan: Option<IdScan<'a>>,
     next_scan: Instant,
     /// Outstanding rows, and the fence that was read after listing them.
@@ -123,7 +125,7 @@ impl<'a> Feed<'a> {
         let stream = match &mut self.stream {
             Some(stream) => stream,
             None => {
-                let stream = open_stream(outbox, &self.cursor).await?;
+                let stream = PointerStream::open(outbox, &self.cursor).await?;
                 self.last_advance = (None, Instant::now());
                 self.stream.insert(stream)
             }
@@ -145,52 +147,45 @@ impl<'a> Feed<'a> {
                 }
             }
         }
-        let result = stream.next_event().await;
-        // The stream closes if the collection is dropped or renamed.
-        let event = result.map_err(|error| classify(error, stream.is_closed))?;
-        let (event, position) = (event.as_ref(), stream.cluster_time());
+        let pointer = stream.next().await?;
+        let (event, position) = (pointer.event.as_ref(), pointer.position);
         if event.is_some() || self.fenced.is_none() || position != self.last_advance.0 {
-            self.last_advance = (position, Instant::now());
-        } else if self.last_advance.1.elapsed() >= STALL_TIMEOUT {
-            return Err(stream.stalled_error(STALL_TIMEOUT).into());
+            self.last_advance = (position, pointer.received_at);
+        } else if pointer.received_at >= self.last_advance.1 + STALL_TIMEOUT {
+            return Err(change_stream::stalled_error(outbox, STALL_TIMEOUT).into());
         }
         let reached = self
             .fenced
             .take_if(|(_, fence)| has_passed(*fence, event.map(|it| it as _), position));
-        let row = event.and_then(ChangeEvent::document);
-        let token = match event {
-            Some(event) => row.and(event.resume_token()),
-            None => stream.resume_token(),
-        };
-        let row = row.filter(|row| {
-            !codec::is_scheduled(row)
-                && codec::read_ref(row).is_none_or(|id| !self.dedup.is_duplicate(&id))
-        });
+        let stored = pointer.row.as_deref();
+        let inserted = event.and_then(ChangeEvent::document);
+        let row = inserted.and_then(|inserted| self.resolve(inserted, stored));
+        // Without a time, the relay looks for discards before it sends the row.
+        let is_checked =
+            stored.is_some_and(|raw| state::discarded(raw, &self.store.sink).is_empty());
         Ok(FeedEntry {
             phase: self.cursor.phase,
-            row: row.map(|raw| outbox.decode(raw)),
-            read_at: None,
-            token,
+            row,
+            read_at: is_checked.then_some(pointer.read_at),
+            token: pointer.token,
             passed_rows: reached.map(|(rows, _)| rows).unwrap_or_default(),
         })
     }
-}
 
-async fn open_stream(outbox: &MongoStore, cursor: &Cursor) -> Result<InsertStream, FeedError> {
-    let token = cursor.token.as_ref().map(change_stream::parse_token);
-    let token = token.transpose().map_err(FeedError::HistoryLost)?;
-    // Boxed, so that the future for each row stays small.
-    let result = Box::pin(InsertStream::resume_outbox(outbox, cursor.start, token)).await;
-    result.map_err(|error| classify(error, false))
-}
-
-fn classify(error: Error, is_closed: bool) -> FeedError {
-    match error.mongo_source() {
-        // Leave out the operation, whose mention of privileges would mislead.
-        Some(source) if is_closed || error.is_history_lost() => {
-            FeedError::HistoryLost(source.kind.to_string())
-        }
-        _ => FeedError::Failed(error),
+    /// Returns the `stored` row, with the routes that were outstanding when it was `inserted`.
+    ///
+    /// Its current routes would omit a sink that was registered later. They would also let a stream
+    /// that repeats rows skip some, and so leave the sink with a stale state.
+    fn resolve(&mut self, inserted: &RawDocument, stored: Option<&RawDocument>) -> Option<Fetched> {
+        let outbox = &self.store.outbox;
+        let Some(row) = codec::read_ref(inserted) else {
+            // The id is unsupported, so this only reports the row as malformed.
+            return Some(outbox.decode(inserted));
+        };
+        let stored = stored.filter(|_| !self.dedup.is_duplicate(&row))?;
+        let with_routes =
+            |(row, current)| (row, state::parse_remaining(inserted).unwrap_or(current));
+        Some(outbox.decode(stored).map(with_routes))
     }
 }
 

@@ -12,7 +12,7 @@ use crate::store::{InitOptions, check::Drift};
 use crate::{
     error::Result,
     model::{retention::Retention, settings::Settings},
-    store::{FinishedRows, RelayRole, Schema, Store},
+    store::{FinishedRows, Hazard, RelayRole, Schema, Store},
 };
 
 #[async_trait]
@@ -60,6 +60,10 @@ impl Schema for MongoStore {
 
     async fn ensure_schema(&self, settings: &Settings, _: RelayRole) -> Result<()> {
         Self::ensure_schema(self, settings.auto_migrate).await
+    }
+
+    async fn hazards(&self) -> Result<Vec<Hazard>> {
+        self.find_hazards().await
     }
 
     async fn finished_rows(&self) -> Result<FinishedRows> {

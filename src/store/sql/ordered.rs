@@ -277,11 +277,10 @@ impl CursorStore for SqlCursor {
         })
     }
 
-    async fn find_discarded(&self, rows: &[RowRef]) -> Result<Vec<(RowRef, Vec<RouteId>)>> {
+    async fn find_existing(&self, rows: &[RowRef]) -> Result<Vec<(RowRef, Vec<RouteId>)>> {
         self.filter_map(rows, |record| {
-            let routes = state::discarded(&row::read_delivery(record));
-            let is_discarded = routes.iter().any(|route| *route.sink == *self.sink);
-            row::read_ref(record).zip(is_discarded.then_some(routes))
+            let routes = state::discarded(&row::read_delivery(record), &self.sink);
+            Some((row::read_ref(record)?, routes))
         })
         .await
     }

@@ -27,8 +27,8 @@ use crate::{
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
     store::{
-        Fetched, FinishedRows, RelayRole, RoutedRows, RowCursor, RowPredicate, Schema, Store,
-        StoredId,
+        Fetched, FinishedRows, Hazard, RelayRole, RoutedRows, RowCursor, RowPredicate, Schema,
+        Store, StoredId,
         backlog::Backlog,
         cursors::CursorStore,
         feed::{InsertFeed, Position},
@@ -560,6 +560,10 @@ impl Schema for Table {
         } else {
             FinishedRows::Retained
         })
+    }
+
+    async fn hazards(&self) -> Result<Vec<Hazard>> {
+        self.find_hazards().await
     }
 
     async fn repair_index(&self, pause: Duration) -> Result<usize> {

@@ -1,6 +1,10 @@
 //! Sends the queued rows of an ordered stream through the sink's driver, one request at a time.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
 
 use bson::DateTime;
 use tokio::{
@@ -23,7 +27,7 @@ use crate::{
         row::{RowRef, now_millis},
     },
     relay::driver::BatchResult,
-    routing::message::Message,
+    routing::{message::Message, routes::RouteSet},
     sink::Outcome,
     store::{
         Attempt,
@@ -32,8 +36,8 @@ use crate::{
     telemetry::log::LogThrottle,
 };
 
-/// How long after its commit or the last check a row is sent without checking for a discard.
-const DISCARD_CHECK_MS: i64 = 1000;
+/// How long after it was read a row is sent without checking that it is still wanted.
+const RECHECK_MS: i64 = 1000;
 
 pub(super) struct DeliveryLoop<'a> {
     owner: &'a Owner<'a>,
@@ -266,15 +270,9 @@ impl<'a> DeliveryLoop<'a> {
             .iter_mut()
             .for_each(|it| it.attempt = attempt.attempts + 1);
 
-        let checked_at = |index: &usize| {
-            self.queue[*index]
-                .checked_at
-                .or(self.queue[*index].created_at)
-        };
+        let checked_at = |index: &usize| self.queue[*index].checked_at;
         let oldest = indexes.iter().map(checked_at).min().flatten();
-        if oldest.is_none_or(|at| now_millis() - at > DISCARD_CHECK_MS)
-            && self.drop_discarded().await?
-        {
+        if oldest.is_none_or(|at| now_millis() - at > RECHECK_MS) && self.drop_withdrawn().await? {
             return Ok(false);
         }
         // Track the request before checking the lease, so that a concurrent revocation sees it.
@@ -481,25 +479,32 @@ impl<'a> DeliveryLoop<'a> {
         stall.reload_at = stall.retry_at.min(now + stream.dispatcher.interval);
         // Check after the reload, to see what the operator discarded before unblocking the head.
         // This also covers a malformed head, which does not show which deliveries are left.
-        self.drop_discarded().await?;
+        self.drop_withdrawn().await?;
         Ok(is_due && !self.queue[0].is_finished())
     }
 
-    /// Drops the queued messages that an operator has discarded, which the oplog's copy of a row
-    /// does not show. Returns `true` if there were any.
-    async fn drop_discarded(&mut self) -> Result<bool, StopReason> {
+    /// Drops the queued messages that were discarded, or whose rows were deleted, since they were
+    /// read. Returns `true` if there were any.
+    async fn drop_withdrawn(&mut self) -> Result<bool, StopReason> {
         let (stream, now) = (self.owner.stream, now_millis());
         let rows: Vec<RowRef> = self.queue.iter().filter_map(|it| it.row.clone()).collect();
-        let discarded = stream.cursors.find_discarded(&rows).await?;
+        let existing = stream.cursors.find_existing(&rows).await?;
+        let existing: HashMap<_, _> = existing.iter().map(|it| (&it.0.id, it)).collect();
         let mut has_changed = false;
         for item in &mut self.queue {
             item.checked_at = Some(now);
-            if let Some(row) = &item.row
-                && let Some((_, routes)) = discarded.iter().find(|it| row.matches(&it.0))
-            {
-                let routes = routes.iter().filter_map(|it| stream.routes().index_of(it));
-                has_changed |= item.discard(routes.collect());
-            }
+            let Some(row) = &item.row else { continue };
+            let routes = match existing.get(&row.id).filter(|it| row.matches(&it.0)) {
+                None => RouteSet::all(),
+                Some((_, discarded)) if discarded.is_empty() => continue,
+                Some((_, discarded)) => {
+                    let routes = discarded.iter();
+                    routes
+                        .filter_map(|it| stream.routes().index_of(it))
+                        .collect()
+                }
+            };
+            has_changed |= item.discard(routes);
         }
         if let Some(stall) = self.stall.as_mut().filter(|_| has_changed) {
             stall.policy.cancel_test();

@@ -34,7 +34,7 @@ pub(super) struct Item {
     pub(super) blocked: Option<String>,
     /// In Unix milliseconds.
     pub(super) created_at: Option<i64>,
-    /// When the row was last known not to be discarded, if later than `created_at`.
+    /// When the row was last known to exist and not to be discarded.
     pub(super) checked_at: Option<i64>,
     /// `None` if the row could not be decoded.
     pub(super) event: Option<EventKey>,
@@ -82,8 +82,7 @@ impl Item {
         self.results.extend(results);
     }
 
-    /// Drops the messages for `routes`, which an operator has discarded. Returns `true` if that
-    /// changes what is left to send.
+    /// Drops the messages for `routes`. Returns `true` if that changes what is left to send.
     pub(super) fn discard(&mut self, routes: RouteSet) -> bool {
         let before = self.unsent.len();
         let is_kept = |(covered, _): &(RouteSet, Message)| !covered.difference(routes).is_empty();

@@ -1,0 +1,64 @@
+//! Finds the table options and constraints that make the database delete unfinished rows.
+
+use super::{Dialect, NO_PARAMS, Record, Table};
+use crate::{error::Result, store::Hazard};
+
+impl Table {
+    pub(super) async fn find_hazards(&self) -> Result<Vec<Hazard>> {
+        let name = &self.name;
+        // Each query returns the kind of a hazard, and the name of its table, engine or parent.
+        let sql = match self.dialect() {
+            Dialect::Postgres => format!(
+                "SELECT 'unlogged'::text, relname::text FROM pg_class WHERE relpersistence = 'u' \
+                 AND oid = ANY (to_regclass('{name}')::oid || ARRAY(SELECT inhrelid \
+                 FROM pg_inherits WHERE inhparent = to_regclass('{name}'))) \
+                 UNION ALL SELECT 'cascade', confrelid::regclass::text FROM pg_constraint \
+                 WHERE conrelid = to_regclass('{name}') AND confdeltype = 'c' AND conparentid = 0"
+            ),
+            Dialect::MySql => format!(
+                "SELECT CAST('engine' AS binary), CAST(engine AS binary) \
+                 FROM information_schema.tables WHERE table_schema = database() \
+                 AND table_name = '{name}' AND engine <> 'InnoDB' \
+                 UNION ALL SELECT CAST('cascade' AS binary), CAST(referenced_table_name AS binary) \
+                 FROM information_schema.referential_constraints \
+                 WHERE constraint_schema = database() AND table_name = '{name}' \
+                 AND delete_rule = 'CASCADE'"
+            ),
+            Dialect::Sqlite => format!(
+                "SELECT 'cascade', \"table\" FROM pragma_foreign_key_list('{name}') \
+                 WHERE on_delete = 'CASCADE' AND seq = 0"
+            ),
+        };
+        let query = self
+            .database
+            .query("reading the catalog", name, &sql, NO_PARAMS);
+        let records = query.await?;
+        let hazards = records.iter().filter_map(|it| self.describe_hazard(it));
+        Ok(hazards.collect())
+    }
+
+    fn describe_hazard(&self, record: &Record) -> Option<Hazard> {
+        let object = record.text(1)?;
+        let (cause, remedy) = match record.text(0)? {
+            "unlogged" => (
+                format!("table {object} is unlogged, so a crash or failover deletes its rows"),
+                format!(
+                    "run: ALTER TABLE {} SET LOGGED",
+                    self.dialect().quote(object)
+                ),
+            ),
+            "engine" => (
+                format!("the table has the engine {object}, which can lose committed rows"),
+                format!("run: ALTER TABLE {} ENGINE = InnoDB", self.quoted()),
+            ),
+            _ => (
+                format!(
+                    "its foreign key to {object} has ON DELETE CASCADE, which deletes undelivered \
+                     rows"
+                ),
+                "drop that foreign key, or give it ON DELETE SET NULL".into(),
+            ),
+        };
+        Some(Hazard { cause, remedy })
+    }
+}
