@@ -1,9 +1,14 @@
 //! Consumer-side deduplication in a SQL table.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    ptr,
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
 
 use futures::future::BoxFuture;
 use sqlx::{Pool, Transaction};
+use tokio::sync::Semaphore;
 
 use super::SqlDatabase;
 use crate::{
@@ -12,7 +17,7 @@ use crate::{
         dedup::{InboxMessage, dedup_key},
     },
     error::{BoxError, Error, Result},
-    model::settings::MIN_CONNECTIONS,
+    model::{lock::lock, settings::MIN_CONNECTIONS},
     routing::message::Message,
     sink::BatchError,
     store::sql::{self, Inserted, TableName, Writer},
@@ -120,12 +125,29 @@ fn message_key(consumer: &str, message: &impl InboxMessage) -> Result<String> {
     Ok(key)
 }
 
+/// Returns the permits that all handlers on `pool` share, for half of its connections. The holder
+/// must keep `pool` alive, because its address identifies it.
+fn handler_budget<DB: SqlDatabase>(pool: &Pool<DB>) -> Arc<Semaphore> {
+    static BUDGETS: Mutex<Vec<(usize, Weak<Semaphore>)>> = Mutex::new(Vec::new());
+
+    let (key, mut budgets) = (ptr::from_ref(pool.options()).addr(), lock(&BUDGETS));
+    budgets.retain(|(_, budget)| budget.strong_count() > 0);
+    let mut matches = budgets.iter().filter(|(other, _)| *other == key);
+    let existing = matches.find_map(|(_, budget)| budget.upgrade());
+    existing.unwrap_or_else(|| {
+        let permits = (pool.options().get_max_connections() / 2).max(1);
+        let budget = Arc::new(Semaphore::new(permits as usize));
+        budgets.push((key, Arc::downgrade(&budget)));
+        budget
+    })
+}
+
 impl<DB: SqlDatabase> Builder<Pool<DB>> {
     /// Adds a handler like [`consume`](Self::consume) whose database writes take effect only once.
     ///
     /// They commit together with a [`SqlInbox`] record in the table `inbox`, on a connection of
-    /// the caller's pool. To emit events from the handler, capture a
-    /// [writer](crate::SqlOutbox::writer) that has no backlog limit.
+    /// the caller's pool. All such handlers together use at most half of that pool. To emit events
+    /// from the handler, capture a [writer](crate::SqlOutbox::writer) that has no backlog limit.
     pub fn consume_once(
         mut self,
         name: impl Into<String>,
@@ -148,6 +170,7 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         );
         let shared = Arc::new((
             name.clone(),
+            handler_budget(&self.database),
             self.database.clone(),
             Writer::new(DB::DIALECT, &table),
             handler,
@@ -155,8 +178,9 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         self.consume(name, pattern, move |message| {
             let shared = shared.clone();
             async move {
-                let (consumer, pool, inbox, handler) = &*shared;
+                let (consumer, budget, pool, inbox, handler) = &*shared;
                 let key = message_key(consumer, &message)?;
+                let _permit = budget.acquire().await?;
                 // An outage costs no attempts.
                 let mut tx = pool
                     .begin_with(DB::DIALECT.begin())
