@@ -16,9 +16,14 @@ use mongodb::{
     event::{EventHandler, cmap::CmapEvent, command::CommandEvent},
     options::ClientOptions,
 };
-use test_support::{eventually, shared_mongo, state, unique};
+use sqlx::postgres::PgPoolOptions;
+use test_support::{
+    eventually, shared_mongo,
+    sql::{Engine, SqlServer},
+    state, store_test, unique,
+};
 use toa_outbox::{
-    BatchError, Component, Event, Message, Outbox, Outcome, Settings, Sink, SinkOptions,
+    BatchError, Component, Event, Message, Outbox, Outcome, Settings, Sink, SinkOptions, SqlOutbox,
 };
 
 use crate::library::fixture::TIMEOUT;
@@ -39,16 +44,21 @@ impl Sink for Counter {
 /// Each outbox has three change streams: for key order, commit order and a subscription.
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_change_streams_hold_no_connections() {
-    let in_use = Arc::new(AtomicUsize::new(0));
+    let in_use = Arc::new(Mutex::new(HashSet::new()));
     let cursors = Arc::new(Mutex::new(HashSet::new()));
     let uri = shared_mongo().await.uri();
     let mut options = ClientOptions::parse(uri).await.unwrap();
-    let (count, seen) = (in_use.clone(), cursors.clone());
+    let (connections, seen) = (in_use.clone(), cursors.clone());
     options.cmap_event_handler = Some(EventHandler::callback(move |event| {
+        let mut connections = connections.lock().unwrap();
         match event {
-            CmapEvent::ConnectionCheckedOut(_) => count.fetch_add(1, Relaxed),
-            CmapEvent::ConnectionCheckedIn(_) => count.fetch_sub(1, Relaxed),
-            _ => 0,
+            CmapEvent::ConnectionCheckedOut(it) => {
+                connections.insert((it.address, it.connection_id))
+            }
+            CmapEvent::ConnectionCheckedIn(it) => {
+                connections.remove(&(it.address, it.connection_id))
+            }
+            _ => false,
         };
     }));
     options.command_event_handler = Some(EventHandler::callback(move |event| {
@@ -81,7 +91,7 @@ async fn idle_change_streams_hold_no_connections() {
         for _ in 0..100 {
             // Spreads the samples over a second.
             tokio::time::sleep(Duration::from_millis(10)).await;
-            samples.push(in_use.load(Relaxed));
+            samples.push(in_use.lock().unwrap().len());
         }
         samples.sort_unstable();
         let is_idle = samples[samples.len() / 2] <= 2;
@@ -99,4 +109,44 @@ async fn idle_change_streams_hold_no_connections() {
     })
     .await;
     join_all(outboxes.iter().map(Outbox::shutdown)).await;
+}
+
+#[store_test(postgres)]
+#[tokio::test]
+async fn transactional_handlers_share_half_of_the_pool() {
+    let server = SqlServer::shared(Engine::Postgres).await;
+    let database = server.fresh_database().await;
+    let pool = PgPoolOptions::new().max_connections(4);
+    let pool = pool.connect_lazy(&database.url).unwrap();
+    let counts = Arc::new([0; 3].map(AtomicUsize::new));
+    let mut builder = SqlOutbox::builder(&pool, Component::new("tea", "pots"), Settings::default());
+    for name in ["billing", "search"] {
+        let counts = counts.clone();
+        builder = builder.consume_once(name, "*", move |_, _| {
+            let counts = counts.clone();
+            Box::pin(async move {
+                let [running, peak, handled] = &*counts;
+                peak.fetch_max(running.fetch_add(1, Relaxed) + 1, Relaxed);
+                // Lets the calls overlap.
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                running.fetch_sub(1, Relaxed);
+                handled.fetch_add(1, Relaxed);
+                Ok(())
+            })
+        });
+    }
+    let outbox = builder.open().await.unwrap();
+    let mut tx = pool.begin().await.unwrap();
+    for _ in 0..10 {
+        let event = Event::named("boiled", doc! {});
+        outbox.emit(&mut tx, event).await.unwrap();
+    }
+    tx.commit().await.unwrap();
+    let [_, peak, handled] = &*counts;
+    eventually(TIMEOUT, "both handlers get every event", async || {
+        handled.load(Relaxed) >= 20
+    })
+    .await;
+    assert!(peak.load(Relaxed) <= 2, "{peak:?}");
+    outbox.shutdown().await;
 }

@@ -116,16 +116,18 @@ async fn table_that_is_not_crash_safe_is_an_error() {
     let Rows::Sql(database) = &store.rows else {
         panic!("expected SQL");
     };
-    let (change, remedy) = match Engine::current() {
-        Some(Engine::Postgres) => ("SET UNLOGGED", "SET LOGGED"),
+    let (options, change, remedy) = match Engine::current() {
+        Some(Engine::Postgres) => (" INCLUDING ALL", "SET UNLOGGED", "SET LOGGED"),
+        // MyISAM has shorter keys.
         _ => (
-            "DROP KEY orders_outbox_by_event, DROP KEY orders_outbox_by_key, ENGINE = MyISAM",
+            "",
+            "MODIFY event_id varchar(200) NOT NULL, MODIFY msg_key varchar(200), ENGINE = MyISAM",
             "ENGINE = InnoDB",
         ),
     };
     // The copy lacks the foreign key, which would prevent the change.
     for statement in [
-        format!("CREATE TABLE replacement AS SELECT * FROM {OUTBOX}_deliveries"),
+        format!("CREATE TABLE replacement (LIKE {OUTBOX}_deliveries{options})"),
         format!("DROP TABLE {OUTBOX}_deliveries"),
         format!("ALTER TABLE replacement RENAME TO {OUTBOX}_deliveries"),
         format!("ALTER TABLE {OUTBOX} {change}"),
