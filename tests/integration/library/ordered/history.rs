@@ -1,6 +1,7 @@
 //! Recovery when the change stream cannot resume from the saved cursor.
 
 use bson::doc;
+use futures::StreamExt;
 use test_support::{ReplicaSet, eventually, state};
 use toa_outbox::{Label, SinkOptions};
 
@@ -13,12 +14,18 @@ async fn assert_recovers(rewrite: impl Fn(&str) -> String) {
     let sink = RecordingSink::default();
     let outbox = open(&fixture, &sink, SinkOptions::commit_order()).await;
     wait_for_stream(&fixture).await;
+    let mut changes = fixture.rows().watch().await.unwrap();
     write_rows(&outbox, 10).await;
+    // The cursor may hold the token of an idle stream. Backdating that is no error until the oplog
+    // has rolled over, so use the token of an event.
+    let token = changes.next().await.unwrap().unwrap().id;
+    let token = bson::serialize_to_document(&token).unwrap();
     sink.wait_for(10).await;
     fixture.drained().await;
     outbox.shutdown().await;
     fixture.seed(300, |_, _| {}).await;
-    state::rewrite_token(&fixture.rows(), SINK, rewrite).await;
+    let token = rewrite(token.get_str("_data").unwrap());
+    state::rewrite_token(&fixture.rows(), SINK, |_| token.clone()).await;
     let outbox = open(&fixture, &sink, SinkOptions::commit_order()).await;
     sink.wait_for(310).await;
     write_rows(&outbox, 20).await;
