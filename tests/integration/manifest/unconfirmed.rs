@@ -78,6 +78,7 @@ async fn row_finished_before_it_is_read_is_an_issue() {
     let history = fixture.insert(OUTBOX, 2).await;
     finish(&fixture, true).await;
     let (delivered, sidecar) = (fixture.insert(OUTBOX, 1).await, fixture.start());
+    fixture.wait_received("placed", &delivered).await;
     wait_drained(&fixture).await;
     assert!(sidecar.stop().await.success());
     assert_eq!(issue(&fixture, "all").await, None, "history is no issue");
@@ -92,7 +93,7 @@ async fn row_finished_before_it_is_read_is_an_issue() {
     for id in [&dated[0], &undated[0]] {
         for args in [["show", id], ["list", id]] {
             let output = fixture.run(&args).await;
-            assert!(output.stdout.contains("unconfirmed"), "{output:?}");
+            assert!(output.stdout.contains("skipped"), "{output:?}");
             assert!(!output.stdout.contains("  delivered "), "{output:?}");
         }
     }
