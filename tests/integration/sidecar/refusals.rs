@@ -78,7 +78,10 @@ impl Fixture {
             "gone" => Reply::status(410),
             _ => Reply::status(204),
         });
-        for (name, options) in [("hook", options), ("log", "order = 'commit'")] {
+        for (name, options) in [
+            ("hook", options),
+            ("log", "order = 'commit'\nbatch_size = 100"),
+        ] {
             let url = hook.url(&format!("/{name}"));
             store.config +=
                 &format!("[[sink]]\nname = '{name}'\nkind = 'http'\nurl = '{url}'\n{options}\n");
