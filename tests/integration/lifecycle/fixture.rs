@@ -259,16 +259,24 @@ impl Fixture {
             let (_, command) = text(&issue, "remedy").split_once("`toa-outbox ")?;
             Some(command.split('`').next()?.to_owned())
         };
-        holds_within(REACTION_TIMEOUT, async || remedy().await.is_some()).await;
-        let Some(command) = remedy().await else {
+        let is_reported = holds_within(REACTION_TIMEOUT, async || remedy().await.is_some()).await;
+        // The issue appears with the first missed row that is found, so it may take several runs.
+        let is_cleared = holds_within(REACTION_TIMEOUT, async || match remedy().await {
+            Some(command) => {
+                self.cli.run(&command).await;
+                false
+            }
+            None => true,
+        });
+        if !is_cleared.await {
+            let details = "the suggested replay does not clear the issue";
+            self.oracle
+                .report(oracle::COMMAND_FAILED, EXPIRING.into(), details);
+        }
+        if !is_reported {
             let details = "the sink has returned after it expired";
-            return self
-                .oracle
+            self.oracle
                 .report(oracle::UNREPORTED, EXPIRING.into(), details);
-        };
-        self.note(&command);
-        if let Err(error) = self.cli.try_run(&command).await {
-            self.oracle.report(oracle::COMMAND_FAILED, command, &error);
         }
     }
 
