@@ -30,7 +30,8 @@ fn configure(fixture: &mut Fixture, orders: &[&str], events: &str) {
 }
 
 async fn start(fixture: &Fixture) -> Sidecar {
-    let sidecar = fixture.start();
+    // The default, because an expired lease would repeat what is in flight.
+    let sidecar = fixture.start_with(&[("HEARTBEAT", "2000")]);
     sidecar.wait_for_log("sink is active").await;
     sidecar
 }
