@@ -36,7 +36,7 @@ const DEFAULT_LABELS: [Name; 2] = ["created", "updated"];
 pub const INTERVAL_MS: u64 = 1000;
 pub const HEARTBEAT_MS: u64 = 1000;
 pub const RETENTION_SECS: u64 = 2;
-pub const SHORT_GRACE_SECS: u64 = 6;
+pub const SHORT_GRACE_SECS: u64 = 8;
 pub const MAX_ATTEMPTS: u32 = 2;
 pub const SECRET: &str = "whsec_c2lnbmluZyBrZXkgb2YgdGhlIHRlc3QgcmVjZWl2ZXI=";
 

@@ -169,7 +169,7 @@ async fn backlog_survives_reconfiguration() {
     steps.extend(NARROWED.map(|sink| Fail(sink, Fault::Outage)));
     steps.extend([Write(20), Rotate, relay(&["*.placed"]), Write(8), Recover]);
     steps.extend(NARROWED.map(AwaitReceived));
-    steps.extend(expire_and_return());
+    steps.extend(expire_and_return(Engine::current()));
     let fixture = Fixture::new(0, Engine::current()).await;
     fixture.run(steps, MIN_EXPECTED).await;
 }

@@ -99,7 +99,7 @@ const REPLICA: Name = "replica";
 const SERVICE: Name = "service";
 const SINKLESS: Name = "sinkless";
 
-/// Two services that run only while [`EXPIRING`] is registered. One has it, and one only writes.
+/// Two services that run only while [`EXPIRING`] is registered. Only the first has it.
 const WORKER: Name = "worker";
 const WRITER: Name = "writer";
 
@@ -201,10 +201,16 @@ pub fn random(seed: u64, max_actions: usize, engine: Option<Engine>) -> Vec<Step
 /// Returns the steps in which a handler expires while a service keeps writing, and then returns.
 ///
 /// The audits come after the replay, because the missed events are finished until then.
-pub fn expire_and_return() -> Vec<Step> {
-    vec![
+pub fn expire_and_return(engine: Option<Engine>) -> Vec<Step> {
+    // On SQL, only a service with a sink runs a relay, which expires other sinks.
+    let other_sink = engine.map(|_| "witness");
+    let writer = Config::service(RETAINED);
+    let writer = other_sink
+        .iter()
+        .fold(writer, |it, sink| it.sink(sink, &["*"]));
+    let mut steps = vec![
         Step::Deploy(WORKER, Config::service(RETAINED).sink(EXPIRING, &["*"])),
-        Step::Deploy(WRITER, Config::service(RETAINED)),
+        Step::Deploy(WRITER, writer),
         Step::Write(10),
         Step::Stop(WORKER),
         Step::AwaitExpiry,
@@ -218,7 +224,9 @@ pub fn expire_and_return() -> Vec<Step> {
         Step::Stop(WRITER),
         Step::Stop(WORKER),
         Step::Remove(EXPIRING, Removal::Sink),
-    ]
+    ];
+    steps.extend(other_sink.map(|sink| Step::Remove(sink, Removal::Sink)));
+    steps
 }
 
 struct Generator {
@@ -630,7 +638,7 @@ impl Generator {
     fn expire_and_return(&mut self) -> Option<()> {
         // A sink expires only while another relay runs.
         if !self.is_sqlite() {
-            self.steps.extend(expire_and_return());
+            self.steps.extend(expire_and_return(self.engine));
         }
         Some(())
     }
