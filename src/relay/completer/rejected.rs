@@ -8,7 +8,9 @@ use std::{collections::VecDeque, time::Duration};
 use tokio::time::Instant;
 
 use super::{BATCH_SIZE, Completer, Completion};
-use crate::{error::Error, model::row::RowRef, relay::operations::Operation};
+use crate::{
+    error::Error, model::row::RowRef, relay::operations::Operation, telemetry::log::shell_word,
+};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -24,7 +26,7 @@ pub(in crate::relay) struct Rejections {
 impl Rejections {
     pub(super) fn report(&self, row: &RowRef, error: &Error) {
         if error.is_too_large() {
-            let advice = format!("; run `toa-outbox discard {row}`");
+            let advice = format!("; run `toa-outbox discard {}`", shell_word(&row.id));
             self.oversized.fail(error, &advice);
         } else {
             let advice = format!("; change the validator or constraint that rejects row {row}");
