@@ -115,7 +115,7 @@ fn from_ids(ids: Result<Vec<StoredId>>) -> Vec<String> {
 }
 
 fn id_of(row: Fetched) -> String {
-    fetched_ref(&row).unwrap().to_string()
+    fetched_ref(&row).unwrap().id.to_string()
 }
 
 /// Returns a time that lies strictly between everything before and after the call.
