@@ -2,7 +2,8 @@
 //!
 //! A template may yield one URL per tenant, or one per entity. All of them are on one host, so they
 //! share one partition, whose concurrency limit and circuit breaker protect that host. Only a URL
-//! that has failed is *isolated* in a partition of its own, until it accepts a message again.
+//! that has failed is *isolated* in a partition of its own, until it accepts a message again. If
+//! several URLs fail in a row, the host is the likely cause, and the shared partition handles that.
 
 use std::{
     collections::HashSet,
@@ -23,13 +24,24 @@ const SHARED: &str = "shared";
 /// A URL may never get another message, so all are forgotten when there are this many.
 const MAX_ISOLATED: usize = 512;
 
-/// How long a URL that asks for a pause waits for its next probe, unless it names a delay.
+/// How many URLs are isolated while no message is delivered.
+const MAX_IN_A_ROW: usize = 5;
+
+/// How long a URL that asks for a pause waits for its next probe, unless it names a delay. Also the
+/// longest delay for all URLs, in case the failing ones belong to one tenant.
 const PAUSE: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub(super) struct Destinations {
     templates: Arc<Templates>,
-    isolated: Arc<Mutex<HashSet<String>>>,
+    isolated: Arc<Mutex<Isolated>>,
+}
+
+#[derive(Default)]
+struct Isolated {
+    names: HashSet<String>,
+    /// How many were added since the last delivery.
+    in_a_row: usize,
 }
 
 impl Destinations {
@@ -44,9 +56,9 @@ impl Destinations {
     pub(super) fn template(&self) -> Template {
         let this = self.clone();
         Template::from_fn(move |message| {
-            let has_any = !lock(&this.isolated).is_empty();
+            let has_any = !lock(&this.isolated).names.is_empty();
             let name = has_any.then(|| this.name(message)).flatten();
-            let name = name.filter(|name| lock(&this.isolated).contains(name));
+            let name = name.filter(|name| lock(&this.isolated).names.contains(name));
             Ok(name.unwrap_or_else(|| SHARED.into()))
         })
     }
@@ -61,37 +73,56 @@ impl Destinations {
     pub(super) fn confine(
         &self,
         message: &Message,
-        mut result: Result<Vec<Outcome>, BatchError>,
+        result: Result<Vec<Outcome>, BatchError>,
     ) -> Result<Vec<Outcome>, BatchError> {
-        let is_isolated = !partition(message).is_empty();
-        if let Ok([outcome]) = result.as_deref_mut() {
-            match outcome {
-                Outcome::Delivered if is_isolated => {
-                    lock(&self.isolated).remove(message.destination());
-                    return result;
-                }
-                Outcome::Delivered | Outcome::Reject(_) => return result,
-                Outcome::Pause {
-                    reason,
-                    retry_after,
-                    ..
-                } => {
-                    let delay = retry_after.or(Some(PAUSE)).filter(|_| is_isolated);
-                    *outcome = Outcome::throttled(std::mem::take(reason), delay);
-                }
-                // A delay would open the breaker of all URLs. The next response repeats it.
-                Outcome::Throttled { retry_after, .. } if !is_isolated => *retry_after = None,
-                _ => {}
+        let own = Some(partition(message)).filter(|name| !name.is_empty());
+        let outcome = match result.as_deref() {
+            Ok([Outcome::Delivered]) => {
+                let mut isolated = lock(&self.isolated);
+                isolated.in_a_row = 0;
+                isolated.names.remove(message.destination());
+                return result;
             }
-        }
-        if let Some(name) = self.name(message) {
-            let mut isolated = lock(&self.isolated);
-            if isolated.len() >= MAX_ISOLATED {
-                isolated.clear();
+            Ok([Outcome::Reject(_)]) => return result,
+            Ok([outcome]) => Some(outcome),
+            _ => None,
+        };
+        let has_moved = own.is_none() && self.name(message).is_some_and(|it| self.isolate(it));
+        let (reason, delay) = match outcome {
+            Some(Outcome::Pause {
+                reason,
+                retry_after,
+                ..
+            }) => (reason.clone(), retry_after.or(Some(PAUSE))),
+            Some(Outcome::Throttled {
+                reason,
+                retry_after,
+            }) => (reason.clone(), *retry_after),
+            _ => return result,
+        };
+        let delay = match own {
+            Some(_) => delay,
+            // A delay would open the breaker of all URLs. The next response repeats it.
+            None if has_moved => None,
+            None => delay.map(|delay| delay.min(PAUSE)),
+        };
+        Ok(vec![Outcome::throttled(reason, delay)])
+    }
+
+    /// Returns `false` if the URL stays in the shared partition, because the host seems to fail.
+    fn isolate(&self, name: String) -> bool {
+        let mut isolated = lock(&self.isolated);
+        if !isolated.names.contains(&name) {
+            if isolated.in_a_row >= MAX_IN_A_ROW {
+                return false;
             }
-            isolated.insert(name);
+            if isolated.names.len() >= MAX_ISOLATED {
+                isolated.names.clear();
+            }
+            isolated.names.insert(name);
+            isolated.in_a_row += 1;
         }
-        result
+        true
     }
 }
 
@@ -100,5 +131,39 @@ pub(super) fn partition(message: &Message) -> &str {
     match message.destination() {
         SHARED => "",
         name => name,
+    }
+}
+
+#[cfg(feature = "cel")]
+#[cfg(test)]
+mod tests {
+    use bson::doc;
+
+    use super::*;
+    use crate::{model::row::Change, sink::fixtures::event_message};
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    #[test]
+    fn delay_applies_to_the_host_once_many_urls_ask_for_it() {
+        let templates = Templates::new("https://a/{key}", &[], false).unwrap();
+        let destinations = Destinations::new(Arc::new(templates));
+        // Returns whether the message was isolated, and its outcome.
+        let send = |key: usize, outcome| {
+            let mut message = event_message(Change::created(doc! { "_id": key.to_string() }));
+            message.address.destination = destinations.template().render(&message).unwrap();
+            let outcomes = destinations.confine(&message, Ok(vec![outcome]));
+            (!partition(&message).is_empty(), outcomes.unwrap().remove(0))
+        };
+        let busy = |delay| Outcome::throttled("busy", delay);
+        for key in 0..MAX_IN_A_ROW {
+            assert_eq!(send(key, busy(Some(HOUR))), (false, busy(None)));
+            assert_eq!(send(key, busy(Some(HOUR))), (true, busy(Some(HOUR))));
+        }
+        for _ in 0..2 {
+            assert_eq!(send(99, busy(Some(HOUR))), (false, busy(Some(PAUSE))));
+        }
+        assert!(send(0, Outcome::Delivered).0);
+        assert_eq!(send(0, busy(Some(HOUR))), (false, busy(None)));
     }
 }
