@@ -241,14 +241,19 @@ impl Fixture {
     async fn await_expiry(&mut self) {
         let filter = format!("--state all --component {}", collection(RETAINED));
         let first = self.writers.state().log.len();
-        eventually(TIMEOUT, "a row is finished without the sink", async || {
-            self.wait_for_writes(5).await;
-            let mut rows = self.cli.rows(&filter).await;
-            rows.retain(|row| !row["publishedAt"].is_null());
-            let log = &self.writers.state().log[first..];
-            let is_new = |id| log.iter().any(|write| write.event.id == id);
-            rows.iter().any(|row| is_new(text(row, "id")))
-        })
+        // A slow database postpones the expiry, because it may have delayed renewals too.
+        eventually(
+            TIMEOUT * 3,
+            "a row is finished without the sink",
+            async || {
+                self.wait_for_writes(5).await;
+                let mut rows = self.cli.rows(&filter).await;
+                rows.retain(|row| !row["publishedAt"].is_null());
+                let log = &self.writers.state().log[first..];
+                let is_new = |id| log.iter().any(|write| write.event.id == id);
+                rows.iter().any(|row| is_new(text(row, "id")))
+            },
+        )
         .await;
     }
 
