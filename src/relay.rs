@@ -285,6 +285,7 @@ impl Relay {
                 store: store.clone(),
                 routes: routes.clone(),
                 cache: self.registry.clone(),
+                sinks: sinks.clone(),
                 operation: self.operations.add_for(
                     format!("updating the missed rows of {}", store.name()),
                     &sinks,

@@ -542,7 +542,7 @@ pub(crate) async fn remove(
         }
     }
     for store in &gaps {
-        registry.close_gap(store.collection(), name, None).await?;
+        registry.close_gap(store.collection(), name).await?;
     }
     for store in expired.iter().filter(|_| args.discard_dead) {
         completer::prune_dead(store, name, DateTime::MAX, SkipCause::Discarded).await?;

@@ -62,9 +62,9 @@ pub(crate) enum Transition<'a> {
     },
     /// Adds a dead letter for an orphaned route to a scheduled row, without routing the row.
     DeadLetterScheduled(&'a RouteId),
-    /// Adds dead letters for routes that a row was routed without, because their sink had expired.
-    /// Does not match a row that has any entry for that sink, so no replay or discard is undone.
-    DeadLetterMissed(&'a [RouteId]),
+    /// Adds a dead letter for a route that a row was routed without, because it had expired. Does
+    /// not match a row that has any entry for that message, so no replay or discard is undone.
+    DeadLetterMissed(&'a RouteId),
     /// Skips `routes` as [`SkipCause::BeforeStart`]. Matches only rows that are not routed yet.
     SkipBacklog {
         routes: &'a [RouteId],
@@ -292,12 +292,12 @@ pub(crate) struct RegisteredRoute {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegisteredRoutes {
     pub(crate) routes: Vec<RegisteredRoute>,
-    /// The sinks that have expired, and therefore miss the rows that are routed now.
+    /// The sinks with expired routes, which miss the rows that are routed now.
     pub(crate) expired: Vec<String>,
     pub(crate) read_at: i64,
 }
 
-/// Returns the fingerprint by which a row records that it was routed while `sink` was expired.
+/// Returns the fingerprint by which a row records that it was routed during a gap of `sink`.
 pub(crate) fn missed_fingerprint(sink: &str) -> i32 {
     // No route has an empty label.
     RouteId::new(sink, "").fingerprint()

@@ -792,14 +792,14 @@ pub(super) async fn skip_backlog(
     store.apply(rows, &transition).await
 }
 
-/// Dead-letters `routes` in those of `rows` that do not name their sink, and returns their number.
+/// Dead-letters `route` in those of `rows` that were routed without it, and returns their number.
 pub(super) async fn dead_letter_missed(
     store: &StoreRef,
     rows: &[RowRef],
-    routes: &[RouteId],
+    route: &RouteId,
 ) -> Result<u64> {
     store
-        .apply(rows, &Transition::DeadLetterMissed(routes))
+        .apply(rows, &Transition::DeadLetterMissed(route))
         .await
 }
 

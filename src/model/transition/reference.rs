@@ -61,10 +61,8 @@ impl Transition<'_> {
                 (row.has_malformed_dead, row.published_at) = (false, None);
                 return Some(row);
             }
-            Self::DeadLetterMissed(routes) => {
-                for route in routes {
-                    row.dead_letter(route, Attempt::default(), ORPHANED, now);
-                }
+            Self::DeadLetterMissed(route) => {
+                row.dead_letter(route, Attempt::default(), ORPHANED, now);
             }
             Self::SkipBacklog { routes, .. } => {
                 for route in routes {
@@ -170,8 +168,9 @@ impl Transition<'_> {
             Self::Complete { .. } | Self::DeadLetterOrphans { .. } => {
                 !row.is_published || has_ended_any
             }
-            Self::DeadLetterMissed(routes) => {
-                row.is_routed() && !routes.iter().any(|route| row.names(&route.sink))
+            Self::DeadLetterMissed(route) => {
+                let mut routed = row.routed.iter().flatten();
+                row.is_routed() && !routed.any(|it| *it == route.fingerprint()) && !row.names(route)
             }
             Self::SkipBacklog { .. } => !row.is_routed(),
             Self::AddRoutes { .. } => true,
@@ -223,14 +222,15 @@ impl RowState {
         self.is_published || self.deliveries.is_some()
     }
 
-    /// Returns `true` if any list has an entry for `sink`.
-    fn names(&self, sink: &str) -> bool {
+    /// Returns `true` if any list has an entry for the message of `route`. All patterns of a sink
+    /// share one message.
+    fn names(&self, route: &RouteId) -> bool {
         let outstanding = self.deliveries.iter().flatten().map(|it| &it.route);
         outstanding
             .chain(self.dead.iter().map(|it| &it.route))
             .chain(self.skipped.iter().map(|it| &it.route))
             .chain(self.reopened.iter().map(|it| &it.0))
-            .any(|route| *route.sink == *sink)
+            .any(|it| it == route || it.sink == route.sink && route.kind() == EventKind::Named)
     }
 
     pub(crate) fn is_unfinished(&self, route: &RouteId) -> bool {

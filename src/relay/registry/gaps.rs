@@ -1,8 +1,7 @@
-//! Looks after the rows of one outbox that are written while a sink is expired.
+//! Looks after the rows of one outbox that are written while routes of a sink are expired.
 //!
-//! They finish without the sink, so that retention bounds the outbox. When the sink returns, those
-//! that are left become its dead letters, which an operator can replay. A sink with commit or audit
-//! order needs none, because it starts over with all retained rows.
+//! They finish without those routes, so that retention bounds the outbox. When a route returns, the
+//! rows that are left become its dead letters, which an operator can replay.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -11,10 +10,13 @@ use tokio::time::Instant;
 use super::RegistryCache;
 use crate::{
     error::Result,
-    model::{clock::millis, lane::LANES, row::RowRef, transition::missed_fingerprint},
+    model::{
+        clock::millis, lane::LANES, route::RouteId, row::RowRef, transition::missed_fingerprint,
+    },
     relay::{
         completer::{BATCH_SIZE, dead_letter_missed, route_rows},
         operations::Operation,
+        worker::SinkHandle,
     },
     routing::routes::{RouteSet, Routes},
     store::{
@@ -27,11 +29,12 @@ pub(in crate::relay) struct GapKeeper {
     pub(in crate::relay) store: StoreRef,
     pub(in crate::relay) routes: Arc<Routes>,
     pub(in crate::relay) cache: Arc<RegistryCache>,
+    pub(in crate::relay) sinks: Vec<Arc<SinkHandle>>,
     pub(in crate::relay) operation: Operation,
 }
 
 /// The gap of each sink that has returned, and when its first search ended.
-type Searches = HashMap<String, (Gap, Instant)>;
+type Searches = HashMap<Arc<str>, (Gap, Instant)>;
 
 impl GapKeeper {
     /// Runs after every refresh of the registry. Sends no request unless there is a gap.
@@ -50,32 +53,44 @@ impl GapKeeper {
         if snapshot.newer_format(collection).is_some() {
             return Ok(());
         }
-        for sink in snapshot.unrecorded_gaps(collection) {
-            registry.record_gap(collection, sink).await?;
+        for (sink, gap) in snapshot.unrecorded_gaps(collection) {
+            registry.record_gap(collection, sink, &gap).await?;
         }
-        let expired = snapshot.expired_sinks(collection);
-        if !expired.is_empty() {
+        if !snapshot.expired_sinks(collection).is_empty() {
             self.finish_rows(snapshot).await?;
         }
-        let served = snapshot.served(collection, &self.routes);
-        for (sink, gap) in Vec::from_iter(snapshot.gaps(collection)) {
-            let routes = served.intersection(self.routes.for_sink(sink));
-            if routes.is_empty() || expired.iter().any(|name| name == sink) {
+        for sink in &self.sinks {
+            let name = &sink.worker.name;
+            let gap = snapshot.gaps(collection).find(|it| *it.0 == **name);
+            let Some((_, gap)) = gap else { continue };
+            let registered = snapshot.routes_to(collection, name);
+            let has_returned = |&index: &usize| {
+                let route = &self.routes.list[index].id;
+                registered.contains(route) && !gap.is_settled(route)
+            };
+            let served = snapshot.served(collection, &self.routes);
+            let routes = served.intersection(sink.routes).iter();
+            let routes: RouteSet = routes.filter(has_returned).collect();
+            if routes.is_empty() {
                 continue;
             }
-            match searches.get(sink).copied().filter(|it| it.0 == gap) {
-                None => {
-                    self.search(sink, routes, gap).await?;
-                    searches.insert(sink.to_owned(), (gap, Instant::now()));
+            // Such a sink has lost its cursor, and so starts over with all retained rows.
+            let options = &sink.worker.options;
+            if !(gap.is_total() && options.order.is_ordered() && !options.starts_now) {
+                let first = searches.get(name).filter(|it| it.0 == *gap).map(|it| it.1);
+                // Updates from before the return may have arrived during the first search.
+                if first.is_some_and(|ended_at| ended_at.elapsed() <= PROPAGATION_DELAY) {
+                    continue;
                 }
-                // Updates from before the sink's return may have arrived during the first search.
-                Some((_, searched_at)) if searched_at.elapsed() > PROPAGATION_DELAY => {
-                    self.search(sink, routes, gap).await?;
-                    registry.close_gap(collection, sink, Some(gap)).await?;
-                    searches.remove(sink);
+                self.search(name, routes, gap, &registered).await?;
+                if first.is_none() {
+                    searches.insert(name.clone(), (gap.clone(), Instant::now()));
+                    continue;
                 }
-                Some(_) => {}
             }
+            let routes = self.routes.ids(routes);
+            registry.settle_gap(collection, name, gap, &routes).await?;
+            searches.remove(name);
         }
         Ok(())
     }
@@ -108,11 +123,13 @@ impl GapKeeper {
     }
 
     /// Dead-letters the retained rows that `sink` has missed, on those of `routes` that carry them.
-    async fn search(&self, sink: &str, routes: RouteSet, gap: Gap) -> Result<()> {
-        let list = &self.routes.list;
-        if routes.iter().any(|index| list[index].order.is_ordered()) {
-            return Ok(());
-        }
+    async fn search(
+        &self,
+        sink: &str,
+        routes: RouteSet,
+        gap: &Gap,
+        registered: &[RouteId],
+    ) -> Result<()> {
         // The margin allows for a change of the server's clock.
         let since = gap.since.timestamp_millis() - millis(PROPAGATION_DELAY);
         let (fingerprint, mut count) = (missed_fingerprint(sink), 0);
@@ -124,19 +141,20 @@ impl GapKeeper {
         ] {
             let mut batches = self.store.find_routed(class, fingerprint).await?;
             while let Some(mut batch) = batches.next_batch().await? {
-                let mut groups = HashMap::<RouteSet, Vec<RowRef>>::new();
+                let mut groups = HashMap::<&RouteId, Vec<RowRef>>::new();
                 for (row, _) in batch.rows().flatten() {
-                    // A condition that fails does so again in the replay, which reports it.
-                    let carries = |&index: &usize| list[index].matches(&row.event).unwrap_or(true);
-                    // A named event is one message, however many patterns select it.
-                    let max = row.event.name().map_or(usize::MAX, |_| 1);
-                    let group = groups.entry(routes.iter().filter(carries).take(max).collect());
-                    group.or_default().push(row.to_ref());
+                    let name = row.event.name().map(|name| &**name);
+                    for route in routes.iter().map(|index| &self.routes.list[index]) {
+                        // A condition that fails does so again in the replay, which reports it.
+                        if gap.affects(&route.id, name, registered)
+                            && route.matches(&row.event).unwrap_or(true)
+                        {
+                            groups.entry(&route.id).or_default().push(row.to_ref());
+                        }
+                    }
                 }
-                groups.remove(&RouteSet::default());
-                for (routes, rows) in groups {
-                    let routes = self.routes.ids(routes);
-                    count += dead_letter_missed(&self.store, &rows, &routes).await?;
+                for (route, rows) in groups {
+                    count += dead_letter_missed(&self.store, &rows, route).await?;
                 }
             }
         }

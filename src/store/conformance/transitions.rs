@@ -157,7 +157,7 @@ impl Arguments {
             Transition::DiscardRow(std::slice::from_ref(route)),
             Transition::Reopen(route),
             Transition::ClearBackoff(route),
-            Transition::DeadLetterMissed(std::slice::from_ref(route)),
+            Transition::DeadLetterMissed(route),
             Transition::Reassign {
                 from: route,
                 to: std::slice::from_ref(&dead.route),

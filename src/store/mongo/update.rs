@@ -232,10 +232,12 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             }
         }
         Transition::DeadLetterScheduled(route) => is_scheduled_for(route),
-        Transition::DeadLetterMissed(routes) => {
-            let sinks = Vec::from_iter(routes.iter().map(|route| &*route.sink));
-            let absent = doc! { "$not": { "$elemMatch": { "sink": { "$in": sinks } } } };
-            let mut filter = doc! { "$or": is_routed() };
+        Transition::DeadLetterMissed(route) => {
+            let absent = match route.kind() {
+                EventKind::Named => doc! { "$not": { "$elemMatch": { "sink": &*route.sink } } },
+                EventKind::Change => doc! { "$not": has_entry(route) },
+            };
+            let mut filter = doc! { "$or": is_routed(), "routed": { "$ne": route.fingerprint() } };
             filter.extend(LISTS.map(|list| (list.to_owned(), Bson::from(&absent))));
             filter
         }
@@ -332,9 +334,8 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             let dead = doc! { "$concatArrays": [dead, [orphan_entry(route)]] };
             return vec![doc! { "$set": { "dead": dead, "publishedAt": "$$REMOVE" } }].into();
         }
-        Transition::DeadLetterMissed(routes) => {
-            let entries = Vec::from_iter(routes.iter().map(orphan_entry));
-            let change = doc! { "dead": { "$concatArrays": ["$dead", entries] } };
+        Transition::DeadLetterMissed(route) => {
+            let change = doc! { "dead": { "$concatArrays": ["$dead", [orphan_entry(route)]] } };
             (None, vec![change])
         }
         Transition::SkipBacklog { routes, registry } => {

@@ -35,14 +35,6 @@ impl RegistrySnapshot {
         routes.filter(is_selected).collect()
     }
 
-    /// Returns the registered routes from `collection` to `sink`.
-    pub(crate) fn routes_to(&self, collection: &str, sink: &str) -> Vec<RouteId> {
-        let records = self.records(collection);
-        let records = records.iter().filter(|record| record.sink == sink);
-        let routes = records.flat_map(|record| &record.routes);
-        routes.map(|entry| entry.route.clone()).collect()
-    }
-
     /// Returns the registered routes that carry the delivery that a row lists under `route`. For an
     /// event with a `name`, those are all of the sink's patterns that select it.
     pub(crate) fn carriers(

@@ -1,6 +1,6 @@
-//! Remembers that a sink has expired, until it has returned or an operator has removed it.
+//! Remembers which routes of a sink have expired, until they return or an operator removes the sink.
 //!
-//! Expiry only stops rows from waiting for a sink. They are still written, and marked as
+//! Expiry only stops rows from waiting for a route. They are still written, and marked as
 //! [missed](crate::model::transition::missed_fingerprint) when they are routed.
 
 use bson::{DateTime, Document, doc};
@@ -10,16 +10,25 @@ use super::{
     RegistrationId, Registry, RegistrySnapshot,
     records::{StoredRoute, StoredSink},
 };
-use crate::{error::Result, routing::selector::Selector};
+use crate::{
+    error::Result,
+    model::{route::RouteId, row::EventKind},
+    routing::{
+        routes::{covers, matches_name},
+        selector::Selector,
+    },
+};
 
-/// A period in which the rows of one outbox may have been routed without one sink.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+/// A period in which the rows of one outbox may have been routed without some routes of one sink.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(crate) struct Gap {
     pub(crate) since: DateTime,
     /// Increases with every change, which tells a closed gap from a lost one.
     at: DateTime,
-    #[serde(default)]
-    closed: bool,
+    /// The labels of the routes that have expired. The gap is closed once none is left.
+    expired: Vec<String>,
+    /// The labels of the routes that have missed no row, or whose missed rows are dead letters.
+    settled: Vec<String>,
 }
 
 impl Gap {
@@ -27,100 +36,192 @@ impl Gap {
         bson::deserialize_from_document(sink.get_document("gap").ok()?.clone()).ok()
     }
 
-    fn write(sink: &mut Document, since: DateTime, now: DateTime, closed: bool) {
+    fn write(&self, sink: &mut Document, now: DateTime) {
         let previous = Self::read(sink);
         let at = previous.map_or(now, |it| now.max(it.at.saturating_add_millis(1)));
-        let open = previous.filter(|it| !it.closed);
-        let since = open.map_or(since, |it| it.since.min(since));
-        sink.insert("gap", doc! { "since": since, "at": at, "closed": closed });
+        let (since, expired, settled) = (self.since, &self.expired, &self.settled);
+        let gap = doc! { "since": since, "at": at, "expired": expired, "settled": settled };
+        sink.insert("gap", gap);
     }
 
-    /// Opens a gap in a stored `sink`, or extends the one that is open.
-    pub(super) fn open(sink: &mut Document, now: DateTime) {
-        Self::write(sink, now, now, false);
+    fn new(since: DateTime, settled: &[RouteId]) -> Self {
+        Self {
+            since,
+            at: since,
+            expired: Vec::new(),
+            settled: settled.iter().map(|it| it.label.to_string()).collect(),
+        }
     }
 
-    fn is_lost_in(&self, current: Option<Self>) -> bool {
+    /// Records in a stored `sink` that routes have `expired`, while others are still `live`.
+    pub(super) fn open(sink: &mut Document, expired: &[RouteId], live: &[RouteId], now: DateTime) {
+        let open = Self::read(sink).filter(Self::is_open);
+        let mut gap = open.unwrap_or_else(|| Self::new(now, live));
+        gap.expire(expired, live);
+        gap.write(sink, now);
+    }
+
+    fn expire(&mut self, routes: &[RouteId], live: &[RouteId]) {
+        for route in routes {
+            let label = route.label.to_string();
+            self.settled.retain(|other| *other != label);
+            if !self.expired.contains(&label) && !live.iter().any(|it| includes(it, route)) {
+                self.expired.push(label);
+            }
+        }
+    }
+
+    fn settle(&mut self, route: &RouteId) {
+        let is_included = |label: &str| includes(route, &RouteId::new(&route.sink, label));
+        self.expired.retain(|label| !is_included(label));
+        self.settled.push(route.label.to_string());
+    }
+
+    fn is_open(&self) -> bool {
+        !self.expired.is_empty()
+    }
+
+    /// Returns `true` if the whole sink has expired, and no part of it has been settled since.
+    pub(crate) fn is_total(&self) -> bool {
+        self.settled.is_empty()
+    }
+
+    pub(crate) fn is_settled(&self, route: &RouteId) -> bool {
+        self.settled.iter().any(|label| **label == *route.label)
+    }
+
+    /// Returns `true` if an expired route stood for the message that `route` sends for an event
+    /// with this `name`, and none of the sink's `registered` routes has accounted for it.
+    pub(crate) fn affects(
+        &self,
+        route: &RouteId,
+        name: Option<&str>,
+        registered: &[RouteId],
+    ) -> bool {
+        let mut expired = self.expired.iter();
+        let Some(name) = name else {
+            return expired.any(|label| **label == *route.label);
+        };
+        let mut settled = registered.iter().filter(|it| self.is_settled(it));
+        route.kind() == EventKind::Named
+            && expired.any(|label| matches_name(&RouteId::new(&route.sink, label), name))
+            && !settled.any(|other| matches_name(other, name))
+    }
+
+    fn is_lost_in(&self, current: Option<&Self>) -> bool {
         current.is_none_or(|current| current.at < self.at)
     }
 }
 
+/// Returns `true` if `route` carries everything that `other` does.
+fn includes(route: &RouteId, other: &RouteId) -> bool {
+    route == other || covers(route, other)
+}
+
 impl StoredSink {
-    pub(super) fn open_gap(&self) -> Option<Gap> {
-        self.gap.filter(|gap| !gap.closed)
+    pub(super) fn open_gap(&self) -> Option<&Gap> {
+        self.gap.as_ref().filter(|gap| gap.is_open())
     }
 }
 
 impl RegistrySnapshot {
     /// Returns the sinks with an open gap in `collection`, whether or not they have returned.
-    pub(crate) fn gaps(&self, collection: &str) -> impl Iterator<Item = (&str, Gap)> {
+    pub(crate) fn gaps(&self, collection: &str) -> impl Iterator<Item = (&str, &Gap)> {
         let sinks = self.stored_in(Some(collection));
         sinks.filter_map(|sink| Some((&*sink.id.sink, sink.open_gap()?)))
     }
 
-    /// Returns the sinks of `collection` that have expired, and were neither removed nor registered
-    /// again since.
+    /// Returns the sinks that may miss the rows of `collection` that are routed now.
+    pub(super) fn sinks_with_gaps(&self, collection: &str) -> Vec<String> {
+        let unrecorded = self.unrecorded_gaps(collection).into_iter();
+        let unrecorded = unrecorded.map(|(sink, _)| sink);
+        let names = unrecorded.chain(self.gaps(collection).map(|(sink, _)| sink));
+        names.map(str::to_owned).collect()
+    }
+
+    /// Returns the sinks of `collection` that have expired entirely, and were neither removed nor
+    /// registered again since.
     pub(crate) fn expired_sinks(&self, collection: &str) -> Vec<String> {
-        let mut names = self.unrecorded_gaps(collection);
-        names.extend(self.gaps(collection).map(|(sink, _)| sink));
+        let mut names = self.sinks_with_gaps(collection);
         names.retain(|name| {
             let records = self.records(collection);
             records.iter().all(|it| it.sink != *name || it.is_removed())
         });
-        names.into_iter().map(str::to_owned).collect()
+        names
     }
 
-    /// Returns the discovering sinks that expired before `collection` was created, would have
-    /// selected its events, and have no gap in it yet.
-    pub(crate) fn unrecorded_gaps(&self, collection: &str) -> Vec<&str> {
-        let is_too_early = |entry: &StoredRoute| {
+    /// Returns the gaps that `collection` has yet to store: those of the discovering sinks whose
+    /// selectors expired before it was created, and would have selected its events.
+    pub(crate) fn unrecorded_gaps(&self, collection: &str) -> Vec<(&str, Gap)> {
+        let is_too_early = |entry: &&StoredRoute| {
             let outboxes = entry.outboxes.as_ref();
             outboxes.is_some_and(|names| names.iter().all(|name| name != collection))
         };
-        let selects = |entry: &StoredRoute| {
-            self.component(collection).is_some_and(|component| {
-                let (selector, sink) = (Selector::from_route(&entry.route), &entry.route.sink);
-                let routes = selector.routes(sink, &component, &self.aliases(collection));
-                !routes.is_empty()
-            })
+        let select = |entry: &StoredRoute| {
+            let (selector, sink) = (Selector::from_route(&entry.route), &entry.route.sink);
+            let routes = |component| selector.routes(sink, &component, &self.aliases(collection));
+            self.component(collection).map(routes).unwrap_or_default()
         };
-        let sinks = self
-            .stored_in(None)
-            .filter(|sink| sink.routes.iter().all(is_too_early) && sink.routes.iter().any(selects));
-        let names = sinks.map(|sink| &*sink.id.sink).filter(|name| {
+        let gaps = self.stored_in(None).filter_map(|sink| {
+            let name = &*sink.id.sink;
             let own = self.stored_sink(Some(collection), name);
-            own.is_none_or(|own| own.gap.is_none()) && self.is_discoverable(collection, name)
+            if own.is_some_and(|own| own.gap.is_some()) || !self.is_discoverable(collection, name) {
+                return None;
+            }
+            let (expired, live): (Vec<_>, Vec<_>) = sink.routes.iter().partition(is_too_early);
+            if expired.is_empty() {
+                return None;
+            }
+            let live = Vec::from_iter(live.into_iter().flat_map(select));
+            // The outbox may have had rows before, and it is unknown since when.
+            let mut gap = Gap::new(DateTime::from_millis(0), &live);
+            let mut expired = Vec::from_iter(expired.into_iter().flat_map(select));
+            expired.retain(|route| !live.contains(route));
+            gap.expire(&expired, &live);
+            gap.is_open().then_some((name, gap))
         });
-        names.collect()
+        gaps.collect()
     }
 }
 
 impl Registry {
-    /// Opens one of the [unrecorded gaps](RegistrySnapshot::unrecorded_gaps). Idempotent.
-    pub(crate) async fn record_gap(&self, collection: &str, sink: &str) -> Result<()> {
+    /// Stores one of the [unrecorded gaps](RegistrySnapshot::unrecorded_gaps). Idempotent.
+    pub(crate) async fn record_gap(&self, collection: &str, sink: &str, gap: &Gap) -> Result<()> {
         let id = RegistrationId::new(Some(collection), sink).encode();
         self.upsert("recording an expired sink", &id, |stored, now| {
             if Gap::read(stored).is_none() {
-                // The outbox has had rows before, and it is unknown since when.
-                Gap::write(stored, DateTime::from_millis(0), now, false);
+                gap.write(stored, now);
             }
             Ok(())
         })
         .await
     }
 
-    /// Closes the gap of a sink. With an `expected` one, does so only if that is unchanged.
-    pub(crate) async fn close_gap(
+    /// Records that the rows that `routes` have missed are accounted for, unless `gap` has changed.
+    pub(crate) async fn settle_gap(
         &self,
         collection: &str,
         sink: &str,
-        expected: Option<Gap>,
+        gap: &Gap,
+        routes: &[RouteId],
     ) -> Result<()> {
         let id = RegistrationId::new(Some(collection), sink).encode();
-        self.upsert("closing the gap of a sink", &id, |stored, now| {
-            if expected.is_none() || expected == Gap::read(stored) {
-                Gap::write(stored, now, now, true);
+        self.update("closing the gap of a sink", &id, |stored, now| {
+            if let Some(mut gap) = Gap::read(stored).filter(|stored| stored == gap) {
+                routes.iter().for_each(|route| gap.settle(route));
+                gap.write(stored, now);
             }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Closes the gap of a sink that an operator has removed.
+    #[cfg(feature = "sidecar")]
+    pub(crate) async fn close_gap(&self, collection: &str, sink: &str) -> Result<()> {
+        let id = RegistrationId::new(Some(collection), sink).encode();
+        self.upsert("closing the gap of a sink", &id, |stored, now| {
+            Gap::new(now, &[]).write(stored, now);
             Ok(())
         })
         .await
@@ -135,14 +236,14 @@ impl Registry {
     ) -> Result<bool> {
         let mut has_lost = false;
         for (id, sink) in &previous.stored {
-            let found = current.stored.get(id).and_then(|it| it.gap);
+            let found = current.stored.get(id).and_then(|it| it.gap.as_ref());
             let Some(gap) = sink.open_gap().filter(|gap| gap.is_lost_in(found)) else {
                 continue;
             };
             has_lost = true;
             self.upsert("restoring an expired sink", &id.encode(), |stored, _| {
-                if gap.is_lost_in(Gap::read(stored)) {
-                    Gap::write(stored, gap.since, gap.at, false);
+                if gap.is_lost_in(Gap::read(stored).as_ref()) {
+                    gap.write(stored, gap.at);
                 }
                 Ok(())
             })

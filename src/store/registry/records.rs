@@ -5,7 +5,7 @@
 //!   kind, order, mandatory, since, activeAt, creator,
 //!   routes: [{ route, at, grace, since, outboxes }],
 //!   removed: [{ route, at, byOperator, masks, cleaned }],
-//!   gap: { since, at, closed } }  // only with a `collection`
+//!   gap: { since, at, expired, settled } }  // only with a `collection`
 //!
 //! { _id: { outbox },
 //!   name, namespace, adopted, retention, version, minVersion,  // the manifest

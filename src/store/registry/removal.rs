@@ -1,11 +1,9 @@
-//! Removal and expiry of routes. Both leave tombstones, and the expiry of a sink's last route
-//! also opens a [`Gap`].
+//! Removal and expiry of routes. Both leave tombstones, and expiry also opens a [`Gap`].
 
 use bson::{Bson, DateTime, Document, doc};
 
 use super::{
-    DEFAULT_GRACE, Gap, Registration, RegistrationId, Registry, RemovedRegistration, SinkRecord,
-    consumers,
+    DEFAULT_GRACE, Gap, RegistrationId, Registry, RemovedRegistration, SinkRecord, consumers,
     edit::{array, entries_for, get_number, is_listed, remove_entries},
     get_datetime, millis, pause_id,
 };
@@ -63,8 +61,10 @@ impl Registry {
                 tombstone.insert("masks", selectors);
                 removed.push(tombstone.into());
             }
-            if !by_operator && sink.routes.iter().all(Registration::is_expired) {
-                Gap::open(stored, now);
+            if !by_operator {
+                let mut live = Vec::from_iter(sink.routes.iter().map(|it| it.route.clone()));
+                live.retain(|route| !routes.contains(route));
+                Gap::open(stored, routes, &live, now);
             }
             Ok(())
         })
@@ -91,8 +91,10 @@ impl Registry {
                 let at = get_datetime(entry, "since").map_or(now, |since| since.max(now));
                 removed.push(tombstone(entry.get("route"), at, by_operator).into());
             }
-            if !by_operator && !dropped.is_empty() && array(stored, "routes")?.is_empty() {
-                Gap::open(stored, now);
+            let expired = routes_with_grace(&dropped);
+            if !by_operator && !expired.is_empty() {
+                let live = routes_with_grace(array(stored, "routes")?);
+                Gap::open(stored, &expired, &live, now);
             }
             Ok(())
         })
@@ -149,6 +151,14 @@ impl Registry {
 
 fn tombstone(route: impl Into<Bson>, at: DateTime, by_operator: bool) -> Document {
     doc! { "route": route.into(), "at": at, "byOperator": by_operator }
+}
+
+/// Returns the routes of stored `entries`, except for those that a declaration has displaced.
+fn routes_with_grace(entries: &[Bson]) -> Vec<RouteId> {
+    let entries = entries.iter().filter_map(Bson::as_document);
+    let entries = entries.filter(|entry| get_number(entry, "grace") != Some(0));
+    let route = |entry: &Document| RouteId::parse(entry.get_str("route").ok()?);
+    entries.filter_map(route).collect()
 }
 
 /// Returns `true` if a stored route was not renewed in time.

@@ -196,6 +196,14 @@ impl RegistrySnapshot {
         }
     }
 
+    /// Returns the registered routes from `collection` to `sink`.
+    pub(crate) fn routes_to(&self, collection: &str, sink: &str) -> Vec<RouteId> {
+        let records = self.records(collection);
+        let records = records.iter().filter(|record| record.sink == sink);
+        let routes = records.flat_map(|record| &record.routes);
+        routes.map(|entry| entry.route.clone()).collect()
+    }
+
     pub(crate) fn registration(&self, collection: &str, route: &RouteId) -> Option<&Registration> {
         let mut routes = self.sinks_for(collection).flat_map(|sink| &sink.routes);
         routes.find(|entry| entry.route == *route)
@@ -274,11 +282,9 @@ impl RegistrySnapshot {
                 });
             }
         }
-        let mut expired = self.expired_sinks(collection);
-        expired.retain(|sink| routes.iter().all(|it| *it.route.sink != **sink));
         RegisteredRoutes {
             routes,
-            expired,
+            expired: self.sinks_with_gaps(collection),
             read_at: self.read_at,
         }
     }

@@ -1,6 +1,6 @@
 //! A sink that expires, and then returns or is removed.
 
-use bson::doc;
+use bson::{Bson, doc};
 use serde_json::Value;
 use test_support::{Sidecar, TIMEOUT, eventually, store_test};
 
@@ -37,6 +37,31 @@ pub async fn apply_remedy(fixture: &Fixture, kind: &str) {
     fixture.run(&args[1..]).await;
 }
 
+/// Makes the patterns of the sink `late` that contain `text` expire within seconds.
+async fn shorten_grace(fixture: &Fixture, text: &str) {
+    let record = fixture.record("sink", "late").await.unwrap();
+    let mut routes = record.get_array("routes").unwrap().clone();
+    for route in routes.iter_mut().filter_map(Bson::as_document_mut) {
+        if route.get_str("route").unwrap().contains(text) {
+            route.insert("grace", 6000_i64);
+        }
+    }
+    fixture
+        .edit_record("sink", "late", doc! { "routes": routes })
+        .await;
+}
+
+/// Waits until a gap has a label that contains `text` in this `list`.
+async fn wait_for_gap(fixture: &Fixture, list: &str, text: &str) {
+    eventually(TIMEOUT, &format!("{text} is {list}"), async || {
+        let registry = fixture.registry().await;
+        let gaps = registry.iter().filter_map(|it| it.get_document("gap").ok());
+        let mut labels = gaps.flat_map(|gap| gap.get_array(list).unwrap());
+        labels.any(|label| label.as_str().unwrap().contains(text))
+    })
+    .await;
+}
+
 /// Lets the sink `late` expire while `all` keeps running. Returns the sidecar, and the events
 /// that `late` did not get: one from before its expiry, and two from after it.
 async fn expire(fixture: &mut Fixture, options: &str) -> (Sidecar, Vec<String>) {
@@ -54,23 +79,10 @@ async fn expire(fixture: &mut Fixture, options: &str) -> (Sidecar, Vec<String>) 
     sidecar.stop().await;
 
     let mut missed = fixture.insert(OUTBOX, 1).await;
-    let record = fixture.record("sink", "late").await.unwrap();
-    let mut routes = record.get_array("routes").unwrap().clone();
-    for route in &mut routes {
-        route.as_document_mut().unwrap().insert("grace", 6000_i64);
-    }
-    fixture
-        .edit_record("sink", "late", doc! { "routes": routes })
-        .await;
+    shorten_grace(fixture, "").await;
     let with_late = std::mem::replace(&mut fixture.config, without_late);
     let sidecar = fixture.start();
-    eventually(TIMEOUT, "the sink expires", async || {
-        let registry = fixture.registry().await;
-        registry
-            .iter()
-            .any(|it| it.get_array("removed").is_ok_and(|it| !it.is_empty()))
-    })
-    .await;
+    wait_for_gap(fixture, "expired", "").await;
     missed.extend(fixture.insert(OUTBOX, 2).await);
     fixture.wait_received("all", &missed).await;
     fixture.config = with_late;
@@ -109,4 +121,68 @@ async fn returning_ordered_sink_gets_what_it_missed() {
     fixture.wait_received("late", &missed[1..]).await;
     apply_remedy(&fixture, "missed").await;
     fixture.wait_received("late", &missed).await;
+}
+
+#[store_test(mongodb, sqlite)]
+#[tokio::test]
+async fn returning_ordered_sink_that_started_now_can_replay_what_it_missed() {
+    let mut fixture = Fixture::new().await;
+    let (sidecar, missed) = expire(&mut fixture, "order = 'commit'\nstart = 'now'").await;
+    sidecar.stop().await;
+
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("the sink missed rows").await;
+    apply_remedy(&fixture, "missed").await;
+    fixture.wait_received("late", &missed).await;
+}
+
+/// Lets the patterns of `late` that contain `expiring` expire. `*.paid` then runs before `*.placed`.
+async fn assert_pattern_gets_what_it_missed(expiring: &str) {
+    let mut fixture = Fixture::new().await;
+    let without_late = fixture.config.clone();
+    let [placed, paid] = ["placed", "paid"].map(|name| {
+        fixture.add_sink("late", &format!("events = ['*.{name}']"));
+        std::mem::replace(&mut fixture.config, without_late.clone())
+    });
+    for config in [&placed, &paid] {
+        fixture.config = config.clone();
+        let sidecar = fixture.start();
+        sidecar.wait_for_log("sink is active").await;
+        sidecar.stop().await;
+    }
+    shorten_grace(&fixture, expiring).await;
+
+    fixture.config = without_late;
+    let sidecar = fixture.start();
+    // Only an outbox with a row is discovered.
+    let mut missed = fixture.insert(OUTBOX, 1).await;
+    wait_for_gap(&fixture, "expired", "placed").await;
+    wait_for_gap(&fixture, "expired", expiring).await;
+    missed.extend(fixture.insert(OUTBOX, 2).await);
+    fixture.wait_received("all", &missed).await;
+    sidecar.stop().await;
+
+    fixture.config = paid;
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("sink is active").await;
+    wait_for_gap(&fixture, "settled", "paid").await;
+    sidecar.stop().await;
+
+    fixture.config = placed;
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("the sink missed rows").await;
+    apply_remedy(&fixture, "missed").await;
+    fixture.wait_received("late", &missed).await;
+}
+
+#[store_test(mongodb, sqlite)]
+#[tokio::test]
+async fn pattern_that_expired_alone_can_replay_what_it_missed() {
+    assert_pattern_gets_what_it_missed("placed").await;
+}
+
+#[store_test(mongodb, sqlite)]
+#[tokio::test]
+async fn pattern_that_returns_last_can_replay_what_it_missed() {
+    assert_pattern_gets_what_it_missed("").await;
 }

@@ -316,7 +316,7 @@ async fn transitions_match_their_definition() {
                 Transition::DiscardUnconfirmed(route),
                 Transition::ClearBackoff(route),
                 Transition::DeadLetterScheduled(route),
-                Transition::DeadLetterMissed(std::slice::from_ref(route)),
+                Transition::DeadLetterMissed(route),
                 Transition::Reassign {
                     from: route,
                     to: routes,

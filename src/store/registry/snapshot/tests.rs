@@ -137,11 +137,12 @@ fn damaged_registration_is_an_error() {
 
 #[test]
 fn expired_sink_needs_rows_until_its_gap_is_closed() {
-    let with_gap = |labels: &[&str], closed| {
+    let with_gap = |labels: &[&str], is_closed: bool| {
         let mut own = declared(labels);
+        let expired = Vec::from_iter((!is_closed).then_some("created"));
         own.insert(
             "gap",
-            doc! { "since": at(20), "at": at(20), "closed": closed },
+            doc! { "since": at(20), "at": at(20), "expired": expired, "settled": [] },
         );
         snapshot(&[own])
     };
