@@ -278,7 +278,8 @@ impl Relay {
                 store: store.clone(),
                 registry: self.registry.clone(),
                 configured: self.settings.retention,
-                operation: maintenance("deleting expired rows"),
+                may_migrate: self.settings.auto_migrate,
+                operation: maintenance("expiring finished rows"),
             };
             self.spawn_cancellable(cleaner.run(self.settings.interval));
             let gaps = GapKeeper {

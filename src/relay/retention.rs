@@ -1,4 +1,4 @@
-//! Deletes finished rows once their retention is over, where the database does not do so itself.
+//! Enforces the retention: has the database expire finished rows, or else deletes them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,6 +9,7 @@ use crate::{
     error::Result,
     model::{clock::next_tick, retention::Retention},
     store::{StoreRef, registry::RegistrySnapshot},
+    telemetry::log::shell_word,
 };
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -18,26 +19,47 @@ pub(super) struct Cleaner {
     pub(super) registry: Arc<RegistryCache>,
     /// This instance's setting. A restored backup can bring back a shorter one in the manifest.
     pub(super) configured: Option<Retention>,
+    pub(super) may_migrate: bool,
     pub(super) operation: Operation,
 }
 
 impl Cleaner {
     pub(super) async fn run(self, interval: Duration) {
+        let mut applied = None;
         loop {
-            let result = self.delete_all().await;
-            self.operation.set_error(result.as_ref().err());
+            if let Err(error) = self.apply(&mut applied).await {
+                let outbox = shell_word(self.store.collection());
+                let advice = format!("; ask an administrator to run `toa-outbox init {outbox}`");
+                self.operation.fail(&error, &advice);
+            } else {
+                let result = self.delete_all().await;
+                self.operation.set_error(result.as_ref().err());
+            }
             sleep_until(next_tick(Instant::now(), interval.max(MIN_INTERVAL))).await;
         }
     }
 
+    /// Passes the retention to the database, unless that was `applied` already. Startup goes on if
+    /// the database refuses it, so this is what retries and reports the change.
+    async fn apply(&self, applied: &mut Option<Retention>) -> Result<()> {
+        if let Some(retention) = self.retention(&self.registry.snapshot())
+            && self.may_migrate
+            && *applied != Some(retention)
+        {
+            self.store.schema().set_retention(retention).await?;
+            *applied = Some(retention);
+        }
+        Ok(())
+    }
+
     async fn delete_all(&self) -> Result<()> {
         match self.retention(&self.registry.snapshot()) {
-            Some(retention) if self.store.has_expired(retention).await? => {}
+            Some(Retention::For(retention)) if self.store.has_expired(retention).await? => {}
             _ => return Ok(()),
         }
         // The cached retention may have just been raised.
         let mut snapshot = self.registry.refresh().await?;
-        while let Some(retention) = self.retention(&snapshot)
+        while let Some(Retention::For(retention)) = self.retention(&snapshot)
             && self.store.delete_expired(retention).await?
         {
             snapshot = self.registry.fresh_snapshot().await?;
@@ -45,14 +67,17 @@ impl Cleaner {
         Ok(())
     }
 
-    /// Returns the longer of the stored and the configured retention, or `None` to keep all rows.
-    fn retention(&self, snapshot: &RegistrySnapshot) -> Option<Duration> {
+    /// Returns the longer of the stored and the configured retention, or `None` to leave the
+    /// outbox alone.
+    fn retention(&self, snapshot: &RegistrySnapshot) -> Option<Retention> {
         let collection = self.store.collection();
         snapshot.check_format(collection).ok()?;
         let stored = snapshot.retention(collection)?;
-        match (stored, self.configured.unwrap_or(stored)) {
-            (Retention::For(stored), Retention::For(configured)) => Some(stored.max(configured)),
-            _ => None,
-        }
+        Some(match (stored, self.configured.unwrap_or(stored)) {
+            (Retention::For(stored), Retention::For(configured)) => {
+                Retention::For(stored.max(configured))
+            }
+            _ => Retention::Forever,
+        })
     }
 }

@@ -129,10 +129,8 @@ impl MongoStore {
     /// Fails if one of our index names is taken by a different index. Passes if the user may not
     /// list indexes.
     pub(super) async fn check_index_conflicts(&self) -> Result<()> {
-        let indexes = match self.indexes().await {
-            Err(error) if code(&error) == Some(UNAUTHORIZED) => return Ok(()),
-            result => result.map_err(|error| self.error("listing indexes", error))?,
-        };
+        let indexes = self.visible_indexes().await;
+        let indexes = indexes.map_err(|error| self.error("listing indexes", error))?;
         let is_conflict = |drift: &SchemaDrift| matches!(drift, SchemaDrift::IndexConflict(_));
         match schema_check::index_drift(&indexes).find(is_conflict) {
             None => Ok(()),
@@ -146,6 +144,10 @@ impl MongoStore {
     /// Takes a single request if the indexes are up to date.
     async fn create_missing_indexes(&self) -> Result<(), DriverError> {
         let indexes = self.indexes().await?;
+        for drift in schema_check::ttl_drift(&indexes, None) {
+            let remedy = drift.remedy(self.collection());
+            tracing::warn!(outbox = self.name(), "{drift}; {remedy}");
+        }
         self.create_indexes(schema_check::missing_indexes(&indexes).collect())
             .await
     }
@@ -171,6 +173,14 @@ impl MongoStore {
             Ok(indexes) => indexes.try_collect().await,
             Err(error) if code(&error) == Some(NAMESPACE_NOT_FOUND) => Ok(Vec::new()),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Like [`indexes`](Self::indexes), but returns none if the user may not list them.
+    pub(super) async fn visible_indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
+        match self.indexes().await {
+            Err(error) if code(&error) == Some(UNAUTHORIZED) => Ok(Vec::new()),
+            result => result,
         }
     }
 

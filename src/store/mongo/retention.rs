@@ -11,7 +11,7 @@ use super::{
     schema_check::{self, SchemaDrift},
 };
 use crate::{
-    error::{Result, UNAUTHORIZED, code},
+    error::{Result, code},
     model::retention::Retention,
     store::{FinishedRows, Store},
 };
@@ -25,10 +25,8 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 impl MongoStore {
     pub(super) async fn read_finished_rows(&self) -> Result<FinishedRows> {
         let collection = &self.rows();
-        let indexes = match self.indexes().await {
-            Err(error) if code(&error) == Some(UNAUTHORIZED) => Vec::new(),
-            result => result.map_err(|error| self.error("listing indexes", error))?,
-        };
+        let indexes = self.visible_indexes().await;
+        let indexes = indexes.map_err(|error| self.error("listing indexes", error))?;
         let expiries = schema_check::ttl_indexes(&indexes).map(|(_, expiry)| expiry);
         if let Some(retention) = expiries.min().map(Retention::For)
             && retention.is_valid()
@@ -59,10 +57,13 @@ impl MongoStore {
     }
 
     async fn try_update_ttl_index(&self, retention: Retention) -> Result<(), DriverError> {
-        for drift in schema_check::ttl_drift(&self.indexes().await?, Some(retention)) {
+        let indexes = self.visible_indexes().await?;
+        // Creating an index would bring back a collection that was renamed or dropped.
+        if indexes.is_empty() {
+            return Ok(());
+        }
+        for drift in schema_check::ttl_drift(&indexes, Some(retention)) {
             let SchemaDrift::Retention { actual, expected } = drift else {
-                let remedy = drift.remedy(self.collection());
-                tracing::warn!(outbox = self.name(), "{drift}; {remedy}");
                 continue;
             };
             match (actual, expected) {

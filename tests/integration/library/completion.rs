@@ -200,6 +200,32 @@ async fn open_succeeds_without_retention_privileges() {
 }
 
 #[tokio::test]
+#[ignore = "starts its own servers"]
+async fn refused_ttl_change_is_an_issue_until_it_succeeds() {
+    let set = ReplicaSet::start_with(1, &[]).await;
+    let mut fixture = Fixture::new(&set.uri(), &servers().await.rabbit.uri()).await;
+    fixture.open().await.shutdown().await;
+    let minute = Duration::from_secs(60);
+    for (command, ttl) in [
+        ("collMod", Some(minute)),
+        ("dropIndexes", None),
+        ("createIndexes", Some(minute)),
+    ] {
+        let data = doc! { "failCommands": [command], "errorCode": 13 };
+        set.fail_command(doc! { "mode": "alwaysOn", "data": data })
+            .await;
+        fixture.settings.retention = Some(ttl.map_or(Retention::Forever, Retention::For));
+        let outbox = fixture.open().await;
+        let is_reported = || format!("{:?}", outbox.health()).contains("updating the TTL index");
+        eventually(TIMEOUT, command, async || is_reported()).await;
+        set.clear_fail_point().await;
+        eventually(TIMEOUT, "the issue ends", async || !is_reported()).await;
+        assert_eq!(fixture.ttl().await, ttl);
+        outbox.shutdown().await;
+    }
+}
+
+#[tokio::test]
 async fn recreated_outbox_is_delivered_without_indexes_until_restart() {
     let mut fixture = Fixture::shared().await;
     fixture.settings.interval = Duration::from_millis(500);
