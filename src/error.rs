@@ -10,7 +10,7 @@ use std::{borrow::Cow, error::Error as StdError, ops::Deref, path::PathBuf};
 #[cfg(feature = "mongodb")]
 pub(crate) use mongo::{DUPLICATE_KEY, MAX_TIME_EXPIRED, NAMESPACE_NOT_FOUND, UNAUTHORIZED, code};
 #[cfg(feature = "sql")]
-pub(crate) use sql::{ConnectionError, SqlFailure};
+pub(crate) use sql::{ConnectionError, IgnoredUpdate, SqlFailure};
 
 /// A boxed error returned by handlers and sinks.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;

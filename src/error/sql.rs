@@ -28,7 +28,7 @@ pub(crate) enum SqlFailure {
     /// A deadlock, a serialization failure or a lock timeout.
     Conflict,
     Full,
-    /// A value that its column or a constraint does not allow.
+    /// A value that its column, a constraint or a trigger does not allow.
     InvalidData,
     /// A PostgreSQL publication cannot identify the rows of the table, so it forbids changing them.
     ReplicaIdentity,
@@ -66,6 +66,11 @@ pub(crate) enum ConnectionError {
     Replaced(PathBuf),
 }
 
+/// An `UPDATE` of locked rows did not affect all of them.
+#[derive(Debug, thiserror::Error)]
+#[error("the database ignores the update without an error")]
+pub(crate) struct IgnoredUpdate;
+
 impl ConnectionError {
     /// Combines the failures of several hosts, by index, unless one shows a mistake in the URL.
     pub(crate) fn for_hosts(mut failures: Vec<(usize, BoxError)>) -> BoxError {
@@ -98,8 +103,11 @@ impl Error {
 }
 
 impl SqlFailure {
-    /// Returns `None` unless `error` comes from sqlx or is a [`ConnectionError`].
+    /// Returns `None` unless `error` comes from sqlx or this module.
     pub(crate) fn of_any(error: &BoxError) -> Option<Self> {
+        if error.is::<IgnoredUpdate>() {
+            return Some(Self::InvalidData);
+        }
         let Some(refusal) = error.downcast_ref() else {
             return error.downcast_ref().map(Self::of);
         };

@@ -29,7 +29,8 @@ impl Rejections {
             let advice = format!("; run `toa-outbox discard {}`", shell_word(&row.id));
             self.oversized.fail(error, &advice);
         } else {
-            let advice = format!("; change the validator or constraint that rejects row {row}");
+            let advice =
+                format!("; change the validator, constraint or trigger that rejects row {row}");
             self.invalid.fail(error, &advice);
         }
     }

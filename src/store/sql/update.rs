@@ -17,13 +17,13 @@ use super::{
     table::is_one_of,
 };
 use crate::{
-    error::{Result, SqlFailure},
+    error::{Error, IgnoredUpdate, Result, SqlFailure},
     model::{
         clock::millis,
         row::{Date, RowRef},
         transition::{REGISTRY_MAX_AGE, RegisteredRoutes, Transition, UpdateGroup},
     },
-    store::{StoredId, id::stored_refs, retry_delays},
+    store::{Store, StoredId, id::stored_refs, retry_delays},
 };
 
 const OPERATION: &str = "updating delivery state";
@@ -254,7 +254,11 @@ impl Table {
             list(rows.iter().map(|((id, _), _)| id)),
             list(rows.iter().map(|((_, stamp), _)| stamp)),
         );
-        session.update(&sql, &params).await.map(drop)
+        // The rows are locked, so only a trigger or a rule can have left one out.
+        if session.update(&sql, &params).await? < rows.len() as u64 {
+            return Err(Error::store(OPERATION, self.name(), IgnoredUpdate));
+        }
+        Ok(())
     }
 
     /// Returns up to `limit` rows that finished more than `retention` ago.

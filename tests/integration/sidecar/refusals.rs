@@ -443,6 +443,31 @@ async fn each_refused_write_is_an_issue() {
     fixture.assert_metadata_is_reported(&sidecar, engine).await;
 }
 
+#[store_test(postgres, sqlite)]
+#[tokio::test]
+async fn results_that_a_trigger_ignores_are_retried() {
+    let fixture = Fixture::new(Engine::current(), "").await;
+    let (store, Rows::Sql(database)) = (&fixture.store, &fixture.store.rows) else {
+        unreachable!()
+    };
+    let trigger = format!("CREATE TRIGGER refuse_{OUTBOX}_UPDATE BEFORE UPDATE ON {OUTBOX}");
+    let sql = match database.engine {
+        Engine::Postgres => format!(
+            "CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'; \
+             {trigger} FOR EACH ROW EXECUTE FUNCTION skip()"
+        ),
+        _ => format!("SELECT 1 FROM sqlite_master; {trigger} BEGIN SELECT RAISE(IGNORE); END"),
+    };
+    database.execute(&sql).await;
+    store.write("row", 1).await;
+    let sidecar = store.start();
+    fixture.wait_issue("recording_failing", "ignores").await;
+    fixture.allow(&Writes::sql_only(OUTBOX, &["UPDATE"])).await;
+    store.wait_listed("--state outstanding", 0).await;
+    fixture.wait_cleared(&sidecar).await;
+    assert_eq!(fixture.hook.requests().len(), 2, "one for each sink");
+}
+
 /// Rejects the result of each row, as opposed to failing the statement.
 async fn assert_rejected_results_are_retried(engine: Option<Engine>, rows: usize) {
     let fixture = Fixture::new(engine, "batch_size = 100").await;
