@@ -4,7 +4,7 @@ use bson::{Bson, DateTime, Document, doc};
 use mongodb::Database;
 use serde_json::Value;
 use test_support::{
-    Reply, Sidecar, TIMEOUT, WebhookServer, eventually,
+    Reply, Sidecar, TIMEOUT, TestConsumer, WebhookServer, eventually, servers,
     sql::{Engine, TestDatabase},
     store_test,
 };
@@ -420,6 +420,15 @@ async fn each_refused_write_is_an_issue() {
     let mut settings = fixture.store.settings.clone();
     settings.push(("HEARTBEAT", "1s".into()));
 
+    // Until it has registered, a relay has nowhere to report, so it does not start.
+    let registration = Writes::registry("collection", "_id.collection");
+    fixture.refuse(&registration).await;
+    let mut sidecar = fixture.store.start();
+    assert_eq!(sidecar.wait().await.code(), Some(1));
+    let causes = ["refused", "validation"].map(|cause| sidecar.logs(cause));
+    assert!(!causes.concat().is_empty(), "{:?}", sidecar.logs(""));
+    fixture.allow(&registration).await;
+
     let leases = Writes::metadata("outbox_members", "members");
     fixture.refuse(&leases).await;
     let sidecar = Sidecar::start_with_config(settings, &fixture.store.config);
@@ -441,6 +450,41 @@ async fn each_refused_write_is_an_issue() {
     fixture.assert_results_are_reported(&sidecar).await;
     fixture.assert_maintenance_is_reported(&sidecar).await;
     fixture.assert_metadata_is_reported(&sidecar, engine).await;
+}
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn refused_consumers_are_an_issue() {
+    let mut fixture = Fixture::new(Engine::current(), "").await;
+    let broker = servers().await.rabbit.uri();
+    fixture.store.add_broker(&broker);
+    let _consumer = TestConsumer::bind(&broker, &fixture.store.exchange).await;
+    let sidecar = fixture.store.start();
+    fixture.wait_cleared(&sidecar).await;
+    let consumers = Writes::registry("consumers", "_id.consumers");
+    let write = fixture.store.write("row", 1);
+    fixture
+        .assert_reported(&sidecar, consumers, write, ("database", "consumers"))
+        .await;
+}
+
+/// Only MongoDB has watermarks, and only for the sinks that discover their outboxes.
+#[tokio::test]
+async fn refused_watermark_is_an_issue() {
+    let mut fixture = Fixture::new(None, "").await;
+    let config = &mut fixture.store.config;
+    config.drain(..config.find("[[sink]]").unwrap());
+    let sidecar = fixture.store.start();
+    fixture.wait_cleared(&sidecar).await;
+    assert!(sidecar.stop().await.success());
+
+    // A relay advances the watermark right after its start, and then once a minute.
+    let watermark = Writes::registry("watermark", "_id.watermark");
+    fixture.refuse(&watermark).await;
+    let sidecar = fixture.store.start();
+    fixture.wait_issue("database", "watermark").await;
+    fixture.allow(&watermark).await;
+    fixture.wait_cleared(&sidecar).await;
 }
 
 #[store_test(postgres, sqlite)]
