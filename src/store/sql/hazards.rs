@@ -1,19 +1,34 @@
-//! Finds the table options and constraints that make the database delete unfinished rows.
+//! Finds the table options, constraints and triggers that make the database delete unfinished rows.
 
 use super::{Dialect, NO_PARAMS, Record, Table};
 use crate::{error::Result, store::Hazard};
 
+/// The bit of `pg_trigger.tgtype` for a trigger that fires on inserts.
+const ON_INSERT: u8 = 4;
+
+/// The `pg_rewrite.ev_type` of a rule for inserts.
+const INSERT_RULE: char = '3';
+
 impl Table {
     pub(super) async fn find_hazards(&self) -> Result<Vec<Hazard>> {
         let name = &self.name;
-        // Each query returns the kind of a hazard, and the name of its table, engine or parent.
+        // Each query returns the kind of a hazard, the name of its object, and the code of a trigger
+        // or rule. MySQL's triggers cannot change their own table.
         let sql = match self.dialect() {
             Dialect::Postgres => format!(
-                "SELECT 'unlogged'::text, relname::text FROM pg_class WHERE relpersistence = 'u' \
+                "SELECT 'unlogged'::text, relname::text, ''::text FROM pg_class \
+                 WHERE relpersistence = 'u' \
                  AND oid = ANY (to_regclass('{name}')::oid || ARRAY(SELECT inhrelid \
                  FROM pg_inherits WHERE inhparent = to_regclass('{name}'))) \
-                 UNION ALL SELECT 'cascade', confrelid::regclass::text FROM pg_constraint \
-                 WHERE conrelid = to_regclass('{name}') AND confdeltype = 'c' AND conparentid = 0"
+                 UNION ALL SELECT 'cascade', confrelid::regclass::text, '' FROM pg_constraint \
+                 WHERE conrelid = to_regclass('{name}') AND confdeltype = 'c' AND conparentid = 0 \
+                 UNION ALL SELECT 'trigger', tgname::text, prosrc FROM pg_trigger \
+                 JOIN pg_proc ON pg_proc.oid = tgfoid WHERE tgrelid = to_regclass('{name}') \
+                 AND (tgtype::int & {ON_INSERT}) <> 0 AND tgenabled IN ('O', 'A') \
+                 UNION ALL SELECT CASE WHEN is_instead THEN 'instead' ELSE 'rule' END, \
+                 rulename::text, pg_get_ruledef(oid) FROM pg_rewrite \
+                 WHERE ev_class = to_regclass('{name}') AND ev_type = '{INSERT_RULE}' \
+                 AND ev_enabled IN ('O', 'A')"
             ),
             Dialect::MySql => format!(
                 "SELECT CAST('engine' AS binary), CAST(engine AS binary) \
@@ -25,8 +40,10 @@ impl Table {
                  AND delete_rule = 'CASCADE'"
             ),
             Dialect::Sqlite => format!(
-                "SELECT 'cascade', \"table\" FROM pragma_foreign_key_list('{name}') \
-                 WHERE on_delete = 'CASCADE' AND seq = 0"
+                "SELECT 'cascade', \"table\", '' FROM pragma_foreign_key_list('{name}') \
+                 WHERE on_delete = 'CASCADE' AND seq = 0 \
+                 UNION ALL SELECT 'trigger', name, sql FROM sqlite_master \
+                 WHERE type = 'trigger' AND tbl_name = '{name}' COLLATE NOCASE"
             ),
         };
         let query = self
@@ -51,6 +68,20 @@ impl Table {
                 format!("the table has the engine {object}, which can lose committed rows"),
                 format!("run: ALTER TABLE {} ENGINE = InnoDB", self.quoted()),
             ),
+            "instead" => (
+                format!("its rule {object} has DO INSTEAD, which replaces the insert of a row"),
+                "drop that rule, or use DO ALSO".into(),
+            ),
+            kind @ ("trigger" | "rule") => {
+                let schema = self.database.schema.as_deref().unwrap_or("public");
+                if !deletes_in_any_state(record.text(2)?, schema, &self.name) {
+                    return None;
+                }
+                (
+                    format!("its {kind} {object} deletes rows, even if they are undelivered"),
+                    format!("drop that {kind}, or make it delete only rows with state = 3"),
+                )
+            }
             _ => (
                 format!(
                     "its foreign key to {object} has ON DELETE CASCADE, which deletes undelivered \
@@ -60,5 +91,43 @@ impl Table {
             ),
         };
         Some(Hazard { cause, remedy })
+    }
+}
+
+/// Returns `true` if `code` deletes from `table` and never mentions the column `state`.
+///
+/// This does not parse SQL. It trusts any use of `state`, so that a false alarm can be avoided.
+fn deletes_in_any_state(code: &str, schema: &str, table: &str) -> bool {
+    let code = code.to_lowercase().replace(['"', '`'], "");
+    let lines = code.lines().filter_map(|line| line.split("--").next());
+    let is_separator = |c: char| !c.is_alphanumeric() && !matches!(c, '_' | '.');
+    let words = lines.flat_map(|line| line.split(is_separator));
+    let words = Vec::from_iter(words.filter(|word| !matches!(*word, "" | "only")));
+    let names = [table.to_owned(), format!("{schema}.{table}")];
+    let is_table = |word: &str| names.iter().any(|name| name.eq_ignore_ascii_case(word));
+    let is_delete = |it: &[&str]| matches!(it, ["delete", "from", target] if is_table(target));
+    let is_state = |word: &&str| *word == "state" || word.ends_with(".state");
+    words.windows(3).any(is_delete) && !words.iter().any(is_state)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_delete_from_the_outbox_that_ignores_the_state_is_a_hazard() {
+        for (code, expected) in [
+            ("BEGIN DELETE FROM outbox WHERE id = NEW.id; END", true),
+            ("delete\n from only \"public\".\"outbox\";", true),
+            ("DELETE FROM outbox; -- in any state", true),
+            ("DELETE FROM outbox WHERE state=3", false),
+            ("WHEN NEW.state = 3 BEGIN DELETE FROM outbox; END", false),
+            ("DELETE FROM outbox_deliveries", false),
+            ("DELETE FROM archive.outbox", false),
+            ("-- DELETE FROM outbox", false),
+        ] {
+            let actual = deletes_in_any_state(code, "public", "outbox");
+            assert_eq!(actual, expected, "{code}");
+        }
     }
 }

@@ -136,3 +136,47 @@ async fn table_that_is_not_crash_safe_is_an_error() {
     }
     assert_reported(&store, remedy).await;
 }
+
+#[store_test(postgres, sqlite)]
+#[tokio::test]
+async fn trigger_that_deletes_unfinished_rows_is_an_error() {
+    let (store, _hook) = with_sink(Engine::current()).await;
+    let Rows::Sql(database) = &store.rows else {
+        panic!("expected SQL");
+    };
+    let create = |condition: &str| {
+        let trigger = format!("TRIGGER cleanup AFTER INSERT ON {OUTBOX} FOR EACH ROW");
+        let delete = format!("DELETE FROM {OUTBOX} WHERE {condition}");
+        match Engine::current() {
+            // The query makes the connection reload a schema that another one has changed.
+            Some(Engine::Sqlite) => format!(
+                "SELECT count(*) FROM sqlite_master; DROP TRIGGER IF EXISTS cleanup; \
+                 CREATE {trigger} BEGIN {delete}; END"
+            ),
+            _ => format!(
+                "CREATE OR REPLACE FUNCTION cleanup() RETURNS trigger LANGUAGE plpgsql \
+                 AS 'BEGIN {delete}; RETURN NULL; END'; \
+                 CREATE OR REPLACE {trigger} EXECUTE FUNCTION cleanup()"
+            ),
+        }
+    };
+    database.execute(&create("id = NEW.id")).await;
+    assert_reported(&store, "drop that trigger").await;
+    database.execute(&create("state = 3")).await;
+    store.run("init").await.assert_code(0);
+}
+
+#[store_test(postgres)]
+#[tokio::test]
+async fn rule_that_discards_rows_is_an_error() {
+    let (store, _hook) = with_sink(Engine::current()).await;
+    let Rows::Sql(database) = &store.rows else {
+        panic!("expected SQL");
+    };
+    let delete = format!("ALSO DELETE FROM {OUTBOX} WHERE event_id = NEW.event_id");
+    for action in ["INSTEAD NOTHING", delete.as_str()] {
+        let rule = format!("CREATE OR REPLACE RULE cleanup AS ON INSERT TO {OUTBOX} DO {action}");
+        database.execute(&rule).await;
+        assert_reported(&store, "drop that rule").await;
+    }
+}
