@@ -40,6 +40,9 @@ pub struct Transaction {
 
 impl Transaction {
     /// Returns the session, which must be passed to every operation in the transaction.
+    ///
+    /// To abort, return an error from the body. Do not start another transaction on this session:
+    /// the driver does not reveal that, so the events of the aborted one would be published too.
     pub fn session(&mut self) -> &mut ClientSession {
         &mut self.session
     }
