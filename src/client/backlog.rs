@@ -8,9 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tokio::time::timeout;
+
 use crate::{
     error::{Error, Result},
-    model::{backlog_limit::BacklogLimit, lock::lock},
+    model::{backlog_limit::BacklogLimit, lock::lock, sink::IssueScope},
+    relay::operations::{Operation, Operations},
     store::StoreRef,
 };
 
@@ -32,15 +35,18 @@ pub(super) struct BacklogLimiter {
     estimate: Mutex<BacklogEstimate>,
     /// Held while counting, so that concurrent writers share one query.
     count_lock: tokio::sync::Mutex<()>,
+    operation: Operation,
 }
 
 impl BacklogLimiter {
-    pub(super) fn new(limit: BacklogLimit, store: StoreRef) -> Self {
+    pub(super) fn new(limit: BacklogLimit, store: StoreRef, operations: &Operations) -> Self {
+        let name = format!("checking the backlog limit of {}", store.name());
         Self {
             limit,
             store,
             estimate: Mutex::new(BacklogEstimate::new(limit.value())),
             count_lock: tokio::sync::Mutex::default(),
+            operation: operations.add_for_all(name, IssueScope::Auxiliary),
         }
     }
 
@@ -78,33 +84,29 @@ impl BacklogLimiter {
     async fn recount(&self) {
         let started = Instant::now();
         let written_before = lock(&self.estimate).written;
-        let backlog = match tokio::time::timeout(
-            COUNT_TIMEOUT,
-            self.store.backlog().size(self.limit),
-        )
-        .await
-        {
-            Ok(result) => result.map_err(|error| error.to_string()),
-            Err(_) => Err(format!("timed out after {COUNT_TIMEOUT:?}")),
-        };
-        let previous = lock(&self.estimate).last_count.replace(Count {
+        let count = self.store.backlog().size(self.limit);
+        let backlog = timeout(COUNT_TIMEOUT, count).await.unwrap_or_else(|_| {
+            let cause = format!("timed out after {COUNT_TIMEOUT:?}");
+            Err(Error::store(
+                "counting the backlog",
+                self.store.name(),
+                cause,
+            ))
+        });
+        lock(&self.estimate).last_count = Some(Count {
             backlog: backlog.as_ref().ok().copied(),
             written_before,
             finished: Instant::now(),
             duration: started.elapsed(),
         });
-        // Log only the first of consecutive failures.
-        if let Err(error) = backlog
-            && previous.is_none_or(|count| count.backlog.is_some())
-        {
-            tracing::warn!(
-                outbox = self.store.name(),
-                error,
-                "cannot count the backlog, so its limit is not enforced; run `toa-outbox init {}` \
-                 if indexes are missing",
-                self.store.collection(),
-            );
-        }
+        let Err(error) = backlog else {
+            return self.operation.set_error(None);
+        };
+        let advice = format!(
+            "; the backlog limit is not enforced; run `toa-outbox init {}` if indexes are missing",
+            self.store.collection()
+        );
+        self.operation.fail(&error, &advice);
     }
 }
 

@@ -33,7 +33,7 @@ use crate::{
     },
     relay::{
         AttachedOutbox, Relay, ShutdownReport, dispatcher::Dispatcher, in_flight::HoldGuard,
-        stats::DetachedStatsWriter, worker::Worker,
+        operations::Operations, stats::DetachedStatsWriter, worker::Worker,
     },
     routing::{component::Component, redact::Redact, routes::Routes},
     store::{
@@ -96,6 +96,7 @@ enum Mode {
     Inline {
         workers: Vec<Arc<Worker>>,
         stats: DetachedStatsWriter,
+        operations: Operations,
         /// Stops the workers on drop.
         _shutdown_guard: DropGuard,
     },
@@ -291,10 +292,15 @@ impl Outbox {
     pub fn health(&self) -> HealthReport {
         HealthReport::new(match &self.inner.mode {
             Mode::Relayed(relay, _) => relay.observe(),
-            Mode::Inline { workers, .. } => Instance {
+            Mode::Inline {
+                workers,
+                operations,
+                ..
+            } => Instance {
                 sinks: workers.iter().map(|worker| worker.observe()).collect(),
                 is_active: true,
                 has_leased: true,
+                warnings: operations.warnings(),
                 has_crashed: workers.iter().any(|worker| worker.has_stopped()),
                 ..Instance::default()
             },

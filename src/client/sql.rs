@@ -18,11 +18,12 @@ use super::{
 };
 use crate::{
     error::{BoxError, Error, Result},
+    health::instance::Instance,
     model::{
         row::{EventData, RowId},
         settings::Settings,
     },
-    relay::ShutdownReport,
+    relay::{ShutdownReport, operations::Operations},
     routing::{component::Component, redact::Redact},
     store::{
         DatabaseRef, StoreOptions,
@@ -74,6 +75,8 @@ struct Inner {
     limiter: Option<BacklogLimiter>,
     /// `None` if this process only writes.
     started: Option<StartedRelay>,
+    /// Those of the relay, if there is one.
+    operations: Operations,
     subscriptions: SubscriptionHub,
 }
 
@@ -138,12 +141,13 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         if self.needs_inbox {
             SqlInbox::open(&self.database).await?;
         }
-        let mut started = None;
+        let (mut started, mut operations) = (None, Operations::default());
         if has_relay {
             let relay = self
                 .start_relay(&database, store.clone(), routes, true)
                 .await?;
             relay.activation.wait().await;
+            operations = relay.relay.operations.clone();
             started = Some(relay);
         }
         let inner = Inner {
@@ -152,8 +156,9 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
             limiter: self
                 .settings
                 .backlog_limit
-                .map(|limit| BacklogLimiter::new(limit, store)),
+                .map(|limit| BacklogLimiter::new(limit, store, &operations)),
             started,
+            operations,
             subscriptions: SubscriptionHub::default(),
         };
         Ok(SqlOutbox {
@@ -306,12 +311,18 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
     }
 
     /// Returns the current issues of this instance's relay, like
-    /// [`Outbox::health`](crate::Outbox::health). A [writer](Self::writer) has none.
+    /// [`Outbox::health`](crate::Outbox::health). A [writer](Self::writer) reports only that it
+    /// cannot enforce its backlog limit.
     pub fn health(&self) -> HealthReport {
-        match &self.inner.started {
-            Some(started) => HealthReport::new(started.relay.observe()),
-            None => HealthReport::default(),
-        }
+        HealthReport::new(match &self.inner.started {
+            Some(started) => started.relay.observe(),
+            None => Instance {
+                is_active: true,
+                has_leased: true,
+                warnings: self.inner.operations.warnings(),
+                ..Instance::default()
+            },
+        })
     }
 
     /// Stops the relay gracefully, like [`Outbox::shutdown`](crate::Outbox::shutdown).

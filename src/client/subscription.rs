@@ -13,8 +13,8 @@ use tokio::sync::watch;
 
 use crate::{
     error::{Error, Result},
-    model::lock::lock,
-    relay::{AttachedOutbox, Relay},
+    model::{lock::lock, sink::IssueScope},
+    relay::{AttachedOutbox, Relay, operations::Operation},
     routing::{
         component::Component,
         format::Renderer,
@@ -26,7 +26,6 @@ use crate::{
         StoreRef,
         feed::{Insert, InsertFeed, Position},
     },
-    telemetry::log::LogThrottle,
 };
 
 /// Events buffered per subscriber.
@@ -171,10 +170,12 @@ impl SubscriptionHub {
             }
         }
         let stream = outbox.store.watch().await?;
+        let name = format!("reading {} for subscribers", outbox.store.name());
         let broadcaster = Arc::new(Broadcaster {
             store: outbox.store.clone(),
             routes: outbox.routes.clone(),
             subscribers: Mutex::new(vec![subscriber]),
+            operation: relay.operations.add_for_all(name, IssueScope::Auxiliary),
         });
         *current = Arc::downgrade(&broadcaster);
         relay.spawn_cancellable(broadcaster.run(stream));
@@ -188,16 +189,16 @@ struct Broadcaster {
     routes: Arc<Routes>,
     /// Once this is empty the task exits, and new subscribers must start another.
     subscribers: Mutex<Vec<Subscriber>>,
+    operation: Operation,
 }
 
 impl Broadcaster {
     async fn run(self: Arc<Self>, mut stream: Box<dyn InsertFeed>) {
-        let mut log = LogThrottle::default();
         while self.has_subscribers() {
             match stream.next().await {
                 Ok(Some(inserted)) => self.broadcast(&inserted),
                 Ok(None) => {}
-                Err(error) => match self.reopen(error, &mut log).await {
+                Err(error) => match self.reopen(error).await {
                     Some(reopened) => stream = reopened,
                     None => return,
                 },
@@ -245,15 +246,13 @@ impl Broadcaster {
     }
 
     /// Reopens the change stream and reports the gap. Returns `None` if no subscribers remain.
-    async fn reopen(&self, mut error: Error, log: &mut LogThrottle) -> Option<Box<dyn InsertFeed>> {
+    async fn reopen(&self, mut error: Error) -> Option<Box<dyn InsertFeed>> {
         while self.has_subscribers() {
-            let collection = self.store.collection();
-            log.log_similar(&error.to_string(), |count| {
-                tracing::warn!(%error, outbox = collection, count, "subscription change stream failed, reconnecting");
-            });
+            self.operation.fail(&error, "; subscribers miss events");
             tokio::time::sleep(RECONNECT_DELAY).await;
             match self.store.watch().await {
                 Ok(stream) => {
+                    self.operation.set_error(None);
                     for subscriber in lock(&self.subscribers).iter() {
                         subscriber.send(SubscriptionEvent::Gap);
                     }

@@ -107,7 +107,7 @@ pub(crate) enum IssueScope {
     Coordination,
     /// Work in one outbox, or in all, that fails in the database while delivery goes on.
     Maintenance(Option<String>),
-    /// Database requests that only statistics or latency depend on.
+    /// Database requests that no delivery depends on, such as for statistics or subscribers.
     Auxiliary,
     /// The sharding of one outbox, which is not supported.
     Sharding(String),

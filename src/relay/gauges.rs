@@ -14,16 +14,20 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::{
-    Dispatchers, Relay, dispatcher::Dispatcher, registry::RegistryCache, stats::StatsCollector,
+    Dispatchers, Relay, dispatcher::Dispatcher, operations::Operation, registry::RegistryCache,
+    stats::StatsCollector,
 };
 use crate::{
-    error::Error,
+    error::{Error, Result},
     health::{
         Observations, Report, assess,
         outbox::ObservedOutbox,
         sink::{ConfiguredSink, OutboxCounts, SinkCounts, SinkStatus},
     },
-    model::issue::{IssueKind, Severity, SinkState},
+    model::{
+        issue::{IssueKind, Severity, SinkState},
+        sink::IssueScope,
+    },
     store::{members::snapshot::MembershipSnapshot, registry::RegistrySnapshot},
     telemetry::{
         log::LogThrottle,
@@ -45,6 +49,8 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
 const CONCURRENCY: usize = 4;
 
+const OPERATION: &str = "counting the backlog";
+
 pub(super) struct Gauges {
     cache: Arc<RegistryCache>,
     dispatchers: Dispatchers,
@@ -57,6 +63,7 @@ pub(super) struct Gauges {
     membership: MembershipSnapshot,
     /// Keeps the series of resolved issues, which must return to zero.
     issues: BTreeMap<(IssueKind, Severity), u32>,
+    operation: Operation,
     log_throttle: LogThrottle,
 }
 
@@ -103,6 +110,9 @@ impl Gauges {
             outboxes: HashMap::new(),
             membership: MembershipSnapshot::default(),
             issues: BTreeMap::new(),
+            operation: relay
+                .operations
+                .add_for_all(OPERATION.into(), IssueScope::Auxiliary),
             log_throttle: LogThrottle::default(),
         }
     }
@@ -141,12 +151,12 @@ impl Gauges {
             ..Observations::default()
         };
         let deadline = started + COUNT_TIMEOUT;
-        self.count(dispatchers, &snapshot, deadline, &mut observed)
-            .await;
-        let mut is_complete = true;
+        let count = self.count(dispatchers, &snapshot, deadline, &mut observed);
+        let mut failure = count.await.err();
         let outboxes = self.outboxes.iter_mut();
         for (collection, gauges) in outboxes.filter(|(_, gauges)| gauges.updated_at < started) {
-            is_complete = false;
+            let timed_out = || Error::store(OPERATION, collection, "timed out");
+            failure.get_or_insert_with(timed_out);
             observed.outboxes.push(ObservedOutbox {
                 error: Some("its rows were not counted in time".into()),
                 ..gauges.observe(collection, &snapshot)
@@ -165,8 +175,10 @@ impl Gauges {
                 metrics.oldest.set(*age + elapsed);
             }
         }
-        if !is_complete {
-            self.warn("some outboxes were not counted in time");
+        let effect = "; the gauges are extrapolated, and do not show new hazards";
+        match &failure {
+            Some(error) => self.operation.fail(error, effect),
+            None => self.operation.set_error(None),
         }
         observed.membership = self.membership.clone();
         let workers = self.dispatchers.workers.iter();
@@ -178,7 +190,7 @@ impl Gauges {
                 patterns: Vec::new(),
             }));
         self.publish(&assess(observed));
-        is_complete
+        failure.is_none()
     }
 
     fn publish(&mut self, report: &Report) {
@@ -206,20 +218,19 @@ impl Gauges {
     }
 
     /// Observes the outboxes that can be counted before `deadline`, and updates their gauges.
+    /// Returns the first error.
     async fn count(
         &mut self,
         dispatchers: Vec<Arc<Dispatcher>>,
         snapshot: &RegistrySnapshot,
         deadline: Instant,
         observed: &mut Observations,
-    ) {
+    ) -> Result<()> {
         let load = MembershipSnapshot::load(self.cache.registry.database());
-        let result = timeout_at(deadline, load).await;
-        self.membership = match result {
-            Ok(Ok(membership)) => membership,
-            Ok(Err(error)) => return self.warn(&error.to_string()),
-            Err(_) => return,
+        let Ok(membership) = timeout_at(deadline, load).await else {
+            return Ok(());
         };
+        self.membership = membership?;
         let counts = stream::iter(dispatchers).map(|dispatcher| async {
             let sinks = Vec::from_iter(snapshot.sinks_for(dispatcher.store.collection()));
             let store = &dispatcher.store;
@@ -237,15 +248,17 @@ impl Gauges {
         });
         let counts = counts.buffer_unordered(CONCURRENCY);
         let mut counts = pin!(counts.take_until(sleep_until(deadline)));
+        let mut failure = None;
         while let Some((dispatcher, result)) = counts.next().await {
             match result {
                 Ok((counts, seen)) => {
                     let collection = dispatcher.store.collection();
                     self.record(collection, counts, seen, snapshot, observed)
                 }
-                Err(error) => self.warn(&error.to_string()),
+                Err(error) => failure = failure.or(Some(error)),
             }
         }
+        failure.map_or(Ok(()), Err)
     }
 
     fn record(
@@ -298,15 +311,5 @@ impl Gauges {
                 observed.sinks.push(status);
             }
         }
-    }
-
-    fn warn(&mut self, reason: &str) {
-        self.log_throttle.log_similar(reason, |count| {
-            tracing::warn!(
-                reason,
-                count,
-                "cannot count the backlog, extrapolating gauges from their last values"
-            );
-        });
     }
 }

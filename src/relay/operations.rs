@@ -180,7 +180,7 @@ impl Operation {
     }
 
     /// Like [`set_error`](Self::set_error), and appends `advice` to the error.
-    pub(super) fn fail(&self, error: &Error, advice: &str) {
+    pub(crate) fn fail(&self, error: &Error, advice: &str) {
         let (cause, mut state) = (error.to_string(), lock(&self.0.state));
         let previous = state.failed_at.replace(Instant::now());
         if previous.is_some_and(|at| at.elapsed() > LOG_RESET) {

@@ -2,6 +2,7 @@
 //! service in another language would insert them.
 
 pub mod any_store;
+mod auxiliary;
 mod brokers;
 mod budgets;
 mod cluster;

@@ -147,9 +147,13 @@ impl Builder<Database> {
             let (routes, mode) = self.start_inline(&database, routes)?;
             (routes, mode, Activation::default())
         };
+        let operations = match &mode {
+            Mode::Relayed(relay, _) => &relay.operations,
+            Mode::Inline { operations, .. } => operations,
+        };
         let limit = self.settings.backlog_limit;
         let inner = Arc::new(Inner {
-            limiter: limit.map(|limit| BacklogLimiter::new(limit, shared)),
+            limiter: limit.map(|limit| BacklogLimiter::new(limit, shared, operations)),
             entities: self
                 .database
                 .collection(&self.component.entity_collection()),
@@ -178,7 +182,8 @@ impl Builder<Database> {
         routes: Routes,
     ) -> Result<(Arc<Routes>, Mode)> {
         let workers = self.build_workers(&routes)?;
-        let stats = StatsWriter::new(database, workers.stats.clone(), &Operations::default());
+        let operations = Operations::default();
+        let stats = StatsWriter::new(database, workers.stats.clone(), &operations);
         let (workers, _shutdown_guard) = workers.detach();
         if let Some(worker) = workers.iter().find(|it| it.options.order != Order::None) {
             let reason = format!(
@@ -195,6 +200,7 @@ impl Builder<Database> {
         let mode = Mode::Inline {
             workers,
             stats: stats.detach(),
+            operations,
             _shutdown_guard,
         };
         Ok((Arc::new(routes), mode))

@@ -185,10 +185,13 @@ async fn limit_fails_open_on_count_error() {
     }
     set.clear_fail_point().await;
     assert!(results.into_iter().all(is_accepted));
+    let is_reported = || format!("{:?}", outbox.health()).contains("limit is not enforced");
+    assert!(is_reported());
     eventually(TIMEOUT, "the limit is enforced again", async || {
         !is_accepted(create(&outbox, 1).await)
     })
     .await;
+    assert!(!is_reported());
 }
 
 #[tokio::test]

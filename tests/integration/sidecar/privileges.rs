@@ -115,8 +115,9 @@ async fn documented_role_is_sufficient() {
     .await;
     let mut warnings = sidecar.logs(" WARN ");
     // Heartbeats and backlog counts can time out on a busy machine, whatever the privileges.
-    let may_time_out =
-        |line: &str| line.contains(MEMBERSHIP_FAILED) || line.contains("cannot count");
+    let may_time_out = |line: &str| {
+        line.contains(MEMBERSHIP_FAILED) || line.contains("counting the backlog failed")
+    };
     warnings.retain(|line| !may_time_out(line) || line.contains(UNAUTHORIZED));
     assert!(warnings.is_empty(), "{warnings:?}");
     assert!(sidecar.stop().await.success());
