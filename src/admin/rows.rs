@@ -499,7 +499,7 @@ fn find_issue(
         | IssueScope::Outbox(_)
         | IssueScope::Results(_)
         | IssueScope::Coordination => is_outstanding,
-        IssueScope::Maintenance(_) | IssueScope::Auxiliary => false,
+        IssueScope::Maintenance(_) | IssueScope::Auxiliary | IssueScope::Unattached(_) => false,
         IssueScope::Sharding(_) | IssueScope::Order | IssueScope::Key | IssueScope::Unnumbered => {
             false
         }

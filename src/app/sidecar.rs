@@ -25,6 +25,7 @@ use crate::{
     relay::{
         Relay, ShutdownReport, create_cursors,
         lease::Membership,
+        operations::Operation,
         ordered_sinks,
         registry::{
             RegistryCache,
@@ -78,7 +79,25 @@ pub(crate) struct Sidecar {
     archived: Mutex<HashSet<String>>,
     /// The declared components that could not be attached at startup.
     deferred: Vec<Component>,
+    /// Keeps the latest [`Problem`]s in the stored health reports.
+    reported: Mutex<Vec<Operation>>,
     health: Health,
+}
+
+/// Why an outbox is not attached.
+struct Problem {
+    /// `None` if it is unknown which outboxes are affected.
+    collection: Option<String>,
+    cause: String,
+}
+
+impl From<Error> for Problem {
+    fn from(error: Error) -> Self {
+        Self {
+            collection: None,
+            cause: error.to_string(),
+        }
+    }
 }
 
 /// Repeats a step of the startup for as long as the database is unavailable.
@@ -137,6 +156,7 @@ impl Sidecar {
             skipped: Mutex::default(),
             archived: Mutex::default(),
             deferred: Vec::new(),
+            reported: Mutex::default(),
             health: health.clone(),
             config,
         };
@@ -199,19 +219,20 @@ impl Sidecar {
             };
             let problems = match discover(&self.database, is_known).await {
                 Ok(outboxes) => {
-                    let (components, unreadable) = self.filter_attachable(outboxes).await;
-                    [unreadable, self.try_attach(components, &[]).await].concat()
+                    let (components, mut problems) = self.filter_attachable(outboxes).await;
+                    problems.extend(self.try_attach(components, &[]).await);
+                    problems
                 }
-                Err(error) => vec![error.to_string()],
+                Err(error) => vec![error.into()],
             };
             self.report_discovery(&problems);
             records.set_error(self.registry.record_ids(&snapshot).await.err().as_ref());
             if let Some(watermarks) = &self.watermarks {
                 advances.set_error(watermarks.advance().await.err().as_ref());
             }
-            for problem in problems {
-                log_throttle.log_similar(&problem, |count| {
-                    tracing::error!(count, error = %problem, "outbox discovery failed, retrying");
+            for Problem { cause, .. } in problems {
+                log_throttle.log_similar(&cause, |count| {
+                    tracing::error!(count, error = %cause, "outbox discovery failed, retrying");
                 });
             }
         }
@@ -247,7 +268,7 @@ impl Sidecar {
 
     /// Returns the discovered outboxes that this sidecar may attach, and the problems with those
     /// that are unreadable or were renamed with a backlog. Logs each other skipped one once.
-    async fn filter_attachable(&self, outboxes: Vec<Candidate>) -> (Vec<Component>, Vec<String>) {
+    async fn filter_attachable(&self, outboxes: Vec<Candidate>) -> (Vec<Component>, Vec<Problem>) {
         let is_local = |sink: &String| self.workers().iter().any(|it| *it.name == **sink);
         let (mut components, mut problems) = (Vec::new(), Vec::new());
         for outbox in outboxes {
@@ -255,7 +276,10 @@ impl Sidecar {
                 let name = &renamed.collection;
                 let is_archived = lock(&self.archived).contains(name);
                 if !is_archived && renamed.has_unfinished_rows(&self.database).await {
-                    problems.push(format!("skipping outbox {name}: {renamed}"));
+                    problems.push(Problem {
+                        collection: Some(name.clone()),
+                        cause: format!("skipping outbox {name}: {renamed}"),
+                    });
                 } else if lock(&self.archived).insert(name.clone()) {
                     let former = renamed.former.clone();
                     tracing::info!(
@@ -318,7 +342,8 @@ impl Sidecar {
             .filter(|it| snapshot.newer_format(&it.outbox_collection()).is_none())
             .map(|it| open_store(&self.database, it))
             .collect();
-        let activation = startup::register(&self.relay.registry, &requests, &stores).await?;
+        let (cache, operations) = (&self.relay.registry, &self.relay.operations);
+        let activation = startup::register(cache, &requests, &stores, operations).await?;
         self.relay.renew(requests.clone());
         self.relay.start_registry();
         if components.is_empty() {
@@ -331,7 +356,7 @@ impl Sidecar {
         }
         self.report_discovery(&problems);
         for problem in problems {
-            tracing::error!(error = %problem, "outbox discovery failed, retrying");
+            tracing::error!(error = %problem.cause, "outbox discovery failed, retrying");
         }
         Ok(activation)
     }
@@ -440,12 +465,13 @@ impl Sidecar {
             return Err(failed.swap_remove(0).1);
         }
         let stores: Vec<StoreRef> = prepared.iter().map(|(store, _)| store.clone()).collect();
-        let activation = startup::register(&self.relay.registry, &requests, &stores).await?;
+        let (cache, operations) = (&self.relay.registry, &self.relay.operations);
+        let activation = startup::register(cache, &requests, &stores, operations).await?;
         self.relay.renew(requests);
         self.attach(prepared);
         let problems = failed.iter().map(|(it, error)| attach_problem(it, error));
         let problems = Vec::from_iter(problems);
-        for error in &problems {
+        for Problem { cause: error, .. } in &problems {
             tracing::error!(error, "cannot attach a declared outbox, retrying");
         }
         self.report_discovery(&problems);
@@ -454,13 +480,13 @@ impl Sidecar {
 
     /// Attaches each discovered outbox independently and returns the errors. The next discovery
     /// retries those that failed. `starting` names the sinks whose backlog was just skipped.
-    async fn try_attach(&self, components: Vec<Component>, starting: &[&str]) -> Vec<String> {
+    async fn try_attach(&self, components: Vec<Component>, starting: &[&str]) -> Vec<Problem> {
         let (mut problems, mut prepared) = (Vec::new(), Vec::new());
         // The cached snapshot may lack the component name that a new outbox's writer declared.
         if !components.is_empty()
             && let Err(error) = self.relay.registry.refresh().await
         {
-            return vec![error.to_string()];
+            return vec![error.into()];
         }
         let snapshot = &self.relay.registry.snapshot();
         let prepare = |component: Component| async move {
@@ -488,16 +514,24 @@ impl Sidecar {
         if !prepared.is_empty()
             && let Err(error) = self.relay.registry.refresh().await
         {
-            problems.push(error.to_string());
+            problems.push(error.into());
         }
         self.attach(prepared);
         problems
     }
 
-    fn report_discovery(&self, problems: &[String]) {
+    fn report_discovery(&self, problems: &[Problem]) {
         metrics::set_failed_outboxes(problems.len());
         let attached = self.relay.dispatchers.list().len();
-        self.health.set_collections(attached, problems);
+        let causes = Vec::from_iter(problems.iter().map(|it| it.cause.clone()));
+        self.health.set_collections(attached, &causes);
+        let report = |Problem { collection, cause }: &Problem| {
+            let scope = IssueScope::Unattached(collection.clone());
+            self.relay
+                .operations
+                .add_failure(cause.clone(), scope, None)
+        };
+        *lock(&self.reported) = problems.iter().map(report).collect();
     }
 
     fn attach(&self, prepared: Vec<(StoreRef, Arc<Routes>)>) {
@@ -606,7 +640,10 @@ impl Sidecar {
     }
 }
 
-fn attach_problem(component: &Component, cause: impl Display) -> String {
+fn attach_problem(component: &Component, cause: impl Display) -> Problem {
     let name = component.outbox_collection();
-    format!("cannot attach {name}: {cause}; run `toa-outbox check` for details")
+    Problem {
+        cause: format!("cannot attach {name}: {cause}; run `toa-outbox check` for details"),
+        collection: Some(name),
+    }
 }

@@ -453,7 +453,9 @@ impl<D> Builder<D> {
         }
         let starting = startup::starting_now(&requests, Some(collection), &snapshot);
         create_cursors(&store, &routes, &workers.workers, &starting).await?;
-        let activation = startup::register(&cache, &requests, std::slice::from_ref(&store)).await?;
+        let membership = Membership::new(settings, database);
+        let (stores, operations) = (std::slice::from_ref(&store), &membership.operations);
+        let activation = startup::register(&cache, &requests, stores, operations).await?;
         let routes = Arc::new(routes);
         if self.settings.defer {
             tracing::info!(
@@ -462,7 +464,6 @@ impl<D> Builder<D> {
             );
         }
         metrics::describe();
-        let membership = Membership::new(settings, database);
         let relay = Relay::start(database, settings, membership, workers, cache, guard);
         if !requests.is_empty() {
             relay.start_gauges(false);

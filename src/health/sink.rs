@@ -635,6 +635,7 @@ pub(super) fn reported(sink: &str, scope: &IssueScope, reason: &str) -> Issue {
             IssueKind::Database,
             "fix the cause in the database; delivery goes on meanwhile",
         ),
+        IssueScope::Unattached(_) => (IssueKind::Unattached, RESUMES),
         IssueScope::Partition(_) => (IssueKind::PartitionFailing, RESUMES),
         IssueScope::Sharding(_) => (IssueKind::Sharding, "see docs/stores/sharding.md"),
         IssueScope::Dropping(_) => (

@@ -109,6 +109,8 @@ pub(crate) enum IssueScope {
     Maintenance(Option<String>),
     /// Database requests that no delivery depends on, such as for statistics or subscribers.
     Auxiliary,
+    /// An outbox that a sidecar cannot attach or, without a name, the discovery of outboxes.
+    Unattached(Option<String>),
     /// The sharding of one outbox, which is not supported.
     Sharding(String),
     /// One partition, such as an exchange, whose messages stay outstanding.
@@ -128,7 +130,7 @@ impl IssueScope {
     pub(crate) fn collection(&self) -> Option<&str> {
         match self {
             Self::Outbox(name) | Self::Results(name) | Self::Sharding(name) => Some(name),
-            Self::Maintenance(name) => name.as_deref(),
+            Self::Maintenance(name) | Self::Unattached(name) => name.as_deref(),
             _ => None,
         }
     }

@@ -82,6 +82,19 @@ impl Operations {
         self.insert(name, Some(scope), Some(sinks.collect()))
     }
 
+    /// Reports a failure that the caller has logged, until the handle is dropped. It is an issue of
+    /// `sinks`, or of all.
+    pub(crate) fn add_failure(
+        &self,
+        cause: String,
+        scope: IssueScope,
+        sinks: Option<Vec<Arc<str>>>,
+    ) -> Operation {
+        let operation = self.insert(String::new(), Some(scope), sinks);
+        lock(&operation.0.state).error = Some(cause);
+        operation
+    }
+
     fn insert(
         &self,
         name: String,
@@ -110,9 +123,10 @@ impl Operations {
         records.filter_map(|it| it.failure()).collect()
     }
 
-    /// Describes the other failing operations.
+    /// Describes the other failing operations. A sidecar lists its unattached outboxes itself.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let records = self.records().into_iter().filter(|it| !it.is_essential());
+        let records = records.filter(|it| !matches!(it.scope, Some(IssueScope::Unattached(_))));
         records.filter_map(|it| it.failure()).collect()
     }
 
@@ -149,8 +163,8 @@ impl Record {
     }
 
     fn is_essential(&self) -> bool {
-        use IssueScope::{Auxiliary, Maintenance};
-        !matches!(self.scope, Some(Maintenance(_) | Auxiliary))
+        use IssueScope::{Auxiliary, Maintenance, Unattached};
+        !matches!(self.scope, Some(Maintenance(_) | Auxiliary | Unattached(_)))
     }
 
     fn failure(&self) -> Option<String> {

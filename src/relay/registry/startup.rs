@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use bson::DateTime;
 use futures::{StreamExt, TryStreamExt, stream};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
     RegistryCache, refresh_interval,
@@ -16,9 +16,10 @@ use super::{
 };
 use crate::{
     error::{BoxError, Error, Result},
-    model::{route::RouteId, row::Date, settings::Settings},
+    model::{route::RouteId, row::Date, settings::Settings, sink::IssueScope},
     relay::{
         completer::{BATCH_SIZE, reassign_route, skip_backlog},
+        operations::Operations,
         worker::Worker,
     },
     routing::routes::Routes,
@@ -31,6 +32,9 @@ use crate::{
 
 /// The number of concurrent registrations.
 const CONCURRENCY: usize = 16;
+
+/// How long a backlog that could not be skipped is reported. Skipping is never repeated.
+const UNSKIPPED_NOTICE: Duration = Duration::from_secs(60 * 60);
 
 /// Gives each route its sink's settings.
 pub(crate) fn complete_routes(routes: &mut Routes, workers: &[Arc<Worker>]) {
@@ -153,6 +157,7 @@ pub(crate) async fn register(
     cache: &RegistryCache,
     requests: &[RegistrationRequest],
     outboxes: &[StoreRef],
+    operations: &Operations,
 ) -> Result<Activation> {
     let (registry, before) = (&cache.registry, cache.snapshot());
     let mut backlogs = Vec::new();
@@ -175,6 +180,16 @@ pub(crate) async fn register(
         sinks.retain(|id| starting.contains(&&*id.sink));
         if let Err(error) = skip(cache, store, &sinks, ids).await {
             tracing::warn!(outbox = collection, %error, "cannot skip the backlog, delivering the rest of it");
+            let cause = format!(
+                "the sink starts now, but gets the backlog of {collection}, which could not be \
+                 skipped: {error}"
+            );
+            let sinks = sinks.iter().map(|id| Arc::from(&*id.sink)).collect();
+            let notice = operations.add_failure(cause, IssueScope::Auxiliary, Some(sinks));
+            tokio::spawn(async move {
+                sleep(UNSKIPPED_NOTICE).await;
+                drop(notice);
+            });
         }
     }
     for store in outboxes {

@@ -1,7 +1,7 @@
 //! A failure is an issue even if no delivery depends on the request.
 
 use sqlx::SqlitePool;
-use test_support::{TIMEOUT, eventually, sql::Engine};
+use test_support::{TIMEOUT, WebhookServer, eventually, sql::Engine};
 use toa_outbox::{BacklogLimit, Component, Event, HealthReport, Settings, SqlOutbox};
 
 use crate::sidecar::any_store::{AnyStore, OUTBOX, Rows};
@@ -63,4 +63,25 @@ async fn writer_reports_an_unenforced_backlog_limit() {
     let report = outbox.health();
     assert!(report.is_ready(), "{report:#?}");
     assert!(mentions(&report, "limit is not enforced"), "{report:#?}");
+}
+
+#[tokio::test]
+async fn backlog_that_cannot_be_skipped_is_an_issue() {
+    let mut store = AnyStore::new(Some(Engine::Sqlite)).await;
+    let hook = WebhookServer::start().await;
+    let url = hook.url("/");
+    store.config +=
+        &format!("[[sink]]\nname = 'hook'\nkind = 'http'\nurl = '{url}'\nstart = 'now'\n");
+    store.write("old", 1).await;
+    let refuse = format!(
+        "CREATE TRIGGER refuse BEFORE UPDATE ON {OUTBOX} BEGIN SELECT RAISE(ABORT, 'refused'); END"
+    );
+    execute(&store, &refuse).await;
+    let _sidecar = store.start();
+    eventually(TIMEOUT, "`status` has the issue", async || {
+        let status = store.run("status --json").await.stdout;
+        let is_reported = status.contains("could not be skipped");
+        is_reported.then_some(()).ok_or(status)
+    })
+    .await;
 }

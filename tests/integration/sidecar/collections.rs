@@ -76,8 +76,17 @@ async fn broken_outbox_does_not_block_others() {
         metrics.contains(&format!("toa_outbox_failed_outboxes {count}\n"))
     };
     assert!(has_failed_outboxes(1).await);
+    let cause = format!("cannot attach {}", bad.rows().name());
+    let is_in_status = async || {
+        fixture
+            .cli(&["status", "--json"], &[])
+            .await
+            .contains(&cause)
+    };
+    eventually(TIMEOUT, "`status` has the cause", is_in_status).await;
     bad.rows().drop_index("toa_outbox_ttl").await.unwrap();
     bad.wait_published().await;
+    eventually(TIMEOUT, "the issue ends", async || !is_in_status().await).await;
     eventually(TIMEOUT, "every outbox is attached", async || {
         has_failed_outboxes(0).await
     })
