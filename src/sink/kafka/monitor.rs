@@ -111,6 +111,14 @@ impl Monitor {
         }
     }
 
+    /// Records an outage that never ends, because no more statistics will arrive.
+    pub(super) fn on_stopped(&self) {
+        let mut state = lock(&self.state);
+        state.failing_since.get_or_insert_with(Instant::now);
+        state.last_error = Some("the polling thread has stopped; restart this process".into());
+        self.set_ready(false);
+    }
+
     fn set_ready(&self, is_ready: bool) {
         let update = |current: &mut bool| std::mem::replace(current, is_ready) != is_ready;
         self.readiness.send_if_modified(update);

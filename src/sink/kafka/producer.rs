@@ -258,9 +258,19 @@ impl Supervisor {
         let producer = Producer::new(&properties, &self.monitor)?;
         let previous = self.current.send_replace(producer);
         self.properties = properties;
-        // Without the thread, the batches of the previous producer time out.
-        let _ = spawn(move || previous.drain());
+        let detached = previous.clone();
+        if spawn(move || detached.drain()).is_err() {
+            // Its batches end only while it is polled.
+            previous.drain();
+        }
         Ok(())
+    }
+}
+
+/// Keeps the sink from appearing ready after the thread has panicked.
+impl Drop for Supervisor {
+    fn drop(&mut self) {
+        self.monitor.on_stopped();
     }
 }
 
@@ -271,4 +281,34 @@ fn spawn(task: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
 
 fn code(error: &KafkaError) -> Code {
     error.rdkafka_error_code().unwrap_or(Code::Fail)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stopped_thread_is_an_outage() {
+        let settings = ClientSettings {
+            brokers: vec!["127.0.0.1:1".into()],
+            timeout: Duration::from_secs(30),
+            ..ClientSettings::default()
+        };
+        let (properties, monitor) = (
+            settings.load().unwrap(),
+            Arc::new(Monitor::new(String::new())),
+        );
+        let (current, _sink) = watch::channel(Producer::new(&properties, &monitor).unwrap());
+        let supervisor = Supervisor {
+            current,
+            settings,
+            properties,
+            monitor: monitor.clone(),
+        };
+        assert!(*monitor.readiness.borrow());
+        drop(supervisor);
+        assert!(!*monitor.readiness.borrow());
+        let (_, reason) = monitor.failure().unwrap();
+        assert!(reason.unwrap().contains("thread has stopped"));
+    }
 }

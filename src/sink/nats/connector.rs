@@ -78,7 +78,7 @@ impl Connector {
     /// Never returns.
     pub(super) async fn run(self: Arc<Self>) {
         let (mut backoff, mut log_throttle) = (MIN_BACKOFF, LogThrottle::default());
-        let mut next_server = 0;
+        let (mut next_server, _guard) = (0, DisconnectOnDrop(&self));
         loop {
             let reason = match self.connect(&mut next_server).await {
                 Ok(connection) => {
@@ -90,13 +90,7 @@ impl Connector {
             log_throttle.log(&reason, |count| {
                 tracing::warn!(reason, count, "not connected to NATS, retrying");
             });
-            self.update(|state| match *state {
-                State::Disconnected { since, .. } => State::Disconnected { since, reason },
-                State::Connected(_) => {
-                    let since = Instant::now();
-                    State::Disconnected { since, reason }
-                }
-            });
+            self.disconnect(reason);
             sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
             backoff = MAX_BACKOFF.min(backoff * 2);
         }
@@ -145,10 +139,57 @@ impl Connector {
         Err(failures.join(". "))
     }
 
+    /// Consecutive calls keep the time of the first disconnect.
+    fn disconnect(&self, reason: String) {
+        self.update(|state| match *state {
+            State::Disconnected { since, .. } => State::Disconnected { since, reason },
+            State::Connected(_) => {
+                let since = Instant::now();
+                State::Disconnected { since, reason }
+            }
+        });
+    }
+
     fn update(&self, next: impl FnOnce(&State) -> State) {
         let mut state = lock(&self.state);
         *state = next(&state);
         let is_connected = matches!(*state, State::Connected(_));
         self.readiness.send_replace(is_connected);
+    }
+}
+
+/// Keeps the sink from appearing ready after the task has panicked or its runtime has stopped.
+struct DisconnectOnDrop<'a>(&'a Connector);
+
+impl Drop for DisconnectOnDrop<'_> {
+    fn drop(&mut self) {
+        let reason = "the connection task has stopped; restart this process";
+        self.0.disconnect(reason.into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::sink::nats::servers::Secret;
+
+    #[tokio::test(start_paused = true)]
+    async fn stopped_task_is_an_issue() {
+        let servers = Servers {
+            urls: Secret::Text("nats://127.0.0.1:1".into()),
+            login: None,
+            ca: None,
+            identity: None,
+            inbox_prefix: "_INBOX".into(),
+        };
+        let connector = Arc::new(Connector::new(servers, Duration::from_secs(5)));
+        connector.readiness.send_replace(true);
+        assert!(connector.clone().run().now_or_never().is_none());
+        assert!(!*connector.readiness.borrow());
+        tokio::time::advance(CONNECT_GRACE * 2).await;
+        let issue = connector.health_issue().unwrap();
+        assert!(issue.reason.contains("task has stopped"), "{issue:?}");
     }
 }
