@@ -63,7 +63,7 @@ pub(crate) enum Transition<'a> {
     /// Adds a dead letter for an orphaned route to a scheduled row, without routing the row.
     DeadLetterScheduled(&'a RouteId),
     /// Adds a dead letter for a route that a row was routed without, because it had expired. Does
-    /// not match a row that has any entry for that message, so no replay or discard is undone.
+    /// not match a row that has an entry for that message, so no replay or discard is undone.
     DeadLetterMissed(&'a RouteId),
     /// Skips `routes` as [`SkipCause::BeforeStart`]. Matches only rows that are not routed yet.
     SkipBacklog {

@@ -223,14 +223,16 @@ impl RowState {
     }
 
     /// Returns `true` if any list has an entry for the message of `route`. All patterns of a sink
-    /// share one message.
+    /// share one message. Routing and backfills also list patterns that do not select the event, so
+    /// another pattern counts only if it is dead, skipped or replayed.
     fn names(&self, route: &RouteId) -> bool {
-        let outstanding = self.deliveries.iter().flatten().map(|it| &it.route);
-        outstanding
-            .chain(self.dead.iter().map(|it| &it.route))
-            .chain(self.skipped.iter().map(|it| &it.route))
-            .chain(self.reopened.iter().map(|it| &it.0))
-            .any(|it| it == route || it.sink == route.sink && route.kind() == EventKind::Named)
+        let is_same =
+            |it: &RouteId| it == route || it.sink == route.sink && route.kind() == EventKind::Named;
+        let mut reopened = self.reopened.iter();
+        self.delivery(route).is_some()
+            || self.dead.iter().any(|it| is_same(&it.route))
+            || self.skipped.iter().any(|it| is_same(&it.route))
+            || reopened.any(|(it, replays)| it == route || *replays > 0 && is_same(it))
     }
 
     pub(crate) fn is_unfinished(&self, route: &RouteId) -> bool {

@@ -325,3 +325,19 @@ async fn bounded_query_reports_unexamined_rows() {
     fixture.insert(&["x", "y"].map(row)).await;
     assert!(exceeds(true).await && !exceeds(false).await);
 }
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn backfill_of_another_pattern_does_not_hide_a_missed_row() {
+    let fixture = Fixture::new().await;
+    fixture.insert(&[row("missed")]).await;
+    fixture.publish(&["missed"]).await;
+    let [boiled, poured] = ["*:boiled", "*:poured"].map(|label| RouteId::new("late", label));
+    let (routes, registry) = (&[poured], &registry(&[]));
+    let backfill = Transition::AddRoutes { routes, registry };
+    assert_eq!(fixture.apply(&["missed"], backfill).await, 1);
+    for matched in [1, 0] {
+        let transition = Transition::DeadLetterMissed(&boiled);
+        assert_eq!(fixture.apply(&["missed"], transition).await, matched);
+    }
+}

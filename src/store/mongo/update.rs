@@ -233,13 +233,24 @@ fn to_filter(transition: &Transition<'_>) -> Document {
         }
         Transition::DeadLetterScheduled(route) => is_scheduled_for(route),
         Transition::DeadLetterMissed(route) => {
-            let absent = match route.kind() {
-                EventKind::Named => doc! { "$not": { "$elemMatch": { "sink": &*route.sink } } },
-                EventKind::Change => doc! { "$not": has_entry(route) },
+            let (sink, label) = (&*route.sink, &*route.label);
+            let (ended, reopened) = match route.kind() {
+                EventKind::Named => (
+                    doc! { "$elemMatch": { "sink": sink } },
+                    doc! { "$elemMatch": {
+                        "sink": sink, "$or": [{ "label": label }, { "replays": { "$gt": 0 } }],
+                    } },
+                ),
+                EventKind::Change => (has_entry(route), has_entry(route)),
             };
-            let mut filter = doc! { "$or": is_routed(), "routed": { "$ne": route.fingerprint() } };
-            filter.extend(LISTS.map(|list| (list.to_owned(), Bson::from(&absent))));
-            filter
+            doc! {
+                "$or": is_routed(),
+                "routed": { "$ne": route.fingerprint() },
+                "deliveries": { "$not": has_entry(route) },
+                "dead": { "$not": &ended },
+                "skipped": { "$not": &ended },
+                "reopened": { "$not": reopened },
+            }
         }
         Transition::SkipBacklog { registry, .. } => {
             doc! { "published": false, "deliveries": null, "$expr": is_fresh(registry.read_at) }

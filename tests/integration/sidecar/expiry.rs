@@ -137,11 +137,11 @@ async fn returning_ordered_sink_that_started_now_can_replay_what_it_missed() {
 }
 
 /// Lets the patterns of `late` that contain `expiring` expire. `*.paid` then runs before `*.placed`.
-async fn assert_pattern_gets_what_it_missed(expiring: &str) {
+async fn assert_pattern_gets_what_it_missed(expiring: &str, order: &str) {
     let mut fixture = Fixture::new().await;
     let without_late = fixture.config.clone();
     let [placed, paid] = ["placed", "paid"].map(|name| {
-        fixture.add_sink("late", &format!("events = ['*.{name}']"));
+        fixture.add_sink("late", &format!("events = ['*.{name}']\norder = '{order}'"));
         std::mem::replace(&mut fixture.config, without_late.clone())
     });
     for config in [&placed, &paid] {
@@ -178,11 +178,18 @@ async fn assert_pattern_gets_what_it_missed(expiring: &str) {
 #[store_test(mongodb, sqlite)]
 #[tokio::test]
 async fn pattern_that_expired_alone_can_replay_what_it_missed() {
-    assert_pattern_gets_what_it_missed("placed").await;
+    assert_pattern_gets_what_it_missed("placed", "none").await;
 }
 
 #[store_test(mongodb, sqlite)]
 #[tokio::test]
 async fn pattern_that_returns_last_can_replay_what_it_missed() {
-    assert_pattern_gets_what_it_missed("").await;
+    assert_pattern_gets_what_it_missed("", "none").await;
+}
+
+/// The first pattern starts over, which lists it in rows that only the second one selects.
+#[store_test(mongodb, sqlite)]
+#[tokio::test]
+async fn ordered_pattern_that_returns_last_can_replay_what_it_missed() {
+    assert_pattern_gets_what_it_missed("", "commit").await;
 }
