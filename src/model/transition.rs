@@ -310,6 +310,11 @@ impl RegisteredRoutes {
         routes.chain(missed).collect()
     }
 
+    pub(crate) fn routes_to(&self, sink: &str) -> Vec<RouteId> {
+        let routes = self.routes.iter().map(|entry| &entry.route);
+        routes.filter(|it| *it.sink == *sink).cloned().collect()
+    }
+
     pub(crate) fn for_writer(mut self, serves: impl Fn(&RouteId) -> bool) -> Self {
         for registered in &mut self.routes {
             registered.is_remote = !serves(&registered.route);

@@ -75,8 +75,9 @@ impl GapKeeper {
                 continue;
             }
             // Such a sink has lost its cursor, and so starts over with all retained rows.
-            let options = &sink.worker.options;
-            if !(gap.is_total() && options.order.is_ordered() && !options.starts_now) {
+            let (options, ids) = (&sink.worker.options, self.routes.ids(routes));
+            let backfills = options.order.is_ordered() && !options.starts_now;
+            if !(backfills && gap.is_first_return(&ids, &registered)) {
                 let first = searches.get(name).filter(|it| it.0 == *gap).map(|it| it.1);
                 // Updates from before the return may have arrived during the first search.
                 if first.is_some_and(|ended_at| ended_at.elapsed() <= PROPAGATION_DELAY) {
@@ -88,8 +89,7 @@ impl GapKeeper {
                     continue;
                 }
             }
-            let routes = self.routes.ids(routes);
-            registry.settle_gap(collection, name, gap, &routes).await?;
+            registry.settle_gap(collection, name, gap, &ids).await?;
             searches.remove(name);
         }
         Ok(())

@@ -70,10 +70,7 @@ impl MongoCursor {
         self.renew_ttl().await?;
         let mut scan = self.scan_ids(vec![published, remaining]);
         while let Some(ids) = scan.next_batch(codec::stored_id).await? {
-            if !self
-                .snapshot_batch(&any_rows(ids), &sink_routes, routes)
-                .await?
-            {
+            if !self.snapshot_batch(&any_rows(ids), routes).await? {
                 return Ok(());
             }
         }
@@ -115,18 +112,13 @@ impl MongoCursor {
     }
 
     /// Returns `false` if the snapshot phase has ended.
-    async fn snapshot_batch(
-        &self,
-        rows: &[RowRef<StoredId>],
-        sink_routes: &[RouteId],
-        routes: &Routes,
-    ) -> Result<bool> {
+    async fn snapshot_batch(&self, rows: &[RowRef<StoredId>], routes: &Routes) -> Result<bool> {
         let registry = Registry::new(&MongoDatabase::shared(&self.outbox.database()));
         let mut delays = retry_delays();
         loop {
             let snapshot = registry.load_routes(self.outbox.collection()).await?;
             let registrations = snapshot.registered_routes(self.outbox.collection(), routes);
-            let attempt = self.try_snapshot_batch(rows, sink_routes, &registrations);
+            let attempt = self.try_snapshot_batch(rows, &registrations);
             match attempt.await {
                 Err(error) if error.is_transient() => {
                     tokio::time::sleep(delays.next().unwrap_or_default()).await;
@@ -142,7 +134,6 @@ impl MongoCursor {
     async fn try_snapshot_batch(
         &self,
         rows: &[RowRef<StoredId>],
-        sink_routes: &[RouteId],
         registrations: &RegisteredRoutes,
     ) -> Result<Option<u64>> {
         let cursors = &self.cursors();
@@ -160,8 +151,9 @@ impl MongoCursor {
                 session.abort_transaction().await?;
                 return Ok(None);
             }
+            // The first instance to finish ends the snapshot, so it adds the others' routes too.
             let transition = Transition::AddRoutes {
-                routes: sink_routes,
+                routes: &registrations.routes_to(&self.sink),
                 registry: registrations,
             };
             let RowUpdate { filter, update } = RowUpdate::new(rows, &transition);

@@ -114,9 +114,11 @@ impl SqlCursor {
             if !cursor.as_ref().is_some_and(is_in_snapshot) {
                 return Ok(false);
             }
+            let registry = &snapshot.registered_routes(&table.name, routes);
+            // The first instance to finish ends the snapshot, so it adds the others' routes too.
             let transition = Transition::AddRoutes {
-                routes: &routes.ids(routes.for_sink(&self.sink)),
-                registry: &snapshot.registered_routes(&table.name, routes),
+                routes: &registry.routes_to(&self.sink),
+                registry,
             };
             let matched = table.transition_in(&mut session, rows, &transition).await?;
             session.commit().await?;
