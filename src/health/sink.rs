@@ -73,6 +73,9 @@ pub(crate) struct SinkStatus {
     /// Time since the registration was last renewed.
     pub(crate) last_served_seconds: u64,
     pub(crate) orphaned: Vec<OrphanedRoute>,
+    /// A pattern from an earlier `events` setting that an orphaned route comes from.
+    #[serde(skip)]
+    pub(crate) former_pattern: Option<String>,
     pub(crate) paused: Option<Pause>,
     /// Outstanding rows. New and partially delivered rows are each counted up to [`MAX_COUNT`].
     pub(crate) outstanding: u64,
@@ -265,6 +268,8 @@ impl SinkStatus {
                 && membership.is_covered(&sink.collection, &route);
             !is_replaced && orphaned.iter().all(|it| it.label != *label)
         };
+        let orphaned_labels = Vec::from_iter(orphaned.iter().map(|it| &*it.label));
+        let former_pattern = snapshot.former_pattern(sink, &orphaned_labels);
         Self {
             sink: sink.sink.clone(),
             collection: sink.collection.clone(),
@@ -285,6 +290,7 @@ impl SinkStatus {
             declarations: membership.declarations(&sink.collection, &sink.sink),
             last_served_seconds: last_seen.unwrap_or_default().as_secs(),
             orphaned,
+            former_pattern,
             paused: snapshot.paused.get(&sink.sink).cloned(),
             outstanding: outstanding.rows,
             outstanding_more: is_truncated(outstanding.rows),
@@ -467,14 +473,14 @@ impl SinkStatus {
             "toa-outbox sinks remove {name} --outbox {}",
             self.collection
         );
-        let alternative = match self.scope {
-            Scope::Declared if self.is_served => String::new(),
-            Scope::Declared => {
+        let alternative = match (self.scope, &self.former_pattern) {
+            (Scope::Declared, _) if !self.is_served => {
                 "; a discovering sidecar with this sink then takes over its deliveries".into()
             }
-            Scope::Discovered => format!(
-                "; after a change of `events`, run `toa-outbox sinks remove {name} --events 'OLD' --yes` instead"
+            (Scope::Discovered, Some(pattern)) => format!(
+                "; to remove the earlier `events` from all outboxes, run `toa-outbox sinks remove {name} --events '{pattern}' --yes` instead"
             ),
+            _ => String::new(),
         };
         if !self.is_served {
             let count = at_least(self.outstanding, self.outstanding_more);

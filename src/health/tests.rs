@@ -30,6 +30,7 @@ fn idle_sink(collection: &str) -> SinkStatus {
         declarations: 1,
         last_served_seconds: 0,
         orphaned: Vec::new(),
+        former_pattern: None,
         paused: None,
         outstanding: 0,
         outstanding_more: false,

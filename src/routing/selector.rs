@@ -31,6 +31,14 @@ impl Selector {
         serde_json::from_str(&route.label).unwrap_or_else(|_| Self::Patterns(vec!["*".into()]))
     }
 
+    /// Returns the sink's `events`. A missing setting counts as `*`.
+    pub(crate) fn patterns(&self) -> Vec<String> {
+        match self {
+            Self::Patterns(patterns) => patterns.clone(),
+            Self::Broker(_) => vec!["*".into()],
+        }
+    }
+
     /// Returns the routes of `sink` for a discovered component that is also known as `aliases`.
     pub(crate) fn routes(
         &self,

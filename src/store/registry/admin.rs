@@ -24,10 +24,9 @@ impl RegistrySnapshot {
     /// Returns the selectors of `sink`, or only those that list `pattern`. A missing `events`
     /// setting counts as `*`.
     pub(crate) fn selectors(&self, sink: &str, pattern: Option<&str>) -> Vec<RouteId> {
-        let is_selected = |route: &RouteId| match (Selector::from_route(route), pattern) {
-            (_, None) => true,
-            (Selector::Patterns(patterns), Some(pattern)) => patterns.contains(&pattern.into()),
-            (Selector::Broker(_), Some(pattern)) => pattern == "*",
+        let is_selected = |route: &RouteId| {
+            let patterns = Selector::from_route(route).patterns();
+            pattern.is_none_or(|pattern| patterns.iter().any(|it| it == pattern))
         };
         let stored = self.stored_sink(None, sink).into_iter();
         let routes = stored.flat_map(|sink| &sink.routes);

@@ -220,6 +220,21 @@ impl RegistrySnapshot {
         open.map(|entry| self.to_registration(&entry.route, entry))
     }
 
+    /// Returns a pattern that gives a discovering `sink` a route with one of `labels`, and that its
+    /// most recently renewed selector does not list.
+    pub(crate) fn former_pattern(&self, sink: &SinkRecord, labels: &[&str]) -> Option<String> {
+        let patterns = |entry: &StoredRoute| Selector::from_route(&entry.route).patterns();
+        let stored = self.stored_sink(None, &sink.sink)?;
+        let current = patterns(stored.routes.iter().max_by_key(|entry| entry.at)?);
+        let component = self.component(&sink.collection)?;
+        let aliases = self.aliases(&sink.collection);
+        stored.routes.iter().flat_map(patterns).find(|pattern| {
+            let selector = Selector::Patterns(vec![pattern.clone()]);
+            let routes = selector.routes(&sink.sink, &component, &aliases);
+            !current.contains(pattern) && routes.iter().any(|it| labels.contains(&&*it.label))
+        })
+    }
+
     /// Returns `true` if any outbox is recorded.
     pub(crate) fn has_outboxes(&self) -> bool {
         !self.outboxes.is_empty()

@@ -125,6 +125,7 @@ async fn narrowed_sink_receives_its_backlog_in_order() {
     let status = fixture.try_run(&["status"]).await;
     let issue = status.line("sink key of orders_outbox: no instance serves events");
     assert!(issue.contains("(other than placed)"), "{issue}");
+    status.line("`toa-outbox sinks remove key --events 'shop.orders.*' --yes`");
     let remove = "sinks remove key --events shop.orders.* --yes";
     let removed = fixture.run(&Vec::from_iter(remove.split(' '))).await;
     removed.line("2 outstanding rows will be dropped");

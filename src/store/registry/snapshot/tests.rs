@@ -55,6 +55,24 @@ fn pattern_matches_under_every_registered_component_name() {
 }
 
 #[test]
+fn former_pattern_is_one_that_the_current_selector_lacks() {
+    let entry = |patterns: &[&str], renewed| {
+        let selector = Selector::Patterns(patterns.iter().map(|it| it.to_string()).collect());
+        doc! { "route": selector.to_route("hook").to_string(), "at": at(renewed) }
+    };
+    let routes = vec![
+        entry(&["*.created"], 20),
+        entry(&["*.created", "*.deleted"], 10),
+    ];
+    let registry =
+        snapshot(&[doc! { "_id": { "collection": null, "sink": "hook" }, "routes": routes }]);
+    let sink = &registry.resolve(POTS)[0];
+    let pattern = registry.former_pattern(sink, &["created", "deleted"]);
+    assert_eq!(pattern.as_deref(), Some("*.deleted"));
+    assert_eq!(registry.former_pattern(sink, &["created"]), None);
+}
+
+#[test]
 fn broker_selector_applies_event_variables() {
     let events = [("TOA_EVENTS_TEA_POTS".into(), vec!["deleted".into()])];
     let route = Selector::Broker(events.into()).to_route("amqp");
