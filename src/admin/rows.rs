@@ -304,7 +304,7 @@ impl Delivery {
             SkipCause::Expired => "the dead letter outlived its retention",
             SkipCause::Cancelled => "an operator removed the sink or route",
             SkipCause::Unroutable => "no queue was bound, so the broker dropped the message",
-            SkipCause::BeforeStart => "the row predates the sink or route",
+            SkipCause::BeforeStart => "the row predates the sink or its current `events`",
             SkipCause::Filtered => FILTER_UNMET,
             SkipCause::Unconfirmed => "another pump or a person marked the row as finished",
         };

@@ -34,7 +34,7 @@ pub(crate) use failures::{FailureStats, merge_by_cause};
 pub(super) use malformed::{Diagnosis, SAMPLE_ROWS, SCAN_TIMEOUT, state_problem};
 pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, ScanDepth, UnreadableReport};
 pub(crate) use merge::MergedStream;
-pub(crate) use query::{Filter, RowMatch, SCAN_WINDOW, StateFilter};
+pub(crate) use query::{Filter, FinalState, RowMatch, SCAN_WINDOW, StateFilter};
 
 /// The read-only queries that operators run on one outbox.
 #[async_trait]
@@ -204,9 +204,11 @@ impl RowSummary {
         entry.map(|(_, replays)| *replays)
     }
 
-    /// Returns `true` if the row is finished, a relay has taken it on, and nothing was skipped.
-    pub(crate) fn is_delivered(&self) -> bool {
-        self.published_at.is_some() && self.was_relayed() && self.skipped.is_empty()
+    /// Returns `true` if a relay took `route` on, and it is not outstanding, dead or skipped.
+    fn is_delivered_on(&self, route: &RouteId) -> bool {
+        let mut routed = self.evidence.routed.iter().flatten();
+        matches!(self.state(route), RouteState::Delivered)
+            && (routed.any(|it| *it == route.fingerprint()) || self.replays(route).is_some())
     }
 
     /// Returns `false` if the row is new, or only someone else has handled it.

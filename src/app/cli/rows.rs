@@ -17,7 +17,7 @@ use crate::{
     app::config::mask_uris,
     error::Error,
     model::{row::now_millis, transition::PARKED},
-    store::inspect::{Filter, RowMatch, RowSummary},
+    store::inspect::{Filter, FinalState, RowMatch, RowSummary},
 };
 
 /// The row selection that `list`, `replay` and `discard` share.
@@ -35,7 +35,7 @@ const ROW_COLUMNS: [Column<RowMatch>; 7] = [
     ("LANE", |item| or_dash(item.row.lane)),
     ("STATE", |item| match item.problem {
         Some(_) if !item.row.is_published => "unreadable".into(),
-        _ => format_state(&item.row),
+        _ => format_state(item),
     }),
     ("EVENT", |item| or_dash(item.row.name.as_ref())),
     ("KEY", |item| or_dash(item.row.key.as_ref())),
@@ -108,12 +108,13 @@ pub(super) async fn list(Selector { filter, target }: &Selector, options: &Optio
     Ok(())
 }
 
-fn format_state(row: &RowSummary) -> String {
+fn format_state(item: &RowMatch) -> String {
+    let row = &item.row;
     if let Some(at) = row.published_at {
-        let state = if row.is_delivered() {
-            "delivered"
-        } else {
-            "skipped"
+        let state = match item.final_state() {
+            FinalState::Delivered => "delivered",
+            FinalState::Skipped => "skipped",
+            FinalState::Finished => "finished",
         };
         return format!("{state} {at}");
     }

@@ -20,7 +20,7 @@ use crate::{
     },
     store::{
         DeadDelivery, MONGODB,
-        inspect::{Filter, RowMatch, RowSummary, SCAN_WINDOW, StateFilter},
+        inspect::{Filter, FinalState, RowMatch, RowSummary, SCAN_WINDOW, StateFilter},
     },
 };
 
@@ -310,10 +310,14 @@ fn key_cell(row: &RowSummary) -> Markup {
 fn cells(item: &RowMatch) -> Vec<Markup> {
     let row = &item.row;
     let state = match (row.published_at, row.pending) {
-        (Some(at), _) if !row.is_delivered() => {
-            html! { (badge("plain", "skipped")) " " (relative_time(at)) }
+        (Some(at), _) => {
+            let state = match item.final_state() {
+                FinalState::Delivered => badge("good", "delivered"),
+                FinalState::Skipped => badge("plain", "skipped"),
+                FinalState::Finished => badge("plain", "finished"),
+            };
+            html! { (state) " " (relative_time(at)) }
         }
-        (Some(at), _) => html! { (badge("good", "delivered")) " " (relative_time(at)) },
         (None, _) if item.problem.is_some() && row.dead.is_empty() => badge("bad", "unreadable"),
         (None, _) if row.is_published && row.dead.is_empty() => badge("plain", "skipped"),
         (None, _) if row.is_published => badge("bad", "dead"),

@@ -4,7 +4,7 @@ use clap::Parser;
 
 use super::*;
 use crate::store::{
-    inspect::{SCAN_WINDOW, StateFilter},
+    inspect::{FinalState, RowMatch, SCAN_WINDOW, StateFilter},
     state::sanitize_error,
 };
 
@@ -340,4 +340,51 @@ async fn backfill_of_another_pattern_does_not_hide_a_missed_row() {
         let transition = Transition::DeadLetterMissed(&boiled);
         assert_eq!(fixture.apply(&["missed"], transition).await, matched);
     }
+}
+
+/// Returns the rows that `options` select, if the sink `a` has the routes `labels`.
+async fn list_for(fixture: &Fixture, labels: &[&str], options: &str) -> Vec<(String, FinalState)> {
+    let arguments = ["list"].into_iter().chain(options.split_whitespace());
+    let filter = List::try_parse_from(arguments).unwrap().filter;
+    let routes = Vec::from_iter(labels.iter().map(|it| (RouteId::new("a", it), Date(0))));
+    let query = fixture
+        .store
+        .inspector()
+        .query("tea.pots", &filter, &routes);
+    let mut rows = Vec::new();
+    for stream in query.await.unwrap() {
+        let matches: Vec<RowMatch> = stream.try_collect().await.unwrap();
+        rows.extend(
+            matches
+                .iter()
+                .map(|it| (it.row.id.clone(), it.final_state())),
+        );
+    }
+    rows
+}
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn row_that_a_former_pattern_delivered_is_not_skipped() {
+    let fixture = Fixture::new().await;
+    fixture.insert(&["done", "retry"].map(row)).await;
+    fixture.publish(&["done"]).await;
+    fixture.complete(&["retry"], "a", failed("503")).await;
+    let labels = ["*:boiled", "*"];
+    let delivered = list_for(&fixture, &labels, "--state delivered --sink a").await;
+    assert_eq!(delivered, [("done".to_owned(), FinalState::Delivered)]);
+    let skipped = list_for(&fixture, &labels, "done --state skipped --sink a").await;
+    assert!(skipped.is_empty(), "{skipped:?}");
+}
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn row_that_no_sink_selects_is_only_finished() {
+    let fixture = Fixture::new().await;
+    fixture.insert(&[row("done")]).await;
+    fixture.publish(&["done"]).await;
+    let all = list_for(&fixture, &["*:poured"], "--state all").await;
+    assert_eq!(all, [("done".to_owned(), FinalState::Finished)]);
+    let delivered = list_for(&fixture, &["*:poured"], "--state delivered --sink a").await;
+    assert!(delivered.is_empty(), "{delivered:?}");
 }

@@ -11,7 +11,7 @@ use crate::{
     model::{
         route::RouteId,
         row::{Date, EventKind, RowRef},
-        transition::SkippedDelivery,
+        transition::{SkipCause, SkippedDelivery},
     },
     routing::routes::matches_name,
     store::{DeadDelivery, StoredId, inspect::parse},
@@ -114,18 +114,50 @@ pub(crate) struct RowMatch {
     pub(crate) is_toa_managed: bool,
     #[serde(skip)]
     pub(in crate::store) kind: EventKind,
+    /// Whether a registered route carries the event. Set by [`with_routes`](Self::with_routes).
+    #[serde(skip)]
+    pub(in crate::store) has_sink: bool,
+}
+
+/// How a finished row is shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FinalState {
+    Delivered,
+    /// Skipped on some route, or finished by someone else.
+    Skipped,
+    /// No registered sink selects the event, so nothing shows that it was ever sent.
+    Finished,
 }
 
 impl RowMatch {
     /// Shows the row as skipped on those of `routes` that never had it. They are as for
     /// [`Inspector::query`](super::Inspector::query).
     pub(in crate::store) fn with_routes(mut self, routes: &[(RouteId, Date)]) -> Self {
-        for (route, since) in routes {
-            if self.is_carried_by(route) {
+        let carriers = Vec::from_iter(routes.iter().filter(|it| self.is_carried_by(&it.0)));
+        self.has_sink = !carriers.is_empty();
+        for (route, since) in carriers.iter().copied() {
+            // All patterns of a sink share one message, so an earlier one may have delivered it.
+            let was_delivered = self.kind == EventKind::Named
+                && self.row.evidence.skip_cause(route, *since) == Some(SkipCause::BeforeStart)
+                && carriers
+                    .iter()
+                    .any(|(other, _)| other.sink == route.sink && self.row.is_delivered_on(other));
+            if !was_delivered {
                 self.row.skip_unless_sent(route, *since);
             }
         }
         self
+    }
+
+    /// Returns how the row ended, given that it has a `publishedAt`.
+    pub(crate) fn final_state(&self) -> FinalState {
+        if !self.row.was_relayed() || !self.row.skipped.is_empty() {
+            FinalState::Skipped
+        } else if self.has_sink {
+            FinalState::Delivered
+        } else {
+            FinalState::Finished
+        }
     }
 
     /// Returns `true` if `route` matches the row's event. Does not evaluate label conditions.

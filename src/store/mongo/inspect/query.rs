@@ -84,25 +84,15 @@ impl Filter {
 
     /// Returns the condition that `route` carries the row's event, or `None` if it is not selected.
     fn carries(&self, route: &RouteId) -> Option<Document> {
-        let is_change = doc! { "$type": "object" };
-        let named = |name| doc! { "event.name": name, "event.state": { "$not": &is_change } };
         if self.sink.as_ref().is_some_and(|sink| **sink != *route.sink) {
             return None;
         }
         if !self.labels.is_empty() && !self.labels.iter().any(|label| **label == *route.label) {
             let names = self.labels.iter().filter(|name| matches_name(route, name));
             let names = Vec::from_iter(names);
-            return (!names.is_empty()).then(|| named(doc! { "$in": names }));
+            return (!names.is_empty()).then(|| is_named(doc! { "$in": names }));
         }
-        if route.kind() == EventKind::Change {
-            return Some(doc! { "event.state": &is_change });
-        }
-        let pattern = route
-            .label
-            .split_once(':')
-            .map_or("*", |(_, pattern)| pattern);
-        let regex = format!(r"^\Q{}\E$", pattern.replace('*', r"\E.*\Q"));
-        Some(named(doc! { "$regex": regex }))
+        Some(is_carried_by(route))
     }
 
     /// If the reason is a cause, returns the start of its errors. The server can match only that.
@@ -220,9 +210,9 @@ impl Filter {
             skip_entry.insert("reason", reason);
         }
         let has_skip = doc! { "$and": [{ "skipped": { "$type": "array" } }, elem_match("skipped", &skip_entry)] };
-        let selected = routes
-            .iter()
-            .filter_map(|(route, since)| Some((self.carries(route)?, unsent(route, *since))));
+        let selected = routes.iter().filter_map(|(route, since)| {
+            Some((self.carries(route)?, unsent(route, *since, routes)))
+        });
         let (mut skipped, mut unconfirmed) = (vec![has_skip.clone()], Vec::new());
         for (carries, causes) in selected.clone() {
             for (cause, condition) in causes {
@@ -406,8 +396,34 @@ impl Filter {
     }
 }
 
-/// Returns each cause that `Evidence::skip_cause` gives for `route`, and the rows that have it.
-fn unsent(route: &RouteId, since: Date) -> [(SkipCause, Document); 2] {
+fn is_named(name: Document) -> Document {
+    doc! { "event.name": name, "event.state": { "$not": { "$type": "object" } } }
+}
+
+fn is_carried_by(route: &RouteId) -> Document {
+    if route.kind() == EventKind::Change {
+        return doc! { "event.state": { "$type": "object" } };
+    }
+    let pattern = route
+        .label
+        .split_once(':')
+        .map_or("*", |(_, pattern)| pattern);
+    let regex = format!(r"^\Q{}\E$", pattern.replace('*', r"\E.*\Q"));
+    is_named(doc! { "$regex": regex })
+}
+
+/// Must agree with `RowSummary::is_delivered_on`, for the rows that `route` carries.
+fn is_delivered_on(route: &RouteId) -> Document {
+    let entries = ["deliveries", "dead", "skipped"].map(|list| doc! { list: has_entry(route) });
+    doc! {
+        "$and": [is_carried_by(route)],
+        "$or": [{ "routed": route.fingerprint() }, { "reopened": has_entry(route) }],
+        "$nor": entries.to_vec(),
+    }
+}
+
+/// Returns each cause that `RowMatch::with_routes` gives for `route`, and the rows that have it.
+fn unsent(route: &RouteId, since: Date, routes: &[(RouteId, Date)]) -> [(SkipCause, Document); 2] {
     let is_unlisted = doc! { "$nor": LISTS.map(|list| doc! { list: has_entry(route) }).to_vec() };
     let is_foreign = doc! {
         "routed": null,
@@ -418,10 +434,18 @@ fn unsent(route: &RouteId, since: Date) -> [(SkipCause, Document); 2] {
         { FINISHED_ELSEWHERE_AT: null, "publishedAt": { "$lt": since } },
         { FINISHED_ELSEWHERE_AT: null, "publishedAt": null, "pending": { "$lt": since.0 } },
     ]);
-    let predates = doc! { "$and": [&is_unlisted], "$or": [
+    let mut predates = doc! { "$and": [&is_unlisted], "$or": [
         { "routed": { "$type": "array", "$ne": route.fingerprint() } },
         { "$and": [&is_foreign], "$or": &is_earlier },
     ] };
+    let is_pattern = |it: &RouteId| it.sink == route.sink && it.kind() == EventKind::Named;
+    let others = routes
+        .iter()
+        .filter(|it| it.0 != *route && is_pattern(&it.0));
+    let delivered = Vec::from_iter(others.map(|it| is_delivered_on(&it.0)));
+    if is_pattern(route) && !delivered.is_empty() {
+        predates.insert("$nor", delivered);
+    }
     let unconfirmed = doc! { "$or": [
         { "published": true, "deliveries": has_entry(route) },
         { "$and": [is_unlisted, is_foreign], "$nor": is_earlier },

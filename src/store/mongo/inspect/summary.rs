@@ -86,6 +86,7 @@ impl MongoStore {
                 stamp: codec::read_stamp(raw),
             },
             is_toa_managed: codec::is_toa_managed(raw),
+            has_sink: false,
             kind: if row.name.is_some() && !has_state {
                 EventKind::Named
             } else {

@@ -70,6 +70,7 @@ impl Table {
             },
             is_toa_managed: false,
             kind: EventKind::Named,
+            has_sink: false,
             problem: needs_validation
                 .then(|| Some(self.diagnose(record).1?.message))
                 .flatten(),
