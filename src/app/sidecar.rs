@@ -53,6 +53,9 @@ const CONCURRENCY: usize = 16;
 
 const MIN_DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The log message for an outbox that was discovered, but is not attached.
+const NOT_RELAYED: &str = "cannot relay an outbox, its rows wait";
+
 /// Two handles to one database, so that a burst of polls cannot delay a heartbeat. MongoDB needs
 /// separate pools for that.
 pub(crate) struct Connections {
@@ -217,13 +220,13 @@ impl Sidecar {
                 lock(&self.attached).contains(name)
                     || lock(&self.unmatched).get(name) == Some(&snapshot.aliases(name).len())
             };
-            let problems = match discover(&self.database, is_known).await {
+            let (problems, message) = match discover(&self.database, is_known).await {
                 Ok(outboxes) => {
                     let (components, mut problems) = self.filter_attachable(outboxes).await;
                     problems.extend(self.try_attach(components, &[]).await);
-                    problems
+                    (problems, NOT_RELAYED)
                 }
-                Err(error) => vec![error.into()],
+                Err(error) => (vec![error.into()], "outbox discovery failed, retrying"),
             };
             self.report_discovery(&problems);
             records.set_error(self.registry.record_ids(&snapshot).await.err().as_ref());
@@ -232,7 +235,7 @@ impl Sidecar {
             }
             for Problem { cause, .. } in problems {
                 log_throttle.log_similar(&cause, |count| {
-                    tracing::error!(count, error = %cause, "outbox discovery failed, retrying");
+                    tracing::error!(count, error = %cause, "{message}");
                 });
             }
         }
@@ -356,7 +359,7 @@ impl Sidecar {
         }
         self.report_discovery(&problems);
         for problem in problems {
-            tracing::error!(error = %problem.cause, "outbox discovery failed, retrying");
+            tracing::error!(error = %problem.cause, "{NOT_RELAYED}");
         }
         Ok(activation)
     }

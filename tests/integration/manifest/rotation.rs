@@ -83,7 +83,8 @@ async fn rotated_outbox_waits_for_its_name() {
 
     let sidecar = fixture.start();
     fixture.wait_received("placed", &later).await;
-    sidecar.wait_for_log(WAITING).await;
+    let log = sidecar.wait_for_log(WAITING).await;
+    assert!(log.contains("cannot relay an outbox"), "{log}");
     assert_eq!(fixture.received_as("all", &waiting[0]), None);
     fixture.try_run(&["init", ROTATED]).await.assert_code(1);
 
