@@ -29,6 +29,7 @@ mod limit;
 pub(crate) mod operations;
 mod rebalance;
 pub(crate) mod registry;
+mod renamed;
 mod repair;
 mod reporter;
 mod retention;
@@ -426,7 +427,8 @@ impl Relay {
         lock(&self.requests).extend(requests);
     }
 
-    /// Starts refreshing the registry, renewing registrations and storing health reports.
+    /// Starts refreshing the registry, renewing registrations, storing health reports and looking
+    /// for renamed outboxes.
     pub(crate) fn start_registry(&self) {
         let maintainer = RegistryMaintainer::new(self);
         self.spawn(Task::Completion(
@@ -439,6 +441,14 @@ impl Relay {
             operations: self.operations.clone(),
         };
         self.spawn(Task::Completion(reporter.run(self.drained.clone()).boxed()));
+        // No sink reports this, because `status` finds renamed outboxes by itself.
+        let name = "verifying that no rows wait in a renamed outbox".to_owned();
+        let operation = self
+            .operations
+            .add_for(name, [], IssueScope::Maintenance(None));
+        let (dispatchers, cache) = (self.dispatchers.clone(), self.registry.clone());
+        let interval = self.settings.interval;
+        self.spawn_cancellable(renamed::monitor(dispatchers, cache, operation, interval));
     }
 
     /// Starts one change listener for all outboxes, including those attached later.

@@ -31,7 +31,6 @@ pub(crate) mod migration;
 #[cfg(feature = "mongodb")]
 pub(crate) mod mongo;
 pub(crate) mod registry;
-#[cfg(feature = "sidecar")]
 mod renamed;
 mod schema;
 #[cfg(feature = "sql")]
@@ -85,7 +84,6 @@ pub(crate) use id::value_candidates;
 pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref};
 #[cfg(feature = "mongodb")]
 pub use mongo::init;
-#[cfg(feature = "sidecar")]
 pub(crate) use renamed::RenamedOutbox;
 #[cfg(feature = "sidecar")]
 pub(crate) use schema::{DdlOptions, InitOptions};

@@ -49,7 +49,6 @@ pub(crate) enum RowFilter<'a> {
     /// Outstanding on every registered route: unpublished, without `deliveries`.
     New,
     /// The rows that counts of [`New`](Self::New) leave out, because they are due later.
-    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
     Scheduled,
     /// Outstanding on the routes in `deliveries`.
     Partial,

@@ -11,9 +11,11 @@ use super::{
     copy_trigger::CopyTriggers,
     cursors::Watermarks,
     feed::{Collections, InsertFeed},
+};
+use super::{
+    StoreRef, change_stream::ChangeSource, discover::Contents, metadata::Metadata,
     registry::RegistrySnapshot,
 };
-use super::{StoreRef, change_stream::ChangeSource, discover::Contents, metadata::Metadata};
 use crate::{
     error::{Error, Result},
     model::{file_lock::FileLock, issue::IssueKind, settings::Settings},
@@ -39,7 +41,6 @@ pub(crate) trait Database: Metadata + Send + Sync {
     }
 
     /// Returns a handle to an outbox, which need not exist. Sends no request.
-    #[cfg_attr(not(any(feature = "sidecar", feature = "sql")), expect(dead_code))]
     fn store(&self, name: &str, options: StoreOptions) -> StoreRef;
 
     /// Returns the names of all collections that are named like an outbox.
@@ -52,7 +53,6 @@ pub(crate) trait Database: Metadata + Send + Sync {
     }
 
     /// Returns the collections that were an outbox under another name, each with that name.
-    #[cfg(feature = "sidecar")]
     async fn former_names(&self, registry: &RegistrySnapshot) -> Result<Vec<(String, String)>>;
 
     /// Returns every reason why a relay could not run here. Changes nothing.

@@ -17,7 +17,7 @@ use crate::{
     routing::naming::Naming,
     store::{
         Database, DatabaseRef, NewRows, RelayRole, StoreOptions, StoreRef, discover::Contents,
-        feed::Collections,
+        feed::Collections, registry::RegistrySnapshot,
     },
 };
 #[cfg(feature = "sidecar")]
@@ -28,7 +28,6 @@ use crate::{
         check::{ClockSkew, ServerReport, Wording},
         cursors::Watermarks,
         feed::InsertFeed,
-        registry::RegistrySnapshot,
     },
 };
 
@@ -100,7 +99,6 @@ impl Database for MongoDatabase {
         discover::collection_ids(&self.database(), doc! { "name": { "$in": names } }).await
     }
 
-    #[cfg(feature = "sidecar")]
     async fn former_names(&self, registry: &RegistrySnapshot) -> Result<Vec<(String, String)>> {
         let outboxes = registry.outboxes_by_id();
         let uuids = outboxes.keys().flat_map(bson::Uuid::parse_str);

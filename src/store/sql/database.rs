@@ -23,7 +23,10 @@ use crate::{
     error::{ConnectionError, Error, Result, SqlFailure},
     model::{issue::IssueKind, lock::lock, settings::Settings},
     routing::naming::{DEFAULT_OUTBOX, Naming},
-    store::{Database, NewRows, RelayGuard, RelayRole, StoreRef, discover::Contents},
+    store::{
+        Database, NewRows, RelayGuard, RelayRole, StoreRef, discover::Contents,
+        registry::RegistrySnapshot,
+    },
 };
 #[cfg(feature = "sidecar")]
 use crate::{
@@ -33,7 +36,6 @@ use crate::{
         check::{ClockSkew, ServerReport, Wording},
         copy_trigger::CopyTriggers,
         feed::{Collections, InsertFeed},
-        registry::RegistrySnapshot,
     },
 };
 
@@ -294,7 +296,6 @@ impl Database for SqlDatabase {
         Ok(names)
     }
 
-    #[cfg(feature = "sidecar")]
     async fn former_names(&self, _: &RegistrySnapshot) -> Result<Vec<(String, String)>> {
         self.renamed_tables().await
     }

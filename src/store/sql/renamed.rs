@@ -14,7 +14,6 @@ pub(super) struct StaleLink {
 
 impl SqlDatabase {
     /// Returns each table whose indexes are named after another one, and that name.
-    #[cfg(feature = "sidecar")]
     pub(super) async fn renamed_tables(&self) -> Result<Vec<(String, String)>> {
         let sql = match self.dialect {
             Dialect::Postgres => {

@@ -133,3 +133,24 @@ async fn rows_that_no_relay_can_reach_are_reported() {
     };
     tokio::join!(check(false, "orders_outbox_2026"), check(true, ROTATED));
 }
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn declaring_relay_warns_while_rows_wait_in_a_renamed_outbox() {
+    let (fixture, _, sidecar) = relayed(true).await;
+    assert!(sidecar.stop().await.success());
+    fixture.insert(OUTBOX, 1).await;
+    rotate(&fixture, ROTATED).await;
+
+    let sidecar = fixture.start_with(&[("LISTEN", "127.0.0.1:0")]);
+    let wait_for_warning = async |is_expected: bool| {
+        eventually(TIMEOUT, "/readyz is up to date", async || {
+            let (status, body) = sidecar.get("/readyz").await;
+            status == 200 && body.contains(WAITING) == is_expected
+        })
+        .await;
+    };
+    wait_for_warning(true).await;
+    move_back(&fixture, ROTATED).await;
+    wait_for_warning(false).await;
+}
