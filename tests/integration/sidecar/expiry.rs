@@ -166,6 +166,14 @@ async fn assert_pattern_gets_what_it_missed(expiring: &str, order: &str) {
     let sidecar = fixture.start();
     sidecar.wait_for_log("sink is active").await;
     wait_for_gap(&fixture, "settled", "paid").await;
+    if order == "commit" {
+        // The gap is settled before the backfill has run.
+        eventually(TIMEOUT, "the rows are backfilled", async || {
+            let rows = fixture.rows(OUTBOX).await;
+            rows.iter().all(|row| row.contains_key("reopened"))
+        })
+        .await;
+    }
     sidecar.stop().await;
 
     fixture.config = placed;
