@@ -358,16 +358,19 @@ impl RegistrySnapshot {
     /// Returns `true` if the sink was never registered in this scope, or an operator removed it.
     pub(crate) fn is_first(&self, id: &RegistrationId) -> bool {
         let is_unused = self.stored.get(id).is_none_or(|sink| {
-            sink.routes.is_empty()
-                && sink.open_gap().is_none()
-                && sink.removed.iter().all(|removed| removed.by_operator)
+            sink.routes.is_empty() && sink.removed.iter().all(|removed| removed.by_operator)
+        });
+        // A sink that has expired as a declared one may return as a discovering one.
+        let has_expired = self.stored.values().any(|sink| {
+            let is_in_scope = sink.id.collection.as_ref().is_some_and(|it| id.covers(it));
+            sink.id.sink == id.sink && is_in_scope && sink.open_gap().is_some()
         });
         let is_discovered = id.collection.as_ref().is_some_and(|collection| {
             let records = self.records(collection);
             let mut records = records.iter();
             records.any(|record| record.sink == id.sink && !record.is_removed())
         });
-        is_unused && !is_discovered
+        is_unused && !has_expired && !is_discovered
     }
 
     /// Returns the order that `request` conflicts with, if any. Ordered and unordered sinks track

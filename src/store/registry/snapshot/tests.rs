@@ -147,6 +147,21 @@ fn only_an_operator_removal_allows_another_first_start() {
 }
 
 #[test]
+fn expired_declaration_that_returns_by_discovery_is_not_a_first_start() {
+    let with_gap = |expired: &[&str]| {
+        let mut own = declared(&[]);
+        let gap = doc! { "since": at(20), "at": at(20), "expired": expired, "settled": [] };
+        own.insert("gap", gap);
+        snapshot(&[own])
+    };
+    let is_first =
+        |collection, sink| with_gap(&["*"]).is_first(&RegistrationId::new(collection, sink));
+    assert!(!is_first(None, "hook") && !is_first(Some(POTS), "hook"));
+    assert!(is_first(None, "other") && is_first(Some("tea_cups_outbox"), "hook"));
+    assert!(with_gap(&[]).is_first(&RegistrationId::new(None, "hook")));
+}
+
+#[test]
 fn damaged_registration_is_an_error() {
     let mut damaged = declared(&[]);
     damaged.insert("routes", "hook/created");
