@@ -89,15 +89,15 @@ pub(crate) struct Sidecar {
 
 /// Why an outbox is not attached.
 struct Problem {
-    /// `None` if it is unknown which outboxes are affected.
-    collection: Option<String>,
+    /// Where the stored health reports list it, or `None` if `status` finds it by itself.
+    scope: Option<IssueScope>,
     cause: String,
 }
 
 impl From<Error> for Problem {
     fn from(error: Error) -> Self {
         Self {
-            collection: None,
+            scope: Some(IssueScope::Unattached(None)),
             cause: error.to_string(),
         }
     }
@@ -280,7 +280,7 @@ impl Sidecar {
                 let is_archived = lock(&self.archived).contains(name);
                 if !is_archived && renamed.has_unfinished_rows(&self.database).await {
                     problems.push(Problem {
-                        collection: Some(name.clone()),
+                        scope: None,
                         cause: format!("skipping outbox {name}: {renamed}"),
                     });
                 } else if lock(&self.archived).insert(name.clone()) {
@@ -528,13 +528,11 @@ impl Sidecar {
         let attached = self.relay.dispatchers.list().len();
         let causes = Vec::from_iter(problems.iter().map(|it| it.cause.clone()));
         self.health.set_collections(attached, &causes);
-        let report = |Problem { collection, cause }: &Problem| {
-            let scope = IssueScope::Unattached(collection.clone());
-            self.relay
-                .operations
-                .add_failure(cause.clone(), scope, None)
+        let report = |Problem { scope, cause }: &Problem| {
+            let operations = &self.relay.operations;
+            Some(operations.add_failure(cause.clone(), scope.clone()?, None))
         };
-        *lock(&self.reported) = problems.iter().map(report).collect();
+        *lock(&self.reported) = problems.iter().filter_map(report).collect();
     }
 
     fn attach(&self, prepared: Vec<(StoreRef, Arc<Routes>)>) {
@@ -647,6 +645,6 @@ fn attach_problem(component: &Component, cause: impl Display) -> Problem {
     let name = component.outbox_collection();
     Problem {
         cause: format!("cannot attach {name}: {cause}; run `toa-outbox check` for details"),
-        collection: Some(name),
+        scope: Some(IssueScope::Unattached(Some(name))),
     }
 }
