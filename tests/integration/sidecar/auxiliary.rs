@@ -52,8 +52,7 @@ async fn writer_reports_an_unenforced_backlog_limit() {
         backlog_limit: Some(BacklogLimit::Rows(10)),
         ..Settings::default()
     };
-    let builder = SqlOutbox::builder(&pool, orders, settings);
-    let outbox = builder.open().await.unwrap();
+    let outbox = SqlOutbox::writer(&pool, orders, settings).await.unwrap();
     assert!(outbox.health().issues().is_empty());
 
     execute(&store, &format!("ALTER TABLE {OUTBOX} RENAME TO hidden")).await;
