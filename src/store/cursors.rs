@@ -319,6 +319,13 @@ pub(super) fn id(collection: &str, sink: &str) -> Document {
     doc! { "cursor": { "collection": collection, "sink": sink } }
 }
 
+/// Returns the id of a cursor in the `snapshot` phase, and `None` for other registry documents.
+pub(super) fn parse_snapshot_id(document: &Document) -> Option<Document> {
+    let id = document.get_document("_id").ok()?;
+    let phase = Phase::parse(document.get_str("phase").ok()?);
+    (phase == Phase::Snapshot).then(|| id.clone())
+}
+
 /// Returns the health issues that a cursor records. Returns `None` for other registry documents.
 pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
     let id = document.get_document("_id").ok()?;

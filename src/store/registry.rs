@@ -76,6 +76,7 @@ pub(super) const FIELDS: &[&str] = &[
     "routes",
     "removed",
     "gap",
+    "phase",
     "name",
     "namespace",
     "adopted",
@@ -204,6 +205,8 @@ impl RegistrySnapshot {
             self.add_report(&document);
             let issues = cursors::parse_issues(&document).unwrap_or_default();
             self.issues.extend(issues);
+            self.snapshot_cursors
+                .extend(cursors::parse_snapshot_id(&document));
         }
         Ok(())
     }

@@ -71,24 +71,22 @@ impl GapKeeper {
             let served = snapshot.served(collection, &self.routes);
             let routes = served.intersection(sink.routes).iter();
             let routes: RouteSet = routes.filter(has_returned).collect();
-            if routes.is_empty() {
+            // An ordered sink that starts over first takes the retained rows back by itself.
+            let is_ordered = sink.worker.options.order.is_ordered();
+            if routes.is_empty() || is_ordered && snapshot.is_taking_snapshot(collection, name) {
                 continue;
             }
-            // Such a sink has lost its cursor, and so starts over with all retained rows.
-            let (options, ids) = (&sink.worker.options, self.routes.ids(routes));
-            let backfills = options.order.is_ordered() && !options.starts_now;
-            if !(backfills && gap.is_first_return(&ids, &registered)) {
-                let first = searches.get(name).filter(|it| it.0 == *gap).map(|it| it.1);
-                // Updates from before the return may have arrived during the first search.
-                if first.is_some_and(|ended_at| ended_at.elapsed() <= PROPAGATION_DELAY) {
-                    continue;
-                }
-                self.search(name, routes, gap, &registered).await?;
-                if first.is_none() {
-                    searches.insert(name.clone(), (gap.clone(), Instant::now()));
-                    continue;
-                }
+            let first = searches.get(name).filter(|it| it.0 == *gap).map(|it| it.1);
+            // Updates from before the return may have arrived during the first search.
+            if first.is_some_and(|ended_at| ended_at.elapsed() <= PROPAGATION_DELAY) {
+                continue;
             }
+            self.search(name, routes, gap, &registered).await?;
+            if first.is_none() {
+                searches.insert(name.clone(), (gap.clone(), Instant::now()));
+                continue;
+            }
+            let ids = self.routes.ids(routes);
             registry.settle_gap(collection, name, gap, &ids).await?;
             searches.remove(name);
         }

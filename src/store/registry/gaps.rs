@@ -81,12 +81,6 @@ impl Gap {
         !self.expired.is_empty()
     }
 
-    /// Returns `true` if the whole sink has expired, and only an instance with `routes` is known to
-    /// have returned. Any other may have started over before `routes` were `registered`.
-    pub(crate) fn is_first_return(&self, routes: &[RouteId], registered: &[RouteId]) -> bool {
-        self.settled.is_empty() && registered.iter().all(|it| routes.contains(it))
-    }
-
     pub(crate) fn is_settled(&self, route: &RouteId) -> bool {
         self.settled.iter().any(|label| **label == *route.label)
     }
@@ -264,11 +258,8 @@ mod tests {
         let (placed, paid) = both.split_at(1);
         let mut gap = Gap::new(DateTime::MIN, &[]);
         gap.expire(&both, &[]);
-        assert!(gap.is_first_return(placed, placed) && gap.is_first_return(&both, &both));
-        assert!(!gap.is_first_return(placed, &both) && !gap.is_first_return(paid, &both));
-
         gap.settle(&placed[0]);
-        assert!(gap.is_open() && !gap.is_first_return(paid, paid));
+        assert!(gap.is_open());
         assert!(gap.affects(&paid[0], Some("paid"), &both));
         gap.settle(&paid[0]);
         assert!(!gap.is_open());

@@ -12,10 +12,10 @@ use std::{
     time::Duration,
 };
 
-use bson::DateTime;
+use bson::{DateTime, Document};
 
 use super::{
-    ConsumerHistory, HealthIssue, RENEW_INTERVAL, RegistrationRequest, millis,
+    ConsumerHistory, HealthIssue, RENEW_INTERVAL, RegistrationRequest, cursors, millis,
     records::{OutboxRecord, RegistrationId, StoredRoute, StoredSink, duration},
 };
 use crate::{
@@ -137,6 +137,8 @@ pub(crate) struct RegistrySnapshot {
     /// When an operator last asked each sink to end its backoff.
     pub(crate) retry_requests: BTreeMap<String, DateTime>,
     pub(crate) issues: Vec<HealthIssue>,
+    /// The ids of the cursors that are in the `snapshot` phase.
+    pub(super) snapshot_cursors: Vec<Document>,
     /// The sink and the instance of each current health report.
     pub(super) reports: BTreeSet<(String, String)>,
     /// The server's time at the read, in Unix milliseconds.
@@ -252,6 +254,12 @@ impl RegistrySnapshot {
     /// for it. Otherwise, an update that was prepared before the registration may still arrive.
     pub(crate) fn is_only_sink(&self, collection: &str, sink: &str) -> bool {
         matches!(&*self.records(collection), [only] if only.sink == sink && only.removed.is_empty())
+    }
+
+    /// Returns `true` if the ordered `sink` has yet to make the retained rows outstanding.
+    pub(crate) fn is_taking_snapshot(&self, collection: &str, sink: &str) -> bool {
+        self.snapshot_cursors
+            .contains(&cursors::id(collection, sink))
     }
 
     /// Returns those of the local `routes` that this instance may send and complete.

@@ -123,6 +123,33 @@ async fn returning_ordered_sink_gets_what_it_missed() {
     fixture.wait_received("late", &missed).await;
 }
 
+/// The sink's watermark predates the outbox, so it returns to the change stream without a backfill.
+#[store_test(mongodb)]
+#[tokio::test]
+async fn returning_ordered_sink_can_replay_an_outbox_that_it_never_saw() {
+    let mut fixture = Fixture::new().await;
+    let without_late = fixture.config.clone();
+    fixture.add_sink("late", "order = 'commit'");
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("sink is active").await;
+    sidecar.stop().await;
+    shorten_grace(&fixture, "").await;
+
+    let with_late = std::mem::replace(&mut fixture.config, without_late);
+    let sidecar = fixture.start();
+    let mut missed = fixture.insert(OUTBOX, 1).await;
+    wait_for_gap(&fixture, "expired", "").await;
+    missed.extend(fixture.insert(OUTBOX, 2).await);
+    fixture.wait_received("all", &missed).await;
+    sidecar.stop().await;
+
+    fixture.config = with_late;
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("the sink missed rows").await;
+    apply_remedy(&fixture, "missed").await;
+    fixture.wait_received("late", &missed).await;
+}
+
 #[store_test(mongodb, sqlite)]
 #[tokio::test]
 async fn returning_ordered_sink_that_started_now_can_replay_what_it_missed() {
@@ -166,14 +193,12 @@ async fn assert_pattern_gets_what_it_missed(expiring: &str, order: &str) {
     let sidecar = fixture.start();
     sidecar.wait_for_log("sink is active").await;
     wait_for_gap(&fixture, "settled", "paid").await;
-    if order == "commit" {
-        // The gap is settled before the backfill has run.
-        eventually(TIMEOUT, "the rows are backfilled", async || {
-            let rows = fixture.rows(OUTBOX).await;
-            rows.iter().all(|row| row.contains_key("reopened"))
-        })
-        .await;
-    }
+    eventually(TIMEOUT, "any backfill has ended", async || {
+        let registry = fixture.registry().await;
+        let mut phases = registry.iter().filter_map(|it| it.get_str("phase").ok());
+        phases.all(|phase| phase != "snapshot")
+    })
+    .await;
     sidecar.stop().await;
 
     fixture.config = placed;
