@@ -74,7 +74,7 @@ impl Table {
             ),
             kind @ ("trigger" | "rule") => {
                 let schema = self.database.schema.as_deref().unwrap_or("public");
-                if !deletes_in_any_state(record.text(2)?, schema, &self.name) {
+                if !may_delete_unfinished(record.text(2)?, schema, &self.name) {
                     return None;
                 }
                 (
@@ -94,20 +94,23 @@ impl Table {
     }
 }
 
-/// Returns `true` if `code` deletes from `table` and never mentions the column `state`.
+/// Returns `true` if `code` deletes from `table` and does not contain the condition `state = 3`.
 ///
-/// This does not parse SQL. It trusts any use of `state`, so that a false alarm can be avoided.
-fn deletes_in_any_state(code: &str, schema: &str, table: &str) -> bool {
+/// This does not parse SQL. It trusts that condition wherever it occurs, so that a false alarm
+/// can be avoided.
+fn may_delete_unfinished(code: &str, schema: &str, table: &str) -> bool {
     let code = code.to_lowercase().replace(['"', '`'], "");
+    let code = code.replace('=', " = ");
     let lines = code.lines().filter_map(|line| line.split("--").next());
-    let is_separator = |c: char| !c.is_alphanumeric() && !matches!(c, '_' | '.');
+    let is_separator = |c: char| !c.is_alphanumeric() && !"_.=<>!".contains(c);
     let words = lines.flat_map(|line| line.split(is_separator));
     let words = Vec::from_iter(words.filter(|word| !matches!(*word, "" | "only")));
     let names = [table.to_owned(), format!("{schema}.{table}")];
     let is_table = |word: &str| names.iter().any(|name| name.eq_ignore_ascii_case(word));
     let is_delete = |it: &[&str]| matches!(it, ["delete", "from", target] if is_table(target));
-    let is_state = |word: &&str| *word == "state" || word.ends_with(".state");
-    words.windows(3).any(is_delete) && !words.iter().any(is_state)
+    let is_state = |word: &str| word == "state" || word.ends_with(".state");
+    let is_finished = |it: &[&str]| matches!(it, [column, "=", "3"] if is_state(column));
+    words.windows(3).any(is_delete) && !words.windows(3).any(is_finished)
 }
 
 #[cfg(test)]
@@ -115,18 +118,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_delete_from_the_outbox_that_ignores_the_state_is_a_hazard() {
+    fn delete_from_the_outbox_is_a_hazard_unless_it_selects_finished_rows() {
         for (code, expected) in [
             ("BEGIN DELETE FROM outbox WHERE id = NEW.id; END", true),
             ("delete\n from only \"public\".\"outbox\";", true),
             ("DELETE FROM outbox; -- in any state", true),
+            ("DELETE FROM outbox WHERE id = NEW.id AND state=0", true),
+            ("DELETE FROM outbox WHERE state <> 3 OR state != 3", true),
+            ("DELETE FROM outbox WHERE state<=3 OR state <= 3", true),
+            ("DELETE FROM outbox; /* state */", true),
             ("DELETE FROM outbox WHERE state=3", false),
+            ("DELETE FROM outbox WHERE (outbox.state = 3)", false),
             ("WHEN NEW.state = 3 BEGIN DELETE FROM outbox; END", false),
             ("DELETE FROM outbox_deliveries", false),
             ("DELETE FROM archive.outbox", false),
             ("-- DELETE FROM outbox", false),
         ] {
-            let actual = deletes_in_any_state(code, "public", "outbox");
+            let actual = may_delete_unfinished(code, "public", "outbox");
             assert_eq!(actual, expected, "{code}");
         }
     }
