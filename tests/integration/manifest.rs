@@ -6,5 +6,5 @@ mod formats;
 mod ids;
 mod names;
 mod retention;
-mod rotation;
+pub mod rotation;
 mod unconfirmed;

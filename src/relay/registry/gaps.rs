@@ -53,9 +53,7 @@ impl GapKeeper {
         if snapshot.newer_format(collection).is_some() {
             return Ok(());
         }
-        for (sink, gap) in snapshot.unrecorded_gaps(collection) {
-            registry.record_gap(collection, sink, &gap).await?;
-        }
+        registry.record_gaps(collection, snapshot).await?;
         if !snapshot.expired_sinks(collection).is_empty() {
             self.finish_rows(snapshot).await?;
         }

@@ -162,6 +162,8 @@ pub(crate) async fn register(
     let (registry, before) = (&cache.registry, cache.snapshot());
     let mut backlogs = Vec::new();
     for store in outboxes {
+        // A registration replaces the expired selector that implies such a gap.
+        registry.record_gaps(store.collection(), &before).await?;
         if !starting_now(requests, Some(store.collection()), &before).is_empty() {
             backlogs.extend(list_backlog(store).await?.map(|ids| (store, ids)));
         }

@@ -27,7 +27,8 @@ pub(crate) struct Gap {
     at: DateTime,
     /// The labels of the routes that have expired. The gap is closed once none is left.
     expired: Vec<String>,
-    /// The labels of the routes that have missed no row, or whose missed rows are dead letters.
+    /// The labels of the registered routes that have missed no row, or whose missed rows are dead
+    /// letters.
     settled: Vec<String>,
 }
 
@@ -61,10 +62,20 @@ impl Gap {
         gap.write(sink, now);
     }
 
+    /// Records in a stored `sink` that `routes` are no longer registered, for whatever reason.
+    pub(super) fn unsettle(sink: &mut Document, routes: &[RouteId], now: DateTime) {
+        let is_affected = |gap: &Self| gap.is_open() && routes.iter().any(|it| gap.is_settled(it));
+        if let Some(mut gap) = Self::read(sink).filter(is_affected) {
+            gap.settled.retain(|label| !has_label(routes, label));
+            gap.write(sink, now);
+        }
+    }
+
     fn expire(&mut self, routes: &[RouteId], live: &[RouteId]) {
+        // An interrupted removal may have left a label behind.
+        self.settled.retain(|label| has_label(live, label));
         for route in routes {
             let label = route.label.to_string();
-            self.settled.retain(|other| *other != label);
             if !self.expired.contains(&label) && !live.iter().any(|it| includes(it, route)) {
                 self.expired.push(label);
             }
@@ -106,6 +117,15 @@ impl Gap {
     fn is_lost_in(&self, current: Option<&Self>) -> bool {
         current.is_none_or(|current| current.at < self.at)
     }
+
+    /// Returns `true` if an outbox whose own gap is `stored` has yet to account for this one.
+    fn is_new_to(&self, stored: Option<&Self>) -> bool {
+        stored.is_none_or(|stored| !stored.is_open() && stored.at < self.since)
+    }
+}
+
+fn has_label(routes: &[RouteId], label: &str) -> bool {
+    routes.iter().any(|route| *route.label == *label)
 }
 
 /// Returns `true` if `route` carries everything that `other` does.
@@ -147,7 +167,7 @@ impl RegistrySnapshot {
 
     /// Returns the gaps that `collection` has yet to store: those of the discovering sinks whose
     /// selectors expired before it was created, and would have selected its events.
-    pub(crate) fn unrecorded_gaps(&self, collection: &str) -> Vec<(&str, Gap)> {
+    fn unrecorded_gaps(&self, collection: &str) -> Vec<(&str, Gap)> {
         let is_too_early = |entry: &&StoredRoute| {
             let outboxes = entry.outboxes.as_ref();
             outboxes.is_some_and(|names| names.iter().all(|name| name != collection))
@@ -177,19 +197,52 @@ impl RegistrySnapshot {
         });
         gaps.collect()
     }
+
+    /// Returns the gaps that the sinks of `collection` have had in other outboxes of its component.
+    /// A rotation takes the missed rows to another outbox, but leaves their gap behind.
+    fn inherited_gaps(&self, collection: &str) -> Vec<(&str, Gap)> {
+        let names = |collection: &str| {
+            let mut names = self.aliases(collection);
+            names.extend(self.stored_name(collection).cloned());
+            names
+        };
+        let gaps = self.stored.values().filter_map(|sink| {
+            let (gap, name) = (sink.gap.as_ref()?, &*sink.id.sink);
+            let other = sink.id.collection.as_deref()?;
+            let own = self.stored_sink(Some(collection), name);
+            let is_inherited = gap.is_new_to(own.and_then(|own| own.gap.as_ref()))
+                && names(other).iter().any(|it| names(collection).contains(it))
+                && !self.routes_to(collection, name).is_empty();
+            let inherited = is_inherited.then(|| Gap {
+                expired: [&*gap.expired, &*gap.settled].concat(),
+                ..Gap::new(gap.since, &[])
+            });
+            Some((name, inherited.filter(Gap::is_open)?))
+        });
+        gaps.collect()
+    }
 }
 
 impl Registry {
-    /// Stores one of the [unrecorded gaps](RegistrySnapshot::unrecorded_gaps). Idempotent.
-    pub(crate) async fn record_gap(&self, collection: &str, sink: &str, gap: &Gap) -> Result<()> {
-        let id = RegistrationId::new(Some(collection), sink).encode();
-        self.upsert("recording an expired sink", &id, |stored, now| {
-            if Gap::read(stored).is_none() {
-                gap.write(stored, now);
-            }
-            Ok(())
-        })
-        .await
+    /// Stores the gaps of `collection` that `snapshot` only implies. Idempotent.
+    pub(crate) async fn record_gaps(
+        &self,
+        collection: &str,
+        snapshot: &RegistrySnapshot,
+    ) -> Result<()> {
+        let mut gaps = snapshot.unrecorded_gaps(collection);
+        gaps.extend(snapshot.inherited_gaps(collection));
+        for (sink, gap) in gaps {
+            let id = RegistrationId::new(Some(collection), sink).encode();
+            self.upsert("recording an expired sink", &id, |stored, now| {
+                if gap.is_new_to(Gap::read(stored).as_ref()) {
+                    gap.write(stored, now);
+                }
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
     }
 
     /// Records that the rows that `routes` have missed are accounted for, unless `gap` has changed.

@@ -377,6 +377,7 @@ impl RegistrySnapshot {
             let records = self.records(collection);
             let mut records = records.iter();
             records.any(|record| record.sink == id.sink && !record.is_removed())
+                || self.sinks_with_gaps(collection).contains(&id.sink)
         });
         is_unused && !has_expired && !is_discovered
     }

@@ -204,11 +204,13 @@ impl Fixture {
         }
     }
 
-    /// Returns the registry document whose `_id` has `key: value`.
+    /// Returns the registry document whose `_id` has `key: value`. Prefers a sink's selectors to its
+    /// records for single outboxes.
     pub async fn record(&self, key: &str, value: &str) -> Option<Document> {
-        let has_id =
-            |it: &Document| it.get_document("_id").unwrap().get_str(key).ok() == Some(value);
-        self.registry().await.into_iter().find(has_id)
+        let id = |it: &Document| it.get_document("_id").unwrap().clone();
+        let records = self.registry().await.into_iter();
+        let records = records.filter(|it| id(it).get_str(key).ok() == Some(value));
+        records.min_by_key(|it| id(it).get_str("collection").is_ok())
     }
 
     /// Sets `fields` in the [`record`](Self::record), as a newer release would.

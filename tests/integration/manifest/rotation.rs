@@ -27,7 +27,7 @@ async fn relayed(is_declared: bool) -> (Fixture, String, Sidecar) {
 }
 
 /// Renames the outbox, and puts a new one with one row in its place.
-async fn rotate(fixture: &Fixture, to: &str) -> Vec<String> {
+pub async fn rotate(fixture: &Fixture, to: &str) -> Vec<String> {
     fixture.rename(OUTBOX, to).await;
     if let Store::Sql(_) = fixture.store {
         fixture.run(&["init", OUTBOX]).await;

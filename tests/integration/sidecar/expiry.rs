@@ -4,7 +4,10 @@ use bson::{Bson, doc};
 use serde_json::Value;
 use test_support::{Sidecar, TIMEOUT, eventually, store_test};
 
-use crate::manifest::fixture::{Fixture, OUTBOX};
+use crate::manifest::{
+    fixture::{Fixture, OUTBOX},
+    rotation::rotate,
+};
 
 /// Returns the remedy of the issue of this `kind`, if `status` reports one.
 pub async fn remedy(fixture: &Fixture, kind: &str) -> Option<String> {
@@ -225,4 +228,62 @@ async fn pattern_that_returns_last_can_replay_what_it_missed() {
 #[tokio::test]
 async fn ordered_pattern_that_returns_last_can_replay_what_it_missed() {
     assert_pattern_gets_what_it_missed("", "commit").await;
+}
+
+/// The gap of `*.audited` stays open throughout, and counts `*.p*` as settled until its removal.
+#[store_test(mongodb, sqlite)]
+#[tokio::test]
+async fn removed_pattern_can_replay_what_its_expired_successor_missed() {
+    let mut fixture = Fixture::new().await;
+    let without_late = fixture.config.clone();
+    let [audited, wide, narrow] = ["audited", "p*", "placed"].map(|name| {
+        fixture.add_sink("late", &format!("events = ['*.{name}']"));
+        std::mem::replace(&mut fixture.config, without_late.clone())
+    });
+    // Only an outbox with a row is discovered.
+    let delivered = fixture.insert(OUTBOX, 1).await;
+    for config in [&wide, &audited, &narrow] {
+        fixture.config = config.clone();
+        let sidecar = fixture.start();
+        sidecar.wait_for_log("sink is active").await;
+        fixture.wait_received("late", &delivered).await;
+        sidecar.stop().await;
+    }
+    shorten_grace(&fixture, "audited").await;
+    fixture.config = without_late;
+    let sidecar = fixture.start();
+    wait_for_gap(&fixture, "expired", "audited").await;
+    let removal = ["sinks", "remove", "late", "--events", "*.p*", "--yes"];
+    fixture.run(&removal).await;
+    shorten_grace(&fixture, "").await;
+    wait_for_gap(&fixture, "expired", "placed").await;
+    let missed = fixture.insert(OUTBOX, 2).await;
+    fixture.wait_received("all", &missed).await;
+    sidecar.stop().await;
+
+    fixture.config = wide;
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("the sink missed rows").await;
+    apply_remedy(&fixture, "missed").await;
+    fixture.wait_received("late", &missed).await;
+}
+
+/// The sink returns before the renamed outbox is given its name.
+#[store_test(mongodb, sqlite, postgres)]
+#[tokio::test]
+async fn returning_sink_can_replay_what_it_missed_in_a_rotated_outbox() {
+    let mut fixture = Fixture::new().await;
+    let (sidecar, missed) = expire(&mut fixture, "events = ['*.placed']").await;
+    sidecar.stop().await;
+    rotate(&fixture, "orders_old_outbox").await;
+
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("sink is active").await;
+    let manifest = fixture.record("outbox", OUTBOX).await.unwrap();
+    let name = manifest.get_str("name").unwrap();
+    let init = ["init", "orders_old_outbox", "--name", name];
+    fixture.run(&init).await;
+    sidecar.wait_for_log("the sink missed rows").await;
+    apply_remedy(&fixture, "missed").await;
+    fixture.wait_received("late", &missed).await;
 }

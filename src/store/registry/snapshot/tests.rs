@@ -191,3 +191,10 @@ fn expired_selector_needs_the_rows_of_later_outboxes_that_it_selects() {
     assert!(snapshot.needs_rows("tea_cups_outbox"));
     assert!(!snapshot.needs_rows("tea_spoons_outbox"));
 }
+
+#[test]
+fn expired_selector_that_returns_as_a_declaration_is_not_a_first_start() {
+    let snapshot = snapshot(&[discovered("tea.cups.*", 10, vec![POTS])]);
+    let is_first = |collection| snapshot.is_first(&RegistrationId::new(Some(collection), "hook"));
+    assert!(!is_first("tea_cups_outbox") && is_first("tea_spoons_outbox"));
+}
