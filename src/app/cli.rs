@@ -107,7 +107,7 @@ enum Command {
     ///
     /// Dead and delivered deliveries become outstanding. An outstanding delivery only has its
     /// backoff cleared, and keeps its order and schedule. An id without --sink, --event or --state
-    /// replays the row's unfinished deliveries, or all of them if the row is fully delivered.
+    /// replays the row's unfinished deliveries, or else its skipped ones, or else all of them.
     /// Without ids or --state, selects the dead letters of --sink. Exits with 1 if a row given by
     /// id was not changed.
     ///
