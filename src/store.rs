@@ -72,8 +72,8 @@ pub(crate) use connect::{
     has_one_pool, resolve_name, url_kind, validate_url,
 };
 #[cfg(any(feature = "mongodb", feature = "sql", feature = "sidecar"))]
-pub(crate) use database::{Database, StoreOptions};
-pub(crate) use database::{DatabaseRef, NewRows, RelayGuard, RelayRole};
+pub(crate) use database::Database;
+pub(crate) use database::{DatabaseRef, NewRows, RelayGuard, RelayRole, StoreOptions};
 #[cfg(feature = "sidecar")]
 pub(crate) use discover::{Candidate, NameFilter, SkipReason, discover, undeclared_outboxes};
 #[cfg(any(feature = "mongodb", feature = "sql"))]
