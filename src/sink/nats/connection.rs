@@ -139,11 +139,13 @@ impl Connection {
         // After a round trip, the server has accepted the subscription and sent the account's
         // `max_payload`. A denial will do.
         let probe = vec![(HeaderMap::new(), Bytes::new())];
-        let replies = connection.request("$JS.API.INFO", probe, |_| Some(()));
-        match replies.await.pop() {
-            Some(Err(NoReply::Closed(reason))) => Err(ConnectFailure::new(reason)),
-            _ => Ok(connection),
+        connection
+            .request("$JS.API.INFO", probe, |_| Some(()))
+            .await;
+        if connection.is_closed() {
+            return Err(ConnectFailure::new(connection.closed().await));
         }
+        Ok(connection)
     }
 
     /// Publishes `requests` in order, and returns for each the first reply that `parse` accepts.
