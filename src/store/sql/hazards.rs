@@ -100,7 +100,7 @@ impl Table {
 /// can be avoided.
 fn may_delete_unfinished(code: &str, schema: &str, table: &str) -> bool {
     let code = code.to_lowercase().replace(['"', '`'], "");
-    let code = code.replace('=', " = ");
+    let code = code.replace(">=", "=").replace('=', " = ");
     let lines = code.lines().filter_map(|line| line.split("--").next());
     let is_separator = |c: char| !c.is_alphanumeric() && !"_.=<>!".contains(c);
     let words = lines.flat_map(|line| line.split(is_separator));
@@ -128,6 +128,7 @@ mod tests {
             ("DELETE FROM outbox WHERE state<=3 OR state <= 3", true),
             ("DELETE FROM outbox; /* state */", true),
             ("DELETE FROM outbox WHERE state=3", false),
+            ("DELETE FROM outbox WHERE state >= 3", false),
             ("DELETE FROM outbox WHERE (outbox.state = 3)", false),
             ("WHEN NEW.state = 3 BEGIN DELETE FROM outbox; END", false),
             ("DELETE FROM outbox_deliveries", false),
