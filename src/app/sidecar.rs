@@ -29,7 +29,7 @@ use crate::{
         ordered_sinks,
         registry::{
             RegistryCache,
-            startup::{self, Activation},
+            startup::{self, Activation, StartingNow},
         },
         worker::{Worker, Workers},
     },
@@ -223,7 +223,7 @@ impl Sidecar {
             let (problems, message) = match discover(&self.database, is_known).await {
                 Ok(outboxes) => {
                     let (components, mut problems) = self.filter_attachable(outboxes).await;
-                    problems.extend(self.try_attach(components, &[]).await);
+                    problems.extend(self.try_attach(components, &StartingNow::default()).await);
                     (problems, NOT_RELAYED)
                 }
                 Err(error) => (vec![error.into()], "outbox discovery failed, retrying"),
@@ -345,14 +345,15 @@ impl Sidecar {
             .filter(|it| snapshot.newer_format(&it.outbox_collection()).is_none())
             .map(|it| open_store(&self.database, it))
             .collect();
+        let starting = StartingNow::find(&self.database, &components, &requests, &snapshot).await?;
         let (cache, operations) = (&self.relay.registry, &self.relay.operations);
-        let activation = startup::register(cache, &requests, &stores, operations).await?;
-        self.relay.renew(requests.clone());
+        let activation =
+            startup::register(cache, &requests, &stores, &starting, operations).await?;
+        self.relay.renew(requests);
         self.relay.start_registry();
         if components.is_empty() {
             tracing::info!("no outboxes found, watching for new ones");
         }
-        let starting = startup::starting_now(&requests, None, &snapshot);
         problems.extend(self.try_attach(components, &starting).await);
         if self.relay.dispatchers.list().is_empty() {
             self.relay.attach(Vec::new());
@@ -443,6 +444,7 @@ impl Sidecar {
             .iter()
             .map(|(_, store, routes)| (store.collection(), &**routes));
         preflight::check_orders(&self.config, &Vec::from_iter(routed), &snapshot)?;
+        let starting = StartingNow::find(&self.database, declared, &requests, &snapshot).await?;
         let (mut prepared, mut failed) = (Vec::new(), Vec::new());
         for (component, store, routes) in outboxes {
             let prepare = async {
@@ -451,9 +453,8 @@ impl Sidecar {
                 self.registry
                     .attach(&*store, &snapshot, author, settings)
                     .await?;
-                let starting =
-                    startup::starting_now(&requests, Some(store.collection()), &snapshot);
-                create_cursors(&store, &routes, self.workers(), &starting).await
+                let starts_now = |sink: &str| starting.contains(store.collection(), sink);
+                create_cursors(&store, &routes, self.workers(), starts_now).await
             };
             match prepare.await {
                 Ok(()) => prepared.push((store, routes)),
@@ -469,7 +470,8 @@ impl Sidecar {
         }
         let stores: Vec<StoreRef> = prepared.iter().map(|(store, _)| store.clone()).collect();
         let (cache, operations) = (&self.relay.registry, &self.relay.operations);
-        let activation = startup::register(cache, &requests, &stores, operations).await?;
+        let activation =
+            startup::register(cache, &requests, &stores, &starting, operations).await?;
         self.relay.renew(requests);
         self.attach(prepared);
         let problems = failed.iter().map(|(it, error)| attach_problem(it, error));
@@ -483,7 +485,7 @@ impl Sidecar {
 
     /// Attaches each discovered outbox independently and returns the errors. The next discovery
     /// retries those that failed. `starting` names the sinks whose backlog was just skipped.
-    async fn try_attach(&self, components: Vec<Component>, starting: &[&str]) -> Vec<Problem> {
+    async fn try_attach(&self, components: Vec<Component>, starting: &StartingNow) -> Vec<Problem> {
         let (mut problems, mut prepared) = (Vec::new(), Vec::new());
         // The cached snapshot may lack the component name that a new outbox's writer declared.
         if !components.is_empty()
@@ -572,7 +574,7 @@ impl Sidecar {
         &self,
         component: &Component,
         snapshot: &RegistrySnapshot,
-        starting: &[&str],
+        starting: &StartingNow,
     ) -> Result<Option<(StoreRef, Arc<Routes>)>> {
         let store = open_store(&self.database, component);
         snapshot.check_format(store.collection())?;
@@ -595,15 +597,16 @@ impl Sidecar {
         let served = snapshot.served(store.collection(), &routes);
         let mut workers = self.workers().to_vec();
         workers.retain(|it| !routes.for_sink(&it.name).intersection(served).is_empty());
+        let starts_now = |sink: &str| starting.contains(store.collection(), sink);
         if let Some(watermarks) = &self.watermarks {
             for sink in ordered_sinks(&routes, &workers) {
                 let start = watermarks
-                    .start(store.collection(), sink, starting.contains(&sink))
+                    .start(store.collection(), sink, starts_now(sink))
                     .await?;
                 store.cursor(sink).create(start).await?;
             }
         } else {
-            create_cursors(&store, &routes, &workers, starting).await?;
+            create_cursors(&store, &routes, &workers, starts_now).await?;
         }
         Ok(Some((store, Arc::new(routes))))
     }

@@ -22,7 +22,7 @@ use crate::{
         ordered_sinks,
         registry::{
             RegistryCache, omit_window,
-            startup::{self, Activation},
+            startup::{self, Activation, StartingNow},
         },
         worker::Workers,
     },
@@ -420,6 +420,8 @@ impl<D> Builder<D> {
         startup::complete_routes(&mut routes, &workers.workers);
         let requests = startup::declared_requests(collection, &routes, &workers.workers, settings);
         startup::check_orders(&requests, &snapshot)?;
+        let components = std::slice::from_ref(&self.component);
+        let starting = StartingNow::find(database, components, &requests, &snapshot).await?;
         if database.is_sharded() && !requests.is_empty() {
             let ordered = ordered_sinks(&routes, &workers.workers);
             store
@@ -451,11 +453,12 @@ impl<D> Builder<D> {
         } else {
             registry.embed(&store, &snapshot).await?;
         }
-        let starting = startup::starting_now(&requests, Some(collection), &snapshot);
-        create_cursors(&store, &routes, &workers.workers, &starting).await?;
+        let starts_now = |sink: &str| starting.contains(collection, sink);
+        create_cursors(&store, &routes, &workers.workers, starts_now).await?;
         let membership = Membership::new(settings, database);
         let (stores, operations) = (std::slice::from_ref(&store), &membership.operations);
-        let activation = startup::register(&cache, &requests, stores, operations).await?;
+        let activation =
+            startup::register(&cache, &requests, stores, &starting, operations).await?;
         let routes = Arc::new(routes);
         if self.settings.defer {
             tracing::info!(

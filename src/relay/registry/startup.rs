@@ -22,10 +22,10 @@ use crate::{
         operations::Operations,
         worker::Worker,
     },
-    routing::routes::Routes,
+    routing::{component::Component, routes::Routes},
     sink::options::SinkOptions,
     store::{
-        StoreRef,
+        DatabaseRef, StoreRef,
         registry::{DEFAULT_GRACE, RegistrationId, RegistrationRequest, RegistrySnapshot},
     },
 };
@@ -99,17 +99,45 @@ pub(crate) fn check_orders(
     })
 }
 
-/// Returns the sinks that skip the backlog of `collection`, or of all discovered outboxes, provided
-/// that this instance is the first to register them.
-pub(crate) fn starting_now<'a>(
-    requests: &'a [RegistrationRequest],
-    collection: Option<&str>,
-    snapshot: &RegistrySnapshot,
-) -> Vec<&'a str> {
-    let requests = requests.iter();
-    let requests = requests.filter(|it| collection.is_none_or(|name| it.id.covers(name)));
-    let starting = requests.filter(|it| it.starts_now && snapshot.is_first(&it.id));
-    starting.map(|request| &*request.id.sink).collect()
+/// For each outbox, the sinks that skip its backlog if this instance is the first to register them.
+///
+/// A row that has waited for a sink is never skipped. So a sink starts now only if it is new to the
+/// outbox, to its former name, and to the other outboxes of its component.
+#[derive(Default)]
+pub(crate) struct StartingNow(BTreeMap<String, Vec<String>>);
+
+impl StartingNow {
+    /// Call this before modifying the outboxes, which removes the traces of a rename.
+    pub(crate) async fn find(
+        database: &DatabaseRef,
+        components: &[Component],
+        requests: &[RegistrationRequest],
+        snapshot: &RegistrySnapshot,
+    ) -> Result<Self> {
+        let starting = requests.iter().filter(|it| it.starts_now).map(|it| &it.id);
+        let starting = Vec::from_iter(starting.filter(|id| snapshot.is_first(id, &[])));
+        if starting.is_empty() {
+            return Ok(Self::default());
+        }
+        let renames = database.former_names(snapshot).await?;
+        let sinks = components.iter().map(|component| {
+            let collection = component.outbox_collection();
+            let former = renames.iter().filter(|(name, _)| *name == collection);
+            let mut outboxes = snapshot.component_outboxes(&collection, Some(&component.id()));
+            outboxes.extend(former.map(|(_, former)| &**former));
+            outboxes.push(&collection);
+            let is_new =
+                |id: &&&RegistrationId| id.covers(&collection) && snapshot.is_first(id, &outboxes);
+            let sinks = starting.iter().filter(is_new).map(|id| id.sink.clone());
+            (collection.clone(), sinks.collect())
+        });
+        Ok(Self(sinks.collect()))
+    }
+
+    pub(crate) fn contains(&self, collection: &str, sink: &str) -> bool {
+        let sinks = self.0.get(collection);
+        sinks.is_some_and(|sinks| sinks.iter().any(|it| it == sink))
+    }
 }
 
 /// The times at which this instance's sinks become active.
@@ -147,7 +175,7 @@ impl Activation {
 /// runs. The cache's snapshot must predate all of these registrations.
 ///
 /// `outboxes` are the existing outboxes in their scopes. If this call creates the registration of a
-/// sink that starts now, it skips the rows that were due there beforehand.
+/// `starting` sink, it skips the rows that were due there beforehand.
 ///
 /// # Errors
 ///
@@ -157,6 +185,7 @@ pub(crate) async fn register(
     cache: &RegistryCache,
     requests: &[RegistrationRequest],
     outboxes: &[StoreRef],
+    starting: &StartingNow,
     operations: &Operations,
 ) -> Result<Activation> {
     let (registry, before) = (&cache.registry, cache.snapshot());
@@ -164,7 +193,8 @@ pub(crate) async fn register(
     for store in outboxes {
         // A registration replaces the expired selector that implies such a gap.
         registry.record_gaps(store.collection(), &before).await?;
-        if !starting_now(requests, Some(store.collection()), &before).is_empty() {
+        let mut sinks = requests.iter().map(|request| &request.id.sink);
+        if sinks.any(|sink| starting.contains(store.collection(), sink)) {
             backlogs.extend(list_backlog(store).await?.map(|ids| (store, ids)));
         }
     }
@@ -177,9 +207,8 @@ pub(crate) async fn register(
     let created: Vec<&RegistrationId> = created.map(|(request, _)| &request.id).collect();
     for (store, ids) in backlogs {
         let collection = store.collection();
-        let starting = starting_now(requests, Some(collection), &before);
         let mut sinks = created.clone();
-        sinks.retain(|id| starting.contains(&&*id.sink));
+        sinks.retain(|id| starting.contains(collection, &id.sink));
         if let Err(error) = skip(cache, store, &sinks, ids).await {
             tracing::warn!(outbox = collection, %error, "cannot skip the backlog, delivering the rest of it");
             let cause = format!(

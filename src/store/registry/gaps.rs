@@ -63,7 +63,7 @@ impl Gap {
     }
 
     /// Records in a stored `sink` that `routes` are no longer registered, for whatever reason.
-    pub(super) fn unsettle(sink: &mut Document, routes: &[RouteId], now: DateTime) {
+    pub(super) fn forget_routes(sink: &mut Document, routes: &[RouteId], now: DateTime) {
         let is_affected = |gap: &Self| gap.is_open() && routes.iter().any(|it| gap.is_settled(it));
         if let Some(mut gap) = Self::read(sink).filter(is_affected) {
             gap.settled.retain(|label| !has_label(routes, label));
@@ -201,17 +201,12 @@ impl RegistrySnapshot {
     /// Returns the gaps that the sinks of `collection` have had in other outboxes of its component.
     /// A rotation takes the missed rows to another outbox, but leaves their gap behind.
     fn inherited_gaps(&self, collection: &str) -> Vec<(&str, Gap)> {
-        let names = |collection: &str| {
-            let mut names = self.aliases(collection);
-            names.extend(self.stored_name(collection).cloned());
-            names
-        };
         let gaps = self.stored.values().filter_map(|sink| {
             let (gap, name) = (sink.gap.as_ref()?, &*sink.id.sink);
             let other = sink.id.collection.as_deref()?;
             let own = self.stored_sink(Some(collection), name);
             let is_inherited = gap.is_new_to(own.and_then(|own| own.gap.as_ref()))
-                && names(other).iter().any(|it| names(collection).contains(it))
+                && self.component_outboxes(collection, None).contains(&other)
                 && !self.routes_to(collection, name).is_empty();
             let inherited = is_inherited.then(|| Gap {
                 expired: [&*gap.expired, &*gap.settled].concat(),

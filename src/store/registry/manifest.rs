@@ -282,6 +282,19 @@ impl RegistrySnapshot {
         aliases
     }
 
+    /// Returns the outboxes that share a component name with `collection`, as they do after a
+    /// rotation. `declared` is a name that it is about to get.
+    pub(crate) fn component_outboxes(&self, collection: &str, declared: Option<&str>) -> Vec<&str> {
+        let names = |collection: &str| {
+            let stored = self.stored_name(collection).cloned();
+            self.aliases(collection).into_iter().chain(stored)
+        };
+        let own = Vec::from_iter(names(collection).chain(declared.map(str::to_owned)));
+        let outboxes = self.outboxes.keys().map(String::as_str);
+        let shares_name = |other: &&str| names(other).any(|name| own.contains(&name));
+        outboxes.filter(shares_name).collect()
+    }
+
     /// Returns the component that discovery sees in `collection`, under its stored name if it has
     /// one. Returns `None` if it is not named like an outbox.
     pub(crate) fn component(&self, collection: &str) -> Option<Component> {

@@ -61,7 +61,7 @@ impl Registry {
                 tombstone.insert("masks", selectors);
                 removed.push(tombstone.into());
             }
-            Gap::unsettle(stored, routes, now);
+            Gap::forget_routes(stored, routes, now);
             if !by_operator {
                 let mut live = Vec::from_iter(sink.routes.iter().map(|it| it.route.clone()));
                 live.retain(|route| !routes.contains(route));
@@ -92,7 +92,7 @@ impl Registry {
                 let at = get_datetime(entry, "since").map_or(now, |since| since.max(now));
                 removed.push(tombstone(entry.get("route"), at, by_operator).into());
             }
-            Gap::unsettle(stored, routes, now);
+            Gap::forget_routes(stored, routes, now);
             let expired = routes_with_grace(&dropped);
             if !by_operator && !expired.is_empty() {
                 let live = routes_with_grace(array(stored, "routes")?);

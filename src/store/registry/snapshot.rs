@@ -363,23 +363,19 @@ impl RegistrySnapshot {
         })
     }
 
-    /// Returns `true` if the sink was never registered in this scope, or an operator removed it.
-    pub(crate) fn is_first(&self, id: &RegistrationId) -> bool {
+    /// Returns `true` if the sink was never registered in the scope of `id`, nor in any scope for
+    /// one of `outboxes`, or if an operator removed it.
+    pub(crate) fn is_first(&self, id: &RegistrationId, outboxes: &[&str]) -> bool {
         let is_unused = self.stored.get(id).is_none_or(|sink| {
             sink.routes.is_empty() && sink.removed.iter().all(|removed| removed.by_operator)
         });
-        // A sink that has expired as a declared one may return as a discovering one.
-        let has_expired = self.stored.values().any(|sink| {
-            let is_in_scope = sink.id.collection.as_ref().is_some_and(|it| id.covers(it));
-            sink.id.sink == id.sink && is_in_scope && sink.open_gap().is_some()
-        });
-        let is_discovered = id.collection.as_ref().is_some_and(|collection| {
-            let records = self.records(collection);
-            let mut records = records.iter();
-            records.any(|record| record.sink == id.sink && !record.is_removed())
-                || self.sinks_with_gaps(collection).contains(&id.sink)
-        });
-        is_unused && !has_expired && !is_discovered
+        is_unused && !outboxes.iter().any(|it| self.has_sink(it, &id.sink))
+    }
+
+    /// Returns `true` if `sink` is registered for `collection`, or has expired there.
+    fn has_sink(&self, collection: &str, sink: &str) -> bool {
+        !self.routes_to(collection, sink).is_empty()
+            || self.sinks_with_gaps(collection).iter().any(|it| it == sink)
     }
 
     /// Returns the order that `request` conflicts with, if any. Ordered and unordered sinks track
@@ -389,7 +385,8 @@ impl RegistrySnapshot {
         let scopes = [id.collection.as_deref(), None].into_iter();
         let mut scopes = scopes.filter_map(|scope| self.stored_sink(scope, &id.sink));
         let registered = scopes.find(|sink| !sink.routes.is_empty())?;
-        let is_in_effect = registered.id == *id || !self.is_first(id);
+        let is_covered = |collection: &str| self.has_sink(collection, &id.sink);
+        let is_in_effect = registered.id == *id || id.collection.as_deref().is_some_and(is_covered);
         let differs = registered.order.is_ordered() != request.order.is_ordered();
         (is_in_effect && differs).then_some(registered.order)
     }

@@ -154,3 +154,42 @@ async fn declaring_relay_warns_while_rows_wait_in_a_renamed_outbox() {
     move_back(&fixture, ROTATED).await;
     wait_for_warning(false).await;
 }
+
+/// The renamed outbox is tied to the former one by its component name, by the rename, or by both.
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn sink_that_starts_now_skips_no_row_that_waited_for_it() {
+    let check = async |init: Option<&str>, component: Option<&str>| {
+        let mut fixture = Fixture::new().await;
+        fixture.add_sink("now", "start = 'now'");
+        fixture.add_sink("commit", "start = 'now'\norder = 'commit'");
+        let (sinks, namespace) = (fixture.config.clone(), fixture.name.clone());
+        fixture.declare(&format!("{namespace}.orders"));
+        let sidecar = fixture.start();
+        sidecar.wait_for_log("sink is active").await;
+        assert!(sidecar.stop().await.success());
+        let waiting = fixture.insert(OUTBOX, 2).await;
+        rotate(&fixture, ROTATED).await;
+
+        if let Some(name) = init {
+            let name = format!("{namespace}.{name}");
+            fixture.run(&["init", ROTATED, "--name", &name]).await;
+        }
+        fixture.config = sinks;
+        fixture.add_sink("new", "start = 'now'");
+        if let Some(name) = component {
+            fixture.declare(&format!("{namespace}.{name}"));
+            fixture.config += &format!("outbox = '{ROTATED}'\n");
+        }
+        let sidecar = fixture.start();
+        for sink in ["now", "commit"] {
+            fixture.wait_received(sink, &waiting).await;
+        }
+        let log = sidecar.wait_for_log("skipped the backlog").await;
+        assert!(log.contains("new"), "{log}");
+    };
+    check(Some("orders"), Some("orders")).await;
+    check(None, Some("orders")).await;
+    check(None, Some("purchases")).await;
+    check(Some("orders"), None).await;
+}

@@ -23,10 +23,10 @@ pub(crate) async fn create_cursors(
     store: &StoreRef,
     routes: &Routes,
     sinks: &[Arc<Worker>],
-    starts_now: &[&str],
+    starts_now: impl Fn(&str) -> bool,
 ) -> Result<()> {
     for sink in ordered_sinks(routes, sinks) {
-        let start = if starts_now.contains(&sink) {
+        let start = if starts_now(sink) {
             Start::Now
         } else {
             Start::Existing

@@ -140,10 +140,10 @@ fn only_an_operator_removal_allows_another_first_start() {
         own.insert("removed", [tombstone]);
         snapshot(&[own])
     };
-    assert!(snapshot(&[]).is_first(&id) && removed(true).is_first(&id));
-    assert!(!removed(false).is_first(&id));
-    assert!(!snapshot(&[declared(&["created"])]).is_first(&id));
-    assert!(!snapshot(&[discovered("*", 10, Bson::Null)]).is_first(&id));
+    assert!(snapshot(&[]).is_first(&id, &[POTS]) && removed(true).is_first(&id, &[POTS]));
+    assert!(!removed(false).is_first(&id, &[POTS]));
+    assert!(!snapshot(&[declared(&["created"])]).is_first(&id, &[POTS]));
+    assert!(!snapshot(&[discovered("*", 10, Bson::Null)]).is_first(&id, &[POTS]));
 }
 
 #[test]
@@ -154,11 +154,13 @@ fn expired_declaration_that_returns_by_discovery_is_not_a_first_start() {
         own.insert("gap", gap);
         snapshot(&[own])
     };
-    let is_first =
-        |collection, sink| with_gap(&["*"]).is_first(&RegistrationId::new(collection, sink));
+    let is_first = |collection: Option<&str>, sink| {
+        let id = RegistrationId::new(collection, sink);
+        with_gap(&["*"]).is_first(&id, &[collection.unwrap_or(POTS)])
+    };
     assert!(!is_first(None, "hook") && !is_first(Some(POTS), "hook"));
     assert!(is_first(None, "other") && is_first(Some("tea_cups_outbox"), "hook"));
-    assert!(with_gap(&[]).is_first(&RegistrationId::new(None, "hook")));
+    assert!(with_gap(&[]).is_first(&RegistrationId::new(None, "hook"), &[POTS]));
 }
 
 #[test]
@@ -195,6 +197,11 @@ fn expired_selector_needs_the_rows_of_later_outboxes_that_it_selects() {
 #[test]
 fn expired_selector_that_returns_as_a_declaration_is_not_a_first_start() {
     let snapshot = snapshot(&[discovered("tea.cups.*", 10, vec![POTS])]);
-    let is_first = |collection| snapshot.is_first(&RegistrationId::new(Some(collection), "hook"));
+    let is_first = |collection| {
+        snapshot.is_first(
+            &RegistrationId::new(Some(collection), "hook"),
+            &[collection],
+        )
+    };
     assert!(!is_first("tea_cups_outbox") && is_first("tea_spoons_outbox"));
 }

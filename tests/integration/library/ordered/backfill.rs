@@ -154,6 +154,26 @@ async fn start_now_delivers_only_later_commits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn start_now_skips_nothing_when_the_component_moves_to_another_outbox() {
+    let mut fixture = fixture().await;
+    let component = fixture.component.clone();
+    fixture.component = component.clone().outbox("former_outbox");
+    let (sink, options) = (
+        RecordingSink::default(),
+        SinkOptions::commit_order().start_now(),
+    );
+    open(&fixture, &sink, options.clone())
+        .await
+        .shutdown()
+        .await;
+    fixture.component = component;
+    fixture.seed(5, |_, _| {}).await;
+    let outbox = open(&fixture, &sink, options).await;
+    sink.wait_for(5).await;
+    outbox.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn start_now_delivers_malformed_rows_after_repair() {
     let fixture = fixture().await;
     let sink = RecordingSink::default();
