@@ -445,13 +445,16 @@ pub(crate) async fn remove(
         let mut kept = after.routes_to(&sink.collection, name);
         // A discovered route is removed by a tombstone, which `after` does not have.
         kept.retain(|route| sink.is_declared() || !routes.contains(route));
-        let mut outstanding = BacklogStats::default();
-        if !routes.iter().all(|route| kept.contains(route)) {
-            outstanding = sink_backlog(&store, sink).await?;
-            let dropped = count_dropped(&store, &routes, &kept).await?;
-            outstanding.rows = dropped.unwrap_or(outstanding.rows);
+        let (mut outstanding, mut dead) = (BacklogStats::default(), 0);
+        // A registration outlives a table that is renamed or dropped.
+        if store.has_rows().await? {
+            if !routes.iter().all(|route| kept.contains(route)) {
+                outstanding = sink_backlog(&store, sink).await?;
+                let dropped = count_dropped(&store, &routes, &kept).await?;
+                outstanding.rows = dropped.unwrap_or(outstanding.rows);
+            }
+            dead = store.backlog().count_dead(name, MAX_COUNT).await?;
         }
-        let dead = store.backlog().count_dead(name, MAX_COUNT).await?;
         reports.push(RemovalReport {
             sink: name.to_owned(),
             collection: sink.collection.clone(),
@@ -529,6 +532,9 @@ pub(crate) async fn remove(
     let current = registry.load().await?;
     for (sink, routes) in &targets {
         let store = &database.store(&sink.collection, StoreOptions::default());
+        if !store.has_rows().await? {
+            continue;
+        }
         let kept = current.routes_to(&sink.collection, name);
         for route in routes {
             completer::reassign_route(store, route, &kept).await?;

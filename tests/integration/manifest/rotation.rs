@@ -193,3 +193,15 @@ async fn sink_that_starts_now_skips_no_row_that_waited_for_it() {
     check(None, Some("purchases")).await;
     check(Some("orders"), None).await;
 }
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn sink_can_be_removed_after_its_outbox_was_renamed() {
+    let (mut fixture, _, sidecar) = relayed(true).await;
+    assert!(sidecar.stop().await.success());
+    fixture.rename(OUTBOX, ROTATED).await;
+    fixture.config += &format!("outbox = '{ROTATED}'\n");
+
+    let output = fixture.run(&["sinks", "remove", "placed"]).await;
+    output.line(&format!("placed of {OUTBOX}: removed"));
+}
