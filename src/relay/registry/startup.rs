@@ -107,7 +107,7 @@ pub(crate) fn check_orders(
 pub(crate) struct StartingNow(BTreeMap<String, Vec<String>>);
 
 impl StartingNow {
-    /// Call this before modifying the outboxes, which removes the traces of a rename.
+    /// Call this before modifying the outboxes, which may remove the traces of a rename.
     pub(crate) async fn find(
         database: &DatabaseRef,
         components: &[Component],

@@ -156,8 +156,7 @@ async fn start_now_delivers_only_later_commits() {
 #[tokio::test(flavor = "multi_thread")]
 async fn start_now_skips_nothing_when_the_component_moves_to_another_outbox() {
     let mut fixture = fixture().await;
-    let component = fixture.component.clone();
-    fixture.component = component.clone().outbox("former_outbox");
+    fixture.component = fixture.component.clone().outbox("former_outbox");
     let (sink, options) = (
         RecordingSink::default(),
         SinkOptions::commit_order().start_now(),
@@ -166,7 +165,7 @@ async fn start_now_skips_nothing_when_the_component_moves_to_another_outbox() {
         .await
         .shutdown()
         .await;
-    fixture.component = component;
+    fixture.component = fixture.component.clone().outbox(fixture.rows().name());
     fixture.seed(5, |_, _| {}).await;
     let outbox = open(&fixture, &sink, options).await;
     sink.wait_for(5).await;
