@@ -169,17 +169,15 @@ pub(crate) async fn resume(
         let expected = "the sink was paused with a different circuit id; run `toa-outbox status` to see the id and the reason";
         return Err(invalid_arg("circuit", circuit, expected).into());
     }
+    let mut sinks = Vec::new();
+    for sink in snapshot.sinks_named(name) {
+        if let Some(store) = store_with_rows(database, sink).await? {
+            sinks.push((store, sink.clone()));
+        }
+    }
     let resumption = Resumption {
         registry,
-        sinks: snapshot
-            .sinks_named(name)
-            .map(|sink| {
-                (
-                    database.store(&sink.collection, StoreOptions::default()),
-                    sink.clone(),
-                )
-            })
-            .collect(),
+        sinks,
         pause,
         name,
         stop,
@@ -212,6 +210,13 @@ pub(crate) async fn resume(
             .await?;
     }
     Ok(true)
+}
+
+/// Returns the outbox of `sink`, unless it has no rows. A registration outlives a table that is
+/// renamed or dropped, and other queries fail there.
+async fn store_with_rows(database: &DatabaseRef, sink: &SinkRecord) -> Result<Option<StoreRef>> {
+    let store = database.store(&sink.collection, StoreOptions::default());
+    Ok(store.has_rows().await?.then_some(store))
 }
 
 struct Resumption<'a> {
@@ -440,14 +445,12 @@ pub(crate) async fn remove(
         if routes.is_empty() {
             continue;
         }
-        let store = database.store(&sink.collection, StoreOptions::default());
         let after = remaining.without(&sink.source(), &routes);
         let mut kept = after.routes_to(&sink.collection, name);
         // A discovered route is removed by a tombstone, which `after` does not have.
         kept.retain(|route| sink.is_declared() || !routes.contains(route));
         let (mut outstanding, mut dead) = (BacklogStats::default(), 0);
-        // A registration outlives a table that is renamed or dropped.
-        if store.has_rows().await? {
+        if let Some(store) = store_with_rows(database, sink).await? {
             if !routes.iter().all(|route| kept.contains(route)) {
                 outstanding = sink_backlog(&store, sink).await?;
                 let dropped = count_dropped(&store, &routes, &kept).await?;
@@ -531,10 +534,9 @@ pub(crate) async fn remove(
     }
     let current = registry.load().await?;
     for (sink, routes) in &targets {
-        let store = &database.store(&sink.collection, StoreOptions::default());
-        if !store.has_rows().await? {
+        let Some(store) = &store_with_rows(database, sink).await? else {
             continue;
-        }
+        };
         let kept = current.routes_to(&sink.collection, name);
         for route in routes {
             completer::reassign_route(store, route, &kept).await?;

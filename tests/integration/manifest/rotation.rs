@@ -196,12 +196,17 @@ async fn sink_that_starts_now_skips_no_row_that_waited_for_it() {
 
 #[store_test(mongodb, sql)]
 #[tokio::test]
-async fn sink_can_be_removed_after_its_outbox_was_renamed() {
+async fn sink_can_be_resumed_and_removed_after_its_outbox_was_renamed() {
     let (mut fixture, _, sidecar) = relayed(true).await;
     assert!(sidecar.stop().await.success());
     fixture.rename(OUTBOX, ROTATED).await;
     fixture.config += &format!("outbox = '{ROTATED}'\n");
 
+    let pause = ["sinks", "pause", "placed", "--reason", "rotation"];
+    let paused = fixture.run(&pause).await.stdout;
+    let circuit = paused.split_whitespace().last().unwrap();
+    let resume = ["sinks", "resume", "placed", "--circuit", circuit];
+    fixture.run(&resume).await.line("resumed");
     let output = fixture.run(&["sinks", "remove", "placed"]).await;
     output.line(&format!("placed of {OUTBOX}: removed"));
 }
