@@ -29,7 +29,7 @@ use crate::{
         ordered_sinks,
         registry::{
             RegistryCache,
-            startup::{self, Activation, StartingNow},
+            startup::{self, Activation, BacklogSkips},
         },
         worker::{Worker, Workers},
     },
@@ -223,7 +223,7 @@ impl Sidecar {
             let (problems, message) = match discover(&self.database, is_known).await {
                 Ok(outboxes) => {
                     let (components, mut problems) = self.filter_attachable(outboxes).await;
-                    problems.extend(self.try_attach(components, &StartingNow::default()).await);
+                    problems.extend(self.try_attach(components, &BacklogSkips::default()).await);
                     (problems, NOT_RELAYED)
                 }
                 Err(error) => (vec![error.into()], "outbox discovery failed, retrying"),
@@ -345,7 +345,8 @@ impl Sidecar {
             .filter(|it| snapshot.newer_format(&it.outbox_collection()).is_none())
             .map(|it| open_store(&self.database, it))
             .collect();
-        let starting = StartingNow::find(&self.database, &components, &requests, &snapshot).await?;
+        let starting =
+            BacklogSkips::find(&self.database, &components, &requests, &snapshot).await?;
         let (cache, operations) = (&self.relay.registry, &self.relay.operations);
         let activation =
             startup::register(cache, &requests, &stores, &starting, operations).await?;
@@ -444,7 +445,7 @@ impl Sidecar {
             .iter()
             .map(|(_, store, routes)| (store.collection(), &**routes));
         preflight::check_orders(&self.config, &Vec::from_iter(routed), &snapshot)?;
-        let starting = StartingNow::find(&self.database, declared, &requests, &snapshot).await?;
+        let starting = BacklogSkips::find(&self.database, declared, &requests, &snapshot).await?;
         let (mut prepared, mut failed) = (Vec::new(), Vec::new());
         for (component, store, routes) in outboxes {
             let prepare = async {
@@ -485,7 +486,11 @@ impl Sidecar {
 
     /// Attaches each discovered outbox independently and returns the errors. The next discovery
     /// retries those that failed. `starting` names the sinks whose backlog was just skipped.
-    async fn try_attach(&self, components: Vec<Component>, starting: &StartingNow) -> Vec<Problem> {
+    async fn try_attach(
+        &self,
+        components: Vec<Component>,
+        starting: &BacklogSkips,
+    ) -> Vec<Problem> {
         let (mut problems, mut prepared) = (Vec::new(), Vec::new());
         // The cached snapshot may lack the component name that a new outbox's writer declared.
         if !components.is_empty()
@@ -574,7 +579,7 @@ impl Sidecar {
         &self,
         component: &Component,
         snapshot: &RegistrySnapshot,
-        starting: &StartingNow,
+        starting: &BacklogSkips,
     ) -> Result<Option<(StoreRef, Arc<Routes>)>> {
         let store = open_store(&self.database, component);
         snapshot.check_format(store.collection())?;

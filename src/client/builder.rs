@@ -22,7 +22,7 @@ use crate::{
         ordered_sinks,
         registry::{
             RegistryCache, omit_window,
-            startup::{self, Activation, StartingNow},
+            startup::{self, Activation, BacklogSkips},
         },
         worker::Workers,
     },
@@ -421,7 +421,7 @@ impl<D> Builder<D> {
         let requests = startup::declared_requests(collection, &routes, &workers.workers, settings);
         startup::check_orders(&requests, &snapshot)?;
         let components = std::slice::from_ref(&self.component);
-        let starting = StartingNow::find(database, components, &requests, &snapshot).await?;
+        let starting = BacklogSkips::find(database, components, &requests, &snapshot).await?;
         if database.is_sharded() && !requests.is_empty() {
             let ordered = ordered_sinks(&routes, &workers.workers);
             store

@@ -101,12 +101,12 @@ pub(crate) fn check_orders(
 
 /// For each outbox, the sinks that skip its backlog if this instance is the first to register them.
 ///
-/// A row that has waited for a sink is never skipped. So a sink starts now only if it is new to the
-/// outbox, to its former name, and to the other outboxes of its component.
+/// A sink must not skip rows that have waited for it. So it has to be new to the outbox, to its
+/// former name if the database reveals that, and to the other outboxes of its component.
 #[derive(Default)]
-pub(crate) struct StartingNow(BTreeMap<String, Vec<String>>);
+pub(crate) struct BacklogSkips(BTreeMap<String, Vec<String>>);
 
-impl StartingNow {
+impl BacklogSkips {
     /// Call this before modifying the outboxes, which may remove the traces of a rename.
     pub(crate) async fn find(
         database: &DatabaseRef,
@@ -185,7 +185,7 @@ pub(crate) async fn register(
     cache: &RegistryCache,
     requests: &[RegistrationRequest],
     outboxes: &[StoreRef],
-    starting: &StartingNow,
+    starting: &BacklogSkips,
     operations: &Operations,
 ) -> Result<Activation> {
     let (registry, before) = (&cache.registry, cache.snapshot());

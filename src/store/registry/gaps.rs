@@ -3,6 +3,8 @@
 //! Expiry only stops rows from waiting for a route. They are still written, and marked as
 //! [missed](crate::model::transition::missed_fingerprint) when they are routed.
 
+use std::cell::LazyCell;
+
 use bson::{DateTime, Document, doc};
 use serde::Deserialize;
 
@@ -201,12 +203,13 @@ impl RegistrySnapshot {
     /// Returns the gaps that the sinks of `collection` have had in other outboxes of its component.
     /// A rotation takes the missed rows to another outbox, but leaves their gap behind.
     fn inherited_gaps(&self, collection: &str) -> Vec<(&str, Gap)> {
+        let outboxes = LazyCell::new(|| self.component_outboxes(collection, None));
         let gaps = self.stored.values().filter_map(|sink| {
             let (gap, name) = (sink.gap.as_ref()?, &*sink.id.sink);
             let other = sink.id.collection.as_deref()?;
             let own = self.stored_sink(Some(collection), name);
             let is_inherited = gap.is_new_to(own.and_then(|own| own.gap.as_ref()))
-                && self.component_outboxes(collection, None).contains(&other)
+                && outboxes.contains(&other)
                 && !self.routes_to(collection, name).is_empty();
             let inherited = is_inherited.then(|| Gap {
                 expired: [&*gap.expired, &*gap.settled].concat(),
