@@ -11,10 +11,10 @@ use tempfile::TempDir;
 
 /// The config file, environment and arguments of one invocation.
 #[derive(Default)]
-struct Input {
-    file: String,
-    env: Vec<(String, String)>,
-    args: Vec<String>,
+pub struct Input {
+    pub file: String,
+    pub env: Vec<(String, String)>,
+    pub args: Vec<String>,
 }
 
 #[test]
@@ -626,7 +626,7 @@ fn check_case(input: &Input, expected: &str) -> Option<String> {
     Some(format!("{problem}: {combined}"))
 }
 
-fn run_config(dir: &Path, input: &Input) -> Output {
+pub fn run_config(dir: &Path, input: &Input) -> Output {
     if !input.file.is_empty() {
         std::fs::write(dir.join("toa-outbox.toml"), &input.file).unwrap();
     }
