@@ -18,19 +18,20 @@ use std::collections::HashMap;
 use self::topology::{Preview, Topology};
 use crate::{
     error::{Error, Result},
-    model::{retention::Retention, settings::mask_uris},
-    routing::{component::Component, routes::Routes},
-    store::{
-        DEFAULT_RETENTION, DatabaseRef, FinishedRows, RenamedOutbox, SkipReason, StoreOptions,
-        StoreRef, discover,
-        registry::{Registry, RegistrySnapshot},
-        undeclared_outboxes,
+    model::retention::Retention,
+    registry::{
+        Registry, RegistrySnapshot,
+        discovery::{SkipReason, discover, undeclared_outboxes},
+        renamed::RenamedOutbox,
     },
+    routing::{component::Component, routes::Routes},
+    settings::mask_uris,
+    store::{DEFAULT_RETENTION, DatabaseRef, FinishedRows, StoreOptions, StoreRef},
 };
 
-pub(crate) use crate::model::{
-    clock::{format_millis, format_secs},
-    row::Date,
+pub(crate) use crate::{
+    model::row::Date,
+    util::clock::{format_millis, format_secs},
 };
 
 /// The outboxes that an operator command applies to.

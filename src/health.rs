@@ -20,8 +20,8 @@ use std::cmp::Reverse;
 use serde::Serialize;
 
 use crate::{
+    lease::group::snapshot::MembershipSnapshot,
     model::issue::{Issue, IssueKind, Severity, SinkState},
-    store::members::snapshot::MembershipSnapshot,
 };
 use outbox::ObservedOutbox;
 use sink::{ConfiguredSink, SinkStatus};

@@ -86,16 +86,20 @@ pub mod app;
 mod client;
 mod error;
 mod health;
-mod membership;
+mod lease;
 #[cfg(feature = "micro")]
 #[doc(hidden)]
 pub mod micro;
 mod model;
+mod operations;
+mod registry;
 mod relay;
 mod routing;
+mod settings;
 mod sink;
 mod store;
 mod telemetry;
+mod util;
 
 #[cfg(feature = "sql")]
 pub use client::sql::{SqlDatabase, SqlInbox, SqlOutbox};
@@ -121,7 +125,6 @@ pub use model::{
     retention::Retention,
     retry::RetryPolicy,
     row::{Change, RowId},
-    settings::Settings,
     sink::HealthIssue,
 };
 pub use relay::ShutdownReport;
@@ -129,6 +132,7 @@ pub use routing::{
     component::Component, encoding::Encoding, format::Format, label::Label, message::Message,
     redact::Redact, template::Template,
 };
+pub use settings::Settings;
 #[cfg(feature = "amqp")]
 pub use sink::amqp::{Amqp, ExchangeType};
 #[cfg(feature = "http")]

@@ -9,9 +9,9 @@ use crate::{
         raw_event::RawEvent,
         row::{EventData, NamedEvent, Row, RowId, RowRef},
     },
-    relay::in_flight::{Attempts, InFlight, Source},
+    relay::pipeline::in_flight::{Attempts, InFlight, Source},
     routing::{encoding::Encoding, routes::RouteSet},
-    store::mongo::codec::{decode, encode},
+    store::mongo::rows::codec::{decode, encode},
 };
 
 /// Runs one benchmark iteration per call.

@@ -2,15 +2,11 @@
 
 pub(crate) mod backlog_limit;
 pub(crate) mod canonical;
-pub(crate) mod clock;
 pub(crate) mod entity_fields;
 pub(crate) mod extended_json;
-pub(crate) mod file_lock;
 pub(crate) mod issue;
 pub(crate) mod json;
 pub(crate) mod lane;
-pub(crate) mod lock;
-pub(crate) mod panic;
 pub(crate) mod pause;
 pub(crate) mod payload;
 pub(crate) mod rate_limit;
@@ -19,7 +15,6 @@ pub(crate) mod retention;
 pub(crate) mod retry;
 pub(crate) mod route;
 pub(crate) mod row;
-pub(crate) mod settings;
 pub(crate) mod sink;
 pub(crate) mod stats;
 pub(crate) mod transition;

@@ -18,29 +18,13 @@
 //! Shutdown stops the sources, drains the workers and flushes the completers. Only then does it
 //! release the lanes, so no other instance sends a row that is still in flight here.
 
-pub(crate) mod completer;
-pub(crate) mod dispatcher;
-pub(crate) mod driver;
-mod gauges;
-mod handover;
-pub(crate) mod in_flight;
-pub(crate) mod lease;
-mod limit;
-pub(crate) mod operations;
-mod rebalance;
-pub(crate) mod registry;
-mod renamed;
-mod repair;
-mod reporter;
-mod retention;
-mod sharding;
+pub(crate) mod attach;
+pub(crate) mod pipeline;
 mod source;
 #[cfg(feature = "mongodb")]
 pub(crate) mod standalone;
-pub(crate) mod stats;
 mod supervisor;
-mod watchdog;
-pub(crate) mod worker;
+pub(crate) mod upkeep;
 
 use std::{
     sync::{
@@ -63,35 +47,44 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::{
     error::Result,
     health::instance::Instance,
-    model::{
-        lock::lock,
-        settings::Settings,
-        sink::{IssueScope, Order},
-    },
+    lease::{Leases, Membership},
+    model::sink::{IssueScope, Order},
+    operations::Operations,
+    registry::RegistrationRequest,
     routing::routes::Routes,
-    store::{DatabaseRef, NewRows, RelayGuard, StoreRef, registry::RegistrationRequest},
+    settings::Settings,
+    store::{DatabaseRef, NewRows, RelayGuard, StoreRef},
+    util::lock::lock,
 };
-use completer::{Completer, PumpTimer, Rejections};
-use dispatcher::{Dispatcher, routes_to};
-use gauges::Gauges;
-use handover::Handover;
-use in_flight::InFlight;
-use lease::{Leases, Membership};
-use operations::Operations;
-use rebalance::Rebalance;
-use registry::{RegistryCache, RegistryMaintainer, gaps::GapKeeper};
-use reporter::Reporter;
+use pipeline::{
+    completer,
+    completer::{Completer, PumpTimer, Rejections},
+    dispatcher::{Dispatcher, routes_to},
+    in_flight::InFlight,
+    stats::{StatsCollector, StatsWriter},
+    worker::{SinkHandle, Worker, Workers},
+};
 use source::{
-    keyed::{KeyedDelivery, Sequencer},
+    commit_order::OrderedStream,
+    handover::Handover,
+    key_order::{KeyedDelivery, Sequencer},
     listener::{ChangeListener, StreamProgress},
-    ordered::OrderedStream,
-    pump::{self, PollRange, Pump},
+    pump,
+    pump::{PollRange, Pump},
 };
-use stats::{StatsCollector, StatsWriter};
 use supervisor::Supervisor;
-use worker::{SinkHandle, Worker, Workers};
+use upkeep::{
+    gaps::GapKeeper,
+    gauges::Gauges,
+    rebalance::Rebalance,
+    renamed, renewal,
+    renewal::{RegistryCache, RegistryMaintainer},
+    repair,
+    reporter::Reporter,
+    retention, sharding, watchdog,
+};
 
-pub(crate) use source::ordered::{create_cursors, ordered_sinks};
+pub(crate) use source::commit_order::{create_cursors, ordered_sinks};
 
 /// Upper bound on the time a completion waits to be batched with others.
 const MAX_LINGER: Duration = Duration::from_millis(500);
@@ -163,7 +156,7 @@ impl Relay {
             stats,
         } = workers;
         // Delivery can start before the registry maintainer's first refresh completes.
-        registry::update_drivers(&workers, &registry.snapshot());
+        renewal::update_drivers(&workers, &registry.snapshot());
         let dispatchers = Dispatchers {
             workers: workers.into(),
             ..Dispatchers::default()

@@ -1,7 +1,7 @@
 //! Sinks: named destinations that receive messages and report an outcome for each.
 //!
 //! A sink speaks its protocol and classifies errors. Batching, concurrency, timeouts, retries and
-//! circuit breaking are the job of the relay's [driver](crate::relay::driver). Delivery state is
+//! circuit breaking are the job of the relay's [driver](crate::relay::pipeline::driver). Delivery state is
 //! keyed by sink name, so renaming a sink creates a new one.
 
 #[cfg(feature = "amqp")]
@@ -36,11 +36,11 @@ use tokio::sync::watch;
 use crate::{
     error::BoxError,
     model::{
-        panic::catch_panic,
         row::Row,
         sink::{AMQP, HealthIssue},
     },
     routing::{format::Format, message::Message},
+    util::panic::catch_panic,
 };
 use options::SinkOptions;
 

@@ -16,22 +16,17 @@ mod conformance;
 mod connect;
 #[cfg(feature = "sidecar")]
 pub(crate) mod copy_trigger;
-pub(crate) mod cursors;
 mod database;
-mod discover;
+pub(crate) mod documents;
 pub(crate) mod evidence;
 pub(crate) mod feed;
 mod fetched;
-mod id;
+pub(crate) mod id;
 #[cfg(feature = "sidecar")]
 pub(crate) mod inspect;
-pub(crate) mod members;
-pub(crate) mod metadata;
 pub(crate) mod migration;
 #[cfg(feature = "mongodb")]
 pub(crate) mod mongo;
-pub(crate) mod registry;
-mod renamed;
 mod schema;
 #[cfg(feature = "sql")]
 pub(crate) mod sql;
@@ -55,9 +50,9 @@ use crate::{
         sink::Order,
         transition::{Transition, UpdateGroup},
     },
+    registry::cursors::CursorStore,
 };
 use backlog::Backlog;
-use cursors::CursorStore;
 use feed::{InsertFeed, Position};
 #[cfg(feature = "sidecar")]
 use inspect::Inspector;
@@ -74,8 +69,6 @@ pub(crate) use connect::{
 #[cfg(any(feature = "mongodb", feature = "sql", feature = "sidecar"))]
 pub(crate) use database::Database;
 pub(crate) use database::{DatabaseRef, NewRows, RelayGuard, RelayRole, StoreOptions};
-#[cfg(feature = "sidecar")]
-pub(crate) use discover::{Candidate, NameFilter, SkipReason, discover, undeclared_outboxes};
 #[cfg(any(feature = "mongodb", feature = "sql"))]
 pub(crate) use fetched::RowBatch;
 pub(crate) use fetched::{Defect, Fetched, Malformed, RowCursor, fetched_ref};
@@ -84,7 +77,6 @@ pub(crate) use id::value_candidates;
 pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref};
 #[cfg(feature = "mongodb")]
 pub use mongo::init;
-pub(crate) use renamed::RenamedOutbox;
 #[cfg(feature = "sidecar")]
 pub(crate) use schema::{DdlOptions, InitOptions};
 pub(crate) use schema::{FinishedRows, Hazard, Schema};

@@ -13,14 +13,15 @@ use crate::{
         Observations,
         probe::{OutboxProbe, Probe},
     },
+    lease::{group, group::snapshot::MembershipSnapshot},
     model::{route::RouteId, row::EventKind, sink::AMQP},
+    registry,
+    registry::RegistrySnapshot,
     sink::config::{Check, DEFAULT_KIND, Finding},
     store::{
         DatabaseRef,
         check::{Drift, DriftKind},
         inspect::ScanDepth,
-        members::{self, snapshot::MembershipSnapshot},
-        registry::{self, RegistrySnapshot},
     },
 };
 
@@ -117,7 +118,7 @@ impl Inspection {
         };
         let membership = MembershipSnapshot::load(database).await;
         let membership =
-            membership.map_err(|error| fail(database.metadata_name(members::COLLECTION), error));
+            membership.map_err(|error| fail(database.metadata_name(group::COLLECTION), error));
         match load_registry(database, &outboxes.collections).await {
             Ok(registry) => {
                 if let Ok(membership) = membership {

@@ -15,10 +15,8 @@ use super::{
 use crate::{
     error::Result,
     model::{retention::Retention, route::RouteId},
-    store::{
-        inspect::{Filter, RouteState, RowMatch, RowSummary, SCAN_WINDOW, StateFilter},
-        registry::RegistrySnapshot,
-    },
+    registry::RegistrySnapshot,
+    store::inspect::{Filter, RouteState, RowMatch, RowSummary, SCAN_WINDOW, StateFilter},
 };
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -19,19 +19,19 @@ use super::{
 };
 use crate::{
     error::Result,
+    lease::group::snapshot::MembershipSnapshot,
     model::{
         route::RouteId,
         row::RowRef,
-        settings::mask_uris,
         sink::Order,
         transition::{SkipCause, Transition},
     },
+    registry::{Registry, RegistrySnapshot},
     routing::routes::Routes,
+    settings::mask_uris,
     store::{
         DatabaseRef, DeadDelivery, StoreRef, StoredId,
         inspect::{Filter, RouteState, RowMatch, RowSummary, StateFilter},
-        members::snapshot::MembershipSnapshot,
-        registry::{Registry, RegistrySnapshot},
     },
 };
 

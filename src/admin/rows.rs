@@ -15,12 +15,14 @@ use super::{
 use crate::{
     error::Result,
     health::sink::OrphanedRoute,
+    lease::group::snapshot::MembershipSnapshot,
     model::{
         route::RouteId,
         row::Row,
         sink::IssueScope,
         transition::{PARKED, SkipCause, SkippedDelivery},
     },
+    registry::RegistrySnapshot,
     routing::{
         format::Renderer,
         message::Message,
@@ -33,8 +35,6 @@ use crate::{
             Filter, MergedStream, RouteState, RowDescription, RowMatch, RowSummary, SCAN_WINDOW,
             StateFilter,
         },
-        members::snapshot::MembershipSnapshot,
-        registry::RegistrySnapshot,
     },
 };
 

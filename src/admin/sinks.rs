@@ -19,20 +19,20 @@ use super::{
 use crate::{
     error::Result,
     health::sink::{MAX_COUNT, SinkCounts, SinkStatus, is_truncated},
+    lease::group::snapshot::MembershipSnapshot,
     model::{
         pause::Pause,
         route::RouteId,
         row::{EventKind, Row},
         transition::SkipCause,
     },
-    relay::completer,
+    registry::{RegistrationId, Registry, RegistrySnapshot, SinkRecord},
+    relay::pipeline::completer,
     routing::routes::matches_name,
     store::{
         DatabaseRef, RemainingRoutes, StoreOptions, StoreRef, StoredId,
         backlog::{BacklogStats, RowFilter},
         inspect::RouteState,
-        members::snapshot::MembershipSnapshot,
-        registry::{RegistrationId, Registry, RegistrySnapshot, SinkRecord},
     },
 };
 

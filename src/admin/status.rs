@@ -15,17 +15,17 @@ use crate::{
         probe::{Probe, UnreadableProbe},
         sink::{ConfiguredSink, MAX_COUNT, OutboxCounts, Pattern, SinkCounts, SinkStatus},
     },
+    lease::group::{
+        Owners,
+        snapshot::{Group, MembershipSnapshot},
+    },
     model::{lane::LANES, route::RouteId},
+    registry::RegistrySnapshot,
     routing::selector::Selector,
     store::{
         DatabaseRef,
         backlog::LaneBacklog,
         inspect::{ScanDepth, UnreadableReport},
-        members::{
-            Owners,
-            snapshot::{Group, MembershipSnapshot},
-        },
-        registry::RegistrySnapshot,
     },
 };
 

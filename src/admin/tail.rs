@@ -7,11 +7,11 @@ use super::{Date, Outboxes};
 use crate::{
     error::Result,
     model::extended_json,
+    registry::Registry,
     routing::component::Component,
     store::{
         DatabaseRef,
         feed::{Collections, InsertFeed},
-        registry::Registry,
     },
 };
 

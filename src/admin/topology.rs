@@ -7,21 +7,18 @@ use serde_json::Value;
 
 use crate::{
     error::Result,
-    model::{
-        entity_fields::EntityFields,
-        settings::{Settings, layer::Layer, section::Section},
-        sink::AMQP,
-    },
+    model::{entity_fields::EntityFields, sink::AMQP},
+    registry::RegistrySnapshot,
     routing::{
         component::{Component, Origin},
         format::{Filter, Renderer},
         routes::Routes,
     },
+    settings::{Settings, layer::Layer, section::Section},
     sink::{
         config::{Context, DEFAULT_KIND, Kind, Target},
         options::SinkOptions,
     },
-    store::registry::RegistrySnapshot,
 };
 
 /// A validated `[[sink]]` table.

@@ -14,13 +14,13 @@ use tokio::sync::OnceCell;
 use crate::{
     admin::topology::{SinkConfig, Topology},
     error::Result,
-    model::settings::{Settings, env, layer::Layer, section::Section},
     routing::component::Component,
+    settings::{Settings, env, layer::Layer, section::Section},
     store::DatabaseRef,
 };
 use component::{ComponentTable, Source};
 
-pub(crate) use crate::model::settings::mask_uris;
+pub(crate) use crate::settings::mask_uris;
 pub(crate) use process::{ProcessConfig, Token};
 
 /// The validated configuration of the sidecar.

@@ -34,10 +34,12 @@ use crate::{
         Observations, Report, assess,
         instance::{Instance, LocalSink},
     },
-    model::{clock::ticker, issue::Severity, lock::lock, sink::IssueScope},
-    relay::{operations::Operations, worker::Worker},
+    model::{issue::Severity, sink::IssueScope},
+    operations::Operations,
+    relay::pipeline::worker::Worker,
     store::DatabaseRef,
     telemetry::{log::Escaped, metrics::process},
+    util::{clock::ticker, lock::lock},
 };
 
 // The interval plus the timeout must stay below 10 s, the target for detecting an outage.

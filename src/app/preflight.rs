@@ -8,9 +8,10 @@ use crate::{
     error::{Error, Result},
     health::probe::StartupFailure,
     model::issue::IssueKind,
-    relay::registry::startup,
+    registry::RegistrySnapshot,
+    relay::attach::registration,
     routing::routes::Routes,
-    store::{DatabaseRef, RelayRole, StoreRef, registry::RegistrySnapshot},
+    store::{DatabaseRef, RelayRole, StoreRef},
 };
 
 impl Config {
@@ -39,7 +40,7 @@ pub(super) fn check_orders(
             scopes = routed.map(|(name, _)| Some(*name)).collect();
         }
         requests.extend(scopes.into_iter().map(|scope| {
-            startup::request(
+            registration::request(
                 &sink.name,
                 &sink.options,
                 scope,
@@ -48,7 +49,7 @@ pub(super) fn check_orders(
             )
         }));
     }
-    startup::check_orders(&requests, snapshot).map_err(|error| locate_error(config, error))
+    registration::check_orders(&requests, snapshot).map_err(|error| locate_error(config, error))
 }
 
 /// Points a registration error at the sink's `order` key in the configuration file.

@@ -21,31 +21,32 @@ use crate::{
     admin::{locate_all, open_store},
     app::{config::Config, health::Health, preflight},
     error::{Error, Result},
-    model::{lock::lock, sink::IssueScope},
+    lease::Membership,
+    model::sink::IssueScope,
+    operations::Operation,
+    registry::{
+        Author, RegistrationRequest, Registry, RegistrySnapshot,
+        cursors::Watermarks,
+        discovery::{Candidate, SkipReason, discover, undeclared_outboxes},
+    },
     relay::{
-        Relay, ShutdownReport, create_cursors,
-        lease::Membership,
-        operations::Operation,
-        ordered_sinks,
-        registry::{
-            RegistryCache,
-            startup::{self, Activation, BacklogSkips},
+        Relay, ShutdownReport,
+        attach::{
+            registration,
+            registration::{Activation, BacklogSkips},
         },
-        worker::{Worker, Workers},
+        create_cursors, ordered_sinks,
+        pipeline::worker::{Worker, Workers},
+        upkeep::renewal::RegistryCache,
     },
     routing::{
         component::Component,
         routes::{RouteSet, Routes},
         selector::Selector,
     },
-    store::{
-        Candidate, DatabaseRef, RelayRole, SkipReason, StoreRef,
-        cursors::Watermarks,
-        describe_error, discover,
-        registry::{Author, RegistrationRequest, Registry, RegistrySnapshot},
-        retry_delays, undeclared_outboxes,
-    },
+    store::{DatabaseRef, RelayRole, StoreRef, describe_error, retry_delays},
     telemetry::{log::LogThrottle, metrics},
+    util::lock::lock,
 };
 
 /// The number of outboxes prepared concurrently.
@@ -349,7 +350,7 @@ impl Sidecar {
             BacklogSkips::find(&self.database, &components, &requests, &snapshot).await?;
         let (cache, operations) = (&self.relay.registry, &self.relay.operations);
         let activation =
-            startup::register(cache, &requests, &stores, &starting, operations).await?;
+            registration::register(cache, &requests, &stores, &starting, operations).await?;
         self.relay.renew(requests);
         self.relay.start_registry();
         if components.is_empty() {
@@ -373,7 +374,7 @@ impl Sidecar {
             Some(patterns) => Selector::Patterns(patterns),
             None => Selector::Broker(settings.events.clone().into_iter().collect()),
         };
-        startup::request(
+        registration::request(
             &worker.name,
             &worker.options,
             None,
@@ -431,7 +432,7 @@ impl Sidecar {
             snapshot.check_format(&component.outbox_collection())?;
             if let Some(routes) = self.routes(component, &snapshot)? {
                 let name = component.outbox_collection();
-                requests.extend(startup::declared_requests(
+                requests.extend(registration::declared_requests(
                     &name,
                     &routes,
                     self.workers(),
@@ -472,7 +473,7 @@ impl Sidecar {
         let stores: Vec<StoreRef> = prepared.iter().map(|(store, _)| store.clone()).collect();
         let (cache, operations) = (&self.relay.registry, &self.relay.operations);
         let activation =
-            startup::register(cache, &requests, &stores, &starting, operations).await?;
+            registration::register(cache, &requests, &stores, &starting, operations).await?;
         self.relay.renew(requests);
         self.attach(prepared);
         let problems = failed.iter().map(|(it, error)| attach_problem(it, error));
@@ -644,7 +645,7 @@ impl Sidecar {
             );
             return Ok(None);
         }
-        startup::complete_routes(&mut routes, self.workers());
+        registration::complete_routes(&mut routes, self.workers());
         Ok(Some(routes))
     }
 }

@@ -12,9 +12,10 @@ use tokio::time::timeout;
 
 use crate::{
     error::{Error, Result},
-    model::{backlog_limit::BacklogLimit, lock::lock, sink::IssueScope},
-    relay::operations::{Operation, Operations},
+    model::{backlog_limit::BacklogLimit, sink::IssueScope},
+    operations::{Operation, Operations},
     store::StoreRef,
+    util::lock::lock,
 };
 
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -11,27 +11,26 @@ use futures::FutureExt;
 use crate::sink::amqp::Amqp;
 use crate::{
     error::{BoxError, Error, Result},
+    lease::Membership,
     model::{
         retry::RetryPolicy,
-        settings::Settings,
         sink::{AMQP, Order, SinkKind},
     },
+    registry::{Author, Registry, RegistrySnapshot},
     relay::{
-        AttachedOutbox, Relay, create_cursors,
-        lease::Membership,
-        ordered_sinks,
-        registry::{
-            RegistryCache, omit_window,
-            startup::{self, Activation, BacklogSkips},
+        AttachedOutbox, Relay,
+        attach::{
+            registration,
+            registration::{Activation, BacklogSkips},
         },
-        worker::Workers,
+        create_cursors, ordered_sinks,
+        pipeline::worker::Workers,
+        upkeep::renewal::{RegistryCache, omit_window},
     },
     routing::{component::Component, message::Message, routes::Routes},
+    settings::Settings,
     sink::{Consumer, DynSink, Handler, Sink, name_error, options::SinkOptions},
-    store::{
-        DatabaseRef, RelayRole, StoreRef,
-        registry::{Author, Registry, RegistrySnapshot},
-    },
+    store::{DatabaseRef, RelayRole, StoreRef},
     telemetry::metrics,
 };
 
@@ -417,9 +416,10 @@ impl<D> Builder<D> {
         let cache = RegistryCache::open(registry.clone()).await?;
         let (snapshot, workers) = (cache.snapshot(), self.build_workers(&routes)?);
         let settings = &self.settings;
-        startup::complete_routes(&mut routes, &workers.workers);
-        let requests = startup::declared_requests(collection, &routes, &workers.workers, settings);
-        startup::check_orders(&requests, &snapshot)?;
+        registration::complete_routes(&mut routes, &workers.workers);
+        let requests =
+            registration::declared_requests(collection, &routes, &workers.workers, settings);
+        registration::check_orders(&requests, &snapshot)?;
         let components = std::slice::from_ref(&self.component);
         let starting = BacklogSkips::find(database, components, &requests, &snapshot).await?;
         if database.is_sharded() && !requests.is_empty() {
@@ -458,7 +458,7 @@ impl<D> Builder<D> {
         let membership = Membership::new(settings, database);
         let (stores, operations) = (std::slice::from_ref(&store), &membership.operations);
         let activation =
-            startup::register(&cache, &requests, stores, &starting, operations).await?;
+            registration::register(&cache, &requests, stores, &starting, operations).await?;
         let routes = Arc::new(routes);
         if self.settings.defer {
             tracing::info!(

@@ -15,7 +15,7 @@ use crate::{
         outbox::commit::{Session, TransactionContext, run_transaction, start_session},
     },
     error::{AsStdError, Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
-    store::mongo::server::Hello,
+    store::mongo::connection::server::Hello,
 };
 
 const DEFAULT_COLLECTION: &str = "inbox";

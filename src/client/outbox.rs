@@ -26,25 +26,31 @@ use crate::{
     health::instance::Instance,
     model::{
         canonical,
-        clock::millis,
         raw_event::RawEvent,
         row::{EventData, Row, RowId, Sequence, now_millis, random_lane},
-        settings::Settings,
     },
+    operations::Operations,
     relay::{
-        AttachedOutbox, Relay, ShutdownReport, dispatcher::Dispatcher, in_flight::HoldGuard,
-        operations::Operations, stats::DetachedStatsWriter, worker::Worker,
+        AttachedOutbox, Relay, ShutdownReport,
+        pipeline::{
+            dispatcher::Dispatcher, in_flight::HoldGuard, stats::DetachedStatsWriter,
+            worker::Worker,
+        },
     },
     routing::{component::Component, redact::Redact, routes::Routes},
+    settings::Settings,
     store::{
         Store,
         mongo::{
             MongoStore,
-            codec::{encode, encode_with_digest},
-            keys::KeyCounters,
+            rows::{
+                codec::{encode, encode_with_digest},
+                keys::KeyCounters,
+            },
         },
     },
     telemetry::trace,
+    util::clock::millis,
 };
 
 pub use transaction::Transaction;

@@ -19,16 +19,15 @@ use super::{
 use crate::{
     error::{BoxError, Error, Result},
     health::instance::Instance,
-    model::{
-        row::{EventData, RowId},
-        settings::Settings,
-    },
-    relay::{ShutdownReport, operations::Operations},
+    model::row::{EventData, RowId},
+    operations::Operations,
+    registry::{Author, Registry},
+    relay::ShutdownReport,
     routing::{component::Component, redact::Redact},
+    settings::Settings,
     store::{
-        DatabaseRef, StoreOptions,
-        registry::{Author, Registry},
-        sql::{self, Driver, NewPayload, NewRow, TableName, Writer},
+        DatabaseRef, StoreOptions, sql,
+        sql::{Driver, NewPayload, NewRow, TableName, Writer},
     },
     telemetry::trace,
 };

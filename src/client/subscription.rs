@@ -13,8 +13,9 @@ use tokio::sync::watch;
 
 use crate::{
     error::{Error, Result},
-    model::{lock::lock, sink::IssueScope},
-    relay::{AttachedOutbox, Relay, operations::Operation},
+    model::sink::IssueScope,
+    operations::Operation,
+    relay::{AttachedOutbox, Relay},
     routing::{
         component::Component,
         format::Renderer,
@@ -26,6 +27,7 @@ use crate::{
         StoreRef,
         feed::{Insert, InsertFeed, Position},
     },
+    util::lock::lock,
 };
 
 /// Events buffered per subscriber.

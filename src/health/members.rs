@@ -2,8 +2,8 @@
 
 use super::{Observations, Report, error, warning};
 use crate::{
+    lease::group::snapshot::Group,
     model::issue::{Issue, IssueKind},
-    store::members::snapshot::Group,
 };
 
 pub(super) fn assess(observed: &Observations, report: &mut Report) {

@@ -7,9 +7,9 @@ use crate::{
         issue::{Issue, IssueKind, Severity},
         route::RouteId,
     },
+    registry::discovery::SkipReason,
     sink::config::{Finding, NodeState, NodeStatus},
     store::{
-        SkipReason,
         check::{Drift, DriftKind, ServerReport, Wording, Writers},
         inspect::{InvalidRows, MAX_UNREADABLE, UnreadableReport},
     },

@@ -10,26 +10,25 @@ use serde::Serialize;
 use super::{Report, warning};
 use crate::{
     error::Result,
+    lease::group::{instance_of, snapshot::MembershipSnapshot},
     model::{
-        clock::{format_millis, format_secs},
         issue::{Issue, IssueKind, Severity, SinkState},
         pause::Pause,
         retry::APPROVAL_THRESHOLD,
         route::{NAMED_PREFIX, RouteId, events_of},
-        row::Date,
-        row::EventKind,
+        row::{Date, EventKind},
         sink::{IssueScope, Order},
         transition::{ORPHANED, SkipCause},
     },
+    registry::{HealthIssue, Registration, RegistrySnapshot, SinkRecord},
     routing::routes::matches_name,
     store::{
         StoreRef,
         backlog::{BacklogStats, OldestRow, RowFilter},
         evidence::UnconfirmedRow,
-        members::{instance_of, snapshot::MembershipSnapshot},
-        registry::{HealthIssue, Registration, RegistrySnapshot, SinkRecord},
         sanitize_error,
     },
+    util::clock::{format_millis, format_secs},
 };
 
 /// Caps every row count, so that status queries stay cheap with a large backlog. A sink lags once

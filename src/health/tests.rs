@@ -9,7 +9,8 @@ use crate::{
         row::Date,
         sink::{IssueScope, Order},
     },
-    store::{backlog::OldestRow, registry::HealthIssue},
+    registry::HealthIssue,
+    store::backlog::OldestRow,
 };
 
 /// Returns a sink that is served and has nothing to deliver.

@@ -21,10 +21,10 @@ use bson::{
 use super::{
     entity_fields::EntityFields,
     json,
-    lock::lock,
     payload::Payload,
     row::{Change, EventData, EventKind, NamedEvent, event_name_error},
 };
+use crate::util::lock::lock;
 
 /// The assumed size of decoded headers, as a multiple of their BSON.
 const DECODED_SIZE_FACTOR: usize = 16;

@@ -18,7 +18,7 @@
 //! delivery that could be made due, and a dead letter of it cannot be replayed.
 
 #[cfg(any(feature = "sql", all(test, feature = "sidecar")))]
-pub(crate) mod reference;
+pub(crate) mod apply;
 
 use std::{sync::Arc, time::Duration};
 

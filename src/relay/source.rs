@@ -5,7 +5,8 @@
 //! - [`keyed`] passes numbered rows to a key-ordered sink's worker, one per key at a time.
 //! - [`ordered`] delivers rows to an ordered sink directly, in commit order.
 
-pub(super) mod keyed;
+pub(super) mod commit_order;
+pub(crate) mod handover;
+pub(super) mod key_order;
 pub(super) mod listener;
-pub(super) mod ordered;
 pub(super) mod pump;

@@ -7,17 +7,18 @@ use std::{sync::Arc, time::Duration};
 use futures::future::join_all;
 use tokio::{sync::mpsc, time::Instant};
 
-use super::{
+use super::pipeline::{
     completer::Completion,
     driver::Driver,
     in_flight::Attempts,
     worker::{Job, SinkHandle, Worker},
 };
 use crate::{
-    model::{clock::LeaseDeadline, pause::Pause, row::Row},
-    relay::lease::Lease,
+    lease::Lease,
+    model::{pause::Pause, row::Row},
     routing::routes::Routes,
     store::DeliveryUpdate,
+    util::clock::LeaseDeadline,
 };
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);

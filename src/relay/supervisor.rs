@@ -10,7 +10,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{Dispatchers, ShutdownReport, Task};
-use crate::model::clock::sleep_until_opt;
+use crate::util::clock::sleep_until_opt;
 
 /// Time allowed for leaving the group, even if the shutdown timeout has already elapsed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use super::{
     routes::short_digest,
     template::Template,
 };
-use crate::{error::BoxError, model::panic::catch_panic};
+use crate::{error::BoxError, util::panic::catch_panic};
 
 /// The template of an event's full name.
 pub(crate) const EVENT_NAME: &str = "{namespace}.{name}.{label}";

@@ -10,10 +10,10 @@ use crate::{
     error::BoxError,
     model::{
         entity_fields::EntityFields,
-        panic::catch_panic,
         raw_event::RawEvent,
         row::{Change, EventData},
     },
+    util::panic::catch_panic,
 };
 
 pub(super) type ConditionFn =

@@ -13,12 +13,12 @@ use super::{
 use crate::{
     error::BoxError,
     model::{
-        clock::LeaseDeadline,
         entity_fields::EntityFields,
         payload::Payload,
         row::{Change, Date, Row},
         sink::ConsumerState,
     },
+    util::clock::LeaseDeadline,
 };
 
 /// An event rendered for one sink.

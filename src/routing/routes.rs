@@ -9,9 +9,7 @@ use crate::{
     error::{BoxError, Error, Result},
     model::{
         canonical,
-        clock::LeaseDeadline,
         entity_fields::EntityFields,
-        panic::catch_panic,
         payload::to_shared,
         raw_event::{RawEvent, to_raw},
         route::{NAMED_PREFIX, RouteId},
@@ -25,6 +23,7 @@ use crate::{
         message::{Message, MessageType},
     },
     telemetry::metrics::SinkMetrics,
+    util::{clock::LeaseDeadline, panic::catch_panic},
 };
 
 /// A component's routes, grouped by sink, with labels in declaration order.

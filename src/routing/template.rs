@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     error::{BoxError, Error},
-    model::panic::catch_panic,
+    util::panic::catch_panic,
 };
 
 type TemplateFn = dyn Fn(&Message) -> Result<Bson, BoxError> + Send + Sync;

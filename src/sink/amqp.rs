@@ -37,8 +37,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{BatchError, Limits, Outcome, Sink, options::SinkOptions};
 use crate::{
     error::Result,
-    model::{retry::RetryPolicy, settings::Settings, sink::HealthIssue},
+    model::{retry::RetryPolicy, sink::HealthIssue},
     routing::{encoding::Encoding, format::Format, message::Message, template::Template},
+    settings::Settings,
 };
 use addressing::Addressing;
 use connector::Connector;

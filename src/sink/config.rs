@@ -18,9 +18,9 @@ use crate::{
     model::{
         extended_json,
         issue::{Issue, IssueKind, Severity},
-        settings::{Settings, de, section::Section},
     },
     routing::{format::Format, message::Message, template::Template},
+    settings::{Settings, de, section::Section},
 };
 
 /// The kind of the default sink.

@@ -22,9 +22,10 @@ use super::{
     json::{self, encode_lines},
 };
 use crate::{
-    model::{file_lock::FileLock, lock::lock, sink::HealthIssue},
+    model::sink::HealthIssue,
     routing::{encoding::Encoding, format::Format, message::Message, template::Template},
     telemetry::log::LogThrottle,
+    util::{file_lock::FileLock, lock::lock},
 };
 
 const OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -6,7 +6,6 @@ use bson::doc;
 
 use crate::{
     model::{
-        clock::LeaseDeadline,
         raw_event::RawEvent,
         row::{Change, Row, RowId, Sequence},
         sink::ConsumerState,
@@ -16,6 +15,7 @@ use crate::{
         format::Address,
         message::{Message, MessageType},
     },
+    util::clock::LeaseDeadline,
 };
 
 /// Builds a message with a JSON body.

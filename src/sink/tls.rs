@@ -15,7 +15,7 @@ use rustls_platform_verifier::BuilderVerifierExt;
 
 use crate::{
     error::{Error, Result},
-    model::settings::layer::mask_path,
+    settings::layer::mask_path,
 };
 
 const EXPECTED_CERTS: &str = "expected a PEM file of certificates";

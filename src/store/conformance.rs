@@ -23,7 +23,6 @@ use test_support::{eventually, store_test};
 use super::{
     BATCH_SIZE, Fetched, FinishedRows, InitOptions, RowCursor, Store, StoreOptions, StoredId,
     backlog::RowFilter,
-    cursors::{Cursor, FeedOptions, OrderedFeed, Start},
     fetched_ref,
     inspect::{Filter, RowSummary, StateFilter},
 };
@@ -31,7 +30,6 @@ use crate::{
     error::Result,
     model::{
         backlog_limit::BacklogLimit,
-        clock::millis,
         lane::LANES,
         route::RouteId,
         row::{Date, RowId, RowRef, now_millis},
@@ -41,6 +39,8 @@ use crate::{
             SkipCause, Transition,
         },
     },
+    registry::cursors::{Cursor, FeedOptions, OrderedFeed, Start},
+    util::clock::millis,
 };
 use fixture::{Fixture, NewRow, keyed, row, scheduled};
 

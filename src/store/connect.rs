@@ -5,10 +5,13 @@ use std::{path::PathBuf, sync::Arc};
 #[cfg(feature = "mongodb")]
 use super::mongo;
 #[cfg(feature = "sql")]
-use super::sql::{
-    self, TableName,
-    connect::{Target, dialect},
-};
+use super::sql;
+#[cfg(feature = "sql")]
+use super::sql::TableName;
+#[cfg(feature = "sql")]
+use super::sql::connection::url::Target;
+#[cfg(feature = "sql")]
+use super::sql::connection::url::dialect;
 use super::{DatabaseRef, DdlOptions, copy_trigger::CopyTrigger, url_file};
 use crate::error::{Error, Result};
 
@@ -94,14 +97,16 @@ pub(crate) async fn connect(
 async fn open(url: &str, options: &ConnectOptions) -> Result<DatabaseRef, ConnectError> {
     #[cfg(feature = "sql")]
     if dialect(url).is_some() {
-        return Ok(Arc::new(sql::connect::open(url, options)?));
+        return Ok(Arc::new(sql::connection::url::open(url, options)?));
     }
     if options.schema.is_some() {
         let problem = "MongoDB has no schemas; unset `schema`";
         return Err(ConnectError::InvalidUrl(problem.into()));
     }
     #[cfg(feature = "mongodb")]
-    return Ok(Arc::new(mongo::connect::connect(url, options).await?));
+    return Ok(Arc::new(
+        mongo::connection::open::connect(url, options).await?,
+    ));
     #[cfg(not(feature = "mongodb"))]
     Err(ConnectError::InvalidUrl(NO_MONGODB.into()))
 }
@@ -126,7 +131,7 @@ pub(crate) fn validate_url(url: &str, schema: &mut Option<String>) -> Result<(),
         return Err(ConnectError::InvalidUrl(UNKNOWN_SCHEME.into()));
     }
     #[cfg(feature = "mongodb")]
-    return mongo::connect::validate_url(url);
+    return mongo::connection::open::validate_url(url);
     #[cfg(not(feature = "mongodb"))]
     Err(ConnectError::InvalidUrl(NO_MONGODB.into()))
 }
@@ -179,7 +184,7 @@ pub(crate) fn ddl(
 ) -> Result<Vec<String>> {
     #[cfg(feature = "sql")]
     if let Some(dialect) = dialect(url) {
-        return sql::ddl::statements(dialect, schema, names, options);
+        return sql::schema::ddl::statements(dialect, schema, names, options);
     }
     Err(no_ddl())
 }
@@ -198,7 +203,7 @@ pub(crate) fn copy_trigger_ddl(
     #[cfg(feature = "sql")]
     if let Some(dialect) = dialect(url) {
         schema.map_or(Ok(()), |name| TableName::check_schema(name, dialect))?;
-        let script = sql::copy_trigger::Script {
+        let script = sql::schema::copy_trigger::Script {
             dialect,
             schema,
             source: &trigger.source,
@@ -216,7 +221,7 @@ fn no_ddl() -> Error {
 /// Formats `error`, adding a remedy for common driver errors.
 pub(crate) fn describe_error(error: &Error) -> String {
     #[cfg(feature = "mongodb")]
-    if let Some(description) = mongo::connect::describe_error(error) {
+    if let Some(description) = mongo::connection::open::describe_error(error) {
         return description;
     }
     error.to_string()

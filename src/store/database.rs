@@ -5,21 +5,31 @@ use std::{sync::Arc, time::Duration};
 use async_trait::async_trait;
 
 #[cfg(feature = "sidecar")]
-use super::{
-    ConnectError, ConnectOptions, NameFilter,
-    check::{ServerReport, Wording},
-    copy_trigger::CopyTriggers,
-    cursors::Watermarks,
-    feed::{Collections, InsertFeed},
-};
-use super::{
-    StoreRef, change_stream::ChangeSource, discover::Contents, metadata::Metadata,
-    registry::RegistrySnapshot,
-};
+use super::ConnectError;
+#[cfg(feature = "sidecar")]
+use super::ConnectOptions;
+#[cfg(feature = "sidecar")]
+use super::check::ServerReport;
+#[cfg(feature = "sidecar")]
+use super::check::Wording;
+#[cfg(feature = "sidecar")]
+use super::copy_trigger::CopyTriggers;
+#[cfg(feature = "sidecar")]
+use super::feed::Collections;
+#[cfg(feature = "sidecar")]
+use super::feed::InsertFeed;
+use super::{StoreRef, change_stream::ChangeSource, documents::Metadata};
+#[cfg(feature = "sidecar")]
+use crate::registry::cursors::Watermarks;
+#[cfg(feature = "sidecar")]
+use crate::registry::discovery::NameFilter;
 use crate::{
     error::{Error, Result},
-    model::{file_lock::FileLock, issue::IssueKind, settings::Settings},
+    model::issue::IssueKind,
+    registry::{RegistrySnapshot, discovery::Contents},
     routing::naming::Naming,
+    settings::Settings,
+    util::file_lock::FileLock,
 };
 
 pub(crate) type DatabaseRef = Arc<dyn Database>;

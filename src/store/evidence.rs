@@ -30,7 +30,7 @@ pub(crate) struct Evidence {
 
 impl Evidence {
     /// `lists` holds the delivery state, and `time` is the row's `publishedAt`, or else `pending`.
-    pub(super) fn parse(lists: &RawDocument, is_published: bool, time: Option<Date>) -> Self {
+    pub(crate) fn parse(lists: &RawDocument, is_published: bool, time: Option<Date>) -> Self {
         let routes = |list| state::routes(lists, list);
         let first = lists.get_datetime(FINISHED_ELSEWHERE_AT).ok();
         Self {

@@ -13,7 +13,7 @@ pub(crate) enum Collections {
 
 /// Orders the inserts into one outbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Position(pub(super) u64);
+pub(crate) struct Position(pub(crate) u64);
 
 pub(crate) struct Insert {
     pub(crate) row: Fetched,

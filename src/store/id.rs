@@ -31,7 +31,7 @@ impl StoredId {
         values.map(Self::from_bson).collect()
     }
 
-    pub(super) fn from_bson(id: Bson) -> Self {
+    pub(crate) fn from_bson(id: Bson) -> Self {
         match id {
             Bson::String(text) => Self::Valid(RowId::Text(text)),
             Bson::ObjectId(id) => Self::Valid(RowId::ObjectId(id)),
@@ -44,7 +44,7 @@ impl StoredId {
         }
     }
 
-    pub(super) fn to_bson(&self) -> Bson {
+    pub(crate) fn to_bson(&self) -> Bson {
         match self {
             Self::Valid(id) => to_bson(id),
             Self::Opaque(bytes) => Bson::Binary(bson::Binary {
@@ -55,7 +55,7 @@ impl StoredId {
         }
     }
 
-    pub(super) fn into_valid(self) -> Option<RowId> {
+    pub(crate) fn into_valid(self) -> Option<RowId> {
         match self {
             Self::Valid(id) => Some(id),
             Self::Opaque(_) | Self::Unsupported(_) => None,
@@ -79,7 +79,7 @@ impl fmt::Display for StoredId {
     }
 }
 
-pub(super) fn to_bson(id: &RowId) -> Bson {
+pub(crate) fn to_bson(id: &RowId) -> Bson {
     match id {
         RowId::Uuid(uuid) => bson::Uuid::from_bytes(*uuid.as_bytes()).into(),
         RowId::ObjectId(id) => (*id).into(),

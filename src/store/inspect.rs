@@ -28,9 +28,8 @@ use crate::{
 };
 
 #[cfg(feature = "mongodb")]
-pub(super) use failures::MAX_LABELS;
-pub(super) use failures::group_by_cause;
-pub(crate) use failures::{FailureStats, merge_by_cause};
+pub(crate) use failures::MAX_LABELS;
+pub(crate) use failures::{FailureStats, group_by_cause, merge_by_cause};
 pub(super) use malformed::{Diagnosis, SAMPLE_ROWS, SCAN_TIMEOUT, state_problem};
 pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, ScanDepth, UnreadableReport};
 pub(crate) use merge::MergedStream;

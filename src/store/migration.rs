@@ -27,15 +27,15 @@ pub(crate) const MIGRATIONS: [Migration; 1] = [Migration {
     summary: "create the outbox and its manifest",
     #[cfg(feature = "sql")]
     scripts: [
-        include_str!("sql/migrations/001/postgres.sql"),
-        include_str!("sql/migrations/001/mysql.sql"),
-        include_str!("sql/migrations/001/sqlite.sql"),
+        include_str!("sql/schema/migrations/001/postgres.sql"),
+        include_str!("sql/schema/migrations/001/mysql.sql"),
+        include_str!("sql/schema/migrations/001/sqlite.sql"),
     ],
 }];
 
 /// A migration of a future release, which this one cannot follow.
 #[cfg(test)]
-pub(super) const FUTURE_MIGRATION: Migration = Migration {
+pub(crate) const FUTURE_MIGRATION: Migration = Migration {
     version: LATEST.version + 1,
     min_version: LATEST.version + 1,
     summary: "add a table",

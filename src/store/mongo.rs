@@ -1,40 +1,13 @@
 //! The MongoDB implementation of the storage interface.
 
-mod access;
-mod backfill;
-mod backlog;
-mod cancel;
-mod change_stream;
-pub(crate) mod codec;
-#[cfg(feature = "sidecar")]
-pub(super) mod connect;
-mod cursors;
+pub(crate) mod connection;
 mod database;
-mod discover;
-mod handle;
-mod hazards;
+mod documents;
+pub(crate) mod feed;
 #[cfg(feature = "sidecar")]
 mod inspect;
-pub(crate) mod keys;
-mod metadata;
-mod migrate;
-#[cfg(feature = "sidecar")]
-mod opaque;
-mod ordered_feed;
-mod pacing;
-mod pointers;
-#[cfg(feature = "sidecar")]
-mod rebuild;
-mod retention;
-mod rows;
-mod schema;
-mod schema_check;
-mod sequenced;
-pub(crate) mod server;
-mod sharding;
-pub(crate) mod update;
-#[cfg(feature = "sidecar")]
-mod watermark;
+pub(crate) mod rows;
+pub(crate) mod schema;
 
 use std::{
     collections::HashMap,
@@ -58,15 +31,17 @@ use tokio::sync::OnceCell;
 use super::{BATCH_SIZE, Fetched, Store, StoreOptions, StoredId, id};
 use crate::{
     error::{Error, Result, code},
-    model::{clock::millis, row::RowId},
+    model::row::RowId,
     telemetry::log::LogThrottle,
+    util::clock::millis,
 };
-use handle::Handle;
+use connection::handle::Handle;
 #[cfg(test)]
-use update::RowUpdate;
+use rows::update::RowUpdate;
+use rows::{backlog, codec, update};
 
 pub(crate) use database::MongoDatabase;
-pub use migrate::init;
+pub use schema::create::init;
 
 /// The client-side timeout of one request. The server ends a read once its connection is closed.
 /// For reads, `maxTimeMS` is unsuitable: it accumulates over the life of a cursor, and would abort

@@ -10,10 +10,7 @@ use super::{
     check::{Drift, Writers},
     migration,
 };
-use crate::{
-    error::Result,
-    model::{retention::Retention, settings::Settings},
-};
+use crate::{error::Result, model::retention::Retention, settings::Settings};
 
 /// Creates, migrates and verifies one outbox.
 #[async_trait]

@@ -1,4 +1,4 @@
-//! Outboxes in PostgreSQL, MySQL, MariaDB and SQLite. `sql/migrations/` has the tables.
+//! Outboxes in PostgreSQL, MySQL, MariaDB and SQLite. `sql/schema/migrations/` has the tables.
 //!
 //! A row's `delivery` column holds its whole delivery state, so any read of a row is consistent.
 //! `<table>_deliveries` only indexes that column, and has no entries for a row that every sink
@@ -9,55 +9,24 @@
 //!
 //! Queries write `state + 0` where the planner must not choose an index on `state`.
 
-mod backlog;
-#[cfg(feature = "sidecar")]
-pub(super) mod connect;
-mod connector;
-#[cfg(feature = "sidecar")]
-pub(super) mod copy_trigger;
-mod counters;
+pub(crate) mod connection;
 mod database;
-#[cfg(feature = "sidecar")]
-pub(super) mod ddl;
-mod deliveries;
 mod dialect;
-mod driver;
-mod duplicates;
-mod file;
-mod hazards;
-mod idle;
-mod indexes;
+mod documents;
+pub(crate) mod feed;
 #[cfg(feature = "sidecar")]
 mod inspect;
-mod metadata;
-mod numbering;
-mod ordered;
-mod pool;
-#[cfg(feature = "sidecar")]
-mod publication;
-#[cfg(feature = "sidecar")]
-mod rebuild;
-mod renamed;
-mod renewals;
-mod row;
-mod scan;
-mod schema;
-mod session;
-mod settings;
+pub(crate) mod rows;
+pub(crate) mod schema;
 mod table;
-mod tail;
 mod text;
-mod update;
-mod writer;
-#[cfg(feature = "sidecar")]
-mod writers;
 
+pub(crate) use connection::driver::Driver;
 pub(crate) use database::SqlDatabase;
 pub(crate) use dialect::Dialect;
-pub(crate) use driver::Driver;
+pub(crate) use rows::writer::{Inserted, NewPayload, NewRow, Writer};
 pub(crate) use schema::TableName;
-pub(crate) use writer::{Inserted, NewPayload, NewRow, Writer};
 
 use super::{BATCH_SIZE, StoreOptions};
-use driver::{NO_PARAMS, Params, Record, list};
+use connection::driver::{NO_PARAMS, Params, Record, list};
 use table::Table;

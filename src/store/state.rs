@@ -84,7 +84,7 @@ pub(super) fn discarded(raw: &RawDocument, sink: &str) -> Vec<RouteId> {
 }
 
 /// Returns the routes that have an entry in `list`.
-pub(super) fn routes<'a>(
+pub(crate) fn routes<'a>(
     raw: &'a RawDocument,
     list: &str,
 ) -> impl Iterator<Item = RouteId> + use<'a> {
@@ -148,7 +148,7 @@ pub(super) fn parse_reopened(raw: &RawDocument) -> Vec<(RouteId, u32)> {
 }
 
 /// Reads a number of any type, because other writers choose their own.
-pub(super) fn get_i64(raw: &RawDocument, field: &str) -> Option<i64> {
+pub(crate) fn get_i64(raw: &RawDocument, field: &str) -> Option<i64> {
     match raw.get(field).ok()?? {
         RawBsonRef::Int32(number) => Some(number.into()),
         RawBsonRef::Int64(number) => Some(number),

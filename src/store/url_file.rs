@@ -12,7 +12,7 @@ use std::{
 use tokio::time::{Instant, sleep};
 
 use super::{ConnectError, ConnectOptions, Database, validate_url};
-use crate::{model::settings::layer::read_secret, telemetry::log::LogThrottle};
+use crate::{settings::layer::read_secret, telemetry::log::LogThrottle};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Returns `None` unless `path` is a regular file with content. A pipe can be read only once.
-pub(super) fn read(path: &Path) -> Option<String> {
+pub(crate) fn read(path: &Path) -> Option<String> {
     let content = path.is_file().then(|| read_secret(path).ok())??;
     Some(content.trim().to_owned())
 }

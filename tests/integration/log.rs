@@ -32,7 +32,7 @@ impl LogCapture {
     pub fn crate_lines(&self, needle: &str) -> Vec<String> {
         self.filter(|line| {
             line.contains(" toa_outbox")
-                && !line.contains(" toa_outbox::relay::lease")
+                && !line.contains(" toa_outbox::lease")
                 && !line.contains("sink is active")
                 && line.contains(needle)
         })

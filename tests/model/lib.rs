@@ -12,10 +12,14 @@
     reason = "the rest of the library uses these items"
 )]
 mod library {
-    mod membership;
+    pub mod lease {
+        pub mod protocol;
+    }
     pub mod model {
-        pub mod clock;
         pub mod lane;
     }
+    pub mod util {
+        pub mod clock;
+    }
 }
-use library::model;
+use library::{model, util};

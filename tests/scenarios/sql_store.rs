@@ -188,11 +188,11 @@ impl SqlStore {
     pub async fn create_groups(&self, sinks: Vec<&str>) {
         let (schema, on_conflict) = match self.database.engine {
             Engine::Postgres => (
-                include_str!("../../src/store/sql/migrations/001/postgres.sql"),
+                include_str!("../../src/store/sql/schema/migrations/001/postgres.sql"),
                 "ON CONFLICT DO NOTHING",
             ),
             Engine::MySql | Engine::MariaDb => (
-                include_str!("../../src/store/sql/migrations/001/mysql.sql"),
+                include_str!("../../src/store/sql/schema/migrations/001/mysql.sql"),
                 "ON DUPLICATE KEY UPDATE kind = kind",
             ),
             // The only relay gets its lanes at once.

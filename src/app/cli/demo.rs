@@ -25,7 +25,8 @@ use super::{
 };
 use crate::{
     app::config::{Config, Token},
-    model::{retry::RetryPolicy, settings::layer::Layer},
+    model::retry::RetryPolicy,
+    settings::layer::Layer,
 };
 use incident::Incident;
 use shop::Shop;
@@ -133,7 +134,10 @@ fn configure(database: &Path, url: &str, token: &str, options: &Options) -> Resu
         ("listen", options.listen.as_deref().unwrap_or("0").into()),
         ("interval", "1s".into()),
         // The relay would log each dead letter as an error.
-        ("log_level", "error,toa_outbox::relay::worker=off".into()),
+        (
+            "log_level",
+            "error,toa_outbox::relay::pipeline::worker=off".into(),
+        ),
     ] {
         flags.insert(key, value, &format!("--{key}"), "command line");
     }

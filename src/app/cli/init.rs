@@ -17,16 +17,18 @@ use crate::{
     app::config::Config,
     error::Error,
     model::retention::Retention,
+    registry::{Author, Registry, RegistrySnapshot, renamed::RenamedOutbox},
     routing::{
         component::{Component, Origin},
         naming::{DEFAULT_OUTBOX, is_valid_name},
     },
+    store,
     store::{
-        self, DatabaseRef, DdlOptions, InitOptions, RenamedOutbox, StoreOptions,
+        DatabaseRef, DdlOptions, InitOptions, StoreOptions,
         check::DriftKind,
         copy_trigger::{CopyTrigger, CopyTriggers},
-        migration::{self, LATEST, MIGRATIONS, Migration},
-        registry::{Author, Registry, RegistrySnapshot},
+        migration,
+        migration::{LATEST, MIGRATIONS, Migration},
     },
 };
 

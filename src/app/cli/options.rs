@@ -10,8 +10,9 @@ use super::config::format_plain;
 use crate::{
     app::config::{Config, sinks::validate_files},
     error::Error,
-    model::settings::{env::accepted_keys, layer::Layer},
-    store::{self, ConnectError, ConnectOptions, DatabaseRef, Purpose},
+    settings::{env::accepted_keys, layer::Layer},
+    store,
+    store::{ConnectError, ConnectOptions, DatabaseRef, Purpose},
 };
 
 const CONNECTION: &str = "Connection options";
@@ -255,7 +256,7 @@ fn missing(variable: &str, remedy: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::settings::env::KEYS;
+    use crate::settings::env::KEYS;
 
     const BEGIN: &str = "cargo test --lib documentation -->\n";
     const END: &str = "<!-- end -->";
@@ -267,7 +268,7 @@ mod tests {
             let name = KEYS.into_iter().find(|key| argument.get_id() == key)?;
             let help = argument.get_help()?.to_string().replace('|', "\\|");
             let (description, _) = help.rsplit_once(" [")?;
-            let variable = crate::model::settings::env::var_name(name);
+            let variable = crate::settings::env::var_name(name);
             Some(format!("| `{name}` | `{variable}` | {description} |\n"))
         };
         let rows: String = command.get_arguments().filter_map(row).collect();

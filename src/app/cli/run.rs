@@ -27,12 +27,13 @@ use crate::{
     app::{
         config::Config,
         console::Console,
-        health::{self, Health, ping_loop},
+        health,
+        health::{Health, ping_loop},
         privacy::Privacy,
         sidecar::{Connections, Sidecar, outlast_outage},
     },
     error::Error,
-    relay::worker::{Worker, Workers},
+    relay::pipeline::worker::{Worker, Workers},
     store::{Purpose, url_kind},
     telemetry::metrics::prometheus,
 };

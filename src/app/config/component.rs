@@ -8,15 +8,13 @@ use serde_json::{Value, json};
 use super::process::entity_fields;
 use crate::{
     error::{Error, Result},
-    model::{
-        entity_fields::EntityFields,
-        settings::{Settings, section::Section},
-    },
+    model::entity_fields::EntityFields,
     routing::{
         cel,
         component::{Component, Origin},
         label::Label,
     },
+    settings::{Settings, section::Section},
 };
 
 /// The declaration of a component, for the `config` command.

@@ -10,7 +10,7 @@ use toml::{
 
 use crate::{
     error::{Error, Result},
-    model::settings::{
+    settings::{
         env::accepted_keys,
         layer::{Layer, Origin, join, unknown_name},
     },
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
     use crate::{
         app::config::{ProcessConfig, Tables, component, sinks},
-        model::settings::{Settings, de, section::Section},
+        settings::{Settings, de, section::Section},
         sink::config::KINDS,
     };
 

@@ -7,10 +7,8 @@ use serde::{Deserialize, Deserializer};
 
 use crate::{
     error::Result,
-    model::{
-        entity_fields::EntityFields,
-        settings::{de::parse, layer::Layer},
-    },
+    model::entity_fields::EntityFields,
+    settings::{de::parse, layer::Layer},
 };
 
 /// Minimum length of a console token, to resist guessing.

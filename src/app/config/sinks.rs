@@ -13,15 +13,15 @@ use crate::{
     model::{
         rate_limit::{MAX_WINDOW, RateLimit},
         retry::RetryPolicy,
-        settings::{
-            Settings,
-            de::{self, variant},
-            layer::{Layer, unknown_name},
-            section::Section,
-        },
         sink::{AMQP, Order},
     },
     routing::{cel::Expression, component::Component},
+    settings::{
+        Settings, de,
+        de::variant,
+        layer::{Layer, unknown_name},
+        section::Section,
+    },
     sink::{
         config::{Context, DEFAULT_KIND, KINDS, Kind, OPTIONAL_KINDS},
         name_error,

@@ -39,12 +39,13 @@ use crate::{
         sinks::{pause, resume},
     },
     health::sink::MAX_COUNT,
-    model::{lock::lock, retry::APPROVAL_THRESHOLD, route::RouteId},
+    model::{retry::APPROVAL_THRESHOLD, route::RouteId},
+    registry::Registry,
     store::{
         audit_log::{AuditEntry, AuditResult},
         inspect::{Filter, StateFilter},
-        registry::Registry,
     },
+    util::lock::lock,
 };
 
 /// How long a request waits for its action, so that quick actions appear as already finished.

@@ -34,7 +34,7 @@ use super::{
     form::{Fields, url},
     view::{HttpError, layout},
 };
-use crate::{app::config::Token, model::lock::lock};
+use crate::{app::config::Token, util::lock::lock};
 use logins::{LIFETIME, Login, Logins};
 use secret::Secret;
 use throttle::{Throttle, WINDOW};

@@ -31,7 +31,7 @@ use crate::{
         tail::{CommittedRow, RowTail},
     },
     error::Result,
-    model::lock::lock,
+    util::lock::lock,
 };
 
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);

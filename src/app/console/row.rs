@@ -11,15 +11,17 @@ use super::{
     rows::row_key,
     view::{View, badge, empty_state, format_attempts, relative_time, table},
 };
-use crate::admin::{
-    AdminError,
-    diff::FieldChange,
-    format_secs, invalid_arg,
-    rows::{
-        Delivery, DeliveryState, Rendered, RowDetails, WAITING_FOR_KEY, body_json, row_details,
+use crate::{
+    admin::{
+        AdminError,
+        diff::FieldChange,
+        format_secs, invalid_arg,
+        rows::{
+            Delivery, DeliveryState, Rendered, RowDetails, WAITING_FOR_KEY, body_json, row_details,
+        },
     },
+    model::transition::SkipCause,
 };
-use crate::model::transition::SkipCause;
 
 /// The rows that match an id. There is usually one.
 pub(super) struct Row {

@@ -3,7 +3,7 @@ use tokio::sync::watch;
 use super::*;
 use crate::{
     BatchError, Message, Outcome, Settings, Sink, SinkOptions, model::sink::HealthIssue,
-    relay::worker::Workers, telemetry::metrics::prometheus::recorder,
+    relay::pipeline::worker::Workers, telemetry::metrics::prometheus::recorder,
 };
 
 /// A sink whose readiness and health issue the test sets.

@@ -16,18 +16,19 @@ use crate::{
     },
     error::{BoxError, Error, Result},
     model::sink::Order,
-    relay::{operations::Operations, registry::startup::Activation, stats::StatsWriter},
+    operations::Operations,
+    relay::{attach::registration::Activation, pipeline::stats::StatsWriter},
     routing::{message::Message, routes::Routes},
     sink::BatchError,
     store::{
         DatabaseRef, StoreOptions, StoreRef,
-        mongo::{MongoDatabase, MongoStore, keys::KeyCounters},
+        mongo::{MongoDatabase, MongoStore, rows::keys::KeyCounters},
     },
 };
 
 /// Passes the opened outbox to `consume_once` handlers. Weak, because the outbox owns them.
 #[derive(Default)]
-pub(in crate::client) struct HandlerContext(watch::Sender<Option<(Weak<Inner>, Inbox)>>);
+pub(crate) struct HandlerContext(watch::Sender<Option<(Weak<Inner>, Inbox)>>);
 
 impl Builder<Database> {
     /// Adds a handler like [`consume`](Self::consume) whose database writes take effect only once.

@@ -17,10 +17,14 @@ use crate::{
         dedup::{InboxMessage, dedup_key},
     },
     error::{BoxError, Error, Result},
-    model::{lock::lock, settings::MIN_CONNECTIONS},
     routing::message::Message,
+    settings::MIN_CONNECTIONS,
     sink::BatchError,
-    store::sql::{self, Inserted, TableName, Writer},
+    store::{
+        sql,
+        sql::{Inserted, TableName, Writer},
+    },
+    util::lock::lock,
 };
 
 const DEFAULT_TABLE: &str = "inbox";

@@ -20,16 +20,18 @@ use tokio::{
     time::Instant,
 };
 
-use super::super::{Dispatchers, dispatcher::Dispatcher, in_flight::Source, operations::Operation};
+use super::super::Dispatchers;
 use crate::{
     error::Result,
-    model::lock::lock,
-    relay::lease::{Lanes, leased_routes},
+    lease::{Lanes, leased_routes},
+    operations::Operation,
+    relay::pipeline::{dispatcher::Dispatcher, in_flight::Source},
     store::{
         change_stream::{ChangeSource, InsertEvent, has_passed},
         feed::Collections,
     },
-    telemetry::metrics::{self, Counter},
+    telemetry::{metrics, metrics::Counter},
+    util::lock::lock,
 };
 
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
@@ -170,7 +172,7 @@ impl Drop for ListenGuard {
 
 /// The listener's position, which lets pumps skip rows that the stream will yield soon.
 #[derive(Default)]
-pub(in crate::relay) struct StreamProgress(Mutex<ProgressState>);
+pub(crate) struct StreamProgress(Mutex<ProgressState>);
 
 #[derive(Default)]
 struct ProgressState {

@@ -15,21 +15,19 @@ use tokio::{
     time::{Instant, sleep_until, timeout, timeout_at},
 };
 
-use super::super::{
-    dispatcher::{Dispatcher, routes_to},
-    in_flight::Source,
-    operations::Operation,
-    worker::{SinkHandle, Worker},
-};
 use crate::{
     error::Result,
-    model::{
-        clock::{next_tick, sleep_until_opt, ticker},
-        row::RowRef,
+    lease::{Lanes, leased_routes},
+    model::row::RowRef,
+    operations::Operation,
+    relay::pipeline::{
+        dispatcher::{Dispatcher, routes_to},
+        in_flight::Source,
+        worker::{SinkHandle, Worker},
     },
-    relay::lease::{Lanes, leased_routes},
     routing::routes::RouteSet,
     store::{RemainingRoutes, RowCursor},
+    util::clock::{next_tick, sleep_until_opt, ticker},
 };
 
 /// Limits an instance with many outboxes to 100 fast polls per second.
@@ -45,30 +43,30 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// therefore take turns to hold batches above this size, one at a time per sink.
 const LARGE_BATCH_BYTES: usize = 1 << 20;
 
-pub(in crate::relay) struct Pump {
-    pub(in crate::relay) dispatcher: Arc<Dispatcher>,
+pub(crate) struct Pump {
+    pub(crate) dispatcher: Arc<Dispatcher>,
     /// The sink whose partially delivered or failed rows to poll. `None` polls new rows.
-    pub(in crate::relay) sink: Option<Arc<str>>,
-    pub(in crate::relay) operation: Operation,
-    pub(in crate::relay) batch_size: u32,
+    pub(crate) sink: Option<Arc<str>>,
+    pub(crate) operation: Operation,
+    pub(crate) batch_size: u32,
     /// The lane at which the last poll was interrupted. Resuming there prevents starvation.
-    pub(in crate::relay) start_lane: u8,
+    pub(crate) start_lane: u8,
     /// Whether the last poll stopped early, failed or was cancelled. The next one must be full.
-    pub(in crate::relay) is_interrupted: bool,
+    pub(crate) is_interrupted: bool,
     /// At most one update that routes scheduled rows.
-    pub(in crate::relay) routing: Mutex<JoinSet<Result<()>>>,
+    pub(crate) routing: Mutex<JoinSet<Result<()>>>,
 }
 
 /// The bounds of the delay between fast polls.
 #[derive(Clone, Copy)]
-pub(in crate::relay) struct PollRange {
-    pub(in crate::relay) min: Duration,
-    pub(in crate::relay) max: Duration,
+pub(crate) struct PollRange {
+    pub(crate) min: Duration,
+    pub(crate) max: Duration,
 }
 
 impl PollRange {
     /// Returns the range for each of an instance's `outboxes`.
-    pub(in crate::relay) fn shared_by(self, outboxes: usize) -> Self {
+    pub(crate) fn shared_by(self, outboxes: usize) -> Self {
         let floor = MIN_DELAY_PER_OUTBOX * u32::try_from(outboxes).unwrap_or(u32::MAX);
         Self {
             min: self.min.max(floor),
@@ -84,7 +82,7 @@ enum PollKind {
 }
 
 /// Polls every interval, and earlier when woken, until cancelled. Polls never overlap.
-pub(in crate::relay) async fn run(pump: Arc<Mutex<Pump>>) {
+pub(crate) async fn run(pump: Arc<Mutex<Pump>>) {
     let (dispatcher, workers, reads_new_rows): (_, Vec<Arc<Worker>>, _) = {
         let pump = pump.lock().await;
         pump.operation.expect_within(pump.dispatcher.interval);
@@ -191,7 +189,7 @@ impl Pump {
     }
 
     /// Dispatches every due row in the owned lanes and returns the number of rows.
-    pub(in crate::relay) async fn run_once(&mut self) -> Result<u64> {
+    pub(crate) async fn run_once(&mut self) -> Result<u64> {
         self.try_poll(PollKind::Full).await
     }
 

@@ -17,14 +17,9 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
-    model::{
-        extended_json,
-        settings::{
-            Settings, de, env::key_for_var, layer::read_secret, mask_uris, section::Section,
-        },
-        sink::AMQP,
-    },
+    model::{extended_json, sink::AMQP},
     routing::{encoding::Encoding, format::Format, message::Message, template::Template},
+    settings::{Settings, de, env::key_for_var, layer::read_secret, mask_uris, section::Section},
     sink::{
         DynSink,
         config::{Check, Context, Finding, Headers, NodeStatus, Table, Target, template},

@@ -20,18 +20,16 @@ use tracing::Dispatch;
 use super::tls::{self, Certificates};
 use crate::{
     error::{Error, Result},
-    model::{
-        lock::lock,
-        settings::{
-            Settings,
-            query::{
-                Query,
-                Rule::{Apply, Ignore, Number, Refuse},
-                Rules,
-            },
+    settings::{
+        Settings,
+        query::{
+            Query,
+            Rule::{Apply, Ignore, Number, Refuse},
+            Rules,
         },
     },
     sink::connect::connect_any,
+    util::lock::lock,
 };
 
 /// Covers DNS, TCP, TLS and the AMQP handshake together.

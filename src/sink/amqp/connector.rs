@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::{Shared, connection::Node, session::Session};
-use crate::{error::Result, model::settings::Settings, telemetry::log::LogThrottle};
+use crate::{error::Result, settings::Settings, telemetry::log::LogThrottle};
 
 /// Minimum time between connections, to avoid a tight reconnect loop.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);

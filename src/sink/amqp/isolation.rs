@@ -12,7 +12,7 @@ use std::{
 };
 
 use super::{connection::Node, session::Session};
-use crate::model::lock::lock;
+use crate::util::lock::lock;
 
 /// How long an exchange stays isolated after an error, and an unused connection stays open.
 /// Outlasts the driver's longest deferral, so an exchange that keeps failing stays isolated.

@@ -16,7 +16,8 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::{issue::IssueKind, settings::Settings},
+    model::issue::IssueKind,
+    settings::Settings,
     sink::config::{Check, Finding, NodeState, NodeStatus},
 };
 

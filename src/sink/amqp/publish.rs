@@ -31,9 +31,10 @@ use super::{
     session::Session,
 };
 use crate::{
-    model::{lock::lock, sink::ConsumerState},
+    model::sink::ConsumerState,
     routing::message::Message,
     sink::{BatchError, Outcome},
+    util::lock::lock,
 };
 
 const CONFIRM_TIMED_OUT: &str = "publisher confirm timed out";

@@ -10,7 +10,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 
 use super::connection::{BrokerConnection, Node};
-use crate::model::lock::lock;
+use crate::util::lock::lock;
 
 /// How long a graceful close waits for the batches in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use rustls::{AlertDescription as Alert, CertificateError, ClientConfig};
 use super::connection::ConnectFailure;
 use crate::{
     error::Result,
-    model::settings::Settings,
+    settings::Settings,
     sink::tls::{PemFile, config_builder},
 };
 

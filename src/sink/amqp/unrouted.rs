@@ -8,12 +8,10 @@ use std::{
 
 use super::ExchangeType;
 use crate::{
-    model::{
-        lock::lock,
-        sink::{HealthIssue, IssueScope},
-    },
+    model::sink::{HealthIssue, IssueScope},
     sink::Outcome,
     telemetry::{log::LogThrottle, metrics},
+    util::lock::lock,
 };
 
 /// How long an exchange that routes by key or header is reported at least. Delivering one message

@@ -14,8 +14,9 @@ use serde_json::{Value, json};
 use super::{JsonLines, directory};
 use crate::{
     error::Result,
-    model::{issue::IssueKind, settings::de},
+    model::issue::IssueKind,
     routing::{encoding::Encoding, format::Format},
+    settings::de,
     sink::{
         DynSink,
         config::{Check, Context, Finding, Headers, Table, Target},

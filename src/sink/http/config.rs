@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use super::{Http, HttpBuilder};
 use crate::{
     error::Result,
-    model::settings::de,
     routing::{encoding::Encoding, format::Format},
+    settings::de,
     sink::{
         DynSink,
         config::{Context, Headers, Table, Target},

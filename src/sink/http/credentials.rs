@@ -20,11 +20,9 @@ use rustls::{ClientConfig, RootCertStore};
 use super::{ORIGIN, headers::is_reserved, invalid_setting, signature::parse_secret};
 use crate::{
     error::{Error, Result},
-    model::{
-        lock::lock,
-        settings::layer::{mask_path, read_secret},
-    },
+    settings::layer::{mask_path, read_secret},
     sink::tls::{PemFile, config_builder, provider_builder},
+    util::lock::lock,
 };
 
 const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

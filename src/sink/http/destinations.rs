@@ -13,9 +13,9 @@ use std::{
 
 use super::templates::Templates;
 use crate::{
-    model::lock::lock,
     routing::{message::Message, routes::short_digest, template::Template},
     sink::{BatchError, Outcome},
+    util::lock::lock,
 };
 
 /// The destination of the messages whose URL is not isolated.

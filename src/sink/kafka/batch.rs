@@ -11,9 +11,9 @@ use tokio::time::timeout;
 
 use super::{Kafka, is_plain, producer::Producer, round::RoundLimits};
 use crate::{
-    model::lock::lock,
     routing::message::Message,
     sink::{BatchError, Outcome, broker},
+    util::lock::lock,
 };
 
 /// How much longer than its timeout librdkafka may take to report a message.

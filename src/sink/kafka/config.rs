@@ -20,8 +20,8 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::settings::{de, layer::join, section::Section},
     routing::{encoding::Encoding, format::Format, message::Message},
+    settings::{de, layer::join, section::Section},
     sink::{
         DynSink, broker,
         config::{Check, Context, Finding, Headers, NodeStatus, Table, Target, template},

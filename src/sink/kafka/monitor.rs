@@ -15,9 +15,7 @@ use serde::Deserialize;
 use tokio::sync::watch;
 
 use crate::{
-    error::Error,
-    model::{lock::lock, sink::HealthIssue},
-    telemetry::log::LogThrottle,
+    error::Error, model::sink::HealthIssue, telemetry::log::LogThrottle, util::lock::lock,
 };
 
 /// How long an outage lasts before it is reported, and before the messages in flight are given up.

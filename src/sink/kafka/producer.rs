@@ -32,7 +32,7 @@ use super::{
     properties::{ClientSettings, Properties, create},
     round::{RoundLimits, TopicLocks},
 };
-use crate::{error::Result, model::lock::lock};
+use crate::{error::Result, util::lock::lock};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -17,7 +17,7 @@ use rdkafka::{
 use super::{KafkaCompression, ORIGIN, SaslMechanism, invalid_setting, is_plain};
 use crate::{
     error::{Error, Result},
-    model::settings::layer::{mask_path, read_secret},
+    settings::layer::{mask_path, read_secret},
 };
 
 pub(super) type Properties = BTreeMap<String, String>;

@@ -11,7 +11,7 @@ use super::{
     batch::{Record, is_refusal},
     producer::Report,
 };
-use crate::model::lock::lock;
+use crate::util::lock::lock;
 
 /// More rounds than a topic ever has at once.
 const ALL_PERMITS: u32 = 1 << 24;

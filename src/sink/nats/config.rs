@@ -17,8 +17,8 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::settings::de,
     routing::{encoding::Encoding, format::Format},
+    settings::de,
     sink::{
         DynSink,
         config::{Check, Context, Finding, Headers, NodeStatus, Table, Target, template},

@@ -29,7 +29,7 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::servers::Server;
-use crate::model::lock::lock;
+use crate::util::lock::lock;
 
 /// Applies to each IP address of a server.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

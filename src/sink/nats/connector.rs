@@ -12,10 +12,7 @@ use tokio::{
 };
 
 use super::{connection::Connection, servers::Servers};
-use crate::{
-    model::{lock::lock, sink::HealthIssue},
-    telemetry::log::LogThrottle,
-};
+use crate::{model::sink::HealthIssue, telemetry::log::LogThrottle, util::lock::lock};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);

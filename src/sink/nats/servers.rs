@@ -9,7 +9,7 @@ use rustls::ClientConfig;
 use super::{ORIGIN, invalid_setting};
 use crate::{
     error::{Error, Result},
-    model::settings::layer::{mask_path, read_secret},
+    settings::layer::{mask_path, read_secret},
     sink::tls::{PemFile, config_builder},
 };
 

@@ -3,8 +3,8 @@
 use super::*;
 use crate::{
     Component,
+    registry::cursors::{Phase, StoredRow},
     routing::routes::Routes,
-    store::cursors::{Phase, StoredRow},
 };
 
 fn row_id(id: &str) -> RowRef {

@@ -4,11 +4,13 @@ use bson::oid::ObjectId;
 
 use super::*;
 use crate::{
-    membership::{Epoch, GroupState, Member, Request, Response, Routes},
+    lease::{
+        group::codec,
+        protocol::{Epoch, GroupState, Member, Request, Response, Routes},
+    },
     model::stats::{Counts, minute_of},
     store::{
         audit_log::{AuditEntry, AuditLog, AuditResult},
-        members::codec,
         stats::SinkMinute,
     },
 };

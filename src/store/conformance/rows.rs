@@ -2,11 +2,12 @@
 
 use super::*;
 use crate::{
-    model::{retention::Retention, settings::Settings},
+    model::retention::Retention,
+    registry::discovery::Contents,
+    settings::Settings,
     store::{
         RelayRole, RemainingRoutes,
         check::DriftKind,
-        discover::Contents,
         feed::{Collections, Insert, InsertFeed},
     },
 };

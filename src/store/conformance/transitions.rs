@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     model::{
         row::{EventKind, Row},
-        transition::{DeadDelivery, PendingDelivery, UpdateGroup, reference::RowState},
+        transition::{DeadDelivery, PendingDelivery, UpdateGroup, apply::RowState},
     },
     store::RemainingRoutes,
 };

@@ -69,7 +69,7 @@ pub(super) fn sort_key(cause: &str) -> (&str, bool) {
 }
 
 /// Returns the text that all errors with this cause start with, or `None` if it has only one error.
-pub(in crate::store) fn literal_prefix(cause: &str) -> Option<&str> {
+pub(crate) fn literal_prefix(cause: &str) -> Option<&str> {
     Some(cause.split_once([WILDCARD, ELLIPSIS])?.0)
 }
 

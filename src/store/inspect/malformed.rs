@@ -72,7 +72,7 @@ impl UnreadableReport {
         classes.into_iter().flat_map(|class| &mut class.examples)
     }
 
-    pub(in crate::store) fn add(&mut self, diagnosis: Diagnosis) {
+    pub(crate) fn add(&mut self, diagnosis: Diagnosis) {
         let class = match diagnosis.defect {
             Defect::Invalid => &mut self.malformed,
             Defect::Altered => &mut self.altered,
@@ -83,15 +83,15 @@ impl UnreadableReport {
 }
 
 /// Why a row cannot be delivered.
-pub(in crate::store) struct Diagnosis {
+pub(crate) struct Diagnosis {
     defect: Defect,
-    pub(in crate::store) message: String,
+    pub(crate) message: String,
 }
 
 impl Diagnosis {
     /// Returns `None` if the row `id` can be delivered. `problem` is one that decoding does not
     /// find, and takes precedence.
-    pub(in crate::store) fn new(id: &str, problem: Option<&str>, row: &Fetched) -> Option<Self> {
+    pub(crate) fn new(id: &str, problem: Option<&str>, row: &Fetched) -> Option<Self> {
         let malformed = row.as_ref().err();
         let problem = problem.or(malformed.map(|it| it.problem.as_str()))?;
         Some(Self {
@@ -102,7 +102,7 @@ impl Diagnosis {
 }
 
 /// Returns what hides a row from polling, if its [delivery state](state) does.
-pub(in crate::store) fn state_problem(
+pub(crate) fn state_problem(
     is_published: bool,
     has_published_at: bool,
     delivery: &RawDocument,

@@ -113,10 +113,10 @@ pub(crate) struct RowMatch {
     #[serde(skip)]
     pub(crate) is_toa_managed: bool,
     #[serde(skip)]
-    pub(in crate::store) kind: EventKind,
+    pub(crate) kind: EventKind,
     /// Whether a registered route carries the event. Set by [`with_routes`](Self::with_routes).
     #[serde(skip)]
-    pub(in crate::store) has_sink: bool,
+    pub(crate) has_sink: bool,
 }
 
 /// How a finished row is shown.
@@ -132,7 +132,7 @@ pub(crate) enum FinalState {
 impl RowMatch {
     /// Shows the row as skipped on those of `routes` that never had it. They are as for
     /// [`Inspector::query`](super::Inspector::query).
-    pub(in crate::store) fn with_routes(mut self, routes: &[(RouteId, Date)]) -> Self {
+    pub(crate) fn with_routes(mut self, routes: &[(RouteId, Date)]) -> Self {
         let carriers = Vec::from_iter(routes.iter().filter(|it| self.is_carried_by(&it.0)));
         self.has_sink = !carriers.is_empty();
         for (route, since) in carriers.iter().copied() {

@@ -7,28 +7,40 @@ use bson::doc;
 use tokio::sync::OnceCell;
 
 #[cfg(feature = "sidecar")]
-use super::watermark::{SinkWatermarks, Watermark};
+use super::feed::watermark::SinkWatermarks;
+#[cfg(feature = "sidecar")]
+use super::feed::watermark::Watermark;
 use super::{
-    Handle, MongoStore, access, change_stream::InsertStream, discover, server::Hello, sharding,
-};
-use crate::{
-    error::{Error, Result},
-    model::{issue::IssueKind, settings::Settings},
-    routing::naming::Naming,
-    store::{
-        Database, DatabaseRef, NewRows, RelayRole, StoreOptions, StoreRef, discover::Contents,
-        feed::Collections, registry::RegistrySnapshot,
-    },
+    Handle, MongoStore,
+    connection::server::Hello,
+    feed::change_stream::InsertStream,
+    schema::{access, catalog, sharding},
 };
 #[cfg(feature = "sidecar")]
+use crate::model::row::now_millis;
+#[cfg(feature = "sidecar")]
+use crate::registry::cursors::Watermarks;
+#[cfg(feature = "sidecar")]
+use crate::registry::discovery::NameFilter;
+#[cfg(feature = "sidecar")]
+use crate::store::ConnectError;
+#[cfg(feature = "sidecar")]
+use crate::store::ConnectOptions;
+#[cfg(feature = "sidecar")]
+use crate::store::check::ClockSkew;
+#[cfg(feature = "sidecar")]
+use crate::store::check::ServerReport;
+#[cfg(feature = "sidecar")]
+use crate::store::check::Wording;
+#[cfg(feature = "sidecar")]
+use crate::store::feed::InsertFeed;
 use crate::{
-    model::row::now_millis,
-    store::{
-        ConnectError, ConnectOptions, NameFilter,
-        check::{ClockSkew, ServerReport, Wording},
-        cursors::Watermarks,
-        feed::InsertFeed,
-    },
+    error::{Error, Result},
+    model::issue::IssueKind,
+    registry::{RegistrySnapshot, discovery::Contents},
+    routing::naming::Naming,
+    settings::Settings,
+    store::{Database, DatabaseRef, NewRows, RelayRole, StoreOptions, StoreRef, feed::Collections},
 };
 
 /// The time between polls for new rows behind `mongos`.
@@ -92,18 +104,18 @@ impl Database for MongoDatabase {
     }
 
     async fn outbox_names(&self) -> Result<Vec<String>> {
-        discover::outbox_names(&self.database()).await
+        catalog::outbox_names(&self.database()).await
     }
 
     async fn collection_ids(&self, names: &[&str]) -> Result<Vec<(String, String)>> {
-        discover::collection_ids(&self.database(), doc! { "name": { "$in": names } }).await
+        catalog::collection_ids(&self.database(), doc! { "name": { "$in": names } }).await
     }
 
     async fn former_names(&self, registry: &RegistrySnapshot) -> Result<Vec<(String, String)>> {
         let outboxes = registry.outboxes_by_id();
         let uuids = outboxes.keys().flat_map(bson::Uuid::parse_str);
         let filter = doc! { "info.uuid": { "$in": Vec::from_iter(uuids) } };
-        let ids = discover::collection_ids(&self.database(), filter).await?;
+        let ids = catalog::collection_ids(&self.database(), filter).await?;
         let with_former =
             |(name, id): (String, String)| Some((name, outboxes.get(&*id)?.to_string()));
         Ok(ids.into_iter().filter_map(with_former).collect())
@@ -194,7 +206,7 @@ impl Database for MongoDatabase {
 
     #[cfg(feature = "sidecar")]
     async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError> {
-        let other = super::connect::connect(url, options).await?;
+        let other = super::connection::open::connect(url, options).await?;
         if other.name() != self.name() {
             return Err(ConnectError::other_database());
         }
@@ -207,16 +219,16 @@ impl Database for MongoDatabase {
 
     #[cfg(feature = "sidecar")]
     async fn list_outboxes(&self, _: &NameFilter<'_>) -> Result<Vec<(String, bool)>> {
-        discover::list_outboxes(&self.database()).await
+        catalog::list_outboxes(&self.database()).await
     }
 
     async fn sample_contents(&self, name: &str) -> Result<Contents> {
-        discover::sample_contents(&self.database(), name).await
+        catalog::sample_contents(&self.database(), name).await
     }
 
     #[cfg(feature = "sidecar")]
     async fn other_databases(&self) -> Vec<String> {
-        discover::other_databases(&self.database()).await
+        catalog::other_databases(&self.database()).await
     }
 
     #[cfg(feature = "sidecar")]

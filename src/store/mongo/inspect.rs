@@ -14,7 +14,7 @@ use mongodb::{
     options::{FindOptions, ReadConcern},
 };
 
-use super::{MongoStore, fetch_all, opaque, timed, with_hint};
+use super::{MongoStore, fetch_all, rows::opaque, timed, with_hint};
 use crate::{
     error::Result,
     model::{extended_json, route::RouteId, row::Date},

@@ -1,5 +1,14 @@
 //! Polls and updates the rows of an outbox. The other operations have their own modules.
 
+pub(crate) mod backlog;
+pub(crate) mod cancel;
+pub(crate) mod codec;
+pub(crate) mod keys;
+#[cfg(feature = "sidecar")]
+pub(crate) mod opaque;
+pub(crate) mod sequenced;
+pub(crate) mod update;
+
 use std::{
     sync::{
         Arc,
@@ -16,16 +25,12 @@ use mongodb::{
     raw_batch_cursor::{RawBatch, RawBatchCursor},
 };
 
-#[cfg(feature = "sidecar")]
-use super::opaque;
 use super::{
     MongoStore,
-    change_stream::{self, InsertStream},
-    codec,
-    cursors::MongoCursor,
-    migrate, ref_projection, schema_check, server_now, timed,
-    update::{self, RowUpdate},
-    with_hint,
+    feed::{change_stream, change_stream::InsertStream, cursors::MongoCursor},
+    ref_projection,
+    schema::{create, drift},
+    server_now, timed, with_hint,
 };
 #[cfg(feature = "sidecar")]
 use crate::store::inspect::Inspector;
@@ -33,21 +38,22 @@ use crate::{
     error::Result,
     model::{
         lane::LANES,
-        lock::lock,
         route::RouteId,
         row::{RowRef, Sequence},
         sink::Order,
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
+    registry::cursors::CursorStore,
     store::{
         BATCH_SIZE, Fetched, RoutedRows, RowBatch, RowCursor, RowPredicate, Schema, Store,
         StoredId,
         backlog::{Backlog, RowFilter},
-        cursors::CursorStore,
         feed::{InsertFeed, Position},
         id::stored_refs,
     },
+    util::lock::lock,
 };
+use update::RowUpdate;
 
 const MORE_OPERATION: &str = "fetching more due rows";
 
@@ -105,7 +111,7 @@ impl Store for MongoStore {
             "lane": lane_filter(lanes),
             "$expr": { "$lte": ["$pending", until] },
         };
-        self.find(filter, migrate::DUE_INDEX, batch_size).await
+        self.find(filter, create::DUE_INDEX, batch_size).await
     }
 
     async fn find_due_for_sink(
@@ -129,13 +135,13 @@ impl Store for MongoStore {
             "lane": lane_filter(lanes),
             "deliveries": { "$elemMatch": delivery },
         };
-        self.find(filter, migrate::DELIVERIES_INDEX, batch_size)
+        self.find(filter, create::DELIVERIES_INDEX, batch_size)
             .await
     }
 
     async fn find_scheduled(&self, route: &RouteId) -> Result<Box<dyn RowCursor>> {
         let filter = update::is_scheduled_for(route);
-        self.find(filter, migrate::DUE_INDEX, BATCH_SIZE as u32)
+        self.find(filter, create::DUE_INDEX, BATCH_SIZE as u32)
             .await
     }
 
@@ -146,7 +152,7 @@ impl Store for MongoStore {
             RoutedRows::FinishedSince(since) => {
                 let since = bson::DateTime::from_millis(since);
                 let filter = doc! { "published": true, "publishedAt": { "$gte": since } };
-                (filter, migrate::TTL_INDEX)
+                (filter, create::TTL_INDEX)
             }
         };
         filter.insert("routed", fingerprint);
@@ -350,7 +356,7 @@ impl MongoStore {
     /// Remembers the name under which the definition of `index` exists, or reports it as missing.
     async fn find_index(&self, index: &str) {
         let existing = timed(&self.rows(), "listing indexes", self.indexes()).await;
-        if let Some(name) = schema_check::real_name(&existing.unwrap_or_default(), index) {
+        if let Some(name) = drift::real_name(&existing.unwrap_or_default(), index) {
             lock(&self.index_names).insert(index.to_owned(), name);
             return;
         }

@@ -1,19 +1,27 @@
 //! The entry points for an outbox's indexes, validator, shard key and privileges.
 
+pub(crate) mod access;
+pub(crate) mod catalog;
+pub(crate) mod create;
+pub(crate) mod drift;
+pub(crate) mod hazards;
+#[cfg(feature = "sidecar")]
+pub(crate) mod rebuild;
+pub(crate) mod retention;
+pub(crate) mod sharding;
+
 use async_trait::async_trait;
 
-use super::{
-    MongoStore,
-    access::{self, WriteKind},
-    keys::KeyCounters,
-};
+use super::{MongoStore, rows::keys::KeyCounters};
 #[cfg(feature = "sidecar")]
 use crate::store::{InitOptions, check::Drift};
 use crate::{
     error::Result,
-    model::{retention::Retention, settings::Settings},
+    model::retention::Retention,
+    settings::Settings,
     store::{FinishedRows, Hazard, RelayRole, Schema, Store},
 };
+use access::WriteKind;
 
 #[async_trait]
 impl Schema for MongoStore {

@@ -12,31 +12,44 @@ use tokio::{sync::Mutex, time::Instant};
 
 use super::{
     Dialect, NO_PARAMS, Params, Record, StoreOptions, Table, TableName,
-    connector::Connector,
-    driver::{self, Driver, Host},
-    file::DatabaseFile,
-    pool::{Pool, Priority},
-    renewals::RenewalLog,
+    connection::{
+        connector::Connector,
+        driver,
+        driver::{Driver, Host},
+        file::DatabaseFile,
+        pool::{Pool, Priority},
+    },
+    documents::renewals::RenewalLog,
     schema::{META, Presence, Section},
 };
+#[cfg(feature = "sidecar")]
+use crate::model::row::now_millis;
+#[cfg(feature = "sidecar")]
+use crate::registry::discovery::NameFilter;
+#[cfg(feature = "sidecar")]
+use crate::store::ConnectError;
+#[cfg(feature = "sidecar")]
+use crate::store::ConnectOptions;
+#[cfg(feature = "sidecar")]
+use crate::store::check::ClockSkew;
+#[cfg(feature = "sidecar")]
+use crate::store::check::ServerReport;
+#[cfg(feature = "sidecar")]
+use crate::store::check::Wording;
+#[cfg(feature = "sidecar")]
+use crate::store::copy_trigger::CopyTriggers;
+#[cfg(feature = "sidecar")]
+use crate::store::feed::Collections;
+#[cfg(feature = "sidecar")]
+use crate::store::feed::InsertFeed;
 use crate::{
     error::{ConnectionError, Error, Result, SqlFailure},
-    model::{issue::IssueKind, lock::lock, settings::Settings},
+    model::issue::IssueKind,
+    registry::{RegistrySnapshot, discovery::Contents},
     routing::naming::{DEFAULT_OUTBOX, Naming},
-    store::{
-        Database, NewRows, RelayGuard, RelayRole, StoreRef, discover::Contents,
-        registry::RegistrySnapshot,
-    },
-};
-#[cfg(feature = "sidecar")]
-use crate::{
-    model::row::now_millis,
-    store::{
-        ConnectError, ConnectOptions, NameFilter,
-        check::{ClockSkew, ServerReport, Wording},
-        copy_trigger::CopyTriggers,
-        feed::{Collections, InsertFeed},
-    },
+    settings::Settings,
+    store::{Database, NewRows, RelayGuard, RelayRole, StoreRef},
+    util::lock::lock,
 };
 
 /// The range of the delay between polls for new rows.
@@ -364,7 +377,7 @@ impl Database for SqlDatabase {
 
     #[cfg(feature = "sidecar")]
     async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError> {
-        let other = super::connect::open(url, options)?;
+        let other = super::connection::url::open(url, options)?;
         let path = |database: &Self| database.file().map(|file| file.path.clone());
         if (other.dialect, &other.name, path(&other)) != (self.dialect, &self.name, path(self)) {
             return Err(ConnectError::other_database());
@@ -433,7 +446,7 @@ impl Database for SqlDatabase {
                 tables.push(Table::new(self, &name, StoreOptions::default()));
             }
         }
-        super::tail::watch(tables).await
+        super::feed::tail::watch(tables).await
     }
 
     #[cfg(feature = "sidecar")]

@@ -93,7 +93,7 @@ impl Dialect {
     /// Returns a reference to `table` that must be read through the index `<table>_<index>`.
     /// The query must pass through [`resolve_hints`](super::Table::resolve_hints).
     ///
-    /// PostgreSQL has no hints. There, the [settings](super::settings) disable sorting, and
+    /// PostgreSQL has no hints. There, the [settings](super::connection::settings) disable sorting, and
     /// each query asks for an order that only its index provides.
     pub(super) fn indexed(self, table: &str, index: &str) -> String {
         self.hint(table, &format!("{table}_{index}"))

@@ -19,8 +19,11 @@ use futures::{
 
 use super::{
     NO_PARAMS, Record, Table,
-    row::{self, DEAD, FINISHED, NEW, PARTIAL, Projection, column},
-    scan::Scan,
+    rows::{
+        codec,
+        codec::{DEAD, FINISHED, NEW, PARTIAL, Projection, column},
+        scan::Scan,
+    },
 };
 use crate::{
     error::{Error, Result},
@@ -102,7 +105,7 @@ impl Inspector for Table {
     async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>> {
         // Polls read by time, so they reach a lane that is missing here only much later.
         let rows = self.read(self.scans(kind).await?, Projection::Summary);
-        let rows = rows.first(|it| row::read_lane(&it).zip(row::stored_id(&it)));
+        let rows = rows.first(|it| codec::read_lane(&it).zip(codec::stored_id(&it)));
         let (rows, mut lanes) = (rows.await?.into_iter(), BTreeSet::new());
         Ok(rows
             .filter_map(|(lane, id)| lanes.insert(lane).then_some(id))

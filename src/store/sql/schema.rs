@@ -2,15 +2,35 @@
 //!
 //! A relay runs DDL only for what is missing, because even DDL without effect blocks inserts.
 
+#[cfg(feature = "sidecar")]
+pub(crate) mod copy_trigger;
+pub(crate) mod counters;
+#[cfg(feature = "sidecar")]
+pub(crate) mod ddl;
+pub(crate) mod duplicates;
+#[cfg(feature = "sidecar")]
+pub(crate) mod grants;
+pub(crate) mod hazards;
+pub(crate) mod indexes;
+pub(crate) mod numbering;
+#[cfg(feature = "sidecar")]
+pub(crate) mod publication;
+#[cfg(feature = "sidecar")]
+pub(crate) mod rebuild;
+pub(crate) mod renamed;
+
 use super::{
-    Dialect, NO_PARAMS, Params, SqlDatabase, indexes::without_indexes, list, numbering::Numbering,
-    session::Session, update::retry_conflicts,
+    Dialect, NO_PARAMS, Params, SqlDatabase, connection::session::Session, list,
+    rows::update::retry_conflicts,
 };
 use crate::{
     error::{Error, Result, SqlFailure},
-    model::{row::NOT_IN_NAME, settings::mask_uris},
+    model::row::NOT_IN_NAME,
+    settings::mask_uris,
     store::migration::{MIGRATIONS, Migration},
 };
+use indexes::without_indexes;
+use numbering::Numbering;
 
 /// Holds the registry, the groups, statistics and the audit log of all outboxes in a schema.
 pub(super) const META: &str = "outbox_meta";
@@ -61,7 +81,7 @@ impl TableName {
         })
     }
 
-    pub(in crate::store) fn check_schema(name: &str, dialect: Dialect) -> Result<()> {
+    pub(crate) fn check_schema(name: &str, dialect: Dialect) -> Result<()> {
         let expected = match dialect {
             Dialect::Sqlite => "SQLite has no schemas; use an unqualified table name",
             _ if is_identifier(name, MAX_NAME_LEN) => return Ok(()),

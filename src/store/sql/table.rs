@@ -6,55 +6,59 @@ use async_trait::async_trait;
 use bson::DateTime;
 use tokio::{sync::Mutex, time::Instant};
 
+#[cfg(feature = "sidecar")]
+use super::schema::META;
+#[cfg(feature = "sidecar")]
+use super::schema::Presence;
+#[cfg(feature = "sidecar")]
+use super::schema::numbering::Numbering;
 use super::{
     BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, SqlDatabase, StoreOptions,
-    indexes::Hints,
+    feed::{ordered::SqlCursor, tail, tail::Tail},
     list,
-    ordered::SqlCursor,
-    row::{self, DEAD, FINISHED, NEW, PARTIAL, Projection, STAMP, UNSCHEDULED},
-    schema::Section,
-    tail::{self, Tail},
+    rows::{
+        codec,
+        codec::{DEAD, FINISHED, NEW, PARTIAL, Projection, STAMP, UNSCHEDULED},
+    },
+    schema::{Section, indexes::Hints},
 };
+#[cfg(feature = "sidecar")]
+use crate::model::retention::Retention;
+#[cfg(feature = "sidecar")]
+use crate::store::InitOptions;
+#[cfg(feature = "sidecar")]
+use crate::store::check::Drift;
+#[cfg(feature = "sidecar")]
+use crate::store::check::DriftKind;
+#[cfg(feature = "sidecar")]
+use crate::store::check::Writers;
+#[cfg(feature = "sidecar")]
+use crate::store::inspect::Inspector;
 use crate::{
     error::{Result, SqlFailure},
     model::{
         lane::LANES,
-        lock::lock,
         route::{NAMED_PREFIX, RouteId},
         row::{RowId, RowRef, Sequence},
-        settings::Settings,
         sink::Order,
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
+    registry::cursors::CursorStore,
+    settings::Settings,
     store::{
         Fetched, FinishedRows, Hazard, RelayRole, RoutedRows, RowCursor, RowPredicate, Schema,
         Store, StoredId,
         backlog::Backlog,
-        cursors::CursorStore,
         feed::{InsertFeed, Position},
     },
-};
-#[cfg(feature = "sidecar")]
-use {
-    super::{
-        numbering::Numbering,
-        schema::{META, Presence},
-    },
-    crate::{
-        model::retention::Retention,
-        store::{
-            InitOptions,
-            check::{Drift, DriftKind, Writers},
-            inspect::Inspector,
-        },
-    },
+    util::lock::lock,
 };
 
 /// The most entries that one page of a scan for keys returns.
 const KEY_PAGE_SIZE: usize = 100;
 
 #[derive(Clone)]
-pub(super) struct Table {
+pub(crate) struct Table {
     pub(super) database: SqlDatabase,
     /// Validated and unqualified.
     pub(super) name: String,
@@ -163,7 +167,7 @@ impl Table {
 
     /// Decodes a record that was read with its payload.
     pub(super) fn decode(&self, record: Record) -> Fetched {
-        row::decode(record, self.dialect(), self.require_digest)
+        codec::decode(record, self.dialect(), self.require_digest)
     }
 
     /// Returns a query for `columns` of the numbered deliveries whose key meets `condition`.
@@ -352,7 +356,7 @@ impl Store for Table {
     async fn find_scheduled(&self, route: &RouteId) -> Result<Box<dyn RowCursor>> {
         let (scan, route) = (self.scan_new().and("not_before IS NOT NULL"), route.clone());
         let is_alive = move |record: &Record| {
-            let dead = row::parse_state(record).dead;
+            let dead = codec::parse_state(record).dead;
             dead.iter().all(|dead| dead.route != route)
         };
         Ok(Box::new(
@@ -367,7 +371,7 @@ impl Store for Table {
             RoutedRows::FinishedSince(since) => self.scan_state(FINISHED).starting_at(since),
         };
         let is_match = move |record: &Record| {
-            let routed = row::parse_state(record).routed;
+            let routed = codec::parse_state(record).routed;
             routed.is_some_and(|routed| routed.contains(&fingerprint))
         };
         Ok(Box::new(
@@ -383,7 +387,7 @@ impl Store for Table {
         while let Some(batch) = rows.next().await? {
             batch
                 .iter()
-                .filter_map(row::read_ref)
+                .filter_map(codec::read_ref)
                 .try_for_each(&mut *each)?;
         }
         Ok(())
@@ -404,7 +408,7 @@ impl Store for Table {
         let rows = self.read(scans, Projection::Full);
         let rows = rows
             .first(|record| {
-                let row = row::read_ref(&record)?;
+                let row = codec::read_ref(&record)?;
                 Some((
                     row,
                     self.decode(record)
@@ -422,14 +426,14 @@ impl Store for Table {
             .and_equals("sink", sink)
             .and_time("<", before.timestamp_millis());
         self.read([scan], Projection::Summary)
-            .first(|record| row::stored_id(&record))
+            .first(|record| codec::stored_id(&record))
             .await
     }
 
     async fn outstanding_ids(&self, route: &RouteId) -> Result<Vec<StoredId>> {
         let scan = self.scan_route(&route.sink, &route.label, "TRUE");
         self.read([scan], Projection::Summary)
-            .first(|record| row::stored_id(&record))
+            .first(|record| codec::stored_id(&record))
             .await
     }
 
@@ -467,7 +471,7 @@ impl Store for Table {
         // Omitting a row that has finished since the snapshot cannot break the order.
         let routes = Vec::from_iter(labels.iter().map(|label| RouteId::new(sink, label)));
         Ok(Box::new(rows.filter(move |record| {
-            row::is_outstanding(record, |it| {
+            codec::is_outstanding(record, |it| {
                 it.attempt.replays == 0 && routes.contains(&it.route)
             })
         })))
@@ -638,7 +642,7 @@ impl Schema for Table {
         if let Some(bytes) = options.max_size {
             let sql = format!(
                 "UPDATE {name}_usage SET max_bytes = {}",
-                super::driver::or_null(i64::try_from(bytes).ok())
+                super::connection::driver::or_null(i64::try_from(bytes).ok())
             );
             database
                 .update("setting the size limit", name, &sql, NO_PARAMS)

@@ -8,8 +8,8 @@ use sqlx::{Sqlite, SqlitePool, sqlite::SqliteConnectOptions};
 use super::Result;
 use crate::{
     client::{event::Event, sql::SqlOutbox},
-    model::settings::Settings,
     routing::component::Component,
+    settings::Settings,
 };
 
 const FIRST_ORDER: u32 = 1001;

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::secret::Secret;
-use crate::{app::config::Token, model::lock::lock};
+use crate::{app::config::Token, util::lock::lock};
 
 pub(super) const LIFETIME: Duration = Duration::from_secs(12 * 3600);
 

@@ -8,7 +8,11 @@ use crate::{
     store::{
         backlog::RowFilter,
         inspect::{FailureStats, MAX_LABELS, cause, group_by_cause},
-        mongo::{MongoStore, codec, timed, update::distinct_deliveries},
+        mongo::{
+            MongoStore,
+            rows::{codec, update::distinct_deliveries},
+            timed,
+        },
     },
 };
 

@@ -15,7 +15,12 @@ use crate::{
             Diagnosis, MAX_UNREADABLE, SAMPLE_ROWS, SCAN_TIMEOUT, ScanDepth, UnreadableReport,
             state_problem,
         },
-        mongo::{MongoStore, codec, migrate, timed, update::MAX_ROW_BYTES},
+        mongo::{
+            MongoStore,
+            rows::{codec, update::MAX_ROW_BYTES},
+            schema::create,
+            timed,
+        },
     },
 };
 
@@ -54,7 +59,7 @@ impl MongoStore {
         // "Not a date" as a negated range, which can use the index, unlike a negated `$type`.
         let undated = doc! { "$not": { "$gte": bson::DateTime::MIN } };
         let incomplete = doc! { "published": true, "publishedAt": undated, "dead": null };
-        let mut filters = vec![(incomplete, Some(migrate::TTL_INDEX))];
+        let mut filters = vec![(incomplete, Some(create::TTL_INDEX))];
         filters.extend(unpublished_filters());
         if full_scan {
             filters.push((doc! { "published": { "$nin": [true, false] } }, None));

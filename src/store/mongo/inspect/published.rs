@@ -7,7 +7,7 @@ use crate::{
     error::Result,
     store::mongo::{
         BAD_HINT, MongoStore,
-        migrate::{INDEX_NOT_FOUND, TTL_INDEX},
+        schema::create::{INDEX_NOT_FOUND, TTL_INDEX},
         timed,
     },
 };

@@ -25,9 +25,9 @@ use crate::{
         inspect::{Filter, RowMatch, SCAN_WINDOW, StateFilter, cause},
         mongo::{
             MongoStore,
-            migrate::{ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere},
-            opaque, timed,
-            update::has_entry,
+            rows::{opaque, update::has_entry},
+            schema::create::{ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere},
+            timed,
         },
         state::LISTS,
         value_candidates,

@@ -7,7 +7,7 @@ use crate::{
     store::{
         RemainingRoutes, Store, StoredId,
         inspect::{RowMatch, RowSummary},
-        mongo::{MongoStore, codec},
+        mongo::{MongoStore, rows::codec},
         state,
     },
 };
@@ -30,7 +30,7 @@ fn display_at(document: &RawDocument, path: &str) -> Option<String> {
     }
 }
 
-pub(in crate::store::mongo) fn summarize(raw: &RawDocument) -> RowSummary {
+pub(crate) fn summarize(raw: &RawDocument) -> RowSummary {
     let number = |field: &str| codec::get_i64(raw, field);
     let date = |field: &str| raw.get_datetime(field).ok().map(Date::from);
     let is_published = raw.get_bool("published").unwrap_or(false);

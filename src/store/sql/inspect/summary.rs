@@ -13,15 +13,15 @@ use crate::{
         inspect::{Diagnosis, RowDescription, RowMatch, RowSummary, state_problem},
         sql::{
             Record, Table,
-            row::{self, column},
+            rows::{codec, codec::column},
         },
     },
 };
 
-pub(in crate::store::sql) fn summarize(record: &Record) -> RowSummary {
-    let (state, is_published) = (row::parse_state(record), row::is_published(record));
+pub(crate) fn summarize(record: &Record) -> RowSummary {
+    let (state, is_published) = (codec::parse_state(record), codec::is_published(record));
     RowSummary {
-        id: row::display_id(record),
+        id: codec::display_id(record),
         lane: record.int_opt(column::LANE),
         is_published,
         pending: state.pending.map(Date),
@@ -31,7 +31,7 @@ pub(in crate::store::sql) fn summarize(record: &Record) -> RowSummary {
         dead: state.dead,
         skipped: state.skipped,
         reopened: state.reopened,
-        evidence: row::read_evidence(record),
+        evidence: codec::read_evidence(record),
         name: record.text(column::NAME).map(str::to_owned),
         key: record.text(column::KEY).map(str::to_owned),
         seq: record.int_opt(column::SEQ),
@@ -43,11 +43,11 @@ impl Table {
     /// Decodes a record, and returns why it cannot be delivered, if it cannot.
     pub(super) fn diagnose(&self, record: Record) -> (Fetched, Option<Diagnosis>) {
         let problem = state_problem(
-            row::is_published(&record),
+            codec::is_published(&record),
             record.int_opt(column::DONE_AT).is_some(),
-            &row::read_delivery(&record),
+            &codec::read_delivery(&record),
         );
-        let (id, fetched) = (row::display_id(&record), self.decode(record));
+        let (id, fetched) = (codec::display_id(&record), self.decode(record));
         let diagnosis = Diagnosis::new(&id, problem, &fetched);
         (fetched, diagnosis)
     }
@@ -65,7 +65,7 @@ impl Table {
             row: summarize(&record),
             bytes: record.count(column::SIZE),
             stored: RowRef {
-                id: row::stored_id(&record)?,
+                id: codec::stored_id(&record)?,
                 stamp: Some(Stamp(record.int(column::STAMP))),
             },
             is_toa_managed: false,
@@ -92,9 +92,9 @@ impl Table {
     fn to_fields(&self, mut record: Record) -> Value {
         let bytes = record.take_bytes(column::BYTES, self.dialect());
         let mut fields = doc! {
-            "_id": row::stored_id(&record).map(|id| id.to_bson()),
+            "_id": codec::stored_id(&record).map(|id| id.to_bson()),
             "lane": record.int(column::LANE),
-            "published": row::is_published(&record),
+            "published": codec::is_published(&record),
             "pending": record.int(column::PENDING),
         };
         if let Some(seq) = record.int_opt(column::SEQ) {
@@ -110,7 +110,7 @@ impl Table {
                     .map(|at| (field.into(), Date(at).into())),
             );
         }
-        fields.extend(Document::try_from(row::read_delivery(&record)).unwrap_or_default());
+        fields.extend(Document::try_from(codec::read_delivery(&record)).unwrap_or_default());
         let mut fields = extended_json::relaxed(fields.into());
         let json = |column| serde_json::from_str::<Value>(record.text(column)?).ok();
         if let Some(headers) = json(column::HEADERS) {

@@ -1,0 +1,219 @@
+//! Assigns the lanes of a sink whose members differ in their routes.
+//!
+//! Normally each route is split among the members that serve it. The routes of one lane could then
+//! have different owners. That would break an order across routes, and would send an event once for
+//! each pattern that selects it.
+
+use std::{collections::BTreeSet, ops::Bound};
+
+use super::{covers_route, route_name};
+use crate::{
+    lease::protocol::{GroupState, Member, Route},
+    model::{
+        lane::{LANES, Slot},
+        route::{NAMED_PREFIX, RouteId},
+        sink::Order,
+    },
+    routing::routes::covers,
+};
+
+/// The assignment of one outbox's routes to the members of a sink's group.
+pub(crate) struct Owners<'a> {
+    group: &'a GroupState,
+    /// The members that share all routes that they serve. They serve the same ones.
+    preferred: Vec<&'a Member>,
+    /// The routes of named events that any member serves.
+    patterns: BTreeSet<&'a Route>,
+}
+
+impl<'a> Owners<'a> {
+    /// Prefers the members whose patterns cover the most routes, unless the sink is unordered.
+    ///
+    /// A cursor has one owner. It is picked by a hash of the outbox and sink, which spreads the
+    /// cursors across the group.
+    pub(crate) fn new(group: &'a GroupState, collection: &str, sink: &str, order: Order) -> Self {
+        let preferred = match order {
+            Order::None => Vec::new(),
+            Order::Key => {
+                let widest = widest(group, collection);
+                let same = widest.iter().filter(|(_, routes)| *routes == widest[0].1);
+                same.map(|(member, _)| *member).take(LANES.into()).collect()
+            }
+            Order::Commit | Order::Audit => {
+                let widest = widest(group, collection);
+                let index = (stable_hash(collection, sink) as usize).checked_rem(widest.len());
+                Vec::from_iter(index.map(|index| widest[index].0))
+            }
+        };
+        let prefix = route_name(collection, RouteId::new(sink, NAMED_PREFIX));
+        let patterns = group.members.iter().flat_map(|member| {
+            let names = member
+                .routes
+                .range::<str, _>((Bound::Included(&*prefix), Bound::Unbounded));
+            names.take_while(|name| name.starts_with(&prefix))
+        });
+        let patterns = patterns.collect();
+        Self {
+            group,
+            preferred,
+            patterns,
+        }
+    }
+
+    /// Returns `true` if the member is preferred. For a sink with a cursor, it owns the cursor.
+    pub(crate) fn prefers(&self, member_id: &str) -> bool {
+        self.preferred.iter().any(|it| *it.id == *member_id)
+    }
+
+    /// Returns the member's lanes on the route with the [name](route_name) `route`.
+    pub(crate) fn slot(&self, member_id: &str, route: &Route) -> Option<Slot> {
+        let wider = self.patterns.iter().copied();
+        let mut carriers = wider.filter(|it| covers_route(it, route)).chain([route]);
+        if !carriers.any(|route| self.preferred.iter().any(|it| it.routes.contains(route))) {
+            return self.group.slot(member_id, self.widest_cover(route));
+        }
+        // Ranks by id like `GroupState::slot`, so that equal members get their usual lanes.
+        let rank = self.preferred.iter().filter(|it| *it.id < *member_id);
+        let (rank, count) = (
+            u8::try_from(rank.count()),
+            u8::try_from(self.preferred.len()),
+        );
+        Slot::new(rank.ok()?, count.ok()?).filter(|_| self.prefers(member_id))
+    }
+
+    /// Returns the widest served pattern that covers `route`. Its owners send the events of both.
+    fn widest_cover<'r>(&'r self, route: &'r Route) -> &'r Route {
+        let is_widest = |pattern: &Route| {
+            let mut wider = self.patterns.iter().filter(|it| covers_route(it, pattern));
+            wider.all(|it| covers_route(pattern, it))
+        };
+        let mut patterns = self.patterns.iter().copied();
+        let widest = patterns.find(|it| covers_route(it, route) && is_widest(it));
+        widest.unwrap_or(route)
+    }
+}
+
+/// Returns the members whose patterns cover the most routes of the outbox, with their routes.
+fn widest<'a>(group: &'a GroupState, collection: &str) -> Vec<(&'a Member, Vec<RouteId>)> {
+    let prefix = route_name(collection, "");
+    let routes_of = |member: &Member| -> Vec<RouteId> {
+        let from = (Bound::Included(&*prefix), Bound::Unbounded);
+        let names = member.routes.range::<str, _>(from);
+        let names = names.map_while(|name| name.strip_prefix(&prefix));
+        names.filter_map(RouteId::parse).collect()
+    };
+    let served: Vec<Vec<RouteId>> = group.members.iter().map(routes_of).collect();
+    let all: BTreeSet<&RouteId> = served.iter().flatten().collect();
+    let coverage = |own: &Vec<RouteId>| {
+        let is_covered = |route: &RouteId| own.iter().any(|it| it == route || covers(it, route));
+        all.iter().filter(|route| is_covered(route)).count()
+    };
+    let counts: Vec<usize> = served.iter().map(coverage).collect();
+    let max = counts.iter().max().filter(|max| **max > 0);
+    let members = group.members.iter().zip(served).zip(&counts);
+    let widest = members.filter(|(_, count)| Some(*count) == max);
+    widest.map(|(member, _)| member).collect()
+}
+
+/// FNV-1a, which is the same on every platform and in every build.
+fn stable_hash(collection: &str, sink: &str) -> u32 {
+    let bytes = collection.bytes().chain(sink.bytes());
+    bytes.fold(0x811c_9dc5, |hash, byte| {
+        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use super::*;
+    use crate::lease::protocol::Epoch;
+
+    fn outboxes() -> Vec<String> {
+        (0..100).map(|index| format!("outbox{index}")).collect()
+    }
+
+    /// Returns a group of three members, each with its labels in a hundred outboxes.
+    fn group(labels: [&[&str]; 3]) -> GroupState {
+        let outboxes = outboxes();
+        let member = |(index, labels): (usize, &&[&str])| {
+            let routes = outboxes.iter().flat_map(|outbox| {
+                let name = |label: &&str| route_name(outbox, RouteId::new("hook", label)).into();
+                labels.iter().map(name)
+            });
+            Member {
+                id: index.to_string().into(),
+                heartbeat: 0,
+                acked_epoch: None,
+                routes: Arc::new(routes.collect()),
+                lease: Duration::ZERO,
+            }
+        };
+        GroupState {
+            epoch: Epoch {
+                number: 1,
+                nonce: "x".into(),
+            },
+            members: labels.iter().enumerate().map(member).collect(),
+        }
+    }
+
+    /// Returns the members that own a cursor.
+    fn owners(labels: [&[&str]; 3]) -> Vec<usize> {
+        let (group, outboxes) = (group(labels), outboxes());
+        let owns_cursor = |member: &usize| {
+            let owners = |outbox: &String| Owners::new(&group, outbox, "hook", Order::Commit);
+            outboxes
+                .iter()
+                .any(|it| owners(it).prefers(&member.to_string()))
+        };
+        (0..3).filter(owns_cursor).collect()
+    }
+
+    #[test]
+    fn key_order_splits_lanes_among_the_widest_members() {
+        let slots = |labels: [&[&str]; 3], label: &str| {
+            let (group, route) = (group(labels), RouteId::new("hook", label));
+            let owners = Owners::new(&group, "outbox0", "hook", Order::Key);
+            let route = route_name("outbox0", route).into();
+            ["0", "1", "2"].map(|member| owners.slot(member, &route))
+        };
+        let (old, new, other) = (["b"], ["a", "b"], ["b", "c"]);
+        let thirds = [0, 1, 2].map(|index| Slot::new(index, 3));
+        assert_eq!(slots([&old, &old, &old], "b"), thirds);
+        let halves = [Slot::new(0, 2), None, Slot::new(1, 2)];
+        for label in ["a", "b"] {
+            assert_eq!(slots([&new, &old, &new], label), halves);
+            assert_eq!(slots([&new, &other, &new], label), halves);
+        }
+        assert_eq!(
+            slots([&new, &other, &new], "c"),
+            [None, Slot::new(0, 1), None]
+        );
+    }
+
+    #[test]
+    fn pattern_follows_the_lanes_of_a_wider_one() {
+        let group = group([&["*:placed", "*:shipped"], &["*:p*"], &["*:p*", "*:paid"]]);
+        let slots = |label: &str| {
+            let owners = Owners::new(&group, "outbox0", "hook", Order::None);
+            let route = route_name("outbox0", RouteId::new("hook", label)).into();
+            ["0", "1", "2"].map(|member| owners.slot(member, &route))
+        };
+        for label in ["*:p*", "*:placed", "*:paid"] {
+            assert_eq!(slots(label), [None, Slot::new(0, 2), Slot::new(1, 2)]);
+        }
+        assert_eq!(slots("*:shipped"), [Slot::new(0, 1), None, None]);
+    }
+
+    #[test]
+    fn owner_covers_the_most_routes() {
+        let (old, new) = (["b"], ["a", "b"]);
+        assert_eq!(owners([&old, &old, &[]]), [0, 1]);
+        assert_eq!(owners([&old, &new, &old]), [1]);
+        assert_eq!(owners([&old, &["a"], &new]), [2]);
+        assert_eq!(owners([&["*:paid", "*:placed"], &["*"], &["*:p*"]]), [1]);
+        assert!(owners([&[], &[], &[]]).is_empty());
+    }
+}

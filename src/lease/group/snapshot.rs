@@ -1,0 +1,282 @@
+//! A read-only view of the groups, for reporting.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bson::{Bson, DateTime, Document};
+
+use super::{Owners, codec, covers_route, declaration_name, instance_of, route_name};
+use crate::{
+    error::Result,
+    lease::protocol::{GroupState, Member},
+    model::{
+        lane::{LANES, Slot},
+        route::RouteId,
+    },
+    store::DatabaseRef,
+};
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct MembershipSnapshot {
+    /// Keyed by sink.
+    pub(crate) groups: BTreeMap<String, Group>,
+    /// Why a sink's group document could not be decoded.
+    pub(crate) parse_errors: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Group {
+    pub(crate) state: GroupState,
+    /// The ids of the members whose last heartbeat is within their lease.
+    alive: BTreeSet<String>,
+}
+
+impl MembershipSnapshot {
+    pub(crate) async fn load(database: &DatabaseRef) -> Result<Self> {
+        // Compare with the server's clock, which also wrote the timestamps.
+        let (documents, now) = database.read_groups().await?;
+        let mut snapshot = Self::default();
+        for document in &documents {
+            let Ok(sink) = document.get_str("_id").map(str::to_owned) else {
+                continue;
+            };
+            match codec::decode(document) {
+                Ok(state) => {
+                    let alive = live_members(document, DateTime::from_millis(now));
+                    snapshot.groups.insert(sink, Group { state, alive });
+                }
+                Err(error) => {
+                    snapshot.parse_errors.insert(sink, error);
+                }
+            }
+        }
+        Ok(snapshot)
+    }
+
+    /// Returns the sinks and groups with a member that serves the outbox.
+    ///
+    /// The last members of a retired sink are never evicted, so groups without a live member are
+    /// returned only if there is no other.
+    pub(crate) fn groups_for(&self, collection: &str) -> Vec<(&str, &Group)> {
+        let groups = self.groups.iter().map(|(sink, group)| (&**sink, group));
+        let groups = groups.filter(|(_, group)| group.serving(collection).next().is_some());
+        let (live, dead): (Vec<_>, Vec<_>) = groups.partition(|(_, group)| group.live_count() > 0);
+        if live.is_empty() { dead } else { live }
+    }
+
+    /// Counts the live instances and all instances that serve the outbox, for any sink.
+    pub(crate) fn instance_counts(&self, collection: &str) -> (usize, usize) {
+        let mut instances = BTreeMap::new();
+        for (_, group) in self.groups_for(collection) {
+            for member in group.serving(collection) {
+                let instance = instance_of(&member.id);
+                *instances.entry(instance).or_insert(false) |= group.is_alive(member);
+            }
+        }
+        let alive = instances.values().filter(|is_alive| **is_alive).count();
+        (alive, instances.len())
+    }
+
+    /// Returns the ids of the live members that serve a route of the outbox.
+    pub(crate) fn served_by(&self, collection: &str, route: &RouteId) -> Vec<&str> {
+        let Some(group) = self.groups.get(&*route.sink) else {
+            return Vec::new();
+        };
+        let name = route_name(collection, route);
+        let members = group.live().filter(|member| member.routes.contains(&*name));
+        members.map(|member| &*member.id).collect()
+    }
+
+    /// Returns `true` if a live member sends the events of a route, perhaps under a wider pattern.
+    pub(crate) fn is_covered(&self, collection: &str, route: &RouteId) -> bool {
+        let name = route_name(collection, route);
+        let members = self
+            .groups
+            .get(&*route.sink)
+            .into_iter()
+            .flat_map(Group::live);
+        let mut served = members.flat_map(|member| member.routes.iter());
+        served.any(|served| covers_route(served, &name))
+    }
+
+    /// Counts the distinct combinations of declaration and routes with which live members serve
+    /// `sink` for the outbox.
+    pub(crate) fn declarations(&self, collection: &str, sink: &str) -> usize {
+        let prefixes = [declaration_name(collection, ""), route_name(collection, "")];
+        let members = self.groups.get(sink).into_iter().flat_map(Group::live);
+        let declarations = members.filter_map(|member| {
+            let names = member.routes.iter();
+            let names = names.filter(|name| prefixes.iter().any(|it| name.starts_with(it)));
+            let names: Vec<_> = names.collect();
+            (!names.is_empty()).then_some(names)
+        });
+        declarations.collect::<BTreeSet<_>>().len()
+    }
+
+    /// Returns the routes of the outbox that any member serves, whether or not it is alive.
+    pub(crate) fn routes(&self, collection: &str) -> BTreeSet<RouteId> {
+        let prefix = route_name(collection, "");
+        let members = self.groups.values().flat_map(|group| &group.state.members);
+        let names = members.flat_map(|member| member.routes.iter());
+        names
+            .filter_map(|name| RouteId::parse(name.strip_prefix(&prefix)?))
+            .collect()
+    }
+
+    pub(crate) fn live_members(&self) -> impl Iterator<Item = &Member> {
+        self.groups.values().flat_map(Group::live)
+    }
+}
+
+impl Group {
+    pub(crate) fn is_alive(&self, member: &Member) -> bool {
+        self.alive.contains(&*member.id)
+    }
+
+    pub(crate) fn live(&self) -> impl Iterator<Item = &Member> {
+        let members = self.state.members.iter();
+        members.filter(|member| self.is_alive(member))
+    }
+
+    pub(crate) fn live_count(&self) -> usize {
+        self.alive.len()
+    }
+
+    /// Returns the members that serve a route of the outbox.
+    pub(crate) fn serving(&self, collection: &str) -> impl Iterator<Item = &Member> {
+        let (prefix, members) = (route_name(collection, ""), self.state.members.iter());
+        members.filter(move |member| member.routes.iter().any(|route| route.starts_with(&prefix)))
+    }
+
+    /// Returns the lanes that `member` owns on at least one route of the outbox.
+    pub(crate) fn lanes(&self, member: &Member, collection: &str, owners: &Owners<'_>) -> Vec<u8> {
+        if !self.state.is_stable() {
+            return Vec::new();
+        }
+        let prefix = route_name(collection, "");
+        let routes = member.routes.iter();
+        let slots: Vec<Slot> = routes
+            .filter(|route| route.starts_with(&prefix))
+            .filter_map(|route| owners.slot(&member.id, route))
+            .collect();
+        let is_owned = |lane: &u8| slots.iter().any(|slot| slot.owns(*lane));
+        (0..LANES).filter(is_owned).collect()
+    }
+}
+
+/// Returns the ids of members whose last heartbeat is within their lease at server time `now`.
+/// A member without `heartbeatAt` counts as alive.
+fn live_members(group: &Document, now: DateTime) -> BTreeSet<String> {
+    let members = group.get_array("members").into_iter().flatten();
+    let live_id = |member: &Bson| {
+        let member = member.as_document()?;
+        let lease = Duration::from_millis(codec::get_u64(member, "lease").unwrap_or(0));
+        let heartbeat_at = member.get_datetime("heartbeatAt");
+        let is_alive = heartbeat_at.map_or(true, |heartbeat_at| {
+            now.saturating_duration_since(*heartbeat_at) < lease
+        });
+        let id = member.get_str("id").ok()?;
+        is_alive.then(|| id.to_owned())
+    };
+    members.filter_map(live_id).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bson::doc;
+
+    use super::*;
+    use crate::{lease::protocol::Epoch, model::sink::Order};
+
+    fn epoch(number: u64) -> Epoch {
+        Epoch {
+            number,
+            nonce: "x".into(),
+        }
+    }
+
+    const POTS: &str = "pots_outbox/amqp/created";
+    const CUPS: &str = "cups_outbox/amqp/boiled";
+
+    fn member(id: &str, acked_epoch: u64, routes: &[&str]) -> Member {
+        Member {
+            id: id.into(),
+            heartbeat: 5,
+            acked_epoch: Some(epoch(acked_epoch)),
+            routes: Arc::new(routes.iter().map(|&route| route.into()).collect()),
+            lease: Duration::ZERO,
+        }
+    }
+
+    fn group(members: Vec<Member>, alive: &[&str]) -> Group {
+        let epoch = epoch(2);
+        Group {
+            state: GroupState { epoch, members },
+            alive: alive.iter().map(|&id| id.to_owned()).collect(),
+        }
+    }
+
+    fn lane_counts(group: &Group, collection: &str) -> Vec<usize> {
+        let owners = Owners::new(&group.state, collection, "", Order::None);
+        let lanes = |member| group.lanes(member, collection, &owners).len();
+        group.serving(collection).map(lanes).collect()
+    }
+
+    #[test]
+    fn member_with_expired_lease_is_dead() {
+        let now = DateTime::from_millis(100_000);
+        let member = |id: &str, age: i64| doc! { "id": id, "lease": 6000, "heartbeatAt": DateTime::from_millis(100_000 - age) };
+        let new = doc! { "id": "new" };
+        let group = doc! { "members": [member("a", 100), member("b", 7000), new] };
+        let alive = ["a", "new"].map(str::to_owned);
+        assert_eq!(live_members(&group, now), alive.into());
+    }
+
+    #[test]
+    fn lanes_are_unowned_until_all_members_ack() {
+        let group = |acked| {
+            group(
+                vec![member("a", 2, &[POTS]), member("b", acked, &[POTS])],
+                &[],
+            )
+        };
+        assert_eq!(lane_counts(&group(1), "pots_outbox"), [0, 0]);
+        assert_eq!(lane_counts(&group(2), "pots_outbox"), [64, 64]);
+    }
+
+    #[test]
+    fn shared_group_is_filtered_by_collection() {
+        let group = group(
+            vec![member("a", 2, &[POTS]), member("b", 2, &[POTS, CUPS])],
+            &[],
+        );
+        assert_eq!(lane_counts(&group, "pots_outbox"), [64, 64]);
+        assert_eq!(lane_counts(&group, "cups_outbox"), [128]);
+        assert!(lane_counts(&group, "pots").is_empty());
+    }
+
+    #[test]
+    fn instance_in_several_groups_counts_once() {
+        let single = |id, route, alive| group(vec![member(id, 2, &[route])], alive);
+        let groups = [
+            ("amqp".into(), single("a.1", POTS, &["a.1"])),
+            ("hook".into(), single("a.3", "pots_outbox/hook/*", &["a.3"])),
+            (
+                "retired".into(),
+                single("b.1", "pots_outbox/retired/*", &[]),
+            ),
+        ];
+        let snapshot = MembershipSnapshot {
+            groups: groups.into(),
+            ..MembershipSnapshot::default()
+        };
+        assert_eq!(snapshot.instance_counts("pots_outbox"), (1, 1));
+        let served_by = |sink| snapshot.served_by("pots_outbox", &RouteId::new(sink, "*"));
+        assert_eq!(served_by("hook"), ["a.3"]);
+        assert!(served_by("retired").is_empty());
+    }
+}

@@ -1,0 +1,378 @@
+//! Runs the membership protocol for one sink against the database.
+//!
+//! The members of an instance have their own task, so delivery work cannot block them. On
+//! MongoDB, a service shares its connection pool with them: if that is exhausted, heartbeats time
+//! out and the leases expire.
+
+mod log;
+mod requests;
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures::{StreamExt, stream::BoxStream};
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    LaneSubscriber, Revocation, SinkLanes, Subscriptions, UnhealthySinks, group,
+    group::{Owners, declaration_name, route_name},
+    protocol,
+    protocol::{Epoch, Input, Output, Ownership, Protocol, Route, Routes, Timing},
+};
+use crate::{
+    model::sink::IssueScope,
+    operations::Operations,
+    routing::routes::RouteSet,
+    store::DatabaseRef,
+    util::clock::{BootInstant, ClockSample, LeaseDeadline, SharedDeadline},
+};
+use log::MembershipLog;
+use requests::RequestRunner;
+
+/// Larger groups do not poll for changes between heartbeats, because the total data read grows
+/// quadratically with the group size.
+const MAX_HINT_MEMBERS: usize = 32;
+
+/// What the members of one instance have in common.
+#[derive(Clone)]
+pub(super) struct Shared {
+    /// Starts every member id. Never reused, not even by a process with the same name.
+    pub(super) instance: String,
+    pub(super) database: DatabaseRef,
+    pub(super) heartbeat: Duration,
+    pub(super) subscriptions: watch::Receiver<Subscriptions>,
+    /// Notified when lane ownership changes.
+    pub(super) assigned: watch::Sender<()>,
+    pub(super) unhealthy: watch::Receiver<UnhealthySinks>,
+    pub(super) operations: Operations,
+    pub(super) leave: CancellationToken,
+}
+
+pub(super) struct GroupMember {
+    sink: Arc<str>,
+    shared: Shared,
+    revocations: mpsc::UnboundedSender<Revocation>,
+    /// The outboxes with served routes to this sink.
+    outboxes: Vec<(Arc<LaneSubscriber>, RouteSet)>,
+    /// The names of those routes, and of their declarations.
+    served: Routes,
+    /// Whether the current lanes have been published to `outboxes`.
+    is_applied: bool,
+    protocol: Protocol,
+    timing: Timing,
+    /// Whether the sink is unhealthy and its lanes are left to other members.
+    is_yielding: bool,
+    held: Option<(Epoch, Arc<SharedDeadline>)>,
+    acks: (mpsc::UnboundedSender<u64>, mpsc::UnboundedReceiver<u64>),
+    requests: RequestRunner,
+    last_sample: ClockSample,
+    log: MembershipLog,
+}
+
+impl GroupMember {
+    pub(super) fn new(
+        sink: Arc<str>,
+        shared: Shared,
+        revocations: mpsc::UnboundedSender<Revocation>,
+    ) -> Self {
+        let timing = Timing::new(shared.heartbeat);
+        let sample = ClockSample::now();
+        let database = shared.database.clone();
+        let name = format!("maintaining the lease of sink {sink}");
+        let operation = shared
+            .operations
+            .add_for_sink(name, &sink, IssueScope::Coordination);
+        Self {
+            protocol: Protocol::new(&shared.instance, Routes::default(), timing, sample.now),
+            timing,
+            is_yielding: false,
+            held: None,
+            acks: mpsc::unbounded_channel(),
+            requests: RequestRunner::new(database, &sink, timing, operation),
+            last_sample: sample,
+            log: MembershipLog::new(&sink, timing.lease),
+            sink,
+            shared,
+            revocations,
+            outboxes: Vec::new(),
+            served: Routes::default(),
+            is_applied: false,
+        }
+    }
+
+    /// Runs until `leave` is cancelled. Leaving takes at most two heartbeat intervals. If the task
+    /// is aborted instead, peers evict the member.
+    pub(super) async fn run(mut self) {
+        self.load_routes();
+        self.handle(Input::Tick);
+        let mut hints = None;
+        let mut leave_by = None;
+        while !self.protocol.has_left()
+            && leave_by.is_none_or(|leave_by| BootInstant::now() < leave_by)
+        {
+            self.update_hints(&mut hints);
+            let delay = self.next_delay();
+            let input = tokio::select! {
+                () = self.shared.leave.cancelled(), if leave_by.is_none() => {
+                    leave_by = Some(BootInstant::now() + self.timing.stop_after);
+                    Input::Leave
+                }
+                Some(revocation) = self.acks.1.recv() => Input::Drained { revocation },
+                Some((request_id, response)) = self.requests.next(&mut self.log) => {
+                    Input::Reply { request_id, response }
+                }
+                Some(()) = async { hints.as_mut()?.next().await } => Input::Changed,
+                Ok(()) = self.shared.subscriptions.changed() => {
+                    self.load_routes();
+                    Input::Tick
+                }
+                () = tokio::time::sleep(delay) => Input::Tick,
+            };
+            self.handle(input);
+        }
+        self.release();
+    }
+
+    fn load_routes(&mut self) {
+        let subscribers = self
+            .shared
+            .subscriptions
+            .borrow_and_update()
+            .outboxes
+            .clone();
+        let (mut outboxes, mut served) = (Vec::new(), BTreeSet::new());
+        for outbox in subscribers {
+            let routes = outbox.served_for(&self.sink);
+            if routes.is_empty() {
+                outbox.unassign(&self.sink);
+                continue;
+            }
+            let name = |route: usize| route_name(&outbox.collection, &outbox.routes[route]);
+            served.extend(routes.iter().map(name).map(Route::from));
+            let marker = |digest| declaration_name(&outbox.collection, digest).into();
+            let digests = routes
+                .iter()
+                .filter_map(|route| outbox.declarations[route].as_deref());
+            served.extend(digests.map(marker));
+            outboxes.push((outbox, routes));
+        }
+        self.outboxes = outboxes;
+        if served != *self.served {
+            self.log.route_count = served.len();
+            self.served = Arc::new(served);
+            self.is_applied = false;
+        }
+    }
+
+    fn member_count(&self) -> usize {
+        self.protocol.group().map_or(0, |group| group.members.len())
+    }
+
+    fn update_hints(&self, hints: &mut Option<BoxStream<'static, ()>>) {
+        if !(1..=MAX_HINT_MEMBERS).contains(&self.member_count()) {
+            *hints = None;
+        } else if hints.is_none() {
+            let (database, id) = (self.shared.database.clone(), self.sink.to_string());
+            *hints = Some(group::watch::watch(database, id, self.timing.heartbeat).boxed());
+        }
+    }
+
+    /// Caps the delay, because timers stop during system suspend while the lease clock runs on.
+    fn next_delay(&self) -> Duration {
+        let next = self.protocol.next_tick().duration_since(BootInstant::now());
+        next.min(self.timing.heartbeat / 4)
+    }
+
+    fn handle(&mut self, input: Input) {
+        let sample = ClockSample::now();
+        let previous = std::mem::replace(&mut self.last_sample, sample);
+        if sample.jumped_ahead(previous, self.timing.heartbeat) {
+            self.log.on_clock_jump();
+            self.step(sample, Input::ClockJump);
+        }
+        self.step(sample, input);
+        self.update_routes(sample);
+        self.log
+            .on_abort_deadline(self.protocol.abort_deadline(), sample.now);
+        self.log.check_stalled(self.protocol.group(), sample.now);
+    }
+
+    fn step(&mut self, sample: ClockSample, input: Input) {
+        for output in self.protocol.step(sample.now, input) {
+            match output {
+                Output::Send {
+                    request_id,
+                    request,
+                } => self.requests.send(request_id, request),
+                Output::Drain { revocation } => self.revoke(revocation, false),
+                Output::Abort { revocation } => self.revoke(revocation, true),
+                Output::Assigned(assignment) => {
+                    match &assignment {
+                        Ok(ownership) => self.acquire(ownership, sample),
+                        Err(_) => self.release(),
+                    }
+                    let (member_id, members) = (self.protocol.member_id(), self.member_count());
+                    self.log
+                        .on_assignment(&assignment, member_id, members, sample.now);
+                }
+            }
+        }
+    }
+
+    /// Invalidates the deadline first, so that no send starts during the drain.
+    fn revoke(&mut self, id: u64, abort: bool) {
+        self.release();
+        let revocation = Revocation {
+            abort,
+            id,
+            acks: self.acks.0.clone(),
+        };
+        // The relay keeps the receiver for as long as this loop runs.
+        let _ = self.revocations.send(revocation);
+    }
+
+    fn acquire(&mut self, ownership: &Ownership, sample: ClockSample) {
+        let current = self
+            .held
+            .as_ref()
+            .filter(|(epoch, _)| *epoch == ownership.epoch);
+        let deadline = match current {
+            Some((_, deadline)) => deadline.clone(),
+            None => SharedDeadline::new(self.timing.heartbeat),
+        };
+        deadline.extend(ownership.until, sample);
+        if current.is_some() && self.is_applied {
+            return;
+        }
+        for (outbox, routes) in &self.outboxes {
+            let deadline = LeaseDeadline::Shared(deadline.clone());
+            outbox.assign(&self.sink, self.lanes(outbox, *routes, deadline));
+        }
+        self.held = Some((ownership.epoch.clone(), deadline));
+        self.is_applied = true;
+        self.shared.assigned.send_replace(());
+    }
+
+    /// Returns this member's lanes for the served `routes` of one outbox.
+    fn lanes(
+        &self,
+        outbox: &LaneSubscriber,
+        routes: RouteSet,
+        deadline: LeaseDeadline,
+    ) -> SinkLanes {
+        // The assignment was derived from this document, so the epochs match.
+        let (Some(group), Some(member_id)) = (self.protocol.group(), self.protocol.member_id())
+        else {
+            return SinkLanes::new(&[], false, deadline);
+        };
+        let order = routes.iter().next().map(|route| outbox.orders[route]);
+        let (collection, order) = (&outbox.collection, order.unwrap_or_default());
+        let owners = Owners::new(group, collection, &self.sink, order);
+        let slot = |route: usize| {
+            let name = route_name(collection, &outbox.routes[route]).into();
+            Some((route, owners.slot(member_id, &name)?))
+        };
+        let slots: Vec<_> = routes.iter().filter_map(slot).collect();
+        SinkLanes::new(
+            &slots,
+            order.is_ordered() && owners.prefers(member_id),
+            deadline,
+        )
+    }
+
+    fn release(&mut self) {
+        if let Some((_, deadline)) = self.held.take() {
+            deadline.revoke();
+            for (outbox, _) in &self.outboxes {
+                outbox.unassign(&self.sink);
+            }
+            self.shared.assigned.send_replace(());
+        }
+    }
+
+    /// Offers the served routes to the group, or none while yielding. A change starts a new epoch.
+    fn update_routes(&mut self, sample: ClockSample) {
+        let is_unhealthy = self.shared.unhealthy.borrow().contains(&self.sink);
+        let yields = match (self.protocol.group(), self.protocol.member_id()) {
+            (Some(snapshot), Some(member_id)) if is_unhealthy => {
+                should_yield(snapshot, member_id, &self.served).unwrap_or(self.is_yielding)
+            }
+            _ => false,
+        };
+        if std::mem::replace(&mut self.is_yielding, yields) != yields {
+            self.log.on_yield_change(yields);
+        }
+        let routes = if yields {
+            Routes::default()
+        } else {
+            self.served.clone()
+        };
+        if routes != *self.protocol.routes() {
+            self.step(sample, Input::SetRoutes(routes));
+        }
+    }
+}
+
+/// Decides whether to yield an unhealthy sink's `routes`; `None` keeps the current state.
+///
+/// A member yields if a peer serves any of them. Otherwise only the first member resumes, so that
+/// two unhealthy members do not pass the lanes back and forth.
+fn should_yield(
+    snapshot: &protocol::GroupState,
+    member_id: &str,
+    routes: &BTreeSet<Route>,
+) -> Option<bool> {
+    let mut others = snapshot
+        .members
+        .iter()
+        .filter(|member| *member.id != *member_id);
+    let is_covered = |route: &Route| routes.iter().any(|own| group::covers_route(own, route));
+    if others.any(|other| !other.routes.is_disjoint(routes) || other.routes.iter().any(is_covered))
+    {
+        return Some(true);
+    }
+    let is_first = snapshot
+        .members
+        .first()
+        .is_some_and(|first| *first.id == *member_id);
+    is_first.then_some(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lease::protocol::{GroupState, Member};
+
+    fn group(members: &[(&str, &[&str])]) -> GroupState {
+        let member = |(id, routes): &(&str, &[&str])| Member {
+            id: (*id).into(),
+            heartbeat: 0,
+            acked_epoch: None,
+            routes: Arc::new(routes.iter().map(|&route| route.into()).collect()),
+            lease: Duration::ZERO,
+        };
+        GroupState {
+            epoch: Epoch {
+                number: 1,
+                nonce: "x".into(),
+            },
+            members: members.iter().map(member).collect(),
+        }
+    }
+
+    #[test]
+    fn first_member_keeps_lanes_when_all_are_unhealthy() {
+        let yields = |group, member_id| should_yield(group, member_id, &["r".into()].into());
+        let both = group(&[("a", &["r"]), ("b", &["r"])]);
+        assert_eq!(yields(&both, "a"), Some(true));
+        assert_eq!(yields(&both, "b"), Some(true));
+        let neither = group(&[("a", &[]), ("b", &[])]);
+        assert_eq!(yields(&neither, "a"), Some(false));
+        assert_eq!(yields(&neither, "b"), None);
+        let first = group(&[("a", &["r"]), ("b", &[])]);
+        assert_eq!(yields(&first, "a"), Some(false));
+        assert_eq!(yields(&first, "b"), Some(true));
+        let other = group(&[("a", &["r"]), ("b", &["unrelated"])]);
+        assert_eq!(yields(&other, "a"), Some(false));
+    }
+}

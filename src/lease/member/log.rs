@@ -1,0 +1,240 @@
+//! Logs membership events: changes at info level, lost ownership and failures as warnings.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::{
+    lease::{
+        group::codec::RequestError,
+        protocol::{
+            Assignment, Epoch, GroupState, IdleReason, Ownership, Request, Response, UniqueId,
+        },
+    },
+    telemetry::{log::LogThrottle, metrics},
+    util::clock::BootInstant,
+};
+
+/// Leases between repeated warnings about one stall.
+const STALL_LOG_LEASES: u32 = 10;
+
+pub(super) struct MembershipLog {
+    sink: String,
+    lease: Duration,
+    /// When to warn if the member is still waiting for lanes.
+    warn_at: Option<BootInstant>,
+    pub(super) route_count: usize,
+    /// The member id under which lanes were last owned.
+    owner: Option<UniqueId>,
+    /// The last logged abort deadline.
+    held_until: Option<BootInstant>,
+    log_throttle: LogThrottle,
+    /// The last logged epoch or idle reason.
+    last_state: Option<Result<Epoch, IdleReason>>,
+}
+
+impl MembershipLog {
+    pub(super) fn new(sink: &str, lease: Duration) -> Self {
+        Self {
+            sink: sink.into(),
+            lease,
+            warn_at: None,
+            route_count: 0,
+            owner: None,
+            held_until: None,
+            log_throttle: LogThrottle::default(),
+            last_state: None,
+        }
+    }
+
+    pub(super) fn on_response(
+        &mut self,
+        request: &Request,
+        outcome: &Result<Response, RequestError>,
+    ) {
+        let sink = &*self.sink;
+        let error = match outcome {
+            Ok(_) => return tracing::trace!(sink, ?request, ?outcome, "membership request done"),
+            // Already logged by `on_muted`.
+            Err(RequestError::NotSent) => return,
+            Err(error) => error,
+        };
+        self.log_throttle.log_similar(&error.to_string(), |count| {
+            tracing::warn!(
+                sink,
+                %error,
+                count,
+                "membership request failed; check the user's privileges, and that the database \
+                 responds within TOA_ATOMICITY_INTERVAL"
+            );
+        });
+    }
+
+    pub(super) fn on_assignment(
+        &mut self,
+        assignment: &Assignment,
+        member_id: Option<&UniqueId>,
+        members: usize,
+        now: BootInstant,
+    ) {
+        if assignment.is_ok() {
+            self.owner = member_id.cloned();
+        }
+        let sink = &*self.sink;
+        let member_id = member_id.map_or("none", |member_id| member_id);
+        let state = assignment.clone().map(|ownership| ownership.epoch);
+        // A spare has no lanes to lose, so do not log every rebalance.
+        let was_spare = self.last_state == Some(Err(IdleReason::Spare));
+        let is_notable = matches!(
+            state,
+            Ok(_) | Err(IdleReason::Incompatible(_) | IdleReason::Left)
+        );
+        if self.last_state.as_ref() == Some(&state) || (was_spare && !is_notable) {
+            return;
+        }
+        metrics::set_members(sink, members);
+        let slots = match assignment {
+            Ok(ownership) => self.format_slots(ownership),
+            Err(_) => String::new(),
+        };
+        // All processes on a machine share this clock, so their ownership periods can be compared.
+        let now = now.0.as_nanos() as u64;
+        tracing::debug!(sink, member_id, now, slots, "lane assignment changed");
+        match assignment {
+            Ok(ownership) => {
+                let epoch = ownership.epoch.number;
+                tracing::info!(sink, member_id, slots, epoch, members, "acquired lanes");
+            }
+            Err(reason) => self.on_unassigned(*reason, member_id),
+        }
+        self.last_state = Some(state);
+    }
+
+    fn on_unassigned(&self, reason: IdleReason, member_id: &str) {
+        let sink = &*self.sink;
+        match reason {
+            IdleReason::Joining => tracing::debug!(sink, member_id, "no lanes: joining the group"),
+            IdleReason::Waiting => tracing::info!(
+                sink,
+                member_id,
+                "no lanes: created the group, waiting for earlier leases to expire"
+            ),
+            IdleReason::Rebalancing => tracing::info!(
+                sink,
+                member_id,
+                "no lanes: rebalancing, waiting for all members to acknowledge"
+            ),
+            IdleReason::Draining => {
+                tracing::info!(sink, member_id, "no lanes: draining in-flight deliveries");
+            }
+            IdleReason::LeaseExpired => tracing::warn!(
+                sink,
+                member_id,
+                "no lanes: lease expired, polling resumes when a heartbeat is acknowledged"
+            ),
+            IdleReason::NoRoutes => tracing::info!(
+                sink,
+                member_id,
+                "no lanes: nothing to deliver until an outbox exists and a sink is available"
+            ),
+            IdleReason::Spare => tracing::info!(
+                sink,
+                member_id,
+                "no lanes: 128 other members own them all, delivering only local writes"
+            ),
+            IdleReason::Incompatible(version) => tracing::error!(
+                sink,
+                member_id,
+                version,
+                "no lanes: the group uses another protocol version; stop its members and delete \
+                 its document from outbox_members"
+            ),
+            IdleReason::Left => {
+                tracing::info!(sink, member_id, "no lanes: left the group")
+            }
+        }
+    }
+
+    /// Warns once the member has waited for lanes for longer than a lease. The initial wait of a
+    /// new group does not count.
+    pub(super) fn check_stalled(&mut self, group: Option<&GroupState>, now: BootInstant) {
+        let members = group.map_or(&[][..], |group| &group.members);
+        let is_new_group = members.iter().any(|member| member.acked_epoch.is_none());
+        let reason = match self.last_state {
+            _ if is_new_group => None,
+            None | Some(Err(IdleReason::Joining)) => Some("waiting to join the group"),
+            Some(Err(IdleReason::Rebalancing | IdleReason::Draining)) => Some("rebalancing"),
+            Some(Err(IdleReason::LeaseExpired)) => Some("heartbeats are failing"),
+            Some(_) => None,
+        };
+        let Some(reason) = reason else {
+            self.warn_at = None;
+            return;
+        };
+        if now <= *self.warn_at.get_or_insert(now + self.lease) {
+            return;
+        }
+        self.warn_at = Some(now + self.lease * STALL_LOG_LEASES);
+        tracing::warn!(
+            sink = &*self.sink,
+            reason,
+            "without lanes for longer than a lease, so this instance polls no rows for the sink; \
+             run `toa-outbox check` to find an instance that is dead or slow to drain"
+        );
+    }
+
+    /// Logs changes of the abort deadline, which also applies while draining.
+    pub(super) fn on_abort_deadline(&mut self, until: Option<BootInstant>, now: BootInstant) {
+        let Some(member_id) = self.owner.as_deref() else {
+            return;
+        };
+        let previous = std::mem::replace(&mut self.held_until, until);
+        let (sink, now) = (&*self.sink, now.0.as_nanos() as u64);
+        match until {
+            Some(until) if previous != Some(until) => {
+                let until = until.0.as_nanos() as u64;
+                tracing::debug!(sink, member_id, now, until, "lease extended");
+            }
+            None if previous.is_some() => {
+                tracing::debug!(sink, member_id, now, "released lanes")
+            }
+            Some(_) | None => {}
+        }
+    }
+
+    pub(super) fn on_muted(&self) {
+        tracing::warn!(
+            sink = &*self.sink,
+            "membership writes are not reaching a majority, pausing heartbeats so peers can take over"
+        );
+    }
+
+    pub(super) fn on_clock_jump(&self) {
+        tracing::warn!(
+            sink = &*self.sink,
+            "wall clock jumped ahead (host suspended?), releasing lanes until the group rebalances"
+        );
+    }
+
+    pub(super) fn on_yield_change(&self, yields: bool) {
+        let sink = &*self.sink;
+        if yields {
+            tracing::warn!(
+                sink,
+                "cannot deliver or record deliveries, yielding lanes to other instances"
+            );
+        } else {
+            tracing::info!(sink, "reclaiming lanes for sink");
+        }
+    }
+
+    /// Formats one slot (`1/3`) if it applies to all routes, or else each slot with its routes.
+    fn format_slots(&self, ownership: &Ownership) -> String {
+        let mut slots: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        for (route, slot) in ownership.slots.iter() {
+            slots.entry(slot.to_string()).or_default().push(route);
+        }
+        match slots.len() {
+            1 if ownership.slots.len() == self.route_count => slots.into_keys().collect(),
+            _ => format!("{slots:?}"),
+        }
+    }
+}

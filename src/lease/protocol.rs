@@ -1,0 +1,676 @@
+//! The lease protocol that assigns lanes to instances, as a state machine without I/O.
+//!
+//! The host (`relay::lease`) calls [`Protocol::step`] with its monotonic time and an input. The
+//! step returns store requests, revocations and the current assignment.
+//!
+//! - **Safety:** at most one member of a group holds a given lane of a route at any time.
+//! - **Liveness:** once faults stop, every lane of every served route gets an owner.
+//!
+//! Safety wins: a member that cannot prove ownership owns nothing. It still writes and delivers its
+//! own new rows, but does not poll.
+//!
+//! # Protocol
+//!
+//! Each sink has a group, which is one document: a member list and an epoch (number and nonce) that
+//! identifies that list. Every change to the list or to a member's routes starts a new epoch. Slots
+//! follow from the list, so members in the same epoch never overlap. Between epochs:
+//!
+//! **A member owns its lanes of epoch E only while every member of E has acknowledged E, and only
+//! until a deadline on its own clock.** A member acknowledges E (`ackedEpoch == E`) only after it
+//! has released all lanes of other epochs. A join includes an acknowledgement, so the same
+//! precondition applies. The deadline fences evicted members, which never acknowledge.
+//!
+//! ```text
+//! outside ─ read ─┬─ missing: create, wait one lease ─┬─▶ member ◀─────────────┐
+//!    ▲            └─ found: watch, join ──────────────┘     │ all acked        │ ack
+//!    │                                                      ▼                  │
+//!    └─ drain ◀── document dropped or rolled back ─────── owner ─ new epoch ─▶ drain
+//!                                                           │                  ▲
+//!                                                           └─ expired: renew ─┘
+//! ```
+//!
+//! With heartbeat interval H, an owner starts no sends after 2 H without an acknowledged heartbeat.
+//! After 2.5 H its lease expires and it aborts in-flight sends. Peers may evict it after 3 H (one
+//! lease; the longer one if their intervals differ). The owner counts from when it *sent* its last
+//! acknowledged heartbeat. A peer counts from when it *received* the first reply with that counter.
+//!
+//! # Admission
+//!
+//! A dead member never acknowledges, so a new epoch stalls the group until it is evicted. If every
+//! restart of a crash-looping process joined at once, the group would always hold such a member.
+//!
+//! **A joiner enters only once every member of its first read has sent a heartbeat, is gone, or has
+//! been silent for a lease.** That takes one heartbeat in a healthy group. It never takes much more
+//! than one lease, because the joiner does not wait for later members. The eviction timers start
+//! with these reads, so a joiner that finds only dead members takes over after one lease.
+//!
+//! # Assumptions
+//!
+//! - **Store:** writes to one document are atomic, and durable once a majority acknowledges them.
+//!   Only replies to a member's own acknowledged writes grant lanes. Reads choose between create,
+//!   join and standby, and start eviction timers: a stale counter fails the eviction's filter.
+//!   Change hints only trigger an earlier heartbeat.
+//! - **Network:** requests may be lost, delayed or duplicated, and may outlive their sender. The
+//!   write filters make this harmless to safety. Replies later than 0.75 H are ignored.
+//! - **Clocks** need not agree, but their rates differ by at most 20% (3 H against 2.5 H).
+//! - **Host:** it checks the deadline before every send, reports `Drained` only when it holds
+//!   nothing, and uses a new process id at every start. A paused host may still finish its current
+//!   call, and its client may flush what it had already queued.
+//! - **The document** may be dropped at any time. It may be restored from a backup that is older
+//!   than one lease, provided that a member in the backup is still in the group.
+//!
+//! # Recovery rules
+//!
+//! - **Lease expired:** the first epoch observed afterwards may be stale. The member *renews* it
+//!   instead of owning it: it starts a new epoch, which all members must acknowledge. Before 2.5 H
+//!   no peer can have evicted it, so it resumes its epoch.
+//! - **Clock jump:** handled as an expiry, and the in-flight request counts as unanswered.
+//! - **Unanswered join:** a heartbeat under the new id shows whether the join was applied. If so,
+//!   the member renews, as after an expiry.
+//! - **Rollback:** a lower epoch, the same number with another nonce or member list, a missing own
+//!   entry or a regressed own heartbeat counter means that the document was replaced. The member
+//!   stops extending its deadline, drains, and joins under a new id.
+//! - **Creation:** owners under a dropped document may still be active. The creator has no
+//!   `ackedEpoch` and waits one lease to acknowledge. It must not leave, which would end the wait.
+//! - **Unknown `protocol`:** every write filters on the version. The member re-reads every H.
+//! - **Writes applied without a majority:** the member looks alive but owns nothing. After one
+//!   lease the host stops sending for long enough to be evicted.
+//!
+//! # Safety argument
+//!
+//! Suppose that A holds lanes of epoch E while B owns lanes of a later epoch F.
+//!
+//! 1. *A is a member of F.* B has observed A's `ackedEpoch == F`. Only A's ack or join writes that,
+//!    and an ack names F by number and nonce, however late it is applied. A sent it while holding
+//!    nothing and has owned no older epoch since. So A does not hold lanes of E.
+//! 2. *A left.* A sends `Leave` only while holding nothing.
+//! 3. *A was evicted.* The eviction matched a heartbeat counter that the evictor had received at
+//!    least one lease earlier. A sent all its acknowledged heartbeats before that receipt, so its
+//!    abort deadline has passed. A later heartbeat either makes the eviction's filter fail or,
+//!    after an expiry, makes A renew first. A pause that the evictor's clock missed only lengthens
+//!    the wait.
+//! 4. *E belongs to a dropped document.* No epoch of the new document is stable until its creator
+//!    acknowledges or is evicted, and both take one lease. A's heartbeats match nothing in the
+//!    meantime, so its lease expires.
+//! 5. *F belongs to a restored backup.* A member with an acknowledged write since the backup sees
+//!    the rollback and abandons its id, which never acknowledges again and takes one lease to
+//!    evict. Any other member has an expired lease and renews. That new epoch needs the
+//!    acknowledgement, or the eviction, of a member of the first kind.
+//!
+//! Liveness: silent members are evicted after one lease, drained members acknowledge at once, and a
+//! creator waits one lease. The model checks that all lanes are owned within 8 H of the last fault.
+//!
+//! # Counterexamples
+//!
+//! The model finds two owners when one of these rules is removed (`model/mutations.rs`).
+//!
+//! - *Renewal after expiry.* A pauses and a backup is taken. B evicts A and owns all lanes. The
+//!   backup is restored, and A wakes to find a stable epoch. Both own until B's next heartbeat.
+//! - *Monotonic own counter.* A is silent for 2 H, then sends a heartbeat. A backup from the start
+//!   of the silence is restored. B reads the counter it has watched for a lease and evicts A.
+//! - *The nonce.* A and B own lanes of epoch 2 and the document is dropped. A duplicate of A's
+//!   create makes a new one, C's join starts another epoch 2, and a duplicate of A's ack completes
+//!   it. C owns lanes that B still owns.
+//!
+//! Given renewal, safety does not need the eviction's counter filter, nor that a heartbeat never
+//! re-adds a member to an existing document. The filters stay: one prevents evicting a live member,
+//! the other recreating a dropped document without the wait.
+//!
+//! # Not covered
+//!
+//! - A backup taken while all its members were silent and restored after all were replaced, if one
+//!   of them wakes within 2 H of the restore. It cannot tell this from a primary election, and a
+//!   fix would add 2.5 H to every election that expires a whole group.
+//! - Any other loss of a majority-acknowledged write.
+//! - A document dropped while members use different intervals: the creator waits only its own 3 H.
+//! - A restore while a deposed primary answers a joiner's reads with the counters of that backup.
+
+mod assignment;
+mod document;
+mod peers;
+mod request;
+mod state;
+mod timing;
+
+// Built with optimisations by tests/model: `cargo test --lib model::`.
+#[cfg(all(test, feature = "model-check"))]
+mod model_tests;
+#[cfg(test)]
+mod tests;
+
+pub use assignment::{Assignment, IdleReason, Output, Ownership};
+pub use document::{Epoch, GroupState, Member, PROTOCOL_VERSION, Route, Routes, UniqueId};
+pub use request::{Request, Response};
+pub use timing::Timing;
+
+use crate::util::clock::BootInstant;
+use document::IdGenerator;
+use peers::Admission;
+use state::Membership;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Input {
+    Tick,
+    /// The response to a request. Ignored unless that request is still in flight.
+    Reply {
+        request_id: u64,
+        response: Response,
+    },
+    /// A hint that the document changed, ignoring heartbeats, or was polled for the first time.
+    Changed,
+    /// The host has finished or aborted all work that this revocation covers.
+    Drained {
+        revocation: u64,
+    },
+    SetRoutes(Routes),
+    /// The wall clock jumped ahead by a heartbeat interval, so the host may have been suspended.
+    ClockJump,
+    /// Release all lanes and leave the group.
+    Leave,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Protocol {
+    timing: Timing,
+    ids: IdGenerator,
+    routes: Routes,
+    now: BootInstant,
+    state: State,
+    /// Empty unless this process is waiting to join.
+    admission: Admission,
+    holding: Holding,
+    /// When the last acknowledged heartbeat, join or create was sent. Deadlines count from here. It
+    /// outlives the membership, so that remaining work is still aborted in time.
+    renewed_at: Option<BootInstant>,
+    /// The unanswered request, if any, and when it was sent.
+    in_flight: Option<(BootInstant, Request)>,
+    leaving: bool,
+    retry_at: BootInstant,
+    last_request: u64,
+    last_revocation: u64,
+    assignment: Assignment,
+    outputs: Vec<Output>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum State {
+    /// Not a member. Holds the next step towards joining.
+    Outside(JoinStep),
+    Member(Membership),
+    Left,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum JoinStep {
+    Read,
+    Create,
+    /// Not admitted yet.
+    Watch {
+        retry_at: BootInstant,
+    },
+    Join,
+    Standby {
+        protocol: u32,
+        retry_at: BootInstant,
+    },
+}
+
+/// The lanes in which the host may have work in flight.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+enum Holding {
+    /// Acknowledging an epoch and joining are allowed only in this state.
+    #[default]
+    Nothing,
+    Lanes(Epoch),
+    /// The latest revocation is not yet confirmed by [`Input::Drained`].
+    Releasing {
+        abort: bool,
+    },
+}
+
+impl Holding {
+    fn is_empty(&self) -> bool {
+        *self == Holding::Nothing
+    }
+}
+
+impl Protocol {
+    /// `process` must be unique to this process start. The first step issues the first request.
+    pub fn new(process: &str, routes: Routes, timing: Timing, now: BootInstant) -> Protocol {
+        Protocol {
+            timing,
+            ids: IdGenerator::new(process),
+            routes,
+            now,
+            state: State::Outside(JoinStep::Read),
+            admission: Admission::default(),
+            holding: Holding::Nothing,
+            renewed_at: None,
+            in_flight: None,
+            leaving: false,
+            retry_at: now,
+            last_request: 0,
+            last_revocation: 0,
+            assignment: Err(IdleReason::Joining),
+            outputs: Vec::new(),
+        }
+    }
+
+    /// Advances the time, applies `input`, and returns the outputs for the host to act on.
+    pub fn step(&mut self, now: BootInstant, input: Input) -> Vec<Output> {
+        self.now = self.now.max(now);
+        self.check_timeouts();
+        let refreshed = self.handle_input(input);
+        self.reconcile();
+        self.send_next(refreshed);
+        self.emit_assignment();
+        std::mem::take(&mut self.outputs)
+    }
+
+    #[cfg(test)]
+    pub fn assignment(&self) -> &Assignment {
+        &self.assignment
+    }
+
+    pub fn routes(&self) -> &Routes {
+        &self.routes
+    }
+
+    /// Returns the group document from the last acknowledged write.
+    pub fn group(&self) -> Option<&GroupState> {
+        match &self.state {
+            State::Member(member) => member.group.as_ref(),
+            State::Outside(_) | State::Left => None,
+        }
+    }
+
+    /// Returns this member's id, even if its join is still unconfirmed.
+    pub fn member_id(&self) -> Option<&UniqueId> {
+        match &self.state {
+            State::Member(member) => Some(&member.id),
+            State::Outside(_) | State::Left => None,
+        }
+    }
+
+    /// Returns when in-flight work must be aborted, or `None` if nothing is held or it has passed.
+    pub fn abort_deadline(&self) -> Option<BootInstant> {
+        match self.holding {
+            Holding::Nothing => None,
+            Holding::Lanes(_) | Holding::Releasing { .. } => self.abort_at(),
+        }
+    }
+
+    pub fn has_left(&self) -> bool {
+        self.state == State::Left
+    }
+
+    /// Returns when the host must send [`Input::Tick`] if no other input arrives first.
+    pub fn next_tick(&self) -> BootInstant {
+        let request_at = match (&self.in_flight, &self.state) {
+            (Some((sent_at, _)), _) => Some(*sent_at + self.timing.timeout),
+            (
+                None,
+                State::Outside(JoinStep::Watch { retry_at } | JoinStep::Standby { retry_at, .. }),
+            ) => Some(*retry_at),
+            (None, State::Outside(_)) => self.holding.is_empty().then_some(self.retry_at),
+            (None, State::Member(member)) => {
+                Some(member.next_tick(self.now, &self.timing).max(self.retry_at))
+            }
+            (None, State::Left) => None,
+        };
+        let deadlines = [self.stop_at(), self.abort_at()]
+            .into_iter()
+            .flatten()
+            .filter(|at| *at > self.now);
+        deadlines
+            .chain(request_at)
+            .min()
+            .unwrap_or(self.now + self.timing.heartbeat)
+            .max(self.now + self.timing.retry_delay / 16)
+    }
+
+    fn stop_at(&self) -> Option<BootInstant> {
+        Some(self.renewed_at? + self.timing.stop_after)
+    }
+
+    fn abort_at(&self) -> Option<BootInstant> {
+        Some(self.renewed_at? + self.timing.abort_after)
+    }
+
+    fn check_timeouts(&mut self) {
+        let sent_at = self.in_flight.as_ref().map(|(sent_at, _)| *sent_at);
+        if sent_at.is_some_and(|sent_at| self.now >= sent_at + self.timing.timeout) {
+            self.on_no_reply();
+        }
+        if self.abort_at().is_some_and(|at| self.now >= at) {
+            self.expire_lease();
+        }
+    }
+
+    /// Aborts all work and forces a renewal before lanes are owned again.
+    fn expire_lease(&mut self) {
+        self.renewed_at = None;
+        if let State::Member(member) = &mut self.state {
+            member.lease_expired = member.group.is_some();
+        }
+        self.revoke(true);
+    }
+
+    fn on_no_reply(&mut self) {
+        self.in_flight = None;
+        if let State::Member(member) = &mut self.state {
+            member.needs_refresh = true;
+        }
+    }
+
+    /// Returns `true` if the input refreshed the group document.
+    fn handle_input(&mut self, input: Input) -> bool {
+        match input {
+            Input::Tick => {}
+            Input::Reply {
+                request_id,
+                response,
+            } => return self.on_reply(request_id, response),
+            Input::Changed => self.on_changed(),
+            Input::Drained { revocation } => {
+                if revocation == self.last_revocation
+                    && matches!(self.holding, Holding::Releasing { .. })
+                {
+                    self.holding = Holding::Nothing;
+                }
+            }
+            Input::SetRoutes(routes) => self.routes = routes,
+            // The lease may have expired, and the in-flight request may be older than it appears.
+            Input::ClockJump => {
+                self.on_no_reply();
+                self.expire_lease();
+            }
+            Input::Leave => self.leaving = true,
+        }
+        false
+    }
+
+    fn on_reply(&mut self, request_id: u64, response: Response) -> bool {
+        let Some((sent_at, request)) = self.in_flight.take_if(|_| request_id == self.last_request)
+        else {
+            return false;
+        };
+        match response {
+            Response::Written(document) => return self.on_written(sent_at, &request, document),
+            Response::Unmatched => self.on_unmatched(&request),
+            Response::Found(document) => self.on_found(&document),
+            Response::Incompatible(protocol) => {
+                self.admission = Admission::default();
+                let retry_at = self.now + self.timing.heartbeat;
+                self.state = State::Outside(JoinStep::Standby { protocol, retry_at });
+            }
+            Response::Missing => {
+                self.admission = Admission::default();
+                self.state = State::Outside(JoinStep::Create);
+            }
+            Response::Failed => {
+                self.on_no_reply();
+                self.retry_at = self.now + self.timing.retry_delay;
+            }
+        }
+        false
+    }
+
+    fn on_found(&mut self, document: &GroupState) {
+        let step = if self.admission.observe(self.now, document, &self.timing) {
+            JoinStep::Join
+        } else {
+            let retry_at = self.now + self.timing.retry_delay;
+            JoinStep::Watch { retry_at }
+        };
+        self.state = State::Outside(step);
+    }
+
+    fn on_written(
+        &mut self,
+        sent_at: BootInstant,
+        request: &Request,
+        document: GroupState,
+    ) -> bool {
+        if let Request::Leave { .. } = request {
+            self.state = State::Left;
+            return false;
+        }
+        let State::Member(member) = &mut self.state else {
+            return false;
+        };
+        let is_heartbeat = matches!(request, Request::Heartbeat { .. });
+        let result = member.observe(self.now, document, is_heartbeat, &self.timing);
+        if result.is_err() {
+            self.reset();
+            return false;
+        }
+        if is_heartbeat || matches!(request, Request::Join { .. } | Request::Create(_)) {
+            self.renewed_at = Some(sent_at);
+        }
+        true
+    }
+
+    fn on_unmatched(&mut self, request: &Request) {
+        match request {
+            Request::Read => {}
+            Request::Heartbeat { .. } => self.reset(),
+            Request::Create(_) | Request::Join { .. } => {
+                self.reset();
+                self.retry_at = self.now + self.timing.retry_delay;
+            }
+            Request::Ack { .. } | Request::Renew { .. } | Request::Evict { .. } => {
+                self.on_no_reply()
+            }
+            Request::Leave { .. } => self.state = State::Left,
+        }
+    }
+
+    /// Starts over after losing the membership. The current deadline stays but is not extended.
+    fn reset(&mut self) {
+        self.state = State::Outside(JoinStep::Read);
+    }
+
+    fn on_changed(&mut self) {
+        if let State::Member(member) = &mut self.state {
+            member.change_pending = true;
+        }
+    }
+
+    /// Acquires or revokes lanes to match the epoch that the document grants.
+    fn reconcile(&mut self) {
+        match &self.state {
+            State::Member(member) if !self.leaving => {
+                let Some(current) = member.group.as_ref().map(|group| &group.epoch) else {
+                    return;
+                };
+                let is_granted = self.renewed_at.is_some() && member.granted_epoch().is_some();
+                match &self.holding {
+                    Holding::Nothing if is_granted => {
+                        self.holding = Holding::Lanes(current.clone())
+                    }
+                    Holding::Lanes(held) if held != current => self.revoke(false),
+                    Holding::Nothing | Holding::Lanes(_) | Holding::Releasing { .. } => {}
+                }
+            }
+            State::Member(_) | State::Outside(_) | State::Left => self.revoke(false),
+        }
+    }
+
+    fn revoke(&mut self, abort: bool) {
+        match self.holding {
+            Holding::Lanes(_) => self.last_revocation += 1,
+            // A drain can escalate to an abort, but not the reverse.
+            Holding::Releasing { abort: false } if abort => {}
+            Holding::Nothing | Holding::Releasing { .. } => return,
+        }
+        let revocation = self.last_revocation;
+        self.holding = Holding::Releasing { abort };
+        self.outputs.push(if abort {
+            Output::Abort { revocation }
+        } else {
+            Output::Drain { revocation }
+        });
+    }
+
+    /// Sends at most one request. `refreshed` is `true` if this step refreshed the document.
+    fn send_next(&mut self, refreshed: bool) {
+        if self.in_flight.is_some() || self.now < self.retry_at {
+            return;
+        }
+        if self.leaving && self.holding.is_empty() && !self.must_leave() {
+            self.state = State::Left;
+        }
+        let request = match self.state {
+            State::Outside(step) => self.join_request(step),
+            State::Member(_) => self.member_request(refreshed),
+            State::Left => None,
+        };
+        if let Some(request) = request {
+            self.last_request += 1;
+            self.in_flight = Some((self.now, request.clone()));
+            let request_id = self.last_request;
+            self.outputs.push(Output::Send {
+                request_id,
+                request,
+            });
+        }
+    }
+
+    fn must_leave(&self) -> bool {
+        matches!(&self.state, State::Member(member) if member.may_leave())
+    }
+
+    /// A join acknowledges the epoch it starts, so it must wait until nothing is held.
+    fn join_request(&mut self, step: JoinStep) -> Option<Request> {
+        if !self.holding.is_empty() || self.leaving {
+            return None;
+        }
+        match step {
+            JoinStep::Watch { retry_at } | JoinStep::Standby { retry_at, .. }
+                if self.now < retry_at =>
+            {
+                return None;
+            }
+            JoinStep::Read | JoinStep::Watch { .. } | JoinStep::Standby { .. } => {
+                return Some(Request::Read);
+            }
+            JoinStep::Create | JoinStep::Join => {}
+        }
+        let member = Member {
+            id: self.ids.next_id(),
+            heartbeat: 0,
+            acked_epoch: None,
+            routes: self.routes.clone(),
+            lease: self.timing.lease,
+        };
+        let nonce = self.ids.next_id();
+        let peers = std::mem::take(&mut self.admission).peers;
+        self.state = State::Member(Membership::new(member.id.clone(), peers, self.now));
+        self.renewed_at = None;
+        Some(if step == JoinStep::Join {
+            Request::Join { member, nonce }
+        } else {
+            Request::Create(GroupState {
+                epoch: Epoch { number: 1, nonce },
+                members: vec![member],
+            })
+        })
+    }
+
+    /// A due heartbeat has priority. Evictions precede acks, because they start a new epoch.
+    fn member_request(&mut self, refreshed: bool) -> Option<Request> {
+        let (now, timing) = (self.now, &self.timing);
+        let State::Member(member) = &mut self.state else {
+            return None;
+        };
+        if self.leaving && self.holding.is_empty() {
+            return Some(Request::Leave {
+                id: member.id.clone(),
+                nonce: self.ids.next_id(),
+            });
+        }
+        if member.heartbeat_due(now, timing) {
+            return Some(member.start_heartbeat(now));
+        }
+        if refreshed && let Some((other, epoch)) = member.expired_peer(now, timing) {
+            let (id, heartbeat, epoch) = (other.id.clone(), other.heartbeat, epoch.clone());
+            return Some(Request::Evict {
+                id,
+                heartbeat,
+                epoch,
+                nonce: self.ids.next_id(),
+            });
+        }
+        let may_change = !member.needs_refresh && !self.leaving;
+        if may_change && let Some(epoch) = member.epoch_to_renew(&self.routes) {
+            let (id, epoch, routes) = (member.id.clone(), epoch.clone(), self.routes.clone());
+            return Some(Request::Renew {
+                id,
+                epoch,
+                routes,
+                nonce: self.ids.next_id(),
+            });
+        }
+        if may_change
+            && self.holding.is_empty()
+            && let Some(epoch) = member.epoch_to_ack(now, timing)
+        {
+            return Some(Request::Ack {
+                id: member.id.clone(),
+                epoch: epoch.clone(),
+            });
+        }
+        member
+            .refresh_due(now, timing)
+            .then(|| member.start_heartbeat(now))
+    }
+
+    fn emit_assignment(&mut self) {
+        let assignment = self.compute_assignment();
+        if assignment != self.assignment {
+            self.assignment = assignment.clone();
+            self.outputs.push(Output::Assigned(assignment));
+        }
+    }
+
+    fn compute_assignment(&self) -> Assignment {
+        let member = match &self.state {
+            _ if self.leaving => return Err(IdleReason::Left),
+            State::Left => return Err(IdleReason::Left),
+            State::Outside(JoinStep::Standby { protocol, .. }) => {
+                return Err(IdleReason::Incompatible(*protocol));
+            }
+            State::Outside(_) => return Err(IdleReason::Joining),
+            State::Member(member) => member,
+        };
+        let group = member.group.as_ref().ok_or(IdleReason::Joining)?;
+        if member.is_waiting() {
+            return Err(IdleReason::Waiting);
+        }
+        let until = self.stop_at().ok_or(IdleReason::LeaseExpired)?;
+        let epoch = member.granted_epoch().ok_or(IdleReason::Rebalancing)?;
+        match &self.holding {
+            Holding::Lanes(held) if held == epoch && self.now < until => {}
+            Holding::Lanes(held) if held == epoch => return Err(IdleReason::LeaseExpired),
+            Holding::Lanes(_) | Holding::Releasing { .. } | Holding::Nothing => {
+                return Err(IdleReason::Draining);
+            }
+        }
+        // Our slot of a route that we no longer serve stays unowned until the next epoch.
+        let slots = group.slots(&member.id, &self.routes);
+        if slots.is_empty() {
+            let is_serving = !self.routes.is_empty() && group.serves(&member.id);
+            return Err(if is_serving {
+                IdleReason::Spare
+            } else {
+                IdleReason::NoRoutes
+            });
+        }
+        Ok(Ownership {
+            epoch: epoch.clone(),
+            slots: slots.into(),
+            until,
+        })
+    }
+}

@@ -1,0 +1,465 @@
+//! The definition of every [`Transition`], as a pure function of a row's state and the time.
+
+use super::{
+    Attempt, DeadDelivery, DeliveryUpdate, ORPHANED, PARKED, PendingDelivery, REGISTRY_MAX_AGE,
+    RegisteredRoutes, SkipCause, SkippedDelivery, Transition,
+};
+use crate::{
+    model::{
+        route::RouteId,
+        row::{Date, EventKind},
+    },
+    util::clock::millis,
+};
+
+/// The delivery state of a row, and the other fields that transitions read.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct RowState {
+    /// `None` if the event is malformed.
+    pub(crate) kind: Option<EventKind>,
+    /// `None` if it is not a number.
+    pub(crate) pending: Option<i64>,
+    /// When a scheduled row is due.
+    pub(crate) not_before: Option<Date>,
+    /// Only Toa may change the row.
+    pub(crate) is_toa_managed: bool,
+    /// Another writer stored something other than a list as the dead letters.
+    pub(crate) has_malformed_dead: bool,
+    pub(crate) is_published: bool,
+    /// `None` on an unpublished row means outstanding on every registered route.
+    pub(crate) deliveries: Option<Vec<PendingDelivery>>,
+    pub(crate) dead: Vec<DeadDelivery>,
+    pub(crate) skipped: Vec<SkippedDelivery>,
+    /// The routes that were ever replayed or backfilled, with their replay counts.
+    pub(crate) reopened: Vec<(RouteId, u32)>,
+    /// The fingerprints of the routes that were registered when the row was routed.
+    pub(crate) routed: Option<Vec<i32>>,
+    pub(crate) published_at: Option<Date>,
+}
+
+impl Transition<'_> {
+    /// Returns the row's next state, or `None` if the transition does not match the row.
+    pub(crate) fn apply(&self, row: &RowState, now: Date) -> Option<RowState> {
+        if row.is_toa_managed || !self.matches(row, now) {
+            return None;
+        }
+        let mut row = row.clone();
+        row.route(self.registry(), now);
+        match *self {
+            Self::Publish { .. } => row.deliveries = None,
+            Self::Complete { updates, .. } => {
+                for (route, update) in updates {
+                    row.record(route, update, now);
+                }
+            }
+            Self::DeadLetterOrphans { route, .. } => {
+                if let Some(entry) = row.take_delivery(route) {
+                    let error = entry.error.as_deref().unwrap_or(ORPHANED);
+                    row.dead_letter(route, entry.attempt, error, now);
+                }
+            }
+            Self::DeadLetterScheduled(route) => {
+                row.dead_letter(route, Attempt::default(), ORPHANED, now);
+                (row.has_malformed_dead, row.published_at) = (false, None);
+                return Some(row);
+            }
+            Self::DeadLetterMissed(route) => {
+                row.dead_letter(route, Attempt::default(), ORPHANED, now);
+            }
+            Self::SkipBacklog { routes, .. } => {
+                for route in routes {
+                    row.skip_delivery(route, SkipCause::BeforeStart, now);
+                }
+            }
+            Self::AddRoutes { routes, .. } => routes.iter().for_each(|route| row.add_route(route)),
+            Self::Reassign { from, to } => row.reassign(from, to),
+            Self::Cancel { route, .. } => row.skip_delivery(route, SkipCause::Cancelled, now),
+            Self::PruneDead {
+                sink,
+                before,
+                cause,
+            } => {
+                row.skip_dead(
+                    |dead| *dead.route.sink == *sink && dead.at < before,
+                    cause,
+                    now,
+                );
+            }
+            Self::RenewTtl => {
+                row.published_at = Some(now);
+                return Some(row);
+            }
+            Self::Schedule(route) => {
+                if let Some(entry) = row.delivery_mut(route) {
+                    entry.next_attempt_at = Some(now.0);
+                }
+            }
+            #[cfg(feature = "sidecar")]
+            Self::Replay(DeadDelivery { route, .. }) | Self::Reopen(route) => {
+                row.reopen(route, now)
+            }
+            #[cfg(feature = "sidecar")]
+            Self::ReopenUnconfirmed(route) => row.reopen(route, now),
+            #[cfg(feature = "sidecar")]
+            Self::DiscardUnconfirmed(route) => {
+                row.clear(route);
+                row.skip(route.clone(), 0, SkipCause::Discarded, now);
+            }
+            #[cfg(feature = "sidecar")]
+            Self::Discard(letter) => {
+                row.skip_dead(|dead| dead.route == letter.route, SkipCause::Discarded, now);
+            }
+            #[cfg(feature = "sidecar")]
+            Self::DiscardUnroutable(route) => {
+                let replays = row.unroutable(route).map_or(0, |entry| entry.replays);
+                row.skip(route.clone(), replays, SkipCause::Discarded, now);
+            }
+            #[cfg(feature = "sidecar")]
+            Self::DiscardRow(routes) => {
+                (row.deliveries, row.dead) = (None, Vec::new());
+                for route in routes {
+                    row.skip(route.clone(), 0, SkipCause::Discarded, now);
+                }
+            }
+            #[cfg(feature = "sidecar")]
+            Self::DiscardOutstanding { route, .. } => {
+                row.skip_delivery(route, SkipCause::Discarded, now);
+            }
+            #[cfg(feature = "sidecar")]
+            Self::ClearBackoff(route) => {
+                if let Some(entry) = row.delivery_mut(route) {
+                    entry.next_attempt_at = entry.next_attempt_at.min(Some(now.0));
+                }
+            }
+        }
+        row.finalize(now);
+        Some(row)
+    }
+
+    fn registry(&self) -> Option<&RegisteredRoutes> {
+        match *self {
+            Self::Publish { registry }
+            | Self::Complete { registry, .. }
+            | Self::DeadLetterOrphans { registry, .. }
+            | Self::SkipBacklog { registry, .. }
+            | Self::AddRoutes { registry, .. } => Some(registry),
+            #[cfg(feature = "sidecar")]
+            Self::DiscardOutstanding { registry, .. } => Some(registry),
+            _ => None,
+        }
+    }
+
+    fn matches(&self, row: &RowState, now: Date) -> bool {
+        let is_fresh = |read_at: i64| now.0 < read_at + millis(REGISTRY_MAX_AGE);
+        if self
+            .registry()
+            .is_some_and(|registry| !is_fresh(registry.read_at))
+        {
+            return false;
+        }
+        let has_ended_any = !row.dead.is_empty() || !row.skipped.is_empty();
+        let is_early = !row.is_routed() && row.not_before.is_some_and(|due| due > now);
+        match *self {
+            Self::DeadLetterScheduled(route) => {
+                !row.is_routed() && row.not_before.is_some() && !row.is_unfinished(route)
+            }
+            #[cfg(feature = "sidecar")]
+            Self::DiscardRow(_) => !row.is_published || row.published_at.is_none(),
+            _ if is_early => false,
+            Self::Publish { .. } => !row.is_routed() && !has_ended_any && !row.has_malformed_dead,
+            Self::Complete { .. } | Self::DeadLetterOrphans { .. } => {
+                !row.is_published || has_ended_any
+            }
+            Self::DeadLetterMissed(route) => {
+                let mut routed = row.routed.iter().flatten();
+                row.is_routed() && !routed.any(|it| *it == route.fingerprint()) && !row.names(route)
+            }
+            Self::SkipBacklog { .. } => !row.is_routed(),
+            Self::AddRoutes { .. } => true,
+            Self::Reassign { from, .. } => row.delivery(from).is_some(),
+            Self::Cancel { route, read_at } => is_fresh(read_at) && row.delivery(route).is_some(),
+            Self::PruneDead { sink, before, .. } => {
+                let is_old = |dead: &DeadDelivery| *dead.route.sink == *sink && dead.at < before;
+                row.is_routed() && row.dead.iter().any(is_old)
+            }
+            Self::RenewTtl => {
+                let is_finished = row.is_published && row.deliveries.is_none();
+                is_finished && row.dead.is_empty() && row.published_at.is_some()
+            }
+            Self::Schedule(route) => {
+                let is_unscheduled = |entry: &PendingDelivery| entry.next_attempt_at.is_none();
+                !row.is_published && row.delivery(route).is_some_and(is_unscheduled)
+            }
+            #[cfg(feature = "sidecar")]
+            Self::Replay(letter) | Self::Discard(letter) => {
+                let is_same =
+                    |dead: &DeadDelivery| dead.route == letter.route && dead.at == letter.at;
+                row.is_routed() && row.dead.iter().any(is_same)
+            }
+            #[cfg(feature = "sidecar")]
+            Self::DiscardOutstanding { route, .. } => {
+                !row.is_published && (!row.is_routed() || row.delivery(route).is_some())
+            }
+            #[cfg(feature = "sidecar")]
+            Self::DiscardUnroutable(route) => row.is_routed() && row.unroutable(route).is_some(),
+            #[cfg(feature = "sidecar")]
+            Self::Reopen(route) => row.is_routed() && !row.is_unfinished(route),
+            #[cfg(feature = "sidecar")]
+            Self::ReopenUnconfirmed(route) | Self::DiscardUnconfirmed(route) => {
+                row.is_routed() && row.dead.iter().all(|dead| dead.route != *route)
+            }
+            #[cfg(feature = "sidecar")]
+            Self::ClearBackoff(route) => {
+                let has_failed = |entry: &PendingDelivery| {
+                    entry.error.is_some() && entry.next_attempt_at.is_some()
+                };
+                !row.is_published && row.delivery(route).is_some_and(has_failed)
+            }
+        }
+    }
+}
+
+impl RowState {
+    fn is_routed(&self) -> bool {
+        self.is_published || self.deliveries.is_some()
+    }
+
+    /// Returns `true` if any list has an entry for the message of `route`. All patterns of a sink
+    /// share one message. Routing and backfills also list patterns that do not select the event, so
+    /// another pattern counts only if it is dead, skipped or replayed.
+    fn names(&self, route: &RouteId) -> bool {
+        let is_same =
+            |it: &RouteId| it == route || it.sink == route.sink && route.kind() == EventKind::Named;
+        let mut reopened = self.reopened.iter();
+        self.delivery(route).is_some()
+            || self.dead.iter().any(|it| is_same(&it.route))
+            || self.skipped.iter().any(|it| is_same(&it.route))
+            || reopened.any(|(it, replays)| it == route || *replays > 0 && is_same(it))
+    }
+
+    pub(crate) fn is_unfinished(&self, route: &RouteId) -> bool {
+        self.delivery(route).is_some() || self.dead.iter().any(|dead| dead.route == *route)
+    }
+
+    #[cfg(feature = "sidecar")]
+    fn unroutable(&self, route: &RouteId) -> Option<&SkippedDelivery> {
+        let mut skipped = self.skipped.iter();
+        skipped.find(|entry| entry.route == *route && entry.cause == SkipCause::Unroutable)
+    }
+
+    fn delivery(&self, route: &RouteId) -> Option<&PendingDelivery> {
+        self.deliveries
+            .iter()
+            .flatten()
+            .find(|entry| entry.route == *route)
+    }
+
+    fn delivery_mut(&mut self, route: &RouteId) -> Option<&mut PendingDelivery> {
+        self.deliveries
+            .iter_mut()
+            .flatten()
+            .find(|entry| entry.route == *route)
+    }
+
+    fn take_delivery(&mut self, route: &RouteId) -> Option<PendingDelivery> {
+        let deliveries = self.deliveries.as_mut()?;
+        let index = deliveries.iter().position(|entry| entry.route == *route)?;
+        Some(deliveries.remove(index))
+    }
+
+    fn push_delivery(&mut self, route: &RouteId, next_attempt_at: Option<i64>, replays: u32) {
+        self.deliveries
+            .get_or_insert_default()
+            .push(PendingDelivery {
+                route: route.clone(),
+                next_attempt_at,
+                attempt: Attempt {
+                    replays,
+                    attempts: 0,
+                },
+                error: None,
+            });
+    }
+
+    /// Removes the route's outstanding, dead and skipped entries.
+    fn clear(&mut self, route: &RouteId) {
+        self.take_delivery(route);
+        self.dead.retain(|dead| dead.route != *route);
+        self.skipped.retain(|skipped| skipped.route != *route);
+    }
+
+    /// Makes a new row outstanding on the registered routes for its kind of event.
+    fn route(&mut self, registry: Option<&RegisteredRoutes>, now: Date) {
+        let Some(registry) = registry.filter(|_| !self.is_routed()) else {
+            return;
+        };
+        self.routed = Some(registry.fingerprints());
+        let pending = self.pending.unwrap_or(now.0);
+        for entry in &registry.routes {
+            if self.kind.is_none_or(|kind| kind == entry.route.kind()) {
+                let due = if entry.is_remote {
+                    pending.min(now.0)
+                } else {
+                    pending
+                };
+                let is_polled = !entry.is_ordered || self.not_before.is_some();
+                self.push_delivery(&entry.route, is_polled.then_some(due), 0);
+            }
+        }
+    }
+
+    fn record(&mut self, route: &RouteId, update: &DeliveryUpdate, now: Date) {
+        let attempt = match *update {
+            DeliveryUpdate::Delivered => return self.clear(route),
+            DeliveryUpdate::Parked => return self.park(route),
+            DeliveryUpdate::Failed { attempt, .. }
+            | DeliveryUpdate::Dead { attempt, .. }
+            | DeliveryUpdate::Unroutable { attempt, .. }
+            | DeliveryUpdate::Filtered { attempt }
+            | DeliveryUpdate::Postponed { attempt, .. } => attempt,
+        };
+        // The stored count may be lower, because an ordered sink counts attempts in its cursor.
+        let is_current = |entry: &&mut PendingDelivery| {
+            entry.attempt.replays == attempt.replays && entry.attempt.attempts <= attempt.attempts
+        };
+        let Some(entry) = self.delivery_mut(route).filter(is_current) else {
+            return;
+        };
+        let next = Attempt {
+            attempts: attempt.attempts + 1,
+            ..attempt
+        };
+        match update {
+            DeliveryUpdate::Failed { delay, error, .. }
+            | DeliveryUpdate::Postponed { delay, error, .. } => {
+                entry.next_attempt_at = Some(now.0 + millis(*delay));
+                entry.error = Some(error.to_string());
+                if matches!(update, DeliveryUpdate::Failed { .. }) {
+                    entry.attempt = next;
+                }
+            }
+            DeliveryUpdate::Dead { error, .. } => {
+                self.take_delivery(route);
+                self.dead_letter(route, next, error, now);
+            }
+            DeliveryUpdate::Unroutable { partition, .. } => {
+                self.skip_delivery(route, SkipCause::Unroutable, now);
+                if let Some(entry) = self.skipped.last_mut() {
+                    entry.partition = Some(partition.to_string());
+                }
+            }
+            DeliveryUpdate::Filtered { .. } => self.skip_delivery(route, SkipCause::Filtered, now),
+            DeliveryUpdate::Delivered | DeliveryUpdate::Parked => {}
+        }
+    }
+
+    fn park(&mut self, route: &RouteId) {
+        if let Some(entry) = self.delivery_mut(route)
+            && entry.error.is_none()
+            && entry.attempt.replays == 0
+        {
+            entry.next_attempt_at = Some(PARKED);
+        }
+    }
+
+    fn dead_letter(&mut self, route: &RouteId, attempt: Attempt, error: &str, at: Date) {
+        let (route, error) = (route.clone(), error.to_owned());
+        self.dead.retain(|dead| dead.route != route);
+        self.dead.push(DeadDelivery {
+            route,
+            attempt,
+            error,
+            at,
+        });
+    }
+
+    fn skip(&mut self, route: RouteId, replays: u32, cause: SkipCause, at: Date) {
+        self.skipped.retain(|skipped| skipped.route != route);
+        self.skipped.push(SkippedDelivery {
+            route,
+            replays,
+            cause,
+            partition: None,
+            at,
+        });
+    }
+
+    fn skip_delivery(&mut self, route: &RouteId, cause: SkipCause, now: Date) {
+        if let Some(entry) = self.take_delivery(route) {
+            self.skip(entry.route, entry.attempt.replays, cause, now);
+        }
+    }
+
+    fn skip_dead(&mut self, selects: impl Fn(&DeadDelivery) -> bool, cause: SkipCause, now: Date) {
+        for dead in Vec::from_iter(self.dead.extract_if(.., |dead| selects(dead))) {
+            self.skip(dead.route, dead.attempt.replays, cause, now);
+        }
+    }
+
+    fn add_route(&mut self, route: &RouteId) {
+        if self.kind.unwrap_or(EventKind::Change) != route.kind() || self.is_unfinished(route) {
+            return;
+        }
+        self.clear(route);
+        self.push_delivery(route, None, 0);
+        if self.reopened.iter().all(|(other, _)| other != route) {
+            self.reopened.push((route.clone(), 0));
+        }
+    }
+
+    fn reassign(&mut self, from: &RouteId, to: &[RouteId]) {
+        let Some(entry) = self.delivery(from).cloned() else {
+            return;
+        };
+        for route in to {
+            if self.delivery(route).is_some() {
+                continue;
+            }
+            let copy = PendingDelivery {
+                route: route.clone(),
+                ..entry.clone()
+            };
+            self.deliveries.get_or_insert_default().push(copy);
+            if self.reopened.iter().all(|(other, _)| other != route) {
+                self.reopened.push((route.clone(), entry.attempt.replays));
+            }
+        }
+        if !to.contains(from) {
+            self.take_delivery(from);
+        }
+        let is_same = |route: &RouteId| route.sink == from.sink && route.kind() == EventKind::Named;
+        self.dead.retain(|dead| !is_same(&dead.route));
+        self.skipped.retain(|skipped| !is_same(&skipped.route));
+    }
+
+    #[cfg(feature = "sidecar")]
+    fn reopen(&mut self, route: &RouteId, now: Date) {
+        let deliveries = self.deliveries.iter().flatten();
+        let counts = deliveries
+            .map(|entry| (&entry.route, entry.attempt.replays))
+            .chain(
+                self.dead
+                    .iter()
+                    .map(|dead| (&dead.route, dead.attempt.replays)),
+            )
+            .chain(
+                self.skipped
+                    .iter()
+                    .map(|entry| (&entry.route, entry.replays)),
+            )
+            .chain(self.reopened.iter().map(|(route, count)| (route, *count)));
+        let counts = counts.filter_map(|(other, count)| (other == route).then_some(count));
+        let replays = counts.max().unwrap_or(0) + 1;
+        self.clear(route);
+        self.push_delivery(route, Some(now.0), replays);
+        self.reopened.retain(|(other, _)| other != route);
+        self.reopened.push((route.clone(), replays));
+    }
+
+    fn finalize(&mut self, now: Date) {
+        self.deliveries.take_if(|deliveries| deliveries.is_empty());
+        self.has_malformed_dead = false;
+        self.is_published = self.deliveries.is_none();
+        self.published_at = (self.is_published && self.dead.is_empty()).then_some(now);
+    }
+}

@@ -1,0 +1,279 @@
+//! Evidence that the relay's recurring operations succeed.
+//!
+//! Each operation has its own record, so one's success never clears another's failure. An
+//! operation that hangs returns no error, so it also states when its next progress is due.
+//!
+//! The relay handles every failed database request through [`Operation::set_error`], which both
+//! logs it and puts it in the health report.
+
+use std::{
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use crate::{
+    error::Error, model::sink::IssueScope, relay::pipeline::worker::SinkHandle,
+    store::sanitize_error, telemetry::log::LogThrottle, util::lock::lock,
+};
+
+/// An operation is stalled once its progress is this late. Longer than a MongoDB election.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// After this long without a failure, an operation's next one is logged like its first.
+const LOG_RESET: Duration = Duration::from_secs(60);
+
+/// All operations of one instance.
+#[derive(Clone, Default)]
+pub(crate) struct Operations(Arc<Mutex<Vec<Weak<Record>>>>);
+
+/// A handle to one operation. The operation is forgotten once all handles are dropped.
+#[derive(Clone, Default)]
+pub(crate) struct Operation(Arc<Record>);
+
+#[derive(Default)]
+struct Record {
+    /// Such as `polling shop.outbox`.
+    name: String,
+    /// The part of a sink that depends on the operation. Without one, no sink reports it.
+    scope: Option<IssueScope>,
+    /// The sinks that depend on the operation, or `None` for all.
+    sinks: Option<Vec<Arc<str>>>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    error: Option<String>,
+    /// `None` while there is nothing to do.
+    due_at: Option<Instant>,
+    failed_at: Option<Instant>,
+    log_throttle: LogThrottle,
+}
+
+impl Operations {
+    /// Adds an operation that only this instance's readiness reports.
+    pub(crate) fn add(&self, name: String) -> Operation {
+        self.insert(name, None, None)
+    }
+
+    /// Adds an operation whose failure is also an issue of every sink.
+    pub(crate) fn add_for_all(&self, name: String, scope: IssueScope) -> Operation {
+        self.insert(name, Some(scope), None)
+    }
+
+    /// Adds an operation whose failure is also an issue of one sink.
+    pub(crate) fn add_for_sink(&self, name: String, sink: &str, scope: IssueScope) -> Operation {
+        self.insert(name, Some(scope), Some(vec![sink.into()]))
+    }
+
+    /// Adds an operation whose failure is also an issue of `sinks`.
+    pub(crate) fn add_for<'a>(
+        &self,
+        name: String,
+        sinks: impl IntoIterator<Item = &'a Arc<SinkHandle>>,
+        scope: IssueScope,
+    ) -> Operation {
+        let sinks = sinks.into_iter().map(|sink| sink.worker.name.clone());
+        self.insert(name, Some(scope), Some(sinks.collect()))
+    }
+
+    /// Reports a failure that the caller has logged, until the handle is dropped. It is an issue of
+    /// `sinks`, or of all.
+    pub(crate) fn add_failure(
+        &self,
+        cause: String,
+        scope: IssueScope,
+        sinks: Option<Vec<Arc<str>>>,
+    ) -> Operation {
+        let operation = self.insert(String::new(), Some(scope), sinks);
+        lock(&operation.0.state).error = Some(cause);
+        operation
+    }
+
+    fn insert(
+        &self,
+        name: String,
+        scope: Option<IssueScope>,
+        sinks: Option<Vec<Arc<str>>>,
+    ) -> Operation {
+        let record = Arc::new(Record {
+            name,
+            scope,
+            sinks,
+            state: Mutex::default(),
+        });
+        let mut records = lock(&self.0);
+        records.retain(|record| record.strong_count() > 0);
+        records.push(Arc::downgrade(&record));
+        Operation(record)
+    }
+
+    fn records(&self) -> Vec<Arc<Record>> {
+        lock(&self.0).iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Describes every failing or stalled operation that delivery depends on.
+    pub(crate) fn failures(&self) -> Vec<String> {
+        let records = self.records().into_iter().filter(|it| it.is_essential());
+        records.filter_map(|it| it.failure()).collect()
+    }
+
+    /// Describes the other failing operations. A sidecar lists its unattached outboxes itself.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let records = self.records().into_iter().filter(|it| !it.is_essential());
+        let records = records.filter(|it| !matches!(it.scope, Some(IssueScope::Unattached(_))));
+        records.filter_map(|it| it.failure()).collect()
+    }
+
+    /// Returns the failures that affect `sink`.
+    pub(crate) fn failures_of(&self, sink: &Arc<str>) -> Vec<(IssueScope, Arc<str>)> {
+        let mut failures: Vec<(IssueScope, Arc<str>)> = Vec::new();
+        for record in self.records() {
+            if let Some(scope) = record.scope_for(sink)
+                && let Some(failure) = record.failure()
+                // The readers of an outbox fail together, so the first speaks for all.
+                && !(matches!(scope, IssueScope::Outbox(_))
+                    && failures.iter().any(|(known, _)| known == scope))
+            {
+                failures.push((scope.clone(), sanitize_error(&failure)));
+            }
+        }
+        failures
+    }
+
+    /// Returns the longest time for which results of `sink` have been waiting in any outbox.
+    pub(crate) fn recording_delay(&self, sink: &Arc<str>) -> Duration {
+        let records = self.records().into_iter();
+        let recording =
+            records.filter(|it| matches!(it.scope_for(sink), Some(IssueScope::Results(_))));
+        let delays = recording.map(|record| lock(&record.state).delay());
+        delays.max().unwrap_or_default()
+    }
+}
+
+impl Record {
+    fn scope_for(&self, sink: &Arc<str>) -> Option<&IssueScope> {
+        let is_dependent = self.sinks.as_ref().is_none_or(|it| it.contains(sink));
+        self.scope.as_ref().filter(|_| is_dependent)
+    }
+
+    fn is_essential(&self) -> bool {
+        use IssueScope::{Auxiliary, Maintenance, Unattached};
+        !matches!(self.scope, Some(Maintenance(_) | Auxiliary | Unattached(_)))
+    }
+
+    fn failure(&self) -> Option<String> {
+        let state = lock(&self.state);
+        let stalled = || {
+            let seconds = STALL_TIMEOUT.as_secs();
+            format!("{} has made no progress for over {seconds}s", self.name)
+        };
+        let is_stalled = state.delay() > STALL_TIMEOUT;
+        state.error.clone().or_else(|| is_stalled.then(stalled))
+    }
+}
+
+impl State {
+    fn delay(&self) -> Duration {
+        self.due_at.map(|at| at.elapsed()).unwrap_or_default()
+    }
+}
+
+impl Operation {
+    /// Reports and logs the error of the latest attempt, or clears it. The log is throttled.
+    pub(crate) fn set_error(&self, error: Option<&Error>) {
+        match error {
+            Some(error) => self.fail(error, ""),
+            None => lock(&self.0.state).error = None,
+        }
+    }
+
+    /// Like [`set_error`](Self::set_error), and appends `advice` to the error.
+    pub(crate) fn fail(&self, error: &Error, advice: &str) {
+        let (cause, mut state) = (error.to_string(), lock(&self.0.state));
+        let previous = state.failed_at.replace(Instant::now());
+        if previous.is_some_and(|at| at.elapsed() > LOG_RESET) {
+            state.log_throttle = LogThrottle::default();
+        }
+        let error = format!("{cause}{advice}");
+        state.log_throttle.log_similar(&cause, |count| {
+            tracing::warn!(%error, count, "{} failed, retrying", self.0.name);
+        });
+        state.error = Some(error);
+    }
+
+    pub(crate) fn is_failing(&self) -> bool {
+        lock(&self.0.state).error.is_some()
+    }
+
+    /// Records progress, and that the next is due after `delay`.
+    pub(crate) fn expect_within(&self, delay: Duration) {
+        lock(&self.0.state).due_at = Instant::now().checked_add(delay);
+    }
+
+    /// Records that there is nothing to do.
+    pub(crate) fn set_idle(&self) {
+        lock(&self.0.state).due_at = None;
+    }
+
+    /// Expects no progress while the operation waits for something that reports its own failures.
+    pub(crate) fn suspend(&self) -> Suspension<'_> {
+        Suspension {
+            due_at: lock(&self.0.state).due_at.take(),
+            operation: self,
+        }
+    }
+}
+
+pub(crate) struct Suspension<'a> {
+    operation: &'a Operation,
+    due_at: Option<Instant>,
+}
+
+impl Drop for Suspension<'_> {
+    fn drop(&mut self) {
+        lock(&self.operation.0.state).due_at = self.due_at.map(|at| at.max(Instant::now()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn operation_without_progress_is_stalled() {
+        let operations = Operations::default();
+        let [polling, other] = ["polling", "other"].map(|name| operations.add(name.into()));
+        polling.expect_within(Duration::ZERO);
+        let suspension = polling.suspend();
+        advance(STALL_TIMEOUT * 2).await;
+        drop(suspension);
+        assert_eq!(operations.failures(), [""; 0]);
+
+        advance(STALL_TIMEOUT * 2).await;
+        other.set_error(None);
+        other.expect_within(Duration::ZERO);
+        let expected = "polling has made no progress for over 15s";
+        assert_eq!(operations.failures(), [expected]);
+        polling.set_idle();
+        assert_eq!(operations.failures(), [""; 0]);
+    }
+
+    #[test]
+    fn failed_maintenance_is_reported_but_keeps_the_instance_ready() {
+        let (operations, scope) = (Operations::default(), IssueScope::Maintenance(None));
+        let pruning = operations.add_for_all("pruning".into(), scope.clone());
+        pruning.set_error(Some(&Error::store("deleting", "shop.outbox", "refused")));
+        let expected = "deleting on shop.outbox: refused";
+        assert_eq!(operations.failures(), [""; 0]);
+        assert_eq!(operations.warnings(), [expected]);
+        let sink = "hook".into();
+        assert_eq!(operations.failures_of(&sink), [(scope, expected.into())]);
+        pruning.set_error(None);
+        assert_eq!(operations.failures_of(&sink), []);
+    }
+}

@@ -1,0 +1,395 @@
+//! The sink registry, which decides which sinks get a row, whether or not an instance serves them.
+//!
+//! The collection holds several kinds of documents, distinguished by `_id`:
+//!
+//! - `{ collection, sink }` and `{ outbox }`: [registrations and outboxes](records), the latter
+//!   with their [manifests](manifest)
+//! - `{ sink }`: a pause and the time of the last retry request, which apply to all outboxes
+//! - `{ consumers }`: the partitions of a sink that have had [consumers]
+//! - `{ health, instance }`: the [health report](health) of a sink on one instance
+//! - `{ cursor }` and `{ watermark }`: the positions of an ordered sink
+//! - `{ approval, .. }`: an operator's approval
+//!
+//! Every instance polls the registry, and checks it again before it completes rows.
+
+#[cfg(feature = "sidecar")]
+mod admin;
+mod consumers;
+#[cfg(feature = "sql")]
+mod copies;
+pub(crate) mod cursors;
+pub(crate) mod discovery;
+mod edit;
+mod gaps;
+mod health;
+mod manifest;
+mod outboxes;
+mod records;
+mod recovery;
+mod removal;
+pub(crate) mod renamed;
+mod snapshot;
+#[cfg(all(test, feature = "mongodb"))]
+mod tests;
+
+use std::{fmt::Display, time::Duration};
+
+use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
+
+use crate::{
+    error::{Error, Result},
+    model::{
+        pause::Pause,
+        route::RouteId,
+        row::Date,
+        sink::{Order, SinkKind},
+        transition::REGISTRY_MAX_AGE,
+    },
+    store::DatabaseRef,
+    util::clock::{BootInstant, millis},
+};
+use edit::{EditResult, array, entries_for, remove_entries, set_default};
+
+pub(crate) use consumers::ConsumerHistory;
+#[cfg(feature = "sql")]
+pub(crate) use copies::merge_copies;
+pub(crate) use gaps::Gap;
+pub(crate) use health::{HealthIssue, ISSUE_TTL};
+pub(crate) use manifest::Author;
+pub(crate) use records::RegistrationId;
+pub(crate) use snapshot::{Registration, RegistrySnapshot, RemovedRegistration, SinkRecord};
+
+pub(crate) const COLLECTION: &str = "outbox_sinks";
+
+/// How long a route stays registered without renewal, by default.
+pub(crate) const DEFAULT_GRACE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
+
+/// The time after which a route's removal has taken effect everywhere: older registry snapshots
+/// are stale, and updates based on them have finished.
+pub(crate) const PROPAGATION_DELAY: Duration = Duration::from_secs(45);
+
+/// The fields that a snapshot needs. The rest, such as resume tokens, can be large.
+pub(crate) const FIELDS: &[&str] = &[
+    "kind",
+    "order",
+    "since",
+    "activeAt",
+    "routes",
+    "removed",
+    "gap",
+    "phase",
+    "name",
+    "namespace",
+    "adopted",
+    "retention",
+    "version",
+    "minVersion",
+    "ids",
+    "components",
+    "embedded",
+    "discoveredBy",
+    "omitWindow",
+    "mandatory",
+    "consumed",
+    "forgotten",
+    "paused",
+    "retryAt",
+    "health",
+    "failure",
+    "orderLoss",
+];
+
+#[derive(Clone)]
+pub(crate) struct Registry {
+    database: DatabaseRef,
+}
+
+/// The routes and options that an instance registers for one sink and scope.
+#[derive(Clone, Debug)]
+pub(crate) struct RegistrationRequest {
+    pub(crate) id: RegistrationId,
+    pub(crate) kind: SinkKind,
+    pub(crate) order: Order,
+    /// How long the routes stay registered without renewal.
+    pub(crate) grace: Duration,
+    /// The declared routes, or one [selector](crate::routing::selector::Selector).
+    pub(crate) routes: Vec<RouteId>,
+    pub(crate) starts_now: bool,
+    pub(crate) mandatory: Option<bool>,
+}
+
+impl RegistrationRequest {
+    /// Returns the error for a sink that is already `registered` with a conflicting order.
+    pub(crate) fn order_error(&self, registered: Order) -> Error {
+        let (requested, registered) = (self.order.name(), registered.name());
+        let scope = self.id.collection.as_deref();
+        let scope = scope.unwrap_or("discovered outboxes");
+        let expected = format!(
+            "its order is {requested:?}, but it is registered for {scope} with order \
+             {registered:?}; rename the sink, or remove the registered one with `toa-outbox sinks remove`"
+        );
+        Error::setting("sink", "builder", &self.id.sink, expected)
+    }
+
+    /// Returns the order of the stored `sink` if it conflicts with the requested one.
+    fn conflict(&self, sink: &Document) -> Option<Order> {
+        let has_routes = sink.get_array("routes").is_ok_and(|it| !it.is_empty());
+        let without_cursor = [Order::None, Order::Key].map(Order::name);
+        let registered = match sink.get_str("order") {
+            Ok(name) if without_cursor.contains(&name) => Order::None,
+            _ => Order::Commit,
+        };
+        (has_routes && registered.is_ordered() != self.order.is_ordered()).then_some(registered)
+    }
+
+    /// Adds or renews the routes in the stored `sink`. If that has no routes, it also gets the
+    /// `displaced` ones and is attributed to `creator`.
+    fn apply(
+        &self,
+        sink: &mut Document,
+        displaced: &[RouteId],
+        creator: ObjectId,
+        now: DateTime,
+    ) -> EditResult {
+        let entry = |route: &RouteId, grace: i64, since: DateTime| {
+            let route = route.to_string();
+            Bson::from(doc! { "route": route, "at": now, "grace": grace, "since": since })
+        };
+        sink.insert("kind", self.kind.name());
+        sink.insert("order", self.order.name());
+        match self.mandatory {
+            Some(mandatory) => sink.insert("mandatory", mandatory),
+            None => sink.remove("mandatory"),
+        };
+        let mut entries = Vec::new();
+        if array(sink, "routes")?.is_empty() {
+            sink.insert("since", now);
+            sink.insert("creator", creator);
+            entries.extend(displaced.iter().map(|route| entry(route, 0, now)));
+            remove_entries(sink, "removed", displaced)?;
+        }
+        for route in &self.routes {
+            let previous = entries_for(sink, "routes", route)?;
+            let since = previous.filter_map(|it| get_datetime(it, "since")).min();
+            entries.push(entry(route, millis(self.grace), since.unwrap_or(now)));
+        }
+        remove_entries(sink, "routes", &self.routes)?.extend(entries);
+        remove_entries(sink, "removed", &self.routes)?;
+        set_default(sink, "activeAt", now);
+        Ok(())
+    }
+}
+
+impl RegistrySnapshot {
+    /// Adds a registry document. Ignores unknown kinds.
+    fn insert(&mut self, mut document: Document) -> bson::error::Result<()> {
+        let id = document.get_document("_id").ok();
+        if let Some(name) = id.and_then(|id| id.get_str("outbox").ok()) {
+            let name = name.to_owned();
+            let outbox = records::OutboxRecord::parse(document)?;
+            self.outboxes.insert(name, outbox);
+        } else if let Some(sink) = id.and_then(|id| id.get_str("consumers").ok()) {
+            let sink = sink.to_owned();
+            let history = bson::deserialize_from_document(document)?;
+            self.consumers.insert(sink, history);
+        } else if id.is_some_and(|id| id.contains_key("collection")) {
+            let unknown = records::take_unknown::<Order>(&mut document, "order")
+                .or(records::take_unknown::<SinkKind>(&mut document, "kind"));
+            let sink: records::StoredSink = bson::deserialize_from_document(document)?;
+            if let Some(setting) = unknown.filter(|_| !sink.routes.is_empty()) {
+                self.unknown.insert(sink.id.clone(), setting);
+            }
+            self.stored.insert(sink.id.clone(), sink);
+        } else {
+            self.paused.extend(parse_pause(&document));
+            self.retry_requests.extend(parse_retry_request(&document));
+            self.add_report(&document);
+            let issues = cursors::parse_issues(&document).unwrap_or_default();
+            self.issues.extend(issues);
+            self.snapshot_cursors
+                .extend(cursors::parse_snapshot_id(&document));
+        }
+        Ok(())
+    }
+}
+
+impl Registry {
+    pub(crate) fn new(database: &DatabaseRef) -> Self {
+        Self {
+            database: database.clone(),
+        }
+    }
+
+    pub(crate) fn database(&self) -> &DatabaseRef {
+        &self.database
+    }
+
+    /// Registers or renews the routes of `request`, keeping those that other instances registered.
+    /// Returns `true` if this call created the registration.
+    ///
+    /// If the request adds routes to `snapshot`, the sink becomes active only after the longest time
+    /// for which a writer may trust an older one. [`activate`](Self::activate) shortens that.
+    ///
+    /// A first declaration also registers the discovered routes that it displaces, without a grace
+    /// period. Rows that are outstanding on them are then dead-lettered rather than dropped.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Setting`] if the sink is registered with a conflicting order.
+    pub(crate) async fn register(
+        &self,
+        request: &RegistrationRequest,
+        snapshot: &RegistrySnapshot,
+    ) -> Result<bool> {
+        if let Some(setting) = snapshot.unknown.get(&request.id) {
+            let sink = &request.id.sink;
+            let problem = format!(
+                "sink {sink} is registered with {setting}, which this release does not know; \
+                 upgrade toa-outbox"
+            );
+            return Err(Error::unsupported(self.database.name(), problem));
+        }
+        let (id, token) = (request.id.encode(), ObjectId::new());
+        let displaced = snapshot.displaced_by(request);
+        let adds_routes = snapshot.adds_routes(request);
+        let upsert = self.upsert("registering a sink", &id, |sink, now| {
+            if let Some(order) = request.conflict(sink) {
+                return Ok(Err(order));
+            }
+            request.apply(sink, &displaced, token, now)?;
+            if adds_routes {
+                sink.insert("activeAt", now.saturating_add_duration(REGISTRY_MAX_AGE));
+            }
+            Ok(Ok(sink.get("creator") == Some(&token.into())))
+        });
+        upsert.await?.map_err(|order| request.order_error(order))
+    }
+
+    /// Makes a sink active after `delay`, unless it is active sooner.
+    pub(crate) async fn activate(&self, id: &RegistrationId, delay: Duration) -> Result<()> {
+        self.update("activating a sink", &id.encode(), |sink, now| {
+            let active_at = now.saturating_add_duration(delay);
+            if get_datetime(sink, "activeAt").is_none_or(|stored| active_at < stored) {
+                sink.insert("activeAt", active_at);
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Reads the durable state of the whole registry.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Store`] if it cannot be read. Callers must not complete any row then.
+    pub(crate) async fn load(&self) -> Result<RegistrySnapshot> {
+        let mut snapshot = self.read(None).await?;
+        snapshot.include_recorded();
+        Ok(snapshot)
+    }
+
+    /// Reads only what decides the routes of `collection`. Much cheaper than [`load`](Self::load)
+    /// in a database with many outboxes.
+    pub(crate) async fn load_routes(&self, collection: &str) -> Result<RegistrySnapshot> {
+        self.read(Some(collection)).await
+    }
+
+    async fn read(&self, collection: Option<&str>) -> Result<RegistrySnapshot> {
+        let (operation, requested_at) = ("reading the sink registry", BootInstant::now());
+        let (documents, read_at) = self.database.read_registry(operation, collection).await?;
+        let mut snapshot = RegistrySnapshot {
+            read_at,
+            requested_at,
+            ..self.empty_snapshot().await?
+        };
+        for mut document in documents {
+            // Health reports and order losses expire relative to this field.
+            document.insert("now", DateTime::from_millis(read_at));
+            let id = document.get("_id").cloned().unwrap_or_default();
+            // Ignoring a damaged registration would complete rows without its sink.
+            let result = snapshot.insert(document);
+            result.map_err(|error| self.damaged(operation, id, error))?;
+        }
+        Ok(snapshot)
+    }
+
+    async fn empty_snapshot(&self) -> Result<RegistrySnapshot> {
+        Ok(RegistrySnapshot {
+            database: self.database.name().to_owned(),
+            naming: self.database.naming().await?,
+            has_entities: self.database.has_entities(),
+            ..RegistrySnapshot::default()
+        })
+    }
+
+    fn error(&self, operation: &'static str, problem: String) -> Error {
+        Error::store(operation, self.database.metadata_name(COLLECTION), problem)
+    }
+
+    fn damaged(&self, operation: &'static str, id: impl Display, error: impl Display) -> Error {
+        let problem = format!(
+            "cannot read document {id} ({error}); if a newer release wrote it, upgrade toa-outbox, \
+             and if it is damaged, repair it"
+        );
+        self.error(operation, problem)
+    }
+
+    /// Pauses a sink on all instances. An existing pause is left unchanged.
+    pub(crate) async fn pause(&self, sink: &str, pause: &Pause) -> Result<()> {
+        let (_, fields) = encode_pause(sink, pause);
+        self.upsert("pausing a sink", &pause_id(sink), |stored, _| {
+            if !stored.contains_key("paused") {
+                stored.extend(fields.clone());
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+fn pause_id(sink: &str) -> Document {
+    doc! { "sink": sink }
+}
+
+pub(crate) fn outbox_id(collection: &str) -> Document {
+    doc! { "outbox": collection }
+}
+
+/// Returns the filter and the fields of a pause document.
+pub(crate) fn encode_pause(sink: &str, pause: &Pause) -> (Document, Document) {
+    let fields = doc! { "paused": {
+        "circuit": &pause.circuit,
+        "reason": &pause.reason,
+        "since": pause.since,
+        "retryAfter": pause.retry_after_seconds.and_then(|seconds| i64::try_from(seconds).ok()),
+    } };
+    (doc! { "_id": pause_id(sink) }, fields)
+}
+
+pub(crate) fn get_date(document: &Document, field: &str) -> Option<Date> {
+    get_datetime(document, field).map(Date::from)
+}
+
+fn get_datetime(document: &Document, field: &str) -> Option<DateTime> {
+    document.get_datetime(field).ok().copied()
+}
+
+fn parse_retry_request(document: &Document) -> Option<(String, DateTime)> {
+    let sink = document.get_document("_id").ok()?.get_str("sink").ok()?;
+    Some((sink.to_owned(), get_datetime(document, "retryAt")?))
+}
+
+fn parse_pause(document: &Document) -> Option<(String, Pause)> {
+    let sink = document.get_document("_id").ok()?.get_str("sink").ok()?;
+    let paused = document.get_document("paused").ok()?;
+    let retry_after = paused.get_i64("retryAfter").ok();
+    let pause = Pause {
+        circuit: paused.get_str("circuit").ok()?.to_owned(),
+        reason: paused.get_str("reason").unwrap_or_default().to_owned(),
+        since: get_date(paused, "since")?,
+        retry_after_seconds: retry_after.and_then(|seconds| u64::try_from(seconds).ok()),
+    };
+    Some((sink.to_owned(), pause))
+}

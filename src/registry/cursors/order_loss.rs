@@ -1,0 +1,72 @@
+//! The record that an ordered sink had to fall back to id order.
+
+use std::time::Duration;
+
+use bson::{DateTime, Document, doc};
+
+use crate::{model::row::Date, store::sanitize_error};
+
+/// How long a loss is still reported after the sink has returned to commit order.
+const REPORT_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
+
+#[derive(Clone, Debug)]
+pub(crate) struct OrderLoss {
+    pub(crate) at: DateTime,
+    reason: String,
+    /// When the sink returned to commit order.
+    pub(super) recovered_at: Option<DateTime>,
+}
+
+impl OrderLoss {
+    pub(crate) fn new(reason: &str) -> Self {
+        Self {
+            at: DateTime::now(),
+            reason: sanitize_error(reason).to_string(),
+            recovered_at: None,
+        }
+    }
+
+    pub(super) fn parse(cursor: &Document) -> Option<Self> {
+        let loss = cursor.get_document("orderLoss").ok()?;
+        Some(Self {
+            at: *loss.get_datetime("at").ok()?,
+            reason: loss.get_str("reason").unwrap_or_default().to_owned(),
+            recovered_at: loss.get_datetime("recoveredAt").ok().copied(),
+        })
+    }
+
+    pub(crate) fn encode(&self) -> Document {
+        doc! { "at": self.at, "reason": &self.reason, "recoveredAt": self.recovered_at }
+    }
+
+    /// Returns the text for operators, or `None` once the loss is no longer reported.
+    pub(super) fn describe(&self, collection: &str, now: DateTime) -> Option<String> {
+        let state = match self.recovered_at {
+            None => "the outstanding rows follow in id order".to_owned(),
+            Some(at) if now.saturating_duration_since(at) < REPORT_PERIOD => {
+                format!("rows were delivered in id order until {}", Date::from(at))
+            }
+            Some(_) => return None,
+        };
+        let reason = &self.reason;
+        Some(format!(
+            "commit order was lost in {collection}, {state}: {reason}"
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loss_is_reported_until_one_day_after_recovery() {
+        let hours = |hours: i64| DateTime::from_millis(hours * 3_600_000);
+        let mut loss = OrderLoss::new("history lost");
+        loss.at = hours(0);
+        assert!(loss.describe("pots_outbox", hours(100)).is_some());
+        loss.recovered_at = Some(hours(100));
+        assert!(loss.describe("pots_outbox", hours(123)).is_some());
+        assert!(loss.describe("pots_outbox", hours(124)).is_none());
+    }
+}

@@ -1,0 +1,294 @@
+//! Discovers the outboxes of a database. The name is not enough: an unrelated collection may be
+//! called `mail_outbox`, and must never be indexed or modified.
+
+#[cfg(feature = "sidecar")]
+use futures::{StreamExt, stream};
+
+#[cfg(feature = "sidecar")]
+use crate::registry::Registry;
+#[cfg(feature = "sidecar")]
+use crate::registry::RegistrySnapshot;
+#[cfg(feature = "sidecar")]
+use crate::registry::renamed::RenamedOutbox;
+#[cfg(feature = "sidecar")]
+use crate::store::DatabaseRef;
+#[cfg(feature = "sidecar")]
+use crate::store::FinishedRows;
+#[cfg(feature = "sidecar")]
+use crate::store::StoreOptions;
+#[cfg(feature = "sidecar")]
+use crate::{
+    error::{Error, Result},
+    routing::component::Component,
+};
+
+#[cfg(feature = "sidecar")]
+pub(crate) const CONCURRENCY: usize = 16;
+
+#[cfg(feature = "sidecar")]
+pub(crate) type NameFilter<'a> = dyn Fn(&str) -> bool + Sync + 'a;
+
+/// A collection that is named like an outbox.
+#[cfg(feature = "sidecar")]
+pub(crate) struct Candidate {
+    pub(crate) component: Component,
+    /// Set if the collection is not known to be an outbox.
+    pub(crate) skip_reason: Option<SkipReason>,
+    /// Set if discovery must skip the collection. That includes embedded outboxes. A service flags
+    /// its outbox before it writes, so the flag is reliable once there is a row.
+    pub(crate) sidecar_skip_reason: Option<SkipReason>,
+}
+
+pub(crate) enum Contents {
+    Rows,
+    Empty,
+    /// Documents that are not rows. Holds the names of the missing fields.
+    Foreign(String),
+    /// Rows, but without a table that belongs to them, as in a copy. Holds the problem.
+    #[cfg_attr(not(feature = "sql"), expect(dead_code))]
+    Incomplete(
+        #[cfg_attr(all(feature = "sql", not(feature = "sidecar")), expect(dead_code))] String,
+    ),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SkipReason {
+    #[cfg(feature = "sidecar")]
+    #[error("it is empty, and will be discovered when it has a row")]
+    Empty,
+    #[error("its documents are not outbox rows (missing fields: {missing})")]
+    Foreign { missing: String },
+    #[cfg(feature = "sidecar")]
+    #[error(
+        "it is relayed by the service that writes it{}; if that service is retired, run \
+         `toa-outbox init --clear-embedded {collection}`",
+        except(.kept_by)
+    )]
+    Embedded {
+        collection: String,
+        /// The discovering sinks that were active on the outbox first.
+        kept_by: Vec<String>,
+    },
+    #[cfg(feature = "sidecar")]
+    #[error(
+        "it has rows, but no [[component]] in the configuration file; add one, or remove all [[component]] tables to discover every outbox"
+    )]
+    Undeclared,
+    #[cfg(feature = "sidecar")]
+    #[error(
+        "{problem}; if it is not a copy, run `toa-outbox init {collection}`, with the `--name`, \
+         `--retention` and `--ordered` that it had"
+    )]
+    Incomplete {
+        collection: String,
+        problem: String,
+        /// If `true`, it is not a copy.
+        has_manifest: bool,
+    },
+    #[cfg(feature = "sidecar")]
+    #[error("{cause}; upgrade toa-outbox")]
+    NewerFormat { cause: String },
+    #[cfg(feature = "sidecar")]
+    #[error("it cannot be read: {cause}")]
+    Unreadable { cause: String },
+    #[cfg(feature = "sidecar")]
+    #[error("{0}")]
+    Renamed(RenamedOutbox),
+    #[cfg(feature = "sidecar")]
+    #[error("it was renamed from {former}, and all of its rows are finished")]
+    Archived { former: String },
+    /// It may have been restored under another name, which leaves no trace of the former one.
+    #[cfg(feature = "sidecar")]
+    #[error(
+        "it was relayed before but has no name, and the outbox of {} is gone; give it that name or \
+         another with `toa-outbox init {collection} --name NAME`",
+        .vacant.join(", ")
+    )]
+    Unnamed {
+        collection: String,
+        vacant: Vec<String>,
+    },
+}
+
+#[cfg(feature = "sidecar")]
+impl SkipReason {
+    /// Returns `true` if the collection may have rows that wait for an operator.
+    pub(crate) fn needs_action(&self) -> bool {
+        !matches!(
+            self,
+            Self::Empty | Self::Foreign { .. } | Self::Embedded { .. } | Self::Archived { .. }
+        )
+    }
+
+    /// Returns `true` if the collection is an outbox whose rows cannot be delivered.
+    pub(crate) fn is_error(&self) -> bool {
+        match self {
+            Self::Incomplete { has_manifest, .. } => *has_manifest,
+            reason => matches!(reason, Self::NewerFormat { .. } | Self::Unreadable { .. }),
+        }
+    }
+}
+
+#[cfg(feature = "sidecar")]
+fn except(sinks: &[String]) -> String {
+    match sinks {
+        [] => String::new(),
+        sinks => format!(" (sinks that had it before keep it: {})", sinks.join(", ")),
+    }
+}
+
+#[cfg(feature = "sidecar")]
+impl Candidate {
+    fn new(
+        component: Component,
+        contents: Contents,
+        is_initialized: bool,
+        registry: &RegistrySnapshot,
+    ) -> Self {
+        let collection = component.outbox_collection();
+        let record = registry.outbox(&collection);
+        let is_empty = matches!(contents, Contents::Empty);
+        let newer_format = registry.newer_format(&collection);
+        let skip_reason = match (contents, newer_format) {
+            (Contents::Foreign(missing), _) if !is_initialized && record.is_none() => {
+                Some(SkipReason::Foreign { missing })
+            }
+            (_, Some(cause)) => Some(SkipReason::NewerFormat { cause }),
+            (Contents::Rows, None) => None,
+            (Contents::Incomplete(problem), None) => Some(SkipReason::Incomplete {
+                collection: collection.clone(),
+                problem,
+                has_manifest: registry.manifest(&collection).is_some(),
+            }),
+            _ if is_initialized => None,
+            (Contents::Empty, None) => record.is_none().then_some(SkipReason::Empty),
+            (Contents::Foreign(missing), None) => Some(SkipReason::Foreign { missing }),
+        };
+        let sidecar_skip_reason = match record {
+            _ if skip_reason.is_some() => skip_reason.clone(),
+            Some(record) if record.embedded => Some(SkipReason::Embedded {
+                collection,
+                kept_by: record.discovered_by.clone(),
+            }),
+            _ if is_empty && record.is_none_or(|it| !it.is_used()) => Some(SkipReason::Empty),
+            _ => None,
+        };
+        Self {
+            component,
+            skip_reason,
+            sidecar_skip_reason,
+        }
+    }
+
+    fn unreadable(component: Component, error: &Error) -> Self {
+        let cause = error.to_string();
+        let skip_reason = Some(SkipReason::Unreadable { cause });
+        Self {
+            component,
+            sidecar_skip_reason: skip_reason.clone(),
+            skip_reason,
+        }
+    }
+
+    /// Skips the outbox if it is among the `renamed`, or may have had one of the `vacant` names.
+    async fn check_renamed(
+        mut self,
+        database: &DatabaseRef,
+        registry: &RegistrySnapshot,
+        renamed: &[RenamedOutbox],
+        vacant: &[String],
+    ) -> Result<Self> {
+        let collection = self.component.outbox_collection();
+        if let Some(renamed) = renamed.iter().find(|it| it.collection == collection) {
+            self.skip_reason = Some(SkipReason::Renamed(renamed.clone()));
+            self.sidecar_skip_reason = self.skip_reason.clone();
+        }
+        if vacant.is_empty()
+            || vacant.contains(&self.component.id())
+            || self.skip_reason.is_some()
+            || registry.stored_name(&collection).is_some()
+        {
+            return Ok(self);
+        }
+        let store = database.store(&collection, StoreOptions::default());
+        if store.schema().finished_rows().await? != FinishedRows::None {
+            let vacant = vacant.to_vec();
+            self.skip_reason = Some(SkipReason::Unnamed { collection, vacant });
+            self.sidecar_skip_reason = self.skip_reason.clone();
+        }
+        Ok(self)
+    }
+}
+
+/// Returns the collections that are named like an outbox and are not `is_known`, sorted by name.
+///
+/// # Errors
+///
+/// [`Error::Store`] if the collections cannot be listed, if none of them can be read, or if the
+/// registry cannot be.
+#[cfg(feature = "sidecar")]
+pub(crate) async fn discover(
+    database: &DatabaseRef,
+    is_known: impl Fn(&str) -> bool + Sync,
+) -> Result<Vec<Candidate>> {
+    let mut collections = database.list_outboxes(&is_known).await?;
+    let listed: Vec<String> = collections.iter().map(|(name, _)| name.clone()).collect();
+    collections.retain(|(name, _)| !is_known(name));
+    collections.sort();
+    let sampled = stream::iter(collections).map(async |(name, is_initialized)| {
+        let contents = database.sample_contents(&name).await;
+        (name, contents, is_initialized)
+    });
+    let mut sampled: Vec<_> = sampled.buffered(CONCURRENCY).collect().await;
+    if sampled.is_empty() {
+        return Ok(Vec::new());
+    }
+    if sampled.iter().filter(|it| it.1.is_err()).count() == listed.len() {
+        sampled.swap_remove(0).1?;
+    }
+    // Must be loaded after sampling; see `Candidate::sidecar_skip_reason`.
+    let registry = Registry::new(database).load().await?;
+    let renamed = if sampled
+        .iter()
+        .all(|it| registry.stored_name(&it.0).is_some())
+    {
+        Vec::new()
+    } else {
+        RenamedOutbox::find_all(database, &registry).await?
+    };
+    let (vacant, mut candidates) = (registry.vacant_names(&listed), Vec::new());
+    for (name, contents, is_initialized) in sampled {
+        let Some(component) = registry.component(&name) else {
+            continue;
+        };
+        let inspect = async {
+            let candidate = Candidate::new(component.clone(), contents?, is_initialized, &registry);
+            candidate
+                .check_renamed(database, &registry, &renamed, &vacant)
+                .await
+        };
+        let candidate = inspect.await;
+        candidates.push(candidate.unwrap_or_else(|error| Candidate::unreadable(component, &error)));
+    }
+    Ok(candidates)
+}
+
+/// Returns the names of the outboxes that discovery would relay but that are not `declared`.
+#[cfg(feature = "sidecar")]
+pub(crate) async fn undeclared_outboxes(
+    database: &DatabaseRef,
+    declared: &[Component],
+) -> Result<Vec<String>> {
+    let declared: Vec<_> = declared.iter().map(Component::outbox_collection).collect();
+    let candidates = discover(database, |name| declared.iter().any(|other| other == name)).await?;
+    Ok(candidates
+        .iter()
+        .filter(|it| {
+            matches!(
+                it.sidecar_skip_reason,
+                None | Some(SkipReason::Unnamed { .. })
+            )
+        })
+        .map(|candidate| candidate.component.outbox_collection())
+        .collect())
+}

@@ -1,0 +1,177 @@
+//! Health reports. Each instance has its own per sink, because instances see different problems.
+//!
+//! An instance renews its report even while it has no issue, so a missing report is itself one.
+
+use std::{sync::Arc, time::Duration};
+
+use bson::{Bson, DateTime, Document, doc};
+
+use super::{Registry, RegistrySnapshot, get_date, get_datetime};
+use crate::{
+    error::Result,
+    model::{row::Date, sink::IssueScope},
+};
+
+/// How long a health report stays valid, since the reporting instance may have crashed.
+pub(crate) const ISSUE_TTL: Duration = Duration::from_secs(45);
+
+/// A problem, other than a pause, that keeps a sink from delivering.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct HealthIssue {
+    pub(crate) sink: String,
+    /// The affected outbox, or `None` for all.
+    pub(crate) collection: Option<String>,
+    pub(crate) scope: IssueScope,
+    pub(crate) reason: String,
+    pub(crate) since: Option<Date>,
+}
+
+impl HealthIssue {
+    /// Returns `true` if the issue does not block the whole sink in the outboxes it affects.
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn is_partial(&self) -> bool {
+        use IssueScope::{Outbox, Results, Sink};
+        !matches!(self.scope, Sink | Outbox(_) | Results(_))
+    }
+}
+
+impl RegistrySnapshot {
+    /// Returns the issues of a sink in one outbox.
+    pub(crate) fn issues(
+        &self,
+        collection: &str,
+        sink: &str,
+    ) -> impl Iterator<Item = &HealthIssue> {
+        self.issues.iter().filter(move |issue| {
+            let scope = issue.collection.as_deref();
+            issue.sink == sink && scope.is_none_or(|scope| scope == collection)
+        })
+    }
+
+    /// Returns `true` if `instance` has reported on `sink` within [`ISSUE_TTL`].
+    pub(crate) fn has_report(&self, sink: &str, instance: &str) -> bool {
+        self.reports.contains(&(sink.into(), instance.into()))
+    }
+
+    /// Adds `document` if it is a current report. An issue that several instances report is listed
+    /// once.
+    pub(super) fn add_report(&mut self, document: &Document) {
+        let Some((author, issues)) = parse_report(document) else {
+            return;
+        };
+        self.reports.insert(author);
+        for new in issues {
+            let same = self.issues.iter_mut().find(|known| {
+                known.sink == new.sink && known.scope == new.scope && known.reason == new.reason
+            });
+            match same {
+                Some(known) => known.since = known.since.min(new.since),
+                None => self.issues.push(new),
+            }
+        }
+    }
+}
+
+impl Registry {
+    /// Stores the health issues that `instance` observes, which may be none.
+    pub(crate) async fn report_issues(
+        &self,
+        sink: &str,
+        instance: &str,
+        reasons: &[(IssueScope, Arc<str>)],
+    ) -> Result<()> {
+        let (operation, id) = ("recording sink health", report_id(sink, instance));
+        let encode = |(scope, reason): &(IssueScope, Arc<str>)| {
+            bson::serialize_to_bson(&(scope, &**reason)).ok()
+        };
+        let reasons: Vec<Bson> = reasons.iter().filter_map(encode).collect();
+        self.upsert(operation, &id, |report, now| {
+            let previous = report.get_document("health").ok();
+            let same = previous.filter(|it| it.get_array("reasons").ok() == Some(&reasons));
+            let since = same.and_then(|it| get_datetime(it, "since")).unwrap_or(now);
+            let health = doc! { "reasons": &reasons, "since": since, "at": now };
+            report.insert("health", health);
+            Ok(())
+        })
+        .await?;
+        self.delete_expired_reports(sink).await
+    }
+
+    pub(crate) async fn delete_report(&self, sink: &str, instance: &str) -> Result<()> {
+        let (operation, id) = ("deleting a health report", report_id(sink, instance));
+        self.database.delete_record(operation, &id).await
+    }
+
+    /// Deletes the reports that crashed instances left behind.
+    async fn delete_expired_reports(&self, sink: &str) -> Result<()> {
+        let operation = "deleting expired health reports";
+        let (documents, now) = self.database.read_registry(operation, None).await?;
+        for report in &documents {
+            let id = report.get_document("_id").ok();
+            if let Some(id) = id.filter(|id| id.get_str("health").ok() == Some(sink))
+                && is_expired(report, DateTime::from_millis(now))
+            {
+                self.delete_if(operation, id, is_expired).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn report_id(sink: &str, instance: &str) -> Document {
+    doc! { "health": sink, "instance": instance }
+}
+
+fn is_expired(report: &Document, now: DateTime) -> bool {
+    let health = report.get_document("health").ok();
+    let at = health.and_then(|health| get_datetime(health, "at"));
+    at.is_none_or(|at| now.saturating_duration_since(at) >= ISSUE_TTL)
+}
+
+/// Returns the sink, the instance and the issues of a health report younger than [`ISSUE_TTL`].
+fn parse_report(document: &Document) -> Option<((String, String), Vec<HealthIssue>)> {
+    let id = document.get_document("_id").ok()?;
+    let (sink, instance) = (id.get_str("health").ok()?, id.get_str("instance").ok()?);
+    let health = document.get_document("health").ok()?;
+    let now = get_datetime(document, "now")?;
+    let reasons = health.get_array("reasons").ok()?.iter();
+    let reasons = reasons.filter_map(|reason| bson::deserialize_from_bson(reason.clone()).ok());
+    let to_issue = |(scope, reason): (IssueScope, String)| HealthIssue {
+        sink: sink.to_owned(),
+        collection: scope.collection().map(str::to_owned),
+        scope,
+        reason,
+        since: get_date(health, "since"),
+    };
+    let author = (sink.to_owned(), instance.to_owned());
+    (!is_expired(document, now)).then(|| (author, reasons.map(to_issue).collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::registry::tests::open;
+
+    #[tokio::test]
+    #[ignore = "needs MongoDB"]
+    async fn reports_are_merged_until_cleared_or_expired() {
+        let (registry, documents) = open().await;
+        let report = async |instance, reasons: &[&str]| {
+            let issues = Vec::from_iter(reasons.iter().map(|&it| (IssueScope::Sink, it.into())));
+            registry
+                .report_issues("hook", instance, &issues)
+                .await
+                .unwrap();
+            let issues = registry.load().await.unwrap().issues;
+            Vec::from_iter(issues.into_iter().map(|issue| issue.reason))
+        };
+        report("a", &["timeout"]).await;
+        assert_eq!(report("b", &["timeout", "503"]).await, ["timeout", "503"]);
+        assert_eq!(report("b", &[]).await, ["timeout"]);
+
+        let expire = doc! { "$set": { "health.at": DateTime::from_millis(0) } };
+        documents.update_many(doc! {}, expire).await.unwrap();
+        assert_eq!(report("b", &["503"]).await, ["503"]);
+        assert_eq!(documents.count_documents(doc! {}).await.unwrap(), 1);
+    }
+}

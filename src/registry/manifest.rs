@@ -1,0 +1,635 @@
+//! The manifest of an outbox: its component name, retention and format version.
+//!
+//! It is part of the outbox's [record](super::records). `init`, its printed DDL or the first relay
+//! writes it, and running relays [restore](super::recovery) it.
+
+use std::collections::BTreeSet;
+
+use bson::{Bson, Document};
+use serde::{Deserialize, Deserializer, de};
+
+use super::{
+    Registry, RegistrySnapshot,
+    discovery::Contents,
+    edit::{EditResult, get_number, set_default},
+    outbox_id,
+    outboxes::add_names,
+};
+use crate::{
+    error::{Error, Result},
+    model::retention::Retention,
+    routing::{component::Component, naming::Naming},
+    settings::Settings,
+    store::{
+        DEFAULT_RETENTION, FinishedRows, Store,
+        migration::{LATEST, Migration},
+    },
+};
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Manifest {
+    /// The component name. Printed DDL leaves it to the first relay, unless one was chosen.
+    pub(crate) name: Option<String>,
+    /// The namespace that the discovery rule used when the manifest was written. It outlives a
+    /// change of the database's name.
+    namespace: Option<String>,
+    /// Whether any relay may set the retention. `false` if the rows may be someone's history, and
+    /// `None` if the outbox has not been examined yet, as after printed DDL.
+    adopted: Option<bool>,
+    /// `None` stands for the default, so that restoring a chosen retention can replace it.
+    #[serde(deserialize_with = "parse_retention")]
+    retention: Option<Retention>,
+    /// The last migration that was applied, or 0 if there is no manifest.
+    pub(crate) version: i64,
+    /// A release whose latest format is older must leave the outbox alone.
+    min_version: i64,
+}
+
+impl Manifest {
+    /// Returns `None` if no row may be deleted. An outbox that is not adopted has a retention only
+    /// if the server was applying one already.
+    pub(crate) fn retention(&self) -> Option<Retention> {
+        let default = (self.adopted == Some(true)).then_some(DEFAULT_RETENTION);
+        self.retention.or(default)
+    }
+
+    /// Returns `false` if the retention still depends on the outbox's [`FinishedRows`].
+    pub(crate) fn is_settled(&self) -> bool {
+        self.adopted.is_some()
+    }
+
+    /// Reads only the versions of a record whose other fields may have changed their meaning.
+    pub(super) fn parse_newer(record: &Document) -> Option<Self> {
+        let min_version = get_number(record, "minVersion").filter(|it| *it > LATEST.version)?;
+        Some(Self {
+            version: get_number(record, "version").unwrap_or(min_version),
+            min_version,
+            ..Self::default()
+        })
+    }
+
+    pub(super) fn is_too_new(&self) -> bool {
+        self.min_version > LATEST.version
+    }
+
+    /// Returns `true` if `new` lacks something that no command removes. A renamed outbox has its
+    /// former name among the `aliases`.
+    pub(super) fn is_lost_in(&self, new: &Self, aliases: &[String]) -> bool {
+        self.is_name_lost(new.name.as_deref(), aliases)
+            || self.adopted > new.adopted
+            || (self.retention.is_some() && new.retention.is_none())
+            || (self.version != 0 && new.version == 0)
+    }
+
+    fn is_name_lost(&self, new: Option<&str>, aliases: &[String]) -> bool {
+        self.name.as_ref().is_some_and(|old| match new {
+            Some(new) => new != old && !aliases.contains(old),
+            None => true,
+        })
+    }
+
+    /// Writes back what `record` [has lost](Self::is_lost_in). `aliases` are its component names.
+    pub(super) fn restore(&self, record: &mut Document, aliases: &[String]) -> EditResult {
+        if let Some(name) = &self.name
+            && self.is_name_lost(record.get_str("name").ok(), aliases)
+        {
+            rename(record, name)?;
+        }
+        if let Some(namespace) = &self.namespace {
+            record.insert("namespace", namespace);
+        }
+        if self.adopted > record.get_bool("adopted").ok() {
+            record.insert("adopted", self.adopted);
+        }
+        if let Some(retention) = self.retention {
+            set_default(record, "retention", retention.to_string());
+        }
+        if self.version != 0 {
+            set_default(record, "version", self.version);
+            set_default(record, "minVersion", self.min_version);
+        }
+        Ok(())
+    }
+}
+
+fn parse_retention<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Retention>, D::Error> {
+    let text = Option::<String>::deserialize(input)?;
+    let retention = text.map(|text| text.parse().map_err(de::Error::custom));
+    retention.transpose()
+}
+
+/// Sets the name. The former one becomes an alias, so that registered patterns go on matching.
+fn rename(record: &mut Document, name: &str) -> EditResult {
+    match record.insert("name", name) {
+        Some(Bson::String(former)) if former != name => add_names(record, "components", &[former]),
+        _ => Ok(()),
+    }
+}
+
+/// Who writes a manifest.
+#[derive(Clone, Copy)]
+pub(crate) enum Author<'a> {
+    /// A relay that discovered the outbox.
+    #[cfg_attr(not(any(test, feature = "sidecar")), expect(dead_code))]
+    Discovery,
+    /// A relay or a writer that declares the outbox as this component.
+    Declaration(&'a str),
+    /// The `init` command.
+    Init {
+        /// Replaces the stored name.
+        name: Option<&'a str>,
+        /// `false` if the operator did not select the outbox, so `init` merely discovered it.
+        is_chosen: bool,
+    },
+}
+
+/// An update of a manifest, and the facts that it is based on.
+struct Update<'a> {
+    author: Author<'a>,
+    /// The author's retention setting.
+    retention: Option<Retention>,
+    /// The name that the discovery rule gives, and then its aliases.
+    derived_names: Vec<String>,
+    namespace: String,
+    /// `None` if the outbox had a settled manifest, so that its rows were not looked at.
+    finished_rows: Option<FinishedRows>,
+    /// `false` if no sink can have rows outstanding under the derived name.
+    is_in_use: bool,
+    /// The latest format of the author's release.
+    format: Migration,
+}
+
+impl Update<'_> {
+    fn apply(&self, record: &mut Document) -> EditResult {
+        self.apply_name(record)?;
+        self.apply_retention(record);
+        // Only `init` applies migrations.
+        let is_init = matches!(self.author, Author::Init { .. });
+        if get_number(record, "version").is_none_or(|it| is_init && it < self.format.version) {
+            record.insert("version", self.format.version);
+            record.insert("minVersion", self.format.min_version);
+        }
+        Ok(())
+    }
+
+    fn apply_name(&self, record: &mut Document) -> EditResult {
+        let is_named = record.get_str("name").is_ok();
+        let chosen = match self.author {
+            Author::Discovery => None,
+            Author::Declaration(name) => {
+                add_names(record, "components", &[name])?;
+                (!is_named).then_some(name)
+            }
+            Author::Init { name, .. } => name,
+        };
+        if let [derived, aliases @ ..] = &self.derived_names[..]
+            && !is_named
+            && (chosen.is_none_or(|name| name == derived) || self.is_in_use)
+        {
+            record.insert("name", derived);
+            if !aliases.is_empty() {
+                add_names(record, "components", aliases)?;
+            }
+        }
+        set_default(record, "namespace", &self.namespace);
+        chosen.map_or(Ok(()), |name| rename(record, name))
+    }
+
+    fn apply_retention(&self, record: &mut Document) {
+        if let Some(finished_rows) = self
+            .finished_rows
+            .filter(|_| !record.contains_key("adopted"))
+        {
+            record.insert("adopted", finished_rows == FinishedRows::None);
+            if let FinishedRows::Expiring(retention) = finished_rows {
+                record.insert("retention", retention.to_string());
+            }
+        }
+        // Only a retention that was set for this very outbox may delete its history.
+        let is_chosen = match self.author {
+            Author::Discovery => false,
+            Author::Declaration(_) => true,
+            Author::Init { is_chosen, .. } => is_chosen,
+        };
+        if is_chosen && self.retention.is_some() {
+            record.insert("adopted", true);
+        }
+        if let (Some(retention), Ok(true)) = (self.retention, record.get_bool("adopted")) {
+            record.insert("retention", retention.to_string());
+        }
+    }
+}
+
+impl RegistrySnapshot {
+    pub(crate) fn manifest(&self, collection: &str) -> Option<&Manifest> {
+        let manifest = &self.outbox(collection)?.manifest;
+        (manifest.version != 0).then_some(manifest)
+    }
+
+    /// Returns the retention of an outbox, or `None` if no row may be deleted.
+    pub(crate) fn retention(&self, collection: &str) -> Option<Retention> {
+        self.manifest(collection)?.retention()
+    }
+
+    /// Returns the names that the database has had, starting with the one for new outboxes.
+    ///
+    /// The stored ones come first, so that a database that was restored under another name goes on
+    /// naming its outboxes alike.
+    fn namespaces(&self) -> Vec<&str> {
+        let manifests = self.outboxes.values().map(|record| &record.manifest);
+        let mut stored = BTreeSet::from_iter(manifests.filter_map(|it| it.namespace.as_deref()));
+        let current = &*self.naming.namespace;
+        stored.remove(current);
+        stored.into_iter().chain([current]).collect()
+    }
+
+    /// Returns the discovery rule for each of the [namespaces](Self::namespaces).
+    fn namings(&self) -> impl Iterator<Item = Naming> {
+        self.namespaces().into_iter().map(|namespace| Naming {
+            namespace: namespace.to_owned(),
+            ..self.naming
+        })
+    }
+
+    /// Returns the name that the discovery rule gives `collection`, and then its aliases: a sink's
+    /// pattern may have been written for any name of the database.
+    fn derived_names(&self, collection: &str) -> Vec<String> {
+        let mut names = Vec::from_iter(self.namings().filter_map(|it| it.derive(collection)));
+        names.dedup();
+        names
+    }
+
+    pub(crate) fn stored_name(&self, collection: &str) -> Option<&String> {
+        self.manifest(collection)?.name.as_ref()
+    }
+
+    /// Maps the id of a collection to the outbox that it is or was.
+    #[cfg(feature = "mongodb")]
+    pub(crate) fn outboxes_by_id(&self) -> std::collections::HashMap<&str, &str> {
+        let outboxes = self.outboxes.iter();
+        let ids = outboxes.flat_map(|(name, it)| it.ids.iter().map(move |id| (&**id, &**name)));
+        ids.collect()
+    }
+
+    /// Returns the other names under which patterns match `collection`: the declared and the former
+    /// ones.
+    pub(crate) fn aliases(&self, collection: &str) -> Vec<String> {
+        let stored = self.outbox(collection).map(|it| it.components.clone());
+        let mut aliases = stored.unwrap_or_default();
+        if self.stored_name(collection).is_none() {
+            aliases.extend(self.derived_names(collection).into_iter().skip(1));
+        }
+        aliases
+    }
+
+    /// Returns the outboxes that share a component name with `collection`, as they do after a
+    /// rotation. `declared` is a name that it is about to get.
+    pub(crate) fn component_outboxes(&self, collection: &str, declared: Option<&str>) -> Vec<&str> {
+        let names = |collection: &str| {
+            let stored = self.stored_name(collection).cloned();
+            self.aliases(collection).into_iter().chain(stored)
+        };
+        let own = Vec::from_iter(names(collection).chain(declared.map(str::to_owned)));
+        let outboxes = self.outboxes.keys().map(String::as_str);
+        let shares_name = |other: &&str| names(other).any(|name| own.contains(&name));
+        outboxes.filter(shares_name).collect()
+    }
+
+    /// Returns the component that discovery sees in `collection`, under its stored name if it has
+    /// one. Returns `None` if it is not named like an outbox.
+    pub(crate) fn component(&self, collection: &str) -> Option<Component> {
+        self.naming.derive(collection)?;
+        let derived = || self.derived_names(collection).into_iter().next();
+        let name = self.stored_name(collection).cloned().or_else(derived)?;
+        Component::discovered(&name, collection)
+    }
+
+    /// Returns `true` if `collection` is missing from the `listed` outbox names, although it would
+    /// be among them. A manifest outlives an outbox that is renamed or dropped.
+    fn is_gone(&self, collection: &str, listed: &[String]) -> bool {
+        self.naming.derive(collection).is_some() && listed.iter().all(|name| name != collection)
+    }
+
+    /// Returns the names that only outboxes have that are missing from `listed`. An outbox without
+    /// a manifest may be one of those, renamed.
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn vacant_names(&self, listed: &[String]) -> Vec<String> {
+        let (mut vacant, mut taken) = (Vec::new(), Vec::new());
+        for (collection, record) in &self.outboxes {
+            if self.is_gone(collection, listed) {
+                vacant.extend(record.manifest.name.clone());
+            } else {
+                taken.extend(record.manifest.name.iter().chain(&record.components));
+            }
+        }
+        vacant.retain(|name| !taken.contains(&name));
+        vacant
+    }
+
+    /// Explains why only a newer release can use `collection`, if that is so.
+    pub(crate) fn newer_format(&self, collection: &str) -> Option<String> {
+        if let Some(manifest) = self.manifest(collection).filter(|it| it.is_too_new()) {
+            return Some(format!(
+                "it has format version {}, and this release supports only version {}",
+                manifest.version, LATEST.version
+            ));
+        }
+        let (id, setting) = self.unknown.iter().find(|(id, _)| id.covers(collection))?;
+        Some(format!(
+            "its sink {} is registered with {setting}, which this release does not know",
+            id.sink
+        ))
+    }
+
+    /// Fails if only a newer release can use `collection`. Call this before changing anything.
+    pub(crate) fn check_format(&self, collection: &str) -> Result<()> {
+        self.newer_format(collection).map_or(Ok(()), |cause| {
+            let problem = format!("cannot use {collection}: {cause}; upgrade toa-outbox");
+            Err(Error::unsupported(&self.database, problem))
+        })
+    }
+}
+
+impl Registry {
+    /// Reads the registry. One that does not exist yet, or that the user may not read, counts as
+    /// empty. Relays must use [`load`](Self::load).
+    pub(crate) async fn load_optional(&self) -> Result<RegistrySnapshot> {
+        match self.load().await {
+            Err(error) if error.is_unauthorized() || error.is_missing_table() => {
+                self.empty_snapshot().await
+            }
+            result => result,
+        }
+    }
+
+    /// Points a declared `component` at its outbox, unless it names one itself.
+    ///
+    /// That is the outbox with the component's name in its manifest, or else an existing one that
+    /// discovery would give that name, or else the default one, which may not exist yet.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Component`] if several outboxes have the name.
+    pub(crate) async fn locate(
+        &self,
+        component: Component,
+        snapshot: &RegistrySnapshot,
+    ) -> Result<Component> {
+        if component.names_outbox() {
+            return Ok(component);
+        }
+        let (id, default) = (component.id(), component.outbox_collection());
+        let listed = match self.database.outbox_names().await {
+            Err(error) if error.is_unauthorized() => None,
+            result => Some(result?),
+        };
+        let is_present = |name: &str| listed.as_ref().is_none_or(|it| !snapshot.is_gone(name, it));
+        let outboxes = || {
+            snapshot
+                .outboxes
+                .iter()
+                .filter(|(name, _)| is_present(name))
+        };
+        let named = outboxes().filter(|(_, it)| it.manifest.name.as_ref() == Some(&id));
+        let mut found: Vec<&str> = named.map(|(name, _)| name.as_str()).collect();
+        if found.is_empty() {
+            let aliased = outboxes().filter(|(_, it)| it.components.contains(&id));
+            found.extend(aliased.map(|(name, _)| name.as_str()));
+        }
+        match found[..] {
+            [] => {}
+            _ if found.contains(&&*default) => return Ok(component),
+            [collection] => return Ok(component.outbox(collection)),
+            _ => {
+                let problem = format!(
+                    "several outboxes have this name ({}); choose one with `outbox`",
+                    found.join(", ")
+                );
+                let component = id;
+                return Err(Error::Component { component, problem });
+            }
+        }
+        let is_recorded = |name: &str| snapshot.outbox(name).is_some() && is_present(name);
+        let unprefixed = snapshot.namings().find_map(|it| it.unprefixed_outbox(&id));
+        if let Some(other) = unprefixed.filter(|name| snapshot.stored_name(name).is_none())
+            && (is_recorded(&other) || self.holds_rows(&other).await?)
+            && !(is_recorded(&default) || self.holds_rows(&default).await?)
+        {
+            return Ok(component.outbox(other));
+        }
+        self.database.check_name(&default)?;
+        Ok(component)
+    }
+
+    /// Returns `true` if the contents of `collection` show that it is an outbox.
+    async fn holds_rows(&self, collection: &str) -> Result<bool> {
+        if self.database.check_name(collection).is_err() {
+            return Ok(false);
+        }
+        match self.database.sample_contents(collection).await {
+            Err(error) if error.is_unauthorized() => Ok(false),
+            result => Ok(matches!(result?, Contents::Rows | Contents::Incomplete(_))),
+        }
+    }
+
+    /// Writes the manifest of an outbox that a relay is about to serve, and applies its retention.
+    /// The outbox must have its schema.
+    pub(crate) async fn attach(
+        &self,
+        store: &dyn Store,
+        snapshot: &RegistrySnapshot,
+        author: Author<'_>,
+        settings: &Settings,
+    ) -> Result<Manifest> {
+        let written = self.write_manifest(store, snapshot, author, settings.retention);
+        let (manifest, collection) = (written.await?, store.collection());
+        if let (Some(name), Some(derived)) = (&manifest.name, snapshot.naming.derive(collection))
+            && matches!(author, Author::Discovery)
+            && *name != derived
+        {
+            tracing::info!(
+                outbox = collection,
+                name,
+                derived,
+                "using the stored component name"
+            );
+        }
+        match manifest.retention() {
+            None => tracing::warn!(
+                outbox = collection,
+                "the outbox had finished rows but no manifest, so none of its rows expire; to \
+                 adopt it, run `toa-outbox init {collection} --retention DURATION`"
+            ),
+            Some(retention) if settings.auto_migrate => {
+                match store.schema().set_retention(retention).await {
+                    Err(error) if error.is_unauthorized() => tracing::warn!(
+                        outbox = collection,
+                        %error,
+                        "not authorized to apply the retention; ask an administrator to run \
+                         `toa-outbox init {collection}`"
+                    ),
+                    result => result?,
+                }
+            }
+            Some(_) => {}
+        }
+        Ok(manifest)
+    }
+
+    /// Creates or updates a manifest, and returns it. `retention` is the author's setting.
+    pub(crate) async fn write_manifest(
+        &self,
+        store: &dyn Store,
+        snapshot: &RegistrySnapshot,
+        author: Author<'_>,
+        retention: Option<Retention>,
+    ) -> Result<Manifest> {
+        let collection = store.collection();
+        let finished_rows = match snapshot.manifest(collection) {
+            Some(manifest) if manifest.is_settled() => None,
+            _ => Some(store.schema().finished_rows().await?),
+        };
+        let update = Update {
+            author,
+            retention,
+            derived_names: snapshot.derived_names(collection),
+            namespace: snapshot.namespaces()[0].to_owned(),
+            finished_rows,
+            is_in_use: !matches!(author, Author::Init { .. }) || store.has_rows().await?,
+            format: LATEST,
+        };
+        let ids = self.database.collection_ids(&[collection]).await?;
+        let (operation, id) = ("writing the manifest of an outbox", outbox_id(collection));
+        let written = self.upsert(operation, &id, |record, _| {
+            if Manifest::parse_newer(record).is_none() {
+                update.apply(record)?;
+                for (_, id) in &ids {
+                    add_names(record, "ids", &[id])?;
+                }
+            }
+            Ok(record.clone())
+        });
+        let mut current = self.empty_snapshot().await?;
+        let result = current.insert(written.await?);
+        result.map_err(|error| self.damaged(operation, &id, error))?;
+        current.check_format(collection)?;
+        Ok(current.manifest(collection).cloned().unwrap_or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bson::doc;
+
+    use super::*;
+    use crate::store::migration::FUTURE_MIGRATION;
+
+    const HOUR: Retention = Retention::For(Duration::from_secs(3600));
+    const INIT: Author<'_> = Author::Init {
+        name: None,
+        is_chosen: true,
+    };
+
+    fn update(
+        author: Author<'_>,
+        retention: Option<Retention>,
+        finished_rows: FinishedRows,
+    ) -> Update<'_> {
+        Update {
+            author,
+            retention,
+            derived_names: vec!["tea.pots".into()],
+            namespace: "tea".into(),
+            finished_rows: Some(finished_rows),
+            is_in_use: true,
+            format: LATEST,
+        }
+    }
+
+    fn written(updates: &[Update<'_>]) -> Document {
+        let mut record = doc! {};
+        for update in updates {
+            update.apply(&mut record).unwrap();
+        }
+        record
+    }
+
+    fn parse(record: &Document) -> Manifest {
+        bson::deserialize_from_document(record.clone()).unwrap()
+    }
+
+    #[test]
+    fn history_expires_only_once_adopted() {
+        let retention = |updates: &[Update<'_>]| parse(&written(updates)).retention();
+        let discovered = |finished_rows| update(Author::Discovery, Some(HOUR), finished_rows);
+        let declared =
+            |setting| update(Author::Declaration("a.b"), setting, FinishedRows::Retained);
+        assert_eq!(retention(&[discovered(FinishedRows::None)]), Some(HOUR));
+        assert_eq!(retention(&[discovered(FinishedRows::Retained)]), None);
+        assert_eq!(retention(&[declared(None)]), None);
+        assert_eq!(retention(&[declared(Some(HOUR))]), Some(HOUR));
+        let emptied = [
+            discovered(FinishedRows::Retained),
+            discovered(FinishedRows::None),
+        ];
+        assert_eq!(retention(&emptied), None);
+        let init = |setting| {
+            [
+                declared(None),
+                update(INIT, setting, FinishedRows::Retained),
+            ]
+        };
+        assert_eq!(retention(&init(None)), None);
+        assert_eq!(retention(&init(Some(HOUR))), Some(HOUR));
+        let new = update(INIT, None, FinishedRows::None);
+        assert_eq!(retention(&[new]), Some(DEFAULT_RETENTION));
+        let indexed = update(INIT, None, FinishedRows::Expiring(HOUR));
+        assert_eq!(retention(&[indexed]), Some(HOUR));
+        let copy = discovered(FinishedRows::Expiring(DEFAULT_RETENTION));
+        assert_eq!(retention(&[copy]), Some(DEFAULT_RETENTION));
+    }
+
+    #[test]
+    fn only_init_raises_the_version() {
+        let current = || update(INIT, None, FinishedRows::None);
+        let future = |author| Update {
+            format: FUTURE_MIGRATION,
+            ..update(author, None, FinishedRows::None)
+        };
+        let attached = written(&[current(), future(Author::Discovery)]);
+        assert_eq!(Manifest::parse_newer(&attached), None);
+        let migrated = written(&[current(), future(INIT), current()]);
+        let manifest = Manifest::parse_newer(&migrated).unwrap();
+        assert!(manifest.is_too_new());
+        assert_eq!(manifest.version, FUTURE_MIGRATION.version);
+    }
+
+    #[test]
+    fn only_init_replaces_a_name() {
+        let by = |author| update(author, None, FinishedRows::None);
+        let record = written(&[by(Author::Discovery), by(Author::Declaration("a.b"))]);
+        assert_eq!(parse(&record).name.unwrap(), "tea.pots");
+        let (name, is_chosen) = (Some("a.b"), true);
+        let record = written(&[by(Author::Discovery), by(Author::Init { name, is_chosen })]);
+        assert_eq!(parse(&record).name.unwrap(), "a.b");
+        assert_eq!(
+            record.get_array("components").unwrap(),
+            &["tea.pots".into()]
+        );
+    }
+
+    #[test]
+    fn restore_replaces_defaults_that_were_written_meanwhile() {
+        let chosen = update(Author::Declaration("a.b"), Some(HOUR), FinishedRows::None);
+        let (old, mut record) = (
+            parse(&written(&[chosen])),
+            written(&[update(INIT, None, FinishedRows::Retained)]),
+        );
+        assert!(old.is_lost_in(&parse(&record), &[]));
+        old.restore(&mut record, &[]).unwrap();
+        assert_eq!(parse(&record), old);
+    }
+}

@@ -1,0 +1,146 @@
+//! Restores registrations and manifests that were lost because the registry was edited, dropped or
+//! restored from a backup. An offline sink cannot register again, so rows would be completed
+//! without it.
+//!
+//! Removal always leaves a tombstone, so a route that disappears without one was lost.
+
+use super::{
+    Registry, RegistrySnapshot,
+    edit::{array, entries_for, remove_entries, set_default},
+    outbox_id,
+    outboxes::{add_names, widen_omit_window},
+    records::{OutboxRecord, StoredRoute, StoredSink},
+};
+use crate::error::Result;
+
+impl RegistrySnapshot {
+    /// Returns the sinks of `previous` that have lost routes, each with only those routes.
+    fn lost_sinks(&self, previous: &Self) -> Vec<StoredSink> {
+        let lost = |old: &StoredSink| {
+            let is_lost = |entry: &&StoredRoute| {
+                self.stored.get(&old.id).is_none_or(|new| {
+                    // A backup can contain the tombstone of an earlier registration.
+                    let mut tombstones = new.removed.iter();
+                    new.route(&entry.route).is_none()
+                        && !tombstones.any(|it| it.route == entry.route && it.at >= entry.since)
+                })
+            };
+            let routes: Vec<_> = old.routes.iter().filter(is_lost).cloned().collect();
+            (!routes.is_empty()).then(|| StoredSink {
+                routes,
+                ..old.clone()
+            })
+        };
+        // This release cannot write a setting that it does not know.
+        let known = previous.stored.values();
+        let known = known.filter(|sink| !previous.unknown.contains_key(&sink.id));
+        known.filter_map(lost).collect()
+    }
+
+    fn has_lost(&self, name: &str, old: &OutboxRecord) -> bool {
+        let is_subset = |old: &[String], new: &[String]| old.iter().all(|name| new.contains(name));
+        self.outbox(name).is_none_or(|new| {
+            !new.manifest.is_too_new()
+                && (old.manifest.is_lost_in(&new.manifest, &new.components)
+                    || !is_subset(&old.ids, &new.ids)
+                    || !is_subset(&old.components, &new.components)
+                    || !is_subset(&old.discovered_by, &new.discovered_by)
+                    || new.omit_window < old.omit_window)
+        })
+    }
+}
+
+impl Registry {
+    /// Writes back what `previous` has and `current` has lost. Returns `true` if there was any.
+    pub(crate) async fn restore(
+        &self,
+        previous: &RegistrySnapshot,
+        current: &RegistrySnapshot,
+    ) -> Result<bool> {
+        let (sinks, outboxes) = (current.lost_sinks(previous), previous.outboxes.iter());
+        let outboxes: Vec<_> = outboxes
+            .filter(|(name, old)| current.has_lost(name, old))
+            .collect();
+        for (name, outbox) in &outboxes {
+            let operation = "restoring the record of an outbox";
+            self.upsert(operation, &outbox_id(name), |stored, _| {
+                outbox.manifest.restore(stored, &current.aliases(name))?;
+                add_names(stored, "ids", &outbox.ids)?;
+                add_names(stored, "components", &outbox.components)?;
+                add_names(stored, "discoveredBy", &outbox.discovered_by)?;
+                set_default(stored, "embedded", outbox.embedded);
+                widen_omit_window(stored, outbox.omit_window);
+                Ok(())
+            })
+            .await?;
+        }
+        for sink in &sinks {
+            tracing::warn!(
+                outbox = sink.id.collection,
+                sink = sink.id.sink,
+                "sink registration was deleted, restoring it; use `toa-outbox sinks remove` to remove a sink"
+            );
+            self.restore_sink(sink).await?;
+        }
+        let has_lost_gaps = self.restore_gaps(previous, current).await?;
+        Ok(!sinks.is_empty() || !outboxes.is_empty() || has_lost_gaps)
+    }
+
+    /// Adds the routes of `sink` that are not registered, with their old renewal times. Idempotent.
+    async fn restore_sink(&self, sink: &StoredSink) -> Result<()> {
+        let operation = "restoring a sink registration";
+        let entries: Result<Vec<_>, _> = sink.routes.iter().map(bson::serialize_to_bson).collect();
+        let entries = entries.map_err(|error| self.error(operation, error.to_string()))?;
+        let routes: Vec<_> = sink.routes.iter().map(|it| it.route.clone()).collect();
+        self.upsert(operation, &sink.id.encode(), |stored, _| {
+            set_default(stored, "kind", sink.kind.name());
+            set_default(stored, "order", sink.order.name());
+            if let Some(mandatory) = sink.mandatory {
+                set_default(stored, "mandatory", mandatory);
+            }
+            set_default(stored, "since", sink.since);
+            set_default(stored, "activeAt", sink.active_at);
+            for (route, entry) in routes.iter().zip(&entries) {
+                if entries_for(stored, "routes", route)?.next().is_none() {
+                    array(stored, "routes")?.push(entry.clone());
+                }
+            }
+            remove_entries(stored, "removed", &routes)?;
+            Ok(())
+        })
+        .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bson::{Document, doc};
+
+    use crate::registry::snapshot::tests::{at, declared, snapshot};
+
+    fn lost(current: &[Document]) -> Vec<String> {
+        let previous = snapshot(&[declared(&["created", "deleted"])]);
+        let sinks = snapshot(current).lost_sinks(&previous);
+        let routes = sinks.iter().flat_map(|sink| &sink.routes);
+        routes.map(|entry| entry.route.to_string()).collect()
+    }
+
+    #[test]
+    fn route_missing_without_tombstone_is_lost() {
+        assert_eq!(lost(&[]), ["hook/created", "hook/deleted"]);
+        assert_eq!(lost(&[declared(&["created"])]), ["hook/deleted"]);
+        assert!(lost(&[declared(&["created", "deleted"])]).is_empty());
+    }
+
+    #[test]
+    fn tombstone_counts_only_if_it_follows_the_registration() {
+        let removed_at = |seconds| {
+            let mut sink = declared(&["created"]);
+            let tombstone = doc! { "route": "hook/deleted", "at": at(seconds), "cleaned": true };
+            sink.insert("removed", [tombstone]);
+            [sink]
+        };
+        assert!(lost(&removed_at(20)).is_empty());
+        assert_eq!(lost(&removed_at(1)), ["hook/deleted"]);
+    }
+}

@@ -1,0 +1,515 @@
+//! Decides which sinks get the rows of an outbox.
+//!
+//! The decision depends only on the registry, so all instances agree on it:
+//!
+//! 1. A sink that is declared for the outbox has exactly its declared routes.
+//! 2. Otherwise it has the routes that its selectors yield, unless the outbox is embedded or a
+//!    tombstone masks them.
+
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bson::{DateTime, Document};
+
+use super::{
+    ConsumerHistory, HealthIssue, RENEW_INTERVAL, RegistrationRequest, cursors, millis,
+    records::{OutboxRecord, RegistrationId, StoredRoute, StoredSink, duration},
+};
+use crate::{
+    model::{
+        pause::Pause,
+        route::RouteId,
+        sink::{Order, SinkKind},
+        transition::{REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes},
+    },
+    routing::{
+        naming::Naming,
+        routes::{RouteSet, Routes},
+        selector::Selector,
+    },
+    util::clock::BootInstant,
+};
+
+/// The tolerated clock skew between replica set members. Beyond it, an instance may mistake an
+/// update that was rejected as stale for one whose rows were already completed.
+const SKEW_MARGIN: Duration = REGISTRY_MAX_AGE
+    .checked_div(5)
+    .expect("the divisor is not zero");
+
+/// The routes in effect from one outbox to one sink.
+#[derive(Clone, Debug)]
+pub(crate) struct SinkRecord {
+    pub(crate) collection: String,
+    pub(crate) sink: String,
+    pub(crate) kind: SinkKind,
+    pub(crate) order: Order,
+    pub(crate) mandatory: Option<bool>,
+    pub(crate) routes: Vec<Registration>,
+    /// Removed routes that rows may still list in `deliveries`.
+    pub(crate) removed: Vec<RemovedRegistration>,
+    pub(crate) since: DateTime,
+    pub(crate) active_at: DateTime,
+    /// The renewal times of the sink's selectors, or `None` if the routes are declared.
+    pub(super) selectors: Option<Vec<DateTime>>,
+}
+
+impl SinkRecord {
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn all_routes(&self) -> impl Iterator<Item = &RouteId> {
+        let removed = self.removed.iter().map(|entry| &entry.route);
+        self.routes.iter().map(|entry| &entry.route).chain(removed)
+    }
+
+    /// Returns `true` if all routes were removed or have expired. The record remains until no row
+    /// lists them.
+    pub(crate) fn is_removed(&self) -> bool {
+        self.routes.is_empty()
+    }
+
+    pub(crate) fn is_declared(&self) -> bool {
+        self.selectors.is_none() && !self.is_removed()
+    }
+
+    /// Returns the registration that the routes come from.
+    pub(crate) fn source(&self) -> RegistrationId {
+        let collection = self.selectors.is_none().then_some(&*self.collection);
+        RegistrationId::new(collection, &self.sink)
+    }
+
+    pub(crate) fn is_ordered(&self) -> bool {
+        self.order.is_ordered()
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Registration {
+    pub(crate) route: RouteId,
+    /// The time since the last renewal.
+    pub(crate) age: Duration,
+    /// How long the route stays registered without renewal. Set by the last instance to renew it.
+    pub(crate) grace: Duration,
+    pub(crate) since: DateTime,
+}
+
+impl Registration {
+    pub(crate) fn is_expired(&self) -> bool {
+        self.age >= self.grace
+    }
+
+    pub(crate) fn needs_renewal(&self) -> bool {
+        self.age >= self.renew_interval()
+    }
+
+    /// Uses the stored grace period, which another instance may have set shorter than ours.
+    pub(crate) fn renew_interval(&self) -> Duration {
+        RENEW_INTERVAL.min(self.grace / 3)
+    }
+}
+
+/// A removed or expired route.
+#[derive(Clone, Debug)]
+pub(crate) struct RemovedRegistration {
+    pub(crate) route: RouteId,
+    pub(super) at: DateTime,
+    pub(crate) age: Duration,
+    /// If `true`, the route's outstanding deliveries are cancelled rather than dead-lettered.
+    pub(crate) by_operator: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RegistrySnapshot {
+    pub(super) database: String,
+    /// The discovery rule according to the connection alone.
+    pub(super) naming: Naming,
+    /// See [`Database::has_entities`](crate::store::Database::has_entities).
+    pub(crate) has_entities: bool,
+    pub(super) stored: BTreeMap<RegistrationId, StoredSink>,
+    /// The registrations with a setting from a newer release, each with its description.
+    pub(super) unknown: BTreeMap<RegistrationId, String>,
+    pub(super) outboxes: BTreeMap<String, OutboxRecord>,
+    /// The result of [`resolve`](Self::resolve) for each [included](Self::include) outbox.
+    pub(super) resolved: BTreeMap<String, Vec<SinkRecord>>,
+    pub(super) consumers: BTreeMap<String, ConsumerHistory>,
+    pub(crate) paused: BTreeMap<String, Pause>,
+    /// When an operator last asked each sink to end its backoff.
+    pub(crate) retry_requests: BTreeMap<String, DateTime>,
+    pub(crate) issues: Vec<HealthIssue>,
+    /// The ids of the cursors that are in the `snapshot` phase.
+    pub(super) snapshot_cursors: Vec<Document>,
+    /// The sink and the instance of each current health report.
+    pub(super) reports: BTreeSet<(String, String)>,
+    /// The server's time at the read, in Unix milliseconds.
+    pub(crate) read_at: i64,
+    /// The local time at which the read began.
+    pub(crate) requested_at: BootInstant,
+}
+
+impl RegistrySnapshot {
+    /// Estimates the server's time in Unix milliseconds. May be ahead by the read's latency.
+    pub(crate) fn now(&self) -> i64 {
+        self.read_at.saturating_add(millis(self.age()))
+    }
+
+    /// Returns the time since the read began.
+    pub(crate) fn age(&self) -> Duration {
+        BootInstant::now().duration_since(self.requested_at)
+    }
+
+    /// Returns `true` if the server still accepts updates based on this snapshot.
+    pub(crate) fn is_fresh(&self) -> bool {
+        self.age() + SKEW_MARGIN < REGISTRY_MAX_AGE
+    }
+
+    /// Makes [`sinks`](Self::sinks) and the methods based on it cover `collection`. They already
+    /// cover every outbox that was ever declared or attached.
+    pub(crate) fn include(&mut self, collection: &str) {
+        if !self.resolved.contains_key(collection) {
+            let records = self.resolve(collection);
+            self.resolved.insert(collection.to_owned(), records);
+        }
+    }
+
+    pub(super) fn include_recorded(&mut self) {
+        let declared = self.stored.keys().filter_map(|id| id.collection.as_ref());
+        let names: BTreeSet<String> = declared.chain(self.outboxes.keys()).cloned().collect();
+        names.iter().for_each(|name| self.include(name));
+    }
+
+    pub(crate) fn sinks(&self) -> impl Iterator<Item = &SinkRecord> {
+        self.resolved.values().flatten()
+    }
+
+    pub(crate) fn sinks_named(&self, name: &str) -> impl Iterator<Item = &SinkRecord> {
+        self.sinks().filter(move |sink| sink.sink == name)
+    }
+
+    pub(crate) fn sinks_for(&self, collection: &str) -> impl Iterator<Item = &SinkRecord> {
+        self.resolved.get(collection).into_iter().flatten()
+    }
+
+    /// Returns the sinks of any outbox, whether or not it is included.
+    pub(crate) fn records(&self, collection: &str) -> Cow<'_, [SinkRecord]> {
+        match self.resolved.get(collection) {
+            Some(records) => records.into(),
+            None => self.resolve(collection).into(),
+        }
+    }
+
+    /// Returns the registered routes from `collection` to `sink`.
+    pub(crate) fn routes_to(&self, collection: &str, sink: &str) -> Vec<RouteId> {
+        let records = self.records(collection);
+        let records = records.iter().filter(|record| record.sink == sink);
+        let routes = records.flat_map(|record| &record.routes);
+        routes.map(|entry| entry.route.clone()).collect()
+    }
+
+    pub(crate) fn registration(&self, collection: &str, route: &RouteId) -> Option<&Registration> {
+        let mut routes = self.sinks_for(collection).flat_map(|sink| &sink.routes);
+        routes.find(|entry| entry.route == *route)
+    }
+
+    pub(crate) fn outbox(&self, collection: &str) -> Option<&OutboxRecord> {
+        self.outboxes.get(collection)
+    }
+
+    /// Returns the selectors that still cover future outboxes.
+    pub(crate) fn open_selectors(&self) -> impl Iterator<Item = Registration> {
+        let selectors = self.stored_in(None).flat_map(|sink| &sink.routes);
+        let open = selectors.filter(|entry| entry.outboxes.is_none());
+        open.map(|entry| self.to_registration(&entry.route, entry))
+    }
+
+    /// Returns a pattern that gives a discovering `sink` a route with one of `labels`, and that its
+    /// most recently renewed selector does not list.
+    pub(crate) fn former_pattern(&self, sink: &SinkRecord, labels: &[&str]) -> Option<String> {
+        let patterns = |entry: &StoredRoute| Selector::from_route(&entry.route).patterns();
+        let stored = self.stored_sink(None, &sink.sink)?;
+        let current = patterns(stored.routes.iter().max_by_key(|entry| entry.at)?);
+        let component = self.component(&sink.collection)?;
+        let aliases = self.aliases(&sink.collection);
+        stored.routes.iter().flat_map(patterns).find(|pattern| {
+            let selector = Selector::Patterns(vec![pattern.clone()]);
+            let routes = selector.routes(&sink.sink, &component, &aliases);
+            !current.contains(pattern) && routes.iter().any(|it| labels.contains(&&*it.label))
+        })
+    }
+
+    /// Returns `true` if any outbox is recorded.
+    pub(crate) fn has_outboxes(&self) -> bool {
+        !self.outboxes.is_empty()
+    }
+
+    /// Returns `false` only if `collection` never had a sink, or an operator removed them all.
+    pub(crate) fn needs_rows(&self, collection: &str) -> bool {
+        let records = self.records(collection);
+        records.iter().any(|sink| !sink.is_removed()) || !self.expired_sinks(collection).is_empty()
+    }
+
+    /// Returns `true` if `sink` is registered for `collection`, and no other sink is.
+    ///
+    /// Every instance that can complete a row then knows the sink, so a new row stays outstanding
+    /// for it. Otherwise, an update that was prepared before the registration may still arrive.
+    pub(crate) fn is_only_sink(&self, collection: &str, sink: &str) -> bool {
+        matches!(&*self.records(collection), [only] if only.sink == sink && only.removed.is_empty())
+    }
+
+    /// Returns `true` if the ordered `sink` has yet to make the retained rows outstanding.
+    pub(crate) fn is_taking_snapshot(&self, collection: &str, sink: &str) -> bool {
+        self.snapshot_cursors
+            .contains(&cursors::id(collection, sink))
+    }
+
+    /// Returns those of the local `routes` that this instance may send and complete.
+    pub(crate) fn served(&self, collection: &str, routes: &Routes) -> RouteSet {
+        if self.newer_format(collection).is_some() {
+            return RouteSet::default();
+        }
+        routes.select(|route| {
+            routes.is_declared() || self.is_discoverable(collection, &route.id.sink)
+        })
+    }
+
+    /// Returns `true` if the selectors of `sink` apply to `collection`.
+    pub(super) fn is_discoverable(&self, collection: &str, sink: &str) -> bool {
+        let declared = self.stored_sink(Some(collection), sink);
+        let outbox = self.outbox(collection);
+        declared.is_none_or(|declared| declared.routes.is_empty())
+            && outbox.is_none_or(|outbox| outbox.is_discoverable_by(sink))
+    }
+
+    /// Returns the routes registered for `collection`, plus the local `routes` that are
+    /// [served](Self::served). The snapshot lacks those if an operator removed them by force.
+    pub(crate) fn registered_routes(&self, collection: &str, routes: &Routes) -> RegisteredRoutes {
+        let records = self.records(collection);
+        let registered = records.iter().flat_map(|sink| {
+            let routes = sink.routes.iter();
+            routes.map(|entry| (&entry.route, sink.is_ordered()))
+        });
+        let local = self.served(collection, routes).iter();
+        let local = local.map(|index| {
+            (
+                &routes.list[index].id,
+                routes.list[index].order.is_ordered(),
+            )
+        });
+        let mut routes: Vec<RegisteredRoute> = Vec::new();
+        for (route, is_ordered) in registered.chain(local) {
+            if routes.iter().all(|existing| existing.route != *route) {
+                routes.push(RegisteredRoute {
+                    route: route.clone(),
+                    is_ordered,
+                    is_remote: false,
+                });
+            }
+        }
+        RegisteredRoutes {
+            routes,
+            expired: self.sinks_with_gaps(collection),
+            read_at: self.read_at,
+        }
+    }
+
+    /// Returns `true` if both snapshots give `collection` the same routes from the same scopes.
+    pub(crate) fn has_same_routes(&self, other: &Self, collection: &str) -> bool {
+        let routes = |snapshot: &Self| {
+            let mut routes = BTreeSet::new();
+            for sink in snapshot.records(collection).iter() {
+                let ids = sink.routes.iter().map(|entry| entry.route.clone());
+                routes.extend(ids.map(|route| (route, sink.is_declared(), sink.is_ordered())));
+            }
+            routes
+        };
+        routes(self) == routes(other)
+            && self.newer_format(collection) == other.newer_format(collection)
+    }
+
+    /// Returns `true` if a route of `request` is missing or due for renewal.
+    pub(crate) fn needs_renewal(&self, request: &RegistrationRequest) -> bool {
+        let stored = self.stored.get(&request.id);
+        let is_due = |route| {
+            let entry = stored.and_then(|stored| stored.route(route));
+            entry.is_none_or(|entry| self.to_registration(route, entry).needs_renewal())
+        };
+        !self.unknown.contains_key(&request.id) && request.routes.iter().any(is_due)
+    }
+
+    /// Returns the discovered routes that a first declaration takes out of effect.
+    pub(super) fn displaced_by(&self, request: &RegistrationRequest) -> Vec<RouteId> {
+        let Some(collection) = &request.id.collection else {
+            return Vec::new();
+        };
+        let record = self.resolve_sink(collection, &request.id.sink);
+        let discovered = record.filter(|record| record.selectors.is_some());
+        let routes = discovered.into_iter().flat_map(|record| record.routes);
+        let routes = routes.map(|entry| entry.route);
+        routes.filter(|it| !request.routes.contains(it)).collect()
+    }
+
+    /// Returns `true` if `request` may give some outbox a route that it does not have yet.
+    pub(super) fn adds_routes(&self, request: &RegistrationRequest) -> bool {
+        let stored = self.stored.get(&request.id);
+        let is_masked = |entry: &StoredRoute| {
+            let mut tombstones = self.stored.values().flat_map(|sink| &sink.removed);
+            entry.outboxes.is_some() || tombstones.any(|removed| removed.masks.contains(&entry.at))
+        };
+        let mut routes = request.routes.iter();
+        routes.any(|route| {
+            stored
+                .and_then(|sink| sink.route(route))
+                .is_none_or(is_masked)
+        })
+    }
+
+    /// Returns `true` if the sink was never registered in the scope of `id`, nor in any scope for
+    /// one of `outboxes`, or if an operator removed it.
+    pub(crate) fn is_first(&self, id: &RegistrationId, outboxes: &[&str]) -> bool {
+        let is_unused = self.stored.get(id).is_none_or(|sink| {
+            sink.routes.is_empty() && sink.removed.iter().all(|removed| removed.by_operator)
+        });
+        is_unused && !outboxes.iter().any(|it| self.has_sink(it, &id.sink))
+    }
+
+    /// Returns `true` if `sink` is registered for `collection`, or has expired there.
+    fn has_sink(&self, collection: &str, sink: &str) -> bool {
+        !self.routes_to(collection, sink).is_empty()
+            || self.sinks_with_gaps(collection).iter().any(|it| it == sink)
+    }
+
+    /// Returns the order that `request` conflicts with, if any. Ordered and unordered sinks track
+    /// their progress differently, so one cannot turn into the other.
+    pub(crate) fn conflicting_order(&self, request: &RegistrationRequest) -> Option<Order> {
+        let id = &request.id;
+        let scopes = [id.collection.as_deref(), None].into_iter();
+        let mut scopes = scopes.filter_map(|scope| self.stored_sink(scope, &id.sink));
+        let registered = scopes.find(|sink| !sink.routes.is_empty())?;
+        let is_covered = |collection: &str| self.has_sink(collection, &id.sink);
+        let is_in_effect = registered.id == *id || id.collection.as_deref().is_some_and(is_covered);
+        let differs = registered.order.is_ordered() != request.order.is_ordered();
+        (is_in_effect && differs).then_some(registered.order)
+    }
+
+    pub(crate) fn active_at(&self, id: &RegistrationId) -> Option<DateTime> {
+        self.stored.get(id).map(|sink| sink.active_at)
+    }
+
+    /// Returns how long a writer in the scope of `id` may go on omitting rows after a registration.
+    pub(crate) fn omit_window(&self, id: &RegistrationId) -> Duration {
+        let is_in_scope = |(name, outbox): &(&String, &OutboxRecord)| match &id.collection {
+            Some(collection) => collection == *name,
+            None => outbox.is_discoverable_by(&id.sink),
+        };
+        let outboxes = self.outboxes.iter().filter(is_in_scope);
+        let windows = outboxes.map(|(_, outbox)| duration(outbox.omit_window));
+        windows.max().unwrap_or_default()
+    }
+
+    pub(super) fn stored_sink(&self, collection: Option<&str>, sink: &str) -> Option<&StoredSink> {
+        self.stored.get(&RegistrationId::new(collection, sink))
+    }
+
+    pub(super) fn stored_in(&self, collection: Option<&str>) -> impl Iterator<Item = &StoredSink> {
+        let sinks = self.stored.range(RegistrationId::new(collection, "")..);
+        let sinks = sinks.map(|(_, sink)| sink);
+        sinks.take_while(move |sink| sink.id.collection.as_deref() == collection)
+    }
+
+    pub(super) fn resolve(&self, collection: &str) -> Vec<SinkRecord> {
+        let sinks = self.stored_in(Some(collection)).chain(self.stored_in(None));
+        let names: BTreeSet<&str> = sinks.map(|sink| sink.id.sink.as_str()).collect();
+        let records = names.into_iter();
+        let records = records.filter_map(|sink| self.resolve_sink(collection, sink));
+        records.collect()
+    }
+
+    fn resolve_sink(&self, collection: &str, sink: &str) -> Option<SinkRecord> {
+        let declared = self.stored_sink(Some(collection), sink);
+        let discovered = self.stored_sink(None, sink);
+        let discovered = discovered.filter(|_| self.is_discoverable(collection, sink));
+        let source = discovered.or(declared)?;
+        let routes = if discovered.is_some() {
+            self.selected_routes(collection, source, declared)
+        } else {
+            let entries = source.routes.iter();
+            let routes = entries.map(|entry| self.to_registration(&entry.route, entry));
+            routes.collect()
+        };
+        let tombstones = declared.into_iter().flat_map(|declared| &declared.removed);
+        let removed: Vec<_> = tombstones
+            .filter(|removed| !removed.cleaned)
+            .filter(|removed| routes.iter().all(|entry| entry.route != removed.route))
+            .map(|removed| RemovedRegistration {
+                route: removed.route.clone(),
+                at: removed.at,
+                age: self.elapsed(removed.at),
+                by_operator: removed.by_operator,
+            })
+            .collect();
+        (!routes.is_empty() || !removed.is_empty()).then(|| SinkRecord {
+            collection: collection.to_owned(),
+            sink: sink.to_owned(),
+            kind: source.kind,
+            order: source.order,
+            mandatory: source.mandatory,
+            routes,
+            removed,
+            since: source.since,
+            active_at: source.active_at,
+            selectors: discovered.map(|sink| sink.routes.iter().map(|entry| entry.at).collect()),
+        })
+    }
+
+    /// Returns the routes that the selectors of `sink` yield for `collection`, except those that a
+    /// tombstone in the outbox's `own` document masks.
+    fn selected_routes(
+        &self,
+        collection: &str,
+        sink: &StoredSink,
+        own: Option<&StoredSink>,
+    ) -> Vec<Registration> {
+        let Some(component) = self.component(collection) else {
+            return Vec::new();
+        };
+        let covers = |entry: &&StoredRoute| {
+            let outboxes = entry.outboxes.as_ref();
+            outboxes.is_none_or(|names| names.iter().any(|name| name == collection))
+        };
+        let (aliases, mut routes) = (self.aliases(collection), Vec::<Registration>::new());
+        for entry in sink.routes.iter().filter(covers) {
+            let selector = Selector::from_route(&entry.route);
+            for route in selector.routes(&sink.id.sink, &component, &aliases) {
+                let mut tombstones = own.into_iter().flat_map(|own| &own.removed);
+                if tombstones.any(|mask| mask.route == route && mask.masks.contains(&entry.at)) {
+                    continue;
+                }
+                let new = self.to_registration(&route, entry);
+                match routes.iter_mut().find(|known| known.route == route) {
+                    Some(known) => {
+                        known.age = known.age.min(new.age);
+                        known.since = known.since.min(new.since);
+                    }
+                    None => routes.push(new),
+                }
+            }
+        }
+        routes
+    }
+
+    fn to_registration(&self, route: &RouteId, entry: &StoredRoute) -> Registration {
+        Registration {
+            route: route.clone(),
+            age: self.elapsed(entry.at),
+            grace: duration(entry.grace),
+            since: entry.since,
+        }
+    }
+
+    fn elapsed(&self, at: DateTime) -> Duration {
+        duration(self.read_at.saturating_sub(at.timestamp_millis()))
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;

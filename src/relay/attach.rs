@@ -1,0 +1,4 @@
+//! The startup sequence.
+
+pub(crate) mod registration;
+pub(crate) mod spool;

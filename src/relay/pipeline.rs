@@ -1,0 +1,9 @@
+//! Takes a row from a source to its sinks, and records the outcomes.
+
+pub(crate) mod completer;
+pub(crate) mod dispatcher;
+pub(crate) mod driver;
+pub(crate) mod in_flight;
+pub(crate) mod limit;
+pub(crate) mod stats;
+pub(crate) mod worker;

@@ -1,0 +1,861 @@
+//! Writes delivery outcomes to the rows of one outbox, in batches.
+//!
+//! A row first waits for its remaining outcomes, so that it needs only one update. It then lingers
+//! to share that update with other rows. A batch takes at most two updates, whatever its event
+//! names and outcomes are: a cheap one for the rows that every sink accepted, and one for the rest.
+//!
+//! The server refuses an update based on a stale registry snapshot. This looks the same as rows
+//! that another instance has completed: nothing matches. So if the snapshot may have expired, the
+//! completer reloads it and repeats the update, which is idempotent. Before each batch it also
+//! checks for new routes, so a sink receives every row committed after its registration.
+//!
+//! Transient errors are retried indefinitely. Meanwhile the rows stay
+//! [in flight](super::in_flight), which applies backpressure to the sources. A result that the
+//! server rejects for its row is [set aside](rejected) instead, so that it blocks no other row.
+
+mod rejected;
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    mem,
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use bson::DateTime;
+use futures::future::join_all;
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time::Instant,
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    in_flight::{Attempts, InFlight},
+    worker::SinkHandle,
+};
+use crate::{
+    error::Result,
+    model::{
+        lane::LANES,
+        raw_event::RawEvent,
+        route::RouteId,
+        row::{EventKind, Row, RowRef},
+        sink::Order,
+        transition::{PARKED, RegisteredRoute, SkipCause, Transition, UpdateGroup},
+    },
+    operations::Operation,
+    registry::{Registry, RegistrySnapshot},
+    relay::{source::pump::PollRange, upkeep::renewal::RegistryCache},
+    routing::routes::{RouteSet, Routes, matches_name},
+    store::{DeliveryUpdate, RegisteredRoutes, RemainingRoutes, StoreRef, any_rows, retry_delays},
+    util::clock::sleep_until_opt,
+};
+use rejected::{Rejected, RejectedQueue};
+
+pub(crate) use rejected::Rejections;
+
+/// Maximum rows per update. Larger batches gain little and hold document locks longer.
+pub(crate) const BATCH_SIZE: usize = 1000;
+
+/// Maximum concurrent updates. The server runs each on one thread, which limits throughput.
+const CONCURRENCY: usize = 2;
+
+/// How long a row waits for its remaining outcomes after the latest one.
+const PARTIAL_LINGER: Duration = Duration::from_millis(500);
+
+/// Linger while a sender awaits the write: just enough for it to submit its whole batch.
+const AWAITED_LINGER: Duration = Duration::from_millis(1);
+
+/// Added to wakeup times, because the server's clock is only estimated.
+const CLOCK_MARGIN: Duration = Duration::from_millis(20);
+
+/// The part of an event that determines which routes match it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum EventKey {
+    Change,
+    Named(Arc<str>),
+}
+
+impl EventKey {
+    pub(crate) fn new(event: &RawEvent) -> Self {
+        event.name().cloned().map_or(Self::Change, Self::Named)
+    }
+
+    pub(crate) fn name(&self) -> Option<&str> {
+        match self {
+            Self::Change => None,
+            Self::Named(name) => Some(&**name),
+        }
+    }
+}
+
+/// The outcomes of some routes of one row.
+pub(crate) struct Completion {
+    row: RowRef,
+    pub(crate) attempts: Attempts,
+    pub(crate) outcome: RowOutcome,
+    /// The row's other outstanding routes to this sink, which separate completions report.
+    unreported: RouteSet,
+    /// Set by a sender that waits for the update to keep an order. The update is then written
+    /// without lingering. Dropped if nothing will be written.
+    pub(crate) ack: Option<oneshot::Sender<Written>>,
+    /// Whether the sender submits nothing more until this is written, so lingering is pointless.
+    pub(crate) ends_batch: bool,
+}
+
+/// The state of a completion's routes after its update.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Written {
+    /// All were delivered, dead-lettered or skipped.
+    Finished,
+    Outstanding,
+    /// The server rejects the update, because the row has no room for it.
+    Refused,
+}
+
+impl Completion {
+    /// Returns `true` if the sender claimed these routes in [`InFlight`].
+    ///
+    /// A sender that keeps an order claims nothing, so its updates must not release a
+    /// claim: the pump may already be delivering the same route.
+    fn holds_claim(&self) -> bool {
+        self.ack.is_none()
+    }
+
+    /// Returns `true` if this completion finishes the last of one sink's `routes`.
+    fn finishes(&self, routes: RouteSet) -> bool {
+        !self.outcome.finished().intersection(routes).is_empty()
+            && self.outstanding().intersection(routes).is_empty()
+    }
+
+    fn outstanding(&self) -> RouteSet {
+        let outstanding = self.attempts.routes.difference(self.outcome.finished());
+        outstanding.union(self.unreported)
+    }
+
+    fn written(&self, is_refused: bool) -> Written {
+        let failures = self.outcome.failures.iter();
+        let dead = failures.filter(|(_, update)| matches!(update, DeliveryUpdate::Dead { .. }));
+        let dead = dead.map(|(route, _)| *route).collect();
+        if is_refused {
+            Written::Refused
+        } else if self.outstanding().difference(dead).is_empty() {
+            Written::Finished
+        } else {
+            Written::Outstanding
+        }
+    }
+
+    /// Returns the routes without an outcome. They stay outstanding, and the pump retries them.
+    pub(crate) fn unattempted(&self) -> RouteSet {
+        self.attempts.routes.difference(self.outcome.routes())
+    }
+
+    pub(crate) fn new(row: &RowRef, attempts: Attempts) -> Self {
+        Self {
+            row: row.clone(),
+            attempts,
+            outcome: RowOutcome::default(),
+            unreported: RouteSet::default(),
+            ack: None,
+            ends_batch: false,
+        }
+    }
+
+    /// Splits off the outcomes received so far. `self` keeps the `unacked` routes.
+    pub(super) fn split(&mut self, unacked: RouteSet) -> Self {
+        let mut remainder = Self::new(&self.row, self.attempts.restrict(unacked));
+        remainder.unreported = self.outstanding().difference(unacked);
+        remainder.outcome.by_writer = self.outcome.by_writer;
+        remainder.outcome.event = self.outcome.event.clone();
+        let mut finished = mem::replace(self, remainder);
+        finished.attempts = finished
+            .attempts
+            .restrict(finished.attempts.routes.difference(unacked));
+        finished.unreported = finished.unreported.union(unacked);
+        finished
+    }
+
+    /// Records a route's outcome. `None` leaves it [unattempted](Self::unattempted).
+    pub(crate) fn record(&mut self, route: usize, update: Option<DeliveryUpdate>) {
+        match update {
+            Some(DeliveryUpdate::Delivered) => self.outcome.done.insert(route),
+            Some(other) => self.outcome.failures.push((route, other)),
+            None => {}
+        }
+    }
+
+    /// Returns the attempts that were used up, leaving out those that were skipped or postponed.
+    fn spent_attempts(&self) -> Attempts {
+        let failures = self.outcome.failures.iter();
+        let postponed =
+            failures.filter(|(_, update)| matches!(update, DeliveryUpdate::Postponed { .. }));
+        let postponed = postponed.map(|(route, _)| *route).collect();
+        self.attempts
+            .restrict(self.outcome.routes().difference(postponed))
+    }
+
+    pub(crate) fn merge(&mut self, other: Self) {
+        let unreported = other.unreported.difference(self.attempts.routes);
+        self.unreported = self
+            .unreported
+            .difference(other.attempts.routes)
+            .union(unreported);
+        self.attempts.merge(&other.attempts);
+        let (outcome, later) = (&mut self.outcome, other.outcome);
+        outcome.done = outcome.done.union(later.done);
+        outcome.failures.extend(later.failures);
+        outcome.by_writer &= later.by_writer;
+    }
+}
+
+/// What happened to a row. The registry snapshot determines the update that follows from it.
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+pub(crate) struct RowOutcome {
+    pub(crate) done: RouteSet,
+    pub(crate) failures: Vec<(usize, DeliveryUpdate)>,
+    /// Whether this process wrote the row and sent it before `pending`.
+    pub(crate) by_writer: bool,
+    /// `None` if the event was not decoded.
+    pub(crate) event: Option<EventKey>,
+}
+
+impl RowOutcome {
+    /// Returns the routes that were delivered or skipped.
+    fn finished(&self) -> RouteSet {
+        let failures = self.failures.iter();
+        let skipped = failures.filter(|(_, update)| {
+            matches!(
+                update,
+                DeliveryUpdate::Unroutable { .. } | DeliveryUpdate::Filtered { .. }
+            )
+        });
+        skipped
+            .map(|(route, _)| *route)
+            .collect::<RouteSet>()
+            .union(self.done)
+    }
+
+    fn restrict(&self, routes: RouteSet) -> Self {
+        let mut subset = self.clone();
+        subset.done = self.done.intersection(routes);
+        subset.failures.retain(|(route, _)| routes.contains(*route));
+        subset
+    }
+
+    fn routes(&self) -> RouteSet {
+        let failures = self.failures.iter().map(|(route, _)| *route);
+        failures.collect::<RouteSet>().union(self.done)
+    }
+}
+
+pub(crate) struct Completer {
+    pub(crate) store: StoreRef,
+    pub(crate) routes: Arc<Routes>,
+    pub(crate) registry: Arc<RegistryCache>,
+    pub(crate) in_flight: Arc<InFlight>,
+    /// How long a row waits to be batched. Longer means fewer updates but more repeats on a crash.
+    pub(crate) linger: Duration,
+    /// `true` while a rebalance is draining, which disables lingering.
+    pub(crate) flush_rx: watch::Receiver<bool>,
+    pub(crate) timer: Arc<PumpTimer>,
+    pub(crate) sinks: Vec<Arc<SinkHandle>>,
+    pub(crate) operation: Operation,
+    pub(crate) rejections: Rejections,
+}
+
+/// Wakes an outbox's pumps before their next interval.
+#[derive(Default)]
+pub(crate) struct PumpTimer {
+    pub(crate) wakeups: watch::Sender<()>,
+    /// The earliest scheduled wakeup.
+    pub(crate) scheduled: watch::Sender<Option<Instant>>,
+    /// Enables the fast polls of the pump for new rows.
+    pub(crate) polling: watch::Sender<Option<PollRange>>,
+    /// Brings the next fast poll forward, if they are enabled.
+    pub(crate) new_rows: tokio::sync::Notify,
+}
+
+impl PumpTimer {
+    /// Wakes every pump now. Calls coalesce.
+    pub(crate) fn wake(&self) {
+        self.wakeups.send_replace(());
+    }
+
+    /// Wakes every pump after `delay`, unless an earlier wakeup is already scheduled.
+    pub(crate) fn wake_after(&self, delay: Duration) {
+        let now = Instant::now();
+        let wake_at = now + delay + CLOCK_MARGIN;
+        self.scheduled.send_if_modified(|current| {
+            let is_sooner = current.is_none_or(|current| current <= now || wake_at < current);
+            if is_sooner {
+                *current = Some(wake_at);
+            }
+            is_sooner
+        });
+    }
+}
+
+#[derive(Default)]
+struct Batch {
+    ready: Vec<Completion>,
+    ready_since: Option<Instant>,
+    /// Whether a sender is waiting for one of the `ready` completions.
+    is_awaited: bool,
+    /// Whether one of the `ready` completions [ends the batch](Completion::ends_batch).
+    has_ended: bool,
+    /// Rows that await more outcomes, with the arrival time of the latest one.
+    partial: HashMap<RowRef, (Instant, Completion)>,
+    /// No later than the earliest time in `partial`, which therefore needs no scan per completion.
+    partial_since: Option<Instant>,
+}
+
+impl Completer {
+    /// Runs until `drained` is cancelled and every completion is written.
+    pub(crate) async fn run(
+        mut self,
+        mut receiver: mpsc::UnboundedReceiver<Completion>,
+        drained: CancellationToken,
+    ) {
+        let (mut batch, mut rejected) = (Batch::default(), RejectedQueue::default());
+        let mut buffer = Vec::with_capacity(BATCH_SIZE);
+        loop {
+            let is_drained = drained.is_cancelled() && receiver.is_empty();
+            let is_flushing = is_drained || *self.flush_rx.borrow_and_update();
+            let (partial_linger, batch_linger) = if is_flushing {
+                (Duration::ZERO, Duration::ZERO)
+            } else if batch.is_awaited {
+                (PARTIAL_LINGER, AWAITED_LINGER)
+            } else {
+                (PARTIAL_LINGER, self.linger)
+            };
+            let is_blocked = rejected.is_full();
+            let due = (!is_blocked).then(|| batch.take_due(partial_linger, batch_linger));
+            let (due, is_retry_due) = (due.flatten(), rejected.is_due());
+            if due.is_some() || is_retry_due {
+                let mut write = pin!(async {
+                    if let Some(completions) = due {
+                        rejected.extend(self.write(completions).await);
+                    }
+                    if is_retry_due {
+                        self.retry(&mut rejected).await;
+                    }
+                });
+                // Keep receiving, so that new completions count towards the unwritten limit.
+                loop {
+                    tokio::select! {
+                        biased;
+                        () = &mut write => break,
+                        _ = receiver.recv_many(&mut buffer, BATCH_SIZE), if !receiver.is_closed() || !receiver.is_empty() => {
+                            buffer.drain(..).for_each(|completion| self.enqueue(&mut batch, completion));
+                        }
+                    }
+                }
+                continue;
+            }
+            if is_drained {
+                return;
+            }
+            let deadline = batch.next_deadline(partial_linger, batch_linger);
+            let deadline = deadline.filter(|_| !is_blocked).into_iter();
+            let deadline = deadline.chain(rejected.retry_at()).min();
+            tokio::select! {
+                biased;
+                _ = receiver.recv_many(&mut buffer, BATCH_SIZE), if !receiver.is_closed() || !receiver.is_empty() => {
+                    buffer.drain(..).for_each(|completion| self.enqueue(&mut batch, completion));
+                }
+                () = sleep_until_opt(deadline) => {}
+                () = drained.cancelled(), if !drained.is_cancelled() => {}
+                Ok(()) = self.flush_rx.changed() => {}
+            }
+        }
+    }
+
+    fn enqueue(&self, batch: &mut Batch, mut completion: Completion) {
+        if !completion.holds_claim() {
+            return batch.push_ready(completion);
+        }
+        let (routes, unattempted) = (completion.attempts.routes, completion.unattempted());
+        let is_last = self
+            .in_flight
+            .mark_sent(&completion.row, routes, unattempted);
+        if !unattempted.is_empty() {
+            self.timer.wake();
+        }
+        if let Some((_, mut earlier)) = batch.partial.remove(&completion.row) {
+            earlier.merge(completion);
+            completion = earlier;
+        }
+        if is_last {
+            batch.push_ready(completion);
+        } else {
+            let (row, now) = (completion.row.clone(), Instant::now());
+            batch.partial_since.get_or_insert(now);
+            batch.partial.insert(row, (now, completion));
+        }
+    }
+
+    /// Writes the completions, retrying transient errors indefinitely. Returns the rejected ones.
+    async fn write(&self, completions: Vec<Completion>) -> Vec<Rejected> {
+        self.operation.expect_within(Duration::ZERO);
+        let mut backoff = retry_delays();
+        while let Err(error) = self.registry.sync_routes(self.store.collection()).await {
+            self.operation.set_error(Some(&error));
+            tokio::time::sleep(backoff.next().unwrap_or_default()).await;
+        }
+        let mut refused = HashMap::new();
+        for round in rounds(&completions) {
+            let updates = round.chunks(BATCH_SIZE).map(|chunk| self.complete(chunk));
+            refused.extend(join_all(updates).await.into_iter().flatten());
+            self.operation.set_error(None);
+            self.operation.expect_within(Duration::ZERO);
+            tracing::debug!(rows = round.len(), "completed");
+        }
+        self.operation.set_idle();
+        for sink in &self.sinks {
+            let is_done =
+                |it: &&Completion| it.finishes(sink.routes) && !refused.contains_key(&it.row);
+            sink.metrics
+                .record_completed(completions.iter().filter(is_done).count());
+        }
+        let spent: Vec<Attempts> = completions.iter().map(Completion::spent_attempts).collect();
+        let written = completions
+            .iter()
+            .zip(&spent)
+            .filter(|(completion, _)| completion.holds_claim())
+            .map(|(completion, spent)| (&completion.row, completion.outcome.routes(), spent));
+        self.in_flight
+            .mark_written(written, &refused.keys().cloned().collect());
+        if completions
+            .iter()
+            .any(|completion| !completion.unattempted().is_empty())
+        {
+            // The rows now list their unattempted routes, so the per-sink pumps can find them.
+            self.timer.wake();
+        }
+        let mut rejected = Vec::new();
+        for mut completion in completions {
+            let is_oversized = refused.get(&completion.row).copied();
+            let written = completion.written(is_oversized.is_some());
+            // A sender that keeps an order waits for any other rejection to end.
+            if let Some(ack) = completion
+                .ack
+                .as_mut()
+                .filter(|_| is_oversized != Some(false))
+            {
+                // A retry must still hold no claim. The sender may have stopped in the meantime.
+                let _ = mem::replace(ack, oneshot::channel().0).send(written);
+            }
+            rejected.extend(is_oversized.map(|is_oversized| Rejected {
+                completion,
+                is_oversized,
+            }));
+        }
+        rejected
+    }
+
+    /// Writes a part of one of the [`rounds`]. If the server rejects the update, bisects the batch.
+    /// Returns the rows that cause the rejection, each with `true` if it is oversized.
+    ///
+    /// Sets the operation's error on a transient failure. The caller must clear it.
+    async fn complete(&self, batch: &[&Completion]) -> Vec<(RowRef, bool)> {
+        let (mut chunks, mut refused, mut backoff) = (vec![batch], Vec::new(), retry_delays());
+        while let Some(chunk) = chunks.pop() {
+            match (self.try_complete(chunk).await, chunk) {
+                (Ok(true), _) => {}
+                (Ok(false), _) => chunks.push(chunk),
+                (Err(error), [Completion { row, .. }]) if error.is_rejected_write() => {
+                    self.rejections.report(row, &error);
+                    refused.push((row.clone(), error.is_too_large()));
+                }
+                (Err(error), _) if error.is_rejected_write() => {
+                    let (first, second) = chunk.split_at(chunk.len() / 2);
+                    chunks.extend([second, first]);
+                }
+                (Err(error), _) => {
+                    self.operation.set_error(Some(&error));
+                    chunks.push(chunk);
+                    tokio::time::sleep(backoff.next().unwrap_or_default()).await;
+                }
+            }
+        }
+        for (_, update) in batch.iter().flat_map(|it| &it.outcome.failures) {
+            if let DeliveryUpdate::Failed { delay, .. } | DeliveryUpdate::Postponed { delay, .. } =
+                update
+            {
+                self.timer.wake_after(*delay);
+            }
+        }
+        refused
+    }
+
+    /// Runs the updates. Returns `false` if the server may have refused them for a stale snapshot.
+    async fn try_complete(&self, batch: &[&Completion]) -> Result<bool> {
+        let (collection, snapshot) = (
+            self.store.collection(),
+            self.registry.fresh_snapshot().await?,
+        );
+        let mut registry = snapshot.registered_routes(collection, &self.routes);
+        if batch.iter().all(|it| it.outcome.by_writer) {
+            registry = registry.for_writer(|route| self.routes.index_of(route).is_some());
+        }
+        // If a declaration has taken over a route, this instance may have sent its messages to the
+        // wrong place. They stay outstanding for the instances that follow the declaration.
+        let served = snapshot.served(collection, &self.routes);
+        let (mut finished, mut groups) = self.group(batch, served, &registry);
+        let rows = Vec::from_iter(finished.iter().flat_map(|it| it.rows.iter().cloned()));
+        let publish = Transition::Publish {
+            registry: &registry,
+        };
+        if !rows.is_empty() && self.store.apply(&rows, &publish).await? < rows.len() as u64 {
+            // Some of them list deliveries. Completing those publishes them too.
+            groups.append(&mut finished);
+        }
+        // Any match proves that the server accepted the update, however late it was acknowledged.
+        Ok(groups.is_empty()
+            || self.store.complete(&groups, &registry).await?
+            || snapshot.is_fresh())
+    }
+
+    /// Groups the rows by their updates on the `served` routes. Returns the groups that finish
+    /// every registered route, and the others.
+    fn group(
+        &self,
+        batch: &[&Completion],
+        served: RouteSet,
+        registry: &RegisteredRoutes,
+    ) -> (Vec<UpdateGroup>, Vec<UpdateGroup>) {
+        let (mut by_outcome, mut by_updates) = (HashMap::new(), HashMap::new());
+        let mut groups: Vec<(bool, UpdateGroup)> = Vec::new();
+        for Completion { row, outcome, .. } in batch {
+            let index = by_outcome.entry(outcome).or_insert_with(|| {
+                let outcome =
+                    Some(outcome.restrict(served)).filter(|it| !it.routes().is_empty())?;
+                let mut registered = registry.routes.iter();
+                let is_finished = outcome.failures.is_empty()
+                    && registered.all(|entry| self.is_done(&outcome, &entry.route));
+                let key = (is_finished, self.route_updates(&outcome, registry));
+                Some(*by_updates.entry(key).or_insert_with_key(|(_, updates)| {
+                    let (rows, updates) = (Vec::new(), updates.clone());
+                    groups.push((is_finished, UpdateGroup { rows, updates }));
+                    groups.len() - 1
+                }))
+            });
+            if let Some(index) = *index {
+                groups[index].1.rows.push(row.clone());
+            }
+        }
+        let finished = groups.extract_if(.., |(is_finished, _)| *is_finished);
+        let finished = finished.map(|(_, group)| group).collect();
+        (finished, groups.into_iter().map(|it| it.1).collect())
+    }
+
+    /// Returns `true` if `route` was delivered or does not match the event.
+    fn is_done(&self, outcome: &RowOutcome, route: &RouteId) -> bool {
+        let is_done = |index| outcome.done.contains(index);
+        if self.routes.index_of(route).is_some_and(is_done) {
+            return true;
+        }
+        match &outcome.event {
+            None => false,
+            Some(EventKey::Change) => route.kind() != EventKind::Change,
+            // Delivery through one of a sink's patterns counts for all of them.
+            Some(EventKey::Named(name)) => {
+                let covers = |index: usize| {
+                    let done: &RouteId = &self.routes.list[index].id;
+                    done.sink == route.sink && matches_name(done, name)
+                };
+                !matches_name(route, name) || outcome.done.iter().any(covers)
+            }
+        }
+    }
+
+    fn route_updates(
+        &self,
+        outcome: &RowOutcome,
+        registrations: &RegisteredRoutes,
+    ) -> Vec<(RouteId, DeliveryUpdate)> {
+        let done = outcome
+            .done
+            .iter()
+            .map(|route| (route, DeliveryUpdate::Delivered));
+        let indexed = done.chain(outcome.failures.iter().cloned());
+        let updates = indexed
+            .filter_map(|(route, update)| Some((self.routes.list.get(route)?.id.clone(), update)));
+        let mut updates: Vec<_> = updates.collect();
+        let Some(EventKey::Named(name)) = &outcome.event else {
+            return updates;
+        };
+        // The delivery is listed under each of the sink's patterns that selects the event.
+        for RegisteredRoute { route, .. } in &registrations.routes {
+            if updates.iter().any(|(id, _)| id == route) {
+                continue;
+            }
+            let update = if self.is_done(outcome, route) {
+                Some(DeliveryUpdate::Delivered)
+            } else {
+                let mut own = updates.iter();
+                let own = own.find(|(id, _)| id.sink == route.sink && matches_name(id, name));
+                own.map(|(_, update)| update.clone())
+            };
+            updates.extend(update.map(|update| (route.clone(), update)));
+        }
+        updates
+    }
+}
+
+/// Splits `completions` into rounds that must be written in sequence. A round has each id at most
+/// once, and a single value of [`by_writer`](RowOutcome::by_writer), which affects the routing.
+fn rounds(completions: &[Completion]) -> Vec<Vec<&Completion>> {
+    let (mut rounds, mut counts) = (BTreeMap::<_, Vec<_>>::new(), HashMap::<_, usize>::new());
+    for completion in completions {
+        let count = counts.entry(&completion.row.id).or_default();
+        let round = rounds.entry((*count, completion.outcome.by_writer));
+        round.or_default().push(completion);
+        *count += 1;
+    }
+    rounds.into_values().collect()
+}
+
+impl Batch {
+    fn push_ready(&mut self, completion: Completion) {
+        let outcome = &completion.outcome;
+        if outcome.done.is_empty() && outcome.failures.is_empty() {
+            // No route was attempted, so there is nothing to write.
+            return;
+        }
+        self.ready_since.get_or_insert_with(Instant::now);
+        self.is_awaited |= completion.ack.is_some();
+        self.has_ended |= completion.ends_batch;
+        self.ready.push(completion);
+    }
+
+    /// Takes up to `CONCURRENCY` batches if one is full or the linger has elapsed.
+    fn take_due(
+        &mut self,
+        partial_linger: Duration,
+        batch_linger: Duration,
+    ) -> Option<Vec<Completion>> {
+        // Stop waiting for the remaining outcomes of rows that have lingered long enough.
+        let now = Instant::now();
+        let is_late = |since: Instant| now - since >= partial_linger;
+        if self.partial_since.is_some_and(is_late) {
+            let late = self.partial.extract_if(|_, (since, _)| is_late(*since));
+            for (_, (_, completion)) in late.collect::<Vec<_>>() {
+                self.push_ready(completion);
+            }
+            self.partial_since = self.partial.values().map(|(since, _)| *since).min();
+        }
+        let is_due = self
+            .ready_since
+            .is_some_and(|since| since.elapsed() >= batch_linger);
+        if !is_due && !self.has_ended && self.ready.len() < BATCH_SIZE {
+            return None;
+        }
+        let count = self.ready.len().min(CONCURRENCY * BATCH_SIZE);
+        let completions = self.ready.drain(..count).collect();
+        self.ready_since = (!self.ready.is_empty()).then(Instant::now);
+        self.is_awaited = self.ready.iter().any(|completion| completion.ack.is_some());
+        self.has_ended = self.ready.iter().any(|completion| completion.ends_batch);
+        Some(completions)
+    }
+
+    fn next_deadline(&self, partial_linger: Duration, batch_linger: Duration) -> Option<Instant> {
+        let ready = self.ready_since.map(|since| since + batch_linger);
+        let partial = self.partial_since.map(|since| since + partial_linger);
+        partial.into_iter().chain(ready).min()
+    }
+}
+
+/// Dead-letters one batch of an orphaned route's deliveries. Returns `true` if more may remain.
+///
+/// A delivery is completed instead if its route cannot carry the event, or if the same message is
+/// outstanding for the sink through another pattern. Label conditions are not evaluated, because
+/// the orphan's declaration may differ from ours.
+pub(crate) async fn expire_route(
+    store: &StoreRef,
+    routes: &Routes,
+    route: &RouteId,
+    snapshot: &RegistrySnapshot,
+    registry: &Registry,
+) -> Result<bool> {
+    let registrations = &snapshot.registered_routes(store.collection(), routes);
+    let registered = || registrations.routes.iter().map(|entry| &entry.route);
+    let is_registered = registered().any(|known| known == route);
+    let is_skippable = |row: &Row, remaining: &RemainingRoutes| {
+        let has_other = |name: &str| {
+            registered().any(|other| {
+                let is_other = other != route && other.sink == route.sink;
+                is_other && matches_name(other, name) && remaining.contains(other)
+            })
+        };
+        match row.event.name() {
+            None => route.kind() != EventKind::Change,
+            Some(name) => !matches_name(route, name) || has_other(name),
+        }
+    };
+    let (rows, mut has_more) = store
+        .find_outstanding(route, is_registered, &is_skippable)
+        .await?;
+    // A route registered since `registrations` was read may need these rows, so start over.
+    let current = registry.load_routes(store.collection()).await?;
+    if !current.has_same_routes(snapshot, store.collection()) {
+        return Ok(true);
+    }
+    // While the route is registered, every new row matches it, so a busy outbox would never finish.
+    // Rows completed in the meantime list the route, and are found once it is marked as removed.
+    has_more |= !is_registered && !rows.is_empty();
+    let (skippable, outstanding): (Vec<_>, Vec<_>) = rows
+        .into_iter()
+        .partition(|(_, is_skippable)| *is_skippable);
+    let ids = |rows: Vec<(RowRef, bool)>| Vec::from_iter(rows.into_iter().map(|it| it.0));
+    if !skippable.is_empty() {
+        let transition = Transition::Complete {
+            registry: registrations,
+            updates: &[(route.clone(), DeliveryUpdate::Delivered)],
+        };
+        store.apply(&ids(skippable), &transition).await?;
+    }
+    if !outstanding.is_empty() {
+        let transition = Transition::DeadLetterOrphans {
+            registry: registrations,
+            route,
+        };
+        // No match may mean that the server refused the update for a stale snapshot.
+        has_more |= store.apply(&ids(outstanding), &transition).await? == 0;
+    }
+    // Scheduled rows are routed once they are due, and the route will be gone by then.
+    if is_registered && !has_more {
+        let mut batches = store.find_scheduled(route).await?;
+        while let Some(mut batch) = batches.next_batch().await? {
+            let rows = Vec::from_iter(batch.rows().filter_map(|fetched| match fetched {
+                Ok((row, remaining)) => (!is_skippable(&row, &remaining)).then(|| row.to_ref()),
+                Err(malformed) => malformed.row,
+            }));
+            store
+                .apply(&rows, &Transition::DeadLetterScheduled(route))
+                .await?;
+        }
+    }
+    Ok(has_more)
+}
+
+/// Lists each delivery that is outstanding under the pattern `from` under those of its sink's routes
+/// `to` that select the event instead. Leaves it as it is if there are none. Idempotent.
+pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[RouteId]) -> Result<()> {
+    let is_other = |route: &RouteId| route != from && route.kind() == EventKind::Named;
+    if from.kind() != EventKind::Named || !to.iter().any(is_other) {
+        return Ok(());
+    }
+    let (labels, lanes) = ([&*from.label], Vec::from_iter(0..LANES));
+    // Without an order, every delivery is due at the end of time.
+    let (order, end, size) = (Order::None, PARKED - 1, BATCH_SIZE as u32);
+    let query = store.find_due_for_sink(&from.sink, &labels, order, end, &lanes, size);
+    let mut batches = query.await?;
+    while let Some(mut batch) = batches.next_batch().await? {
+        let mut groups = HashMap::<Vec<RouteId>, Vec<RowRef>>::new();
+        for (row, remaining) in batch.rows().flatten() {
+            // Routing lists a row under all patterns, so `from` may not select it.
+            let Some(name) = row.event.name().filter(|name| matches_name(from, name)) else {
+                continue;
+            };
+            let to = Vec::from_iter(to.iter().filter(|it| matches_name(it, name)).cloned());
+            let is_listed = to.contains(from) && to.iter().all(|it| remaining.contains(it));
+            if !to.is_empty() && !is_listed {
+                groups.entry(to).or_default().push(row.to_ref());
+            }
+        }
+        drop(batch);
+        for (to, rows) in &groups {
+            store
+                .apply(rows, &Transition::Reassign { from, to })
+                .await?;
+        }
+    }
+    Ok(())
+}
+
+/// Marks `routes` as skipped in those of `rows` that name no sink yet, and returns their number.
+pub(crate) async fn skip_backlog(
+    store: &StoreRef,
+    rows: &[RowRef],
+    routes: &[RouteId],
+    registry: &RegisteredRoutes,
+) -> Result<u64> {
+    let transition = Transition::SkipBacklog { routes, registry };
+    store.apply(rows, &transition).await
+}
+
+/// Dead-letters `route` in those of `rows` that were routed without it, and returns their number.
+pub(crate) async fn dead_letter_missed(
+    store: &StoreRef,
+    rows: &[RowRef],
+    route: &RouteId,
+) -> Result<u64> {
+    store
+        .apply(rows, &Transition::DeadLetterMissed(route))
+        .await
+}
+
+/// Lists the registered routes as outstanding in those of `rows` that are not routed yet.
+pub(crate) async fn route_rows(
+    store: &StoreRef,
+    rows: &[RowRef],
+    registry: &RegisteredRoutes,
+) -> Result<()> {
+    let transition = Transition::Complete {
+        registry,
+        updates: &[],
+    };
+    store.apply(rows, &transition).await.map(drop)
+}
+
+/// Deletes a removed route from one batch of rows and returns their number. Returns `None` if no
+/// rows remain or the route was registered again.
+pub(crate) async fn release_route(
+    store: &StoreRef,
+    route: &RouteId,
+    registry: &Registry,
+) -> Result<Option<u64>> {
+    let rows = store.outstanding_ids(route).await?;
+    let mut snapshot = registry.load().await?;
+    snapshot.include(store.collection());
+    if rows.is_empty() || snapshot.registration(store.collection(), route).is_some() {
+        return Ok(None);
+    }
+    let transition = Transition::Cancel {
+        route,
+        read_at: snapshot.read_at,
+    };
+    store
+        .apply_stored(&any_rows(rows), &transition)
+        .await
+        .map(Some)
+}
+
+/// Marks the sink's dead letters that are older than `cutoff` as skipped.
+pub(crate) async fn prune_dead(
+    store: &StoreRef,
+    sink: &str,
+    cutoff: DateTime,
+    cause: SkipCause,
+) -> Result<()> {
+    let transition = Transition::PruneDead {
+        sink,
+        before: cutoff.into(),
+        cause,
+    };
+    loop {
+        let rows = store.dead_ids_before(sink, cutoff).await?;
+        if rows.is_empty() || store.apply_stored(&any_rows(rows), &transition).await? == 0 {
+            return Ok(());
+        }
+    }
+}
+
+#[cfg(all(test, feature = "sidecar", feature = "mongodb"))]
+mod property_tests;
+#[cfg(all(test, feature = "mongodb"))]
+mod tests;

@@ -1,0 +1,764 @@
+//! Decides when a sink is called, and with how many messages, for every sink and ordering mode.
+//!
+//! A caller offers the messages it wants to send next and gets a [`Slot`] for a prefix of them,
+//! once the pause state, circuit breaker, concurrency limit and rate limit allow it. The
+//! [worker](super::worker) does so for unordered rows, and each
+//! [ordered stream](crate::relay::source::commit_order) for its own.
+//!
+//! The driver holds no messages. It bisects a failed batch by lowering the partition's batch size
+//! and telling the caller to offer the messages again.
+//!
+//! A *mixed* batch spans partitions, and uses the capacity of the first. Its failure counts for no
+//! breaker. Instead, its partitions get separate batches until one of those has succeeded.
+
+mod breaker;
+mod call;
+mod concurrency;
+mod consumers;
+mod partition;
+mod partitions;
+mod suspects;
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bson::DateTime;
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
+
+use super::stats::StatsCollector;
+use crate::{
+    error::BoxError,
+    model::{
+        pause::{Pause, PauseState},
+        rate_limit::SlidingWindow,
+        sink::HealthIssue,
+    },
+    registry::ConsumerHistory,
+    routing::message::Message,
+    settings::Settings,
+    sink::{
+        BatchError, DynSink, Limits, Outcome,
+        options::{AfterOutage, SinkOptions},
+    },
+    telemetry::{log::LogThrottle, metrics},
+    util::{clock::sleep_until_opt, lock::lock},
+};
+use breaker::CircuitState;
+use consumers::Consumers;
+use partition::{Signal, Ticket};
+use partitions::Partitions;
+use suspects::Cause;
+
+pub(crate) use partition::requested_delay;
+
+/// The partition of a sink that has no others. While its breaker is open, no rows are read.
+const WHOLE_SINK: &str = "";
+
+const NO_CONSUMER: &str = "the destination has no consumer for the message";
+
+const PAUSED_AFTER_OUTAGE: &str = "the backlog needs operator approval after an outage";
+const PAUSED_AFTER_CANARY: &str =
+    "canary delivered after an outage; the remaining backlog needs operator approval";
+
+pub(crate) struct Driver {
+    name: Arc<str>,
+    sink: Arc<dyn DynSink>,
+    limits: Limits,
+    timeout: Duration,
+    /// The most messages in flight to a named partition, which leaves permits for the others.
+    partition_share: usize,
+    /// The same limit in bytes. It does not apply to the only message in flight.
+    partition_bytes: u64,
+    /// The poll interval, which is also the longest backoff.
+    interval: Duration,
+    after_outage: AfterOutage,
+    mandatory: Option<bool>,
+    is_ordered: bool,
+    readiness: Option<watch::Receiver<bool>>,
+    state: Mutex<State>,
+    /// Signalled whenever a blocked caller may be able to proceed.
+    changes: watch::Sender<()>,
+    availability: watch::Sender<bool>,
+    pause_state: watch::Sender<PauseState>,
+    /// When an operator last asked to end the backoff, according to the registry.
+    retry_request: watch::Sender<Option<DateTime>>,
+    /// Signalled by each abort.
+    aborts: watch::Sender<()>,
+    /// Signalled by the first delivery to a partition.
+    pub(crate) consumer_found: Notify,
+    stats: StatsCollector,
+}
+
+struct State {
+    partitions: Partitions,
+    consumers: Consumers,
+    rate_limit: Option<SlidingWindow>,
+    log_throttle: LogThrottle,
+}
+
+/// Why no batch can be sent now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Blocked {
+    /// The sink is paused or not ready.
+    Suspended,
+    /// The partition's breaker is open until the given time.
+    Open(Instant),
+    /// The partition is at its concurrency limit, and has finished no batch since the given time.
+    Busy(Instant),
+    /// The rate limit is exhausted until the given time.
+    RateLimited(Instant),
+}
+
+/// The right to send one batch now. Dropping it frees the capacity.
+pub(crate) struct Slot<'a> {
+    driver: &'a Driver,
+    partition: String,
+    /// How many of the offered messages the batch consists of.
+    pub(crate) size: usize,
+    /// The memory that these messages use, in bytes.
+    memory: u64,
+    ticket: Ticket,
+    has_ended: bool,
+    aborts: watch::Receiver<()>,
+}
+
+/// How a batch ended.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum BatchResult {
+    /// One outcome per message.
+    Outcomes(Vec<Outcome>),
+    /// The batch failed as a whole. Offer its messages again to send them in smaller batches.
+    Bisect,
+    /// The only message was refused or timed out, for the given reason. It uses no attempt, because
+    /// the destination may be overloaded or down.
+    Overloaded(String),
+    /// [`Driver::abort`] cancelled the batch. The destination may have received it.
+    Aborted,
+}
+
+impl Driver {
+    pub(crate) fn new(
+        name: &str,
+        sink: Arc<dyn DynSink>,
+        options: &SinkOptions,
+        settings: &Settings,
+        stats: StatsCollector,
+    ) -> Self {
+        let limits = sink.limits();
+        let max_bytes = options.rate_limit.map(|limit| limit.max_bytes());
+        let limits = Limits {
+            batch_size: limits.batch_size.max(1),
+            batch_bytes: limits.batch_bytes.min(max_bytes.unwrap_or(usize::MAX)),
+            concurrency: limits.concurrency.max(1),
+            ..limits
+        };
+        let timeout = limits.timeout.unwrap_or(settings.sink_timeout);
+        let driver = Self {
+            name: name.into(),
+            limits,
+            timeout,
+            partition_share: (settings.max_in_flight as usize / 2).max(1),
+            partition_bytes: settings.max_in_flight_bytes / 2,
+            interval: settings.interval,
+            after_outage: options.after_outage,
+            mandatory: options.mandatory,
+            is_ordered: options.order.is_ordered(),
+            readiness: sink.readiness(),
+            sink,
+            state: Mutex::new(State {
+                partitions: Partitions::new(name, limits, timeout, settings.interval),
+                consumers: Consumers::default(),
+                rate_limit: options.rate_limit.map(SlidingWindow::new),
+                log_throttle: LogThrottle::default(),
+            }),
+            changes: watch::Sender::default(),
+            availability: watch::Sender::default(),
+            pause_state: watch::Sender::new(PauseState::Running),
+            retry_request: watch::Sender::default(),
+            aborts: watch::Sender::default(),
+            consumer_found: Notify::new(),
+            stats,
+        };
+        driver.notify();
+        driver
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Asks the sink for the partition of a newly rendered message. Fails if the sink panics.
+    pub(super) fn assign_partition(&self, message: &mut Message) -> Result<(), BoxError> {
+        let name = self.sink.partition(message)?;
+        message.partition = (name != message.destination()).then(|| name.into());
+        Ok(())
+    }
+
+    /// Keeps [`availability`](Self::availability) current as the sink's readiness changes and
+    /// backoffs elapse. Never returns.
+    pub(crate) async fn monitor(&self) {
+        let (mut readiness, mut availability) = (self.readiness.clone(), self.availability());
+        loop {
+            let probe_at = self.notify();
+            let readiness_changed = async { readiness.as_mut()?.changed().await.ok() };
+            tokio::select! {
+                Some(()) = readiness_changed => {}
+                _ = availability.changed() => {}
+                () = sleep_until_opt(probe_at) => {}
+            }
+        }
+    }
+
+    /// Publishes the availability and wakes blocked callers. Returns the end of the backoff if the
+    /// breaker of the whole sink is open.
+    fn notify(&self) -> Option<Instant> {
+        // Hold the lock, so that concurrent calls publish in the order in which they looked.
+        let state = lock(&self.state);
+        let whole_sink = state.partitions.get(WHOLE_SINK);
+        let probe_at = match whole_sink.map(|it| it.breaker.state(Instant::now())) {
+            Some(CircuitState::Open(until)) => Some(until),
+            _ => None,
+        };
+        let is_available = !self.is_suspended() && probe_at.is_none();
+        self.availability
+            .send_if_modified(|current| std::mem::replace(current, is_available) != is_available);
+        self.changes.send_replace(());
+        probe_at
+    }
+
+    /// Subscribes to whether it is worth reading rows for this sink.
+    pub(crate) fn availability(&self) -> watch::Receiver<bool> {
+        self.availability.subscribe()
+    }
+
+    pub(crate) fn is_available(&self) -> bool {
+        *self.availability.borrow()
+    }
+
+    /// Returns `false` while the sink itself reports that it cannot send.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.readiness.as_ref().is_none_or(|ready| *ready.borrow())
+    }
+
+    fn is_suspended(&self) -> bool {
+        !self.is_ready() || *self.pause_state.borrow() != PauseState::Running
+    }
+
+    /// Subscribes to changes after which [`try_acquire`](Self::try_acquire) may succeed.
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
+    }
+
+    /// Returns `true` if the next message to `partition` will be sent as a probe.
+    pub(super) fn needs_probe(&self, partition: &str) -> bool {
+        let state = lock(&self.state);
+        state.partitions.get(partition).is_some_and(|partition| {
+            partition.breaker.state(Instant::now()) == CircuitState::HalfOpen
+                && partition.admits_probe()
+        })
+    }
+
+    /// Returns `true` if `message` has recently failed alone, without using an attempt.
+    pub(super) fn is_suspect(&self, message: &Message) -> bool {
+        let state = lock(&self.state);
+        let partition = state.partitions.get(message.partition());
+        partition.is_some_and(|it| it.is_suspect(message))
+    }
+
+    /// Returns `true` if the partition `name` has a batch in flight, and `messages` would not fill
+    /// another.
+    pub(super) fn can_fill_batch(&self, name: &str, messages: usize) -> bool {
+        let state = lock(&self.state);
+        let partition = state.partitions.get(name).filter(|_| name != WHOLE_SINK);
+        partition.is_some_and(|it| it.messages > 0 && messages < it.batch_size)
+    }
+
+    /// Reserves a slot in the partition `name` for as many of the leading `messages` as fit in one
+    /// batch. They must be allowed to share one, and there must be at least one.
+    pub(crate) fn try_acquire<'m>(
+        &self,
+        name: &str,
+        messages: impl Iterator<Item = &'m Message>,
+    ) -> Result<Slot<'_>, Blocked> {
+        let (mut state, now) = (lock(&self.state), Instant::now());
+        if self.is_suspended() {
+            return Err(Blocked::Suspended);
+        }
+        let State {
+            partitions,
+            rate_limit,
+            ..
+        } = &mut *state;
+        let partition = partitions.entry(name);
+        if let CircuitState::Open(until) = partition.breaker.state(now) {
+            return Err(Blocked::Open(until));
+        }
+        let mut messages = messages.peekable();
+        let Some(&head) = messages.peek() else {
+            return Err(Blocked::Busy(partition.progress_at));
+        };
+        let mut capacity = partition.capacity(head);
+        if name != WHOLE_SINK {
+            capacity = capacity.min(self.partition_share.saturating_sub(partition.messages));
+        }
+        if capacity == 0 || partition.concurrency.in_flight() >= self.limits.concurrency {
+            return Err(Blocked::Busy(partition.progress_at));
+        }
+        let (mut size, mut bytes, mut memory) = (0, 0, 0);
+        for message in messages.take(capacity) {
+            let needed = partition.memory + memory + message.size() as u64;
+            if name != WHOLE_SINK && partition.messages + size > 0 && needed > self.partition_bytes
+            {
+                break;
+            }
+            let is_too_large = bytes + message.body().len() > self.limits.batch_bytes;
+            if size > 0 && (is_too_large || partition.is_suspect(message)) {
+                break;
+            }
+            (size, bytes) = (size + 1, bytes + message.body().len());
+            memory += message.size() as u64;
+        }
+        if size == 0 {
+            return Err(Blocked::Busy(partition.progress_at));
+        }
+        if let Some(window) = rate_limit {
+            let reserved = window.reserve(now, bytes as u64);
+            reserved.map_err(Blocked::RateLimited)?;
+        }
+        partition.memory += memory;
+        Ok(Slot {
+            driver: self,
+            partition: name.to_owned(),
+            size,
+            memory,
+            ticket: partition.begin(head, size, now),
+            has_ended: false,
+            aborts: self.aborts.subscribe(),
+        })
+    }
+
+    /// Waits for a slot for a prefix of `messages`, which must not be empty. Cancel safe.
+    pub(crate) async fn acquire(&self, messages: &[impl std::borrow::Borrow<Message>]) -> Slot<'_> {
+        let (name, mut changes) = (messages[0].borrow().partition(), self.changes());
+        loop {
+            let prefix = &messages[..self.count_batchable(name, messages)];
+            let prefix = prefix.iter().map(|it| it.borrow());
+            let retry_at = match self.try_acquire(name, prefix) {
+                Ok(slot) => return slot,
+                Err(Blocked::Open(until) | Blocked::RateLimited(until)) => Some(until),
+                Err(Blocked::Suspended | Blocked::Busy(_)) => None,
+            };
+            tokio::select! {
+                _ = changes.changed() => {}
+                () = sleep_until_opt(retry_at) => {}
+            }
+        }
+    }
+
+    /// Returns how many of the leading `messages` may share a batch of the partition `name`.
+    fn count_batchable(&self, name: &str, messages: &[impl std::borrow::Borrow<Message>]) -> usize {
+        let state = lock(&self.state);
+        let is_proven = |name: &str| {
+            let partition = state.partitions.get(name);
+            partition.is_some_and(|it| it.is_proven && it.breaker.opened_at().is_none())
+        };
+        // With `mandatory`, any partition may return a message, which the others would overtake.
+        let may_mix =
+            self.limits.mixes_partitions && self.mandatory != Some(true) && is_proven(name);
+        let names = messages.iter().map(|it| it.borrow().partition());
+        names
+            .take_while(|&it| it == name || may_mix && is_proven(it))
+            .count()
+    }
+
+    /// Records which partitions of `batch` have succeeded, and which of them have a consumer.
+    /// `outcomes` is empty if the batch failed as a whole.
+    fn record_partitions(&self, state: &mut State, batch: &[Message], outcomes: &[Outcome]) {
+        let is_success = !outcomes.is_empty() && outcomes.iter().all(|it| it.error().is_none());
+        let mut outcomes = outcomes.iter();
+        for run in batch.chunk_by(|a, b| a.partition() == b.partition()) {
+            let name = run[0].partition();
+            if let Some(partition) = state.partitions.by_name.get_mut(name) {
+                partition.is_proven = is_success;
+            }
+            let outcomes = outcomes.by_ref().take(run.len());
+            let delivered = outcomes.filter(|it| **it == Outcome::Delivered).count();
+            let is_tracked = name != WHOLE_SINK && self.limits.reports_unroutable;
+            if is_tracked && delivered > 0 && state.consumers.insert(name) {
+                self.consumer_found.notify_one();
+            }
+        }
+    }
+
+    /// Returns the delay for a message that was deferred, or throttled without `retry_after`.
+    ///
+    /// `None` means that the whole sink is unavailable. The row then needs no update, because the
+    /// pumps read nothing until the sink recovers.
+    pub(crate) fn deferral(&self, name: &str) -> Option<Duration> {
+        let (mut state, now) = (lock(&self.state), Instant::now());
+        let partition = state.partitions.entry(name);
+        let is_down = name == WHOLE_SINK && partition.breaker.opened_at().is_some();
+        (!is_down && !self.is_suspended()).then(|| partition.deferral(self.interval / 2, now))
+    }
+
+    /// Returns why messages to the partition `name` are waiting, if it is failing.
+    pub(crate) fn last_error(&self, name: &str) -> Option<String> {
+        let state = lock(&self.state);
+        Some(state.partitions.get(name)?.issue(Instant::now())?.into())
+    }
+
+    /// Opens the breaker of the partition of `message`, for an outage that the caller has detected.
+    pub(crate) fn report_outage(&self, message: &Message, reason: &str) {
+        let (mut state, name) = (lock(&self.state), message.partition());
+        let breaker = &state.partitions.entry(name).breaker;
+        if breaker.opened_at().is_none() {
+            self.open(&mut state, name, reason, None);
+        }
+        drop(state);
+        self.notify();
+    }
+
+    /// Ends the backoff of the partition of `message`, so that a second probe can follow at once.
+    pub(crate) fn skip_backoff(&self, message: &Message) {
+        let (mut state, name) = (lock(&self.state), message.partition());
+        let partition = state.partitions.entry(name);
+        partition.breaker.skip_backoff(Instant::now());
+    }
+
+    fn open(&self, state: &mut State, name: &str, reason: &str, retry_after: Option<Duration>) {
+        let (partition, now) = (state.partitions.entry(name), Instant::now());
+        // A single request to slow down is not an outage that an operator has to review.
+        let is_outage = retry_after.is_none() || partition.breaker.opened_at().is_some();
+        let retry_in = partition.open(now, retry_after);
+        partition.set_issue(reason, now + retry_in);
+        partition.is_outage |= is_outage;
+        // Thousands of failing partitions must not each have their own messages.
+        let key = if partition.has_metrics {
+            format!("{name} {reason}")
+        } else {
+            String::new()
+        };
+        state.partitions.set_circuit_metric(name, true);
+        let (sink, partition) = (self.name(), (name != WHOLE_SINK).then_some(name));
+        state.log_throttle.log_similar(&key, |count| {
+            tracing::warn!(
+                sink,
+                partition,
+                reason,
+                ?retry_in,
+                count,
+                "delivery failed, backing off"
+            );
+        });
+        if is_outage && self.after_outage == AfterOutage::Hold {
+            self.pause(Pause::new(None, PAUSED_AFTER_OUTAGE.into(), None));
+        }
+    }
+
+    fn on_recovered(&self, state: &mut State, name: &str) {
+        state.partitions.set_circuit_metric(name, false);
+        let (sink, partition) = (self.name(), (name != WHOLE_SINK).then_some(name));
+        state
+            .log_throttle
+            .log(&format!("{name} recovered"), |count| {
+                tracing::info!(sink, partition, count, "delivery recovered");
+            });
+        let was_outage = std::mem::take(&mut state.partitions.entry(name).is_outage);
+        if was_outage && self.after_outage == AfterOutage::Canary {
+            self.pause(Pause::new(None, PAUSED_AFTER_CANARY.into(), None));
+        }
+    }
+
+    /// Returns the sink's own issues, followed by those of its failing partitions.
+    pub(crate) fn health_issues(&self) -> Vec<HealthIssue> {
+        let mut issues = self.sink.health();
+        // While the sink cannot send, the state of its partitions is stale.
+        if !self.is_ready() {
+            return issues;
+        }
+        let mut failing = lock(&self.state).partitions.issues(Instant::now());
+        failing.retain(|issue| !issues.contains(issue));
+        issues.append(&mut failing);
+        issues
+    }
+
+    /// Cancels the batches in flight, including what the sink has buffered. Later ones still work.
+    pub(crate) fn abort(&self) {
+        self.aborts.send_replace(());
+        if let Err(error) = self.sink.abort() {
+            tracing::error!(sink = self.name(), %error, "abort failed, messages may arrive twice");
+        }
+    }
+
+    pub(super) fn aborts(&self) -> watch::Receiver<()> {
+        self.aborts.subscribe()
+    }
+
+    /// Makes the sink read its credential files again.
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn reload(&self) {
+        if let Err(error) = self.sink.reload() {
+            tracing::error!(sink = self.name(), %error, "reloading credential files failed");
+        }
+    }
+
+    /// Applies what the registry knows about the consumers of the sink's partitions.
+    pub(crate) fn set_consumers(&self, history: &ConsumerHistory) {
+        lock(&self.state).consumers.sync(history);
+    }
+
+    /// Returns the partitions that have had a consumer, but are not yet stored in the registry.
+    pub(crate) fn unstored_consumers(&self) -> Vec<String> {
+        lock(&self.state).consumers.unstored()
+    }
+
+    pub(crate) fn mark_consumers_stored(&self, partitions: Vec<String>) {
+        lock(&self.state).consumers.mark_stored(partitions);
+    }
+
+    /// Returns a pause that was requested locally but is not yet stored in the registry.
+    pub(crate) fn requested_pause(&self) -> Option<Pause> {
+        match &*self.pause_state.borrow() {
+            PauseState::Requested(pause) => Some(pause.clone()),
+            PauseState::Running | PauseState::Paused => None,
+        }
+    }
+
+    /// Waits until a pause is requested. Cancel safe.
+    pub(crate) async fn pause_requested(&self) {
+        let is_requested = |state: &PauseState| matches!(state, PauseState::Requested(_));
+        // Cannot fail, because `self` owns the sender.
+        let _ = self.pause_state.subscribe().wait_for(is_requested).await;
+    }
+
+    /// Applies the registry's pause state. A locally requested pause lasts until it is stored.
+    ///
+    /// Resuming closes all breakers, so that one approval covers every instance.
+    pub(crate) fn set_paused(&self, is_paused: bool) {
+        let mut state = lock(&self.state);
+        if is_paused {
+            self.pause_state.send_replace(PauseState::Paused);
+        } else if *self.pause_state.borrow() == PauseState::Paused {
+            for (name, partition) in &mut state.partitions.by_name {
+                partition.breaker.reset();
+                partition.is_outage = false;
+                if partition.has_metrics {
+                    metrics::set_circuit_open(&self.name, name, false);
+                }
+            }
+            self.pause_state.send_replace(PauseState::Running);
+        }
+        drop(state);
+        self.notify();
+    }
+
+    /// Applies the time of the registry's latest retry request. A new one ends every backoff.
+    pub(crate) fn set_retry_request(&self, requested_at: DateTime) {
+        let mut state = lock(&self.state);
+        if *self.retry_request.borrow() == Some(requested_at) {
+            return;
+        }
+        for partition in state.partitions.by_name.values_mut() {
+            partition.breaker.skip_backoff(Instant::now());
+        }
+        self.retry_request.send_replace(Some(requested_at));
+        drop(state);
+        self.notify();
+    }
+
+    pub(crate) fn retry_requests(&self) -> watch::Receiver<Option<DateTime>> {
+        self.retry_request.subscribe()
+    }
+
+    /// Requests a pause, unless the sink is paused already. The caller must hold the state lock.
+    fn pause(&self, pause: Pause) {
+        if *self.pause_state.borrow() != PauseState::Running {
+            return;
+        }
+        let (sink, circuit) = (self.name(), &pause.circuit);
+        tracing::error!(
+            sink,
+            circuit,
+            reason = pause.reason,
+            retry_after_seconds = pause.retry_after_seconds,
+            "sink paused, messages stay in the outbox; resume it with: \
+             toa-outbox sinks resume {sink} --circuit {circuit}",
+        );
+        self.pause_state.send_replace(PauseState::Requested(pause));
+    }
+}
+
+impl Slot<'_> {
+    /// Sends `batch`, which must be the first [`size`](Self::size) of the offered messages.
+    ///
+    /// If the future is dropped, the messages count as undelivered.
+    pub(crate) async fn send(mut self, batch: &mut [Message]) -> BatchResult {
+        let driver = self.driver;
+        // The caller may have held the slot for a while.
+        self.ticket.request.sent_at = Instant::now();
+        {
+            let consumers = &lock(&driver.state).consumers;
+            for message in &mut *batch {
+                message.consumers = consumers.state(message.partition());
+                message.mandatory = driver.mandatory;
+                message.is_ordered = driver.is_ordered;
+            }
+        }
+        let result = tokio::select! {
+            biased;
+            _ = self.aborts.changed() => return BatchResult::Aborted,
+            result = call::call(&*driver.sink, batch, driver.timeout) => result,
+        };
+        let result = self.record(batch, result);
+        let outcomes = result.as_deref().unwrap_or_default();
+        driver.stats.record_batch(&driver.name, batch, outcomes);
+        match result {
+            Ok(outcomes) => BatchResult::Outcomes(outcomes),
+            Err(BatchError::Unavailable(reason)) => {
+                BatchResult::Outcomes(vec![Outcome::throttled(reason, None); batch.len()])
+            }
+            Err(BatchError::Overloaded(reason)) if batch.len() == 1 => {
+                BatchResult::Overloaded(reason)
+            }
+            Err(BatchError::Failed(_) | BatchError::Overloaded(_)) => BatchResult::Bisect,
+        }
+    }
+
+    /// Ends the batch and applies its result in one step, so that no other batch starts in between.
+    /// `result` is `None` after a timeout. Returns the result as it applies to the messages.
+    fn record(
+        &mut self,
+        batch: &[Message],
+        result: Option<Result<Vec<Outcome>, BatchError>>,
+    ) -> Result<Vec<Outcome>, BatchError> {
+        let (driver, name, now) = (self.driver, &self.partition, Instant::now());
+        let state = &mut *lock(&driver.state);
+        let partition = state.partitions.entry(name);
+        self.has_ended = true;
+        partition.memory -= self.memory;
+        let is_current = partition.end(&self.ticket, self.size, now);
+        let (request, limit) = (&self.ticket.request, partition.concurrency.limit());
+        let (is_timeout, timeout) = (result.is_none(), driver.timeout);
+        let timed_out = || {
+            Err(BatchError::Overloaded(format!(
+                "timed out after {timeout:?}"
+            )))
+        };
+        let result = result.unwrap_or_else(timed_out);
+        let is_mixed = batch.iter().any(|it| it.partition() != name);
+        let cause = match &result {
+            Err(
+                BatchError::Unavailable(reason)
+                | BatchError::Overloaded(reason)
+                | BatchError::Failed(reason),
+            ) if is_mixed => {
+                tracing::debug!(
+                    sink = driver.name(),
+                    reason,
+                    "mixed batch failed, splitting it"
+                );
+                driver.record_partitions(state, batch, &[]);
+                return Err(BatchError::Failed(reason.clone()));
+            }
+            _ => partition.adapt(request, batch, &result, is_timeout, now),
+        };
+        if partition.has_metrics && partition.concurrency.limit() != limit {
+            metrics::set_concurrency_limit(&driver.name, name, partition.concurrency.limit());
+        }
+        let result = match result {
+            Err(BatchError::Overloaded(reason)) if cause == Some(Cause::Message) => {
+                Err(BatchError::Failed(reason))
+            }
+            result => result,
+        };
+        let result = match result {
+            Err(BatchError::Failed(reason)) if batch.len() == 1 => Ok(vec![Outcome::Retry(reason)]),
+            Ok(mut outcomes) if driver.mandatory == Some(true) => {
+                let unroutable = outcomes.iter_mut().filter(|it| **it == Outcome::Unroutable);
+                unroutable.for_each(|outcome| *outcome = Outcome::Retry(NO_CONSUMER.into()));
+                Ok(outcomes)
+            }
+            result => result,
+        };
+        let outcomes = result.as_deref().unwrap_or_default();
+        let signal = if is_mixed {
+            Signal::None
+        } else if is_current {
+            partition.observe(request, batch, &result, cause, now)
+        } else {
+            // The breaker already knows of the outage, but must still honor a longer delay.
+            if let Some((_, delay)) = requested_delay(outcomes) {
+                partition.breaker.extend(now + delay);
+            }
+            Signal::None
+        };
+        if let Err(BatchError::Failed(reason) | BatchError::Overloaded(reason)) = &result
+            && batch.len() > 1
+        {
+            partition.shrink(batch.len());
+            let (sink, messages, batch_size) = (driver.name(), batch.len(), partition.batch_size);
+            state.log_throttle.log_similar(reason, |count| {
+                tracing::warn!(
+                    sink,
+                    reason,
+                    messages,
+                    batch_size,
+                    count,
+                    "batch failed, sending smaller batches"
+                );
+            });
+        } else if outcomes.iter().any(|outcome| outcome.error().is_none()) {
+            partition.grow(
+                batch.len(),
+                (now - request.sent_at).div_duration_f64(timeout),
+            );
+        }
+        driver.record_partitions(state, batch, outcomes);
+        for outcome in outcomes {
+            if let Outcome::Pause {
+                reason,
+                circuit,
+                retry_after,
+            } = outcome
+            {
+                driver.pause(Pause::new(circuit.clone(), reason.clone(), *retry_after));
+            }
+        }
+        match signal {
+            Signal::None => {
+                let is_throttled =
+                    |outcome: &&Outcome| matches!(outcome, Outcome::Throttled { .. });
+                let refusal = match &result {
+                    Err(BatchError::Overloaded(reason)) if batch.len() == 1 => Some(&**reason),
+                    _ => outcomes.iter().find(is_throttled).and_then(Outcome::error),
+                };
+                if let Some(reason) = refusal {
+                    state.log_throttle.log_similar(reason, |count| {
+                        let sink = driver.name();
+                        tracing::warn!(sink, reason, count, "message refused, retrying later");
+                    });
+                }
+            }
+            Signal::Recovered => driver.on_recovered(state, name),
+            Signal::Outage(reason, retry_after) => driver.open(state, name, reason, retry_after),
+        }
+        result
+    }
+}
+
+impl Drop for Slot<'_> {
+    fn drop(&mut self) {
+        if !self.has_ended {
+            let mut state = lock(&self.driver.state);
+            let partition = state.partitions.entry(&self.partition);
+            partition.memory -= self.memory;
+            partition.end(&self.ticket, self.size, Instant::now());
+        }
+        self.driver.notify();
+    }
+}

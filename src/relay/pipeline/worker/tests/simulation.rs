@@ -1,0 +1,416 @@
+//! A scripted sink and an in-memory outbox around a real worker, for tests with paused time.
+//!
+//! The outbox imitates the relay's sources: a commit hook, one pump for new rows and one for rows
+//! that have failed or were postponed. Rows are identified by their index.
+
+use std::{
+    mem::take,
+    ops::Range,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bson::doc;
+use tokio::{
+    sync::{mpsc, watch},
+    task::coop::unconstrained,
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::sync::DropGuard;
+
+use crate::{
+    lease::Lease,
+    model::{
+        lane::LANES,
+        row::{Change, Row, RowId},
+    },
+    relay::{
+        pipeline::{
+            driver::Driver,
+            in_flight::Attempts,
+            worker::{Job, SinkHandle, Worker, Workers},
+        },
+        standalone,
+    },
+    routing::{
+        component::Component,
+        label::Label,
+        message::Message,
+        routes::{RouteSet, Routes},
+    },
+    settings::Settings,
+    sink::{BatchError, Limits, Outcome, Sink, options::SinkOptions},
+    store::{Attempt, DeliveryUpdate},
+    util::{
+        clock::{BootInstant, ClockSample, LeaseDeadline, SharedDeadline, ticker},
+        lock::lock,
+    },
+};
+
+pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How often conditions are checked, and the shortest time between two polls.
+const TICK: Duration = Duration::from_millis(50);
+
+/// One call to the sink.
+#[derive(Clone, Debug)]
+pub(super) struct Call {
+    /// The time since the simulation began.
+    pub(super) at: Duration,
+    pub(super) rows: Vec<usize>,
+}
+
+/// How long a call takes, and its result.
+pub(super) type Response = (Duration, Result<Vec<Outcome>, BatchError>);
+
+pub(super) struct Setup {
+    pub(super) limits: Limits,
+    pub(crate) options: SinkOptions,
+    pub(crate) partition: fn(usize) -> &'static str,
+    pub(super) readiness: Option<watch::Receiver<bool>>,
+}
+
+struct ScriptedSink {
+    setup: Setup,
+    script: Box<dyn Fn(&Call) -> Response + Send + Sync>,
+    started_at: Instant,
+    calls: Mutex<Vec<Call>>,
+}
+
+/// Returns a row that is newer than those with a lower index.
+fn new_row(index: usize) -> Arc<Row> {
+    Arc::new(Row {
+        id: RowId::Text(index.to_string()),
+        lane: 0,
+        pending: index as i64,
+        sequence: None,
+        not_before: None,
+        stamp: None,
+        event: Change::created(doc! {}).into(),
+    })
+}
+
+fn index(message: &Message) -> usize {
+    message.row_id().parse().unwrap()
+}
+
+impl Sink for ScriptedSink {
+    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+        let call = Call {
+            at: self.started_at.elapsed(),
+            rows: batch.iter().map(index).collect(),
+        };
+        lock(&self.calls).push(call.clone());
+        let (latency, result) = (self.script)(&call);
+        sleep(latency).await;
+        result
+    }
+
+    fn limits(&self) -> Limits {
+        self.setup.limits
+    }
+
+    fn partition<'a>(&self, message: &'a Message) -> &'a str {
+        (self.setup.partition)(index(message))
+    }
+
+    fn readiness(&self) -> Option<watch::Receiver<bool>> {
+        self.setup.readiness.clone()
+    }
+}
+
+/// The delivery state of one row. Times are relative to the start of the simulation.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RowState {
+    pub(crate) created_at: Duration,
+    pub(super) delivered_at: Option<Duration>,
+    pub(super) is_dead: bool,
+    pub(super) is_claimed: bool,
+    pub(crate) attempts: u32,
+    /// How often a failure or postponement was written to the row.
+    pub(super) updates: u32,
+    due_at: Duration,
+}
+
+pub(super) struct Simulation {
+    pub(crate) worker: Arc<Worker>,
+    pub(crate) lease: Arc<SharedDeadline>,
+    sink: Arc<ScriptedSink>,
+    routes: Arc<Routes>,
+    settings: Settings,
+    rows: Mutex<Vec<RowState>>,
+    wakeups: watch::Sender<()>,
+    stop: Mutex<Option<DropGuard>>,
+}
+
+impl Setup {
+    pub(crate) fn new(batch_size: usize, concurrency: usize) -> Self {
+        Self {
+            limits: Limits {
+                batch_size,
+                concurrency,
+                ..Limits::default()
+            },
+            options: SinkOptions::new(),
+            partition: |_| "",
+            readiness: None,
+        }
+    }
+
+    pub(crate) fn options(self, options: SinkOptions) -> Self {
+        Self { options, ..self }
+    }
+
+    pub(crate) fn partition(self, partition: fn(usize) -> &'static str) -> Self {
+        Self { partition, ..self }
+    }
+
+    pub(super) fn timeout(mut self, timeout: Duration) -> Self {
+        self.limits.timeout = Some(timeout);
+        self
+    }
+
+    /// Starts the worker and the pumps, with default settings.
+    pub(crate) fn start(
+        self,
+        script: impl Fn(&Call) -> Response + Send + Sync + 'static,
+    ) -> Arc<Simulation> {
+        let (settings, options) = (Settings::default(), self.options.clone());
+        let sink = Arc::new(ScriptedSink {
+            setup: self,
+            script: Box::new(script),
+            started_at: Instant::now(),
+            calls: Mutex::default(),
+        });
+        let mut workers = Workers::default();
+        workers.add("hook", sink.clone(), options, &settings);
+        let (mut workers, stop) = workers.detach();
+        let pots = Component::new("tea", "pots").labels([Label::created()]);
+        let simulation = Arc::new(Simulation {
+            worker: workers.remove(0),
+            lease: SharedDeadline::new(DAY),
+            sink,
+            routes: Arc::new(Routes {
+                list: pots.sink_routes(&"hook".into(), &["*".into()]),
+                ..Routes::default()
+            }),
+            settings,
+            rows: Mutex::default(),
+            wakeups: watch::Sender::default(),
+            stop: Mutex::new(Some(stop)),
+        });
+        simulation.renew_lease();
+        // The pumps never yield while there are permits, so that the first batch is a full one.
+        tokio::spawn(unconstrained(simulation.clone().pump(false)));
+        tokio::spawn(unconstrained(simulation.clone().pump(true)));
+        simulation
+    }
+}
+
+impl Simulation {
+    pub(crate) fn driver(&self) -> &Driver {
+        &self.worker.driver
+    }
+
+    pub(crate) fn now(&self) -> Duration {
+        self.sink.started_at.elapsed()
+    }
+
+    pub(super) fn calls(&self) -> Vec<Call> {
+        lock(&self.sink.calls).clone()
+    }
+
+    pub(super) fn rows(&self) -> Vec<RowState> {
+        lock(&self.rows).clone()
+    }
+
+    pub(crate) fn count(&self, filter: impl Fn(&RowState) -> bool) -> usize {
+        lock(&self.rows).iter().filter(|row| filter(row)).count()
+    }
+
+    pub(super) fn delivered(&self) -> usize {
+        self.count(|row| row.delivered_at.is_some())
+    }
+
+    pub(crate) fn attempts(&self) -> u32 {
+        lock(&self.rows).iter().map(|row| row.attempts).sum()
+    }
+
+    /// Starts a graceful shutdown of the worker.
+    pub(crate) fn stop(&self) {
+        lock(&self.stop).take();
+    }
+
+    pub(super) fn renew_lease(&self) {
+        let until = BootInstant::now() + DAY;
+        self.lease.extend(until, ClockSample::now());
+    }
+
+    /// Adds rows that are due, and wakes the pumps.
+    pub(super) fn seed(&self, count: usize) {
+        self.insert(count, Duration::ZERO);
+        self.wakeups.send_replace(());
+    }
+
+    /// Commits one row per `period`, and offers each to the worker as the commit hook does.
+    pub(super) async fn commit(self: &Arc<Self>, count: usize, period: Duration) {
+        for _ in 0..count {
+            if self.driver().is_available() {
+                self.offer(self.insert(1, self.settings.interval * 3).start, true);
+            } else {
+                self.insert(1, Duration::ZERO);
+            }
+            sleep(period).await;
+        }
+    }
+
+    /// Waits until `count` rows are delivered, and returns how long that took.
+    pub(super) async fn wait_delivered(&self, count: usize, limit: Duration) -> Duration {
+        let start = self.now();
+        while self.delivered() < count {
+            let (delivered, elapsed) = (self.delivered(), self.now() - start);
+            assert!(elapsed < limit, "{delivered} of {count} after {elapsed:?}");
+            sleep(TICK).await;
+        }
+        self.now() - start
+    }
+
+    fn insert(&self, count: usize, delay: Duration) -> Range<usize> {
+        let row = RowState {
+            created_at: self.now(),
+            due_at: self.now() + delay,
+            ..RowState::default()
+        };
+        let mut rows = lock(&self.rows);
+        rows.extend(std::iter::repeat_n(row, count));
+        rows.len() - count..rows.len()
+    }
+
+    /// Offers the due rows in lane order. An interrupted poll resumes at the lane where it stopped.
+    async fn pump(self: Arc<Self>, polls_retries: bool) {
+        let (mut ticks, mut start_lane) = (ticker(self.settings.interval), 0);
+        let (mut wakeups, mut availability) =
+            (self.wakeups.subscribe(), self.driver().availability());
+        let lanes = LANES as usize;
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => {}
+                _ = wakeups.changed() => {}
+                _ = availability.changed() => {}
+            }
+            if !self.driver().is_available() || !self.lease.is_valid(ClockSample::now()) {
+                continue;
+            }
+            let (now, rows, first_lane) = (self.now(), self.rows(), take(&mut start_lane));
+            let is_due = |row: &RowState| {
+                let is_outstanding = row.delivered_at.is_none() && !row.is_dead;
+                is_outstanding && row.due_at <= now && (row.updates > 0) == polls_retries
+            };
+            let mut due: Vec<usize> = (0..rows.len()).filter(|&it| is_due(&rows[it])).collect();
+            due.sort_by_key(|row| (row + lanes - first_lane) % lanes);
+            for row in due {
+                if !self.wait_capacity().await {
+                    start_lane = row % lanes;
+                    break;
+                }
+                let current = lock(&self.rows)[row];
+                if is_due(&current) && !current.is_claimed {
+                    self.offer(row, false);
+                }
+            }
+            sleep(TICK).await;
+        }
+    }
+
+    async fn wait_capacity(&self) -> bool {
+        while self.driver().is_available() {
+            if timeout(TICK * 10, self.worker.limit.ready(false))
+                .await
+                .is_ok()
+            {
+                return self.driver().is_available();
+            }
+        }
+        false
+    }
+
+    fn offer(self: &Arc<Self>, row: usize, is_fresh: bool) {
+        let Some(permit) = self.worker.limit.try_acquire(is_fresh, 0) else {
+            return;
+        };
+        let state = &mut lock(&self.rows)[row];
+        state.is_claimed = true;
+        let (mut attempts, routes) = (Attempts::default(), RouteSet::single(0));
+        let attempt = Attempt {
+            replays: 0,
+            attempts: state.attempts,
+        };
+        attempts.add(0, attempt);
+        let (completions, mut receiver) = mpsc::unbounded_channel();
+        let job = Job {
+            ack: None,
+            row: new_row(row),
+            attempts,
+            lease: Lease {
+                routes,
+                deadline: LeaseDeadline::Shared(self.lease.clone()),
+                by_writer: is_fresh,
+            },
+            permit,
+            sink: Arc::new(SinkHandle {
+                worker: self.worker.clone(),
+                all_routes: self.routes.clone(),
+                routes,
+                metrics: self.routes.metrics("hook", true),
+                completions,
+            }),
+        };
+        assert!(self.worker.jobs.send(job).is_ok(), "the worker has stopped");
+        let this = self.clone();
+        tokio::spawn(async move {
+            // A job that ends without a completion leaves its row claimed, which fails the test.
+            let Some(completion) = receiver.recv().await else {
+                return;
+            };
+            let mut outcome = completion.outcome;
+            let failure = outcome.failures.pop().map(|(_, update)| update);
+            let success = outcome
+                .done
+                .contains(0)
+                .then_some(DeliveryUpdate::Delivered);
+            if let Some(delay) = this.complete(row, success.or(failure)) {
+                sleep(delay).await;
+                this.wakeups.send_replace(());
+            }
+        });
+    }
+
+    /// Releases a row and applies `update` to it. Returns the delay until it is due again.
+    fn complete(&self, row: usize, update: Option<DeliveryUpdate>) -> Option<Duration> {
+        let (row, now) = (&mut lock(&self.rows)[row], self.now());
+        row.is_claimed = false;
+        let (attempts, delay) = match update? {
+            DeliveryUpdate::Parked
+            | DeliveryUpdate::Delivered
+            | DeliveryUpdate::Filtered { .. }
+            | DeliveryUpdate::Unroutable { .. } => {
+                row.delivered_at = Some(now);
+                return None;
+            }
+            DeliveryUpdate::Postponed { delay, .. } => (0, Some(delay)),
+            DeliveryUpdate::Failed { delay, .. } => (1, Some(delay)),
+            DeliveryUpdate::Dead { .. } => (1, None),
+        };
+        row.attempts += attempts;
+        row.updates += 1;
+        row.is_dead = delay.is_none();
+        row.due_at = now + delay?;
+        delay
+    }
+
+    /// Delivers a row as a write to a standalone server does, without storing it.
+    pub(super) async fn deliver_inline(&self, row: usize, limit: Duration) -> Result<(), String> {
+        let (workers, deadline) = ([self.worker.clone()], Instant::now() + limit);
+        standalone::deliver(&workers, &self.routes, &new_row(row), deadline).await
+    }
+}

@@ -1,0 +1,291 @@
+//! Delivers the rows of one outbox to an ordered sink in commit order, from one instance at a time.
+//!
+//! The cursor's phases are snapshot, backlog and stream. Rows that predate the sink are delivered
+//! in id order. Later rows follow the change stream, which, unlike paging by id, cannot miss a
+//! transaction that commits late with an older id.
+//!
+//! - **No gaps.** The snapshot covers the rows committed before the cursor's [start] and the stream
+//!   covers the rest. A row in both is delivered twice only if id order differed from commit order,
+//!   or if the owner changed in between.
+//! - **Missed rows**, such as a malformed row that was fixed later, are found by the [reader] and
+//!   get a `nextAttemptAt`. The owner's pump then delivers them like any retry, out of order.
+//!   A label that the owner does not serve is delivered the same way by another instance.
+//! - **Scheduled rows** bypass the cursor. Once one is due, the reader's scan finds it and the
+//!   owner routes it, unless another sink has done so. The pump then delivers it.
+//! - **One owner.** The cursor is [leased](crate::lease) to one instance. Leases do not
+//!   overlap, and a rebalance waits until what was sent is recorded. If there are two owners
+//!   anyway, the cursor's epoch lets only the newer one save.
+//! - **Outcomes are written before the cursor advances.** A crash in between repeats the rows of
+//!   one [checkpoint]. In the opposite order, it would leave outstanding rows behind the cursor.
+
+mod checkpoint;
+mod delivery;
+mod item;
+mod policy;
+mod reader;
+mod recovery;
+mod start;
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    error::{Error, Result},
+    model::{retry::RetryPolicy, route::RouteId, row::now_millis, sink::IssueScope},
+    operations::{Operation, Operations},
+    registry::cursors::{Cursor, CursorStore, FeedError, Phase, Start},
+    relay::pipeline::{dispatcher::Dispatcher, driver::Driver, worker::SinkHandle},
+    routing::routes::Routes,
+    sink::options::OrderOptions,
+    telemetry::{log::LogThrottle, metrics},
+    util::clock::LeaseDeadline,
+};
+use delivery::DeliveryLoop;
+
+pub(crate) use start::{create_cursors, ordered_sinks};
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Lease expiry sends no notification, so the owner polls for it.
+const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Delivery from one outbox to one ordered sink.
+#[derive(Clone)]
+pub(crate) struct OrderedStream {
+    dispatcher: Arc<Dispatcher>,
+    sink: Arc<SinkHandle>,
+    order: OrderOptions,
+    cursors: Arc<dyn CursorStore>,
+    operation: Operation,
+    saves: Operation,
+}
+
+#[derive(Debug)]
+enum StopReason {
+    /// The relay is shutting down or the lease has ended.
+    Cancelled,
+    /// Another instance has taken over the cursor.
+    Superseded,
+    /// The change stream cannot resume from the saved position.
+    HistoryLost(String),
+    Failed(Error),
+}
+
+impl From<Error> for StopReason {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl From<FeedError> for StopReason {
+    fn from(error: FeedError) -> Self {
+        match error {
+            FeedError::HistoryLost(reason) => Self::HistoryLost(reason),
+            FeedError::Failed(error) => Self::Failed(error),
+        }
+    }
+}
+
+impl OrderedStream {
+    pub(crate) fn new(
+        dispatcher: &Arc<Dispatcher>,
+        sink: &Arc<SinkHandle>,
+        operations: &Operations,
+    ) -> Option<Self> {
+        Some(Self {
+            dispatcher: dispatcher.clone(),
+            sink: sink.clone(),
+            order: sink.worker.options.cursor()?,
+            cursors: dispatcher.store.cursor(&sink.worker.name),
+            saves: operations.add_for(
+                format!("saving the cursor of sink {}", sink.worker.name),
+                [sink],
+                IssueScope::Results(dispatcher.store.collection().to_owned()),
+            ),
+            operation: operations.add_for(
+                format!("following {}", dispatcher.store.name()),
+                [sink],
+                IssueScope::Outbox(dispatcher.store.collection().to_owned()),
+            ),
+        })
+    }
+
+    /// Delivers whenever this instance owns the sink's cursor.
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        let mut lanes = self.dispatcher.lanes.restrict(self.sink.routes);
+        let mut log_throttle = LogThrottle::default();
+        // Every instance snapshots, because retention could delete rows before an owner is chosen.
+        if let Some(Err(reason)) = stop.run_until_cancelled(self.snapshot()).await {
+            self.report_stop(&reason, &mut log_throttle);
+        }
+        while !stop.is_cancelled() {
+            match lanes.lanes().cursor_lease() {
+                Some(lease) => {
+                    let owner = Owner {
+                        stream: &self,
+                        deadline: lease.deadline,
+                        stop: &stop,
+                    };
+                    if let Err(reason) = owner.run(&mut log_throttle).await {
+                        self.report_stop(&reason, &mut log_throttle);
+                    }
+                }
+                None => {
+                    self.record_lag(None);
+                    self.operation.set_error(None);
+                }
+            }
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = lanes.changed() => {}
+                () = sleep(RETRY_DELAY) => {}
+            }
+        }
+    }
+
+    /// Completes the snapshot phase. A sink that starts now gets only rows that are outstanding.
+    async fn snapshot(&self) -> Result<(), StopReason> {
+        let (registry, collection) = (
+            &self.dispatcher.registry,
+            self.dispatcher.store.collection(),
+        );
+        let served = registry.snapshot().served(collection, self.routes());
+        if served.intersection(self.sink.routes).is_empty() {
+            // The cursor belongs to a declaration, whose routes may differ from ours.
+            Err(StopReason::Cancelled)
+        } else if self.sink.worker.options.starts_now {
+            Ok(self.cursors.end_snapshot().await?)
+        } else {
+            Ok(self.cursors.snapshot(self.routes()).await?)
+        }
+    }
+
+    fn driver(&self) -> &Driver {
+        &self.sink.worker.driver
+    }
+
+    fn policy(&self) -> &RetryPolicy {
+        &self.sink.worker.options.retry
+    }
+
+    fn routes(&self) -> &Routes {
+        &self.dispatcher.routes
+    }
+
+    /// Returns the sink's registered routes that this instance does not have.
+    fn remote_routes(&self) -> Vec<RouteId> {
+        let (snapshot, routes) = (self.dispatcher.registry.snapshot(), self.routes());
+        let registered = snapshot.registered_routes(self.dispatcher.store.collection(), routes);
+        let registered = registered.routes.into_iter().map(|entry| entry.route);
+        registered
+            .filter(|route| route.sink == self.sink.worker.name && routes.index_of(route).is_none())
+            .collect()
+    }
+
+    /// Records the age of the next undelivered row, or zero if there is none.
+    fn record_lag(&self, created_at: Option<i64>) {
+        let age = created_at.map_or(0, |created_at| now_millis() - created_at);
+        let age = Duration::from_millis(age.try_into().unwrap_or(0));
+        metrics::set_cursor_lag(self.routes().component(), self.driver().name(), age);
+    }
+
+    fn report_stop(&self, stop_reason: &StopReason, log_throttle: &mut LogThrottle) {
+        let message = match stop_reason {
+            StopReason::Cancelled => return,
+            StopReason::Superseded => "another instance took over the cursor".to_owned(),
+            StopReason::HistoryLost(reason) => reason.clone(),
+            StopReason::Failed(error) => return self.operation.set_error(Some(error)),
+        };
+        let (collection, sink) = (self.dispatcher.store.name(), self.driver().name());
+        log_throttle.log_similar(&message, |count| {
+            tracing::warn!(
+                outbox = collection,
+                sink,
+                count,
+                error = message,
+                "ordered delivery interrupted, resuming from the saved cursor"
+            );
+        });
+    }
+}
+
+/// Ownership of an ordered sink for the duration of one lease.
+struct Owner<'a> {
+    stream: &'a OrderedStream,
+    deadline: LeaseDeadline,
+    stop: &'a CancellationToken,
+}
+
+impl Owner<'_> {
+    async fn run(&self, log_throttle: &mut LogThrottle) -> Result<(), StopReason> {
+        let mut cursor = self.take_over().await?;
+        loop {
+            while cursor.phase == Phase::Snapshot {
+                // A snapshot can be slow, so check the lease and acquire the cursor again after it.
+                let result = self.stop.run_until_cancelled(self.stream.snapshot()).await;
+                result.ok_or(StopReason::Cancelled)??;
+                self.check_lease()?;
+                cursor = self.take_over().await?;
+            }
+            self.wait_for_operator(&cursor).await?;
+            match DeliveryLoop::new(self, &mut cursor, log_throttle)
+                .run()
+                .await
+            {
+                Err(StopReason::HistoryLost(reason)) => self.recover(&mut cursor, &reason).await?,
+                result => return result,
+            }
+        }
+    }
+
+    async fn take_over(&self) -> Result<Cursor, StopReason> {
+        loop {
+            if let Some(cursor) = self.stream.cursors.acquire().await? {
+                tracing::info!(
+                    outbox = self.stream.dispatcher.store.name(),
+                    sink = self.stream.driver().name(),
+                    phase = ?cursor.phase,
+                    "acquired the cursor of an ordered sink"
+                );
+                return Ok(cursor);
+            }
+            // The cursor was deleted. Starting over repeats rows, but never loses any.
+            self.stream.cursors.create(Start::Existing).await?;
+        }
+    }
+
+    fn check_lease(&self) -> Result<(), StopReason> {
+        if self.deadline.is_valid() && !self.stop.is_cancelled() {
+            Ok(())
+        } else {
+            Err(StopReason::Cancelled)
+        }
+    }
+
+    /// Awaits `future` while updating the lag metric. Fails on shutdown or lease expiry.
+    async fn wait<T>(
+        &self,
+        created_at: Option<i64>,
+        future: impl Future<Output = T>,
+    ) -> Result<T, StopReason> {
+        tokio::pin!(future);
+        loop {
+            self.stream.record_lag(created_at);
+            self.check_lease()?;
+            tokio::select! {
+                biased;
+                () = self.stop.cancelled() => {}
+                output = &mut future => return Ok(output),
+                () = sleep(LEASE_CHECK_INTERVAL) => {}
+            }
+        }
+    }
+}
+
+fn check_saved(saved: bool) -> Result<(), StopReason> {
+    if saved {
+        Ok(())
+    } else {
+        Err(StopReason::Superseded)
+    }
+}

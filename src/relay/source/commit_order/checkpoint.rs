@@ -1,0 +1,183 @@
+//! Records the progress of an ordered stream: first in the rows, then in the cursor.
+
+use std::{collections::VecDeque, mem::take, time::Duration};
+
+use bson::Bson;
+use futures::future::try_join_all;
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep},
+};
+
+use super::{Owner, StopReason, check_saved, item::Item};
+use crate::{
+    error::Result,
+    model::row::RowRef,
+    registry::cursors::{Cursor, Phase},
+    relay::pipeline::{
+        completer::Completion,
+        in_flight::{Attempts, OrderedGuard},
+    },
+    store::{Attempt, DeliveryUpdate, retry_delays},
+};
+
+/// How long a busy stream collects outcomes before it records them.
+const MAX_DELAY: Duration = Duration::from_millis(250);
+
+/// How often to save an idle cursor, so that its resume token stays within the oplog.
+const IDLE_SAVE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How often a busy stream saves a cursor that has no position, to learn of a newer owner.
+const FENCE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The latest time at which the cursor advanced.
+pub(super) struct LastSave {
+    pub(super) at: Instant,
+    /// Whether the stored cursor may have a failure, which only a save clears.
+    pub(super) has_failure: bool,
+}
+
+/// Progress that is not recorded yet.
+#[derive(Default)]
+pub(super) struct Checkpoint {
+    /// The number of finished rows.
+    pub(super) rows: usize,
+    /// `None` if nothing was sent or finished.
+    pub(super) due_at: Option<Instant>,
+    completions: Vec<Completion>,
+    passed_rows: Vec<RowRef>,
+    /// The cursor's next position.
+    phase: Option<Phase>,
+    row: Option<RowRef>,
+    token: Option<Bson>,
+    /// Make a rebalance wait until the outcomes of the requests are recorded.
+    guards: Vec<OrderedGuard>,
+}
+
+impl Checkpoint {
+    pub(super) fn add_request(&mut self, guard: OrderedGuard) {
+        self.guards.push(guard);
+        self.schedule();
+    }
+
+    /// Takes the finished items out of `queue`. The cursor advances only past the leading ones.
+    pub(super) fn collect(&mut self, owner: &Owner<'_>, queue: &mut VecDeque<Item>) {
+        let mut is_leading = true;
+        queue.retain_mut(|item| {
+            if !item.is_finished() {
+                is_leading = false;
+                return true;
+            }
+            self.rows += usize::from(item.row.is_some());
+            self.completions
+                .extend(item.to_completion(&owner.stream.sink));
+            self.passed_rows.append(&mut item.passed_rows);
+            if is_leading {
+                self.phase = Some(item.phase);
+                self.row = item.row.take().or(self.row.take());
+                self.token = item.token.take().or(self.token.take());
+            }
+            self.schedule();
+            false
+        });
+    }
+
+    fn schedule(&mut self) {
+        self.due_at
+            .get_or_insert_with(|| Instant::now() + MAX_DELAY);
+    }
+
+    /// Writes and resets the checkpoint.
+    pub(super) async fn write(
+        &mut self,
+        owner: &Owner<'_>,
+        queue: &VecDeque<Item>,
+        cursor: &mut Cursor,
+        last_save: &mut LastSave,
+    ) -> Result<(), StopReason> {
+        let mut this = take(self);
+        owner.complete(take(&mut this.completions)).await?;
+        // Rows that are still queued will be delivered in order.
+        let is_queued = |row: &RowRef| queue.iter().any(|item| item.row.as_ref() == Some(row));
+        this.passed_rows.retain(|row| !is_queued(row));
+        if !this.passed_rows.is_empty() {
+            let scheduled = owner
+                .stream
+                .cursors
+                .filter_scheduled(&this.passed_rows)
+                .await?;
+            owner.stream.dispatcher.route_scheduled(&scheduled).await?;
+            owner.reschedule(&this.passed_rows).await?;
+        }
+        let phase = this.phase.unwrap_or(cursor.phase);
+        let (age, has_row) = (last_save.at.elapsed(), this.row.is_some());
+        let is_due = match (phase, &this.token) {
+            (_, Some(_)) => has_row || age >= IDLE_SAVE_INTERVAL,
+            // The feed has no positions, so the rows already record all progress.
+            (Phase::Stream, None) => has_row && (last_save.has_failure || age >= FENCE_INTERVAL),
+            (Phase::Snapshot | Phase::Backlog, None) => has_row,
+        };
+        if !is_due && phase == cursor.phase {
+            return Ok(());
+        }
+        (cursor.phase, last_save.at) = (phase, Instant::now());
+        last_save.has_failure &= !has_row;
+        let (row, token) = (this.row.as_ref(), this.token.as_ref());
+        let mut backoff = retry_delays();
+        let saves = &owner.stream.saves;
+        loop {
+            let result = owner.stream.cursors.save(cursor, row, token).await;
+            saves.set_error(result.as_ref().err());
+            if let Ok(saved) = result {
+                return check_saved(saved);
+            }
+            // From then on, the cursor is the next owner's to save.
+            owner.check_lease().inspect_err(|_| saves.set_error(None))?;
+            sleep(backoff.next().unwrap_or_default()).await;
+        }
+    }
+}
+
+impl Owner<'_> {
+    /// Sends completions to the completer and waits until they are written.
+    async fn complete(&self, mut completions: Vec<Completion>) -> Result<(), StopReason> {
+        if let Some(last) = completions.last_mut() {
+            last.ends_batch = true;
+        }
+        let acks = completions.into_iter().map(|mut completion| {
+            let (ack, receiver) = oneshot::channel();
+            completion.ack = Some(ack);
+            // The completer outlives its senders.
+            let _ = self.stream.sink.completions.send(completion);
+            receiver
+        });
+        let result = try_join_all(acks).await;
+        result.map(drop).map_err(|_| StopReason::Cancelled)
+    }
+
+    /// Reschedules rows that the stream has passed but that are still outstanding.
+    async fn reschedule(&self, rows: &[RowRef]) -> Result<(), StopReason> {
+        let sink_routes = self.stream.sink.routes;
+        let (cursors, routes) = (&self.stream.cursors, self.stream.routes().ids(sink_routes));
+        let outstanding = cursors.filter_outstanding(rows, &routes).await?;
+        // Due immediately, so the pump delivers it (a malformed row only once it is fixed).
+        let update = DeliveryUpdate::Postponed {
+            attempt: Attempt::default(),
+            delay: Duration::ZERO,
+            error: "not delivered by the change stream".into(),
+        };
+        let completions = outstanding.iter().map(|row| {
+            let mut completion = Completion::new(row, Attempts::first(sink_routes));
+            sink_routes
+                .iter()
+                .for_each(|route| completion.record(route, Some(update.clone())));
+            completion
+        });
+        self.complete(completions.collect()).await?;
+        // This comes last, because a new row has no deliveries until it is first completed.
+        for route in self.stream.remote_routes() {
+            self.stream.dispatcher.store.schedule(rows, &route).await?;
+        }
+        Ok(())
+    }
+}

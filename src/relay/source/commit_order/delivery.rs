@@ -1,0 +1,514 @@
+//! Sends the queued rows of an ordered stream through the sink's driver, one request at a time.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use bson::DateTime;
+use tokio::{
+    sync::{mpsc, watch},
+    task::JoinSet,
+    time::Instant,
+};
+
+use super::{
+    Owner, RETRY_DELAY, StopReason, check_saved,
+    checkpoint::{Checkpoint, LastSave},
+    item::Item,
+    policy::{Decision, HeadPolicy, Step},
+    reader::MAX_ROW_BYTES,
+};
+use crate::{
+    error::Result,
+    model::row::{RowRef, now_millis},
+    registry::cursors::{Cursor, StoredRow},
+    relay::pipeline::driver::BatchResult,
+    routing::{message::Message, routes::RouteSet},
+    sink::Outcome,
+    store::Attempt,
+    telemetry::log::LogThrottle,
+    util::clock::sleep_until_opt,
+};
+
+/// How long after it was read a row is sent without checking that it is still wanted.
+const RECHECK_MS: i64 = 1000;
+
+pub(super) struct DeliveryLoop<'a> {
+    owner: &'a Owner<'a>,
+    cursor: &'a mut Cursor,
+    log_throttle: &'a mut LogThrottle,
+    items: mpsc::Receiver<Item>,
+    reader_task: JoinSet<Result<(), StopReason>>,
+    /// Unfinished rows in delivery order. The first is the *head*.
+    queue: VecDeque<Item>,
+    /// `Some` while the head blocks the stream.
+    stall: Option<Stall>,
+    retry_requests: watch::Receiver<Option<DateTime>>,
+    /// Until when to wait for a batch to fill.
+    linger_until: Instant,
+    checkpoint: Checkpoint,
+    last_save: LastSave,
+}
+
+struct Stall {
+    row: RowRef,
+    policy: HeadPolicy,
+    since: Instant,
+    retry_at: Instant,
+    /// When to read the row again. No later than `retry_at`.
+    reload_at: Instant,
+    /// Keeps the stall in the health report of this instance.
+    blockage: Option<Arc<str>>,
+}
+
+impl Stall {
+    fn new(row: RowRef, failures: u32) -> Self {
+        Self {
+            row,
+            policy: HeadPolicy::new(failures),
+            since: Instant::now(),
+            retry_at: Instant::now(),
+            reload_at: Instant::now(),
+            blockage: None,
+        }
+    }
+}
+
+impl<'a> DeliveryLoop<'a> {
+    pub(super) fn new(
+        owner: &'a Owner<'a>,
+        cursor: &'a mut Cursor,
+        log_throttle: &'a mut LogThrottle,
+    ) -> Self {
+        let stream = owner.stream;
+        let (sender, items) = mpsc::channel(stream.order.batch_size);
+        let (reader, deadline) = (stream.clone(), owner.deadline.clone());
+        let mut reader_task = JoinSet::new();
+        reader_task.spawn(reader.read(cursor.clone(), deadline, sender));
+        let last_save = LastSave {
+            at: Instant::now(),
+            has_failure: cursor.failure.is_some(),
+        };
+        Self {
+            owner,
+            cursor,
+            log_throttle,
+            items,
+            reader_task,
+            queue: VecDeque::new(),
+            stall: None,
+            retry_requests: stream.driver().retry_requests(),
+            linger_until: Instant::now(),
+            checkpoint: Checkpoint::default(),
+            last_save,
+        }
+    }
+
+    pub(super) async fn run(mut self) -> Result<(), StopReason> {
+        loop {
+            if let Err(reason) = self.step().await {
+                // Otherwise the next owner would repeat what was already delivered.
+                return self.write_checkpoint().await.and(Err(reason));
+            }
+        }
+    }
+
+    async fn step(&mut self) -> Result<(), StopReason> {
+        self.owner.check_lease()?;
+        while self.has_capacity()
+            && let Ok(item) = self.items.try_recv()
+        {
+            self.push(item);
+        }
+        self.collect();
+        let (now, is_reading) = (
+            Instant::now(),
+            !self.items.is_closed() || !self.items.is_empty(),
+        );
+        // Deliver what the reader has left, unless the head may need a neighbour to get unstuck.
+        if !is_reading && self.queue.len() <= usize::from(self.stall.is_some()) {
+            return Err(self.stop_reason().await);
+        }
+        let ready_at = match &self.stall {
+            Some(stall) => Some(stall.reload_at),
+            None if self.queue.is_empty() => None,
+            None if self.linger_until > now && is_reading && !self.is_full() => {
+                Some(self.linger_until)
+            }
+            None => Some(now),
+        };
+        if ready_at.is_none_or(|ready_at| ready_at > now) {
+            self.write_checkpoint().await?;
+            return self.receive(is_reading, ready_at).await;
+        }
+        let is_due = self.checkpoint.due_at.is_some_and(|due_at| due_at <= now);
+        if is_due || self.checkpoint.rows >= self.owner.stream.order.batch_size {
+            self.write_checkpoint().await?;
+        }
+        if self.stall.is_some() && !self.reload_head().await? {
+            return Ok(());
+        }
+        if let Some(reason) = self.queue[0].blocked.clone() {
+            return self.block(RETRY_DELAY, &reason).await;
+        }
+        while self.send().await? {}
+        Ok(())
+    }
+
+    fn has_capacity(&self) -> bool {
+        self.queue.len() < self.owner.stream.order.batch_size
+    }
+
+    /// Returns `true` if the queue has a whole batch, or the reader may be out of byte budget.
+    fn is_full(&self) -> bool {
+        let permits = self.queue.iter().filter_map(|item| item.permit.as_ref());
+        let bytes: usize = permits.map(|permit| permit.num_permits()).sum();
+        !self.has_capacity() || bytes >= MAX_ROW_BYTES as usize
+    }
+
+    /// Queues an item unless its row is already queued. The stream may repeat a backlog row, which
+    /// must not become its own neighbour.
+    fn push(&mut self, item: Item) {
+        if item.row.is_none() || self.queue.iter().all(|queued| queued.row != item.row) {
+            self.queue.push_back(item);
+        }
+    }
+
+    /// Waits for the next item, for an operator to end the backoff, or until `deadline`.
+    async fn receive(
+        &mut self,
+        is_reading: bool,
+        deadline: Option<Instant>,
+    ) -> Result<(), StopReason> {
+        let (can_receive, created_at) = (is_reading && self.has_capacity(), self.created_at());
+        let next = async {
+            tokio::select! {
+                item = self.items.recv(), if can_receive => item,
+                () = sleep_until_opt(deadline) => None,
+                Ok(()) = self.retry_requests.changed() => {
+                    if let Some(stall) = &mut self.stall {
+                        [stall.retry_at, stall.reload_at] = [Instant::now(); 2];
+                    }
+                    None
+                }
+            }
+        };
+        if let Some(item) = self.owner.wait(created_at, next).await? {
+            self.push(item);
+        }
+        Ok(())
+    }
+
+    async fn stop_reason(&mut self) -> StopReason {
+        match self.reader_task.join_next().await {
+            Some(Ok(Err(reason))) => reason,
+            Some(Err(error)) => std::panic::resume_unwind(error.into_panic()),
+            // The reader returns `Ok` only after the receiver is dropped.
+            Some(Ok(Ok(()))) | None => StopReason::Cancelled,
+        }
+    }
+
+    /// Moves finished rows to the checkpoint. A new head inherits an earlier owner's failure count.
+    fn collect(&mut self) {
+        self.checkpoint.collect(self.owner, &mut self.queue);
+        let head = self.queue.front().and_then(|head| head.row.as_ref());
+        self.stall.take_if(|stall| Some(&stall.row) != head);
+        if let (None, Some(row)) = (&self.stall, head) {
+            let failures = self.cursor.failures(row);
+            self.stall = (failures > 0).then(|| Stall::new(row.clone(), failures));
+        }
+    }
+
+    async fn write_checkpoint(&mut self) -> Result<(), StopReason> {
+        let (queue, last_save) = (&self.queue, &mut self.last_save);
+        let write = self
+            .checkpoint
+            .write(self.owner, queue, self.cursor, last_save);
+        write.await
+    }
+
+    /// Sends one request. Returns `true` if the neighbour must follow without delay.
+    async fn send(&mut self) -> Result<bool, StopReason> {
+        let (stream, policy) = (self.owner.stream, self.stall.as_ref().map(|it| &it.policy));
+        let is_neighbour = policy.is_some_and(|policy| policy.step == Step::Neighbour);
+        let has_failed = policy.is_some_and(|policy| policy.requests() > 0);
+        let attempt = Attempt {
+            replays: 0,
+            attempts: policy.filter(|_| !is_neighbour).map_or(0, |it| it.failures),
+        };
+        // A message that has failed is sent alone, and so is its neighbour.
+        let max_messages = if has_failed { 1 } else { usize::MAX };
+        let max_rows = stream.order.batch_size.saturating_sub(self.checkpoint.rows);
+        let items = self.queue.iter().enumerate().skip(is_neighbour.into());
+        let (mut indexes, mut offered): (Vec<usize>, Vec<&Message>) = items
+            .take(max_rows.max(1))
+            .take_while(|(_, item)| item.blocked.is_none())
+            .flat_map(|(index, item)| item.unsent.iter().map(move |(_, it)| (index, it)))
+            .take(max_messages)
+            .unzip();
+        let due_at = self.checkpoint.due_at.filter(|_| !is_neighbour);
+        let acquire = async {
+            tokio::select! {
+                biased;
+                slot = stream.driver().acquire(&offered) => Some(slot),
+                () = sleep_until_opt(due_at) => None,
+            }
+        };
+        let Some(slot) = self.owner.wait(self.created_at(), acquire).await? else {
+            return Ok(false);
+        };
+        indexes.truncate(slot.size);
+        offered.truncate(slot.size);
+        let mut batch: Vec<Message> = offered.into_iter().cloned().collect();
+        batch
+            .iter_mut()
+            .for_each(|it| it.attempt = attempt.attempts + 1);
+
+        let checked_at = |index: &usize| self.queue[*index].checked_at;
+        let oldest = indexes.iter().map(checked_at).min().flatten();
+        if oldest.is_none_or(|at| now_millis() - at > RECHECK_MS) && self.drop_withdrawn().await? {
+            return Ok(false);
+        }
+        // Track the request before checking the lease, so that a concurrent revocation sees it.
+        let rows = indexes.chunk_by(PartialEq::eq).count();
+        let in_flight = &stream.dispatcher.in_flight;
+        let guard = in_flight.track_ordered(stream.sink.routes, rows);
+        self.owner.check_lease()?;
+        let started_at = Instant::now();
+        self.retry_requests.mark_unchanged();
+        let (outcomes, is_refused) = match slot.send(&mut batch).await {
+            BatchResult::Outcomes(outcomes) => (outcomes, false),
+            BatchResult::Overloaded(reason) => (vec![Outcome::throttled(reason, None)], true),
+            BatchResult::Bisect => return Ok(false),
+            BatchResult::Aborted => return Err(StopReason::Cancelled),
+        };
+        self.checkpoint.add_request(guard);
+        let failed = self.apply(&indexes, &outcomes, attempt);
+        if !is_neighbour && failed != Some(0) {
+            self.end_stall();
+        }
+        self.collect();
+        if let Some(index) = failed.or(is_neighbour.then_some(0)) {
+            return self
+                .decide(&batch[index], &outcomes[index], is_refused)
+                .await;
+        }
+        if self.queue.is_empty() {
+            self.linger_until = started_at + stream.order.interval;
+        } else {
+            self.linger_until = started_at;
+        }
+        // Do not let the checkpoint's limit cut the next batch short.
+        if self.checkpoint.rows + rows > stream.order.batch_size {
+            self.write_checkpoint().await?;
+        }
+        Ok(false)
+    }
+
+    /// Finishes the messages with a final outcome, and returns the position of the first without
+    /// one. `indexes` has each message's position in the queue.
+    fn apply(
+        &mut self,
+        indexes: &[usize],
+        outcomes: &[Outcome],
+        attempt: Attempt,
+    ) -> Option<usize> {
+        let (stream, mut failed) = (self.owner.stream, None);
+        // Go backwards, so that finishing a message does not shift those still to be handled.
+        for (position, (&index, outcome)) in indexes.iter().zip(outcomes).enumerate().rev() {
+            let offset = position - indexes.partition_point(|&other| other < index);
+            let item = &mut self.queue[index];
+            // The routes share one message, which is counted once.
+            if let (Some(row), Some(route)) = (&item.row, item.unsent[offset].0.iter().next()) {
+                let name = item.event_name();
+                stream
+                    .sink
+                    .record_metrics(&row.id, name, route, attempt, outcome);
+            }
+            let is_dead = matches!(outcome, Outcome::Reject(_)) && stream.policy().dead_letters();
+            if is_dead || outcome.error().is_none() {
+                item.finish(offset, attempt, outcome);
+            } else {
+                failed = Some(position);
+            }
+        }
+        failed
+    }
+
+    /// Handles a failure of the head or any outcome of its neighbour. Returns `true` if the
+    /// neighbour is next. `is_refused` marks a throttling that the message may have caused.
+    async fn decide(
+        &mut self,
+        message: &Message,
+        outcome: &Outcome,
+        is_refused: bool,
+    ) -> Result<bool, StopReason> {
+        let (stream, driver) = (self.owner.stream, self.owner.stream.driver());
+        let interval = stream.dispatcher.interval;
+        let has_neighbour = self.queue.get(1).is_some_and(|it| it.blocked.is_none());
+        let Some(Stall { policy, since, .. }) = self.stall() else {
+            return Ok(false);
+        };
+        let decision = match outcome {
+            _ if is_refused
+                && policy.on_refusal(has_neighbour, stream.policy(), since.elapsed()) =>
+            {
+                Decision::Continue
+            }
+            Outcome::Pause { .. } => {
+                // The driver logs the pause and holds back the next request.
+                policy.cancel_test();
+                return Ok(false);
+            }
+            Outcome::Throttled { retry_after, .. } => {
+                policy.cancel_test();
+                // There is no deferral while the breaker paces the whole sink.
+                let deferral = driver.deferral(message.partition());
+                Decision::Retry(retry_after.unwrap_or(deferral.unwrap_or_default().min(interval)))
+            }
+            _ if policy.step == Step::Neighbour => policy.on_neighbour(outcome),
+            _ => policy.on_head_failure(outcome, has_neighbour, stream.policy(), interval),
+        };
+        let (attempts, reason) = (policy.failures.saturating_sub(1), outcome.error());
+        match (decision, reason) {
+            (Decision::Continue, _) => driver.skip_backoff(message),
+            (Decision::Retry(delay), Some(reason)) => self.block(delay, reason).await?,
+            (Decision::Outage(delay), Some(reason)) => {
+                driver.report_outage(message, reason);
+                self.block(delay, reason).await?;
+            }
+            (Decision::DeadLetter, _) => {
+                let attempt = Attempt {
+                    replays: 0,
+                    attempts,
+                };
+                self.queue[0].finish(0, attempt, outcome);
+                self.end_stall();
+                self.collect();
+            }
+            // The neighbour was delivered, and the head is already due.
+            (_, None) => {}
+        }
+        Ok(decision == Decision::Continue)
+    }
+
+    /// Returns the head's stall, which begins now if there is none.
+    fn stall(&mut self) -> Option<&mut Stall> {
+        let row = self.queue.front()?.row.as_ref()?;
+        Some(self.stall.get_or_insert_with(|| Stall::new(row.clone(), 0)))
+    }
+
+    fn end_stall(&mut self) {
+        if self.stall.take().is_some() {
+            self.cursor.failure = None;
+        }
+    }
+
+    /// Retries the head after `delay`. Logs the reason and stores it in the cursor for operators.
+    async fn block(&mut self, delay: Duration, reason: &str) -> Result<(), StopReason> {
+        let (stream, now) = (self.owner.stream, Instant::now());
+        self.write_checkpoint().await?;
+        let Some(stall) = self.stall() else {
+            return Ok(());
+        };
+        stall.retry_at = now + delay;
+        stall.reload_at = now + delay.min(stream.dispatcher.interval);
+        let (row, failures) = (stall.row.clone(), stall.policy.failures);
+        let outbox = stream.dispatcher.store.collection();
+        let blockage = format!("ordered delivery from {outbox} is blocked by row {row}: {reason}");
+        stall.blockage = Some(stream.sink.worker.report_blockage(&blockage));
+        self.log_throttle.log(&format!("{row}: {reason}"), |_| {
+            tracing::warn!(
+                outbox = stream.dispatcher.store.name(),
+                sink = stream.driver().name(),
+                %row,
+                failures,
+                reason,
+                "ordered delivery is blocked on a row, later rows are waiting"
+            );
+        });
+        self.last_save.has_failure = true;
+        let save = stream
+            .cursors
+            .record_failure(self.cursor, &row, failures, reason);
+        check_saved(save.await?)
+    }
+
+    /// Replaces the stalled head with the outbox's current version of the row. Returns `true` if
+    /// it should be sent now, because it has changed or its retry is due.
+    async fn reload_head(&mut self) -> Result<bool, StopReason> {
+        let stream = self.owner.stream;
+        let (Some(stall), Some(head)) = (&mut self.stall, self.queue.front_mut()) else {
+            return Ok(false);
+        };
+        let routes = stream.routes().ids(stream.sink.routes);
+        let empty = Item::new(head.phase, None, None);
+        // Nothing was sent of a blocked row, and an operator may repair it by replacing it.
+        let row = match head.blocked {
+            Some(_) => RowRef::any(stall.row.id.clone()),
+            None => stall.row.clone(),
+        };
+        let has_changed = match stream.cursors.reload(&row, &routes).await? {
+            StoredRow::Unpublished(row) => {
+                let token = head.token.clone();
+                head.update(stream.build_item(head.phase, row, token, &self.owner.deadline))
+            }
+            StoredRow::Unrouted => false,
+            StoredRow::Published => head.update(empty),
+            StoredRow::Deleted => {
+                tracing::warn!(
+                    outbox = stream.dispatcher.store.name(),
+                    sink = stream.driver().name(),
+                    row = %stall.row,
+                    "the row that blocked ordered delivery was deleted, skipping it"
+                );
+                head.update(empty)
+            }
+        };
+        let now = Instant::now();
+        let is_due = has_changed || stall.retry_at <= now;
+        if is_due {
+            stall.retry_at = now;
+        }
+        stall.reload_at = stall.retry_at.min(now + stream.dispatcher.interval);
+        // Check after the reload, to see what the operator discarded before unblocking the head.
+        // This also covers a malformed head, which does not show which deliveries are left.
+        self.drop_withdrawn().await?;
+        Ok(is_due && !self.queue[0].is_finished())
+    }
+
+    /// Drops the queued messages that were discarded, or whose rows were deleted, since they were
+    /// read. Returns `true` if there were any.
+    async fn drop_withdrawn(&mut self) -> Result<bool, StopReason> {
+        let (stream, now) = (self.owner.stream, now_millis());
+        let rows: Vec<RowRef> = self.queue.iter().filter_map(|it| it.row.clone()).collect();
+        let existing = stream.cursors.find_existing(&rows).await?;
+        let existing: HashMap<_, _> = existing.iter().map(|it| (&it.0.id, it)).collect();
+        let mut has_changed = false;
+        for item in &mut self.queue {
+            item.checked_at = Some(now);
+            let Some(row) = &item.row else { continue };
+            let routes = match existing.get(&row.id).filter(|it| row.matches(&it.0)) {
+                None => RouteSet::all(),
+                Some((_, discarded)) if discarded.is_empty() => continue,
+                Some((_, discarded)) => {
+                    let routes = discarded.iter();
+                    routes
+                        .filter_map(|it| stream.routes().index_of(it))
+                        .collect()
+                }
+            };
+            has_changed |= item.discard(routes);
+        }
+        if let Some(stall) = self.stall.as_mut().filter(|_| has_changed) {
+            stall.policy.cancel_test();
+        }
+        Ok(has_changed)
+    }
+
+    fn created_at(&self) -> Option<i64> {
+        self.queue.front()?.created_at
+    }
+}

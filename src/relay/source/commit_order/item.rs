@@ -1,0 +1,146 @@
+//! A row on its way through an ordered stream.
+
+use bson::Bson;
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::{
+    model::row::RowRef,
+    registry::cursors::Phase,
+    relay::pipeline::{
+        completer::{Completion, EventKey},
+        in_flight::Attempts,
+        worker::SinkHandle,
+    },
+    routing::{message::Message, routes::RouteSet},
+    sink::Outcome,
+    store::{Attempt, DeliveryUpdate},
+};
+
+pub(super) struct Item {
+    /// The phase it was read in. The cursor enters this phase once it advances past the item.
+    pub(super) phase: Phase,
+    /// `None` if the item only reports stream progress.
+    pub(super) row: Option<RowRef>,
+    /// The resume token after this item. `None` in the backlog phase.
+    pub(super) token: Option<Bson>,
+    /// Messages not yet delivered, each with the routes it covers.
+    pub(super) unsent: Vec<(RouteSet, Message)>,
+    /// Final results for the other routes, from the sink or from rendering.
+    pub(super) results: Vec<(usize, Attempt, Outcome)>,
+    /// The routes whose message the sink's filter has left out.
+    pub(super) filtered: RouteSet,
+    /// The partition of each route whose message was unroutable.
+    pub(super) partitions: Vec<(RouteSet, String)>,
+    /// Why the row can be neither delivered nor dead-lettered.
+    pub(super) blocked: Option<String>,
+    /// In Unix milliseconds.
+    pub(super) created_at: Option<i64>,
+    /// When the row was last known to exist and not to be discarded.
+    pub(super) checked_at: Option<i64>,
+    /// `None` if the row could not be decoded.
+    pub(super) event: Option<EventKey>,
+    /// Rows that the stream has passed by this point and that may still be outstanding.
+    pub(super) passed_rows: Vec<RowRef>,
+    /// The row's share of the stream's byte budget.
+    pub(super) permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Item {
+    pub(super) fn new(phase: Phase, row: Option<RowRef>, token: Option<Bson>) -> Self {
+        Self {
+            phase,
+            created_at: row.as_ref().and_then(|row| row.id.timestamp_millis()),
+            checked_at: None,
+            row,
+            token,
+            unsent: Vec::new(),
+            results: Vec::new(),
+            filtered: RouteSet::default(),
+            partitions: Vec::new(),
+            blocked: None,
+            event: None,
+            passed_rows: Vec::new(),
+            permit: None,
+        }
+    }
+
+    pub(super) fn event_name(&self) -> Option<&str> {
+        self.event.as_ref()?.name()
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.unsent.is_empty() && self.blocked.is_none()
+    }
+
+    /// Records the final outcome of the unsent message at `index`.
+    pub(super) fn finish(&mut self, index: usize, attempt: Attempt, outcome: &Outcome) {
+        let (routes, message) = self.unsent.remove(index);
+        if *outcome == Outcome::Unroutable {
+            self.partitions
+                .push((routes, message.partition().to_owned()));
+        }
+        let results = routes.iter().map(|route| (route, attempt, outcome.clone()));
+        self.results.extend(results);
+    }
+
+    /// Drops the messages for `routes`. Returns `true` if that changes what is left to send.
+    pub(super) fn discard(&mut self, routes: RouteSet) -> bool {
+        let before = self.unsent.len();
+        let is_kept = |(covered, _): &(RouteSet, Message)| !covered.difference(routes).is_empty();
+        self.unsent.retain(is_kept);
+        self.results.retain(|(route, ..)| !routes.contains(*route));
+        self.filtered = self.filtered.difference(routes);
+        self.blocked.take().is_some() || self.unsent.len() < before
+    }
+
+    /// Takes the messages from `current`, a later read of the same row, except for routes that
+    /// already have a result. Returns `true` if the messages have changed.
+    pub(super) fn update(&mut self, mut current: Self) -> bool {
+        if self.blocked.is_some() {
+            // Nothing was sent, and the repair may change which labels apply.
+            self.results.clear();
+        }
+        let finished: RouteSet = self.results.iter().map(|(route, ..)| *route).collect();
+        let (unsent, results) = (&mut current.unsent, &mut current.results);
+        unsent.retain(|(routes, _)| !routes.difference(finished).is_empty());
+        results.retain(|(route, ..)| !finished.contains(*route));
+        self.results.append(results);
+        self.filtered = current.filtered.difference(finished);
+        let has_changed = self.blocked != current.blocked || !self.bodies().eq(current.bodies());
+        (self.unsent, self.blocked) = (current.unsent, current.blocked);
+        self.row = current.row.or(self.row.take());
+        self.event = current.event.or(self.event.take());
+        has_changed
+    }
+
+    fn bodies(&self) -> impl Iterator<Item = &[u8]> {
+        self.unsent.iter().map(|(_, message)| message.body())
+    }
+
+    pub(super) fn to_completion(&self, sink: &SinkHandle) -> Option<Completion> {
+        let has_results = !self.results.is_empty() || !self.filtered.is_empty();
+        let row = self.row.as_ref().filter(|_| has_results)?;
+        let mut completion = Completion::new(row, Attempts::default());
+        completion.outcome.event = self.event.clone();
+        for (route, attempt, result) in &self.results {
+            completion.attempts.add(*route, *attempt);
+            let partition = self.partitions.iter().find(|it| it.0.contains(*route));
+            let partition = partition.map_or("", |(_, name)| name);
+            let update = sink.resolve(
+                &row.id,
+                self.event_name(),
+                *route,
+                partition,
+                *attempt,
+                result,
+            );
+            completion.record(*route, update);
+        }
+        for route in self.filtered.iter() {
+            let attempt = Attempt::default();
+            completion.attempts.add(route, attempt);
+            completion.record(route, Some(DeliveryUpdate::Filtered { attempt }));
+        }
+        Some(completion)
+    }
+}

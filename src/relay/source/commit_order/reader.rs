@@ -1,0 +1,157 @@
+//! Prefetches and renders the rows of an ordered sink.
+
+use std::sync::Arc;
+
+use bson::Bson;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    task::yield_now,
+    time::Instant,
+};
+
+use super::{OrderedStream, StopReason, item::Item};
+use crate::{
+    error::Result,
+    registry::cursors::{Cursor, FeedOptions, Phase, token_position},
+    relay::pipeline::{
+        completer::EventKey,
+        worker::{RENDER_SLICE, add_message},
+    },
+    routing::routes::Rendering,
+    sink::Outcome,
+    store::{Attempt, Defect, Fetched, fetched_ref},
+    telemetry::metrics::FailureKind,
+    util::clock::LeaseDeadline,
+};
+
+/// The total size of the rows that a stream holds.
+const MAX_BYTES: u32 = 8 * 1024 * 1024;
+
+/// The most that one row counts towards [`MAX_BYTES`], so that the head and a neighbour always fit.
+pub(super) const MAX_ROW_BYTES: u32 = MAX_BYTES / 2;
+
+impl OrderedStream {
+    /// Reads the feed until the receiver is dropped.
+    pub(super) async fn read(
+        self,
+        cursor: Cursor,
+        deadline: LeaseDeadline,
+        items: mpsc::Sender<Item>,
+    ) -> Result<(), StopReason> {
+        let budget = Arc::new(Semaphore::new(MAX_BYTES as usize));
+        let options = FeedOptions {
+            batch_size: u32::try_from(self.order.batch_size).unwrap_or(u32::MAX),
+            interval: self.dispatcher.interval,
+            routes: self.routes().ids(self.sink.routes),
+            remote_routes: &|| self.remote_routes(),
+            now: &|| self.dispatcher.registry.now(),
+        };
+        let mut feed = self.cursors.feed(cursor, options);
+        let (mut is_first, mut yielded_at) = (true, Instant::now());
+        loop {
+            if yielded_at.elapsed() >= RENDER_SLICE {
+                yield_now().await;
+                yielded_at = Instant::now();
+            }
+            let entry = feed.next().await?;
+            if std::mem::take(&mut is_first) {
+                self.operation.set_error(None);
+            }
+            if !entry.passed_rows.is_empty() {
+                let item = Item {
+                    passed_rows: entry.passed_rows,
+                    ..Item::new(entry.phase, None, None)
+                };
+                if items.send(item).await.is_err() {
+                    return Ok(());
+                }
+            }
+            let item = match entry.row {
+                Some(row) => Item {
+                    permit: reserve(&budget, &row).await,
+                    checked_at: entry.read_at,
+                    ..self.build_item(entry.phase, row, entry.token, &deadline)
+                },
+                None => Item::new(entry.phase, None, entry.token),
+            };
+            if items.send(item).await.is_err() {
+                return Ok(());
+            }
+        }
+    }
+
+    pub(super) fn build_item(
+        &self,
+        phase: Phase,
+        fetched: Fetched,
+        token: Option<Bson>,
+        deadline: &LeaseDeadline,
+    ) -> Item {
+        let mut item = Item::new(phase, fetched_ref(&fetched), token);
+        let (metrics, dead_letters) = (&self.sink.metrics, self.policy().dead_letters());
+        let (row, remaining) = match fetched {
+            Ok(decoded) => decoded,
+            // Skip the row. The scan finds it once it is fixed, unless its id is unsupported.
+            Err(malformed)
+                if dead_letters || item.row.is_none() || malformed.defect == Defect::ToaManaged =>
+            {
+                self.dispatcher.report_malformed(&malformed);
+                return item;
+            }
+            Err(malformed) => {
+                metrics.malformed.increment(1);
+                item.blocked = Some(malformed.to_string());
+                return item;
+            }
+        };
+        let event = EventKey::new(&row.event);
+        (item.created_at, item.event) = (Some(row.created_at()), Some(event));
+        let position: Option<Arc<str>> =
+            item.token.as_ref().and_then(token_position).map(Arc::from);
+        // The pump handles deliveries that have a `nextAttemptAt`.
+        let outstanding = self
+            .dispatcher
+            .outstanding(&row, &remaining, |_, due_at| due_at.is_none());
+        let matching = self.routes().candidates(&row.event);
+        // Makes the labels share one decoded copy of the event, if any of them needs it.
+        let _decoded = row.event.decoded();
+        let sink_routes = self.sink.routes.intersection(matching);
+        for index in outstanding.routes.intersection(sink_routes).iter() {
+            let Some(route) = self.routes().list.get(index) else {
+                continue;
+            };
+            let first_result = |result: Outcome| (index, Attempt::default(), result);
+            match self
+                .sink
+                .worker
+                .render(route, &row, Attempt::default(), deadline)
+            {
+                Ok(Rendering::Unmatched) => item.results.push(first_result(Outcome::Delivered)),
+                Ok(Rendering::Filtered) => item.filtered.insert(index),
+                Ok(Rendering::Message(mut message)) => {
+                    message.position = position.clone();
+                    add_message(&mut item.unsent, index, message);
+                }
+                Err(error) => {
+                    let name = item.event_name();
+                    metrics.record_failed(index, name, FailureKind::Render);
+                    let reason = format!("label {}: {error}", name.unwrap_or(&*route.id.label));
+                    if dead_letters {
+                        item.results.push(first_result(Outcome::Reject(reason)))
+                    } else {
+                        item.blocked = Some(reason)
+                    }
+                }
+            }
+        }
+        item
+    }
+}
+
+/// Waits until `row` fits in the stream's byte budget.
+async fn reserve(budget: &Arc<Semaphore>, row: &Fetched) -> Option<OwnedSemaphorePermit> {
+    let bytes = row.as_ref().map_or(0, |(row, _)| row.event.size());
+    let bytes = bytes.min(MAX_ROW_BYTES as usize) as u32;
+    // Cannot fail, because the semaphore is never closed.
+    budget.clone().acquire_many_owned(bytes).await.ok()
+}

@@ -1,0 +1,86 @@
+//! Recovery after the change stream's history was lost, because the oplog rolled over or the
+//! collection was dropped. Outstanding rows can then be delivered only in id order.
+
+use tokio::time::sleep;
+
+use super::{LEASE_CHECK_INTERVAL, Owner, StopReason, check_saved};
+use crate::{
+    error::Result,
+    model::pause::Pause,
+    registry::cursors::{Cursor, OrderLoss},
+};
+
+const PAUSE_REASON: &str = "commit order was lost with the change stream history; resuming \
+                            delivers the outstanding rows in id order, then returns to commit order";
+
+impl Owner<'_> {
+    /// Resets the cursor to deliver the outstanding rows in id order, then stream from now. If
+    /// there are any, also records the loss and pauses an audit sink.
+    pub(super) async fn recover(
+        &self,
+        cursor: &mut Cursor,
+        reason: &str,
+    ) -> Result<(), StopReason> {
+        let (stream, cursors) = (self.stream, &self.stream.cursors);
+        let (collection, sink) = (stream.dispatcher.store.name(), stream.driver().name());
+        let routes = stream.routes().ids(stream.sink.routes);
+        let has_backlog = cursors.restart(cursor, &routes).await?;
+        let has_backlog = has_backlog.ok_or(StopReason::Superseded)?;
+        // The history can expire again before the sink has caught up, for example during the pause.
+        let is_new_loss = has_backlog && !cursor.is_out_of_order();
+        if !is_new_loss {
+            check_saved(cursors.save(cursor, None, None).await?)?;
+            tracing::info!(
+                collection,
+                sink,
+                reason,
+                "cannot resume the change stream, restarting it"
+            );
+            return Ok(());
+        }
+        cursor.order_loss = Some(OrderLoss::new(reason));
+        if stream.order.pauses_on_order_loss {
+            let pause = Pause::new(None, PAUSE_REASON.into(), None);
+            check_saved(cursors.save_and_pause(cursor, &pause).await?)?;
+            tracing::error!(
+                collection,
+                sink,
+                reason,
+                "commit order was lost, sink paused; `toa-outbox status` shows how to resume it in \
+                 id order"
+            );
+        } else {
+            check_saved(cursors.save(cursor, None, None).await?)?;
+            tracing::error!(
+                collection,
+                sink,
+                reason,
+                "commit order was lost, delivering the outstanding rows in id order"
+            );
+        }
+        Ok(())
+    }
+
+    /// Waits until an operator has resumed an audit sink that lost its order.
+    ///
+    /// The driver's pause state is not enough, because it lags behind the registry.
+    pub(super) async fn wait_for_operator(&self, cursor: &Cursor) -> Result<(), StopReason> {
+        if !self.stream.order.pauses_on_order_loss || !cursor.is_out_of_order() {
+            return Ok(());
+        }
+        let (registry, sink) = (
+            &self.stream.dispatcher.registry,
+            self.stream.driver().name(),
+        );
+        registry.refresh().await?;
+        self.stream.operation.set_error(None);
+        let resumed = async {
+            while registry.snapshot().paused.contains_key(sink) {
+                sleep(LEASE_CHECK_INTERVAL).await;
+            }
+        };
+        let lost_at = cursor.order_loss.as_ref().map(|loss| loss.at);
+        let lost_at = lost_at.map(|at| at.timestamp_millis());
+        self.wait(lost_at, resumed).await
+    }
+}

@@ -1,0 +1,154 @@
+//! Takes over the deliveries that are listed under a sink's other patterns.
+//!
+//! A delivery belongs to a sink and an event. A row lists it under each registered pattern of the
+//! sink that selects the event, and the completer updates those entries together. An instance
+//! therefore polls only its own patterns, and never reads a backlog that it does not select.
+//!
+//! Rows that were routed before a pattern was registered lack its entry. This task adds it, at
+//! startup and whenever the sink's patterns change.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use bson::DateTime;
+use tokio::{sync::oneshot, time::sleep};
+
+use crate::{
+    error::Result,
+    model::{
+        route::{RouteId, events_of},
+        row::EventKind,
+        sink::IssueScope,
+        transition::REGISTRY_MAX_AGE,
+    },
+    operations::{Operation, Operations},
+    relay::pipeline::{completer::reassign_route, dispatcher::Dispatcher, worker::SinkHandle},
+    routing::routes::covers,
+    store::retry_delays,
+};
+
+/// The task for one sink and outbox.
+pub(crate) struct Handover {
+    dispatcher: Arc<Dispatcher>,
+    sink: Arc<SinkHandle>,
+    operation: Operation,
+}
+
+/// The sink's registered routes.
+#[derive(Default, PartialEq)]
+struct Registered {
+    /// Those that this instance serves.
+    own: BTreeSet<RouteId>,
+    others: BTreeSet<RouteId>,
+    /// When the latest of its own patterns was registered, if it has any.
+    since: Option<DateTime>,
+}
+
+impl Handover {
+    pub(crate) fn new(
+        dispatcher: &Arc<Dispatcher>,
+        sink: &Arc<SinkHandle>,
+        operations: &Operations,
+    ) -> Self {
+        let store = &dispatcher.store;
+        Self {
+            dispatcher: dispatcher.clone(),
+            sink: sink.clone(),
+            operation: operations.add_for(
+                format!("taking over deliveries in {}", store.name()),
+                [sink],
+                IssueScope::Outbox(store.collection().to_owned()),
+            ),
+        }
+    }
+
+    /// Runs until cancelled. Signals `done` once the existing backlog is taken over.
+    pub(crate) async fn run(self, done: oneshot::Sender<()>) {
+        let mut previous = self.registered();
+        self.warn_of_unselected(&previous);
+        self.take_over(&previous).await;
+        // Only a sink that keeps an order waits for this.
+        let _ = done.send(());
+        loop {
+            sleep(self.dispatcher.interval).await;
+            let current = self.registered();
+            if current != previous {
+                self.take_over(&current).await;
+                previous = current;
+            }
+        }
+    }
+
+    fn registered(&self) -> Registered {
+        let (store, routes) = (&self.dispatcher.store, &self.dispatcher.routes);
+        let snapshot = self.dispatcher.registry.snapshot();
+        let served = snapshot.served(store.collection(), routes);
+        let served = routes.ids(served.intersection(self.sink.routes));
+        let records = snapshot.records(store.collection());
+        let records = records
+            .iter()
+            .filter(|it| *it.sink == *self.sink.worker.name);
+        let mut registered = Registered::default();
+        for entry in records.flat_map(|record| &record.routes) {
+            let is_named = entry.route.kind() == EventKind::Named;
+            if served.contains(&entry.route) {
+                registered.own.insert(entry.route.clone());
+                registered.since = registered.since.max(is_named.then_some(entry.since));
+            } else if is_named || snapshot.has_entities {
+                registered.others.insert(entry.route.clone());
+            }
+        }
+        registered
+    }
+
+    fn warn_of_unselected(&self, Registered { own, others, .. }: &Registered) {
+        let others = others.iter();
+        let unselected = others.filter(|other| !own.iter().any(|it| covers(it, other)));
+        let events = BTreeSet::from_iter(unselected.map(|route| events_of(&route.label)));
+        if !own.is_empty() && !events.is_empty() {
+            tracing::warn!(
+                outbox = self.dispatcher.store.collection(),
+                sink = &*self.sink.worker.name,
+                ?events,
+                "the sink is also registered for other events; those that no instance selects are \
+                 kept and later dead-lettered, see `toa-outbox status`"
+            );
+        }
+    }
+
+    async fn take_over(&self, registered: &Registered) {
+        let has_others = registered
+            .others
+            .iter()
+            .any(|it| it.kind() == EventKind::Named);
+        let Some(since) = registered.since.filter(|_| has_others) else {
+            return;
+        };
+        // An update that is based on an earlier registry snapshot can still route a row.
+        let now = DateTime::from_millis(self.dispatcher.registry.now());
+        let delay = REGISTRY_MAX_AGE.saturating_sub(now.saturating_duration_since(since));
+        if delay > Duration::ZERO {
+            tokio::join!(self.reassign(registered), sleep(delay));
+        }
+        self.reassign(registered).await;
+    }
+
+    /// Retries until it succeeds.
+    async fn reassign(&self, registered: &Registered) {
+        let mut backoff = retry_delays();
+        while let Err(error) = self.try_reassign(registered).await {
+            self.operation.set_error(Some(&error));
+            sleep(backoff.next().unwrap_or_default()).await;
+        }
+        self.operation.set_error(None);
+        self.dispatcher.timer.wake();
+    }
+
+    async fn try_reassign(&self, registered: &Registered) -> Result<()> {
+        for from in &registered.others {
+            // Keep the entry under `from`, for the instances that may still have that pattern.
+            let to = Vec::from_iter(registered.own.iter().chain([from]).cloned());
+            reassign_route(&self.dispatcher.store, from, &to).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,319 @@
+//! Updates the backlog and health gauges of all outboxes from one task.
+//!
+//! Counts are indexed, capped and spaced out to keep database load low. While counting fails, the
+//! age gauges keep growing from their last values, so an outage never looks like an empty backlog.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::{StreamExt, stream};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use super::renewal::RegistryCache;
+use crate::{
+    error::{Error, Result},
+    health::{
+        Observations, Report, assess,
+        outbox::ObservedOutbox,
+        sink::{ConfiguredSink, OutboxCounts, SinkCounts, SinkStatus},
+    },
+    lease::group::snapshot::MembershipSnapshot,
+    model::{
+        issue::{IssueKind, Severity, SinkState},
+        sink::IssueScope,
+    },
+    operations::Operation,
+    registry::RegistrySnapshot,
+    relay::{
+        Dispatchers, Relay,
+        pipeline::{dispatcher::Dispatcher, stats::StatsCollector},
+    },
+    telemetry::{
+        log::LogThrottle,
+        metrics,
+        metrics::{BacklogMetrics, SinkBacklogMetrics},
+    },
+};
+
+/// Counting stops at this limit per outbox.
+const MAX_ROWS: u64 = 100_000;
+
+const MIN_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The delay after a refresh, as a multiple of its duration.
+const IDLE_FACTOR: u32 = 50;
+
+/// Shorter than typical alert thresholds, so the age gauges keep growing while MongoDB hangs.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
+
+const CONCURRENCY: usize = 4;
+
+const OPERATION: &str = "counting the backlog";
+
+pub(crate) struct Gauges {
+    cache: Arc<RegistryCache>,
+    dispatchers: Dispatchers,
+    stats: StatsCollector,
+    /// Whether to report per-outbox totals in addition to the per-sink gauges.
+    with_backlog: bool,
+    min_interval: Duration,
+    outboxes: HashMap<String, OutboxGauges>,
+    /// The latest that could be read.
+    membership: MembershipSnapshot,
+    /// Keeps the series of resolved issues, which must return to zero.
+    issues: BTreeMap<(IssueKind, Severity), u32>,
+    operation: Operation,
+    log_throttle: LogThrottle,
+}
+
+/// The gauges of one outbox, each with the age of its oldest due row as of `updated_at`.
+struct OutboxGauges {
+    component: String,
+    backlog: Option<(BacklogMetrics, Duration)>,
+    sinks: HashMap<String, (SinkBacklogMetrics, Duration)>,
+    updated_at: Instant,
+}
+
+impl OutboxGauges {
+    /// Returns what is known about the outbox without counting its rows.
+    fn observe(&self, collection: &str, snapshot: &RegistrySnapshot) -> ObservedOutbox {
+        ObservedOutbox {
+            collection: collection.to_owned(),
+            component: self.component.clone(),
+            newer_format: snapshot.newer_format(collection),
+            expired: snapshot.expired_sinks(collection),
+            ..ObservedOutbox::default()
+        }
+    }
+
+    fn sink(&mut self, name: &str) -> &mut (SinkBacklogMetrics, Duration) {
+        let states = SinkState::OF_OUTBOX.map(|state| state.to_string());
+        let metrics = || {
+            (
+                SinkBacklogMetrics::new(&self.component, name, &states),
+                Duration::ZERO,
+            )
+        };
+        self.sinks.entry(name.to_owned()).or_insert_with(metrics)
+    }
+}
+
+impl Gauges {
+    pub(crate) fn new(relay: &Relay, with_backlog: bool) -> Self {
+        Self {
+            cache: relay.registry.clone(),
+            dispatchers: relay.dispatchers.clone(),
+            stats: relay.stats.clone(),
+            with_backlog,
+            min_interval: relay.settings.interval.max(MIN_INTERVAL),
+            outboxes: HashMap::new(),
+            membership: MembershipSnapshot::default(),
+            issues: BTreeMap::new(),
+            operation: relay
+                .operations
+                .add_for_all(OPERATION.into(), IssueScope::Auxiliary),
+            log_throttle: LogThrottle::default(),
+        }
+    }
+
+    pub(crate) async fn run(mut self) {
+        loop {
+            let started = Instant::now();
+            let delay = if self.refresh().await {
+                (started.elapsed() * IDLE_FACTOR)
+                    .clamp(self.min_interval, MAX_INTERVAL.max(self.min_interval))
+            } else {
+                self.min_interval
+            };
+            sleep(delay).await;
+        }
+    }
+
+    /// Returns `true` if every outbox was counted.
+    async fn refresh(&mut self) -> bool {
+        let (started, snapshot) = (Instant::now(), self.cache.snapshot());
+        let dispatchers = self.dispatchers.list();
+        for dispatcher in &dispatchers {
+            let metrics = || BacklogMetrics::new(dispatcher.routes.component());
+            let entry = self
+                .outboxes
+                .entry(dispatcher.store.collection().to_owned());
+            entry.or_insert_with(|| OutboxGauges {
+                component: dispatcher.routes.component().to_owned(),
+                backlog: self.with_backlog.then(|| (metrics(), Duration::ZERO)),
+                sinks: HashMap::new(),
+                updated_at: Instant::now(),
+            });
+        }
+        let mut observed = Observations {
+            is_new_database: dispatchers.is_empty() && !snapshot.has_outboxes(),
+            ..Observations::default()
+        };
+        let deadline = started + COUNT_TIMEOUT;
+        let count = self.count(dispatchers, &snapshot, deadline, &mut observed);
+        let mut failure = count.await.err();
+        let outboxes = self.outboxes.iter_mut();
+        for (collection, gauges) in outboxes.filter(|(_, gauges)| gauges.updated_at < started) {
+            let timed_out = || Error::store(OPERATION, collection, "timed out");
+            failure.get_or_insert_with(timed_out);
+            observed.outboxes.push(ObservedOutbox {
+                error: Some("its rows were not counted in time".into()),
+                ..gauges.observe(collection, &snapshot)
+            });
+            for sink in snapshot.sinks_for(collection).filter(|it| !it.is_removed()) {
+                let status =
+                    SinkStatus::new(sink, &self.membership, &snapshot, SinkCounts::default());
+                observed.sinks.push(status);
+            }
+            // Assume that the oldest row is still there, or that new rows have arrived.
+            let elapsed = gauges.updated_at.elapsed();
+            if let Some((metrics, age)) = &gauges.backlog {
+                metrics.oldest.set(*age + elapsed);
+            }
+            for (metrics, age) in gauges.sinks.values() {
+                metrics.oldest.set(*age + elapsed);
+            }
+        }
+        let effect = "; the gauges are extrapolated, and do not show new hazards";
+        match &failure {
+            Some(error) => self.operation.fail(error, effect),
+            None => self.operation.set_error(None),
+        }
+        observed.membership = self.membership.clone();
+        let workers = self.dispatchers.workers.iter();
+        observed
+            .configured
+            .extend(workers.map(|worker| ConfiguredSink {
+                name: worker.name.to_string(),
+                is_registered: true,
+                patterns: Vec::new(),
+            }));
+        self.publish(&assess(observed));
+        failure.is_none()
+    }
+
+    fn publish(&mut self, report: &Report) {
+        for sink in &report.sinks {
+            if let Some(gauges) = self.outboxes.get_mut(&sink.status.collection) {
+                let (metrics, _) = gauges.sink(&sink.status.sink);
+                metrics.set_state(Some(&sink.state.to_string()));
+            }
+        }
+        self.issues.values_mut().for_each(|count| *count = 0);
+        for issue in &report.issues {
+            *self.issues.entry((issue.kind, issue.severity)).or_default() += 1;
+            // No other part of the relay notices that events go missing.
+            if matches!(
+                issue.kind,
+                IssueKind::SourceDetached | IssueKind::RowsAtRisk
+            ) {
+                self.log_throttle
+                    .log(&issue.cause, |count| tracing::error!(count, "{issue}"));
+            }
+        }
+        for ((kind, severity), count) in &self.issues {
+            metrics::set_issues(kind.to_string(), severity.to_string(), *count);
+        }
+    }
+
+    /// Observes the outboxes that can be counted before `deadline`, and updates their gauges.
+    /// Returns the first error.
+    async fn count(
+        &mut self,
+        dispatchers: Vec<Arc<Dispatcher>>,
+        snapshot: &RegistrySnapshot,
+        deadline: Instant,
+        observed: &mut Observations,
+    ) -> Result<()> {
+        let load = MembershipSnapshot::load(self.cache.registry.database());
+        let Ok(membership) = timeout_at(deadline, load).await else {
+            return Ok(());
+        };
+        self.membership = membership?;
+        let counts = stream::iter(dispatchers).map(|dispatcher| async {
+            let sinks = Vec::from_iter(snapshot.sinks_for(dispatcher.store.collection()));
+            let store = &dispatcher.store;
+            let result = async {
+                let counts = OutboxCounts::load(store, snapshot, &sinks, MAX_ROWS).await?;
+                let seen = ObservedOutbox {
+                    detached_sources: store.schema().detached_sources().await?,
+                    hazards: store.schema().hazards().await?,
+                    ..ObservedOutbox::default()
+                };
+                Ok::<_, Error>((counts, seen))
+            };
+            let result = result.await;
+            (dispatcher, result)
+        });
+        let counts = counts.buffer_unordered(CONCURRENCY);
+        let mut counts = pin!(counts.take_until(sleep_until(deadline)));
+        let mut failure = None;
+        while let Some((dispatcher, result)) = counts.next().await {
+            match result {
+                Ok((counts, seen)) => {
+                    let collection = dispatcher.store.collection();
+                    self.record(collection, counts, seen, snapshot, observed)
+                }
+                Err(error) => failure = failure.or(Some(error)),
+            }
+        }
+        failure.map_or(Ok(()), Err)
+    }
+
+    fn record(
+        &mut self,
+        collection: &str,
+        counts: OutboxCounts,
+        seen: ObservedOutbox,
+        snapshot: &RegistrySnapshot,
+        observed: &mut Observations,
+    ) {
+        let Some(gauges) = self.outboxes.get_mut(collection) else {
+            return;
+        };
+        gauges.updated_at = Instant::now();
+        if let Some((metrics, age)) = &mut gauges.backlog {
+            *age = counts.total.age();
+            metrics
+                .unpublished
+                .set(MAX_ROWS.min(counts.total.rows) as f64);
+            metrics.oldest.set(*age);
+        }
+        observed.outboxes.push(ObservedOutbox {
+            unpublished: counts.total.rows,
+            detached_sources: seen.detached_sources,
+            hazards: seen.hazards,
+            ..gauges.observe(collection, snapshot)
+        });
+        gauges.sinks.retain(|name, (metrics, _)| {
+            let is_registered = snapshot
+                .sinks_for(collection)
+                .any(|sink| sink.sink == *name);
+            if !is_registered {
+                metrics.reset();
+            }
+            is_registered
+        });
+        for (sink, counts) in snapshot.sinks_for(collection).zip(counts.sinks) {
+            let (metrics, age) = gauges.sink(&sink.sink);
+            *age = counts.outstanding.age();
+            self.stats.record_lag(&sink.sink, *age);
+            let status = SinkStatus::new(sink, &self.membership, snapshot, counts);
+            metrics.outstanding.set(status.outstanding as f64);
+            metrics.oldest.set(*age);
+            metrics.retrying.set(status.retrying as f64);
+            metrics.dead.set(status.dead as f64);
+            metrics.set_orphaned(status.dead_in_seconds().map(Duration::from_secs));
+            if sink.is_removed() {
+                metrics.set_state(None);
+            } else {
+                observed.sinks.push(status);
+            }
+        }
+    }
+}

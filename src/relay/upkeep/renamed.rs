@@ -1,0 +1,54 @@
+//! Reports the rows that wait in a declared outbox's predecessor, after a rotation.
+//!
+//! A discovering sidecar finds such outboxes through discovery instead.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::sleep;
+
+use super::renewal::RegistryCache;
+use crate::{
+    error::{Error, Result},
+    operations::Operation,
+    registry::renamed::RenamedOutbox,
+    relay::Dispatchers,
+};
+
+/// The time between checks that find nothing.
+const PAUSE: Duration = Duration::from_secs(60);
+
+/// Checks first after `interval`, and that often while there is a problem.
+pub(crate) async fn monitor(
+    dispatchers: Dispatchers,
+    cache: Arc<RegistryCache>,
+    operation: Operation,
+    interval: Duration,
+) {
+    let mut pause = interval;
+    loop {
+        sleep(pause).await;
+        let result = check(&dispatchers, &cache).await;
+        operation.set_error(result.as_ref().err());
+        pause = if result.is_ok() { PAUSE } else { interval };
+    }
+}
+
+async fn check(dispatchers: &Dispatchers, cache: &RegistryCache) -> Result<()> {
+    let mut declared = dispatchers.list();
+    declared.retain(|it| it.routes.is_declared());
+    if declared.is_empty() {
+        return Ok(());
+    }
+    let is_declared = |name: &str| declared.iter().any(|it| it.store.collection() == name);
+    let (database, snapshot) = (cache.registry.database(), cache.snapshot());
+    for renamed in RenamedOutbox::find_all(database, &snapshot).await? {
+        if is_declared(&renamed.former)
+            && !is_declared(&renamed.collection)
+            && renamed.has_unfinished_rows(database).await
+        {
+            let problem = format!("outbox {}: {renamed}", renamed.collection);
+            return Err(Error::unsupported(database.name(), problem));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,518 @@
+//! Registers and renews this instance's routes, caches the registry, and expires orphaned routes.
+
+mod expiry;
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use bson::DateTime;
+use futures::future::select_all;
+use tokio::{
+    sync::{Mutex, watch},
+    time::{Instant, sleep_until, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    error::Result,
+    model::{pause::Pause, route::RouteId, sink::IssueScope, transition::SkipCause},
+    operations::{Operation, Operations},
+    registry::{
+        PROPAGATION_DELAY, Registration, RegistrationRequest, Registry, RegistrySnapshot,
+        SinkRecord,
+    },
+    relay::{
+        Dispatchers, Relay,
+        pipeline::{
+            completer::{expire_route, prune_dead, release_route},
+            dispatcher::Dispatcher,
+            worker::Worker,
+        },
+    },
+    routing::routes::Routes,
+    settings::Settings,
+    store::{StoreRef, retry_delays},
+    util::{clock::ticker, lock::lock},
+};
+use expiry::ExpiryTracker;
+
+/// Must stay well below the age at which a snapshot becomes stale.
+const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(4);
+
+/// How late a refresh may be before a writer without sinks stops omitting rows.
+const OMIT_MARGIN: Duration = Duration::from_secs(2);
+
+/// Time allowed for the final registry write at shutdown.
+const CLEANUP_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Time per refresh for expiring routes, so a large backlog cannot delay pauses and renewals.
+const CLEANUP_BUDGET: Duration = Duration::from_secs(1);
+
+/// The least time between writes of newly found consumers, so that many exchanges share one.
+const CONSUMER_WRITE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Number of poll intervals between deletions of expired dead letters.
+const PRUNE_INTERVALS: u32 = 12;
+
+pub(crate) struct RegistryCache {
+    pub(crate) registry: Registry,
+    pub(super) snapshot: watch::Sender<Arc<RegistrySnapshot>>,
+    load_lock: Mutex<()>,
+    /// Returned once by `fresh_snapshot`, to simulate a process that froze after a registry read.
+    #[cfg(test)]
+    stale: std::sync::Mutex<Option<Arc<RegistrySnapshot>>>,
+}
+
+impl RegistryCache {
+    pub(crate) async fn open(registry: Registry) -> Result<Arc<Self>> {
+        let snapshot = registry.load().await?;
+        Ok(Arc::new(Self {
+            registry,
+            snapshot: watch::Sender::new(Arc::new(snapshot)),
+            load_lock: Mutex::default(),
+            #[cfg(test)]
+            stale: std::sync::Mutex::default(),
+        }))
+    }
+
+    pub(crate) fn snapshot(&self) -> Arc<RegistrySnapshot> {
+        self.snapshot.borrow().clone()
+    }
+
+    /// Waits until `collection` has a format that this release must not write.
+    pub(super) async fn wait_newer_format(&self, collection: &str) {
+        let mut snapshots = self.snapshot.subscribe();
+        // Fails only without a sender, which `self` is.
+        let _ = snapshots
+            .wait_for(|it| it.newer_format(collection).is_some())
+            .await;
+    }
+
+    /// Returns the estimated server time in Unix milliseconds.
+    pub(crate) fn now(&self) -> i64 {
+        self.snapshot.borrow().now()
+    }
+
+    /// Returns the cached snapshot, reloading it first if it is stale.
+    pub(crate) async fn fresh_snapshot(&self) -> Result<Arc<RegistrySnapshot>> {
+        let snapshot = self.snapshot();
+        #[cfg(test)]
+        if let Some(stale) = self.stale.lock().expect("lock poisoned").take() {
+            return Ok(stale);
+        }
+        if snapshot.is_fresh() {
+            return Ok(snapshot);
+        }
+        let _guard = self.load_lock.lock().await;
+        let snapshot = self.snapshot();
+        if snapshot.is_fresh() {
+            Ok(snapshot)
+        } else {
+            self.load().await
+        }
+    }
+
+    /// Reloads the snapshot. The result includes everything registered before this call.
+    pub(crate) async fn refresh(&self) -> Result<Arc<RegistrySnapshot>> {
+        // Serialize loads, so that an older snapshot never replaces a newer one.
+        let _guard = self.load_lock.lock().await;
+        self.load().await
+    }
+
+    /// Ensures that the snapshot has every route registered for `collection` before this call.
+    ///
+    /// Call it between reading rows and updating them. An older snapshot may lack a sink that was
+    /// registered before the rows were committed, and the update would complete them without it.
+    /// Fails if the outbox has been migrated to a format that this release must not write.
+    pub(crate) async fn sync_routes(&self, collection: &str) -> Result<()> {
+        let current = self.registry.load_routes(collection).await?;
+        if !current.has_same_routes(&self.snapshot(), collection) {
+            self.refresh().await?;
+        }
+        current.check_format(collection)
+    }
+
+    #[cfg(all(test, feature = "sidecar"))]
+    pub(crate) fn inject_stale(&self, stale: Arc<RegistrySnapshot>) {
+        *self.stale.lock().expect("lock poisoned") = Some(stale);
+    }
+
+    /// Dead-letters one batch of an orphaned route's deliveries. Returns `true` if more may remain.
+    /// Does nothing if the route is served again.
+    pub(crate) async fn expire_route(
+        &self,
+        store: &StoreRef,
+        local: &Routes,
+        route: &RouteId,
+    ) -> Result<bool> {
+        let (collection, snapshot) = (store.collection(), self.refresh().await?);
+        let mut removals = snapshot
+            .sinks_for(collection)
+            .flat_map(|sink| &sink.removed);
+        let is_orphaned = removals.any(|removed| removed.route == *route)
+            || snapshot
+                .registration(collection, route)
+                .is_some_and(Registration::is_expired);
+        Ok(is_orphaned && expire_route(store, local, route, &snapshot, &self.registry).await?)
+    }
+
+    /// Loads the registry. Restores deleted registrations first, so no row completes without them.
+    async fn load(&self) -> Result<Arc<RegistrySnapshot>> {
+        let (registry, previous) = (&self.registry, self.snapshot());
+        let mut snapshot = registry.load().await?;
+        while registry.restore(&previous, &snapshot).await? {
+            snapshot = registry.load().await?;
+        }
+        let snapshot = Arc::new(snapshot);
+        self.snapshot.send_replace(snapshot.clone());
+        Ok(snapshot)
+    }
+}
+
+pub(crate) struct RegistryMaintainer {
+    cache: Arc<RegistryCache>,
+    dispatchers: Dispatchers,
+    settings: Settings,
+    requests: Arc<std::sync::Mutex<Vec<RegistrationRequest>>>,
+    /// After a failure to store a pause: the number of failures, and when to try again.
+    pause_backoff: Option<(usize, Instant)>,
+    operations: Operations,
+    /// Stalls if any step of a refresh hangs.
+    progress: Operation,
+    refreshes: Operation,
+    consumers: Operation,
+    selectors: Operation,
+    /// By outbox.
+    cleanups: HashMap<String, Operation>,
+    pauses: Operation,
+    formats: Operation,
+    pruned_at: Instant,
+    expiry: ExpiryTracker,
+}
+
+impl RegistryMaintainer {
+    pub(crate) fn new(relay: &Relay) -> Self {
+        let add = |name: &str, scope| relay.operations.add_for_all(name.into(), scope);
+        Self {
+            requests: relay.requests.clone(),
+            pause_backoff: None,
+            cache: relay.registry.clone(),
+            dispatchers: relay.dispatchers.clone(),
+            settings: relay.settings.clone(),
+            operations: relay.operations.clone(),
+            progress: relay.operations.add("maintaining the registry".into()),
+            refreshes: add("refreshing the registry", IssueScope::Coordination),
+            consumers: add("storing consumers", IssueScope::Maintenance(None)),
+            selectors: add("expiring a discovering sink", IssueScope::Maintenance(None)),
+            cleanups: HashMap::new(),
+            formats: relay.operations.add("checking formats".into()),
+            pauses: add("storing a pause", IssueScope::Coordination),
+            pruned_at: Instant::now(),
+            expiry: ExpiryTracker::default(),
+        }
+    }
+
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
+        let mut tick = ticker(refresh_interval(self.settings.interval));
+        let mut snapshots = self.cache.snapshot.subscribe();
+        let mut store_consumers_at = Instant::now();
+        while !stop.is_cancelled() {
+            let consumers_due = async {
+                sleep_until(store_consumers_at).await;
+                consumer_found(&self.dispatchers.workers).await;
+            };
+            let pause_due = async {
+                pause_requested(&self.dispatchers.workers).await;
+                if let Some((_, retry_at)) = self.pause_backoff {
+                    sleep_until(retry_at).await;
+                }
+            };
+            tokio::select! {
+                () = stop.cancelled() => {}
+                _ = tick.tick() => {}
+                // Store it promptly, so that a crash is unlikely to lose it.
+                () = consumers_due => {
+                    store_consumers_at = Instant::now() + CONSUMER_WRITE_INTERVAL;
+                    let _ = stop.run_until_cancelled(self.store_consumers()).await;
+                    continue;
+                }
+                () = pause_due => {
+                    let _ = stop.run_until_cancelled(self.store_pauses()).await;
+                    continue;
+                }
+                Ok(()) = snapshots.changed() => {
+                    let snapshot = snapshots.borrow_and_update().clone();
+                    self.dispatchers.list().iter().for_each(|it| it.follow(&snapshot));
+                    continue;
+                }
+            }
+            self.progress.expect_within(Duration::ZERO);
+            let Some(result) = stop.run_until_cancelled(self.run_once()).await else {
+                break;
+            };
+            self.progress.set_idle();
+            self.refreshes.set_error(result.as_ref().err());
+        }
+        // Best effort: the next delivery records a consumer again.
+        let _ = timeout(CLEANUP_TIMEOUT, self.store_consumers()).await;
+    }
+
+    async fn run_once(&mut self) -> Result<()> {
+        let snapshot = self.cache.refresh().await?;
+        self.expiry.observe(&snapshot, Instant::now());
+        update_drivers(&self.dispatchers.workers, &snapshot);
+        let mut due = lock(&self.requests).clone();
+        due.retain(|request| snapshot.needs_renewal(request));
+        for request in &due {
+            self.cache.registry.register(request, &snapshot).await?;
+        }
+        self.store_consumers().await;
+        self.clean_up_outboxes(&snapshot).await;
+        let result = self.close_selectors(&snapshot).await;
+        self.selectors.set_error(result.as_ref().err());
+        Ok(())
+    }
+
+    /// Cleans up the routes and dead letters of each outbox, even if another one fails.
+    async fn clean_up_outboxes(&mut self, snapshot: &RegistrySnapshot) {
+        let deadline = Instant::now() + CLEANUP_BUDGET;
+        let is_prune_due = self.pruned_at.elapsed() >= self.settings.interval * PRUNE_INTERVALS;
+        for dispatcher in self.usable_outboxes(snapshot) {
+            let collection = dispatcher.store.collection();
+            let operation = self.cleanups.entry(collection.to_owned());
+            let operation = operation.or_insert_with(|| {
+                let name = format!("cleaning up {}", dispatcher.store.name());
+                let scope = IssueScope::Maintenance(Some(collection.to_owned()));
+                self.operations.add_for_all(name, scope)
+            });
+            let operation = operation.clone();
+            let result = async {
+                for sink in snapshot.sinks_for(collection) {
+                    self.clean_up(&dispatcher, sink, deadline).await?;
+                }
+                if is_prune_due || operation.is_failing() {
+                    self.prune(&dispatcher).await?;
+                }
+                Ok(())
+            };
+            let result: Result<()> = result.await;
+            operation.set_error(result.as_ref().err());
+        }
+        if is_prune_due {
+            self.pruned_at = Instant::now();
+        }
+    }
+
+    async fn close_selectors(&self, snapshot: &RegistrySnapshot) -> Result<()> {
+        for selector in snapshot.open_selectors() {
+            if self.expiry.is_expired(None, &selector, Instant::now())
+                && let Err(error) = self.cache.registry.close_selector(&selector.route).await
+                // A service may lack the privilege to list collections. A sidecar has it.
+                && !error.is_unauthorized()
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the attached outboxes whose format this release supports, and reports the others.
+    fn usable_outboxes(&self, snapshot: &RegistrySnapshot) -> Vec<Arc<Dispatcher>> {
+        let (mut usable, mut error) = (Vec::new(), None);
+        for dispatcher in self.dispatchers.list() {
+            match snapshot.check_format(dispatcher.store.collection()) {
+                Ok(()) => usable.push(dispatcher),
+                Err(newer) => error = Some(newer),
+            }
+        }
+        self.formats.set_error(error.as_ref());
+        usable
+    }
+
+    async fn store_consumers(&self) {
+        let result = self.try_store_consumers().await;
+        self.consumers.set_error(result.as_ref().err());
+    }
+
+    async fn try_store_consumers(&self) -> Result<()> {
+        for worker in self.dispatchers.workers.iter() {
+            let partitions = worker.driver.unstored_consumers();
+            if !partitions.is_empty() {
+                self.cache
+                    .registry
+                    .add_consumers(&worker.name, &partitions)
+                    .await?;
+                worker.driver.mark_consumers_stored(partitions);
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the pauses that sinks have requested. They send nothing in the meantime.
+    async fn store_pauses(&mut self) {
+        let result = self.try_store_pauses().await;
+        self.pauses.set_error(result.as_ref().err());
+        self.pause_backoff = result.is_err().then(|| {
+            let failures = self.pause_backoff.map_or(0, |(failures, _)| failures);
+            // The delay reaches its maximum long before the tenth failure.
+            let retry_in = retry_delays().nth(failures.min(10)).unwrap_or_default();
+            (failures + 1, Instant::now() + retry_in)
+        });
+    }
+
+    async fn try_store_pauses(&self) -> Result<()> {
+        for worker in self.dispatchers.workers.iter() {
+            if let Some(request) = worker.driver.requested_pause() {
+                // Start the pause now, so that it postdates the failures that caused it.
+                let since = DateTime::now().into();
+                let pause = Pause { since, ..request };
+                self.cache.registry.pause(&worker.name, &pause).await?;
+                worker.driver.set_paused(true);
+            }
+        }
+        Ok(())
+    }
+
+    /// Cleans up a sink's orphaned and removed routes. Outstanding deliveries are dead-lettered,
+    /// unless an operator removed the route.
+    async fn clean_up(
+        &self,
+        dispatcher: &Dispatcher,
+        sink: &SinkRecord,
+        deadline: Instant,
+    ) -> Result<()> {
+        let (registry, now) = (&self.cache.registry, Instant::now());
+        let (store, routes) = (&dispatcher.store, &*dispatcher.routes);
+        let snapshot = self.cache.snapshot();
+        let served = snapshot.served(&sink.collection, &dispatcher.routes);
+        let is_stale = |registration: &&Registration| {
+            let index = dispatcher.routes.index_of(&registration.route);
+            self.expiry
+                .is_expired(Some(&sink.collection), registration, now)
+                && !index.is_some_and(|index| served.contains(index))
+        };
+        let stale = sink.routes.iter().filter(is_stale);
+        let stale: Vec<RouteId> = stale
+            .map(|registration| registration.route.clone())
+            .collect();
+        for route in &stale {
+            if !repeat_until(deadline, || self.cache.expire_route(store, routes, route)).await? {
+                return Ok(());
+            }
+        }
+        if !stale.is_empty() {
+            tracing::warn!(
+                outbox = sink.collection,
+                sink = sink.sink,
+                ?stale,
+                "orphaned routes expired, outstanding deliveries were dead-lettered and new rows will skip them"
+            );
+            registry.expire_routes(sink, &stale).await?;
+        }
+        for removed in sink
+            .removed
+            .iter()
+            .filter(|removed| removed.age > PROPAGATION_DELAY)
+        {
+            let release = async || {
+                let released = release_route(&dispatcher.store, &removed.route, registry).await?;
+                Ok(released.is_some())
+            };
+            let is_done = if removed.by_operator {
+                repeat_until(deadline, release).await
+            } else {
+                repeat_until(deadline, || {
+                    self.cache.expire_route(store, routes, &removed.route)
+                })
+                .await
+            };
+            if !is_done? {
+                return Ok(());
+            }
+            if removed.by_operator {
+                registry.reset_sink(&sink.sink).await?;
+            }
+            registry.mark_cleaned(sink, removed).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes dead letters that are older than their sink's retention.
+    async fn prune(&self, dispatcher: &Dispatcher) -> Result<()> {
+        for worker in self.dispatchers.workers.iter() {
+            let Some(retention) = worker.options.retry.retention() else {
+                continue;
+            };
+            let retention = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
+            let cutoff = DateTime::from_millis(self.cache.now().saturating_sub(retention));
+            if !dispatcher.routes.for_sink(&worker.name).is_empty() {
+                prune_dead(&dispatcher.store, &worker.name, cutoff, SkipCause::Expired).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Calls `step` until it returns `false`. Returns `false` if `deadline` passes first.
+async fn repeat_until<F: Future<Output = Result<bool>>>(
+    deadline: Instant,
+    step: impl Fn() -> F,
+) -> Result<bool> {
+    while Instant::now() < deadline {
+        if !step().await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+pub(crate) fn refresh_interval(interval: Duration) -> Duration {
+    interval.clamp(Duration::from_secs(1), MAX_REFRESH_INTERVAL)
+}
+
+/// Returns how long a writer may rely on a snapshot that shows no sink, and omit rows.
+pub(crate) fn omit_window(interval: Duration) -> Duration {
+    refresh_interval(interval) + OMIT_MARGIN
+}
+
+/// Applies the pauses, retry requests and consumer histories of `snapshot`.
+pub(crate) fn update_drivers(workers: &[Arc<Worker>], snapshot: &RegistrySnapshot) {
+    for worker in workers {
+        let is_paused = snapshot.paused.contains_key(&*worker.name);
+        worker.driver.set_paused(is_paused);
+        if let Some(&requested_at) = snapshot.retry_requests.get(&*worker.name) {
+            worker.driver.set_retry_request(requested_at);
+        }
+        worker
+            .driver
+            .set_consumers(snapshot.consumers(&worker.name));
+    }
+}
+
+async fn pause_requested(workers: &[Arc<Worker>]) {
+    first_of(
+        workers
+            .iter()
+            .map(|it| it.driver.pause_requested())
+            .collect(),
+    )
+    .await;
+}
+
+async fn consumer_found(workers: &[Arc<Worker>]) {
+    first_of(
+        workers
+            .iter()
+            .map(|it| it.driver.consumer_found.notified())
+            .collect(),
+    )
+    .await;
+}
+
+/// Waits for one of `events`, or forever if there are none.
+async fn first_of(events: Vec<impl Future<Output = ()>>) {
+    if events.is_empty() {
+        std::future::pending().await
+    } else {
+        drop(select_all(events.into_iter().map(Box::pin)).await)
+    }
+}

@@ -1,0 +1,42 @@
+//! Repairs an index of deliveries that has lost entries, as after a restore of the rows alone.
+//! Those deliveries would otherwise stay invisible, both to the pumps and to `status`.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::{Instant, sleep_until};
+
+use super::renewal::RegistryCache;
+use crate::{operations::Operation, store::StoreRef, util::clock::next_tick};
+
+/// The time between pages of rows that need no repair.
+const PAUSE: Duration = Duration::from_secs(5);
+
+/// The same after a failure, which is reported until a whole pass succeeds.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+pub(crate) async fn run(store: StoreRef, registry: Arc<RegistryCache>, operation: Operation) {
+    tokio::select! {
+        () = registry.wait_newer_format(store.collection()) => {}
+        () = repair_forever(&store, &operation) => {}
+    }
+}
+
+async fn repair_forever(store: &StoreRef, operation: &Operation) {
+    loop {
+        let pause = if operation.is_failing() {
+            RETRY_PAUSE
+        } else {
+            PAUSE
+        };
+        let result = store.schema().repair_index(pause).await;
+        operation.set_error(result.as_ref().err());
+        if let Ok(rows @ 1..) = result {
+            tracing::warn!(
+                outbox = store.name(),
+                rows,
+                "repaired the index of deliveries"
+            );
+        }
+        sleep_until(next_tick(Instant::now(), PAUSE)).await;
+    }
+}

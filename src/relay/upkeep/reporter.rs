@@ -1,0 +1,65 @@
+//! Stores this instance's health reports, so that other processes can see them.
+//!
+//! A report without issues is stored too. It is the evidence that the sink's operations succeed.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::future::join_all;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    model::sink::IssueScope,
+    operations::Operations,
+    registry::{ISSUE_TTL, Registry},
+    relay::pipeline::worker::Worker,
+    util::clock::ticker,
+};
+
+/// How often to check for new issues. Short, so that operators see failures promptly.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time allowed for deleting the reports at shutdown.
+const CLEANUP_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(crate) struct Reporter {
+    pub(crate) registry: Registry,
+    pub(crate) instance: String,
+    pub(crate) workers: Arc<[Arc<Worker>]>,
+    pub(crate) operations: Operations,
+}
+
+impl Reporter {
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        let reports = self.workers.iter().map(|worker| self.report(worker));
+        stop.run_until_cancelled(join_all(reports)).await;
+        let workers = self.workers.iter();
+        let deletions = workers.map(|it| self.registry.delete_report(&it.name, &self.instance));
+        // Best effort: readers ignore reports older than `ISSUE_TTL`.
+        let _ = timeout(CLEANUP_TIMEOUT, join_all(deletions)).await;
+    }
+
+    /// Stores the sink's issues when they change, and renews them before they expire.
+    async fn report(&self, worker: &Worker) {
+        let (sink, mut tick) = (&worker.name, ticker(CHECK_INTERVAL));
+        let (mut stored, mut renew_at) = (Vec::new(), Instant::now());
+        let name = format!("storing the health report of sink {sink}");
+        let operation = self
+            .operations
+            .add_for_sink(name, sink, IssueScope::Maintenance(None));
+        loop {
+            tick.tick().await;
+            let mut issues = worker.health_issues();
+            issues.extend(self.operations.failures_of(sink));
+            if issues == stored && Instant::now() < renew_at {
+                continue;
+            }
+            let report = self.registry.report_issues(sink, &self.instance, &issues);
+            let result = report.await;
+            operation.set_error(result.as_ref().err());
+            if result.is_ok() {
+                (stored, renew_at) = (issues, Instant::now() + ISSUE_TTL / 3);
+            }
+        }
+    }
+}

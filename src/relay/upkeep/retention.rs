@@ -1,0 +1,81 @@
+//! Enforces the retention: has the database expire finished rows, or else deletes them.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::{Instant, sleep_until};
+
+use super::renewal::RegistryCache;
+use crate::{
+    error::Result, model::retention::Retention, operations::Operation, registry::RegistrySnapshot,
+    store::StoreRef, telemetry::log::shell_word, util::clock::next_tick,
+};
+
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) struct Cleaner {
+    pub(crate) store: StoreRef,
+    pub(crate) registry: Arc<RegistryCache>,
+    /// This instance's setting. A restored backup can bring back a shorter one in the manifest.
+    pub(crate) configured: Option<Retention>,
+    pub(crate) may_migrate: bool,
+    pub(crate) operation: Operation,
+}
+
+impl Cleaner {
+    pub(crate) async fn run(self, interval: Duration) {
+        let mut applied = None;
+        loop {
+            if let Err(error) = self.apply(&mut applied).await {
+                let outbox = shell_word(self.store.collection());
+                let advice = format!("; ask an administrator to run `toa-outbox init {outbox}`");
+                self.operation.fail(&error, &advice);
+            } else {
+                let result = self.delete_all().await;
+                self.operation.set_error(result.as_ref().err());
+            }
+            sleep_until(next_tick(Instant::now(), interval.max(MIN_INTERVAL))).await;
+        }
+    }
+
+    /// Passes the retention to the database, unless that was `applied` already. Startup goes on if
+    /// the database refuses it, so this is what retries and reports the change.
+    async fn apply(&self, applied: &mut Option<Retention>) -> Result<()> {
+        if let Some(retention) = self.retention(&self.registry.snapshot())
+            && self.may_migrate
+            && *applied != Some(retention)
+        {
+            self.store.schema().set_retention(retention).await?;
+            *applied = Some(retention);
+        }
+        Ok(())
+    }
+
+    async fn delete_all(&self) -> Result<()> {
+        match self.retention(&self.registry.snapshot()) {
+            Some(Retention::For(retention)) if self.store.has_expired(retention).await? => {}
+            _ => return Ok(()),
+        }
+        // The cached retention may have just been raised.
+        let mut snapshot = self.registry.refresh().await?;
+        while let Some(Retention::For(retention)) = self.retention(&snapshot)
+            && self.store.delete_expired(retention).await?
+        {
+            snapshot = self.registry.fresh_snapshot().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the longer of the stored and the configured retention, or `None` to leave the
+    /// outbox alone.
+    fn retention(&self, snapshot: &RegistrySnapshot) -> Option<Retention> {
+        let collection = self.store.collection();
+        snapshot.check_format(collection).ok()?;
+        let stored = snapshot.retention(collection)?;
+        Some(match (stored, self.configured.unwrap_or(stored)) {
+            (Retention::For(stored), Retention::For(configured)) => {
+                Retention::For(stored.max(configured))
+            }
+            _ => Retention::Forever,
+        })
+    }
+}

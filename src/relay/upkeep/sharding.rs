@@ -1,0 +1,32 @@
+//! Monitors the outboxes of a sharded cluster.
+
+use std::{sync::Arc, time::Duration};
+
+use crate::{
+    error::Error, model::sink::IssueScope, operations::Operations,
+    relay::pipeline::worker::SinkHandle, store::StoreRef, util::clock::ticker,
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Repeats the startup check of an outbox's sharding, which can change while the relay runs.
+pub(crate) async fn monitor(store: StoreRef, sinks: Vec<Arc<SinkHandle>>, operations: Operations) {
+    let ordered = sinks.iter().find(|it| it.worker.options.order.is_ordered());
+    let ordered = ordered.map(|sink| &*sink.worker.name);
+    let scope = IssueScope::Sharding(store.collection().to_owned());
+    let name = format!("checking the sharding of {}", store.name());
+    let verdict = operations.add_for(name.clone(), &sinks, scope);
+    let requests = operations.add_for(name, &sinks, IssueScope::Auxiliary);
+    let mut tick = ticker(CHECK_INTERVAL);
+    loop {
+        tick.tick().await;
+        match store.schema().check_sharding(ordered).await.err() {
+            problem @ (None | Some(Error::Unsupported { .. })) => {
+                verdict.set_error(problem.as_ref());
+                requests.set_error(None);
+            }
+            // Keep the last verdict.
+            Some(error) => requests.set_error(Some(&error)),
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Watches this instance's leases, and gives up the sinks that it cannot serve.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{sync::watch, time::Instant};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    lease::UnhealthySinks, operations::Operations, relay::Dispatchers, settings::Settings,
+};
+
+/// Minimum time that writes must stall before lanes are given up. Longer than a MongoDB election.
+const MIN_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Tells the membership task which sinks have been disconnected for two lease periods, or have
+/// results that cannot be recorded. Runs until `stop` is cancelled.
+pub(crate) async fn run(
+    dispatchers: Dispatchers,
+    operations: Operations,
+    settings: Settings,
+    sender: watch::Sender<UnhealthySinks>,
+    stop: CancellationToken,
+) {
+    let two_leases = settings.heartbeat * 6;
+    let write_timeout = MIN_WRITE_TIMEOUT.max(settings.interval * 5);
+    let mut sinks = Vec::new();
+    for worker in dispatchers.workers.iter() {
+        let lease = operations.add(format!("acquiring the lease of sink {}", worker.name));
+        lease.expect_within(two_leases);
+        sinks.push((worker, lease, Instant::now()));
+    }
+    let mut tick = tokio::time::interval(settings.heartbeat / 2);
+    while stop.run_until_cancelled(tick.tick()).await.is_some() {
+        let mut unhealthy = UnhealthySinks::default();
+        for (worker, lease, ready_at) in &mut sinks {
+            if dispatchers.has_lease(&worker.name) {
+                lease.expect_within(two_leases);
+            }
+            // An open breaker does not count: the destination is likely down for every instance.
+            if worker.driver.is_ready() {
+                *ready_at = Instant::now();
+            }
+            if ready_at.elapsed() >= two_leases
+                || operations.recording_delay(&worker.name) >= write_timeout
+            {
+                Arc::make_mut(&mut unhealthy).insert(worker.name.clone());
+            }
+        }
+        sender
+            .send_if_modified(|current| std::mem::replace(current, unhealthy.clone()) != unhealthy);
+    }
+}

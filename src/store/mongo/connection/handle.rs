@@ -1,0 +1,79 @@
+//! A database whose client can be replaced, because the credentials of a client cannot.
+
+use std::sync::{Arc, Mutex};
+
+use mongodb::{
+    Database,
+    options::{DatabaseOptions, ReadConcern, WriteConcern},
+};
+
+use crate::{store::mongo::primary, util::lock::lock};
+
+/// Cheap to clone. Keep this rather than a [`Database`] in anything that outlives a request.
+#[derive(Clone)]
+pub(crate) struct Handle {
+    name: Arc<str>,
+    clients: Arc<Mutex<Clients>>,
+    /// Whether the client, and so its connection pool, belongs to the application.
+    pub(crate) is_borrowed: bool,
+}
+
+#[derive(Clone)]
+struct Clients {
+    requests: Database,
+    streams: Database,
+}
+
+impl Handle {
+    /// Uses the application's client.
+    pub(crate) fn new(database: &Database) -> Self {
+        Self {
+            is_borrowed: true,
+            ..Self::with_streams(database, database)
+        }
+    }
+
+    /// Uses clients of our own. `streams` is the same database, for the change streams of outboxes.
+    pub(super) fn with_streams(database: &Database, streams: &Database) -> Self {
+        Self {
+            name: database.name().into(),
+            clients: Arc::new(Mutex::new(Clients {
+                requests: with_own_options(database),
+                streams: with_own_options(streams),
+            })),
+            is_borrowed: false,
+        }
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(crate) fn database(&self) -> Database {
+        lock(&self.clients).requests.clone()
+    }
+
+    pub(crate) fn streams(&self) -> Database {
+        lock(&self.clients).streams.clone()
+    }
+
+    /// Makes later requests use the clients of `other`.
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn adopt(&self, other: &Self) {
+        let clients = lock(&other.clients).clone();
+        *lock(&self.clients) = clients;
+    }
+}
+
+/// Replaces the defaults that `database` inherits from the connection string or the application.
+///
+/// A secondary may lack recent writes, and a write that no majority has can be rolled back. Most
+/// read concerns are refused by some command, so a query that needs more than `local` says so.
+fn with_own_options(database: &Database) -> Database {
+    let options = DatabaseOptions::builder()
+        .selection_criteria(primary())
+        .read_concern(ReadConcern::local())
+        .write_concern(WriteConcern::majority());
+    let client = database.client();
+    client.database_with_options(database.name(), options.build())
+}

@@ -1,0 +1,10 @@
+//! Follows the rows that are inserted.
+
+pub(crate) mod backfill;
+pub(crate) mod change_stream;
+pub(crate) mod cursors;
+pub(crate) mod ordered;
+pub(crate) mod pacing;
+pub(crate) mod pointers;
+#[cfg(feature = "sidecar")]
+pub(crate) mod watermark;

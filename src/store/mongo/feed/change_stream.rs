@@ -1,0 +1,340 @@
+//! Change streams of the rows inserted into outboxes.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bson::{Bson, Document, RawDocument, RawDocumentBuf, Timestamp, doc};
+use mongodb::{
+    Database, action::Watch, change_stream::event::ResumeToken, error::Error as DriverError,
+    options::ReadConcern,
+};
+
+use super::pacing::Pacer;
+use crate::{
+    error::{Error, Result},
+    store::{
+        Fetched, Store,
+        change_stream::{ChangeSource, ChangeStream, InsertEvent},
+        feed::{Collections, Insert, InsertFeed, Position},
+        mongo::{
+            Handle, MongoStore, OUTBOX_PATTERN, connection::server::Hello, primary, rows::codec,
+        },
+    },
+};
+
+/// How long the server holds an idle `getMore`, and so how soon an empty result arrives.
+const MAX_AWAIT: Duration = Duration::from_millis(250);
+
+/// Replaces [`MAX_AWAIT`] in a stream that has a [`Pacer`]. Zero can mean no limit.
+const MIN_AWAIT: Duration = Duration::from_millis(1);
+
+/// Without a limit, the server fills batches up to 16 MB.
+const BATCH_SIZE: u32 = 1000;
+
+/// The stream is considered dead if the server does not reply within this time.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+const READ_OPERATION: &str = "reading the change stream";
+
+/// A change stream of inserts. Always reads from the primary, which sees commits first.
+pub(crate) struct InsertStream {
+    stream: mongodb::change_stream::ChangeStream<RawDocumentBuf>,
+    database: String,
+    /// Set if the stream uses the application's connection pool.
+    pacer: Option<Pacer>,
+    /// Applies to the rows of the [`InsertFeed`].
+    require_digest: bool,
+    /// Set once the server has ended the stream because the collection was dropped or renamed.
+    pub(crate) is_closed: bool,
+}
+
+impl InsertStream {
+    /// Watches unpublished rows inserted into `lanes` from now on. The server applies the filter,
+    /// so rows of other instances are not transferred.
+    pub(crate) async fn open(
+        handle: &Handle,
+        collections: &Collections,
+        lanes: &[u8],
+    ) -> Result<Self> {
+        let lanes: Vec<i32> = lanes.iter().map(|&lane| lane.into()).collect();
+        let filter =
+            doc! { "fullDocument.published": false, "fullDocument.lane": { "$in": lanes } };
+        let pipeline = inserts_into(collections, filter);
+        Self::open_with(handle, handle.database().watch(), pipeline).await
+    }
+
+    /// Watches all inserts, including malformed rows. Empties `event` unless `with_payload` is set.
+    #[cfg(feature = "sidecar")]
+    pub(crate) async fn open_all(
+        handle: &Handle,
+        collections: &Collections,
+        with_payload: bool,
+    ) -> Result<Self> {
+        // Keep `event` with only its name and key, so that it is still recognized as a row.
+        let has_event = doc! { "$eq": [{ "$type": "$fullDocument.event" }, "object"] };
+        let summary = doc! {
+            "name": "$fullDocument.event.name",
+            "key": crate::store::mongo::inspect::event_key_expr("$fullDocument.event"),
+        };
+        let event = doc! { "$cond": [has_event, summary, "$$REMOVE"] };
+        let mut pipeline = inserts_into(collections, doc! {});
+        pipeline.extend((!with_payload).then(|| doc! { "$set": { "fullDocument.event": event } }));
+        Self::open_with(handle, handle.database().watch(), pipeline).await
+    }
+
+    /// Watches unpublished rows inserted into one outbox. Ends if the collection is dropped.
+    pub(crate) async fn open_outbox(store: &MongoStore) -> Result<Self> {
+        let filter = doc! { "fullDocument.published": false };
+        let rows = store.stream_rows();
+        Ok(Self {
+            require_digest: store.require_digest,
+            ..Self::open_with(&store.handle, rows.watch(), vec![inserts(filter)]).await?
+        })
+    }
+
+    /// Watches one outbox from the token `after`, or else from `start`. Includes malformed rows
+    /// unless they have `published: true`. Each row has only the fields that identify and route it.
+    pub(crate) async fn resume_outbox(
+        store: &MongoStore,
+        start: Timestamp,
+        after: Option<ResumeToken>,
+    ) -> Result<Self> {
+        let filter = doc! { "fullDocument.published": { "$ne": true } };
+        let rows = store.stream_rows();
+        let stream = match after {
+            Some(token) => rows.watch().resume_after(token),
+            None => rows.watch().start_at_operation_time(start),
+        };
+        let pointer = doc! { "$project": {
+            "clusterTime": 1,
+            "size": { "$bsonSize": "$fullDocument" },
+            "fullDocument": { "_id": 1, "lane": 1, "pending": 1, "notBefore": 1, "deliveries": 1 },
+        } };
+        Self::open_with(&store.handle, stream, vec![inserts(filter), pointer]).await
+    }
+
+    async fn open_with(
+        handle: &Handle,
+        stream: Watch<'_>,
+        pipeline: Vec<Document>,
+    ) -> Result<Self> {
+        let name = handle.name().to_owned();
+        let pacer = handle.is_borrowed.then(Pacer::default);
+        let request = stream
+            .pipeline(pipeline)
+            .max_await_time(pacer.as_ref().map_or(MAX_AWAIT, |_| MIN_AWAIT))
+            .batch_size(BATCH_SIZE)
+            // The server refuses every other level.
+            .read_concern(ReadConcern::majority())
+            .selection_criteria(primary());
+        let result = tokio::time::timeout(READ_TIMEOUT, request).await;
+        let operation = "opening the change stream (privileges find, changeStream)";
+        let stream = result
+            .map_err(|_| Error::store("opening the change stream", &name, timeout_error()))?
+            .map_err(|error| Error::store(operation, &name, error))?;
+        Ok(Self {
+            stream: stream.with_type(),
+            database: name,
+            pacer,
+            require_digest: false,
+            is_closed: false,
+        })
+    }
+
+    /// See [`ChangeStream::next`].
+    pub(super) async fn next_event(&mut self) -> Result<Option<ChangeEvent>> {
+        if let Some(pacer) = &self.pacer {
+            pacer.wait().await;
+        }
+        let next = tokio::time::timeout(READ_TIMEOUT, self.stream.next_if_any()).await;
+        if let Some(pacer) = &mut self.pacer {
+            pacer.record(matches!(next, Ok(Ok(Some(_)))));
+        }
+        match next.unwrap_or_else(|_| Err(timeout_error())) {
+            Ok(None) if !self.stream.is_alive() => {
+                self.is_closed = true;
+                let message = "the server closed the stream; the database or collection may have been dropped";
+                Err(self.error(DriverError::custom(message.to_owned())))
+            }
+            Ok(event) => Ok(event.map(ChangeEvent)),
+            Err(error) => Err(self.error(error)),
+        }
+    }
+
+    /// Returns the token that resumes after all events returned or filtered out so far.
+    pub(crate) fn resume_token(&self) -> Option<Bson> {
+        bson::serialize_to_bson(&self.stream.resume_token()?).ok()
+    }
+
+    fn error(&self, error: DriverError) -> Error {
+        Error::store(READ_OPERATION, &self.database, error)
+    }
+}
+
+#[async_trait]
+impl ChangeStream for InsertStream {
+    async fn next(&mut self) -> Result<Option<Box<dyn InsertEvent>>> {
+        Ok(self.next_event().await?.map(|event| Box::new(event) as _))
+    }
+
+    fn cluster_time(&self) -> Option<Timestamp> {
+        let token = self.resume_token()?;
+        let data = token.as_document()?.get_str("_data").ok()?;
+        // `_data` is hex: the timestamp type byte 0x82, then 4 bytes each of time and increment.
+        let hex = data.strip_prefix("82")?;
+        Some(Timestamp {
+            time: u32::from_str_radix(hex.get(..8)?, 16).ok()?,
+            increment: u32::from_str_radix(hex.get(8..16)?, 16).ok()?,
+        })
+    }
+}
+
+#[async_trait]
+impl InsertFeed for InsertStream {
+    async fn next(&mut self) -> Result<Option<Insert>> {
+        let event = self.next_event().await?;
+        Ok(event.and_then(|event| {
+            let raw = event.document()?;
+            Some(Insert {
+                row: codec::decode(raw, self.require_digest),
+                position: to_position(event.cluster_time()?),
+                #[cfg(feature = "sidecar")]
+                collection: event.collection()?.to_owned(),
+                #[cfg(feature = "sidecar")]
+                summary: crate::store::mongo::inspect::summary::summarize(raw),
+                #[cfg(feature = "sidecar")]
+                is_row: codec::is_row(raw),
+            })
+        }))
+    }
+}
+
+/// `{ _id, ns: { coll }, clusterTime, fullDocument }`.
+pub(super) struct ChangeEvent(RawDocumentBuf);
+
+impl ChangeEvent {
+    pub(crate) fn document(&self) -> Option<&RawDocument> {
+        self.0.get_document("fullDocument").ok()
+    }
+
+    /// Returns the size of the whole row in bytes, in a stream that returns only a part of it.
+    pub(crate) fn size(&self) -> usize {
+        let size = self.0.get_i32("size").ok();
+        size.and_then(|size| size.try_into().ok()).unwrap_or(0)
+    }
+
+    pub(super) fn resume_token(&self) -> Option<Bson> {
+        let token = self.0.get_document("_id").ok()?;
+        Document::try_from(token).ok().map(Bson::from)
+    }
+}
+
+impl InsertEvent for ChangeEvent {
+    fn collection(&self) -> Option<&str> {
+        let namespace = self.0.get_document("ns").ok()?;
+        namespace.get_str("coll").ok()
+    }
+
+    fn row(&self, outbox: &dyn Store) -> Option<Fetched> {
+        Some(codec::decode(self.document()?, outbox.requires_digest()))
+    }
+
+    fn cluster_time(&self) -> Option<Timestamp> {
+        self.0.get_timestamp("clusterTime").ok()
+    }
+}
+
+#[async_trait]
+impl ChangeSource for Handle {
+    async fn open(&self, collections: &Collections, lanes: &[u8]) -> Result<Box<dyn ChangeStream>> {
+        Ok(Box::new(
+            InsertStream::open(self, collections, lanes).await?,
+        ))
+    }
+
+    async fn fence(&self) -> Result<Timestamp> {
+        operation_time(&self.database()).await
+    }
+}
+
+pub(crate) fn to_position(time: Timestamp) -> Position {
+    Position((u64::from(time.time) << 32) | u64::from(time.increment))
+}
+
+/// Returns a cluster time that is at or after every write majority-committed so far.
+pub(crate) async fn operation_time(database: &Database) -> Result<Timestamp> {
+    Ok(read_clock(database).await?.0)
+}
+
+/// Returns a cluster time that a change stream's position reaches only after the stream has
+/// returned every write majority-committed so far.
+///
+/// On a sharded cluster, several shards can write at the same cluster time, so a stream at that
+/// time may have returned only some of their writes.
+pub(crate) async fn fence(store: &MongoStore) -> Result<Timestamp> {
+    let (mut time, hello) = read_clock(&store.database()).await?;
+    time.increment += u32::from(hello.is_mongos());
+    Ok(time)
+}
+
+async fn read_clock(database: &Database) -> Result<(Timestamp, Hello)> {
+    let to_error = |error| Error::store("reading the cluster time", database.name(), error);
+    let result = tokio::time::timeout(READ_TIMEOUT, Hello::fetch(database)).await;
+    let hello = result.map_err(|_| to_error(timeout_error()))??;
+    let missing_time = || DriverError::custom("the reply has no operationTime".to_owned());
+    let time = hello.operation_time();
+    Ok((time.ok_or_else(|| to_error(missing_time()))?, hello))
+}
+
+/// Returns the earliest cluster time that is after every write majority-committed so far.
+pub(super) async fn next_operation_time(database: &Database) -> Result<Timestamp> {
+    let mut time = operation_time(database).await?;
+    time.increment += 1;
+    Ok(time)
+}
+
+pub(crate) fn parse_token(token: &Bson) -> Result<ResumeToken, String> {
+    bson::deserialize_from_bson(token.clone()).map_err(|error| error.to_string())
+}
+
+/// Returns the error for a stream that responds but has not advanced for `duration`.
+pub(super) fn stalled_error(store: &MongoStore, duration: Duration) -> Error {
+    let seconds = duration.as_secs();
+    let message = format!("it has not advanced for {seconds}s; check that every shard is up");
+    Error::store(
+        READ_OPERATION,
+        store.handle.name(),
+        DriverError::custom(message),
+    )
+}
+
+fn timeout_error() -> DriverError {
+    let seconds = READ_TIMEOUT.as_secs();
+    DriverError::custom(format!(
+        "timed out after {seconds}s; check that the primary, or every shard, is up"
+    ))
+}
+
+/// Returns the stage that selects the inserts which match `filter`.
+fn inserts(mut filter: Document) -> Document {
+    filter.insert("operationType", "insert");
+    doc! { "$match": filter }
+}
+
+/// Like [`inserts`], for a stream of the whole database.
+fn inserts_into(collections: &Collections, mut filter: Document) -> Vec<Document> {
+    match collections {
+        Collections::Only(names) => {
+            filter.insert("ns.coll", doc! { "$in": names });
+            vec![inserts(filter)]
+        }
+        // The server would push a `$match` down into its oplog scan, and there compile the pattern
+        // anew for every write, including our own updates.
+        Collections::All => {
+            let is_outbox =
+                doc! { "$regexMatch": { "input": "$ns.coll", "regex": OUTBOX_PATTERN } };
+            let keep = doc! { "$redact": { "$cond": [is_outbox, "$$KEEP", "$$PRUNE"] } };
+            vec![inserts(filter), keep]
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! Reads the rows of an ordered sink: the backlog, then the change stream.
+//!
+//! The stream misses some outstanding rows: those that were malformed, had an unknown label, were
+//! reset by hand, or predate its start. To find them, the feed lists the outstanding rows every
+//! interval and then reads the cluster time as a fence. Once the stream passes the fence, it
+//! reports the listed rows as passed.
+
+use std::{collections::HashMap, time::Duration};
+
+use async_trait::async_trait;
+use bson::{RawDocument, RawDocumentBuf, Timestamp};
+use mongodb::Cursor as Rows;
+use tokio::time::Instant;
+
+use super::{
+    backfill::IdScan, change_stream, change_stream::ChangeEvent, cursors::MongoCursor,
+    pointers::PointerStream,
+};
+use crate::{
+    error::Result,
+    model::row::RowRef,
+    registry::cursors::{Cursor, FeedEntry, FeedError, FeedOptions, OrderedFeed, Phase},
+    store::{Fetched, change_stream::has_passed, mongo::rows::codec, state},
+};
+
+/// Clock skew between writers and MongoDB beyond which a backlog row may be delivered twice.
+const MAX_SKEW_MS: i64 = 60_000;
+
+/// How long the stream may stay empty without advancing, while rows are waiting for it. Even an
+/// idle shard writes to its oplog every 20 seconds.
+const STALL_TIMEOUT: Duration = Duration::from_secs(45);
+
+const MAX_DEDUP_ROWS: usize = 100_000;
+
+pub(super) struct Feed<'a> {
+    store: &'a MongoCursor,
+    cursor: Cursor,
+    options: FeedOptions<'a>,
+    backlog: Option<Rows<RawDocumentBuf>>,
+    dedup: BacklogDedup,
+    stream: Option<PointerStream<'a>>,
+    scan: Option<IdScan<'a>>,
+    next_scan: Instant,
+    /// Outstanding rows, and the fence that was read after listing them.
+    fenced: Option<(Vec<RowRef>, Timestamp)>,
+    last_advance: (Option<Timestamp>, Instant),
+}
+
+#[async_trait]
+impl OrderedFeed for Feed<'_> {
+    async fn next(&mut self) -> Result<FeedEntry, FeedError> {
+        if self.cursor.phase != Phase::Backlog || !self.advance_backlog().await? {
+            return self.next_in_stream().await;
+        }
+        Ok(FeedEntry {
+            phase: Phase::Backlog,
+            row: self
+                .backlog
+                .as_ref()
+                .map(|rows| self.store.outbox.decode(rows.current())),
+            read_at: None,
+            token: None,
+            passed_rows: Vec::new(),
+        })
+    }
+}
+
+impl<'a> Feed<'a> {
+    pub(crate) fn new(store: &'a MongoCursor, cursor: Cursor, options: FeedOptions<'a>) -> Self {
+        Self {
+            store,
+            cursor,
+            options,
+            backlog: None,
+            dedup: BacklogDedup::default(),
+            stream: None,
+            scan: None,
+            next_scan: Instant::now(),
+            fenced: None,
+            last_advance: (None, Instant::now()),
+        }
+    }
+
+    /// Moves to the next backlog row. At the end, enters the stream phase and returns `false`.
+    async fn advance_backlog(&mut self) -> Result<bool> {
+        let rows = match &mut self.backlog {
+            Some(rows) => rows,
+            None => {
+                let query = self
+                    .store
+                    .read_backlog(&self.cursor, self.options.batch_size);
+                self.backlog.insert(query.await?)
+            }
+        };
+        let start_ms = i64::from(self.cursor.start.time) * 1000;
+        while self.store.advance(rows).await? {
+            let raw = rows.current();
+            if codec::is_scheduled(raw) {
+                continue;
+            }
+            if let Some(row) = codec::read_ref(raw) {
+                let created_at = row
+                    .id
+                    .timestamp_millis()
+                    .or_else(|| codec::get_i64(raw, "pending"));
+                if created_at.is_none_or(|at| at > start_ms - MAX_SKEW_MS) {
+                    self.dedup.add(&row);
+                }
+            }
+            return Ok(true);
+        }
+        (self.backlog, self.cursor.phase) = (None, Phase::Stream);
+        Ok(false)
+    }
+
+    async fn next_in_stream(&mut self) -> Result<FeedEntry, FeedError> {
+        let outbox = &self.store.outbox;
+        let stream = match &mut self.stream {
+            Some(stream) => stream,
+            None => {
+                let stream = PointerStream::open(outbox, &self.cursor).await?;
+                self.last_advance = (None, Instant::now());
+                self.stream.insert(stream)
+            }
+        };
+        if self.fenced.is_none() && self.next_scan <= Instant::now() {
+            let options = &self.options;
+            let scan = self.scan.get_or_insert_with(|| {
+                let routes = [options.routes.clone(), (options.remote_routes)()].concat();
+                self.store.scan_outstanding(&routes, (options.now)())
+            });
+            match scan.next_rows().await {
+                Ok(Some(rows)) => self.fenced = Some((rows, change_stream::fence(outbox).await?)),
+                result => {
+                    if let Err(error) = result {
+                        tracing::debug!(%error, "scan for outstanding rows failed, restarting it");
+                    }
+                    self.scan = None;
+                    self.next_scan = Instant::now() + options.interval;
+                }
+            }
+        }
+        let pointer = stream.next().await?;
+        let (event, position) = (pointer.event.as_ref(), pointer.position);
+        if event.is_some() || self.fenced.is_none() || position != self.last_advance.0 {
+            self.last_advance = (position, pointer.received_at);
+        } else if pointer.received_at >= self.last_advance.1 + STALL_TIMEOUT {
+            return Err(change_stream::stalled_error(outbox, STALL_TIMEOUT).into());
+        }
+        let reached = self
+            .fenced
+            .take_if(|(_, fence)| has_passed(*fence, event.map(|it| it as _), position));
+        let stored = pointer.row.as_deref();
+        let inserted = event.and_then(ChangeEvent::document);
+        let row = inserted.and_then(|inserted| self.resolve(inserted, stored));
+        // Without a time, the relay looks for discards before it sends the row.
+        let is_checked =
+            stored.is_some_and(|raw| state::discarded(raw, &self.store.sink).is_empty());
+        Ok(FeedEntry {
+            phase: self.cursor.phase,
+            row,
+            read_at: is_checked.then_some(pointer.read_at),
+            token: pointer.token,
+            passed_rows: reached.map(|(rows, _)| rows).unwrap_or_default(),
+        })
+    }
+
+    /// Returns the `stored` row, with the routes that were outstanding when it was `inserted`.
+    ///
+    /// Its current routes would omit a sink that was registered later. They would also let a stream
+    /// that repeats rows skip some, and so leave the sink with a stale state.
+    fn resolve(&mut self, inserted: &RawDocument, stored: Option<&RawDocument>) -> Option<Fetched> {
+        let outbox = &self.store.outbox;
+        let Some(row) = codec::read_ref(inserted) else {
+            // The id is unsupported, so this only reports the row as malformed.
+            return Some(outbox.decode(inserted));
+        };
+        let stored = stored.filter(|_| !self.dedup.is_duplicate(&row))?;
+        let with_routes =
+            |(row, current)| (row, state::parse_remaining(inserted).unwrap_or(current));
+        Some(outbox.decode(stored).map(with_routes))
+    }
+}
+
+/// Backlog rows that were written around the cursor's start, which the stream may repeat.
+#[derive(Default)]
+struct BacklogDedup {
+    positions: HashMap<RowRef, usize>,
+    /// The backlog position of the last row that the stream repeated.
+    last_position: usize,
+}
+
+impl BacklogDedup {
+    fn add(&mut self, row: &RowRef) {
+        if self.positions.len() < MAX_DEDUP_ROWS {
+            self.positions.insert(row.clone(), self.positions.len());
+        }
+    }
+
+    /// Returns `true` if the stream's next row can be skipped because the backlog included it.
+    ///
+    /// Deduplication ends at the first row that is new or out of id order. From there the sink
+    /// receives every row in commit order, so that its final state is correct.
+    fn is_duplicate(&mut self, row: &RowRef) -> bool {
+        match self.positions.remove(row) {
+            Some(position) if position >= self.last_position => {
+                self.last_position = position;
+                true
+            }
+            _ => {
+                self.positions.clear();
+                false
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dedup_skips_rows_while_order_matches() {
+        let [a, b, c, d] = [0; 4].map(|_| RowRef::any(crate::RowId::new()));
+        let new_dedup = || {
+            let mut dedup = BacklogDedup::default();
+            [&a, &b, &c].into_iter().for_each(|row| dedup.add(row));
+            dedup
+        };
+        let duplicates = |rows: [&RowRef; 4]| {
+            let mut dedup = new_dedup();
+            rows.map(|row| dedup.is_duplicate(row))
+        };
+        assert_eq!(duplicates([&a, &b, &c, &d]), [true, true, true, false]);
+        assert_eq!(duplicates([&b, &a, &c, &d]), [true, false, false, false]);
+        assert_eq!(duplicates([&a, &d, &b, &c]), [true, false, false, false]);
+    }
+}

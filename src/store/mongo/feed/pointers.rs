@@ -1,0 +1,181 @@
+//! Follows an outbox's inserts in commit order, and reads each row from the outbox.
+//!
+//! The oplog only points at rows. It also has those that a restore has undone, and shows no edits.
+
+use std::collections::{HashMap, VecDeque};
+
+use bson::{Bson, RawDocumentBuf, Timestamp, doc};
+use mongodb::options::ReadConcern;
+use tokio::{sync::mpsc, task::JoinSet, time::Instant};
+
+use super::{
+    change_stream,
+    change_stream::{ChangeEvent, InsertStream},
+};
+use crate::{
+    error::{Error, Result},
+    model::row::{RowId, RowRef, now_millis},
+    registry::cursors::{Cursor, FeedError},
+    store::{
+        Store,
+        change_stream::ChangeStream,
+        id,
+        mongo::{MongoStore, fetch_all, rows::codec},
+    },
+};
+
+/// The limits of one lookup. Its last row may exceed the size.
+const MAX_ROWS: usize = 500;
+const MAX_BYTES: usize = 1024 * 1024;
+
+/// One step of the stream.
+pub(super) struct Pointer {
+    /// `None` if the stream was idle.
+    pub(crate) event: Option<ChangeEvent>,
+    /// The resume token after this step.
+    pub(super) token: Option<Bson>,
+    /// The cluster time that an idle stream has reached.
+    pub(crate) position: Option<Timestamp>,
+    pub(super) received_at: Instant,
+    /// The row as it is stored, unless it is scheduled or gone.
+    pub(crate) row: Option<RawDocumentBuf>,
+    /// When `row` was read, in Unix milliseconds.
+    pub(crate) read_at: i64,
+}
+
+impl Pointer {
+    /// Returns the row to read. Scheduled rows bypass the stream.
+    fn target(&self) -> Option<RowRef> {
+        let inserted = self.event.as_ref()?.document()?;
+        codec::read_ref(inserted).filter(|_| !codec::is_scheduled(inserted))
+    }
+}
+
+pub(super) struct PointerStream<'a> {
+    outbox: &'a MongoStore,
+    unread: mpsc::Receiver<Pointer>,
+    ready: VecDeque<Pointer>,
+    /// Reads ahead, because the driver cannot tell whether the next event would have to wait.
+    reader: JoinSet<Result<(), FeedError>>,
+}
+
+impl<'a> PointerStream<'a> {
+    pub(crate) async fn open(outbox: &'a MongoStore, cursor: &Cursor) -> Result<Self, FeedError> {
+        let token = cursor.token.as_ref().map(change_stream::parse_token);
+        let token = token.transpose().map_err(FeedError::HistoryLost)?;
+        // Boxed, so that the future for each row stays small.
+        let result = Box::pin(InsertStream::resume_outbox(outbox, cursor.start, token)).await;
+        let stream = result.map_err(|error| classify(error, false))?;
+        let ((sender, unread), mut reader) = (mpsc::channel(MAX_ROWS), JoinSet::new());
+        reader.spawn(read(stream, sender));
+        Ok(Self {
+            outbox,
+            unread,
+            ready: VecDeque::new(),
+            reader,
+        })
+    }
+
+    /// Not cancel safe. Discard the stream after an error or a cancellation.
+    pub(crate) async fn next(&mut self) -> Result<Pointer, FeedError> {
+        loop {
+            if let Some(pointer) = self.ready.pop_front() {
+                return Ok(pointer);
+            }
+            let (mut next, mut bytes) = (self.unread.recv().await, 0);
+            if next.is_none() {
+                return Err(self.failure().await);
+            }
+            while let Some(pointer) = next.take() {
+                bytes += pointer.event.as_ref().map_or(0, ChangeEvent::size);
+                self.ready.push_back(pointer);
+                if self.ready.len() < MAX_ROWS && bytes < MAX_BYTES {
+                    next = self.unread.try_recv().ok();
+                }
+            }
+            self.read_rows().await?;
+        }
+    }
+
+    async fn failure(&mut self) -> FeedError {
+        match self.reader.join_next().await {
+            Some(Ok(Err(error))) => error,
+            Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            // The runtime is shutting down, and about to cancel this task too.
+            _ => std::future::pending().await,
+        }
+    }
+
+    /// Reads the rows of the `ready` pointers with one query.
+    ///
+    /// Reads the primary's latest data, because the majority snapshot of a new primary may lack a
+    /// row. One that is missed anyway stays outstanding, and the feed's scan finds it.
+    async fn read_rows(&mut self) -> Result<()> {
+        let targets = Vec::from_iter(self.ready.iter().map(Pointer::target));
+        let ids = Vec::from_iter(targets.iter().flatten().map(|it| id::to_bson(&it.id)));
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let (collection, read_at) = (&self.outbox.rows(), now_millis());
+        let query = collection.find(doc! { "_id": { "$in": ids } });
+        let query = query.batch_size(MAX_ROWS as u32 + 1);
+        let query = query.read_concern(ReadConcern::local());
+        let rows = fetch_all(collection, "reading the rows of an ordered sink", query).await?;
+        let by_id =
+            |raw: RawDocumentBuf| codec::read_ref(&raw).map(|it| (it.id.clone(), (it, raw)));
+        let mut rows: HashMap<RowId, _> = rows.into_iter().filter_map(by_id).collect();
+        let mut missing = 0_usize;
+        for (pointer, target) in self.ready.iter_mut().zip(targets) {
+            let Some(target) = target else { continue };
+            // Another row may have taken the id. It has its own pointer.
+            if rows.get(&target.id).is_some_and(|it| target.matches(&it.0)) {
+                pointer.row = rows.remove(&target.id).map(|(_, raw)| raw);
+                pointer.read_at = read_at;
+            } else {
+                missing += 1;
+            }
+        }
+        if missing > 0 {
+            tracing::info!(
+                outbox = self.outbox.name(),
+                rows = missing,
+                "skipping inserts whose rows were deleted or replaced, as by a restore"
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Forwards the stream until it fails or the receiver is dropped.
+async fn read(mut stream: InsertStream, pointers: mpsc::Sender<Pointer>) -> Result<(), FeedError> {
+    loop {
+        let result = stream.next_event().await;
+        // The stream closes if the collection is dropped or renamed.
+        let event = result.map_err(|error| classify(error, stream.is_closed))?;
+        let (token, position) = match &event {
+            Some(event) => (event.document().and(event.resume_token()), None),
+            None => (stream.resume_token(), stream.cluster_time()),
+        };
+        let pointer = Pointer {
+            event,
+            token,
+            position,
+            received_at: Instant::now(),
+            row: None,
+            read_at: 0,
+        };
+        if pointers.send(pointer).await.is_err() {
+            return Ok(());
+        }
+    }
+}
+
+fn classify(error: Error, is_closed: bool) -> FeedError {
+    match error.mongo_source() {
+        // Leave out the operation, whose mention of privileges would mislead.
+        Some(source) if is_closed || error.is_history_lost() => {
+            FeedError::HistoryLost(source.kind.to_string())
+        }
+        _ => FeedError::Failed(error),
+    }
+}

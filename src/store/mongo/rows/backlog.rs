@@ -1,0 +1,444 @@
+//! Bounded, index-backed counts of outstanding and dead-lettered rows.
+//!
+//! A scheduled row is not backlog until it is due. Until then it has no `deliveries`, so a bound on
+//! `pending` skips it in the index. The bound lies ahead by a *horizon*, to include the rows that
+//! are reserved for their writer. Only scheduled rows within the horizon are read and filtered out.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bson::{Bson, DateTime, Document, RawDocument, RawDocumentBuf, doc};
+use futures::TryStreamExt;
+#[cfg(feature = "sidecar")]
+use futures::{StreamExt, stream};
+use mongodb::{
+    error::Error as DriverError,
+    options::{AggregateOptions, FindOneOptions, Hint},
+};
+
+use super::{codec, update::distinct_deliveries};
+#[cfg(feature = "sidecar")]
+use crate::store::mongo::with_hint;
+#[cfg(feature = "sidecar")]
+use crate::store::{StoredId, backlog::LaneBacklog};
+use crate::{
+    error::{MAX_TIME_EXPIRED, Result, code},
+    model::{
+        backlog_limit::BacklogLimit,
+        lane::LANES,
+        row::{Date, now_millis},
+        transition::{ORPHANED, SkipCause},
+    },
+    store::{
+        backlog::{Backlog, BacklogStats, OldestRow, RowFilter},
+        evidence::{FINISHED_ELSEWHERE_AT, UnconfirmedRow},
+        mongo::{BAD_HINT, MongoStore, fetch_all, schema::create, server_now, timed},
+        state::LISTS,
+    },
+    util::clock::millis,
+};
+
+/// The server-side time limit for counts that a write is waiting for.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time limit for finding the oldest row of a large backlog. Right after a drain, the query
+/// has to pass over many deleted index entries.
+const OLDEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[cfg(feature = "sidecar")]
+const LANE_CONCURRENCY: usize = 8;
+
+const SAMPLE_SIZE: u64 = 1000;
+
+/// Covers the default gap and some clock skew of writers.
+pub(crate) const MIN_HORIZON: Duration = Duration::from_secs(60);
+
+impl RowFilter<'_> {
+    /// Ignores the schedule, so it does not tell `New` from `Scheduled`.
+    pub(crate) fn filter(self) -> Document {
+        match self {
+            Self::New | Self::Scheduled => doc! { "published": false, "deliveries": null },
+            Self::Partial => doc! { "published": false, "deliveries": { "$exists": true } },
+            Self::OutstandingFor(sink) => {
+                doc! { "published": false, "deliveries": { "$elemMatch": { "sink": sink } } }
+            }
+            Self::Dead => doc! { "published": true, "dead": { "$exists": true } },
+            Self::DeadFor(sink) => doc! { "dead": { "$elemMatch": { "sink": sink } } },
+            Self::AnyDead => doc! { "dead": { "$exists": true } },
+        }
+    }
+
+    pub(crate) fn index(self) -> &'static str {
+        match self {
+            Self::New | Self::Scheduled => create::DUE_INDEX,
+            Self::Partial | Self::OutstandingFor(_) => create::DELIVERIES_INDEX,
+            Self::Dead | Self::DeadFor(_) | Self::AnyDead => create::DEAD_INDEX,
+        }
+    }
+}
+
+impl OldestRow {
+    fn from_row(row: &RawDocument, id_field: &str, now: i64) -> Option<Self> {
+        let since = codec::get_i64(row, "pending").filter(|&since| since < NEVER)?;
+        Some(Self {
+            row: codec::display_field(row, id_field)?,
+            since: Date(since),
+            age: now - since,
+        })
+    }
+}
+
+/// Stands in for an invalid `pending`, so that the row sorts last.
+const NEVER: i64 = i64::MAX / 2;
+
+#[async_trait]
+impl Backlog for MongoStore {
+    async fn stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats> {
+        let query = async {
+            let totals = self
+                .aggregate_totals(kind, max, stats_group(kind), None)
+                .await?;
+            let (first, now) = (totals.get_document("first").ok(), get_i64(&totals, "now"));
+            let (rows, failed) = (get_u64(&totals, "rows"), get_u64(&totals, "failed"));
+            let mut stats = BacklogStats {
+                rows,
+                failed,
+                failed_truncated: failed > 0 && rows >= max,
+                error: totals.get_str("error").ok().map(str::to_owned),
+                oldest: first.and_then(|first| OldestRow::from_row(first, "id", now)),
+            };
+            if rows >= max && matches!(kind, RowFilter::New) {
+                let oldest = stats.oldest.into_iter().chain(self.find_oldest(now).await?);
+                stats.oldest = oldest.min_by_key(|oldest| oldest.since);
+            }
+            Ok(stats)
+        };
+        timed(&self.rows(), "reading backlog statistics", query).await
+    }
+
+    async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
+        self.count_dead_if(sink, true.into(), max).await
+    }
+
+    async fn count_missed(&self, sink: &str, labels: &[&str], max: u64) -> Result<u64> {
+        let is_missed = doc! { "$and": [
+            { "$eq": ["$$this.error", ORPHANED] },
+            { "$in": ["$$this.label", { "$literal": labels }] },
+        ] };
+        self.count_dead_if(sink, is_missed.into(), max).await
+    }
+
+    async fn count_unroutable(
+        &self,
+        sink: &str,
+        partitions: &[&str],
+        max: u64,
+    ) -> Result<Vec<(String, u64)>> {
+        let entry = doc! { "sink": sink, "partition": { "$in": partitions } };
+        let reason = SkipCause::Unroutable.as_str();
+        let own = doc! { "$filter": {
+            "input": "$skipped",
+            "cond": { "$eq": ["$$this.sink", { "$literal": sink }] },
+        } };
+        let names = doc! { "$map": { "input": own, "in": "$$this.partition" } };
+        let stages = [
+            doc! { "$match": { "skipped.reason": reason, "skipped": { "$elemMatch": entry } } },
+            limit_stage(max),
+            doc! { "$project": { "names": { "$setIntersection": [names, { "$literal": partitions }] } } },
+            doc! { "$unwind": "$names" },
+            doc! { "$group": { "_id": "$names", "rows": { "$sum": 1_i64 } } },
+        ];
+        let query = self.aggregate(&stages, create::UNROUTABLE_INDEX, Default::default());
+        let groups = fetch_all(&self.rows(), "counting unroutable messages", query).await?;
+        let count =
+            |it: &RawDocumentBuf| Some((it.get_str("_id").ok()?.into(), get_u64(it, "rows")));
+        Ok(groups.iter().filter_map(count).collect())
+    }
+
+    async fn find_unconfirmed(&self, since: Date, max: u64) -> Result<Vec<UnconfirmedRow>> {
+        // As a negated range, this also has index bounds for the rows that lack the field.
+        let is_recent = doc! { "$not": { "$lt": since } };
+        let times = doc! { FINISHED_ELSEWHERE_AT: &is_recent, "publishedAt": &is_recent };
+        let filter = create::finished_elsewhere(&times);
+        let is_change = doc! { "$eq": [{ "$type": "$event.state" }, "object"] };
+        let mut fields = doc! {
+            "_id": 0, "published": 1, "publishedAt": 1, "pending": 1, "routed": 1,
+            FINISHED_ELSEWHERE_AT: 1, "name": { "$cond": [is_change, null, "$event.name"] },
+        };
+        fields.extend(LISTS.map(|list| (list.to_owned(), Bson::from(1))));
+        let stages = [
+            doc! { "$match": filter },
+            limit_stage(max),
+            doc! { "$project": fields },
+        ];
+        let query = self.aggregate(&stages, create::UNCONFIRMED_INDEX, Default::default());
+        let rows = fetch_all(&self.rows(), "finding unconfirmed rows", query).await?;
+        let parse = |raw: &RawDocumentBuf| UnconfirmedRow {
+            name: raw.get_str("name").ok().map(str::to_owned),
+            evidence: codec::read_evidence(raw),
+        };
+        Ok(rows.iter().map(parse).collect())
+    }
+
+    async fn size(&self, limit: BacklogLimit) -> Result<u64> {
+        let query = async {
+            let mut total: u64 = 0;
+            for kind in [RowFilter::New, RowFilter::Partial, RowFilter::Dead] {
+                let max = limit.value().saturating_sub(total);
+                let size = match limit {
+                    _ if max == 0 => 0,
+                    BacklogLimit::Rows(_) => self.count(kind, max).await?,
+                    BacklogLimit::Bytes(_) => self.estimate_bytes(kind, max).await?,
+                };
+                total = total.saturating_add(size);
+            }
+            Ok(total)
+        };
+        timed(&self.rows(), "counting the backlog", query).await
+    }
+}
+
+impl MongoStore {
+    /// Counts the dead letters of `sink` that meet `condition`, in up to `max` rows.
+    async fn count_dead_if(&self, sink: &str, condition: Bson, max: u64) -> Result<u64> {
+        let entries = doc! { "$filter": {
+            "input": "$dead",
+            "cond": { "$and": [{ "$eq": ["$$this.sink", { "$literal": sink }] }, condition] },
+        } };
+        let group =
+            doc! { "_id": null, "dead": { "$sum": { "$size": distinct_deliveries(entries) } } };
+        let query = self.aggregate_totals(RowFilter::DeadFor(sink), max, group, None);
+        let totals = timed(&self.rows(), "counting dead letters", query).await?;
+        Ok(get_u64(&totals, "dead"))
+    }
+
+    /// Returns the filter of `kind`, restricted by the schedule at the server's current time.
+    async fn current_filter(&self, kind: RowFilter<'_>) -> Result<Document, DriverError> {
+        let mut filter = kind.filter();
+        if !matches!(kind, RowFilter::New | RowFilter::Scheduled) {
+            return Ok(filter);
+        }
+        // Unlike `$$NOW`, a literal gives index bounds that include rows with an invalid `pending`.
+        let hello = self.database().run_command(doc! { "hello": 1 }).await?;
+        let now = hello.get_datetime("localTime");
+        let now = now.map_or_else(|_| now_millis(), |now| now.timestamp_millis());
+        let after_horizon = doc! { "$gt": now.saturating_add(millis(self.horizon)) };
+        let after_now = doc! { "$gt": DateTime::from_millis(now) };
+        // Matches every lane. Without it, the server derives no bounds for `pending`.
+        filter.insert("lane", doc! { "$gte": Bson::MinKey });
+        filter.extend(match kind {
+            RowFilter::Scheduled => doc! {
+                "pending": { "$gt": now },
+                "$or": [{ "pending": after_horizon }, { "notBefore": after_now }],
+            },
+            _ => doc! { "pending": { "$not": after_horizon }, "notBefore": { "$not": after_now } },
+        });
+        Ok(filter)
+    }
+
+    /// Finds the oldest row without `deliveries`, or returns `None` on a timeout or missing index.
+    /// Callers then use the oldest row they counted, a fair estimate because lanes are random.
+    async fn find_oldest(&self, now: i64) -> Result<Option<OldestRow>, DriverError> {
+        let collection = &self.rows();
+        let mut filter = RowFilter::New.filter();
+        // Listing every lane lets the server merge the index ranges in `pending` order.
+        let lanes: Vec<i32> = (0..i32::from(LANES)).collect();
+        filter.extend(doc! { "lane": { "$in": lanes }, "pending": { "$gte": f64::NEG_INFINITY } });
+        let options = FindOneOptions::builder()
+            .hint(Hint::Name(RowFilter::New.index().into()))
+            .sort(doc! { "pending": 1 })
+            .projection(doc! { "pending": 1 })
+            .max_time(OLDEST_TIMEOUT);
+        let query = collection.find_one(filter).with_options(options.build());
+        match query.await {
+            Ok(row) => Ok(row.and_then(|row| OldestRow::from_row(&row, "_id", now))),
+            Err(error) if matches!(code(&error), Some(MAX_TIME_EXPIRED | BAD_HINT)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the id of each lane's first row in index order.
+    #[cfg(feature = "sidecar")]
+    pub(crate) async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>> {
+        let collection = &self.rows();
+        let operation = "reading the first row of each lane";
+        let filter = &timed(collection, operation, self.current_filter(kind)).await?;
+        let find_first = |lane: u8| {
+            with_hint(Some(kind.index()), move |hint| {
+                let mut filter = filter.clone();
+                filter.insert("lane", i32::from(lane));
+                let options = FindOneOptions::builder().hint(hint);
+                let options = options.projection(doc! { "_id": 1 }).build();
+                collection.find_one(filter).with_options(options)
+            })
+        };
+        let lanes = stream::iter(0..LANES).map(find_first);
+        let query = lanes
+            .buffered(LANE_CONCURRENCY)
+            .try_filter_map(async |row| Ok(row.as_deref().and_then(codec::stored_id)));
+        timed(collection, operation, query.try_collect()).await
+    }
+
+    #[cfg(feature = "sidecar")]
+    pub(crate) async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
+        let query = self.aggregate_totals(kind, max, size_group(), None);
+        let totals = timed(&self.rows(), "measuring the backlog size", query).await?;
+        Ok(get_u64(&totals, "bytes"))
+    }
+
+    /// Exact for up to [`SAMPLE_SIZE`] rows, and extrapolated from their average size beyond that.
+    async fn estimate_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64, DriverError> {
+        let query = self.aggregate_totals(kind, SAMPLE_SIZE, size_group(), Some(COUNT_TIMEOUT));
+        let totals = query.await?;
+        let (rows, bytes) = (get_u64(&totals, "rows"), get_u64(&totals, "bytes"));
+        if rows < SAMPLE_SIZE || bytes >= max {
+            return Ok(bytes);
+        }
+        let avg_bytes = (bytes / rows).max(1);
+        let rows = self.count(kind, max / avg_bytes + 1).await?;
+        Ok(rows.saturating_mul(avg_bytes))
+    }
+
+    async fn count(&self, kind: RowFilter<'_>, max: u64) -> Result<u64, DriverError> {
+        let group = doc! { "_id": null, "rows": { "$sum": 1 } };
+        let query = self.aggregate_totals(kind, max, group, Some(COUNT_TIMEOUT));
+        Ok(get_u64(&query.await?, "rows"))
+    }
+
+    async fn aggregate_totals(
+        &self,
+        kind: RowFilter<'_>,
+        max: u64,
+        group: Document,
+        timeout: Option<Duration>,
+    ) -> Result<RawDocumentBuf, DriverError> {
+        let stages = [limit_stage(max), doc! { "$group": group }];
+        let groups = self.run_pipeline(kind, &stages, timeout).await?;
+        Ok(groups.into_iter().next().unwrap_or_default())
+    }
+
+    #[cfg(feature = "sidecar")]
+    pub(crate) async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
+        let by_lane = doc! { "$group": {
+            "_id": "$lane",
+            "rows": { "$sum": 1_i64 },
+            "due": { "$sum": { "$cond": [{ "$lte": [pending_expr(), server_now()] }, 1_i64, 0_i64] } },
+            "pending": { "$min": pending_expr() },
+            "now": { "$first": server_now() },
+        } };
+        let stages: Vec<Document> = max.map(limit_stage).into_iter().chain([by_lane]).collect();
+        let query = async {
+            let (mut backlog, mut is_complete, mut server_time) = (LaneBacklog::default(), true, 0);
+            for kind in [RowFilter::New, RowFilter::Partial] {
+                let before = backlog.unpublished;
+                let lanes = self.run_pipeline(kind, &stages, None).await?;
+                for lane in &lanes {
+                    backlog.add(lane);
+                    server_time = get_i64(lane, "now");
+                }
+                is_complete &= max.is_none_or(|max| backlog.unpublished - before < max);
+            }
+            let max = max.unwrap_or(u64::MAX);
+            let group = doc! { "_id": null, "rows": { "$sum": 1_i64 } };
+            let scheduled = self.aggregate_totals(RowFilter::Scheduled, max, group, None);
+            backlog.scheduled = get_u64(&scheduled.await?, "rows");
+            backlog.scheduled_truncated = backlog.scheduled >= max;
+            backlog.is_truncated = !is_complete;
+            if is_complete && !backlog.scheduled_truncated {
+                let total = self.rows().estimated_document_count().await?;
+                let unpublished = backlog.unpublished + backlog.scheduled;
+                backlog.published = Some(total.saturating_sub(unpublished));
+            }
+            if !is_complete && let Some(oldest) = self.find_oldest(server_time).await? {
+                backlog.oldest = backlog.oldest.max(Some(oldest.age));
+            }
+            Ok(backlog)
+        };
+        // No timeout: an exact count of a large backlog can take arbitrarily long.
+        let result: Result<_, DriverError> = query.await;
+        result.map_err(|error| self.error("counting unpublished rows", error))
+    }
+
+    pub(crate) async fn run_pipeline(
+        &self,
+        kind: RowFilter<'_>,
+        stages: &[Document],
+        timeout: Option<Duration>,
+    ) -> Result<Vec<RawDocumentBuf>, DriverError> {
+        let filter = self.current_filter(kind).await?;
+        let stages = [&[doc! { "$match": filter }], stages].concat();
+        let options = AggregateOptions::builder().max_time(timeout).build();
+        let cursor = self.aggregate(&stages, kind.index(), options).await?;
+        cursor.try_collect().await
+    }
+}
+
+#[cfg(feature = "sidecar")]
+impl LaneBacklog {
+    fn add(&mut self, lane: &RawDocument) {
+        let rows = get_u64(lane, "rows");
+        self.unpublished += rows;
+        self.due += get_u64(lane, "due");
+        let oldest = codec::get_i64(lane, "pending").filter(|&oldest| oldest < NEVER);
+        let age = oldest.map(|oldest| get_i64(lane, "now") - oldest);
+        self.oldest = self.oldest.max(age);
+        if let Some(Ok(index)) = codec::get_i64(lane, "_id").map(u8::try_from) {
+            *self.by_lane.entry(index).or_default() += rows;
+        }
+    }
+}
+
+/// Returns the `$group` of [`BacklogStats`]. Only the backlog of one sink has failures.
+fn stats_group(kind: RowFilter<'_>) -> Document {
+    let mut group =
+        doc! { "_id": null, "rows": { "$sum": 1_i64 }, "now": { "$first": server_now() } };
+    let mut due_at = pending_expr();
+    if let RowFilter::OutstandingFor(sink) = kind {
+        let entries = doc! { "$filter": {
+            "input": "$deliveries",
+            "cond": { "$eq": ["$$this.sink", { "$literal": sink }] },
+        } };
+        // A replay has been due only since it was requested, however old its row is.
+        let is_new_replay = doc! { "$and": ["$$this.replays", { "$not": ["$$this.attempts"] }] };
+        let entry_due_at = doc! { "$cond": [is_new_replay, "$$this.nextAttemptAt", &due_at] };
+        let earliest = doc! { "$min": { "$map": { "input": &entries, "in": entry_due_at } } };
+        due_at = doc! { "$max": [earliest, due_at] };
+        let failed =
+            doc! { "$filter": { "input": entries, "cond": { "$gt": ["$$this.attempts", 0] } } };
+        group.extend(doc! {
+            "failed": { "$sum": { "$size": distinct_deliveries(failed.clone()) } },
+            "error": { "$max": { "$max": { "$map": { "input": failed, "in": "$$this.error" } } } },
+        });
+    }
+    group.insert(
+        "first",
+        doc! { "$min": { "pending": due_at, "id": "$_id" } },
+    );
+    group
+}
+
+fn size_group() -> Document {
+    let bytes = doc! { "$sum": { "$bsonSize": "$$ROOT" } };
+    doc! { "_id": null, "rows": { "$sum": 1 }, "bytes": bytes }
+}
+
+fn limit_stage(rows: u64) -> Document {
+    doc! { "$limit": i64::try_from(rows).unwrap_or(i64::MAX) }
+}
+
+fn pending_expr() -> Document {
+    let is_valid = doc! { "$and": [
+        { "$isNumber": "$pending" },
+        { "$gt": ["$pending", -NEVER] },
+        { "$lt": ["$pending", NEVER] },
+    ] };
+    doc! { "$cond": [is_valid, "$pending", NEVER] }
+}
+
+fn get_i64(raw: &RawDocument, field: &str) -> i64 {
+    codec::get_i64(raw, field).unwrap_or_default()
+}
+
+fn get_u64(raw: &RawDocument, field: &str) -> u64 {
+    u64::try_from(get_i64(raw, field)).unwrap_or(0)
+}

@@ -1,0 +1,829 @@
+//! The MongoDB filter and update for each [`Transition`].
+
+#[cfg(all(test, feature = "sidecar"))]
+mod property_tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bson::{Bson, DateTime, Document, doc};
+use mongodb::options::UpdateModifications;
+
+use super::codec;
+#[cfg(feature = "sidecar")]
+use crate::model::transition::DeadDelivery;
+use crate::{
+    model::{
+        route::RouteId,
+        row::{EventKind, RowRef},
+        transition::{
+            Attempt, DeliveryUpdate, ORPHANED, PARKED, REGISTRY_MAX_AGE, RegisteredRoute,
+            RegisteredRoutes, SkipCause, Transition, UpdateGroup,
+        },
+    },
+    store::{
+        StoredId, evidence::FINISHED_ELSEWHERE_AT, id::stored_refs, mongo::server_now, state::LISTS,
+    },
+    util::clock::millis,
+};
+
+/// A larger row may have no room for its delivery state within MongoDB's limit of 16 MiB.
+pub(crate) const MAX_ROW_BYTES: usize = (16 << 20) - (4 << 10);
+
+/// The size of the changes at which an update ends, to stay within the size limit of a command.
+const MAX_CHANGES_BYTES: usize = 8 << 20;
+
+/// Holds the index of a row's [`UpdateGroup`] during an update. It is never stored.
+const GROUP_FIELD: &str = "_toaOutboxGroup";
+
+/// A [`Transition`] of some rows, as a MongoDB filter and update.
+#[derive(Clone)]
+pub(crate) struct RowUpdate {
+    pub(crate) filter: Document,
+    pub(crate) update: UpdateModifications,
+}
+
+impl RowUpdate {
+    pub(crate) fn new(rows: &[RowRef<StoredId>], transition: &Transition<'_>) -> Self {
+        let mut filter = is_one_of(rows);
+        filter.extend(to_filter(transition));
+        filter = match transition {
+            Transition::DeadLetterScheduled(_) => filter,
+            #[cfg(feature = "sidecar")]
+            Transition::DiscardRow(_) => filter,
+            _ => exclude_early(filter),
+        };
+        // The callers of these do not bisect, so one full row would fail the others every time.
+        if let Transition::Complete { updates: [], .. }
+        | Transition::DeadLetterOrphans { .. }
+        | Transition::DeadLetterScheduled(_)
+        | Transition::DeadLetterMissed(_)
+        | Transition::SkipBacklog { .. }
+        | Transition::AddRoutes { .. }
+        | Transition::Reassign { .. }
+        | Transition::Cancel { .. }
+        | Transition::PruneDead { .. }
+        | Transition::Schedule(_) = transition
+        {
+            filter = exclude_full(filter);
+        }
+        Self {
+            filter: codec::exclude_toa_managed(filter),
+            update: to_update(transition),
+        }
+    }
+
+    /// Returns the updates that complete `groups`: one, unless it would be too large.
+    pub(super) fn complete(groups: &[UpdateGroup], registry: &RegisteredRoutes) -> Vec<Self> {
+        let (mut updates, mut remaining) = (Vec::new(), groups);
+        while let Some(first) = remaining.first() {
+            let (mut rows, mut indexes, mut changes) = (Vec::new(), Vec::new(), Vec::new());
+            let mut bytes = 0;
+            for (index, group) in (0..).zip(remaining) {
+                let stages = complete(&group.updates);
+                let sizes = stages.iter().flat_map(Document::to_vec).map(|it| it.len());
+                bytes += sizes.sum::<usize>();
+                changes.push(stages);
+                rows.extend(stored_refs(&group.rows));
+                indexes.resize(rows.len(), index);
+                if bytes >= MAX_CHANGES_BYTES {
+                    break;
+                }
+            }
+            remaining = &remaining[changes.len()..];
+            // The filter is the same for all groups.
+            let transition = Transition::Complete {
+                registry,
+                updates: &first.updates,
+            };
+            let mut update = Self::new(&rows, &transition);
+            if changes.len() > 1 {
+                update.update = pipeline(Some(registry), by_group(&rows, indexes, changes));
+            }
+            updates.push(update);
+        }
+        updates
+    }
+}
+
+/// Excludes the rows that may have no room for more delivery state.
+pub(crate) fn exclude_full(mut filter: Document) -> Document {
+    let has_room = doc! { "$lte": [{ "$bsonSize": "$$ROOT" }, MAX_ROW_BYTES as i64] };
+    let mut conditions = filter.get_array("$and").cloned().unwrap_or_default();
+    conditions.push(doc! { "$expr": has_room }.into());
+    filter.insert("$and", conditions);
+    filter
+}
+
+/// Returns the update of [`Transition::DiscardRow`] for a row that has no room for it. It keeps
+/// only a stub of the event, which the validator accepts and the digest makes undeliverable.
+#[cfg(feature = "sidecar")]
+pub(super) fn discard_full_row(routes: &[RouteId]) -> UpdateModifications {
+    let stub =
+        doc! { "$cond": [is_named(), { "name": "$event.name" }, { "$literal": { "state": {} } }] };
+    let mut fields = doc! { "event": stub, codec::DIGEST_FIELD: codec::EVENT_REMOVED };
+    for field in ["lane", "pending", "skipped", "reopened", "routed"] {
+        fields.insert(field, 1);
+    }
+    vec![doc! { "$project": fields }, discard_row(routes)].into()
+}
+
+/// Unlike the other transitions, this relies on no field being valid.
+#[cfg(feature = "sidecar")]
+fn discard_row(routes: &[RouteId]) -> Document {
+    let entries = routes.iter().map(|route| {
+        doc! {
+            "sink": literal(&route.sink), "label": literal(&route.label),
+            "reason": SkipCause::Discarded.as_str(), "at": "$$NOW",
+        }
+    });
+    let others = without("$skipped", &matches_any(routes));
+    let others = doc! { "$cond": [{ "$isArray": "$skipped" }, others, []] };
+    doc! { "$set": {
+        "published": true,
+        "publishedAt": "$$NOW",
+        "deliveries": "$$REMOVE",
+        "dead": "$$REMOVE",
+        "skipped": { "$concatArrays": [others, Vec::from_iter(entries)] },
+    } }
+}
+
+/// Matches `rows`, but no later rows with their ids. Uses the fields `_id` and `$and`.
+///
+/// Comparing each row with its own stamp makes an update about 50% more expensive, so that is
+/// skipped if every id contains its time of creation. Such an id repeats only if a writer reuses
+/// it, and the new row then matches only if its `pending` time is among those of `rows`.
+pub(crate) fn is_one_of(rows: &[RowRef<StoredId>]) -> Document {
+    let mut filter =
+        doc! { "_id": { "$in": Vec::from_iter(rows.iter().map(|row| row.id.to_bson())) } };
+    let (stamped, unstamped): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.stamp.is_some());
+    if stamped.is_empty() {
+        return filter;
+    }
+    let parts = stamped
+        .iter()
+        .filter_map(|row| Some((&row.id, row.stamp?.parts())));
+    let can_repeat = |id: &_| !matches!(id, StoredId::Valid(id) if id.timestamp_millis().is_some());
+    let mut conditions = if stamped.iter().any(|row| can_repeat(&row.id)) {
+        let stamps =
+            Vec::from_iter(parts.map(|(id, (time, lane))| bson::bson!([id.to_bson(), time, lane])));
+        let pending = doc! { "$convert": { "input": "$pending", "to": "long", "onError": null } };
+        // The server looks a value up in a constant array by hash, whereas `$in` would scan it.
+        let index = doc! { "$indexOfArray": [{ "$literal": stamps }, ["$_id", pending, "$lane"]] };
+        vec![doc! { "$expr": { "$gte": [index, 0] } }]
+    } else {
+        let times = Vec::from_iter(BTreeSet::from_iter(parts.map(|(_, (time, _))| time)));
+        // Stamps hold whole milliseconds, so a fractional time is matched by range. Truncating it
+        // in an `$expr` would slow down every update. `times` is not empty, as `stamped` is not.
+        let (after, before) = (times[0] - 1, times[times.len() - 1] + 1);
+        let is_fractional =
+            doc! { "pending": { "$type": ["double", "decimal"], "$gt": after, "$lt": before } };
+        vec![doc! { "pending": { "$in": times } }, is_fractional]
+    };
+    conditions.extend(
+        unstamped
+            .iter()
+            .map(|row| doc! { "_id": { "$eq": row.id.to_bson() } }),
+    );
+    filter.insert("$and", vec![doc! { "$or": conditions }]);
+    filter
+}
+
+/// Excludes the new rows that are scheduled for later, which must not be routed yet.
+pub(super) fn exclude_early(mut filter: Document) -> Document {
+    let is_early = doc! {
+        "notBefore": { "$type": "date" },
+        "published": false,
+        "deliveries": null,
+        "$expr": { "$gt": ["$notBefore", "$$NOW"] },
+    };
+    filter.insert("$nor", vec![is_early]);
+    filter
+}
+
+/// Matches the scheduled rows that are not routed yet and have no dead letter on `route`.
+pub(super) fn is_scheduled_for(route: &RouteId) -> Document {
+    doc! {
+        "published": false,
+        "deliveries": null,
+        "notBefore": { "$type": "date" },
+        "dead": { "$not": has_entry(route) },
+    }
+}
+
+fn to_filter(transition: &Transition<'_>) -> Document {
+    match *transition {
+        Transition::Publish { registry } => doc! {
+            "published": false,
+            "deliveries": null,
+            "dead": null,
+            "skipped": null,
+            "$expr": is_fresh(registry.read_at),
+        },
+        // Ignores `publishedAt`, which may remain after an operator resets `published` by hand.
+        Transition::Complete { registry, .. } | Transition::DeadLetterOrphans { registry, .. } => {
+            doc! {
+                "$or": [
+                    { "published": { "$ne": true } },
+                    { "dead": { "$type": "array" } },
+                    { "skipped": { "$type": "array" } },
+                ],
+                "$expr": is_fresh(registry.read_at),
+            }
+        }
+        Transition::DeadLetterScheduled(route) => is_scheduled_for(route),
+        Transition::DeadLetterMissed(route) => {
+            let (sink, label) = (&*route.sink, &*route.label);
+            let (ended, reopened) = match route.kind() {
+                EventKind::Named => (
+                    doc! { "$elemMatch": { "sink": sink } },
+                    doc! { "$elemMatch": {
+                        "sink": sink, "$or": [{ "label": label }, { "replays": { "$gt": 0 } }],
+                    } },
+                ),
+                EventKind::Change => (has_entry(route), has_entry(route)),
+            };
+            doc! {
+                "$or": is_routed(),
+                "routed": { "$ne": route.fingerprint() },
+                "deliveries": { "$not": has_entry(route) },
+                "dead": { "$not": &ended },
+                "skipped": { "$not": &ended },
+                "reopened": { "$not": reopened },
+            }
+        }
+        Transition::SkipBacklog { registry, .. } => {
+            doc! { "published": false, "deliveries": null, "$expr": is_fresh(registry.read_at) }
+        }
+        Transition::AddRoutes { registry, .. } => doc! { "$expr": is_fresh(registry.read_at) },
+        Transition::Reassign { from, .. } => doc! { "deliveries": has_entry(from) },
+        Transition::Cancel { route, read_at } => {
+            doc! { "deliveries": has_entry(route), "$expr": is_fresh(read_at) }
+        }
+        Transition::PruneDead { sink, before, .. } => {
+            let entry = doc! { "sink": sink, "at": { "$lt": before } };
+            doc! { "dead": { "$elemMatch": entry }, "$or": is_routed() }
+        }
+        Transition::RenewTtl => doc! {
+            "published": true,
+            "publishedAt": { "$type": "date" },
+            "deliveries": { "$not": { "$type": "array" } },
+            "dead": { "$not": { "$type": "array" } },
+        },
+        Transition::Schedule(route) => {
+            let entry =
+                doc! { "sink": &*route.sink, "label": &*route.label, "nextAttemptAt": null };
+            doc! { "published": false, "deliveries": { "$elemMatch": entry } }
+        }
+        // Matches on `at`, so a delivery that was replayed and dead-lettered again does not match.
+        #[cfg(feature = "sidecar")]
+        Transition::Replay(dead) | Transition::Discard(dead) => {
+            let route = &dead.route;
+            let entry = doc! { "sink": &*route.sink, "label": &*route.label, "at": dead.at };
+            doc! { "dead": { "$elemMatch": entry }, "$or": is_routed() }
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::DiscardOutstanding { registry, route } => doc! {
+            "published": false,
+            "$or": [{ "deliveries": null }, { "deliveries": has_entry(route) }],
+            "$expr": is_fresh(registry.read_at),
+        },
+        #[cfg(feature = "sidecar")]
+        Transition::DiscardUnroutable(route) => {
+            let reason = SkipCause::Unroutable.as_str();
+            let entry = doc! { "sink": &*route.sink, "label": &*route.label, "reason": reason };
+            doc! { "skipped": { "$elemMatch": entry }, "$or": is_routed() }
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::DiscardRow(_) => {
+            doc! { "$nor": [{ "published": true, "publishedAt": { "$type": "date" } }] }
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::Reopen(route) => {
+            let absent = doc! { "$not": has_entry(route) };
+            doc! { "$or": is_routed(), "deliveries": &absent, "dead": &absent }
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::ReopenUnconfirmed(route) | Transition::DiscardUnconfirmed(route) => {
+            doc! { "$or": is_routed(), "dead": { "$not": has_entry(route) } }
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::ClearBackoff(route) => {
+            let failed = doc! {
+                "sink": &*route.sink,
+                "label": &*route.label,
+                "error": { "$exists": true },
+                "nextAttemptAt": { "$type": "number" },
+            };
+            doc! { "published": false, "deliveries": { "$elemMatch": failed } }
+        }
+    }
+}
+
+fn to_update(transition: &Transition<'_>) -> UpdateModifications {
+    let (registry, changes) = match *transition {
+        Transition::Publish { registry } => {
+            let fields = doc! { "published": true, "routed": registry.fingerprints() };
+            return doc! { "$set": fields, "$currentDate": { "publishedAt": true } }.into();
+        }
+        Transition::RenewTtl => {
+            let fields =
+                doc! { FINISHED_ELSEWHERE_AT: finished_elsewhere_at(), "publishedAt": "$$NOW" };
+            return vec![doc! { "$set": fields }].into();
+        }
+        Transition::Complete { registry, updates } => (Some(registry), complete(updates)),
+        Transition::DeadLetterOrphans { registry, route } => {
+            let fields = doc! {
+                "attempts": { "$ifNull": ["$$this.attempts", 0_i64] },
+                "error": { "$ifNull": ["$$this.error", ORPHANED] },
+            };
+            let change = move_entries("deliveries", "dead", &matches_route(route), fields);
+            (Some(registry), vec![change])
+        }
+        Transition::DeadLetterScheduled(route) => {
+            let dead = doc! { "$cond": [{ "$isArray": "$dead" }, "$dead", []] };
+            let dead = doc! { "$concatArrays": [dead, [orphan_entry(route)]] };
+            return vec![doc! { "$set": { "dead": dead, "publishedAt": "$$REMOVE" } }].into();
+        }
+        Transition::DeadLetterMissed(route) => {
+            let change = doc! { "dead": { "$concatArrays": ["$dead", [orphan_entry(route)]] } };
+            (None, vec![change])
+        }
+        Transition::SkipBacklog { routes, registry } => {
+            let change = skip("deliveries", &matches_any(routes), SkipCause::BeforeStart);
+            (Some(registry), vec![change])
+        }
+        Transition::AddRoutes { routes, registry } => {
+            (Some(registry), routes.iter().map(add_route).collect())
+        }
+        Transition::Reassign { from, to } => (None, reassign(from, to)),
+        Transition::Cancel { route, .. } => {
+            let change = skip("deliveries", &matches_route(route), SkipCause::Cancelled);
+            (None, vec![change])
+        }
+        Transition::PruneDead {
+            sink,
+            before,
+            cause,
+        } => {
+            let is_old = doc! { "$and": [
+                { "$eq": ["$$this.sink", literal(sink)] },
+                { "$lt": ["$$this.at", before] },
+            ] };
+            (None, vec![skip("dead", &is_old, cause)])
+        }
+        Transition::Schedule(route) => {
+            let due = doc! { "nextAttemptAt": server_now() };
+            (None, vec![update_deliveries(&matches_route(route), &due)])
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::Replay(DeadDelivery { route, .. }) | Transition::Reopen(route) => {
+            (None, vec![reopen(route)])
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::Discard(dead) => {
+            let change = skip("dead", &matches_route(&dead.route), SkipCause::Discarded);
+            (None, vec![change])
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::DiscardUnroutable(route) => {
+            let change = skip("skipped", &matches_route(route), SkipCause::Discarded);
+            (None, vec![change])
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::ReopenUnconfirmed(route) => (None, vec![reopen(route)]),
+        #[cfg(feature = "sidecar")]
+        Transition::DiscardUnconfirmed(route) => {
+            let (is_route, cause) = (matches_route(route), SkipCause::Discarded.as_str());
+            let entry = doc! {
+                "sink": literal(&route.sink), "label": literal(&route.label),
+                "reason": cause, "at": "$$NOW",
+            };
+            let change = doc! {
+                "deliveries": without("$deliveries", &is_route),
+                "skipped": { "$concatArrays": [without("$skipped", &is_route), [entry]] },
+            };
+            (None, vec![change])
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::DiscardRow(routes) => return vec![discard_row(routes)].into(),
+        #[cfg(feature = "sidecar")]
+        Transition::DiscardOutstanding { registry, route } => {
+            let change = skip("deliveries", &matches_route(route), SkipCause::Discarded);
+            (Some(registry), vec![change])
+        }
+        #[cfg(feature = "sidecar")]
+        Transition::ClearBackoff(route) => {
+            let due = doc! { "nextAttemptAt": { "$min": ["$$this.nextAttemptAt", server_now()] } };
+            (None, vec![update_deliveries(&matches_route(route), &due)])
+        }
+    };
+    pipeline(registry, changes)
+}
+
+fn pipeline(registry: Option<&RegisteredRoutes>, changes: Vec<Document>) -> UpdateModifications {
+    let stages = [expand(registry)]
+        .into_iter()
+        .chain(changes)
+        .chain(finalize());
+    let stages = stages.map(|fields| doc! { "$set": fields });
+    stages.collect::<Vec<_>>().into()
+}
+
+// The functions below that change a row return the fields of one `$set` stage.
+
+/// Merges the `changes` of several groups into stages that give each row those of its own group.
+/// `indexes` has the group of each of `rows`.
+fn by_group(
+    rows: &[RowRef<StoredId>],
+    mut indexes: Vec<i32>,
+    changes: Vec<Vec<Document>>,
+) -> Vec<Document> {
+    let mut branches = BTreeMap::<usize, BTreeMap<String, Vec<Document>>>::new();
+    for (group, stages) in (0_i32..).zip(changes) {
+        let is_member = doc! { "$eq": [format!("${GROUP_FIELD}"), group] };
+        for (stage, fields) in stages.into_iter().enumerate() {
+            for (field, value) in fields {
+                let branches = branches.entry(stage).or_default().entry(field).or_default();
+                branches.push(doc! { "case": &is_member, "then": value });
+            }
+        }
+    }
+    let switch = |(field, branches): (String, Vec<Document>)| {
+        let value = doc! { "$switch": { "branches": branches, "default": format!("${field}") } };
+        (field, Bson::from(value))
+    };
+    // An id that is not found has the position -1, which selects the last element.
+    indexes.push(-1);
+    let ids = Vec::from_iter(rows.iter().map(|row| row.id.to_bson()));
+    let position = doc! { "$indexOfArray": [{ "$literal": ids }, "$_id"] };
+    let group = doc! { "$arrayElemAt": [{ "$literal": indexes }, position] };
+    let mut stages = vec![doc! { GROUP_FIELD: group }];
+    let branches = branches.into_values();
+    stages.extend(branches.map(|fields| Document::from_iter(fields.into_iter().map(switch))));
+    stages.push(doc! { GROUP_FIELD: "$$REMOVE" });
+    stages
+}
+
+fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
+    let (mut delivered, mut changes) = (Vec::new(), Vec::new());
+    for (route, update) in updates {
+        let is_current = |attempt: &Attempt| matches_attempt(route, *attempt);
+        let next = |attempt: &Attempt| i64::from(attempt.attempts) + 1;
+        match update {
+            DeliveryUpdate::Delivered => delivered.push(route.clone()),
+            DeliveryUpdate::Parked => {
+                let is_untried = doc! { "$and": [
+                    matches_route(route),
+                    { "$ne": [{ "$type": "$$this.error" }, "string"] },
+                    { "$lte": [{ "$ifNull": ["$$this.replays", 0] }, 0] },
+                ] };
+                changes.push(update_deliveries(
+                    &is_untried,
+                    &doc! { "nextAttemptAt": PARKED },
+                ));
+            }
+            DeliveryUpdate::Postponed {
+                attempt,
+                delay,
+                error,
+            } => {
+                let fields = doc! { "nextAttemptAt": now_plus(*delay), "error": literal(error) };
+                changes.push(update_deliveries(&is_current(attempt), &fields));
+            }
+            DeliveryUpdate::Failed {
+                attempt,
+                delay,
+                error,
+            } => {
+                let fields = doc! {
+                    "nextAttemptAt": now_plus(*delay),
+                    "attempts": next(attempt),
+                    "error": literal(error),
+                };
+                changes.push(update_deliveries(&is_current(attempt), &fields));
+            }
+            DeliveryUpdate::Dead { attempt, error } => {
+                let fields = doc! { "attempts": next(attempt), "error": literal(error) };
+                changes.push(move_entries(
+                    "deliveries",
+                    "dead",
+                    &is_current(attempt),
+                    fields,
+                ));
+            }
+            DeliveryUpdate::Filtered { attempt } => {
+                changes.push(skip(
+                    "deliveries",
+                    &is_current(attempt),
+                    SkipCause::Filtered,
+                ));
+            }
+            DeliveryUpdate::Unroutable { attempt, partition } => {
+                let reason = SkipCause::Unroutable.as_str();
+                let fields = doc! { "reason": reason, "partition": literal(partition) };
+                changes.push(move_entries(
+                    "deliveries",
+                    "skipped",
+                    &is_current(attempt),
+                    fields,
+                ));
+            }
+        }
+    }
+    if !delivered.is_empty() {
+        let is_delivered = matches_any(&delivered);
+        changes.push(doc! {
+            "deliveries": without("$deliveries", &is_delivered),
+            "dead": without("$dead", &is_delivered),
+            "skipped": without("$skipped", &is_delivered),
+        });
+    }
+    changes
+}
+
+/// Adds an unscheduled delivery, unless the route is outstanding, dead or of the wrong kind. It is
+/// not a replay: an ordered sink reports its outcome as that of a first attempt.
+fn add_route(route: &RouteId) -> Document {
+    let is_in = |list: &str| doc! { "$in": [route_key(route), entry_keys(list)] };
+    let is_other_kind = doc! { "$ne": [is_named(), route.kind() == EventKind::Named] };
+    let is_unchanged = doc! { "$or": [is_other_kind, is_in("$deliveries"), is_in("$dead")] };
+    let entry = doc! { "sink": literal(&route.sink), "label": literal(&route.label) };
+    let append = |list: &str| doc! { "$concatArrays": [list, [&entry]] };
+    let was_reopened = doc! { "$or": [&is_unchanged, is_in("$reopened")] };
+    let skipped = without("$skipped", &matches_route(route));
+    doc! {
+        "deliveries": { "$cond": [&is_unchanged, "$deliveries", append("$deliveries")] },
+        "skipped": { "$cond": [&is_unchanged, "$skipped", skipped] },
+        "reopened": { "$cond": [was_reopened, "$reopened", append("$reopened")] },
+    }
+}
+
+fn reassign(from: &RouteId, to: &[RouteId]) -> Vec<Document> {
+    let source = doc! { "$filter": { "input": "$deliveries", "cond": matches_route(from) } };
+    let copy = |route: &RouteId| {
+        let is_in = |list: &str| doc! { "$in": [route_key(route), entry_keys(list)] };
+        let append = |list: &str, entry: Document| {
+            doc! { "$concatArrays": [list, { "$map": { "input": &source, "in": entry } }] }
+        };
+        let mut key = doc! { "sink": literal(&route.sink), "label": literal(&route.label) };
+        let deliveries = append("$deliveries", doc! { "$mergeObjects": ["$$this", &key] });
+        key.insert("replays", "$$this.replays");
+        let is_recorded = doc! { "$or": [is_in("$deliveries"), is_in("$reopened")] };
+        doc! {
+            "deliveries": { "$cond": [is_in("$deliveries"), "$deliveries", deliveries] },
+            "reopened": { "$cond": [is_recorded, "$reopened", append("$reopened", key)] },
+        }
+    };
+    let is_sink = doc! { "$eq": ["$$this.sink", literal(&from.sink)] };
+    let is_same = doc! { "$and": [is_sink, is_pattern("$$this.label")] };
+    let mut removals =
+        doc! { "dead": without("$dead", &is_same), "skipped": without("$skipped", &is_same) };
+    if !to.contains(from) {
+        removals.insert("deliveries", without("$deliveries", &matches_route(from)));
+    }
+    to.iter().map(copy).chain([removals]).collect()
+}
+
+/// Makes the route due now, with one replay more than any of its entries has.
+#[cfg(feature = "sidecar")]
+fn reopen(route: &RouteId) -> Document {
+    let is_route = matches_route(route);
+    let entries = doc! { "$concatArrays": LISTS.map(|list| format!("${list}")).to_vec() };
+    let entries = doc! { "$filter": { "input": entries, "cond": &is_route } };
+    let counts = doc! { "$map": { "input": entries, "in": "$$this.replays" } };
+    let count = doc! { "$convert": {
+        "input": { "$max": counts }, "to": "long", "onError": 0_i64, "onNull": 0_i64,
+    } };
+    let reopened = doc! {
+        "sink": literal(&route.sink),
+        "label": literal(&route.label),
+        "replays": { "$add": [count, 1_i64] },
+    };
+    let mut delivery = reopened.clone();
+    delivery.insert("nextAttemptAt", server_now());
+    doc! {
+        "deliveries": { "$concatArrays": [without("$deliveries", &is_route), [delivery]] },
+        "dead": without("$dead", &is_route),
+        "skipped": without("$skipped", &is_route),
+        "reopened": { "$concatArrays": [without("$reopened", &is_route), [reopened]] },
+    }
+}
+
+fn skip(from: &str, condition: &Document, cause: SkipCause) -> Document {
+    move_entries(
+        from,
+        "skipped",
+        condition,
+        doc! { "reason": cause.as_str() },
+    )
+}
+
+/// Moves the matching entries to the end of a list, where they replace those of the same route.
+fn move_entries(from: &str, to: &str, condition: &Document, fields: Document) -> Document {
+    let mut entry = doc! {
+        "sink": "$$this.sink", "label": "$$this.label", "replays": "$$this.replays", "at": "$$NOW",
+    };
+    entry.extend(fields);
+    let source = format!("${from}");
+    let matching = doc! { "$filter": { "input": &source, "cond": condition } };
+    let is_replaced = doc! { "$in": [entry_key(), "$$keys"] };
+    let target = doc! { "$let": {
+        "vars": { "keys": entry_keys(&matching) },
+        "in": { "$concatArrays": [
+            without(&format!("${to}"), &is_replaced),
+            { "$map": { "input": &matching, "in": entry } },
+        ] },
+    } };
+    doc! { from: without(&source, condition), to: target }
+}
+
+fn update_deliveries(condition: &Document, fields: &Document) -> Document {
+    let merged = doc! { "$mergeObjects": ["$$this", fields] };
+    let entry = doc! { "$cond": [condition, merged, "$$this"] };
+    doc! { "deliveries": { "$map": { "input": "$deliveries", "in": entry } } }
+}
+
+/// Turns every list into an array, and routes a new row: its `deliveries` become the registered
+/// routes for its event kind. Without a `registry`, the filter must exclude new rows.
+fn expand(registry: Option<&RegisteredRoutes>) -> Document {
+    // Another writer may have stored a non-array such as `dead: false`. It must not fail the batch.
+    let array_or_empty = |list: &str| {
+        let field = format!("${list}");
+        let array = doc! { "$cond": [{ "$isArray": &field }, &field, []] };
+        (list.to_owned(), Bson::from(array))
+    };
+    let mut fields = Document::from_iter(LISTS.map(array_or_empty));
+    fields.insert(FINISHED_ELSEWHERE_AT, finished_elsewhere_at());
+    let Some(registry) = registry else {
+        return fields;
+    };
+    let all_routes: Vec<Document> = registry.routes.iter().map(new_entry).collect();
+    let routes_for = |kind: EventKind| {
+        let routes = registry
+            .routes
+            .iter()
+            .filter(|route| route.route.kind() == kind);
+        routes.map(new_entry).collect::<Vec<_>>()
+    };
+    let deliveries = doc! { "$switch": {
+        "branches": [
+            { "case": { "$isArray": "$deliveries" }, "then": "$deliveries" },
+            { "case": "$published", "then": [] },
+            { "case": is_named(), "then": routes_for(EventKind::Named) },
+            { "case": { "$eq": [{ "$type": "$event.state" }, "object"] }, "then": routes_for(EventKind::Change) },
+        ],
+        // A malformed row may turn out to be of either kind once it is repaired.
+        "default": all_routes,
+    } };
+    let is_routed = doc! { "$or": ["$published", { "$isArray": "$deliveries" }] };
+    fields.extend(doc! {
+        "deliveries": deliveries,
+        "routed": { "$cond": [is_routed, "$routed", registry.fingerprints()] },
+    });
+    fields
+}
+
+/// Returns the value of [`FINISHED_ELSEWHERE_AT`], which is missing if a relay routed the row.
+fn finished_elsewhere_at() -> Document {
+    let stored = format!("${FINISHED_ELSEWHERE_AT}");
+    let is_date = doc! { "$eq": [{ "$type": "$publishedAt" }, "date"] };
+    let millis = doc! { "$convert": { "input": "$pending", "to": "long", "onError": 0_i64, "onNull": 0_i64 } };
+    let time = doc! { "$cond": [is_date, "$publishedAt", { "$toDate": millis }] };
+    let is_foreign = doc! { "$and": ["$published", { "$not": [{ "$isArray": "$routed" }] }] };
+    doc! { "$cond": [is_foreign, { "$ifNull": [&stored, time] }, &stored] }
+}
+
+/// Recomputes `published` and `publishedAt`, and removes empty lists.
+fn finalize() -> [Document; 2] {
+    let is_finished = doc! { "$eq": [["$deliveries", "$dead"], [[], []]] };
+    let remove_if_empty = |list: &str| {
+        let field = format!("${list}");
+        let value = doc! { "$cond": [{ "$eq": [&field, []] }, "$$REMOVE", &field] };
+        (list.to_owned(), Bson::from(value))
+    };
+    [
+        doc! {
+            "published": { "$eq": ["$deliveries", []] },
+            "publishedAt": { "$cond": [is_finished, "$$NOW", "$$REMOVE"] },
+        },
+        Document::from_iter(LISTS.map(remove_if_empty)),
+    ]
+}
+
+/// Returns the `$or` clauses that exclude a row which is outstanding on every registered route. A
+/// transition without a registry snapshot would otherwise complete those routes.
+fn is_routed() -> Bson {
+    bson::bson!([{ "published": true }, { "deliveries": { "$type": "array" } }])
+}
+
+/// Returns the query condition that a list has an entry for `route`.
+pub(crate) fn has_entry(route: &RouteId) -> Document {
+    doc! { "$elemMatch": { "sink": &*route.sink, "label": &*route.label } }
+}
+
+fn is_fresh(read_at: i64) -> Document {
+    let until = DateTime::from_millis(read_at.saturating_add(millis(REGISTRY_MAX_AGE)));
+    doc! { "$lt": ["$$NOW", until] }
+}
+
+/// Returns an expression that is true for a named event. Must agree with [`codec::decode`].
+fn is_named() -> Document {
+    doc! { "$and": [
+        { "$eq": [{ "$type": "$event.name" }, "string"] },
+        { "$ne": [{ "$type": "$event.state" }, "object"] },
+    ] }
+}
+
+/// Returns the dead letter of a delivery that was never outstanding.
+fn orphan_entry(route: &RouteId) -> Document {
+    doc! {
+        "sink": literal(&route.sink), "label": literal(&route.label),
+        "attempts": 0_i64, "error": ORPHANED, "at": "$$NOW",
+    }
+}
+
+/// Returns an expression that is true if `label` starts with `*`. It cannot fail on a non-string.
+fn is_pattern(label: &str) -> Document {
+    doc! { "$and": [{ "$gte": [label, "*"] }, { "$lt": [label, "+"] }] }
+}
+
+/// Returns an expression for `entries` with one entry per delivery, although a named event is
+/// listed under each pattern of a sink that selects it.
+pub(crate) fn distinct_deliveries(entries: Document) -> Document {
+    let patterns =
+        doc! { "$filter": { "input": "$$value", "as": "it", "cond": is_pattern("$$it.label") } };
+    let sinks = doc! { "$map": { "input": patterns, "as": "it", "in": "$$it.sink" } };
+    let is_listed =
+        doc! { "$and": [is_pattern("$$this.label"), { "$in": ["$$this.sink", sinks] }] };
+    let next =
+        doc! { "$cond": [is_listed, "$$value", { "$concatArrays": ["$$value", ["$$this"]] }] };
+    doc! { "$reduce": { "input": entries, "initialValue": [], "in": next } }
+}
+
+fn new_entry(registered: &RegisteredRoute) -> Document {
+    let route = &registered.route;
+    // An invalid `pending` makes the delivery due now rather than failing the batch.
+    let pending = doc! { "$convert": {
+        "input": "$pending", "to": "long", "onError": server_now(), "onNull": server_now(),
+    } };
+    let due = if registered.is_remote {
+        doc! { "$min": [pending, server_now()] }
+    } else {
+        pending
+    };
+    let due = if registered.is_ordered {
+        // The cursor skips scheduled rows, so the pump must find them.
+        doc! { "$cond": [{ "$eq": [{ "$type": "$notBefore" }, "date"] }, due, "$$REMOVE"] }
+    } else {
+        due
+    };
+    doc! { "sink": literal(&route.sink), "label": literal(&route.label), "nextAttemptAt": due }
+}
+
+fn without(list: &str, condition: &Document) -> Document {
+    doc! { "$filter": { "input": list, "cond": { "$not": [condition.clone()] } } }
+}
+
+fn matches_route(route: &RouteId) -> Document {
+    doc! { "$eq": [entry_key(), route_key(route)] }
+}
+
+/// Matches the entry of `route` unless it has advanced past `attempt`. The stored count may be
+/// lower, because an ordered sink counts attempts in its cursor.
+fn matches_attempt(route: &RouteId, attempt: Attempt) -> Document {
+    let number = |field: &str| doc! { "$ifNull": [field, 0_i64] };
+    doc! { "$and": [
+        matches_route(route),
+        { "$eq": [number("$$this.replays"), i64::from(attempt.replays)] },
+        { "$lte": [number("$$this.attempts"), i64::from(attempt.attempts)] },
+    ] }
+}
+
+fn matches_any(routes: &[RouteId]) -> Document {
+    doc! { "$in": [entry_key(), Vec::from_iter(routes.iter().map(route_key))] }
+}
+
+fn entry_keys(list: impl Into<Bson>) -> Document {
+    doc! { "$map": { "input": list.into(), "in": entry_key() } }
+}
+
+/// Returns `[sink, label]` of an entry. Unlike `$concat`, this cannot fail on a non-string.
+fn entry_key() -> Bson {
+    vec!["$$this.sink", "$$this.label"].into()
+}
+
+fn route_key(route: &RouteId) -> Bson {
+    doc! { "$literal": [&*route.sink, &*route.label] }.into()
+}
+
+/// Prevents a leading `$` from being parsed as a field path.
+fn literal(text: &str) -> Bson {
+    doc! { "$literal": text }.into()
+}
+
+fn now_plus(delay: Duration) -> Document {
+    doc! { "$add": [server_now(), millis(delay)] }
+}

@@ -1,0 +1,56 @@
+//! Startup checks that make a missing write privilege fail early.
+//!
+//! MongoDB authorizes `explain` like the command it wraps but writes nothing, so these checks
+//! return the server's own `Unauthorized` error.
+
+use bson::{Document, doc};
+use mongodb::Database;
+
+use crate::{
+    error::{Result, UNAUTHORIZED},
+    lease::group,
+    registry,
+    store::mongo::timed,
+};
+
+#[derive(Clone, Copy)]
+pub(crate) enum WriteKind {
+    Update,
+    Upsert,
+    Remove,
+}
+
+pub(crate) async fn check(database: &Database, collection: &str, write: WriteKind) -> Result<()> {
+    let update = doc! { "$set": { "probe": true } };
+    let (operation, options) = match write {
+        WriteKind::Update => (
+            "checking privileges find, update",
+            doc! { "update": update },
+        ),
+        WriteKind::Upsert => (
+            "checking privileges find, insert, update",
+            doc! { "update": update, "upsert": true },
+        ),
+        WriteKind::Remove => ("checking privileges find, remove", doc! { "remove": true }),
+    };
+    let mut command = doc! { "findAndModify": collection, "query": { "_id": "probe" } };
+    command.extend(options);
+    let explain = database.run_command(doc! { "explain": command, "verbosity": "queryPlanner" });
+    let collection = database.collection::<Document>(collection);
+    ensure_authorized(timed(&collection, operation, explain).await)
+}
+
+/// Checks access to the membership collection and the registry, which every relay writes.
+pub(crate) async fn check_shared(database: &Database) -> Result<()> {
+    check(database, group::COLLECTION, WriteKind::Upsert).await?;
+    check(database, registry::COLLECTION, WriteKind::Upsert).await?;
+    check(database, registry::COLLECTION, WriteKind::Remove).await
+}
+
+/// Discards every error but `Unauthorized`. For example, the database may not exist yet.
+pub(crate) fn ensure_authorized<T>(result: Result<T>) -> Result<()> {
+    match result {
+        Err(error) if error.has_code(UNAUTHORIZED) => Err(error),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,129 @@
+//! Lists and samples the collections that may be outboxes.
+
+use bson::{Document, doc};
+use futures::TryStreamExt;
+#[cfg(feature = "sidecar")]
+use futures::{StreamExt, stream};
+use mongodb::{Database, results::CollectionSpecification};
+
+use super::create;
+#[cfg(feature = "sidecar")]
+use crate::registry::discovery::CONCURRENCY;
+use crate::{
+    error::{Error, Result},
+    registry::discovery::{Contents, SkipReason},
+    store::mongo::{OUTBOX_PATTERN, fetch_all, majority_collection, rows::codec::REQUIRED_FIELDS},
+};
+
+/// Documents sampled from each end of a collection, so that one malformed row cannot hide it.
+const SAMPLE_SIZE: i64 = 10;
+
+#[cfg(feature = "sidecar")]
+const SYSTEM_DATABASES: [&str; 3] = ["admin", "config", "local"];
+
+#[cfg(feature = "sidecar")]
+const MAX_DATABASES: usize = 100;
+
+/// Returns other databases with a collection named like an outbox. Best effort: ignores errors, and
+/// checks at most [`MAX_DATABASES`].
+#[cfg(feature = "sidecar")]
+pub(crate) async fn other_databases(database: &Database) -> Vec<String> {
+    let names = database.client().list_database_names().await;
+    let mut names = names.unwrap_or_default();
+    names.retain(|name| name != database.name() && !SYSTEM_DATABASES.contains(&name.as_str()));
+    names.truncate(MAX_DATABASES);
+    let sampled = stream::iter(names).map(async |name| {
+        let other = database.client().database(&name);
+        let collections = list_collections(&other, outbox_filter()).await.ok()?;
+        (!collections.is_empty()).then_some(name)
+    });
+    sampled
+        .buffered(CONCURRENCY)
+        .filter_map(async |name| name)
+        .collect()
+        .await
+}
+
+/// Returns the names of all collections that are named like an outbox.
+pub(crate) async fn outbox_names(database: &Database) -> Result<Vec<String>> {
+    let collections = list_collections(database, outbox_filter()).await?;
+    Ok(collections.into_iter().map(|it| it.name).collect())
+}
+
+#[cfg(feature = "sidecar")]
+pub(crate) async fn list_outboxes(database: &Database) -> Result<Vec<(String, bool)>> {
+    let collections = list_collections(database, outbox_filter()).await?;
+    Ok(collections
+        .iter()
+        .map(|it| (it.name.clone(), is_initialized(it)))
+        .collect())
+}
+
+/// Returns the names and UUIDs of the matching collections, or none if the user may not list them.
+pub(crate) async fn collection_ids(
+    database: &Database,
+    filter: Document,
+) -> Result<Vec<(String, String)>> {
+    let collections = match list_collections(database, filter).await {
+        Err(error) if error.is_unauthorized() => Vec::new(),
+        result => result?,
+    };
+    let to_pair = |it: CollectionSpecification| {
+        let uuid = it.info.uuid?.to_uuid().ok()?;
+        Some((it.name, uuid.to_string()))
+    };
+    Ok(collections.into_iter().filter_map(to_pair).collect())
+}
+
+fn outbox_filter() -> Document {
+    doc! { "name": { "$regex": OUTBOX_PATTERN }, "type": "collection" }
+}
+
+pub(super) async fn check_foreign(database: &Database, name: &str) -> Result<Option<SkipReason>> {
+    let collections = list_collections(database, doc! { "name": name }).await?;
+    match sample_contents(database, name).await? {
+        Contents::Foreign(missing) if !collections.iter().any(is_initialized) => {
+            Ok(Some(SkipReason::Foreign { missing }))
+        }
+        _ => Ok(None),
+    }
+}
+
+async fn list_collections(
+    database: &Database,
+    filter: Document,
+) -> Result<Vec<CollectionSpecification>> {
+    let operation = "listing collections (privilege listCollections)";
+    let to_error = |error| Error::store(operation, database.name(), error);
+    let cursor = database.list_collections().filter(filter).await;
+    let cursor = cursor.map_err(to_error)?;
+    cursor.try_collect().await.map_err(to_error)
+}
+
+fn is_initialized(collection: &CollectionSpecification) -> bool {
+    let validator = collection.options.validator.as_ref();
+    validator.is_some_and(create::is_outbox_validator)
+}
+
+pub(crate) async fn sample_contents(database: &Database, name: &str) -> Result<Contents> {
+    let collection = majority_collection(database, name);
+    // Project only the field types, because events can be large.
+    let mut types = doc! { "_id": 0 };
+    for field in REQUIRED_FIELDS {
+        types.insert(field, doc! { "$type": format!("${field}") });
+    }
+    let mut contents = Contents::Empty;
+    for order in [1, -1] {
+        let sample = collection.find(doc! {}).sort(doc! { "$natural": order });
+        let sample = sample.limit(SAMPLE_SIZE).projection(types.clone());
+        for document in fetch_all(&collection, "sampling documents", sample).await? {
+            let mut missing = REQUIRED_FIELDS.to_vec();
+            missing.retain(|field| matches!(document.get_str(field), Ok("missing")));
+            if missing.is_empty() {
+                return Ok(Contents::Rows);
+            }
+            contents = Contents::Foreign(missing.join(", "));
+        }
+    }
+    Ok(contents)
+}

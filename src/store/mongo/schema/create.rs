@@ -1,0 +1,370 @@
+//! Creates an outbox's collection, indexes and validator. Never runs inside a transaction.
+//!
+//! To add an index, extend [`query_indexes`]. Startup, `init` and `check` all use that list.
+
+use std::time::Duration;
+
+use bson::{Document, doc};
+use futures::TryStreamExt;
+use mongodb::{
+    Database, IndexModel,
+    error::Error as DriverError,
+    options::{CommitQuorum, CreateIndexOptions, IndexOptions},
+};
+
+use super::{catalog, drift, drift::SchemaDrift};
+use crate::{
+    error::{Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
+    model::{
+        lane::LANES,
+        retention::Retention,
+        row::{MAX_KEY_LEN, MAX_NAME_LEN, NOT_IN_NAME},
+        transition::SkipCause,
+    },
+    registry::{Author, Registry},
+    store::{
+        Schema, Store,
+        evidence::FINISHED_ELSEWHERE_AT,
+        mongo::{
+            MongoDatabase, MongoStore, connection::server::Hello, rows::codec::REQUIRED_FIELDS,
+        },
+    },
+};
+
+/// A MongoDB error code.
+pub(crate) const INDEX_NOT_FOUND: i32 = 27;
+
+// Queries hint indexes by name: a hint by keys fails if another index, such as Toa's, has the same
+// keys. The name also tells our TTL index from one that we must not modify.
+pub(crate) const DUE_INDEX: &str = "toa_outbox_due";
+pub(crate) const DELIVERIES_INDEX: &str = "toa_outbox_deliveries";
+pub(crate) const KEYS_INDEX: &str = "toa_outbox_keys";
+pub(crate) const DEAD_INDEX: &str = "toa_outbox_dead";
+pub(crate) const UNROUTABLE_INDEX: &str = "toa_outbox_unroutable";
+pub(crate) const UNCONFIRMED_INDEX: &str = "toa_outbox_unconfirmed";
+pub(crate) const TTL_INDEX: &str = "toa_outbox_ttl";
+#[cfg(feature = "sidecar")]
+pub(crate) const ID_INDEX: &str = "_id_";
+
+/// Creates an outbox collection with its indexes and a validator that rejects malformed rows.
+///
+/// This is idempotent. It needs the `createIndex` and `collMod` privileges, and write access to
+/// `outbox_sinks`, where it stores the outbox's name, retention and format version.
+///
+/// `retention` sets how long published rows are kept. `None` keeps the current retention, or uses
+/// one day for a new outbox; if the outbox has published rows but no known retention, they stay.
+/// Indexes that other software created are never modified: if one of them is a TTL index on
+/// `publishedAt`, it decides the retention.
+///
+/// # Errors
+///
+/// - [`Error::Unsupported`] if the collection holds documents that are not outbox rows, has a
+///   different index under the name of an outbox index, or has the format of a newer release. Also
+///   if it can delete undelivered rows, because it is capped or has a TTL on another field.
+/// - [`Error::Store`] if a MongoDB operation fails, for example for lack of a privilege.
+pub async fn init(
+    database: &Database,
+    collection: &str,
+    retention: Option<Retention>,
+) -> Result<()> {
+    let registry = Registry::new(&MongoDatabase::shared(database));
+    let (snapshot, store) = (
+        registry.load().await?,
+        MongoStore::new(database, collection),
+    );
+    snapshot.check_format(collection)?;
+    store.refuse_hazards(database.name(), collection).await?;
+    store.create().await?;
+    let (name, is_chosen) = (None, true);
+    let author = Author::Init { name, is_chosen };
+    let manifest = registry.write_manifest(&store, &snapshot, author, retention);
+    match manifest.await?.retention() {
+        Some(retention) => store.set_retention(retention).await,
+        None => Ok(()),
+    }
+}
+
+impl MongoStore {
+    /// Creates the collection with its validator and all indexes but the TTL index.
+    pub(crate) async fn create(&self) -> Result<()> {
+        let collection = self.collection();
+        if let Some(reason) = catalog::check_foreign(&self.database(), collection).await? {
+            let problem = format!("{collection} cannot become an outbox: {reason}");
+            return Err(Error::unsupported(self.handle.name(), problem));
+        }
+        let to_error = |error| self.error("initializing the outbox collection", error);
+        self.check_index_conflicts().await?;
+        self.create_missing_indexes().await.map_err(to_error)?;
+        self.install_validator().await.map_err(to_error)
+    }
+
+    pub(crate) async fn ensure_schema(&self, may_migrate: bool) -> Result<()> {
+        if !may_migrate {
+            return self.check_index_conflicts().await;
+        }
+        let result = self.create_missing_indexes().await;
+        if result.is_err() {
+            self.check_index_conflicts().await?;
+        }
+        match result {
+            Ok(()) => Ok(()),
+            Err(error) if code(&error) == Some(UNAUTHORIZED) => {
+                tracing::warn!(
+                    outbox = self.name(),
+                    %error,
+                    "not authorized to create the outbox or update its indexes; \
+                     ask an administrator to run `toa-outbox init --database {} {}`, \
+                     or set TOA_OUTBOX_AUTO_MIGRATE=0 to skip this step",
+                    self.handle.name(),
+                    self.collection(),
+                );
+                Ok(())
+            }
+            Err(error) => Err(self.error("creating the outbox collection and its indexes", error)),
+        }
+    }
+
+    /// Fails if one of our index names is taken by a different index. Passes if the user may not
+    /// list indexes.
+    pub(super) async fn check_index_conflicts(&self) -> Result<()> {
+        let indexes = self.visible_indexes().await;
+        let indexes = indexes.map_err(|error| self.error("listing indexes", error))?;
+        let is_conflict = |drift: &SchemaDrift| matches!(drift, SchemaDrift::IndexConflict(_));
+        match drift::index_drift(&indexes).find(is_conflict) {
+            None => Ok(()),
+            Some(drift) => Err(Error::Unsupported {
+                database: self.handle.name().to_owned(),
+                problem: format!("{drift}; {}", drift.remedy(self.collection())),
+            }),
+        }
+    }
+
+    /// Takes a single request if the indexes are up to date.
+    async fn create_missing_indexes(&self) -> Result<(), DriverError> {
+        let indexes = self.indexes().await?;
+        for drift in drift::ttl_drift(&indexes, None) {
+            let remedy = drift.remedy(self.collection());
+            tracing::warn!(outbox = self.name(), "{drift}; {remedy}");
+        }
+        self.create_indexes(drift::missing_indexes(&indexes).collect())
+            .await
+    }
+
+    pub(super) async fn create_indexes(&self, missing: Vec<IndexModel>) -> Result<(), DriverError> {
+        let collection = &self.rows();
+        if missing.is_empty() {
+            return Ok(());
+        }
+        // The default quorum waits for all voting members, even unreachable ones. A standalone
+        // server rejects the option.
+        let hello = Hello::fetch(&self.database()).await;
+        let is_replicated = hello.is_ok_and(|hello| hello.supports_transactions());
+        let quorum = is_replicated.then_some(CommitQuorum::Majority);
+        let options = CreateIndexOptions::builder().commit_quorum(quorum).build();
+        // Creating an index creates its collection.
+        let request = collection.create_indexes(missing).with_options(options);
+        request.await.map(drop)
+    }
+
+    pub(crate) async fn indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
+        match self.rows().list_indexes().await {
+            Ok(indexes) => indexes.try_collect().await,
+            Err(error) if code(&error) == Some(NAMESPACE_NOT_FOUND) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Like [`indexes`](Self::indexes), but returns none if the user may not list them.
+    pub(super) async fn visible_indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
+        match self.indexes().await {
+            Err(error) if code(&error) == Some(UNAUTHORIZED) => Ok(Vec::new()),
+            result => result,
+        }
+    }
+
+    async fn install_validator(&self) -> Result<(), DriverError> {
+        let command = doc! {
+            "collMod": self.collection(),
+            "validator": validator(),
+            // Allow updates of existing invalid rows, or one of them would fail a whole batch.
+            "validationLevel": "moderate",
+            "validationAction": "error",
+        };
+        self.database().run_command(command).await.map(|_| ())
+    }
+}
+
+/// Returns the indexes for polling. They are partial, so they are nearly empty without a backlog.
+pub(super) fn query_indexes() -> [IndexModel; 6] {
+    let partial = |name: &str, keys, filter| {
+        let options = IndexOptions::builder()
+            .name(name.to_owned())
+            .partial_filter_expression(filter);
+        index(keys, options.build())
+    };
+    let new_rows = doc! { "published": false, "deliveries": null };
+    let partial_rows = doc! { "published": false, "deliveries": { "$exists": true } };
+    [
+        partial(DUE_INDEX, doc! { "lane": 1, "pending": 1 }, new_rows),
+        partial(
+            DELIVERIES_INDEX,
+            doc! { "deliveries.sink": 1, "deliveries.label": 1, "lane": 1, "deliveries.nextAttemptAt": 1 },
+            partial_rows,
+        ),
+        partial(
+            KEYS_INDEX,
+            doc! { "deliveries.sink": 1, "key": 1, "seq": 1 },
+            doc! { "published": false, "seq": { "$gt": 0 } },
+        ),
+        partial(
+            DEAD_INDEX,
+            doc! { "dead.sink": 1, "dead.at": 1 },
+            doc! { "dead": { "$exists": true } },
+        ),
+        partial(
+            UNROUTABLE_INDEX,
+            doc! { "skipped.sink": 1, "skipped.partition": 1 },
+            doc! { "skipped.reason": SkipCause::Unroutable.as_str() },
+        ),
+        partial(
+            UNCONFIRMED_INDEX,
+            doc! { FINISHED_ELSEWHERE_AT: 1, "publishedAt": 1 },
+            finished_elsewhere(&doc! {}),
+        ),
+    ]
+}
+
+/// Matches the rows with `conditions` that someone else has finished, before or after a relay
+/// routed them. The server derives index bounds only if each branch repeats the conditions.
+pub(crate) fn finished_elsewhere(conditions: &Document) -> Document {
+    let branches = [
+        doc! { "published": true, "routed": null },
+        doc! { "published": true, "deliveries": { "$exists": true } },
+    ];
+    let branches = branches.map(|mut branch| {
+        branch.extend(conditions.clone());
+        branch
+    });
+    doc! { "$or": branches.to_vec() }
+}
+
+/// Returns the TTL index. It is partial, so an unpublished row with a `publishedAt` never expires.
+pub(crate) fn ttl_index(retention: Duration) -> IndexModel {
+    let options = IndexOptions::builder()
+        .name(TTL_INDEX.to_owned())
+        .partial_filter_expression(doc! { "published": true })
+        .expire_after(retention)
+        .build();
+    index(doc! { "publishedAt": 1 }, options)
+}
+
+pub(crate) fn index(keys: Document, options: IndexOptions) -> IndexModel {
+    IndexModel::builder().keys(keys).options(options).build()
+}
+
+fn entity_change() -> Document {
+    doc! {
+        "required": ["state"],
+        "properties": {
+            "state": { "bsonType": "object" },
+            "origin": { "bsonType": ["object", "null"] },
+        },
+    }
+}
+
+fn named_event() -> Document {
+    let forbidden = NOT_IN_NAME.chars().map(u32::from);
+    let forbidden = String::from_iter(forbidden.map(|code| format!(r"\x{{{code:x}}}")));
+    let name = format!(r"^[^{forbidden}]{{1,{MAX_NAME_LEN}}}\z");
+    // Only bytes have a content type.
+    let content_type =
+        doc! { "bsonType": ["string", "null"], "pattern": r"^(?=.*/)[ -~]{1,255}\z" };
+    doc! {
+        "required": ["name"],
+        "properties": {
+            "name": { "bsonType": "string", "pattern": name },
+            "state": { "bsonType": "null" },
+        },
+        "anyOf": [
+            { "properties": { "payload": { "not": { "bsonType": "binData" } } } },
+            { "properties": { "contentType": content_type } },
+        ],
+    }
+}
+
+/// Returns the collection validator. A row inserted with `published: true` would never be
+/// delivered, so that value requires `publishedAt` or `dead`, which only the relay sets.
+pub(super) fn validator() -> Document {
+    let number = doc! { "bsonType": ["int", "long", "double", "decimal"] };
+    let mut lane = number.clone();
+    lane.extend(doc! { "minimum": 0, "maximum": i32::from(LANES) - 1, "multipleOf": 1 });
+    let mut pending = number;
+    pending.extend(doc! { "minimum": i64::MIN, "maximum": i64::MAX });
+    let string = doc! { "bsonType": "string" };
+    let route = doc! {
+        "bsonType": "object",
+        "required": ["sink", "label"],
+        "properties": { "sink": string.clone(), "label": string },
+    };
+    let routes = doc! { "bsonType": "array", "minItems": 1, "items": route };
+    let schema = doc! {
+        "bsonType": "object",
+        "required": REQUIRED_FIELDS,
+        "properties": {
+            "lane": lane,
+            "published": { "bsonType": "bool" },
+            "pending": pending,
+            "seq": {
+                "bsonType": ["int", "long", "double", "decimal", "null"],
+                "minimum": 1,
+                "maximum": i64::MAX,
+            },
+            "notBefore": { "bsonType": ["date", "null"] },
+            "deliveries": routes.clone(),
+            "dead": routes.clone(),
+            "skipped": routes.clone(),
+            "reopened": routes,
+            "event": { "bsonType": "object", "anyOf": [entity_change(), named_event()] },
+            "headers": { "bsonType": ["object", "null"] },
+        },
+    };
+    let delivered = doc! { "published": true, "publishedAt": { "$type": "date" } };
+    let dead = doc! { "dead": { "$exists": true } };
+    doc! {
+        "$jsonSchema": schema,
+        "$or": [{ "published": false }, delivered, dead],
+        "$and": [has_supported_id()],
+        "$expr": { "$and": [has_key_if_numbered(), is_not_due_early()] },
+    }
+}
+
+/// Binary values sort by length and subtype first, so the range has exactly the UUIDs.
+fn has_supported_id() -> Document {
+    let [first, last] = [0, u8::MAX].map(|byte| bson::Uuid::from_bytes([byte; 16]));
+    let is_uuid = doc! { "_id": { "$gte": first, "$lte": last } };
+    doc! { "$or": [is_uuid, { "_id": { "$type": ["objectId", "string"] } }] }
+}
+
+/// An expression rather than a schema, because `maxLength` counts characters instead of bytes.
+fn has_key_if_numbered() -> Document {
+    let key = doc! { "$cond": [{ "$eq": [{ "$type": "$key" }, "string"] }, "$key", ""] };
+    let length = doc! { "$strLenBytes": key };
+    let is_valid = doc! {
+        "$and": [{ "$gte": [&length, 1] }, { "$lte": [&length, MAX_KEY_LEN as i32] }],
+    };
+    doc! { "$cond": [{ "$isNumber": "$seq" }, is_valid, true] }
+}
+
+fn is_not_due_early() -> Document {
+    let is_scheduled = doc! { "$eq": [{ "$type": "$notBefore" }, "date"] };
+    let is_valid = doc! { "$gte": ["$pending", { "$toLong": "$notBefore" }] };
+    doc! { "$cond": [is_scheduled, is_valid, true] }
+}
+
+/// Returns `true` for any version of the outbox validator.
+pub(super) fn is_outbox_validator(validator: &Document) -> bool {
+    let schema = validator.get_document("$jsonSchema");
+    let required = schema.and_then(|schema| schema.get_array("required"));
+    let fields = REQUIRED_FIELDS.map(bson::Bson::from);
+    required.is_ok_and(|required| fields.iter().all(|field| required.contains(field)))
+}

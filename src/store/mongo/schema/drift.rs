@@ -1,0 +1,255 @@
+//! Compares an outbox collection with what [`init`](crate::store::mongo::init) creates.
+
+use std::time::Duration;
+
+use bson::Bson;
+use futures::TryStreamExt;
+use mongodb::IndexModel;
+
+use super::create;
+#[cfg(feature = "sidecar")]
+use crate::store::check::{Drift, DriftKind};
+use crate::{error::Result, model::retention::Retention, store::mongo::MongoStore};
+
+/// A difference between an outbox and its expected schema.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(crate) enum SchemaDrift {
+    #[error("the collection does not exist")]
+    Collection,
+    #[error("index {0} is missing, so polls may scan the whole collection")]
+    Index(String),
+    /// Queries hint indexes by name, and a partial index returns only the rows that it covers.
+    #[error("index {0} has a different definition, so polls would miss rows")]
+    IndexConflict(String),
+    #[error("the retention of published rows is {actual}, expected {expected}")]
+    Retention {
+        actual: Retention,
+        expected: Retention,
+    },
+    /// A TTL index that we did not create, and therefore never modify.
+    #[error(
+        "the TTL index {name} was not created by toa-outbox and is left unchanged: it deletes rows \
+         {} s after their publishedAt, regardless of the retention setting",
+        expiry.as_secs()
+    )]
+    ForeignTtl { name: String, expiry: Duration },
+    #[error("the validator is missing or different, so malformed rows may be accepted")]
+    Validator,
+}
+
+impl SchemaDrift {
+    pub(crate) fn remedy(&self, collection: &str) -> String {
+        let init = format!("toa-outbox init {collection}");
+        match self {
+            Self::ForeignTtl { name, .. } => format!(
+                "to let toa-outbox manage retention, run db.{collection}.dropIndex({name:?}), \
+                 then: {init} --retention DURATION"
+            ),
+            Self::IndexConflict(name) => {
+                format!("run db.{collection}.dropIndex({name:?}), then: {init}")
+            }
+            _ => format!("run: {init}"),
+        }
+    }
+
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn report(&self, collection: &str) -> Drift {
+        Drift {
+            kind: match self {
+                Self::Collection => DriftKind::Missing,
+                Self::Index(_) | Self::IndexConflict(_) => DriftKind::Broken,
+                Self::Retention { .. } => DriftKind::Retention,
+                Self::ForeignTtl { .. } => DriftKind::Unmanaged,
+                Self::Validator => DriftKind::Validator,
+            },
+            message: self.to_string(),
+            remedy: self.remedy(collection),
+        }
+    }
+}
+
+impl MongoStore {
+    /// Returns all drift of this outbox. A `retention` of `None` accepts the current one.
+    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
+    pub(crate) async fn schema_drift(
+        &self,
+        retention: Option<Retention>,
+    ) -> Result<Vec<SchemaDrift>> {
+        let query = async {
+            let name = bson::doc! { "name": &*self.collection };
+            let mut collections = self.database().list_collections().filter(name).await?;
+            Ok((collections.try_next().await?, self.indexes().await?))
+        };
+        let to_error = |error| self.error("reading indexes and validator", error);
+        let (Some(collection), indexes) = query.await.map_err(to_error)? else {
+            return Ok(vec![SchemaDrift::Collection]);
+        };
+        let mut drift: Vec<_> = index_drift(&indexes)
+            .chain(ttl_drift(&indexes, retention))
+            .collect();
+        if collection.options.validator != Some(create::validator()) {
+            drift.push(SchemaDrift::Validator);
+        }
+        Ok(drift)
+    }
+}
+
+/// Returns the query indexes that have no equivalent in `existing`. Names are not compared, because
+/// the server refuses to create an equivalent index under a second name.
+pub(super) fn missing_indexes(existing: &[IndexModel]) -> impl Iterator<Item = IndexModel> {
+    let expected = create::query_indexes().into_iter();
+    expected.filter(move |expected| find_equivalent(existing, expected).is_none())
+}
+
+/// Returns the name of the equivalent of the query index that is called `default` by default.
+pub(crate) fn real_name(existing: &[IndexModel], default: &str) -> Option<String> {
+    let mut expected = create::query_indexes().into_iter();
+    let expected = expected.find(|index| name(index) == Some(default))?;
+    name(find_equivalent(existing, &expected)?).map(str::to_owned)
+}
+
+/// Reports each query index that is missing, or whose name is taken by a different index.
+pub(super) fn index_drift(existing: &[IndexModel]) -> impl Iterator<Item = SchemaDrift> {
+    create::query_indexes()
+        .into_iter()
+        .filter_map(move |expected| {
+            let default = name(&expected)?.to_owned();
+            match existing.iter().find(|index| name(index) == Some(&default)) {
+                Some(index) if is_equivalent(index, &expected) => None,
+                // Queries would use it even if there is an equivalent.
+                Some(_) => Some(SchemaDrift::IndexConflict(default)),
+                None if find_equivalent(existing, &expected).is_some() => None,
+                None => Some(SchemaDrift::Index(default)),
+            }
+        })
+}
+
+fn name(index: &IndexModel) -> Option<&str> {
+    index.options.as_ref()?.name.as_deref()
+}
+
+fn find_equivalent<'a>(
+    existing: &'a [IndexModel],
+    expected: &IndexModel,
+) -> Option<&'a IndexModel> {
+    existing.iter().find(|index| is_equivalent(index, expected))
+}
+
+fn is_equivalent(index: &IndexModel, expected: &IndexModel) -> bool {
+    let filter = |index: &IndexModel| index.options.clone()?.partial_filter_expression;
+    let is_ascending =
+        |kind: &Bson| matches!(kind, Bson::Int32(1) | Bson::Int64(1) | Bson::Double(1.0));
+    let options = index.options.clone().unwrap_or_default();
+    index.keys.keys().eq(expected.keys.keys())
+        && index.keys.values().all(is_ascending)
+        && filter(index) == filter(expected)
+        && options.hidden != Some(true)
+        && options.unique != Some(true)
+}
+
+/// Returns the name and the expiry of each TTL index on `publishedAt`.
+pub(super) fn ttl_indexes(indexes: &[IndexModel]) -> impl Iterator<Item = (String, Duration)> {
+    let indexes = indexes.iter();
+    let indexes = indexes.filter(|index| index.keys.contains_key("publishedAt"));
+    indexes.filter_map(|index| {
+        let options = index.options.as_ref()?;
+        options.name.clone().zip(options.expire_after)
+    })
+}
+
+/// Compares the TTL indexes on `publishedAt` with `retention`. Our own index is never requested
+/// next to a foreign one.
+pub(super) fn ttl_drift(indexes: &[IndexModel], retention: Option<Retention>) -> Vec<SchemaDrift> {
+    let (mut actual, mut drift) = (Retention::Forever, Vec::new());
+    for (name, expiry) in ttl_indexes(indexes) {
+        if name == create::TTL_INDEX {
+            actual = Retention::For(expiry);
+        } else {
+            drift.push(SchemaDrift::ForeignTtl { name, expiry });
+        }
+    }
+    let has_managed = actual != Retention::Forever;
+    if let Some(expected) = retention
+        && expected != actual
+        && (has_managed || drift.is_empty())
+    {
+        drift.push(SchemaDrift::Retention { actual, expected });
+    }
+    drift
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Retention::{For, Forever};
+
+    const DAY: Duration = Duration::from_secs(86_400);
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn foreign_index(expiry: Option<Duration>) -> IndexModel {
+        let mut index = create::ttl_index(DAY);
+        let options = index.options.as_mut().unwrap();
+        options.name = Some("publishedAt_1".into());
+        options.partial_filter_expression = None;
+        options.expire_after = expiry;
+        index
+    }
+
+    fn initialized_with(index: IndexModel) -> Vec<IndexModel> {
+        create::query_indexes().into_iter().chain([index]).collect()
+    }
+
+    fn retention_drift(actual: Retention, expected: Retention) -> [SchemaDrift; 1] {
+        [SchemaDrift::Retention { actual, expected }]
+    }
+
+    #[test]
+    fn initialized_outbox_has_no_drift() {
+        let indexes = initialized_with(create::ttl_index(HOUR));
+        assert_eq!(missing_indexes(&indexes).count(), 0);
+        assert_eq!(ttl_drift(&indexes, Some(For(HOUR))), []);
+        assert_eq!(ttl_drift(&create::query_indexes(), Some(Forever)), []);
+    }
+
+    #[test]
+    fn unknown_retention_requests_no_change() {
+        assert_eq!(ttl_drift(&[], None), []);
+        assert_eq!(ttl_drift(&create::query_indexes(), None), []);
+        assert_eq!(ttl_drift(&[create::ttl_index(HOUR)], None), []);
+        assert_eq!(ttl_drift(&initialized_with(foreign_index(None)), None), []);
+    }
+
+    #[test]
+    fn foreign_ttl_index_is_only_reported() {
+        let indexes = initialized_with(foreign_index(Some(DAY)));
+        for retention in [None, Some(For(HOUR)), Some(Forever)] {
+            let (name, expiry) = ("publishedAt_1".into(), DAY);
+            let expected = [SchemaDrift::ForeignTtl { name, expiry }];
+            assert_eq!(ttl_drift(&indexes, retention), expected);
+        }
+    }
+
+    #[test]
+    fn configured_retention_is_compared_with_own_index() {
+        let managed = [create::ttl_index(DAY)];
+        for expected in [For(HOUR), Forever] {
+            assert_eq!(
+                ttl_drift(&managed, Some(expected)),
+                retention_drift(For(DAY), expected)
+            );
+        }
+        let plain = [foreign_index(None)];
+        assert_eq!(ttl_drift(&plain, Some(Forever)), []);
+        let missing = retention_drift(Forever, For(HOUR));
+        assert_eq!(ttl_drift(&plain, Some(For(HOUR))), missing);
+    }
+
+    #[test]
+    fn index_with_another_filter_counts_as_missing() {
+        assert_eq!(missing_indexes(&[]).count(), 6);
+        let mut existing = create::query_indexes();
+        existing[0].options = None;
+        let missing: Vec<_> = missing_indexes(&existing).map(|index| index.keys).collect();
+        assert_eq!(missing, [existing[0].keys.clone()]);
+    }
+}

@@ -1,0 +1,89 @@
+//! Finds the indexes and collection options that make the server delete unfinished rows.
+
+use bson::{Document, doc};
+use futures::TryStreamExt;
+use mongodb::{IndexModel, options::CreateCollectionOptions};
+
+use crate::{
+    error::Result,
+    store::{
+        Hazard, Store,
+        mongo::{MongoStore, timed},
+    },
+};
+
+impl MongoStore {
+    pub(super) async fn find_hazards(&self) -> Result<Vec<Hazard>> {
+        let (rows, name) = (&self.rows(), self.collection());
+        let collection = async {
+            let database = self.database();
+            let mut found = database
+                .list_collections()
+                .filter(doc! { "name": name })
+                .await?;
+            found.try_next().await
+        };
+        let collection = if_authorized(timed(rows, "listing collections", collection).await)?;
+        let indexes = if_authorized(timed(rows, "listing indexes", self.indexes()).await)?;
+        let mut hazards = Vec::from_iter(collection.and_then(|it| of_options(&it.options, name)));
+        hazards.extend(indexes.iter().filter_map(|index| of_index(index, name)));
+        Ok(hazards)
+    }
+}
+
+/// A relay does not need these privileges. `check` reports that they are missing.
+fn if_authorized<T: Default>(result: Result<T>) -> Result<T> {
+    match result {
+        Err(error) if error.is_unauthorized() => Ok(T::default()),
+        result => result,
+    }
+}
+
+fn of_options(options: &CreateCollectionOptions, collection: &str) -> Option<Hazard> {
+    if options.capped == Some(true) {
+        return Some(Hazard {
+            cause: "the collection is capped, so it deletes its oldest rows even if they are \
+                    undelivered"
+                .into(),
+            remedy: format!(
+                "stop its writers and relays, copy the rows to an uncapped collection, rename \
+                 that to {collection} with dropTarget, and run `toa-outbox init {collection}`"
+            ),
+        });
+    }
+    // Clustered and time series collections have this option.
+    let seconds = options.expire_after_seconds?.as_secs();
+    Some(Hazard {
+        cause: format!(
+            "the collection has expireAfterSeconds, so it can delete undelivered rows after \
+             {seconds}s"
+        ),
+        remedy: format!(
+            "run db.runCommand({{ collMod: {collection:?}, expireAfterSeconds: \"off\" }})"
+        ),
+    })
+}
+
+/// Only finished rows have a `publishedAt`. `published: true` also matches dead letters.
+fn of_index(index: &IndexModel, collection: &str) -> Option<Hazard> {
+    let options = index.options.as_ref()?;
+    let (name, seconds) = (options.name.as_ref()?, options.expire_after?.as_secs());
+    let field = index.keys.keys().next()?;
+    let filter = options.partial_filter_expression.as_ref();
+    let condition = filter.and_then(|filter| filter.get_document("publishedAt").ok());
+    let is_finished =
+        |it: &Document| [doc! { "$exists": true }, doc! { "$type": "date" }].contains(it);
+    // The index of a clustered collection repeats the collection's option.
+    if field == "publishedAt" || field == "_id" || condition.is_some_and(is_finished) {
+        return None;
+    }
+    Some(Hazard {
+        cause: format!(
+            "the TTL index {name} can delete undelivered rows {seconds}s after their {field}"
+        ),
+        remedy: format!(
+            "run db.getCollection({collection:?}).dropIndex({name:?}); the `retention` setting \
+             deletes finished rows"
+        ),
+    })
+}

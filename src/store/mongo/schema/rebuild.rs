@@ -1,0 +1,158 @@
+//! Compares the key counters with the rows for `check`, and raises them for `init`.
+//!
+//! A counter that is behind its rows, as after a restore of the outbox alone, would give new events
+//! numbers that put them before older ones. A counter that is ahead only leaves a gap.
+
+use std::{collections::HashMap, sync::Arc, time::Instant};
+
+use bson::{RawDocumentBuf, doc};
+use futures::{StreamExt, TryStreamExt};
+use mongodb::{Collection, Cursor, options::FindOneOptions};
+
+use super::create::KEYS_INDEX;
+use crate::{
+    error::Result,
+    store::{
+        BATCH_SIZE, Store,
+        check::{Drift, DriftKind},
+        inspect::SCAN_TIMEOUT,
+        mongo::{
+            MongoStore, fetch_all, majority_collection,
+            rows::{codec, keys::KeyCounters},
+            timed, upsert, with_hint,
+        },
+    },
+};
+
+const OPERATION: &str = "comparing the key counters with the rows";
+
+/// An outbox without counters is unordered if this many of its newest rows are unnumbered, and so
+/// are all outstanding ones.
+const SAMPLE_SIZE: i64 = 20;
+
+const CONCURRENCY: usize = 8;
+
+/// The highest number of each key, with the lane of that row.
+type Latest = HashMap<Arc<str>, (i64, u8)>;
+
+impl MongoStore {
+    /// Looks at the newest rows for up to [`SCAN_TIMEOUT`].
+    pub(super) async fn counter_drift(&self) -> Result<Option<Drift>> {
+        let (counters, started) = (self.counters(), Instant::now());
+        let Some(mut rows) = self.numbered_rows().await? else {
+            return Ok(None);
+        };
+        while started.elapsed() < SCAN_TIMEOUT
+            && let Some(behind) = self.next_behind(&mut rows).await?
+        {
+            if behind.is_empty() {
+                continue;
+            }
+            // Without any counter, the writers may have numbered the rows in their own way.
+            let any = timed(&counters, OPERATION, counters.find_one(doc! {})).await?;
+            return Ok(Some(Drift {
+                kind: any.map_or(DriftKind::Stale, |_| DriftKind::Broken),
+                message: format!(
+                    "counters in {} are behind the rows of their keys, so new events would repeat \
+                     numbers and overtake older ones",
+                    counters.name()
+                ),
+                remedy: format!("run: toa-outbox init {}", self.collection()),
+            }));
+        }
+        Ok(None)
+    }
+
+    /// Raises each counter to the highest number of its key. Safe while writers run.
+    pub(super) async fn raise_counters(&self) -> Result<()> {
+        let Some(mut rows) = self.numbered_rows().await? else {
+            return Ok(());
+        };
+        let counters = &majority_collection(&self.database(), self.counters().name());
+        while let Some(behind) = self.next_behind(&mut rows).await? {
+            let raise = |(key, (seq, lane)): (Arc<str>, (i64, u8))| {
+                let update =
+                    doc! { "$max": { "seq": seq }, "$setOnInsert": { "lane": i32::from(lane) } };
+                upsert(
+                    counters,
+                    "raising a key counter",
+                    doc! { "_id": &*key },
+                    update,
+                )
+            };
+            let updates = futures::stream::iter(Vec::from_iter(behind.into_iter().map(raise)));
+            updates
+                .buffer_unordered(CONCURRENCY)
+                .try_collect::<Vec<_>>()
+                .await?;
+        }
+        Ok(())
+    }
+
+    fn counters(&self) -> Collection<RawDocumentBuf> {
+        KeyCounters::new(self).counters
+    }
+
+    /// Returns the rows from the highest id, or `None` if the outbox does not seem to be ordered or
+    /// this user may not read the counters, as only writers need to.
+    async fn numbered_rows(&self) -> Result<Option<Cursor<RawDocumentBuf>>> {
+        let collection = &self.rows();
+        let counters = self.counters();
+        let has_counters = match timed(&counters, OPERATION, counters.find_one(doc! {})).await {
+            Err(error) if error.is_unauthorized() => return Ok(None),
+            result => result?.is_some(),
+        };
+        let rows = || {
+            let rows = collection.find(doc! {}).sort(doc! { "_id": -1 });
+            rows.projection(doc! { "key": 1, "seq": 1, "lane": 1 })
+        };
+        if !has_counters {
+            let newest = fetch_all(collection, OPERATION, rows().limit(SAMPLE_SIZE)).await?;
+            let outstanding = with_hint(Some(KEYS_INDEX), |hint| {
+                let filter = doc! { "published": false, "seq": { "$gt": 0 } };
+                let options = FindOneOptions::builder().hint(hint).build();
+                collection
+                    .find_one(filter)
+                    .with_options(options)
+                    .projection(doc! { "_id": 1 })
+            });
+            let outstanding = timed(collection, OPERATION, outstanding).await?;
+            if latest(&newest).is_empty() && outstanding.is_none() {
+                return Ok(None);
+            }
+        }
+        timed(collection, OPERATION, rows()).await.map(Some)
+    }
+
+    /// Returns the keys of the next rows whose counters are behind, or `None` after the last row.
+    async fn next_behind(&self, rows: &mut Cursor<RawDocumentBuf>) -> Result<Option<Latest>> {
+        let page = rows.take(BATCH_SIZE as usize).try_collect::<Vec<_>>();
+        let page = timed(&self.rows(), OPERATION, page).await?;
+        let (mut behind, counters) = (latest(&page), self.counters());
+        // Counters only rise, so reading them after the rows needs no snapshot.
+        let keys = Vec::from_iter(behind.keys().map(|key| &**key));
+        let query = counters.find(doc! { "_id": { "$in": keys } });
+        let query = query.selection_criteria(crate::store::mongo::primary());
+        for counter in fetch_all(&counters, OPERATION, query).await? {
+            if let Ok(key) = counter.get_str("_id")
+                && behind.get(key).map(|it| it.0) <= codec::get_i64(&counter, "seq")
+            {
+                behind.remove(key);
+            }
+        }
+        Ok((!page.is_empty()).then_some(behind))
+    }
+}
+
+fn latest(rows: &[RawDocumentBuf]) -> Latest {
+    let mut latest = Latest::new();
+    for row in rows {
+        if let (Ok(Some(sequence)), Some(lane)) =
+            (codec::decode_sequence(row), codec::decode_lane(row))
+        {
+            let entry = latest.entry(sequence.key).or_default();
+            *entry = (sequence.number, lane).max(*entry);
+        }
+    }
+    latest
+}

@@ -1,0 +1,92 @@
+//! Applies an outbox's retention through a TTL index.
+
+use std::time::Duration;
+
+use bson::doc;
+use mongodb::error::Error as DriverError;
+
+use super::{
+    create::{INDEX_NOT_FOUND, TTL_INDEX, ttl_index},
+    drift,
+    drift::SchemaDrift,
+};
+use crate::{
+    error::{Result, code},
+    model::retention::Retention,
+    store::{FinishedRows, Store, mongo::MongoStore},
+};
+
+/// A MongoDB error code.
+const INDEX_OPTIONS_CONFLICT: i32 = 85;
+
+/// Limits the search for a finished row, which no index supports.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl MongoStore {
+    pub(super) async fn read_finished_rows(&self) -> Result<FinishedRows> {
+        let collection = &self.rows();
+        let indexes = self.visible_indexes().await;
+        let indexes = indexes.map_err(|error| self.error("listing indexes", error))?;
+        let expiries = drift::ttl_indexes(&indexes).map(|(_, expiry)| expiry);
+        if let Some(retention) = expiries.min().map(Retention::For)
+            && retention.is_valid()
+        {
+            return Ok(FinishedRows::Expiring(retention));
+        }
+        let query = collection.find_one(doc! { "published": true });
+        let query = query.projection(doc! { "_id": 1 }).max_time(SCAN_TIMEOUT);
+        match query
+            .await
+            .map_err(|error| self.error("looking for finished rows", error))
+        {
+            Ok(None) => Ok(FinishedRows::None),
+            Err(error) if !error.is_timeout() => Err(error),
+            Ok(Some(_)) | Err(_) => Ok(FinishedRows::Retained),
+        }
+    }
+
+    pub(super) async fn update_ttl_index(&self, retention: Retention) -> Result<()> {
+        let result = match self.try_update_ttl_index(retention).await {
+            // Another process concurrently created the index with a different retention.
+            Err(error) if code(&error) == Some(INDEX_OPTIONS_CONFLICT) => {
+                self.try_update_ttl_index(retention).await
+            }
+            result => result,
+        };
+        result.map_err(|error| self.error("updating the TTL index", error))
+    }
+
+    async fn try_update_ttl_index(&self, retention: Retention) -> Result<(), DriverError> {
+        let indexes = self.visible_indexes().await?;
+        // Creating an index would bring back a collection that was renamed or dropped.
+        if indexes.is_empty() {
+            return Ok(());
+        }
+        for drift in drift::ttl_drift(&indexes, Some(retention)) {
+            let SchemaDrift::Retention { actual, expected } = drift else {
+                continue;
+            };
+            match (actual, expected) {
+                (_, Retention::Forever) => self.drop_ttl_index().await?,
+                (Retention::Forever, Retention::For(expiry)) => {
+                    self.create_indexes(vec![ttl_index(expiry)]).await?;
+                }
+                (Retention::For(_), Retention::For(expiry)) => {
+                    let seconds = i64::try_from(expiry.as_secs()).unwrap_or(i64::MAX);
+                    let index = doc! { "name": TTL_INDEX, "expireAfterSeconds": seconds };
+                    let command = doc! { "collMod": self.collection(), "index": index };
+                    self.database().run_command(command).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn drop_ttl_index(&self) -> Result<(), DriverError> {
+        match self.rows().drop_index(TTL_INDEX).await {
+            // Another instance dropped it first.
+            Err(error) if code(&error) == Some(INDEX_NOT_FOUND) => Ok(()),
+            result => result,
+        }
+    }
+}

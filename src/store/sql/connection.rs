@@ -1,0 +1,10 @@
+//! Connects to the server, and sends requests.
+
+pub(crate) mod connector;
+pub(crate) mod driver;
+pub(crate) mod file;
+pub(crate) mod pool;
+pub(crate) mod session;
+pub(crate) mod settings;
+#[cfg(feature = "sidecar")]
+pub(crate) mod url;

@@ -1,0 +1,257 @@
+//! Opens connections: chooses a host, and verifies that its server is fit for use.
+
+use std::{
+    io,
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use tokio::{runtime::Handle, time::timeout};
+
+use super::{
+    driver::{Connection, Host},
+    file::{DatabaseFile, OpenFiles},
+    session::REQUEST_TIMEOUT,
+    settings,
+    settings::PostgresDefaults,
+};
+use crate::{
+    error::{BoxError, ConnectionError},
+    store::sql::{Dialect, Record},
+    util::lock::lock,
+};
+
+/// The time allowed for each host.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A commit that has waited for longer is stalled. Less than [`REQUEST_TIMEOUT`], so that every
+/// commit that we have given up on counts.
+const STALL_SECONDS: u32 = 10;
+
+pub(crate) struct Connector {
+    pub(crate) dialect: Dialect,
+    pub(crate) file: Option<Arc<DatabaseFile>>,
+    hosts: Mutex<Vec<Host>>,
+    /// The index of the host that was last found to be the primary.
+    primary: AtomicUsize,
+    needs_primary: AtomicBool,
+    /// The current schema of the first connection to PostgreSQL. Later ones must not move away.
+    pub(crate) default_schema: OnceLock<String>,
+}
+
+/// An open connection. Dropping it closes the connection.
+pub(crate) struct PhysicalConnection {
+    connection: Option<Box<dyn Connection>>,
+    /// The database that a MySQL session has selected with `USE`.
+    pub(crate) database: Option<String>,
+    pub(crate) defaults: PostgresDefaults,
+    pub(super) files: Option<OpenFiles>,
+}
+
+impl Connector {
+    pub(crate) fn new(dialect: Dialect, hosts: Vec<Host>, file: Option<DatabaseFile>) -> Self {
+        Self {
+            dialect,
+            file: file.map(Arc::new),
+            hosts: Mutex::new(hosts),
+            primary: AtomicUsize::new(0),
+            needs_primary: AtomicBool::new(false),
+            default_schema: OnceLock::new(),
+        }
+    }
+
+    /// Refuses read-only and stalled servers from now on. A relay must not act on stale reads.
+    pub(crate) fn require_primary(&self) {
+        self.needs_primary.store(true, Relaxed);
+    }
+
+    pub(crate) fn needs_primary(&self) -> bool {
+        self.needs_primary.load(Relaxed)
+    }
+
+    /// Makes later connections use the hosts and credentials of `other`.
+    #[cfg(feature = "sidecar")]
+    pub(crate) fn adopt(&self, other: &Self) {
+        let hosts = lock(&other.hosts).clone();
+        *lock(&self.hosts) = hosts;
+    }
+
+    /// Connects to the first host that accepts writes. A single host may be read-only, unless a
+    /// primary is [required](Self::require_primary).
+    pub(crate) async fn connect(&self) -> Result<PhysicalConnection, BoxError> {
+        let hosts = lock(&self.hosts).clone();
+        if let [host] = &hosts[..] {
+            return self.open(host, self.needs_primary()).await;
+        }
+        let (first, mut failures) = (self.primary.load(Relaxed), Vec::new());
+        for index in (0..hosts.len()).map(|offset| (first + offset) % hosts.len()) {
+            match self.open(&hosts[index], true).await {
+                Ok(physical) => {
+                    self.primary.store(index, Relaxed);
+                    return Ok(physical);
+                }
+                Err(error) => failures.push((index, error)),
+            }
+        }
+        Err(ConnectionError::for_hosts(failures))
+    }
+
+    async fn open(&self, host: &Host, must_write: bool) -> Result<PhysicalConnection, BoxError> {
+        let handshake = async {
+            if let Some(file) = &self.file {
+                file.verify()?;
+            }
+            let mut physical = PhysicalConnection {
+                connection: Some(host().await?),
+                database: None,
+                defaults: PostgresDefaults::default(),
+                files: None,
+            };
+            self.greet(&mut physical, must_write).await?;
+            Ok(physical)
+        };
+        // SQLite may have to wait for a lock.
+        let limit = match self.dialect {
+            Dialect::Sqlite => REQUEST_TIMEOUT,
+            Dialect::Postgres | Dialect::MySql => CONNECT_TIMEOUT,
+        };
+        let result = timeout(limit, handshake).await;
+        result.unwrap_or_else(|_| {
+            let error = io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("timed out after {limit:?}"),
+            );
+            Err(sqlx::Error::Io(error).into())
+        })
+    }
+
+    async fn greet(
+        &self,
+        physical: &mut PhysicalConnection,
+        must_write: bool,
+    ) -> Result<(), BoxError> {
+        let greeting = settings::greeting(self.dialect);
+        let server = physical.connection().run(&greeting).await?.records().pop();
+        let server = server.unwrap_or_default();
+        if let Some(file) = &self.file {
+            physical.files = Some(file.opened());
+            return Ok(());
+        }
+        check_version(self.dialect, server.text(0).unwrap_or_default())?;
+        if must_write && server.int(1) != 0 {
+            return Err(ConnectionError::ReadOnly.into());
+        }
+        if self.dialect == Dialect::Postgres {
+            physical.defaults = self.read_defaults(&server);
+        }
+        if self.needs_primary() && has_stalled_commits(self.dialect, physical).await {
+            return Err(ConnectionError::Stalled.into());
+        }
+        Ok(())
+    }
+
+    fn read_defaults(&self, server: &Record) -> PostgresDefaults {
+        if let Some(schema) = server.text(2) {
+            self.default_schema.get_or_init(|| schema.to_owned());
+        }
+        PostgresDefaults {
+            is_sql_ascii: server.text(3) == Some("SQL_ASCII"),
+            is_asynchronous: server.text(4) == Some("off"),
+        }
+    }
+}
+
+/// Returns `true` if a commit of this user is waiting for a replica.
+///
+/// No timeout ends that wait, and neither does closing the socket. If we replaced each connection
+/// that is stuck in it, we would use up all those of the server.
+async fn has_stalled_commits(dialect: Dialect, physical: &mut PhysicalConnection) -> bool {
+    let sql = if dialect == Dialect::Postgres {
+        format!(
+            "SELECT 1 FROM pg_catalog.pg_stat_activity WHERE usename = session_user \
+             AND wait_event = 'SyncRep' AND query_start < now() - interval '{STALL_SECONDS} s'"
+        )
+    } else {
+        format!(
+            "SELECT 1 FROM information_schema.processlist \
+             WHERE user = substring_index(user(), '@', 1) AND time > {STALL_SECONDS} \
+             AND (state LIKE '%commit%' OR state LIKE '%semi-sync%')"
+        )
+    };
+    // Not every compatible server has these views.
+    let stalled = physical.connection().run(&sql).await;
+    stalled.is_ok_and(|output| !output.records().is_empty())
+}
+
+fn check_version(dialect: Dialect, version: &str) -> Result<(), ConnectionError> {
+    let (product, minimum) = match dialect {
+        // `CREATE OR REPLACE TRIGGER`.
+        Dialect::Postgres => ("PostgreSQL", "14"),
+        _ if version.contains("MariaDB") => ("MariaDB", "10.6"),
+        // The collation `utf8mb4_0900_bin`.
+        _ => ("MySQL", "8.0.17"),
+    };
+    let numbers = |text: &str| -> Vec<u32> {
+        let parts = text.split(|it: char| !it.is_ascii_digit());
+        parts.map_while(|part| part.parse().ok()).collect()
+    };
+    if numbers(version) >= numbers(minimum) {
+        return Ok(());
+    }
+    Err(ConnectionError::Version {
+        product,
+        actual: version.to_owned(),
+        minimum,
+    })
+}
+
+impl PhysicalConnection {
+    pub(crate) fn connection(&mut self) -> &mut dyn Connection {
+        let connection = self.connection.as_deref_mut();
+        connection.expect("taken only on drop")
+    }
+}
+
+impl Drop for PhysicalConnection {
+    fn drop(&mut self) {
+        let Some(connection) = self.connection.take() else {
+            return;
+        };
+        if self.files.as_ref().is_some_and(|it| it.verify().is_err()) {
+            // Closing it could checkpoint the old write-ahead log into the restored database.
+            std::mem::forget(connection);
+        } else if let Ok(runtime) = Handle::try_current() {
+            // Servers log a connection that ends without notice as an error.
+            runtime.spawn(timeout(CONNECT_TIMEOUT, connection.close()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_versions_are_refused() {
+        for (dialect, version, is_supported) in [
+            (Dialect::Postgres, "9.6.24", false),
+            (Dialect::Postgres, "13.16 (Debian 13.16-1)", false),
+            (Dialect::Postgres, "14.0", true),
+            (Dialect::Postgres, "19beta1", true),
+            (Dialect::MySql, "5.7.44-log", false),
+            (Dialect::MySql, "8.0.16", false),
+            (Dialect::MySql, "8.0.36-28", true),
+            (Dialect::MySql, "10.5.27-MariaDB", false),
+            (Dialect::MySql, "10.11.14-MariaDB-0+deb12u2", true),
+        ] {
+            assert_eq!(
+                check_version(dialect, version).is_ok(),
+                is_supported,
+                "{version}"
+            );
+        }
+    }
+}

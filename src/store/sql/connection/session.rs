@@ -1,0 +1,170 @@
+//! Sends requests on a connection of the pool.
+//!
+//! On PostgreSQL, a request is one message of the simple query protocol: the
+//! [settings](super::settings), then the statement with its values as literals. That is one
+//! transaction and one round trip, and it leaves nothing behind in the session of a pooler.
+
+use std::{io, panic::resume_unwind, time::Duration};
+
+use tokio::time::timeout;
+
+use super::{
+    driver::{Output, Statement},
+    pool::Checkout,
+    settings::postgres_prelude,
+};
+use crate::{
+    error::{BoxError, Error, Result, SqlFailure},
+    store::sql::{Dialect, NO_PARAMS, Params, Record, SqlDatabase},
+};
+
+/// The time allowed for getting a connection, and again for each request.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A connection whose requests time out. Dropping it rolls back its transaction.
+pub(crate) struct Session {
+    /// `None` during a request, and after one was cancelled.
+    checkout: Option<Checkout>,
+    dialect: Dialect,
+    /// What has to precede a request that is not in a transaction, if anything.
+    prelude: Option<String>,
+    is_in_transaction: bool,
+    is_altered: bool,
+    operation: &'static str,
+    target: String,
+}
+
+impl SqlDatabase {
+    /// Checks out a connection for `operation` on `table`. Both appear in errors.
+    ///
+    /// The caller must not hold another session, unless this one is [prioritized](Self::prioritized).
+    pub(crate) async fn session(&self, operation: &'static str, table: &str) -> Result<Session> {
+        let checkout = self.pool.checkout(self.priority, self.qualify(table)).await;
+        let mut checkout = checkout.map_err(|error| match self.file() {
+            Some(file) if !file.path.exists() && !file.was_opened() => self.unsupported(format!(
+                "file {} does not exist; correct the path, or create it with `toa-outbox init` in a \
+                 directory that exists",
+                file.path.display()
+            )),
+            _ => Error::store("opening a connection", &self.name, error),
+        })?;
+        let physical = checkout.physical();
+        let prelude = (self.dialect == Dialect::Postgres)
+            .then(|| postgres_prelude(self.current_schema(), physical.defaults));
+        let needs_database =
+            self.dialect == Dialect::MySql && physical.database.as_ref() != Some(&self.name);
+        let mut session = Session {
+            checkout: Some(checkout),
+            dialect: self.dialect,
+            prelude,
+            is_in_transaction: false,
+            is_altered: false,
+            operation,
+            target: self.qualify(table),
+        };
+        if needs_database {
+            session.select_database(&self.name).await?;
+        }
+        Ok(session)
+    }
+}
+
+impl Session {
+    pub(crate) async fn query(&mut self, sql: &str, params: &Params) -> Result<Vec<Record>> {
+        Ok(self.request(sql, params).await?.records())
+    }
+
+    /// Returns the number of matched rows.
+    pub(crate) async fn update(&mut self, sql: &str, params: &Params) -> Result<u64> {
+        Ok(self.request(sql, params).await?.count)
+    }
+
+    /// Runs any number of statements without parameters.
+    pub(crate) async fn script(&mut self, sql: &str) -> Result<()> {
+        self.request(sql, NO_PARAMS).await.map(drop)
+    }
+
+    /// Runs `queries`, which have no parameters, in one round trip. Returns the rows of each.
+    pub(crate) async fn query_all(&mut self, queries: &[&str]) -> Result<Vec<Vec<Record>>> {
+        let mut results = self.request(&queries.join("; "), NO_PARAMS).await?.results;
+        // The others are those of the prelude.
+        Ok(results.split_off(results.len().saturating_sub(queries.len())))
+    }
+
+    pub(crate) async fn begin(&mut self) -> Result<()> {
+        self.is_in_transaction = true;
+        let begin = self.dialect.begin();
+        match &self.prelude {
+            Some(prelude) => self.script(&format!("{begin}; {prelude}")).await,
+            None => self.script(begin).await,
+        }
+    }
+
+    pub(crate) async fn commit(mut self) -> Result<()> {
+        self.script("COMMIT").await?;
+        if let Some(checkout) = &mut self.checkout {
+            checkout.is_reusable = !self.is_altered;
+        }
+        Ok(())
+    }
+
+    /// Keeps the connection from being reused. Call this before changing a session setting.
+    pub(crate) fn mark_altered(&mut self) {
+        self.is_altered = true;
+    }
+
+    async fn select_database(&mut self, name: &str) -> Result<()> {
+        self.script(&format!("USE `{}`", name.replace('`', "``")))
+            .await?;
+        if let Some(checkout) = &mut self.checkout {
+            checkout.physical().database = Some(name.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Runs in its own task, so that a cancelled request keeps its permit for as long as it keeps
+    /// the server busy.
+    async fn request(&mut self, sql: &str, params: &Params) -> Result<Output> {
+        let to_error = |error: BoxError| Error::store(self.operation, &self.target, error);
+        let checkout = self.checkout.take();
+        let mut checkout =
+            checkout.ok_or_else(|| to_error("the previous request was cancelled".into()))?;
+        let mut statement = match self.dialect {
+            Dialect::Postgres => NO_PARAMS.prepare(&params.inline(sql, self.dialect), self.dialect),
+            Dialect::MySql | Dialect::Sqlite => params.prepare(sql, self.dialect),
+        };
+        if let Some(prelude) = self.prelude.as_ref().filter(|_| !self.is_in_transaction) {
+            statement.sql = format!("{prelude}; {}", statement.sql);
+        }
+        let is_clean = !self.is_in_transaction && !self.is_altered;
+        let task = tokio::spawn(async move {
+            checkout.is_reusable = false;
+            let result = send(&mut checkout, statement).await;
+            let failure = result.as_ref().err().map(SqlFailure::of_any);
+            checkout.is_reusable =
+                is_clean && failure.is_none_or(|it| it.is_some_and(SqlFailure::keeps_connection));
+            if let Some(Some(SqlFailure::ReadOnly | SqlFailure::Unreachable)) = failure {
+                checkout.pool().retire_all();
+            }
+            (checkout, result)
+        });
+        let (checkout, result) = task.await.map_err(|error| match error.try_into_panic() {
+            Ok(panic) => resume_unwind(panic),
+            Err(cancelled) => to_error(cancelled.into()),
+        })?;
+        self.checkout = Some(checkout);
+        result.map_err(to_error)
+    }
+}
+
+async fn send(checkout: &mut Checkout, statement: Statement) -> Result<Output, BoxError> {
+    let physical = checkout.physical();
+    if let Some(files) = &physical.files {
+        files.verify()?;
+    }
+    let Ok(result) = timeout(REQUEST_TIMEOUT, physical.connection().send(statement)).await else {
+        let problem = format!("no response within {REQUEST_TIMEOUT:?}");
+        return Err(sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, problem)).into());
+    };
+    Ok(result?)
+}

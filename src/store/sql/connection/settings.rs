@@ -1,0 +1,93 @@
+//! The server settings that our statements depend on.
+//!
+//! On PostgreSQL they last for one transaction, because a pooler may give the session to the
+//! application afterwards. MySQL has no such scope, and its poolers track the settings instead.
+//!
+//! The server's timeouts are shorter than [ours](super::session::REQUEST_TIMEOUT), because closing
+//! a socket does not end a waiting statement.
+
+use crate::store::sql::Dialect;
+
+const STATEMENT_SECONDS: u32 = 25;
+
+/// Short, so that a locked table does not keep the connections from the other outboxes.
+const LOCK_SECONDS: u32 = 2;
+
+/// The defaults of a PostgreSQL session that need overriding only if they are unusual.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct PostgresDefaults {
+    pub(super) is_sql_ascii: bool,
+    /// Whether a commit returns before it is durable.
+    pub(super) is_asynchronous: bool,
+}
+
+/// Returns the first request of a connection.
+///
+/// A server replies with its version and whether it is read-only. PostgreSQL adds the default
+/// schema, its encoding and `synchronous_commit`.
+pub(super) fn greeting(dialect: Dialect) -> String {
+    let is_read_only = dialect.is_read_only();
+    match dialect {
+        Dialect::Postgres => format!(
+            "SET LOCAL search_path TO DEFAULT; \
+             SELECT current_setting('server_version'), {is_read_only}, current_schema()::text, \
+             current_setting('server_encoding'), current_setting('synchronous_commit')"
+        ),
+        // At the default isolation level, gap locks would block the application's inserts. The
+        // character set of the caller's options or of the server may lack some characters.
+        Dialect::MySql => format!(
+            "SET NAMES utf8mb4; SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; \
+             SET SESSION autocommit = 1, completion_type = 0, sql_safe_updates = 0, \
+             sql_big_selects = 1, sql_select_limit = {}, wait_timeout = 20, \
+             innodb_lock_wait_timeout = {LOCK_SECONDS}, lock_wait_timeout = {LOCK_SECONDS} \
+             /*!80000 , max_execution_time = {STATEMENT_SECONDS}000 */ \
+             /*M! , max_statement_time = {STATEMENT_SECONDS} */; SELECT version(), {is_read_only}",
+            u64::MAX,
+        ),
+        // The read opens the write-ahead log.
+        Dialect::Sqlite => format!(
+            "PRAGMA busy_timeout = {STATEMENT_SECONDS}000; SELECT count(*) FROM sqlite_master"
+        ),
+    }
+}
+
+/// Returns the statements that start each of our transactions on PostgreSQL.
+pub(super) fn postgres_prelude(schema: Option<&str>, defaults: PostgresDefaults) -> String {
+    let [statement, lock] = [STATEMENT_SECONDS, LOCK_SECONDS].map(|seconds| format!("{seconds}s"));
+    let search_path = schema.map(|name| format!("\"{}\"", name.replace('"', "\"\"")));
+    let mut settings = vec![
+        // An outbox goes from empty to large faster than its statistics, so plans must not depend
+        // on them.
+        ("enable_seqscan", "off"),
+        ("enable_sort", "off"),
+        ("enable_bitmapscan", "off"),
+        ("enable_hashjoin", "off"),
+        ("enable_mergejoin", "off"),
+        ("jit", "off"),
+        ("max_parallel_workers_per_gather", "0"),
+        ("client_min_messages", "error"),
+        // A policy that would hide rows becomes an error.
+        ("row_security", "off"),
+        // Frees the locks of a frozen relay.
+        ("idle_in_transaction_session_timeout", "10s"),
+        ("statement_timeout", &statement),
+        ("lock_timeout", &lock),
+    ];
+    // A single schema, or an outbox could be paired with the registry of another.
+    settings.extend(search_path.as_deref().map(|path| ("search_path", path)));
+    if defaults.is_sql_ascii {
+        // Invalid text then fails only its row.
+        settings.push(("client_encoding", "SQL_ASCII"));
+    }
+    if defaults.is_asynchronous {
+        settings.push(("synchronous_commit", "local"));
+    }
+    let calls = settings.iter().map(|(name, value)| {
+        let value = super::driver::postgres_literal(value);
+        format!("set_config('{name}', {value}, true)")
+    });
+    format!(
+        "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT {}",
+        Vec::from_iter(calls).join(", ")
+    )
+}

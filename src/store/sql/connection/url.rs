@@ -1,0 +1,194 @@
+//! Opens a SQL database by URL.
+//!
+//! A CA file or `verify-ca` turns on full verification. sqlx trusts the system roots in addition to
+//! that file, so without a check of the host name it would accept any publicly issued certificate.
+
+#[cfg(feature = "mysql")]
+mod mysql;
+#[cfg(feature = "postgres")]
+mod postgres;
+#[cfg(feature = "sqlite")]
+mod sqlite;
+
+use std::str::FromStr;
+
+use super::{driver, driver::Options};
+use crate::{
+    error::Result,
+    settings::query::Query,
+    store::{
+        ConnectError, ConnectOptions,
+        sql::{Dialect, Driver, SqlDatabase},
+    },
+};
+
+const INVALID_URL: &str = "expected a URL such as postgres://user:password@host/database, \
+    mysql://… or sqlite:PATH, with user and password percent-encoded";
+
+const AMBIGUOUS_PATH: &str = "drivers disagree on what a path after `+driver://` means; write \
+    sqlite:relative/path.db or sqlite:/absolute/path.db";
+
+/// Parameters that tune the pools of other clients. The relay has its own sizes and timeouts.
+const POOL_PARAMS: &str = "connection_limit pool pool_size pool_timeout pool_recycle max_overflow \
+    conn_max_age max_connection_lifetime max_idle_connection_lifetime connect_timeout \
+    socket_timeout idle_timeout tcpKeepAlive checkout_timeout reaping_frequency \
+    prepared_statements advisory_locks";
+
+/// A parsed URL, with the options for each of its hosts.
+pub(crate) enum Target {
+    #[cfg(feature = "postgres")]
+    Postgres {
+        hosts: Vec<sqlx::postgres::PgConnectOptions>,
+        schema: Option<String>,
+    },
+    #[cfg(feature = "mysql")]
+    MySql(Vec<sqlx::mysql::MySqlConnectOptions>),
+    #[cfg(feature = "sqlite")]
+    Sqlite {
+        options: Box<sqlx::sqlite::SqliteConnectOptions>,
+        has_mode: bool,
+    },
+}
+
+pub(crate) fn dialect(url: &str) -> Option<Dialect> {
+    Some(split_scheme(url)?.0)
+}
+
+/// Returns the dialect, whether the scheme names a driver, and what follows the scheme. Accepts
+/// the schemes of JDBC, SQLAlchemy, Rails, Django and Doctrine.
+fn split_scheme(url: &str) -> Option<(Dialect, bool, &str)> {
+    let (scheme, rest) = url.strip_prefix("jdbc:").unwrap_or(url).split_once(':')?;
+    let (product, driver) = scheme.split_once('+').unwrap_or((scheme, ""));
+    let dialect = match product {
+        // This one changes the meaning of the host.
+        _ if driver == "srv" => return None,
+        "postgres" | "postgresql" | "postgis" | "pgsql" => Dialect::Postgres,
+        "mysql" | "mysql2" | "trilogy" | "mariadb" => Dialect::MySql,
+        "sqlite" | "sqlite3" => Dialect::Sqlite,
+        _ => return None,
+    };
+    Some((dialect, !driver.is_empty(), rest))
+}
+
+/// Returns one URL for each of the comma-separated hosts in `rest`, which follows the scheme.
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+fn split_hosts(scheme: &str, rest: &str) -> Result<Vec<String>, &'static str> {
+    let rest = rest.strip_prefix("//").ok_or(INVALID_URL)?;
+    let (userinfo, rest) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
+    let (hosts, tail) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+    // With an unescaped `/`, `?` or `#`, part of a password would pass for the database name. So
+    // would a parameter that lacks its `?`.
+    let (path, _) = tail.split_once('?').unwrap_or((tail, ""));
+    let has_gap = hosts.contains(',') && hosts.split(',').any(str::is_empty);
+    if userinfo.contains(['/', '?', '#']) || path.contains('=') || has_gap {
+        return Err(INVALID_URL);
+    }
+    let to_url = |host| format!("{scheme}://{userinfo}{host}{tail}");
+    Ok(hosts.split(',').map(to_url).collect())
+}
+
+impl Target {
+    pub(crate) fn parse(url: &str) -> Result<Self, ConnectError> {
+        Self::try_parse(url).map_err(ConnectError::InvalidUrl)
+    }
+
+    fn try_parse(url: &str) -> Result<Self, String> {
+        match split_scheme(url) {
+            Some((Dialect::Sqlite, true, _)) => Err(AMBIGUOUS_PATH.into()),
+            #[cfg(feature = "sqlite")]
+            Some((Dialect::Sqlite, _, rest)) => {
+                let (options, has_mode) = sqlite::parse(&format!("sqlite:{rest}"))?;
+                let options = Box::new(options);
+                Ok(Self::Sqlite { options, has_mode })
+            }
+            #[cfg(feature = "postgres")]
+            Some((Dialect::Postgres, _, rest)) => {
+                let (mut hosts, mut schema) = (Vec::new(), None);
+                for url in split_hosts("postgres", rest)? {
+                    let options;
+                    (options, schema) = postgres::parse(&url)?;
+                    hosts.push(options);
+                }
+                Ok(Self::Postgres { hosts, schema })
+            }
+            #[cfg(feature = "mysql")]
+            Some((Dialect::MySql, _, rest)) => {
+                let urls = split_hosts("mysql", rest)?;
+                let hosts = urls.iter().map(|url| mysql::parse(url));
+                hosts.collect::<Result<_, _>>().map(Self::MySql)
+            }
+            _ => Err("this build lacks the Cargo feature for that database".into()),
+        }
+    }
+
+    /// Returns the schema that the URL names.
+    pub(crate) fn schema(&self) -> Option<&str> {
+        #[cfg(feature = "postgres")]
+        if let Self::Postgres {
+            schema: Some(schema),
+            ..
+        } = self
+        {
+            return Some(schema);
+        }
+        None
+    }
+}
+
+/// Creates a connection pool. Sends no request.
+pub(crate) fn open(url: &str, options: &ConnectOptions) -> Result<SqlDatabase, ConnectError> {
+    let database = match Target::parse(url)? {
+        #[cfg(feature = "postgres")]
+        Target::Postgres { hosts, .. } => {
+            let hosts = hosts.into_iter().map(|mut host| {
+                if let Some(name) = &options.database {
+                    host = host.database(name);
+                }
+                match host.get_application_name() {
+                    Some(_) => host,
+                    None => host.application_name("toa-outbox"),
+                }
+            });
+            open_hosts::<sqlx::Postgres>(hosts.collect(), options)
+        }
+        #[cfg(feature = "mysql")]
+        Target::MySql(hosts) => {
+            let name = options.schema.as_ref().or(options.database.as_ref());
+            let hosts = hosts.into_iter().map(|host| match name {
+                Some(name) => host.database(name),
+                None => host,
+            });
+            open_hosts::<sqlx::MySql>(hosts.collect(), options)
+        }
+        #[cfg(feature = "sqlite")]
+        Target::Sqlite {
+            options: file,
+            has_mode,
+        } => {
+            let mut file = *file;
+            if !has_mode {
+                file = file.create_if_missing(options.may_create);
+            }
+            open_hosts::<sqlx::Sqlite>(vec![file], options)
+        }
+    };
+    database.map_err(ConnectError::Failed)
+}
+
+fn open_hosts<DB: Driver>(
+    hosts: Vec<Options<DB>>,
+    options: &ConnectOptions,
+) -> Result<SqlDatabase> {
+    let (name, path) = hosts.first().map(DB::locate).unwrap_or_default();
+    let to_host = |host: Options<DB>| driver::host::<DB>(move || host.clone());
+    let hosts = hosts.iter().cloned().map(to_host).collect();
+    let pool = SqlDatabase::open_pool(DB::DIALECT, hosts, path, options.max_connections);
+    SqlDatabase::new(pool, name.as_deref(), options.schema.as_deref())
+}
+
+/// Discards the parser's error, which may quote the password.
+fn parse_options<T: FromStr>(query: &Query<'_>) -> Result<T, &'static str> {
+    // sqlx logs `schema`, which it does not know, and malformed lines of the password file.
+    let _quiet = tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::new());
+    query.to_url().parse().map_err(|_| INVALID_URL)
+}

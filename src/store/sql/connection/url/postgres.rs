@@ -1,0 +1,176 @@
+//! The parameters of a PostgreSQL URL, and the environment variables of libpq.
+
+use std::env;
+
+use sqlx::postgres::{PgConnectOptions, PgSslMode};
+
+use super::{POOL_PARAMS, parse_options};
+use crate::settings::query::{
+    Query,
+    Rule::{Apply, Ignore, Number, Refuse},
+    Rules,
+};
+
+const MODES: &[&str] = &[
+    "disable",
+    "allow",
+    "prefer",
+    "require",
+    "verify-ca",
+    "verify-full",
+];
+
+const RULES: &Rules = &[
+    ("sslmode", Apply(MODES)),
+    ("sslrootcert ssl-ca", Apply(&[])),
+    ("sslcert", Apply(&[])),
+    ("sslkey", Apply(&[])),
+    ("host", Apply(&[])),
+    ("hostaddr", Apply(&[])),
+    ("port", Number),
+    ("dbname", Apply(&[])),
+    ("user", Apply(&[])),
+    ("password", Apply(&[])),
+    ("schema currentSchema search_path", Apply(&[])),
+    ("application_name", Apply(&[])),
+    ("options", Apply(&[])),
+    ("statement-cache-capacity", Number),
+    (POOL_PARAMS, Ignore),
+    // The relay always uses UTF-8 and UTC.
+    ("client_encoding encoding charset timezone", Ignore),
+    (
+        "keepalives keepalives_idle keepalives_interval keepalives_count tcp_user_timeout \
+         loginTimeout statement_timeout query_timeout fallback_application_name sslcompression \
+         uselibpqcompat prepareThreshold reWriteBatchedInserts statement_cache_size \
+         prepared_statement_cache_size pool_max_conns pool_min_conns serverVersion supa",
+        Ignore,
+    ),
+    (
+        "ssl tls useSSL requiressl sslaccept sslfactory sslhostnameverifier",
+        Refuse(
+            &[],
+            "replace it with sslmode=verify-full, sslmode=require (unverified) or sslmode=disable",
+        ),
+    ),
+    (
+        "channel_binding gssencmode",
+        Refuse(&["disable", "prefer"], AUTHENTICATE),
+    ),
+    ("require_auth requirepeer", Refuse(&[], AUTHENTICATE)),
+    (
+        "sslpassword sslidentity",
+        Refuse(&[], "give unencrypted PEM files as `sslcert` and `sslkey`"),
+    ),
+    (
+        "sslcrl sslcrldir",
+        Refuse(&[], "revocation lists are not checked, so remove it"),
+    ),
+    (
+        "ssl_min_protocol_version",
+        Refuse(&["TLSv1", "TLSv1.1", "TLSv1.2"], ON_SERVER),
+    ),
+    ("ssl_max_protocol_version", Refuse(&["TLSv1.3"], ON_SERVER)),
+    ("sslcertmode", Refuse(&["allow"], ON_SERVER)),
+    (
+        "sslsni",
+        Refuse(&["1"], "the host name is always sent, so remove it"),
+    ),
+    (
+        "sslnegotiation",
+        Refuse(&["postgres"], "remove it, and write sslmode=verify-full"),
+    ),
+    (
+        "target_session_attrs targetServerType",
+        Refuse(
+            &["any", "read-write", "primary", "master", "preferPrimary"],
+            "the relay needs the primary, so remove it",
+        ),
+    ),
+    // A pooler needs no special mode, and of several hosts only the primary is used.
+    (
+        "pgbouncer load_balance_hosts loadBalanceHosts hostRecheckSeconds default_query_exec_mode",
+        Ignore,
+    ),
+    (
+        "service",
+        Refuse(&[], "put the service's settings in the URL"),
+    ),
+    ("passfile", Refuse(&[], "set PGPASSFILE")),
+];
+
+const AUTHENTICATE: &str = "remove it, and authenticate the server with sslmode=verify-full";
+const ON_SERVER: &str = "remove it, and enforce it on the server";
+
+/// Variables that stand in for a missing parameter. sqlx ignores these, or their invalid values.
+const VARIABLES: [(&str, &str); 14] = [
+    ("PGSSLMODE", "sslmode"),
+    ("PGREQUIRESSL", "requiressl"),
+    ("PGCHANNELBINDING", "channel_binding"),
+    ("PGGSSENCMODE", "gssencmode"),
+    ("PGREQUIREAUTH", "require_auth"),
+    ("PGREQUIREPEER", "requirepeer"),
+    ("PGSSLCRL", "sslcrl"),
+    ("PGSSLCRLDIR", "sslcrldir"),
+    ("PGSSLMINPROTOCOLVERSION", "ssl_min_protocol_version"),
+    ("PGSSLMAXPROTOCOLVERSION", "ssl_max_protocol_version"),
+    ("PGSSLCERTMODE", "sslcertmode"),
+    ("PGSSLNEGOTIATION", "sslnegotiation"),
+    ("PGTARGETSESSIONATTRS", "target_session_attrs"),
+    ("PGSERVICE", "service"),
+];
+
+/// Returns the options, and the schema if the URL names one.
+pub(super) fn parse(url: &str) -> Result<(PgConnectOptions, Option<String>), String> {
+    let mut query = Query::parse(url, RULES)?;
+    let has_own_mode = query.get("sslmode").is_some();
+    for (variable, name) in VARIABLES {
+        if let Some(value) = read_variable(variable).filter(|_| query.get(name).is_none()) {
+            let added = query.add(name, &value, RULES);
+            added.map_err(|problem| format!("{variable} is set, and its {problem}"))?;
+        }
+    }
+    if query.get("host").is_some_and(|host| host.contains(',')) {
+        return Err("list several hosts as postgres://user@one:5432,two:5432/database".into());
+    }
+    let schema = query.get("schema").map(String::from);
+    let mut options: PgConnectOptions = parse_options(&query)?;
+
+    let mode = options.get_ssl_mode();
+    let is_optional = matches!(
+        mode,
+        PgSslMode::Disable | PgSslMode::Allow | PgSslMode::Prefer
+    );
+    // A URL that does not require TLS overrides the certificates of the environment.
+    let file = |name, variable| {
+        let inherited = read_variable(variable).filter(|_| !(has_own_mode && is_optional));
+        query.get(name).map(String::from).or(inherited)
+    };
+    let ca = file("sslrootcert", "PGSSLROOTCERT");
+    let cert = file("sslcert", "PGSSLCERT");
+    if cert.is_some() != file("sslkey", "PGSSLKEY").is_some() {
+        return Err("set `sslcert` and `sslkey` together; the server's CA is `sslrootcert`".into());
+    }
+    if is_optional && query.get("sslmode").is_some() && (ca.is_some() || cert.is_some()) {
+        return Err(
+            "certificates are set, but TLS is not required; write sslmode=verify-full".into(),
+        );
+    }
+    if ca.as_deref() == Some("system") {
+        options = options.ssl_root_cert_from_pem(Vec::new());
+    }
+    let mode = match mode {
+        // See the module `connect`.
+        _ if ca.is_some() => PgSslMode::VerifyFull,
+        PgSslMode::VerifyCa => PgSslMode::VerifyFull,
+        PgSslMode::Prefer if cert.is_some() => PgSslMode::Require,
+        // sqlx would never try TLS.
+        PgSslMode::Allow => PgSslMode::Prefer,
+        mode => mode,
+    };
+    Ok((options.ssl_mode(mode), schema))
+}
+
+fn read_variable(name: &str) -> Option<String> {
+    let value = env::var_os(name).filter(|value| !value.is_empty())?;
+    Some(value.to_string_lossy().into_owned())
+}

@@ -1,0 +1,25 @@
+//! The parameters of a SQLite URL.
+
+use sqlx::sqlite::SqliteConnectOptions;
+
+use super::{POOL_PARAMS, parse_options};
+use crate::settings::query::{
+    Query,
+    Rule::{Apply, Ignore},
+    Rules,
+};
+
+const RULES: &Rules = &[
+    ("mode", Apply(&["ro", "rw", "rwc"])),
+    ("cache", Apply(&["private", "shared"])),
+    ("immutable", Apply(&["true", "false", "1", "0"])),
+    ("vfs", Apply(&[])),
+    (POOL_PARAMS, Ignore),
+    ("timeout busy_timeout check_same_thread", Ignore),
+];
+
+/// Returns the options, and whether the URL has a `mode`, which decides if the file is created.
+pub(super) fn parse(url: &str) -> Result<(SqliteConnectOptions, bool), String> {
+    let query = Query::parse(url, RULES)?;
+    Ok((parse_options(&query)?, query.get("mode").is_some()))
+}

@@ -1,0 +1,4 @@
+//! Follows the rows that are inserted.
+
+pub(crate) mod ordered;
+pub(crate) mod tail;

@@ -1,0 +1,265 @@
+//! Bounded counts of unfinished rows.
+
+use std::collections::{HashMap, HashSet};
+
+use async_trait::async_trait;
+
+use super::{
+    codec,
+    codec::{DEAD, NEW, PARTIAL, Projection, column},
+    scan::Scan,
+};
+use crate::{
+    error::Result,
+    model::{backlog_limit::BacklogLimit, row::Date, transition::ORPHANED},
+    store::{
+        backlog::{Backlog, BacklogStats, OldestRow, RowFilter},
+        evidence::UnconfirmedRow,
+        sql::{NO_PARAMS, Params, Record, Table, text},
+    },
+};
+
+const OPERATION: &str = "reading backlog statistics";
+
+impl Table {
+    /// Returns the scans that cover a class of rows. Those of deliveries can repeat a row.
+    pub(crate) async fn scans(&self, kind: RowFilter<'_>) -> Result<Vec<Scan>> {
+        let now = self.dialect().now();
+        Ok(vec![match kind {
+            RowFilter::New => self.scan_due(),
+            RowFilter::Scheduled => self.scan_state(NEW).and(format!("pending > {now}")),
+            RowFilter::Partial => self.scan_state(PARTIAL),
+            RowFilter::Dead => self.scan_state(DEAD),
+            RowFilter::DeadFor(sink) => self.scan_dead("TRUE").and_equals("sink", sink),
+            RowFilter::AnyDead => self.scan_dead("TRUE"),
+            RowFilter::OutstandingFor(sink) => {
+                let labels = self.distinct("label", Some(sink)).await?.into_iter();
+                return Ok(labels
+                    .map(|label| self.scan_route(sink, &label, "TRUE"))
+                    .collect());
+            }
+        }])
+    }
+
+    /// Returns the sinks that have outstanding deliveries, or the labels of one `sink`. Takes one
+    /// index lookup for each.
+    pub(crate) async fn distinct(&self, column: &str, sink: Option<&str>) -> Result<Vec<String>> {
+        let order = if sink.is_some() {
+            "label"
+        } else {
+            "sink, label"
+        };
+        let mut values: Vec<String> = Vec::new();
+        loop {
+            let mut params = Params::default();
+            let sql = format!(
+                "SELECT {column} FROM {} WHERE due IS NOT NULL AND {} AND {column} > {} \
+                 ORDER BY {order}, due LIMIT 1",
+                self.dialect().indexed(&self.deliveries(), "due"),
+                sink.map_or("TRUE".into(), |sink| format!(
+                    "sink = {}",
+                    params.bind(sink)
+                )),
+                params.bind(values.last().cloned().unwrap_or_default()),
+            );
+            match self.fetch_one(OPERATION, &sql, &params).await?.text(0) {
+                Some(value) => values.push(value.to_owned()),
+                None => return Ok(values),
+            }
+        }
+    }
+
+    /// Returns the number and the total size of the first `max` entries of `scans`.
+    pub(crate) async fn measure(&self, scans: &[Scan], max: u64) -> Result<(u64, u64)> {
+        let (mut rows, mut bytes) = (0, 0);
+        for scan in scans {
+            if self
+                .finds_nothing(&scan.select_entries(1), &scan.params)
+                .await
+            {
+                continue;
+            }
+            let sum = self.dialect().cast("sum(bytes)", "bigint");
+            let sql = format!(
+                "SELECT count(*), {sum} FROM ({}) entries",
+                scan.select_entries(max - rows)
+            );
+            let totals = self.fetch_one(OPERATION, &sql, &scan.params).await?;
+            (rows, bytes) = (rows + totals.count(0), bytes + totals.count(1));
+        }
+        Ok((rows, bytes))
+    }
+
+    /// Returns the row id, due time, error and label of the first `max` outstanding deliveries of
+    /// `sink`, among the labels that compare to `label` as `operator` says.
+    async fn list_outstanding(
+        &self,
+        sink: &str,
+        operator: &str,
+        label: &str,
+        max: u64,
+    ) -> Result<Vec<Record>> {
+        let mut params = Params::default();
+        // A replay has been due only since it was requested, however old its row is.
+        let sql = format!(
+            "SELECT row_id, CASE WHEN replays > 0 AND attempts = 0 THEN due ELSE {} END, \
+             CASE WHEN attempts > 0 THEN error END, label FROM {} WHERE due IS NOT NULL \
+             AND sink = {} AND label {operator} {} AND {} ORDER BY label, due, row_id LIMIT {}",
+            self.lookup("pending", "TRUE"),
+            self.dialect().indexed(&self.deliveries(), "due"),
+            params.bind(sink),
+            params.bind(label),
+            self.is_live(),
+            i64::try_from(max).unwrap_or(i64::MAX),
+        );
+        self.fetch(OPERATION, &sql, &params).await
+    }
+}
+
+#[async_trait]
+impl Backlog for Table {
+    async fn stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats> {
+        let mut stats = BacklogStats::default();
+        // The due times and ids of the rows that may be the oldest.
+        let mut candidates = Vec::new();
+        if let RowFilter::OutstandingFor(sink) = kind {
+            let mut failed = HashSet::new();
+            let mut start = Some((">=", String::new()));
+            while let Some((operator, label)) = start.take() {
+                let mut records = self.list_outstanding(sink, operator, &label, max).await?;
+                let label_of = |record: &Record| record.text(3).unwrap_or_default().to_owned();
+                // Each label counts with up to `max` entries, so read one that was cut off again.
+                if let Some(last) = records.last().filter(|_| records.len() as u64 >= max) {
+                    let last = label_of(last);
+                    start = Some(if label_of(&records[0]) == last {
+                        (">", last)
+                    } else {
+                        records.retain(|it| it.text(3) != Some(&last));
+                        (">=", last)
+                    });
+                }
+                candidates.extend(records.iter().map(|it| (it.int(1), it.int(0))));
+                failed.extend(
+                    records
+                        .iter()
+                        .filter_map(|it| it.text(2).map(|_| it.int(0))),
+                );
+                let errors = records.iter().filter_map(|it| it.text(2));
+                stats.error = stats.error.max(errors.max().map(text::decode));
+            }
+            let ids: HashSet<i64> = candidates.iter().map(|(_, id)| *id).collect();
+            stats.rows = max.min(ids.len() as u64);
+            stats.failed = failed.len() as u64;
+            stats.failed_truncated = stats.failed > 0 && stats.rows >= max;
+        } else {
+            let scans = self.scans(kind).await?;
+            stats.rows = self.measure(&scans, max).await?.0;
+            for scan in scans.iter().filter(|_| stats.rows > 0) {
+                let records = self
+                    .fetch(OPERATION, &scan.select_entries(1), &scan.params)
+                    .await?;
+                candidates.extend(records.iter().map(|it| (it.int(2), it.int(0))));
+            }
+        }
+        if let Some((since, id)) = candidates.into_iter().min() {
+            let sql = format!(
+                "SELECT event_id, {} FROM {} WHERE id = {id}",
+                self.dialect().now(),
+                self.quoted()
+            );
+            let record = self.fetch_one(OPERATION, &sql, NO_PARAMS).await?;
+            stats.oldest = record.event_id(0).map(|id| OldestRow {
+                row: id.to_string(),
+                since: Date(since),
+                age: record.int(1).saturating_sub(since),
+            });
+        }
+        Ok(stats)
+    }
+
+    async fn count_unroutable(
+        &self,
+        sink: &str,
+        partitions: &[&str],
+        max: u64,
+    ) -> Result<Vec<(String, u64)>> {
+        let names =
+            HashMap::<_, _>::from_iter(partitions.iter().map(|&it| (text::encode_key(it), it)));
+        let mut params = Params::default();
+        let sql = format!(
+            "SELECT unroutable, count(DISTINCT row_id) FROM (SELECT unroutable, row_id FROM {} \
+             WHERE unroutable IS NOT NULL AND sink = {} AND unroutable IN ({}) AND {} \
+             ORDER BY unroutable, row_id LIMIT {max}) entries GROUP BY unroutable",
+            self.dialect().indexed(&self.deliveries(), "unroutable"),
+            params.bind(sink),
+            params.bind_all(names.keys()),
+            self.is_live(),
+        );
+        let groups = self
+            .poll("counting unroutable messages", &sql, &params)
+            .await?;
+        let groups = groups.iter();
+        Ok(groups
+            .filter_map(|it| Some(((*names.get(it.text(0)?)?).to_owned(), it.count(1))))
+            .collect())
+    }
+
+    async fn find_unconfirmed(&self, since: Date, max: u64) -> Result<Vec<UnconfirmedRow>> {
+        let mut dated = self.scan_unconfirmed().and_time(">=", since.0);
+        // Rows stay in the index once they are replayed, and must not hide later ones.
+        dated.is_descending = true;
+        let mut records = self.read([dated, self.scan_undated()], Projection::Summary);
+        let mut rows = Vec::new();
+        while (rows.len() as u64) < max
+            && let Some(batch) = records.next().await?
+        {
+            rows.extend(batch.iter().map(|record| UnconfirmedRow {
+                name: record.text(column::NAME).map(str::to_owned),
+                evidence: codec::read_evidence(record),
+            }));
+        }
+        rows.truncate(usize::try_from(max).unwrap_or(usize::MAX));
+        Ok(rows)
+    }
+
+    async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
+        let scans = self.scans(RowFilter::DeadFor(sink)).await?;
+        let (entries, _) = self.measure(&scans, max).await?;
+        let Some(scan) = scans.first().filter(|_| (2..max).contains(&entries)) else {
+            return Ok(entries);
+        };
+        // A row has an entry for each of the sink's patterns that selects it.
+        let entries = scan.select("row_id", max);
+        let sql = format!("SELECT count(DISTINCT row_id) FROM ({entries}) entries");
+        Ok(self
+            .fetch_one(OPERATION, &sql, &scan.params)
+            .await?
+            .count(0))
+    }
+
+    async fn count_missed(&self, sink: &str, labels: &[&str], max: u64) -> Result<u64> {
+        let mut scan = self.scan_dead("TRUE").and_equals("sink", sink);
+        let (error, labels) = (scan.params.bind(ORPHANED), scan.params.bind_all(labels));
+        // Filter after the limit, which bounds the cost.
+        let sql = format!(
+            "SELECT count(*) FROM ({}) entries WHERE error = {error} AND label IN ({labels})",
+            scan.select("label, error", max),
+        );
+        Ok(self
+            .fetch_one(OPERATION, &sql, &scan.params)
+            .await?
+            .count(0))
+    }
+
+    async fn size(&self, limit: BacklogLimit) -> Result<u64> {
+        let mut scans = Vec::new();
+        for kind in [RowFilter::New, RowFilter::Partial, RowFilter::Dead] {
+            scans.extend(self.scans(kind).await?);
+        }
+        let (rows, bytes) = self.measure(&scans, limit.value()).await?;
+        Ok(match limit {
+            BacklogLimit::Rows(_) => rows,
+            BacklogLimit::Bytes(_) => bytes,
+        })
+    }
+}

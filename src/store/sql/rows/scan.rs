@@ -1,0 +1,396 @@
+//! Reads rows in two steps: a page of ids and sizes from an index, then batches of rows by id.
+//!
+//! That bounds each batch in bytes, and no snapshot is held while the reader waits for a sink.
+
+use std::collections::{HashMap, VecDeque};
+
+use async_trait::async_trait;
+
+use super::{
+    codec,
+    codec::{FINISHED, NEW, PARTIAL, Projection, column},
+};
+use crate::{
+    error::Result,
+    store::{
+        Fetched, RowBatch, RowCursor,
+        sql::{BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, Table, list},
+    },
+};
+
+/// The most payload bytes in a batch, unless it has a single row.
+const BATCH_BYTES: i64 = 256 << 10;
+
+/// A row's id and size.
+pub(crate) type Entry = (i64, i64);
+
+/// A range of an index whose last columns are a time and the row id.
+#[derive(Clone)]
+pub(crate) struct Scan {
+    /// The table, followed by the `WHERE` clause.
+    source: String,
+    pub(crate) params: Params,
+    order: (&'static str, &'static str),
+    /// An expression for the row's size. It is null for an entry that is to be skipped.
+    size: String,
+    pub(crate) is_descending: bool,
+    /// The time and id after which [`Rows`] starts or continues.
+    after: Option<(i64, i64)>,
+}
+
+impl Scan {
+    pub(crate) fn and(mut self, condition: impl AsRef<str>) -> Self {
+        self.source = format!("{} AND {}", self.source, condition.as_ref());
+        self
+    }
+
+    pub(crate) fn and_equals(mut self, column: &str, value: &str) -> Self {
+        let placeholder = self.params.bind(value);
+        self.and(format!("{column} = {placeholder}"))
+    }
+
+    /// Restricts the index's time column, as in `and_time("<=", now)`.
+    pub(crate) fn and_time(self, operator: &str, time: i64) -> Self {
+        let condition = format!("{} {operator} {time}", self.order.0);
+        self.and(condition)
+    }
+
+    /// Makes [`Rows`] start at `time`. With a second lower bound, SQLite would reread pages.
+    pub(crate) fn starting_at(self, time: i64) -> Self {
+        Self {
+            after: Some((time, -i64::MAX)),
+            ..self
+        }
+    }
+
+    /// Returns a query for the first `limit` entries.
+    pub(crate) fn select(&self, columns: &str, limit: impl TryInto<i64>) -> String {
+        let ((time, id), limit) = (self.order, limit.try_into().unwrap_or(i64::MAX));
+        let direction = if self.is_descending { " DESC" } else { "" };
+        format!(
+            "SELECT {columns} FROM {} ORDER BY {time}{direction}, {id}{direction} LIMIT {limit}",
+            self.source
+        )
+    }
+
+    /// Like [`select_entries`](Self::select_entries), but continues after the previous page.
+    fn select_page(&self, dialect: Dialect, limit: usize) -> String {
+        let operator = if self.is_descending { '<' } else { '>' };
+        let is_later = self
+            .after
+            .map(|it| dialect.compare(self.order, operator, it));
+        let page = is_later.into_iter().fold(self.clone(), Self::and);
+        page.select_entries(limit)
+    }
+
+    /// Returns a query for the id, size and time of the first `limit` entries.
+    pub(super) fn select_entries(&self, limit: impl TryInto<i64>) -> String {
+        let (time, id) = self.order;
+        self.select(
+            &format!("{id}, {} AS bytes, {time} AS sorted_by", self.size),
+            limit,
+        )
+    }
+}
+
+impl Table {
+    fn scan(&self, index: &str, condition: &str, time: &'static str) -> Scan {
+        Scan {
+            source: format!(
+                "{} WHERE {condition}",
+                self.dialect().indexed(&self.name, index)
+            ),
+            params: Params::default(),
+            order: (time, "id"),
+            size: "size".into(),
+            after: None,
+            is_descending: false,
+        }
+    }
+
+    /// Scans the rows in one state: finished rows by `done_at`, and the others by `pending`.
+    pub(crate) fn scan_state(&self, state: i64) -> Scan {
+        if state == FINISHED {
+            self.scan(
+                "done",
+                &format!("state = {FINISHED} AND done_at IS NOT NULL"),
+                "done_at",
+            )
+        } else {
+            // SQLite uses a partial index only if the query repeats its condition.
+            self.scan(
+                "due",
+                &format!("state < {FINISHED} AND state = {state}"),
+                "pending",
+            )
+        }
+    }
+
+    /// Scans the rows that someone else has finished, by `done_at`.
+    pub(super) fn scan_unconfirmed(&self) -> Scan {
+        match self.dialect().unconfirmed() {
+            Some(condition) => self.scan("unconfirmed", condition, "done_at"),
+            None => self.scan("unconfirmed", "TRUE", "unconfirmed_at"),
+        }
+    }
+
+    /// Scans the rows that someone else has finished without a `done_at`, by `pending`.
+    pub(crate) fn scan_undated(&self) -> Scan {
+        let mut scan = self.scan_unconfirmed().and(match self.dialect() {
+            Dialect::MySql => "unconfirmed_at = -1",
+            Dialect::Postgres | Dialect::Sqlite => "done_at IS NULL",
+        });
+        scan.order.0 = "pending";
+        scan
+    }
+
+    /// Scans the new rows that are due when each query runs.
+    pub(crate) fn scan_due(&self) -> Scan {
+        let now = self.dialect().now();
+        self.scan_state(NEW).and(format!("pending <= {now}"))
+    }
+
+    /// Scans the new rows by `not_before`.
+    pub(crate) fn scan_new(&self) -> Scan {
+        self.scan("new", &format!("state = {NEW}"), "not_before")
+    }
+
+    /// Scans the new rows that are not scheduled, by id.
+    pub(crate) fn scan_unscheduled(&self) -> Scan {
+        let mut scan = self.scan_new().and("not_before IS NULL");
+        if self.dialect() == Dialect::MySql {
+            // MySQL sorts the whole range if it is asked for the order of a column that is null.
+            scan.order.0 = "id";
+        }
+        scan
+    }
+
+    fn scan_deliveries(&self, index: &str, time: &'static str, row_condition: &str) -> Scan {
+        let source = self.dialect().indexed(&self.deliveries(), index);
+        Scan {
+            source: format!("{source} WHERE {time} IS NOT NULL AND {}", self.is_live()),
+            params: Params::default(),
+            order: (time, "row_id"),
+            size: self.lookup("size", row_condition),
+            after: None,
+            is_descending: false,
+        }
+    }
+
+    /// Scans the outstanding deliveries by `due`. The caller must add a sink and a label.
+    pub(crate) fn scan_outstanding(&self, row_condition: &str) -> Scan {
+        self.scan_deliveries(
+            "due",
+            "due",
+            &format!("state + 0 = {PARTIAL} AND {row_condition}"),
+        )
+    }
+
+    pub(crate) fn scan_route(&self, sink: &str, label: &str, row_condition: &str) -> Scan {
+        self.scan_outstanding(row_condition)
+            .and_equals("sink", sink)
+            .and_equals("label", label)
+    }
+
+    pub(crate) fn scan_dead(&self, row_condition: &str) -> Scan {
+        self.scan_deliveries("dead", "dead_at", row_condition)
+    }
+
+    /// Returns an expression for a `column` of a delivery's row. Unlike a join, it has one plan.
+    pub(crate) fn lookup(&self, column: &str, condition: &str) -> String {
+        format!(
+            "(SELECT {column} FROM {} o WHERE o.id = {}.row_id AND {condition})",
+            self.quoted(),
+            self.deliveries(),
+        )
+    }
+
+    /// Returns the rows of each of `scans` in turn.
+    pub(crate) fn read(
+        &self,
+        scans: impl IntoIterator<Item = Scan>,
+        projection: Projection,
+    ) -> Rows {
+        Rows {
+            table: self.clone(),
+            scans: scans.into_iter().collect(),
+            shared_params: None,
+            listed: VecDeque::new(),
+            projection,
+            batch_size: BATCH_SIZE as usize,
+            condition: "TRUE".into(),
+            predicate: Box::new(|_| true),
+        }
+    }
+
+    /// Returns the listed rows, in that order.
+    pub(crate) fn read_entries(
+        &self,
+        entries: impl IntoIterator<Item = Entry>,
+        projection: Projection,
+    ) -> Rows {
+        Rows {
+            listed: entries.into_iter().collect(),
+            ..self.read([], projection)
+        }
+    }
+}
+
+/// The result of some scans. A row may have changed since it was listed.
+pub(crate) struct Rows {
+    table: Table,
+    scans: VecDeque<Scan>,
+    /// Set if the scans run [side by side](Self::side_by_side).
+    shared_params: Option<Params>,
+    listed: VecDeque<Entry>,
+    projection: Projection,
+    batch_size: usize,
+    condition: String,
+    predicate: Box<dyn Fn(&Record) -> bool + Send + Sync>,
+}
+
+impl Rows {
+    pub(crate) fn batch_size(self, batch_size: u32) -> Self {
+        Self {
+            batch_size: batch_size as usize,
+            ..self
+        }
+    }
+
+    /// Lists a page of every scan in one statement, rather than each scan in turn. The scans must
+    /// be ascending, and use `params` instead of their own.
+    pub(crate) fn side_by_side(self, params: Params) -> Self {
+        Self {
+            shared_params: Some(params),
+            ..self
+        }
+    }
+
+    /// Skips the rows that do not meet the SQL `condition` when they are read.
+    pub(crate) fn matching(self, condition: String) -> Self {
+        Self { condition, ..self }
+    }
+
+    pub(crate) fn filter(
+        self,
+        predicate: impl Fn(&Record) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            predicate: Box::new(predicate),
+            ..self
+        }
+    }
+
+    /// Returns the next rows, or `None` at the end. May return no rows.
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<Record>>> {
+        while self.listed.is_empty() {
+            if self.scans.is_empty() {
+                return Ok(None);
+            }
+            self.list_page().await?;
+        }
+        let mut bytes = 0;
+        let fitting = self
+            .listed
+            .iter()
+            .take(self.batch_size)
+            .take_while(|(_, size)| {
+                bytes += size;
+                bytes <= BATCH_BYTES || self.projection == Projection::Summary
+            });
+        let count = fitting.count().max(1);
+        let ids = Vec::from_iter(self.listed.drain(..count).map(|(id, _)| id));
+        let (table, dialect) = (&self.table, self.table.dialect());
+        let sql = format!(
+            "SELECT {} FROM {} WHERE id IN ({}) AND {}",
+            self.projection.columns(dialect),
+            dialect.by_primary_key(&table.name),
+            list(&ids),
+            self.condition,
+        );
+        let records = table
+            .fetch("reading rows", &sql, NO_PARAMS)
+            .await?
+            .into_iter();
+        let mut records: HashMap<_, _> = records.map(|it| (it.int(column::ID), it)).collect();
+        Ok(Some(
+            ids.iter()
+                .filter_map(|id| records.remove(id))
+                .filter(&self.predicate)
+                .collect(),
+        ))
+    }
+
+    /// Lists the next entries. There must be a scan left.
+    async fn list_page(&mut self) -> Result<()> {
+        let count = self.shared_params.as_ref().map_or(1, |_| self.scans.len());
+        let scans = Vec::from_iter(self.scans.drain(..count));
+        let limit = (BATCH_SIZE as usize).div_ceil(count);
+        let page = |scan: &Scan| scan.select_page(self.table.dialect(), limit);
+        let sql = if let [scan] = &scans[..] {
+            page(scan)
+        } else {
+            let pages = scans.iter().map(page).enumerate();
+            let pages = pages.map(|(index, it)| format!("SELECT part.*, {index} FROM ({it}) part"));
+            Vec::from_iter(pages).join(" UNION ALL ")
+        };
+        let params = self.shared_params.as_ref().unwrap_or(&scans[0].params);
+        let mut records = self.table.poll("listing rows", &sql, params).await?;
+        if count > 1 {
+            records.sort_by_key(|it| (it.int(2), it.int(0)));
+        }
+        let entries = records.iter();
+        self.listed
+            .extend(entries.filter_map(|it| Some((it.int(0), it.int_opt(1)?))));
+        for (index, mut scan) in scans.into_iter().enumerate() {
+            // A single page has no index column, which reads as 0.
+            let mut page = records.iter().filter(|it| it.count(3) == index as u64);
+            if let Some(last) = page.nth(limit - 1) {
+                scan.after = Some((last.int(2), last.int(0)));
+                self.scans.push_front(scan);
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies `extract` to the first [`BATCH_SIZE`] or so rows.
+    pub(crate) async fn first<T>(
+        mut self,
+        extract: impl Fn(Record) -> Option<T>,
+    ) -> Result<Vec<T>> {
+        let mut items = Vec::new();
+        while items.len() < BATCH_SIZE as usize
+            && let Some(rows) = self.next().await?
+        {
+            items.extend(rows.into_iter().filter_map(&extract));
+        }
+        Ok(items)
+    }
+}
+
+#[async_trait]
+impl RowCursor for Rows {
+    async fn next_batch(&mut self) -> Result<Option<Box<dyn RowBatch>>> {
+        let (records, table) = (self.next().await?, self.table.clone());
+        Ok(records.map(|records| Box::new(Batch { table, records }) as _))
+    }
+}
+
+struct Batch {
+    table: Table,
+    records: Vec<Record>,
+}
+
+impl RowBatch for Batch {
+    fn rows(&mut self) -> Box<dyn Iterator<Item = Fetched> + Send + '_> {
+        Box::new(self.records.drain(..).map(|it| self.table.decode(it)))
+    }
+
+    fn size(&self) -> usize {
+        let sizes = self.records.iter().map(|it| it.count(column::SIZE));
+        // The content of an oversized row is not read.
+        sizes
+            .filter(|&size| size <= codec::MAX_BYTES as u64)
+            .sum::<u64>() as usize
+    }
+}

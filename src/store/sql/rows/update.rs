@@ -1,0 +1,325 @@
+//! Applies transitions, and deletes expired rows.
+//!
+//! A transition locks its rows, evaluates its pure definition and writes the result, all in one
+//! transaction. The common case, [`Transition::Publish`], is a single statement.
+
+use std::{collections::HashMap, time::Duration};
+
+use backon::Retryable;
+use tokio::time::{Instant, sleep_until};
+
+use super::{
+    codec,
+    codec::{FINISHED, NEW, Projection, STAMP, column},
+};
+use crate::{
+    error::{Error, IgnoredUpdate, Result, SqlFailure},
+    model::{
+        row::{Date, RowRef},
+        transition::{REGISTRY_MAX_AGE, RegisteredRoutes, Transition, UpdateGroup},
+    },
+    store::{
+        Store, StoredId,
+        id::stored_refs,
+        retry_delays,
+        sql::{
+            BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, Table,
+            connection::{driver::or_null, session::Session},
+            list,
+            table::is_one_of,
+        },
+    },
+    util::clock::millis,
+};
+
+const OPERATION: &str = "updating delivery state";
+
+/// The most delivery state in one `UPDATE`, in bytes. MySQL limits the size of a statement.
+const WRITE_BYTES: usize = 2 << 20;
+
+/// Longer than the interval at which the busy handler of SQLite tries again.
+const MAX_PAUSE: Duration = Duration::from_millis(150);
+
+pub(crate) const MAX_RETRIES: usize = 4;
+
+/// Repeats a request that the database aborted because of a deadlock or a lock timeout.
+pub(crate) async fn retry_conflicts<T, F: Future<Output = Result<T>>>(
+    request: impl FnMut() -> F,
+) -> Result<T> {
+    let retry = request.retry(retry_delays().take(MAX_RETRIES));
+    retry.when(|error| error.is_sql(SqlFailure::Conflict)).await
+}
+
+/// A row's `id` and stamp. A table that is partitioned by time cannot enforce that `id` is unique.
+type Key = (i64, i64);
+
+/// The new `state`, `delivery` and `done_at` of a row.
+type Columns = (i64, String, Option<i64>);
+
+/// Returns an expression for the value of the current row. `values` is sorted by key and not empty.
+fn select_value<T: Copy + PartialEq>(
+    values: impl Iterator<Item = (Key, T)>,
+    mut to_sql: impl FnMut(T) -> String,
+) -> String {
+    let (mut runs, mut previous) = (Vec::new(), None);
+    for ((id, stamp), value) in values {
+        let (last_id, last_value) = previous.replace((id, value)).unzip();
+        if last_value == Some(value) {
+            continue;
+        }
+        let is_earlier = if last_id == Some(id) {
+            format!("id < {id} OR id = {id} AND {STAMP} < {stamp}")
+        } else {
+            format!("id < {id}")
+        };
+        runs.push((is_earlier, to_sql(value)));
+    }
+    search(&runs)
+}
+
+/// Returns a binary search among `runs` of rows, each with the condition that a row precedes it and
+/// its value. A flat `CASE` takes quadratic time, and the plan of a join depends on statistics.
+fn search(runs: &[(String, String)]) -> String {
+    if let [(_, value)] = runs {
+        return value.clone();
+    }
+    let (earlier, later) = runs.split_at(runs.len() / 2);
+    let (is_earlier, earlier, later) = (&later[0].0, search(earlier), search(later));
+    format!("CASE WHEN {is_earlier} THEN {earlier} ELSE {later} END")
+}
+
+impl Table {
+    /// Runs a write to many rows. On SQLite, such writes take turns and pause in between, because
+    /// other writers only poll for the lock and would starve.
+    pub(crate) async fn write_batch<T, F: Future<Output = Result<T>>>(
+        &self,
+        request: impl FnMut() -> F,
+    ) -> Result<T> {
+        if self.dialect() != Dialect::Sqlite {
+            return retry_conflicts(request).await;
+        }
+        let mut next_batch_at = self.database.next_batch_at.lock().await;
+        sleep_until(*next_batch_at).await;
+        let started = Instant::now();
+        let result = retry_conflicts(request).await;
+        *next_batch_at = Instant::now() + started.elapsed().min(MAX_PAUSE);
+        result
+    }
+
+    pub(crate) async fn transition(
+        &self,
+        rows: &[RowRef<StoredId>],
+        transition: &Transition<'_>,
+    ) -> Result<u64> {
+        if let Transition::Publish { registry } = transition {
+            return self.publish(rows, registry).await;
+        }
+        let mut session = self.begin().await?;
+        let matched = self.transition_in(&mut session, rows, transition).await?;
+        session.commit().await?;
+        Ok(matched)
+    }
+
+    pub(crate) async fn complete_groups(
+        &self,
+        groups: &[UpdateGroup],
+        registry: &RegisteredRoutes,
+    ) -> Result<u64> {
+        let (mut rows, mut transitions) = (Vec::new(), HashMap::new());
+        for group in groups {
+            let updates = &group.updates;
+            let transition = Transition::Complete { registry, updates };
+            transitions.extend(
+                group
+                    .rows
+                    .iter()
+                    .map(|row| (row.id.to_string(), transition)),
+            );
+            rows.extend(stored_refs(&group.rows));
+        }
+        let select = |record: &Record| transitions.get(record.text(column::EVENT_ID)?).copied();
+        let mut session = self.begin().await?;
+        let matched = self.rewrite(&mut session, &rows, select).await?;
+        session.commit().await?;
+        Ok(matched)
+    }
+
+    pub(crate) async fn begin(&self) -> Result<Session> {
+        // This takes a connection of its own, so do not wait for one in the transaction.
+        self.load_hints().await?;
+        let mut session = self.database.session(OPERATION, &self.name).await?;
+        session.begin().await?;
+        Ok(session)
+    }
+
+    /// Returns an assignment without effect. PostgreSQL 18 parses the generated columns again for
+    /// each row, unless one is affected.
+    fn touch(&self) -> &'static str {
+        match self.dialect() {
+            Dialect::Postgres => ", created_at = created_at",
+            Dialect::MySql | Dialect::Sqlite => "",
+        }
+    }
+
+    /// Like every other transition, this locks rows in the order of the index on `event_id`.
+    async fn publish(&self, rows: &[RowRef<StoredId>], registry: &RegisteredRoutes) -> Result<u64> {
+        let (mut params, now, touch) = (Params::default(), self.dialect().now(), self.touch());
+        let sql = format!(
+            "UPDATE {} SET state = {FINISHED}, done_at = {now}, delivery = {}{touch} \
+             WHERE {} AND state + 0 = {NEW} AND delivery IS NULL \
+             AND coalesce(not_before, 0) <= {now} AND {now} < {}",
+            self.dialect().indexed(&self.name, "by_event"),
+            params.bind(serde_json::json!({ "routed": registry.fingerprints() }).to_string()),
+            is_one_of(rows, self.dialect(), &mut params),
+            registry.read_at.saturating_add(millis(REGISTRY_MAX_AGE)),
+        );
+        let sql = self.resolve_hints(&sql).await?;
+        let result = self
+            .database
+            .update(OPERATION, &self.name, &sql, &params)
+            .await;
+        result.inspect_err(|_| self.forget_hints())
+    }
+
+    /// Locks `rows` in the open transaction of `session`, and returns their summaries.
+    pub(super) async fn lock_rows(
+        &self,
+        session: &mut Session,
+        rows: &[RowRef<StoredId>],
+    ) -> Result<Vec<Record>> {
+        let (sql, params) = self.select_rows(rows, Projection::Summary);
+        let sql = self.apply_hints(&sql);
+        let sql = format!("{sql} ORDER BY event_id {}", self.dialect().for_update());
+        let result = session.query(&sql, &params).await;
+        result.inspect_err(|_| self.forget_hints())
+    }
+
+    /// Applies a transition in the open transaction of `session`.
+    pub(crate) async fn transition_in(
+        &self,
+        session: &mut Session,
+        rows: &[RowRef<StoredId>],
+        transition: &Transition<'_>,
+    ) -> Result<u64> {
+        self.rewrite(session, rows, |_| Some(*transition)).await
+    }
+
+    /// Applies to each of `rows` the transition that `select` returns for it.
+    async fn rewrite<'a>(
+        &self,
+        session: &mut Session,
+        rows: &[RowRef<StoredId>],
+        select: impl Fn(&Record) -> Option<Transition<'a>>,
+    ) -> Result<u64> {
+        let records = self.lock_rows(session, rows).await?;
+        // Read after the locks are held, so that a long wait makes the registry snapshot stale.
+        let now = session
+            .query(&format!("SELECT {}", self.dialect().now()), NO_PARAMS)
+            .await?;
+        let now = Date(now.first().map_or(0, |record| record.int(0)));
+        let (mut matched, mut changed, mut columns) = (0, Vec::new(), Vec::new());
+        for record in &records {
+            let before = codec::parse_state(record);
+            let Some(after) = select(record).and_then(|it| it.apply(&before, now)) else {
+                continue;
+            };
+            matched += 1;
+            if after != before {
+                let stored = record.text(column::DELIVERY);
+                let (state, delivery) = codec::encode_state(&after, &before, stored);
+                let key = (record.int(column::ID), record.int(column::STAMP));
+                columns.push((key, (state, delivery, after.published_at.map(|at| at.0))));
+                changed.push((record, after));
+            }
+        }
+        let sizes = columns.iter().map(|(_, (_, delivery, _))| delivery.len());
+        if let Some(largest) = sizes.max() {
+            columns.sort_unstable_by_key(|(key, _)| *key);
+            for rows in columns.chunks(WRITE_BYTES.div_ceil(largest.max(1))) {
+                self.write_rows(session, rows).await?;
+            }
+            self.write_index(session, &changed).await?;
+        }
+        Ok(matched)
+    }
+
+    /// Updates `rows`, which are sorted by key.
+    async fn write_rows(&self, session: &mut Session, rows: &[(Key, Columns)]) -> Result<()> {
+        let mut params = Params::default();
+        let states = rows.iter().map(|(key, it)| (*key, it.0));
+        let deliveries = rows.iter().map(|(key, it)| (*key, &it.1));
+        let done_at = rows.iter().map(|(key, it)| (*key, it.2));
+        let sql = format!(
+            "UPDATE {} SET state = {}, delivery = {}, done_at = {}{} \
+             WHERE id IN ({}) AND {STAMP} IN ({})",
+            self.dialect().by_primary_key(&self.name),
+            select_value(states, |it| it.to_string()),
+            select_value(deliveries, |it| params.bind(it)),
+            select_value(done_at, or_null),
+            self.touch(),
+            list(rows.iter().map(|((id, _), _)| id)),
+            list(rows.iter().map(|((_, stamp), _)| stamp)),
+        );
+        // The rows are locked, so only a trigger or a rule can have left one out.
+        if session.update(&sql, &params).await? < rows.len() as u64 {
+            return Err(Error::store(OPERATION, self.name(), IgnoredUpdate));
+        }
+        Ok(())
+    }
+
+    /// Returns up to `limit` rows that finished more than `retention` ago.
+    pub(crate) async fn find_expired(
+        &self,
+        retention: Duration,
+        limit: i64,
+    ) -> Result<Vec<Record>> {
+        let scan = self.scan_state(FINISHED);
+        let scan = scan.and(format!("done_at < {}", self.cutoff(retention)));
+        self.poll("finding expired rows", &scan.select("id", limit), NO_PARAMS)
+            .await
+    }
+
+    fn cutoff(&self, retention: Duration) -> String {
+        format!("{} - {}", self.dialect().now(), millis(retention))
+    }
+
+    /// Deletes a batch of finished rows whose retention is over. Returns `true` if it was full.
+    pub(crate) async fn expire(&self, retention: Duration) -> Result<bool> {
+        let operation = "deleting expired rows";
+        let expired = self.find_expired(retention, BATCH_SIZE).await?;
+        let cutoff = self.cutoff(retention);
+        if expired.is_empty() || self.is_backfilling().await? {
+            return Ok(false);
+        }
+        // A row may have been replayed since it was listed.
+        let sql = format!(
+            "{} WHERE id IN ({}) AND state + 0 = {FINISHED} AND done_at + 0 < {cutoff}",
+            self.dialect().delete_from(&self.name),
+            list(expired.iter().map(|record| record.int(0))),
+        );
+        let deleted = self
+            .write_batch(|| self.database.update(operation, &self.name, &sql, NO_PARAMS))
+            .await?;
+
+        Ok(deleted == BATCH_SIZE.unsigned_abs())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn search_merges_runs_and_compares_stamps_of_equal_ids() {
+        let select =
+            |values: &[(Key, i64)]| select_value(values.iter().copied(), |it| it.to_string());
+        assert_eq!(select(&[((1, 10), 7), ((2, 20), 7)]), "7");
+        assert_eq!(
+            select(&[((1, 10), 7), ((2, 20), 7), ((2, 21), 8), ((3, 30), 9)]),
+            format!(
+                "CASE WHEN id < 2 OR id = 2 AND {STAMP} < 21 THEN 7 \
+                 ELSE CASE WHEN id < 3 THEN 8 ELSE 9 END END"
+            )
+        );
+    }
+}

@@ -1,0 +1,433 @@
+//! The statements that run in the application's own transaction.
+//!
+//! That session can have any character set, so text crosses it as [bytes](Params::binary).
+
+use std::time::Duration;
+
+use bson::Bson;
+use bytes::Bytes;
+
+use super::{codec, codec::NEW};
+use crate::{
+    error::{Error, Result, SqlFailure},
+    model::{canonical, json},
+    store::sql::{
+        Dialect, NO_PARAMS, Params, SqlDatabase, TableName,
+        connection::driver::{Connection, list, or_null},
+        schema::{META, Section},
+    },
+    util::clock::millis,
+};
+
+/// The SQLSTATE of `ER_SP_DOES_NOT_EXIST`.
+const MYSQL_NO_SAVEPOINT: &str = "42000";
+
+/// `SQLITE_ERROR`, the result of `BEGIN` in a transaction.
+const SQLITE_NESTED_BEGIN: &str = "1";
+
+fn has_code(error: &sqlx::Error, code: &str) -> bool {
+    let actual = error.as_database_error().and_then(|error| error.code());
+    actual.is_some_and(|actual| actual == code)
+}
+
+pub(crate) enum NewPayload {
+    Json(String),
+    Binary { content_type: String, data: Bytes },
+}
+
+/// The columns that a writer sets. `headers` is JSON.
+pub(crate) struct NewRow {
+    pub(crate) id: String,
+    /// Whether the caller chose the id, so that it may be stored already.
+    pub(crate) has_own_id: bool,
+    pub(crate) name: String,
+    pub(crate) key: Option<String>,
+    pub(crate) payload: NewPayload,
+    pub(crate) headers: Option<String>,
+    pub(crate) not_before: Option<i64>,
+    pub(crate) has_digest: bool,
+}
+
+impl NewRow {
+    pub(crate) const MAX_BYTES: usize = codec::MAX_BYTES;
+
+    pub(crate) fn size(&self) -> usize {
+        let payload = match &self.payload {
+            NewPayload::Json(json) => json.len(),
+            NewPayload::Binary { data, .. } => data.len(),
+        };
+        payload + self.headers.as_ref().map_or(0, String::len)
+    }
+
+    /// Fails if a database would reject the row, or the relay could not read it.
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        if [&self.id, &self.name]
+            .into_iter()
+            .chain(&self.key)
+            .any(|it| it.contains('\0'))
+        {
+            return Err("its id, name or key contains a null character".into());
+        }
+        let payload = match &self.payload {
+            NewPayload::Json(json) => Some(json),
+            NewPayload::Binary { .. } => None,
+        };
+        let mut texts = payload.into_iter().chain(&self.headers);
+        texts.try_for_each(|text| json::validate(text).map_err(|error| error.to_string()))
+    }
+}
+
+#[derive(PartialEq, Eq)]
+pub(crate) enum Inserted {
+    New,
+    /// A row with this id exists. The transaction can continue.
+    Duplicate,
+}
+
+/// Writes to an outbox or an inbox.
+#[derive(Clone, Debug)]
+pub(crate) struct Writer {
+    dialect: Dialect,
+    /// Quoted, and qualified if the caller's name was.
+    table: String,
+    /// The default name of the index on `event_id`, quoted.
+    event_index: String,
+    /// For errors.
+    pub(crate) name: String,
+}
+
+impl Writer {
+    pub(crate) fn new(dialect: Dialect, name: &TableName) -> Self {
+        let parts = Vec::from_iter(name.schema.as_deref().into_iter().chain([&*name.table]));
+        Self {
+            dialect,
+            table: Vec::from_iter(parts.iter().map(|part| dialect.quote(part))).join("."),
+            event_index: dialect.quote(&format!("{}_by_event", name.table)),
+            name: parts.join("."),
+        }
+    }
+
+    /// A named statement breaks behind a transaction pooler, so on PostgreSQL we keep one only
+    /// where the application does.
+    fn may_cache(&self, connection: &dyn Connection) -> bool {
+        self.dialect != Dialect::Postgres || connection.has_cached_statements()
+    }
+
+    /// Fails if the database has ended the transaction, so that a write would commit on its own.
+    ///
+    /// sqlx does not notice when MySQL rolls back after a deadlock, or SQLite after an error such
+    /// as a full disk. PostgreSQL refuses further statements by itself.
+    async fn require_transaction(&self, connection: &mut dyn Connection) -> Result<()> {
+        let to_error = |error| Error::store("checking the transaction", &self.name, error);
+        let is_open = match self.dialect {
+            Dialect::Postgres => true,
+            // Outside a transaction, the savepoint is gone before it can be released.
+            Dialect::MySql => {
+                let probe = "SAVEPOINT toa_outbox; RELEASE SAVEPOINT toa_outbox";
+                match connection.run(probe).await {
+                    Ok(_) => true,
+                    Err(error) if has_code(&error, MYSQL_NO_SAVEPOINT) => false,
+                    Err(error) => return Err(to_error(error)),
+                }
+            }
+            Dialect::Sqlite => match connection.run("BEGIN; ROLLBACK").await {
+                Ok(_) => false,
+                Err(error) if has_code(&error, SQLITE_NESTED_BEGIN) => true,
+                Err(error) => return Err(to_error(error)),
+            },
+        };
+        if is_open {
+            return Ok(());
+        }
+        let problem = "the database has rolled back this transaction; retry it from the start";
+        Err(to_error(sqlx::Error::InvalidArgument(problem.into())))
+    }
+
+    /// Inserts `row` unless its id is stored. Returns `false` if a different event has that id.
+    ///
+    /// Under `SERIALIZABLE`, looking for a missing id would lock a range of the index, and abort or
+    /// block other writers. So a row is read only once it is known to exist.
+    pub(crate) async fn write_row(
+        &self,
+        connection: &mut dyn Connection,
+        row: &NewRow,
+    ) -> Result<bool> {
+        // On MySQL, an insert that fails on a duplicate blocks other inserts until the commit.
+        if self.dialect == Dialect::MySql
+            && row.has_own_id
+            && self.may_exist(connection, &row.id, "TRUE").await?
+            && let Some(is_same) = self.compare(connection, row, false).await?
+        {
+            return Ok(is_same);
+        }
+        // Retention may delete the duplicate before it is read.
+        for _ in 0..2 {
+            if self.insert_row(connection, row).await? == Inserted::New {
+                return Ok(true);
+            }
+            if let Some(is_same) = self.compare(connection, row, true).await? {
+                return Ok(is_same);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns `false` if MySQL has no row with this `id` that meets `condition`.
+    ///
+    /// `HANDLER` is the only read that InnoDB never locks, and the isolation level of a transaction
+    /// cannot be queried. It fails for a view or a renamed index, so an error proves nothing.
+    async fn may_exist(
+        &self,
+        connection: &mut dyn Connection,
+        id: &str,
+        condition: &str,
+    ) -> Result<bool> {
+        self.require_transaction(connection).await?;
+        let (table, index, id) = (&self.table, &self.event_index, hex::encode(id));
+        let close = "HANDLER toa_outbox CLOSE";
+        let sql = format!(
+            "HANDLER {table} OPEN AS toa_outbox; \
+             HANDLER toa_outbox READ {index} = (CONVERT(x'{id}' USING utf8mb4)) WHERE {condition}; \
+             {close}"
+        );
+        let result = connection.run(&sql).await;
+        if result.is_err() {
+            // Fails if the handler was not opened.
+            let _ = connection.run(close).await;
+        }
+        match result {
+            Ok(output) => Ok(output.results.iter().any(|rows| !rows.is_empty())),
+            // A deadlock has rolled the transaction back.
+            Err(error) if SqlFailure::of(&error) == SqlFailure::Conflict => {
+                Err(Error::store("reading a row", &self.name, error))
+            }
+            Err(_) => Ok(true),
+        }
+    }
+
+    async fn insert_row(&self, connection: &mut dyn Connection, row: &NewRow) -> Result<Inserted> {
+        let (key, headers, mut params) =
+            (row.key.as_deref(), row.headers.as_deref(), Params::binary());
+        let (payload, content): (Option<&str>, &[&[u8]]) = match &row.payload {
+            NewPayload::Json(json) => (Some(json), &[json.as_bytes()]),
+            NewPayload::Binary { content_type, data } => (None, &[content_type.as_bytes(), data]),
+        };
+        let digest = row
+            .has_digest
+            .then(|| codec::digest(&row.name, key, headers, content));
+        let mut text = |value: Option<&str>| {
+            or_null(value.map(|value| self.dialect.decode(&params.bind(value))))
+        };
+        let mut values = vec![
+            text(Some(&row.id)),
+            text(Some(&row.name)),
+            self.dialect.cast(&text(payload), "json"),
+            self.dialect.cast(&text(headers), "json"),
+            text(key),
+            or_null(row.not_before),
+            text(digest.as_deref()),
+        ];
+        params.is_cached = row.not_before.is_none() && self.may_cache(connection);
+        let mut columns = vec![
+            "event_id",
+            "name",
+            "payload",
+            "headers",
+            "msg_key",
+            "not_before",
+            "digest",
+        ];
+        if let NewPayload::Binary { content_type, data } = &row.payload {
+            columns.extend(["content_type", "payload_bytes"]);
+            values.push(self.dialect.decode(&params.bind(content_type)));
+            values.push(params.bind_bytes(data.clone()));
+        }
+        let mut source = format!("VALUES ({})", values.join(", "));
+        if self.dialect == Dialect::Postgres && row.has_own_id {
+            // Where it is harmless, the lookup keeps a repeat from taking a number and locking its
+            // key. A scheduled row may have been cancelled since the snapshot was taken.
+            source = format!(
+                "SELECT {} WHERE current_setting('transaction_isolation') = 'serializable' \
+                 OR NOT EXISTS (SELECT 1 FROM {} WHERE event_id = {} AND not_before IS NULL)",
+                values.join(", "),
+                self.table,
+                values[0],
+            );
+        }
+        self.insert(connection, &columns, &source, &params).await
+    }
+
+    /// Records a handled message in an inbox.
+    pub(crate) async fn insert_key(
+        &self,
+        connection: &mut dyn Connection,
+        key: &str,
+    ) -> Result<Inserted> {
+        let mut params = Params::binary();
+        params.is_cached = self.may_cache(connection);
+        let source = format!("VALUES ({})", self.dialect.decode(&params.bind(key)));
+        self.insert(connection, &["message_key"], &source, &params)
+            .await
+    }
+
+    pub(crate) async fn has_key(&self, connection: &mut dyn Connection, key: &str) -> Result<bool> {
+        let mut params = Params::binary();
+        let sql = format!(
+            "SELECT 1 FROM {} WHERE {}",
+            self.table,
+            self.dialect.equals("message_key", &params.bind(key))
+        );
+        let records = connection.query(&sql, &params).await;
+        Ok(!records
+            .map_err(|error| Error::store("reading a record", &self.name, error))?
+            .is_empty())
+    }
+
+    /// Inserts a row, unless its first column is a duplicate. Waits for a concurrent duplicate.
+    async fn insert(
+        &self,
+        connection: &mut dyn Connection,
+        columns: &[&str],
+        source: &str,
+        params: &Params,
+    ) -> Result<Inserted> {
+        self.require_transaction(connection).await?;
+        let mut sql = format!(
+            "INSERT INTO {} ({}) {source}",
+            self.table,
+            columns.join(", ")
+        );
+        // On the other databases, a failed statement does not abort the transaction.
+        if self.dialect == Dialect::Postgres {
+            // Naming the column would require the privilege to read it.
+            sql += " ON CONFLICT DO NOTHING";
+        }
+        let error = match connection.update(&sql, params).await {
+            Ok(0) => return Ok(Inserted::Duplicate),
+            Ok(_) => return Ok(Inserted::New),
+            Err(error) => error,
+        };
+        match SqlFailure::of(&error) {
+            SqlFailure::Duplicate if self.dialect != Dialect::Postgres => Ok(Inserted::Duplicate),
+            SqlFailure::Full => Err(Error::BacklogFull {
+                limit: "the SQLite file".into(),
+            }),
+            _ => Err(Error::store("inserting a row", &self.name, error)),
+        }
+    }
+
+    /// Returns whether the stored row with the id of `row` has the same name, key and payload, or
+    /// `None` if there is none. Pass `is_duplicate` once an insert has shown that there is.
+    pub(crate) async fn compare(
+        &self,
+        connection: &mut dyn Connection,
+        row: &NewRow,
+        is_duplicate: bool,
+    ) -> Result<Option<bool>> {
+        if self.dialect == Dialect::Sqlite && !is_duplicate {
+            // A transaction that has read cannot wait for the write lock, so take it first.
+            let sql = format!("DELETE FROM {} WHERE false", self.table);
+            let locked = connection.update(&sql, NO_PARAMS).await;
+            locked.map_err(|error| Error::store("taking the write lock", &self.name, error))?;
+        }
+        let mut params = Params::binary();
+        let to_error = |error| Error::store("reading a row", &self.name, error);
+        let content = match &row.payload {
+            NewPayload::Json(_) => self.dialect.encode("payload"),
+            NewPayload::Binary { data, .. } => format!(
+                "CASE WHEN payload_bytes = {} THEN {} END",
+                params.bind_bytes(data.clone()),
+                self.dialect.encode("content_type")
+            ),
+        };
+        let sql = format!(
+            "SELECT {}, {content}, not_before FROM {} WHERE {}",
+            list(["name", "msg_key"].map(|column| self.dialect.encode(column))),
+            self.table,
+            self.dialect.equals("event_id", &params.bind(&row.id))
+        );
+        let mut records = connection.query(&sql, &params).await.map_err(to_error)?;
+        // MySQL's snapshot may predate the row or its cancellation. Lock only in these cases,
+        // because locking a missing row blocks other inserts.
+        let is_scheduled = records.first().is_some_and(|it| it.int_opt(3).is_some());
+        if self.dialect == Dialect::MySql && (is_duplicate || is_scheduled) {
+            let sql = format!("{sql} LOCK IN SHARE MODE");
+            records = connection.query(&sql, &params).await.map_err(to_error)?;
+        }
+        let is_same = |stored: &str| match &row.payload {
+            NewPayload::Json(json) => is_same_json(stored, json),
+            NewPayload::Binary { content_type, .. } => stored == content_type,
+        };
+        Ok(records.first().map(|it| {
+            (it.text(0), it.text(1)) == (Some(&*row.name), row.key.as_deref())
+                && it.text(2).is_some_and(is_same)
+        }))
+    }
+
+    /// Deletes the row `id` if it is scheduled for later. Returns `true` if it did.
+    pub(crate) async fn delete_scheduled(
+        &self,
+        connection: &mut dyn Connection,
+        id: &str,
+    ) -> Result<bool> {
+        self.require_transaction(connection).await?;
+        let to_error = |error| Error::store("cancelling a scheduled row", &self.name, error);
+        let (table, now, mut params) = (&self.table, self.dialect.now(), Params::binary());
+        let is_early = format!("state + 0 = {NEW} AND not_before > {now}");
+        let mut key = self.dialect.equals("event_id", &params.bind(id));
+        if self.dialect == Dialect::MySql {
+            // Deleting a missing row would lock the gap, and block other inserts.
+            if !self.may_exist(connection, id, &is_early).await? {
+                return Ok(false);
+            }
+            let sql = format!("SELECT id FROM {table} WHERE {key} AND {is_early}");
+            let found = connection.query(&sql, &params).await.map_err(to_error)?;
+            let Some(record) = found.first() else {
+                return Ok(false);
+            };
+            key = format!("id = {}", record.int(0));
+        }
+        let sql = format!("DELETE FROM {table} WHERE {key} AND {is_early}");
+        Ok(connection.update(&sql, &params).await.map_err(to_error)? > 0)
+    }
+
+    /// Deletes the inbox records that are older than `age`, and returns their number.
+    pub(crate) async fn prune(
+        &self,
+        connection: &mut dyn Connection,
+        age: Duration,
+    ) -> Result<u64> {
+        let sql = format!(
+            "DELETE FROM {} WHERE handled_at < {} - {}",
+            self.table,
+            self.dialect.now(),
+            millis(age)
+        );
+        let deleted = connection.update(&sql, NO_PARAMS).await;
+        deleted.map_err(|error| Error::store("pruning the inbox", &self.name, error))
+    }
+}
+
+/// Ignores whitespace and the order of fields, but no digit of a number.
+fn is_same_json(a: &str, b: &str) -> bool {
+    let encode = |text: &str| {
+        let value = Bson::try_from(json::parse(text.as_bytes()).ok()?).ok()?;
+        canonical::encode_value(&value).ok()
+    };
+    a == b || encode(a).is_some_and(|a| Some(a) == encode(b))
+}
+
+impl SqlDatabase {
+    /// Checks the tables of an outbox, and creates those that are missing.
+    pub(crate) async fn ensure_outbox(&self, table: &str, is_ordered: bool) -> Result<()> {
+        self.ensure(Section::Outbox, table, true).await?;
+        if is_ordered {
+            self.ensure(Section::Keys, table, true).await?;
+        }
+        self.ensure(Section::Meta, META, true).await
+    }
+
+    pub(crate) async fn ensure_inbox(&self, table: &str) -> Result<()> {
+        self.ensure(Section::Inbox, table, true).await
+    }
+}

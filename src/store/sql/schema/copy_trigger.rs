@@ -1,0 +1,220 @@
+//! Installs, removes and verifies the [triggers](crate::store::copy_trigger) of `init --from`.
+
+mod script;
+mod values;
+
+use std::collections::BTreeSet;
+
+use async_trait::async_trait;
+
+use self::script::SOURCE;
+pub(crate) use self::script::Script;
+use super::META;
+use crate::{
+    error::{Error, Result, SqlFailure},
+    store::{
+        copy_trigger::{CopyTrigger, CopyTriggers, Identifier, Installed, SourceTable},
+        sql::{Dialect, NO_PARAMS, Params, SqlDatabase, rows::update::retry_conflicts},
+    },
+};
+
+#[async_trait]
+impl CopyTriggers for SqlDatabase {
+    async fn check_source(&self, trigger: &CopyTrigger) -> Result<()> {
+        let (source, script) = (&trigger.source, self.script(&trigger.source)?);
+        let existing = self.source_columns(&script).await?;
+        if existing.is_empty() {
+            return Err(self.unsupported(format!(
+                "there is no table {source} that this user can see; check its case, and write \
+                 SCHEMA.TABLE unless it is in the schema of the outbox"
+            )));
+        }
+        let find = |column: &Identifier| {
+            existing.iter().find(|(name, _)| match self.dialect {
+                Dialect::Postgres => name == column.as_str(),
+                _ => name.to_lowercase() == column.as_str().to_lowercase(),
+            })
+        };
+        let names = Vec::from_iter(existing.iter().map(|(name, _)| &**name)).join(", ");
+        let mut missing = BTreeSet::from_iter(trigger.columns());
+        missing.retain(|column| find(column).is_none());
+        if !missing.is_empty() {
+            return Err(self.unsupported(format!(
+                "table {source} lacks the columns {}; it has {names}; map each field with --column, \
+                 such as `--column type=event_type`, or `--column aggregatetype=none` to omit it",
+                Vec::from_iter(missing.iter().map(|it| it.as_str())).join(", "),
+            )));
+        }
+        if let Some(column) = trigger.order_by.iter().find(|it| find(it).is_none()) {
+            return Err(self.unsupported(format!(
+                "table {source} lacks the column {column} of --order-by; it has {names}"
+            )));
+        }
+        if find(&trigger.payload).is_some_and(|(_, kind)| kind == "oid") {
+            return Err(self.unsupported(format!(
+                "column {} of {source} refers to large objects, which the trigger cannot copy; \
+                 store the payload as text, json or bytea",
+                trigger.payload
+            )));
+        }
+        let condition = trigger.unsent.as_deref().unwrap_or("false");
+        let table = script.quoted_source();
+        let sql = format!("SELECT 1 FROM {table} WHERE ({condition}) LIMIT 0");
+        let operation = match trigger.unsent {
+            Some(_) => "checking the condition of --unsent",
+            None => "reading the table of --from",
+        };
+        let result = self.query(operation, source.table.as_str(), &sql, NO_PARAMS);
+        match result.await {
+            Err(error) if error.is_sql(SqlFailure::MissingColumn) => Err(self.unsupported(format!(
+                "the condition of --unsent names a column that table {source} lacks; it has {names}"
+            ))),
+            result => result.map(drop),
+        }
+    }
+
+    async fn install(&self, trigger: &CopyTrigger, outbox: &str) -> Result<Installed> {
+        let script = self.script(&trigger.source)?;
+        let statements = script.install(trigger, outbox)?;
+        self.run("installing the trigger", &script, &statements)
+            .await?;
+        let mut definer = None;
+        if self.dialect == Dialect::MySql {
+            let sql = "SELECT CAST(current_user() AS binary)";
+            definer = self.catalog(NO_PARAMS, sql).await?.pop();
+        }
+        Ok(Installed {
+            trigger: script.trigger_name(),
+            definer,
+        })
+    }
+
+    async fn remove(&self, source: &SourceTable) -> Result<bool> {
+        let script = self.script(source)?;
+        let was_working = self.has_copy_trigger(&script).await?;
+        self.run("removing the trigger", &script, &script.remove()?)
+            .await?;
+        Ok(was_working)
+    }
+}
+
+impl SqlDatabase {
+    /// Returns the sources of `outbox` that have lost their trigger.
+    pub(crate) async fn detached_sources(&self, outbox: &str) -> Result<Vec<String>> {
+        let mut params = Params::default();
+        let outbox = params.bind(outbox);
+        let sql = format!("SELECT name FROM {META} WHERE kind = '{SOURCE}' AND body = {outbox}");
+        let records = match self.query("listing the sources", META, &sql, &params).await {
+            Err(error) if error.is_missing_table() => return Ok(Vec::new()),
+            result => result?,
+        };
+        let sources = Vec::from_iter(records.iter().filter_map(|it| it.text(0)?.parse().ok()));
+        let mut detached = Vec::new();
+        for source in &sources {
+            if !self.has_copy_trigger(&self.script(source)?).await? {
+                detached.push(source.to_string());
+            }
+        }
+        Ok(detached)
+    }
+
+    fn script<'a>(&'a self, source: &'a SourceTable) -> Result<Script<'a>> {
+        let mut schema = self.schema.as_deref();
+        if self.dialect == Dialect::MySql && source.schema.is_some() {
+            let checked = self.name.parse::<Identifier>();
+            checked.map_err(|expected| Error::setting("database", "name", &self.name, expected))?;
+            schema = Some(&self.name);
+        }
+        let script = Script {
+            dialect: self.dialect,
+            schema,
+            source,
+        };
+        script.check_schema().map(|()| script)
+    }
+
+    /// Returns the name and type of each column, or nothing unless the source is a table.
+    async fn source_columns(&self, script: &Script<'_>) -> Result<Vec<(String, String)>> {
+        let table = script.source.table.as_str();
+        let schema = script.schema_expression(script.source_schema());
+        let sql = match self.dialect {
+            Dialect::Postgres => format!(
+                "SELECT attname::text, atttypid::regtype::text FROM pg_attribute \
+                 JOIN pg_class ON oid = attrelid WHERE oid = to_regclass('{}') \
+                 AND relkind IN ('r', 'p') AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
+                script.quoted_source()
+            ),
+            Dialect::MySql => format!(
+                "SELECT column_name, '' FROM information_schema.columns \
+                 WHERE table_schema = {schema} AND table_name = '{table}' AND NOT EXISTS \
+                 (SELECT 1 FROM information_schema.views \
+                 WHERE table_schema = {schema} AND table_name = '{table}') ORDER BY ordinal_position"
+            ),
+            Dialect::Sqlite => format!(
+                "SELECT name, '' FROM pragma_table_xinfo('{table}') WHERE EXISTS (SELECT 1 \
+                 FROM sqlite_master WHERE type = 'table' AND name = '{table}' COLLATE NOCASE)"
+            ),
+        };
+        let records = self.query("reading the catalog", table, &sql, NO_PARAMS);
+        let records = records.await?;
+        let columns = records.iter().map(|it| (it.text(0), it.text(1)));
+        Ok(columns
+            .filter_map(|(name, kind)| Some((name?.to_owned(), kind?.to_owned())))
+            .collect())
+    }
+
+    async fn has_copy_trigger(&self, script: &Script<'_>) -> Result<bool> {
+        let sql = format!(
+            "SELECT 'found' FROM (SELECT 1) one WHERE {}",
+            script.is_working()
+        );
+        let is_listed = !self.catalog(NO_PARAMS, &sql).await?.is_empty();
+        if is_listed || self.dialect != Dialect::MySql {
+            return Ok(is_listed);
+        }
+        // MySQL's catalog hides triggers from a user without `TRIGGER`, but its errors do not.
+        let sql = format!("SHOW CREATE TRIGGER {}", script.quoted_trigger());
+        let table = script.source.table.as_str();
+        match self
+            .query("finding the trigger", table, &sql, NO_PARAMS)
+            .await
+        {
+            // It belongs to another table.
+            Ok(_) => Ok(false),
+            Err(error) if error.is_unauthorized() => Ok(true),
+            Err(error) if error.is_missing_table() => Ok(false),
+            Err(error) if error.is_sql(SqlFailure::MissingDatabase) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn run(
+        &self,
+        operation: &'static str,
+        script: &Script<'_>,
+        statements: &[String],
+    ) -> Result<()> {
+        let source = script.source;
+        let attempt = || async {
+            let mut session = self.ddl_session(operation, source.table.as_str()).await?;
+            if self.dialect == Dialect::MySql {
+                // MariaDB's triggers cannot use their definer's roles, so the script must not either.
+                session.script("/*M! SET ROLE NONE */").await?;
+            }
+            for statement in statements {
+                session.script(statement).await?;
+            }
+            session.commit().await
+        };
+        let remedy = match retry_conflicts(attempt).await {
+            Err(error) if error.is_sql(SqlFailure::Conflict) => {
+                "an open transaction holds a lock on it; try again when that has ended"
+            }
+            Err(error) if error.is_sql(SqlFailure::Timeout) => {
+                "it took too long; let the old relay send most of the unsent rows first"
+            }
+            result => return result,
+        };
+        Err(self.unsupported(format!("{operation} of table {source} failed: {remedy}")))
+    }
+}

@@ -1,0 +1,215 @@
+//! The statements that install and remove a trigger, which `init` runs or prints.
+
+use super::values::{COLUMNS, Values, postgres_fields};
+use crate::{
+    error::{Error, Result},
+    model::canonical,
+    store::{
+        copy_trigger::{CopyTrigger, Identifier, SourceTable},
+        sql::{
+            Dialect,
+            schema::{META, ddl::split},
+        },
+    },
+};
+
+/// The `kind` of the record in `outbox_meta` that says that a source should have a trigger. Its
+/// `name` is the source, and its `body` the outbox.
+pub(super) const SOURCE: &str = "source";
+
+/// The `kind` of a second record, which says that the unsent rows were copied. Its `body` is a
+/// digest of their condition.
+const COPIED: &str = "source_copied";
+
+/// In bytes. Leaves room for the prefix and suffix of a trigger's name.
+const MAX_TABLE_LEN: usize = 40;
+
+pub(crate) struct Script<'a> {
+    pub(crate) dialect: Dialect,
+    /// The schema of the outbox, or `None` for that of the connection.
+    pub(crate) schema: Option<&'a str>,
+    pub(crate) source: &'a SourceTable,
+}
+
+impl Script<'_> {
+    pub(crate) fn install(&self, trigger: &CopyTrigger, outbox: &str) -> Result<Vec<String>> {
+        let dialect = self.dialect;
+        let source = self.quoted_source();
+        let values = |row| Values {
+            dialect,
+            trigger,
+            row,
+        };
+        let separator = match dialect {
+            Dialect::Postgres => ",\n                ",
+            Dialect::MySql | Dialect::Sqlite => ",\n    ",
+        };
+        // An unqualified name means the schema of the trigger, and survives a restore elsewhere.
+        let trigger_schema = self.schema.filter(|it| Some(*it) != self.source_schema());
+        if dialect == Dialect::MySql && self.schema.is_none() && self.source.schema.is_some() {
+            let expected = "the trigger must know the database of the outbox too; pass --schema";
+            return Err(self.invalid(expected));
+        }
+        let record = self.record_name();
+        let is_copy_record = format!("kind = '{COPIED}' AND name = {record}");
+        let mut records = format!("('{SOURCE}', {record}, '{outbox}')");
+        let mut needs_copy = "false".to_owned();
+        if let Some(condition) = &trigger.unsent {
+            let (meta, digest) = (self.qualify(self.schema, META), short_digest(condition));
+            records += &format!(", ('{COPIED}', {record}, '{digest}')");
+            needs_copy = format!(
+                "NOT EXISTS (SELECT 1 FROM {meta} WHERE {is_copy_record} AND body = '{digest}')"
+            );
+        }
+        let order_by = match &trigger.order_by[..] {
+            [] => String::new(),
+            columns => format!("ORDER BY {}", self.list(columns)),
+        };
+        self.render(
+            "install",
+            &[
+                ("{outbox}", &self.qualify(self.schema, outbox)),
+                ("{trigger_outbox}", &self.qualify(trigger_schema, outbox)),
+                ("{columns}", COLUMNS),
+                ("{fields}", &postgres_fields(trigger)),
+                ("{records}", &records),
+                ("{is_working}", &self.is_working()),
+                ("{is_copy_record}", &is_copy_record),
+                ("{needs_copy}", &needs_copy),
+                ("{order_by}", &order_by),
+                ("{parse}", &values("NEW").parse()),
+                ("{new_values}", &values("NEW").list().join(separator)),
+                ("{row_values}", &values(&source).list().join(separator)),
+                ("{unsent}", trigger.unsent.as_deref().unwrap_or("false")),
+            ],
+        )
+    }
+
+    pub(crate) fn remove(&self) -> Result<Vec<String>> {
+        let name = self.record_name();
+        let is_record = format!("kind IN ('{SOURCE}', '{COPIED}') AND name = {name}");
+        self.render("remove", &[("{is_record}", &is_record)])
+    }
+
+    /// Names the trigger, and on PostgreSQL also its function. A source has only one.
+    pub(super) fn trigger_name(&self) -> String {
+        let table = self.source.table.as_str();
+        if table.len() <= MAX_TABLE_LEN {
+            return format!("toa_outbox_from_{table}");
+        }
+        format!("toa_outbox_from_{}", short_digest(table))
+    }
+
+    /// Returns a condition that holds if the trigger exists and is enabled, on every partition.
+    pub(super) fn is_working(&self) -> String {
+        let (name, table) = (self.trigger_name(), &self.source.table);
+        match self.dialect {
+            // Unlike `to_regclass`, this needs no privilege on the schema.
+            Dialect::Postgres => format!(
+                "EXISTS (SELECT FROM pg_trigger own JOIN pg_class ON pg_class.oid = tgrelid \
+                 JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE tgname = '{name}' \
+                 AND relname = '{table}' AND {} AND NOT EXISTS (SELECT FROM pg_trigger \
+                 WHERE tgfoid = own.tgfoid AND tgenabled NOT IN ('O', 'A')))",
+                self.source_schema().map_or_else(
+                    || "pg_table_is_visible(tgrelid)".into(),
+                    |schema| format!("nspname = '{schema}'")
+                )
+            ),
+            Dialect::MySql => format!(
+                "EXISTS (SELECT 1 FROM information_schema.triggers WHERE trigger_name = '{name}' \
+                 AND event_object_schema = {} AND event_object_table = '{table}')",
+                self.schema_expression(self.source_schema())
+            ),
+            Dialect::Sqlite => format!(
+                "EXISTS (SELECT 1 FROM sqlite_master WHERE type = 'trigger' \
+                 AND name = '{name}' COLLATE NOCASE AND tbl_name = '{table}' COLLATE NOCASE)"
+            ),
+        }
+    }
+
+    pub(super) fn source_schema(&self) -> Option<&str> {
+        let own = self.source.schema.as_ref();
+        own.map(Identifier::as_str).or(self.schema)
+    }
+
+    pub(super) fn quoted_source(&self) -> String {
+        self.qualify(self.source_schema(), self.source.table.as_str())
+    }
+
+    pub(super) fn quoted_trigger(&self) -> String {
+        self.qualify(self.source_schema(), &self.trigger_name())
+    }
+
+    pub(super) fn schema_expression(&self, schema: Option<&str>) -> String {
+        match (schema, self.dialect) {
+            (Some(schema), _) => format!("'{schema}'"),
+            (None, Dialect::MySql) => "database()".into(),
+            (None, _) => "current_schema()".into(),
+        }
+    }
+
+    pub(super) fn check_schema(&self) -> Result<()> {
+        if self.dialect == Dialect::Sqlite && self.source.schema.is_some() {
+            return Err(self.invalid("SQLite has no schemas; use an unqualified table name"));
+        }
+        Ok(())
+    }
+
+    /// Returns an expression that is the same however the source is spelled.
+    fn record_name(&self) -> String {
+        let (source, table) = (self.source, &self.source.table);
+        match (&source.schema, self.dialect) {
+            (None, Dialect::Sqlite) => format!("lower('{table}')"),
+            (None, _) => format!("'{table}'"),
+            (Some(schema), _) => format!(
+                "CASE WHEN {} = '{schema}' THEN '{table}' ELSE '{source}' END",
+                self.schema_expression(self.schema)
+            ),
+        }
+    }
+
+    fn qualify(&self, schema: Option<&str>, name: &str) -> String {
+        let parts = schema.into_iter().chain([name]);
+        Vec::from_iter(parts.map(|part| self.dialect.quote(part))).join(".")
+    }
+
+    fn list(&self, columns: &[Identifier]) -> String {
+        let quoted = columns.iter().map(|it| self.dialect.quote(it.as_str()));
+        Vec::from_iter(quoted).join(", ")
+    }
+
+    fn invalid(&self, expected: &str) -> Error {
+        Error::setting("--from", "argument", self.source.to_string(), expected)
+    }
+
+    /// Splits the section before it fills it in, because a condition may contain anything.
+    fn render(&self, section: &str, values: &[(&str, &str)]) -> Result<Vec<String>> {
+        self.check_schema()?;
+        let template = match self.dialect {
+            Dialect::Postgres => include_str!("postgres.sql"),
+            Dialect::MySql => include_str!("mysql.sql"),
+            Dialect::Sqlite => include_str!("sqlite.sql"),
+        };
+        let mut sections = template.split("-- section: ");
+        let template = sections.find_map(|it| it.strip_prefix(section));
+        let prefix = self.source_schema().map(|it| self.dialect.quote(it) + ".");
+        let common = [
+            ("{source}", &*self.quoted_source()),
+            ("{source_name}", &self.source.to_string()),
+            ("{source_schema}", &prefix.unwrap_or_default()),
+            ("{meta}", &self.qualify(self.schema, META)),
+            ("{trigger}", &self.trigger_name()),
+            ("{function}", &self.quoted_trigger()),
+        ];
+        let fill = |statement: String| {
+            let pairs = common.iter().chain(values);
+            pairs.fold(statement, |text, (name, value)| text.replace(name, value))
+        };
+        let statements = split(template.unwrap_or_default());
+        Ok(statements.into_iter().map(fill).collect())
+    }
+}
+
+fn short_digest(text: &str) -> String {
+    hex::encode(&canonical::digest(text.as_bytes())[..8])
+}

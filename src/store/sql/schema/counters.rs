@@ -1,0 +1,105 @@
+//! Compares the key counters with the rows.
+//!
+//! A counter that is behind its rows, as after a restore of the outbox alone, would give new events
+//! numbers that put them before older ones. A counter that is ahead only leaves a gap.
+
+use std::{collections::BTreeMap, time::Instant};
+
+use crate::{
+    error::Result,
+    store::sql::{
+        Dialect, NO_PARAMS, Params, SqlDatabase, connection::session::Session,
+        rows::codec::FINISHED,
+    },
+};
+
+/// Also keeps an upsert within the limits on the number of parameters.
+const PAGE_SIZE: usize = 5000;
+
+impl SqlDatabase {
+    /// Returns `true` if new counters would let events overtake rows that this user can see.
+    pub(super) async fn has_numbered_backlog(&self, table: &str) -> Result<bool> {
+        let quoted = self.dialect.quote(table);
+        let sql = format!("SELECT 1 FROM {quoted} WHERE state < {FINISHED} AND seq > 0 LIMIT 1");
+        match self
+            .query("finding numbered rows", table, &sql, NO_PARAMS)
+            .await
+        {
+            Err(error) if error.is_unauthorized() => Ok(false),
+            result => Ok(!result?.is_empty()),
+        }
+    }
+
+    /// Raises each counter to the highest number of its key. Safe while writers run.
+    pub(super) async fn raise_counters(&self, session: &mut Session, table: &str) -> Result<()> {
+        let conflict = match self.dialect {
+            Dialect::MySql => "ON DUPLICATE KEY UPDATE seq = greatest(seq, VALUES(seq))".into(),
+            Dialect::Postgres | Dialect::Sqlite => format!(
+                "ON CONFLICT (msg_key) DO UPDATE SET seq = excluded.seq \
+                 WHERE {table}_keys.seq < excluded.seq"
+            ),
+        };
+        let mut before = Some(i64::MAX);
+        while let Some(behind) = self.next_behind(session, table, &mut before).await? {
+            let mut params = Params::default();
+            let values = behind.into_iter();
+            let values =
+                values.map(|(key, (seq, lane))| format!("({}, {seq}, {lane})", params.bind(key)));
+            let values = Vec::from_iter(values).join(", ");
+            if !values.is_empty() {
+                let sql = format!(
+                    "INSERT INTO {table}_keys (msg_key, seq, lane) VALUES {values} {conflict}"
+                );
+                session.update(&sql, &params).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a key whose counter is behind, looking at the newest rows until `deadline`.
+    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
+    pub(super) async fn find_counter_behind(
+        &self,
+        table: &str,
+        deadline: Instant,
+    ) -> Result<Option<String>> {
+        let mut session = self.session("checking the key counters", table).await?;
+        let (mut before, mut key) = (Some(i64::MAX), None);
+        while key.is_none()
+            && Instant::now() < deadline
+            && let Some(behind) = self.next_behind(&mut session, table, &mut before).await?
+        {
+            key = behind.into_keys().next();
+        }
+        Ok(key)
+    }
+
+    /// Reads the page of rows `before` an id. Returns the number and the lane of the latest row of
+    /// each key whose counter is behind, or `None` after the last page.
+    async fn next_behind(
+        &self,
+        session: &mut Session,
+        table: &str,
+        before: &mut Option<i64>,
+    ) -> Result<Option<BTreeMap<String, (i64, i64)>>> {
+        let Some(id) = *before else {
+            return Ok(None);
+        };
+        let sql = format!(
+            "SELECT id, msg_key, seq, lane, \
+             (SELECT k.seq FROM {table}_keys k WHERE k.msg_key = o.msg_key) \
+             FROM {} o WHERE id < {id} ORDER BY id DESC LIMIT {PAGE_SIZE}",
+            self.dialect.quote(table),
+        );
+        let records = session.query(&sql, NO_PARAMS).await?;
+        *before = records.get(PAGE_SIZE - 1).map(|last| last.int(0));
+        let mut behind = BTreeMap::new();
+        for record in records.iter().filter(|it| it.int(2) > it.int(4)) {
+            if let Some(key) = record.text(1) {
+                let latest = behind.entry(key.to_owned()).or_default();
+                *latest = (record.int(2), record.int(3)).max(*latest);
+            }
+        }
+        Ok(Some(behind))
+    }
+}

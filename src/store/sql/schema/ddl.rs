@@ -1,0 +1,106 @@
+//! The statements that `init --print` gives to a migration tool.
+
+use serde_json::json;
+
+use super::{META, Section, render};
+use crate::{
+    error::{Error, Result},
+    registry::outbox_id,
+    store::{
+        DdlOptions,
+        migration::Migration,
+        sql::{Dialect, TableName, documents::record_name},
+    },
+};
+
+/// Returns the statements that create `tables`. Each starts with its comments and ends with a
+/// semicolon.
+pub(crate) fn statements(
+    dialect: Dialect,
+    schema: Option<&str>,
+    tables: &[String],
+    options: &DdlOptions<'_>,
+) -> Result<Vec<String>> {
+    let tables = Vec::from_iter(tables.iter().map(String::as_str));
+    let inbox = options.inbox.map(|name| parse_inbox(name, &tables));
+    let inbox = inbox.transpose()?;
+    let inbox_schema = inbox.as_ref().and_then(|it| it.schema.as_deref());
+    for name in schema.iter().chain(&inbox_schema) {
+        TableName::check_schema(name, dialect)?;
+    }
+    let mut parts = Vec::new();
+    for migration in options.migrations {
+        let ddl = |section: Section, table| section.ddl(migration, dialect, schema, table);
+        parts.push(format!(
+            "-- toa-outbox migration {}: {}",
+            migration.version, migration.summary
+        ));
+        parts.extend(ddl(Section::Meta, META));
+        for table in &tables {
+            parts.extend(ddl(Section::Outbox, table));
+            parts.extend(ddl(Section::Keys, table).filter(|_| options.ordered));
+            let manifest = render("manifest", migration, dialect, schema, table);
+            parts.extend(manifest.map(|sql| fill_manifest(&sql, migration, table, options)));
+        }
+        if let Some(inbox) = &inbox {
+            let schema = inbox_schema.or(schema);
+            parts.extend(Section::Inbox.ddl(migration, dialect, schema, &inbox.table));
+        }
+    }
+    Ok(split(&parts.join("\n")))
+}
+
+fn parse_inbox(name: &str, outboxes: &[&str]) -> Result<TableName> {
+    let inbox = TableName::parse(name)?;
+    if outboxes.contains(&inbox.table.as_str()) {
+        let expected = "an outbox has this name; choose another, or `none`";
+        return Err(Error::setting("--inbox", "argument", name, expected));
+    }
+    Ok(inbox)
+}
+
+/// Splits our own migrations, in which a statement ends with a line, and a block that contains
+/// semicolons ends with an unindented `END`.
+pub(crate) fn split(script: &str) -> Vec<String> {
+    let (mut statements, mut lines, mut is_in_block) = (Vec::new(), Vec::new(), false);
+    for line in script.lines().filter(|line| !line.is_empty()) {
+        lines.push(line);
+        if line.trim_start().starts_with("--") {
+            continue;
+        }
+        if line.starts_with("DO $") || line.ends_with("AS $$") || line.ends_with("BEGIN") {
+            is_in_block = true;
+        } else if line.starts_with("END") {
+            is_in_block = false;
+        }
+        if !is_in_block && line.ends_with(';') {
+            statements.push(lines.join("\n"));
+            lines.clear();
+        }
+    }
+    statements
+}
+
+/// Fills in the statement that merges a manifest's `{defaults}` and `{overrides}` into the record.
+fn fill_manifest(
+    sql: &str,
+    migration: &Migration,
+    table: &str,
+    options: &DdlOptions<'_>,
+) -> String {
+    let mut defaults = json!({
+        "_id": { "outbox": table },
+        "version": migration.version,
+        "minVersion": migration.min_version,
+    });
+    if let Some(name) = options.name {
+        defaults["name"] = name.into();
+    }
+    let overrides = match options.retention {
+        Some(retention) => json!({ "adopted": true, "retention": retention.to_string() }),
+        None => json!({}),
+    };
+    sql.replace("{record}", &record_name(&outbox_id(table)))
+        .replace("{defaults}", &defaults.to_string())
+        .replace("{overrides}", &overrides.to_string())
+}

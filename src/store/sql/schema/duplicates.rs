@@ -1,0 +1,101 @@
+//! Resolves the duplicates that keep a unique index from being created.
+//!
+//! `pg_restore` creates a table, fills it, and only then adds its keys. What a relay or a writer
+//! inserts in between can repeat a restored row. The tools of the other databases create a table
+//! together with its keys.
+
+use bson::Bson;
+
+use super::META;
+use crate::{
+    error::Result,
+    registry::merge_copies,
+    store::sql::{
+        NO_PARAMS, Params,
+        connection::session::Session,
+        documents::{MEMBERS, REGISTRY, parse_document},
+    },
+};
+
+/// Makes the `key` columns of a PostgreSQL `table` unique, without losing an event, a registration
+/// or a number. Blocks writes to the table until the transaction of `session` ends.
+pub(super) async fn resolve(session: &mut Session, table: &str, key: &str) -> Result<()> {
+    let lock = format!("LOCK TABLE \"{table}\" IN SHARE ROW EXCLUSIVE MODE");
+    session.script(&lock).await?;
+    // The condition for all rows but the first, in the given order, of those with equal `columns`.
+    let is_repeat = |columns: &str, order: &str| {
+        format!(
+            "(tableoid, ctid) IN (SELECT tableoid, ctid FROM (SELECT tableoid, ctid, row_number() \
+             OVER (PARTITION BY {columns} ORDER BY {order}) FROM \"{table}\") numbered \
+             WHERE row_number > 1)"
+        )
+    };
+    let delete = |columns, order| {
+        format!(
+            "DELETE FROM \"{table}\" WHERE {}",
+            is_repeat(columns, order)
+        )
+    };
+    // Rows are delivered in the order of their ids, so the later one gets a new value.
+    let renew = format!(
+        "UPDATE \"{table}\" SET {key} = DEFAULT WHERE {}",
+        is_repeat(key, "created_at")
+    );
+    let sql = match key {
+        // Different events. The sequence started anew, and was then set to its restored value.
+        "id" => format!(
+            "SELECT setval(counter, greatest(nextval(counter), (SELECT max(id) FROM \"{table}\"))) \
+             FROM pg_get_serial_sequence('\"{table}\"', 'id') counter \
+             WHERE EXISTS (SELECT FROM \"{table}\"); {renew}"
+        ),
+        // Of an event that was written again, the copy that is least finished stays.
+        "event_id" => {
+            let event = "event_id, name, msg_key, payload::text, payload_bytes";
+            format!("{}; {renew}", delete(event, "state, created_at"))
+        }
+        "msg_key" => delete(key, "seq DESC"),
+        // A new group waits for the leases of a deleted one, which covers those of every copy.
+        _ if table == META => {
+            merge_registry(session).await?;
+            format!(
+                "DELETE FROM {META} WHERE kind = '{MEMBERS}' AND {}; {}",
+                is_repeated(MEMBERS),
+                delete(key, "ctid DESC")
+            )
+        }
+        // Any record of an inbox will do, and the index of deliveries is compared with the rows.
+        _ => delete(key, "ctid DESC"),
+    };
+    session.script(&sql).await
+}
+
+/// Returns the condition for the names that several documents of `kind` have.
+fn is_repeated(kind: &str) -> String {
+    format!(
+        "name IN (SELECT name FROM {META} WHERE kind = '{kind}' GROUP BY 1 HAVING count(*) > 1)"
+    )
+}
+
+/// Gives all copies of a registry document the same body.
+async fn merge_registry(session: &mut Session) -> Result<()> {
+    let sql = format!(
+        "SELECT name, body FROM {META} WHERE kind = '{REGISTRY}' AND {} ORDER BY name, ctid DESC",
+        is_repeated(REGISTRY)
+    );
+    let records = session.query(&sql, NO_PARAMS).await?;
+    for copies in records.chunk_by(|a, b| a.text(0) == b.text(0)) {
+        // The last row comes first. It is the one that relays have been reading and updating.
+        let documents = copies.iter().filter_map(|it| parse_document(it.text(1)?));
+        let (Some(name), Some(merged)) = (copies[0].text(0), documents.reduce(merge_copies)) else {
+            continue;
+        };
+        let mut params = Params::default();
+        let sql = format!(
+            "UPDATE {META} SET body = {} WHERE kind = '{REGISTRY}' AND name = {}",
+            params.bind(Bson::from(merged).into_canonical_extjson().to_string()),
+            params.bind(name),
+        );
+        session.update(&sql, &params).await?;
+    }
+    Ok(())
+}

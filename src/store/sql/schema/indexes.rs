@@ -1,0 +1,340 @@
+//! The keys and indexes that we rely on, which are recognized by their definitions.
+//!
+//! Names prove nothing: a renamed table keeps those of its indexes, and a copy gets new ones.
+
+use super::{Section, duplicates};
+use crate::{
+    error::Result,
+    store::sql::{Dialect, NO_PARAMS, Params, SqlDatabase, Table, connection::session::Session},
+    util::lock::lock,
+};
+
+const OPERATION: &str = "reading the indexes";
+
+/// An index as the DDL creates it.
+struct Index {
+    /// The suffix of its table.
+    table: &'static str,
+    /// Follows the table's name in the default name of the index.
+    name: &'static str,
+    columns: &'static str,
+    /// The condition of a partial index, or empty.
+    condition: &'static str,
+}
+
+const PRIMARY_KEY: &str = "pkey";
+const EVENT_KEY: &str = "by_event";
+
+impl Index {
+    fn required(section: Section, dialect: Dialect) -> Vec<Self> {
+        let is_mysql = dialect == Dialect::MySql;
+        let index = |table, name, columns, condition| Self {
+            table,
+            name,
+            columns,
+            // MySQL has no partial indexes.
+            condition: if is_mysql { "" } else { condition },
+        };
+        let (new, by_key) = if is_mysql {
+            ("state, not_before, id", "state, msg_key, seq")
+        } else {
+            ("not_before, id", "msg_key, seq")
+        };
+        let deliveries = |name, columns, condition| index("_deliveries", name, columns, condition);
+        match section {
+            Section::Meta => vec![index("", PRIMARY_KEY, "kind, name", "")],
+            Section::Keys => vec![index("_keys", PRIMARY_KEY, "msg_key", "")],
+            Section::Inbox => vec![index("", PRIMARY_KEY, "message_key", "")],
+            Section::Outbox => vec![
+                index("", PRIMARY_KEY, "id", ""),
+                index("", EVENT_KEY, "event_id", ""),
+                index("", "due", "state, pending, id", "state < 3"),
+                index("", "new", new, "state = 0"),
+                index("", "by_key", by_key, "state = 0 AND seq > 0"),
+                index("", "done", "done_at, id", "state = 3"),
+                match dialect.unconfirmed() {
+                    Some(condition) => index("", "unconfirmed", "done_at, id", condition),
+                    None => index("", "unconfirmed", "unconfirmed_at, id", ""),
+                },
+                deliveries(PRIMARY_KEY, "row_id, sink, label", ""),
+                deliveries("due", "sink, label, due, row_id", "due IS NOT NULL"),
+                deliveries("by_key", "sink, msg_key, seq", "seq IS NOT NULL"),
+                deliveries("dead", "dead_at, row_id", "dead_at IS NOT NULL"),
+                deliveries(
+                    "unroutable",
+                    "sink, unroutable, row_id",
+                    "unroutable IS NOT NULL",
+                ),
+            ],
+        }
+    }
+
+    fn is_unique(&self) -> bool {
+        [PRIMARY_KEY, EVENT_KEY].contains(&self.name)
+    }
+
+    fn is_met_by(&self, existing: &Existing, dialect: Dialect) -> bool {
+        let columns = normalize(self.columns);
+        // PostgreSQL requires the unique keys of a partitioned table to include its partition key.
+        let is_widened = existing.is_partitioned
+            && self.is_unique()
+            && self.table.is_empty()
+            && existing.columns.starts_with(&format!("{columns},"));
+        let needs_primary = dialect == Dialect::MySql && self.name == PRIMARY_KEY;
+        (existing.columns == columns || is_widened)
+            && existing.condition == normalize(self.condition)
+            && existing.is_unique == self.is_unique()
+            && (!needs_primary || existing.name == "PRIMARY")
+    }
+
+    /// Returns what follows the table's name in the definition.
+    fn definition(&self) -> String {
+        match self.condition {
+            "" => format!("({})", self.columns),
+            condition => format!("({}) WHERE {condition}", self.columns),
+        }
+    }
+}
+
+/// A usable B-tree index. The columns and the condition are [normalized](normalize).
+struct Existing {
+    name: String,
+    columns: String,
+    condition: String,
+    is_unique: bool,
+    is_partitioned: bool,
+}
+
+/// Removes the differences between the ways in which people and databases write a definition.
+fn normalize(sql: &str) -> String {
+    let is_noise = |c: char| c.is_whitespace() || "()\"`".contains(c);
+    sql.to_lowercase().replace(is_noise, "")
+}
+
+/// Returns `ddl` without the statements that create indexes, which go by name.
+pub(super) fn without_indexes(ddl: &str) -> String {
+    let creates_index = |statement: &str| {
+        let starts = |prefix| statement.trim_start().starts_with(prefix);
+        starts("CREATE INDEX") || starts("CREATE UNIQUE INDEX")
+    };
+    let statements = ddl.split_inclusive(";\n");
+    statements.filter(|it| !creates_index(it)).collect()
+}
+
+impl SqlDatabase {
+    async fn indexes(&self, session: &mut Session, table: &str) -> Result<Vec<Existing>> {
+        let mut params = Params::default();
+        let table = params.bind(table);
+        // The name, the columns, a text that ends with the condition, and two nullable flags.
+        let sql = match self.dialect {
+            Dialect::Postgres => format!(
+                "SELECT relname::text, \
+                 substring(pg_get_indexdef(oid) FROM 'USING btree [(]([^)]*)[)]'), \
+                 ' WHERE ' || pg_get_expr(indpred, indrelid), CASE WHEN indisunique THEN 'y' END, \
+                 CASE WHEN relkind = 'I' THEN 'y' END FROM pg_index JOIN pg_class ON oid = indexrelid \
+                 WHERE indrelid = to_regclass({table}) AND indisvalid"
+            ),
+            Dialect::MySql => format!(
+                "SELECT CAST(index_name AS binary), CAST(group_concat(\
+                 IF(sub_part IS NULL AND `collation` = 'A', coalesce(column_name, '-'), '-') \
+                 ORDER BY seq_in_index) AS binary), NULL, IF(max(non_unique) = 0, 'y', NULL) \
+                 FROM information_schema.statistics WHERE table_schema = database() \
+                 AND table_name = {table} /*!80000 AND is_visible = 'YES' */ \
+                 /*M!100600 AND ignored = 'NO' */ GROUP BY index_name"
+            ),
+            // An integer primary key is not listed as an index.
+            Dialect::Sqlite => format!(
+                "SELECT list.name, (SELECT group_concat(\
+                 iif(\"desc\" = 0 AND upper(coll) = 'BINARY', coalesce(name, '-'), '-')) \
+                 FROM pragma_index_xinfo(list.name) WHERE key), \
+                 (SELECT sql FROM sqlite_master WHERE type = 'index' AND name = list.name), \
+                 iif(\"unique\", 'y', NULL) FROM pragma_index_list({table}) list \
+                 UNION ALL SELECT '', group_concat(name), NULL, 'y' \
+                 FROM pragma_table_info({table}) WHERE pk > 0 HAVING count(*) = 1"
+            ),
+        };
+        let records = session.query(&sql, &params).await?;
+        let indexes = records.iter().filter_map(|record| {
+            let definition = record.text(2).unwrap_or_default().to_lowercase();
+            let words = definition.split(|c: char| c.is_whitespace() || "()".contains(c));
+            let condition = words.skip_while(|word| *word != "where").skip(1);
+            Some(Existing {
+                name: record.text(0)?.to_owned(),
+                columns: normalize(record.text(1)?),
+                condition: normalize(&condition.collect::<String>()),
+                is_unique: record.text(3).is_some(),
+                is_partitioned: record.text(4).is_some(),
+            })
+        });
+        Ok(indexes.collect())
+    }
+
+    /// Pairs each index that the section needs with an existing one, if there is any.
+    async fn match_indexes(
+        &self,
+        session: &mut Session,
+        section: Section,
+        table: &str,
+    ) -> Result<Vec<(Index, Option<Existing>)>> {
+        let (mut matches, mut existing) = (Vec::new(), Vec::new());
+        for index in Index::required(section, self.dialect) {
+            // Each table's indexes start with its primary key.
+            if index.name == PRIMARY_KEY {
+                let table = format!("{table}{}", index.table);
+                existing = self.indexes(session, &table).await?;
+            }
+            let position = existing
+                .iter()
+                .position(|it| index.is_met_by(it, self.dialect));
+            matches.push((index, position.map(|it| existing.remove(it))));
+        }
+        Ok(matches)
+    }
+
+    async fn find_indexes(
+        &self,
+        section: Section,
+        table: &str,
+    ) -> Result<Vec<(Index, Option<Existing>)>> {
+        let mut session = self.session(OPERATION, table).await?;
+        self.match_indexes(&mut session, section, table).await
+    }
+
+    /// Describes the first key or index that the section lacks.
+    pub(super) async fn missing_index(
+        &self,
+        section: Section,
+        table: &str,
+    ) -> Result<Option<String>> {
+        let matches = self.find_indexes(section, table).await?;
+        let missing = matches.iter().find(|(_, existing)| existing.is_none());
+        Ok(missing.map(|(index, _)| {
+            let table = format!("{table}{}", index.table);
+            let kind = if index.is_unique() {
+                "unique index"
+            } else {
+                "index"
+            };
+            let (name, definition) = (index.name, index.definition());
+            format!("index {table}_{name} is missing: there is no {kind} on {table} {definition}")
+        }))
+    }
+
+    /// Returns `true` if a partitioned outbox accepts several rows with one `event_id`.
+    #[cfg(feature = "sidecar")]
+    pub(super) async fn allows_duplicate_ids(&self, table: &str) -> Result<bool> {
+        let matches = self.find_indexes(Section::Outbox, table).await?;
+        Ok(matches.iter().any(|(index, existing)| {
+            index.name == EVENT_KEY
+                && existing
+                    .as_ref()
+                    .is_some_and(|it| it.columns != index.columns)
+        }))
+    }
+
+    /// Creates the indexes that the section lacks, with a number in their names if those are taken.
+    pub(super) async fn create_indexes(
+        &self,
+        session: &mut Session,
+        section: Section,
+        table: &str,
+    ) -> Result<()> {
+        for (index, existing) in self.match_indexes(session, section, table).await? {
+            if existing.is_some() {
+                continue;
+            }
+            let table = format!("{table}{}", index.table);
+            if self.dialect == Dialect::Postgres && index.is_unique() {
+                duplicates::resolve(session, &table, index.columns).await?;
+            }
+            let (quoted, definition) = (self.dialect.quote(&table), index.definition());
+            let sql = if self.dialect == Dialect::MySql && index.name == PRIMARY_KEY {
+                format!("ALTER TABLE {quoted} ADD PRIMARY KEY {definition}")
+            } else {
+                let name = self.free_name(session, &table, index.name).await?;
+                let unique = if index.is_unique() { "UNIQUE " } else { "" };
+                format!("CREATE {unique}INDEX {name} ON {quoted} {definition}")
+            };
+            session.script(&sql).await?;
+            // No foreign key can have referred to the outbox without its primary key.
+            if self.dialect == Dialect::Postgres && index.columns == "id" {
+                let sql = format!(
+                    "ALTER TABLE {table}_deliveries ADD FOREIGN KEY (row_id) \
+                     REFERENCES {quoted} (id) ON DELETE CASCADE NOT VALID"
+                );
+                session.script(&sql).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn free_name(&self, session: &mut Session, table: &str, suffix: &str) -> Result<String> {
+        let sql = match self.dialect {
+            Dialect::Postgres => "SELECT relname::text FROM pg_class \
+                WHERE relnamespace = to_regnamespace(quote_ident(current_schema()))"
+                .into(),
+            Dialect::MySql => format!(
+                "SELECT CAST(index_name AS binary) FROM information_schema.statistics \
+                 WHERE table_schema = database() AND table_name = '{table}'"
+            ),
+            Dialect::Sqlite => "SELECT name FROM sqlite_master".into(),
+        };
+        let taken = session.query(&sql, NO_PARAMS).await?;
+        let (mut name, mut number) = (format!("{table}_{suffix}"), 1);
+        while taken.iter().any(|it| it.text(0) == Some(&name)) {
+            number += 1;
+            name = format!("{table}_{suffix}_{number}");
+        }
+        Ok(name)
+    }
+}
+
+/// Pairs of a [hint](Dialect::indexed) with the default name of an index, and one with its real name.
+pub(crate) type Hints = Vec<(String, String)>;
+
+impl Table {
+    /// Looks up the names of the indexes, unless they are known or the database takes no hints.
+    pub(crate) async fn load_hints(&self) -> Result<()> {
+        let dialect = self.dialect();
+        if dialect == Dialect::Postgres || lock(&self.hints).is_some() {
+            return Ok(());
+        }
+        let matches = self
+            .database
+            .find_indexes(Section::Outbox, &self.name)
+            .await?;
+        let hints = matches.into_iter().filter_map(|(index, existing)| {
+            let table = format!("{}{}", self.name, index.table);
+            // Other names would need escaping.
+            let name = existing
+                .filter(|it| !it.name.contains(['"', '`', '$']))?
+                .name;
+            Some((
+                dialect.indexed(&table, index.name),
+                dialect.hint(&table, &name),
+            ))
+        });
+        *lock(&self.hints) = Some(hints.filter(|(default, real)| default != real).collect());
+        Ok(())
+    }
+
+    /// Replaces the default index names in the hints of `sql` with the real ones.
+    pub(crate) async fn resolve_hints(&self, sql: &str) -> Result<String> {
+        if sql.contains(" INDEX") {
+            self.load_hints().await?;
+        }
+        Ok(self.apply_hints(sql))
+    }
+
+    /// Like [`resolve_hints`](Self::resolve_hints), but sends no request.
+    pub(crate) fn apply_hints(&self, sql: &str) -> String {
+        let hints = lock(&self.hints);
+        let replace = |sql: String, (default, real): &(String, String)| sql.replace(default, real);
+        hints.iter().flatten().fold(sql.to_owned(), replace)
+    }
+
+    /// Makes the next request look the names up again. Call this after one has failed.
+    pub(crate) fn forget_hints(&self) {
+        *lock(&self.hints) = None;
+    }
+}

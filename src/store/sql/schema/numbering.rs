@@ -1,0 +1,176 @@
+//! Verifies the triggers that number the rows of each key.
+//!
+//! On PostgreSQL and MySQL they run with the privileges of their *definer* instead of the writer's,
+//! so the application's inserts depend on an account that it does not control.
+
+use super::Section;
+use crate::{
+    error::{Result, SqlFailure},
+    store::sql::{Dialect, NO_PARAMS, Params, SqlDatabase},
+};
+
+pub(crate) enum Numbering {
+    /// The outbox has none of the triggers.
+    Absent,
+    /// Inserts fail or are misnumbered, for this reason.
+    Broken(String),
+    /// The triggers exist, but this user cannot test them.
+    Unverified,
+    Working,
+}
+
+impl SqlDatabase {
+    /// Needs no privilege on the counters, changes nothing and blocks no writer.
+    pub(crate) async fn numbering(&self, table: &str) -> Result<Numbering> {
+        let has_number = self.has_trigger(table, "number").await?;
+        if self.dialect == Dialect::MySql {
+            let has_count = self.has_trigger(table, "count").await?;
+            let has_guard = self.has_trigger(table, "guard").await?;
+            return match (has_count, has_number, has_guard) {
+                (false, false, false) => Ok(Numbering::Absent),
+                (true, true, false) => self.probe_triggers(table).await,
+                _ => Ok(Numbering::Broken(
+                    "only some of the triggers that number keys are installed".into(),
+                )),
+            };
+        }
+        // Its function refuses to work for a table with another name.
+        if self.dialect == Dialect::Postgres
+            && let Some(stale_link) = self.find_stale_links(Section::Keys, table).await?.pop()
+        {
+            return Ok(Numbering::Broken(stale_link.problem));
+        }
+        if !has_number {
+            return Ok(Numbering::Absent);
+        }
+        let counters = format!("{table}_keys");
+        if self.missing_columns(&counters, "seq").await?.is_none() {
+            return Ok(Numbering::Broken(format!(
+                "the trigger that numbers keys needs the missing table {counters}"
+            )));
+        }
+        if self.dialect == Dialect::Postgres {
+            return self.inspect_function(table).await;
+        }
+        Ok(Numbering::Working)
+    }
+
+    async fn has_trigger(&self, table: &str, suffix: &str) -> Result<bool> {
+        let name = format!("{table}_{suffix}");
+        let sql = match self.dialect {
+            Dialect::Postgres => {
+                format!(
+                    "SELECT tgname::text FROM pg_trigger WHERE tgrelid = to_regclass('{table}')"
+                )
+            }
+            Dialect::MySql => format!(
+                "SELECT CAST(trigger_name AS binary) FROM information_schema.triggers \
+                 WHERE event_object_schema = database() AND event_object_table = '{table}'"
+            ),
+            Dialect::Sqlite => format!(
+                "SELECT name FROM sqlite_master WHERE type = 'trigger' AND tbl_name = '{table}'"
+            ),
+        };
+        let is_listed = self.catalog(NO_PARAMS, &sql).await?.contains(&name);
+        if is_listed || self.dialect != Dialect::MySql {
+            return Ok(is_listed);
+        }
+        // MySQL's catalog hides triggers from a user without `TRIGGER`, but its errors do not.
+        let mut session = self.session("finding the triggers", table).await?;
+        let result = session.script(&format!("SHOW CREATE TRIGGER {name}")).await;
+        let is_hidden = match result {
+            // It belongs to another table.
+            Ok(()) => false,
+            Err(error) if error.is_sql(SqlFailure::MissingTable) => false,
+            Err(error) if error.is_unauthorized() => true,
+            Err(error) => return Err(error),
+        };
+        Ok(is_hidden)
+    }
+
+    /// Runs MySQL's triggers, because only an administrator may look up their definer's account.
+    ///
+    /// The server checks the definer and all its privileges even for a row without a key, which
+    /// touches no counter. It then rejects the null name, before it assigns an id.
+    async fn probe_triggers(&self, table: &str) -> Result<Numbering> {
+        let insert = format!("INSERT INTO {} (name)", self.dialect.quote(table));
+        // Never committed.
+        let mut session = self.session("testing the triggers", table).await?;
+        session.begin().await?;
+        // This runs no trigger, so it tells the user's privileges from those of the definer.
+        let no_rows = format!("{insert} SELECT '' LIMIT 0");
+        let result = session.script(&no_rows).await;
+        if result.is_err_and(|error| error.is_unauthorized()) {
+            return Ok(Numbering::Unverified);
+        }
+        let Err(error) = session.script(&format!("{insert} VALUES (NULL)")).await else {
+            return Ok(Numbering::Working);
+        };
+        if error.is_sql(SqlFailure::InvalidData) {
+            Ok(Numbering::Working)
+        } else if error.is_outage() || error.is_sql(SqlFailure::ReadOnly) {
+            Err(error)
+        } else {
+            Ok(Numbering::Broken(format!(
+                "the triggers that number keys reject every insert: {error}"
+            )))
+        }
+    }
+
+    /// Reads PostgreSQL's catalog, which is open to every user.
+    async fn inspect_function(&self, table: &str) -> Result<Numbering> {
+        let mut params = Params::default();
+        let [outbox, trigger, counters] =
+            ["", "_number", "_keys"].map(|suffix| params.bind(format!("{table}{suffix}")));
+        let sql = format!(
+            "SELECT CASE \
+             WHEN tgenabled NOT IN ('O', 'A') THEN format('trigger %s is disabled', tgname) \
+             WHEN NOT prosecdef THEN format('function %s is not SECURITY DEFINER', proname) \
+             WHEN ('search_path=pg_catalog, pg_temp' = ANY (proconfig)) IS NOT TRUE \
+             OR strpos(prosrc, format('%s.%I', relnamespace::regnamespace, relname)) = 0 \
+             THEN format('function %s was altered, or its schema renamed', proname) \
+             WHEN NOT has_schema_privilege(proowner, relnamespace, 'USAGE') \
+             THEN format('the trigger''s definer %s lacks USAGE on the schema', proowner::regrole) \
+             WHEN NOT (SELECT bool_and(has_table_privilege(proowner, counters.oid, privilege)) \
+             FROM unnest(ARRAY['SELECT', 'INSERT', 'UPDATE']) privilege) \
+             THEN format('the trigger''s definer %s lacks SELECT, INSERT or UPDATE on %s', \
+             proowner::regrole, relname) END \
+             FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid, pg_class counters \
+             WHERE tgrelid = to_regclass({outbox}) AND tgname = {trigger} \
+             AND counters.oid = to_regclass({counters})"
+        );
+        let problem = self.catalog(&params, &sql).await?.pop();
+        Ok(problem.map_or(Numbering::Working, Numbering::Broken))
+    }
+
+    /// Returns the MySQL account that the triggers run as, if this user may see it.
+    ///
+    /// PostgreSQL's definer needs no attention, because a role cannot be dropped while it owns
+    /// a function.
+    pub(crate) async fn definer(&self, table: &str) -> Result<Option<String>> {
+        if self.dialect != Dialect::MySql {
+            return Ok(None);
+        }
+        let sql = format!(
+            "SELECT CAST(definer AS binary) FROM information_schema.triggers \
+             WHERE trigger_schema = database() AND trigger_name = '{table}_number'"
+        );
+        Ok(self.catalog(NO_PARAMS, &sql).await?.pop())
+    }
+
+    /// Fails if one of MySQL's trigger names is in use on another table, such as a renamed outbox.
+    pub(super) async fn require_trigger_names(&self, table: &str) -> Result<()> {
+        let sql = format!(
+            "SELECT CAST(event_object_table AS binary) FROM information_schema.triggers \
+             WHERE trigger_schema = database() AND event_object_table <> '{table}' \
+             AND trigger_name IN ('{table}_count', '{table}_number', '{table}_guard')"
+        );
+        match self.catalog(NO_PARAMS, &sql).await?.pop() {
+            None => Ok(()),
+            Some(other) => Err(self.unsupported(format!(
+                "table {other} has the trigger {table}_count, {table}_number or {table}_guard, \
+                 whose names the outbox {table} needs; drop those triggers first"
+            ))),
+        }
+    }
+}

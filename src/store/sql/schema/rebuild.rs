@@ -1,0 +1,186 @@
+//! Compares everything that is derived from the rows with them for `check`, and rebuilds it for
+//! `init`. Neither stops relays or writers.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use super::Section;
+use crate::{
+    error::{Result, SqlFailure},
+    store::{
+        check::{Drift, DriftKind},
+        inspect::SCAN_TIMEOUT,
+        sql::{
+            BATCH_SIZE, Dialect, NO_PARAMS, Table, list,
+            rows::{codec::FINISHED, deliveries::OPERATION},
+        },
+    },
+};
+
+impl Table {
+    /// Each comparison stops after [`SCAN_TIMEOUT`].
+    pub(crate) async fn derived_drift(&self) -> Result<Vec<Drift>> {
+        let (database, name, deliveries) = (&self.database, &self.name, self.deliveries());
+        let mut drift = Vec::new();
+        let mut add = |kind, message, remedy| {
+            drift.push(Drift {
+                kind,
+                message,
+                remedy,
+            })
+        };
+        let init = || format!("run: toa-outbox init {name}");
+
+        let (mut rows, mut count, started) = (self.indexed_rows(true), 0, Instant::now());
+        while started.elapsed() < SCAN_TIMEOUT
+            && let Some(unindexed) = self.next_unindexed(&mut rows).await?
+        {
+            count += unindexed.len();
+        }
+        if count > 0 {
+            let message = format!(
+                "{deliveries} has missing or wrong entries for {count} rows, so their deliveries \
+                 are neither sent nor counted"
+            );
+            add(DriftKind::Broken, message, init());
+        }
+
+        let (mut after, mut count, started) = (Some(i64::MIN), 0, Instant::now());
+        while started.elapsed() < SCAN_TIMEOUT
+            && let Some(stale) = self.next_stale(&mut after).await?
+        {
+            count += stale.len();
+        }
+        if count > 0 {
+            let message = format!(
+                "{deliveries} has entries for {count} rows that are gone, which are ignored"
+            );
+            add(DriftKind::Stale, message, init());
+        }
+
+        if self.has_wrong_usage().await? {
+            let message = format!(
+                "{name}_usage differs from the size of the rows, so the size limit is wrong"
+            );
+            add(DriftKind::Broken, message, init());
+        }
+        let behind = database.find_counter_behind(name, Instant::now() + SCAN_TIMEOUT);
+        if if_counters(behind.await)?.is_some() {
+            let message = format!(
+                "counters in {name}_keys are behind the rows of their keys, so new events would \
+                 repeat numbers and overtake older ones"
+            );
+            add(DriftKind::Broken, message, init());
+        }
+        if let Some(column) = self.find_plain_column().await? {
+            let message =
+                format!("column {column} is not generated, so new rows are never delivered");
+            let remedy = "create a new outbox with `toa-outbox init`, and copy the rows into it";
+            add(DriftKind::Broken, message, remedy.into());
+        }
+        if database.allows_duplicate_ids(name).await? {
+            let message = "the partitioned table accepts several rows with one event_id; all are \
+                           delivered, but consumers take them for duplicates";
+            let remedy = "leave event_id to its default, or use ids that never repeat";
+            add(DriftKind::Unmanaged, message.into(), remedy.into());
+        }
+        Ok(drift)
+    }
+
+    pub(crate) async fn rebuild(&self) -> Result<()> {
+        let (database, name) = (&self.database, &self.name);
+        // This comes first, because on MySQL it can hit an entry that has just become live.
+        let mut after = Some(i64::MIN);
+        while let Some(stale) = self.next_stale(&mut after).await? {
+            let sql = format!(
+                "{} WHERE row_id IN ({}) AND NOT ({})",
+                self.dialect().delete_from(&self.deliveries()),
+                list(&stale),
+                self.is_live(),
+            );
+            if !stale.is_empty() {
+                self.write_batch(|| database.update(OPERATION, name, &sql, NO_PARAMS))
+                    .await?;
+            }
+        }
+        self.reindex(self.indexed_rows(true), Duration::ZERO)
+            .await?;
+        if self.has_wrong_usage().await? {
+            // The DDL recounts the usage, and restores the triggers that maintain it.
+            database.create(Section::Outbox, name).await?;
+        }
+        let raise = || async {
+            let mut session = database.session("raising the key counters", name).await?;
+            database.raise_counters(&mut session, name).await
+        };
+        if_counters(crate::store::sql::rows::update::retry_conflicts(raise).await)
+    }
+
+    /// Reads the page of entries `after` a row id. Returns the row ids of those that are stale, or
+    /// `None` after the last page.
+    async fn next_stale(&self, after: &mut Option<i64>) -> Result<Option<BTreeSet<i64>>> {
+        let Some(id) = *after else {
+            return Ok(None);
+        };
+        let sql = format!(
+            "SELECT row_id, CASE WHEN {} THEN 1 END FROM {} WHERE row_id > {id} \
+             ORDER BY row_id LIMIT {BATCH_SIZE}",
+            self.is_live(),
+            self.dialect().by_primary_key(&self.deliveries()),
+        );
+        let records = self.fetch(OPERATION, &sql, NO_PARAMS).await?;
+        *after = records.get(BATCH_SIZE as usize - 1).map(|last| last.int(0));
+        let stale = records.iter().filter(|it| it.int_opt(1).is_none());
+        Ok(Some(stale.map(|it| it.int(0)).collect()))
+    }
+
+    async fn has_wrong_usage(&self) -> Result<bool> {
+        if self.dialect() != Dialect::Sqlite {
+            return Ok(false);
+        }
+        let sql = format!(
+            "SELECT (SELECT bytes FROM {}_usage) \
+             IS NOT coalesce(sum(size), 0) FROM {} \
+             WHERE state < {FINISHED}",
+            self.name,
+            self.quoted(),
+        );
+        Ok(self
+            .fetch_one("measuring the rows", &sql, NO_PARAMS)
+            .await?
+            .int(0)
+            != 0)
+    }
+
+    /// Returns a column that has lost its expression, as in a copy by `CREATE TABLE ... AS`.
+    async fn find_plain_column(&self) -> Result<Option<String>> {
+        let (name, columns) = (&self.name, "('pending', 'size')");
+        let sql = match self.dialect() {
+            Dialect::Postgres => format!(
+                "SELECT attname::text FROM pg_attribute WHERE attrelid = to_regclass('{name}') \
+                 AND attname IN {columns} AND attgenerated = ''"
+            ),
+            Dialect::MySql => format!(
+                "SELECT column_name FROM information_schema.columns WHERE table_schema = database() \
+                 AND table_name = '{name}' AND column_name IN {columns} \
+                 AND coalesce(generation_expression, '') = ''"
+            ),
+            Dialect::Sqlite => format!(
+                "SELECT name FROM pragma_table_xinfo('{name}') WHERE name IN {columns} AND hidden = 0"
+            ),
+        };
+        Ok(self.database.catalog(NO_PARAMS, &sql).await?.pop())
+    }
+}
+
+/// Passes if the outbox has no counters, or this user may not use them, as only triggers need to.
+fn if_counters<T: Default>(result: Result<T>) -> Result<T> {
+    match result {
+        Err(error) if error.is_unauthorized() || error.is_sql(SqlFailure::MissingTable) => {
+            Ok(T::default())
+        }
+        result => result,
+    }
+}
