@@ -263,7 +263,6 @@ impl Error {
     }
 
     /// Returns `true` if the database is unreachable or overloaded, as opposed to misconfigured.
-    #[cfg(any(feature = "sidecar", feature = "sql"))]
     pub(crate) fn is_outage(&self) -> bool {
         #[cfg(feature = "sql")]
         if let Some(failure) = self.sql_failure() {

@@ -9,7 +9,6 @@
 pub(crate) mod instance;
 mod members;
 pub(crate) mod outbox;
-#[cfg(feature = "sidecar")]
 pub(crate) mod probe;
 pub(crate) mod sink;
 #[cfg(test)]
@@ -37,7 +36,6 @@ pub(crate) struct Observations {
     pub(crate) sinks: Vec<SinkStatus>,
     /// Every known sink, whether or not it has an outbox.
     pub(crate) configured: Vec<ConfiguredSink>,
-    #[cfg(feature = "sidecar")]
     pub(crate) probes: Vec<probe::Probe>,
     pub(crate) instance: Option<instance::Instance>,
 }
@@ -78,7 +76,6 @@ pub(crate) struct UnboundSink {
 /// Turns observations into issues, and derives the state of each sink from those.
 pub(crate) fn assess(observed: Observations) -> Report {
     let mut report = Report::default();
-    #[cfg(feature = "sidecar")]
     probe::assess(&observed.probes, &mut report);
     if let Some(instance) = &observed.instance {
         instance.assess(&mut report);
@@ -117,7 +114,6 @@ pub(crate) fn assess(observed: Observations) -> Report {
 
 impl Report {
     /// Returns `true` if any issue is an error.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn has_errors(&self) -> bool {
         self.issues.iter().any(|it| it.severity == Severity::Error)
     }

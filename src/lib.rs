@@ -69,10 +69,11 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 #![cfg_attr(
-    not(feature = "mongodb"),
+    not(all(feature = "mongodb", feature = "sidecar")),
     expect(
         dead_code,
-        reason = "only MongoDB uses the relay's commit hook, change streams and BSON events"
+        reason = "only MongoDB uses the commit hook and change streams, and only the binary uses \
+                  `init`, `check` and discovery. The default features check for dead code."
     )
 )]
 // Users copy imports from examples, and doctests allow unused ones by default.

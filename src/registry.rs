@@ -12,7 +12,6 @@
 //!
 //! Every instance polls the registry, and checks it again before it completes rows.
 
-#[cfg(feature = "sidecar")]
 mod admin;
 mod consumers;
 #[cfg(feature = "sql")]

@@ -5,7 +5,6 @@ pub(crate) mod env;
 pub(crate) mod layer;
 #[cfg(feature = "amqp")]
 pub(crate) mod query;
-#[cfg(feature = "sidecar")]
 pub(crate) mod section;
 mod uri;
 

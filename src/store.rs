@@ -4,17 +4,13 @@
 //! reads and updates rows, and leads to its other roles, the [`Schema`], the [`Backlog`] counts and
 //! the queries of operators.
 
-#[cfg(feature = "sidecar")]
 pub(crate) mod audit_log;
 pub(crate) mod backlog;
 pub(crate) mod change_stream;
-#[cfg(feature = "sidecar")]
 pub(crate) mod check;
-#[cfg(all(test, feature = "sidecar", feature = "mongodb", feature = "sql"))]
+#[cfg(all(test, feature = "mongodb", feature = "sql"))]
 mod conformance;
-#[cfg(feature = "sidecar")]
 mod connect;
-#[cfg(feature = "sidecar")]
 pub(crate) mod copy_trigger;
 mod database;
 pub(crate) mod documents;
@@ -22,7 +18,6 @@ pub(crate) mod evidence;
 pub(crate) mod feed;
 mod fetched;
 pub(crate) mod id;
-#[cfg(feature = "sidecar")]
 pub(crate) mod inspect;
 pub(crate) mod migration;
 #[cfg(feature = "mongodb")]
@@ -32,7 +27,6 @@ mod schema;
 pub(crate) mod sql;
 pub(crate) mod state;
 pub(crate) mod stats;
-#[cfg(feature = "sidecar")]
 mod url_file;
 
 use std::{sync::Arc, time::Duration};
@@ -54,32 +48,23 @@ use crate::{
 };
 use backlog::Backlog;
 use feed::{InsertFeed, Position};
-#[cfg(feature = "sidecar")]
 use inspect::Inspector;
 
 #[cfg(test)]
 pub(crate) use crate::model::transition::REGISTRY_MAX_AGE;
-#[cfg(feature = "sidecar")]
 pub(crate) use crate::model::transition::{DeadDelivery, PendingDelivery};
-#[cfg(feature = "sidecar")]
 pub(crate) use connect::{
     ConnectError, ConnectOptions, MONGODB, Purpose, connect, copy_trigger_ddl, ddl, describe_error,
     has_one_pool, resolve_name, url_kind, validate_url,
 };
-#[cfg(any(feature = "mongodb", feature = "sql", feature = "sidecar"))]
-pub(crate) use database::Database;
-pub(crate) use database::{DatabaseRef, NewRows, RelayGuard, RelayRole, StoreOptions};
+pub(crate) use database::{Database, DatabaseRef, NewRows, RelayGuard, RelayRole, StoreOptions};
 #[cfg(any(feature = "mongodb", feature = "sql"))]
 pub(crate) use fetched::RowBatch;
 pub(crate) use fetched::{Defect, Fetched, Malformed, RowCursor, fetched_ref};
-#[cfg(feature = "sidecar")]
-pub(crate) use id::value_candidates;
-pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref};
+pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref, value_candidates};
 #[cfg(feature = "mongodb")]
 pub use mongo::init;
-#[cfg(feature = "sidecar")]
-pub(crate) use schema::{DdlOptions, InitOptions};
-pub(crate) use schema::{FinishedRows, Hazard, Schema};
+pub(crate) use schema::{DdlOptions, FinishedRows, Hazard, InitOptions, Schema};
 pub(crate) use state::{
     Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error,
 };
@@ -119,7 +104,6 @@ pub(crate) trait Store: Send + Sync {
 
     fn backlog(&self) -> &dyn Backlog;
 
-    #[cfg(feature = "sidecar")]
     fn inspector(&self) -> &dyn Inspector;
 
     /// Returns `true` if a row without a digest is malformed.

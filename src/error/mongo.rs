@@ -115,7 +115,6 @@ pub(super) fn is_permanent(error: &DriverError) -> bool {
     }
 }
 
-#[cfg(any(feature = "sidecar", feature = "sql"))]
 pub(super) fn is_outage(error: &DriverError) -> bool {
     use mongodb::error::ErrorKind::InvalidTlsConfig;
     !is_permanent(error) && !matches!(*error.kind, InvalidTlsConfig { .. })

@@ -2,7 +2,6 @@
 
 pub(crate) mod codec;
 mod owners;
-#[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
 pub(crate) mod snapshot;
 pub(crate) mod watch;
 

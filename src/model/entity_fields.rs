@@ -67,7 +67,6 @@ impl EntityFields {
     }
 
     /// Parses the [`Display`](fmt::Display) format. Returns `None` if the names are invalid.
-    #[cfg(any(test, feature = "sidecar"))]
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let names: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
         let [id, version, deleted] = <[String; 3]>::try_from(names).ok()?;

@@ -45,7 +45,6 @@ pub enum Severity {
 /// The class of an [`Issue`]. Its name is stable, and appears in JSON and in metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-#[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
 pub(crate) enum IssueKind {
     // Sinks.
     Paused,

@@ -105,7 +105,6 @@ impl RetryPolicy {
     }
 
     /// Returns the number of attempts after which a message is dead-lettered, if it ever is.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn attempt_limit(&self) -> Option<u32> {
         self.dead_letters().then_some(self.max_attempts)
     }

@@ -33,7 +33,6 @@ impl RouteId {
     }
 
     /// Returns the route as it is displayed for a row: an event's `name` replaces the pattern.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn for_event(&self, name: Option<&str>) -> Self {
         match (self.kind(), name) {
             (EventKind::Named, Some(name)) => Self::new(&self.sink, name),

@@ -17,7 +17,6 @@
 //! No transition routes a row before its `notBefore`, by the server's clock. Until then it has no
 //! delivery that could be made due, and a dead letter of it cannot be replayed.
 
-#[cfg(any(feature = "sql", all(test, feature = "sidecar")))]
 pub(crate) mod apply;
 
 use std::{sync::Arc, time::Duration};
@@ -96,39 +95,30 @@ pub(crate) enum Transition<'a> {
     /// Makes a delivery due now, because an ordered sink's cursor has passed it without sending it.
     Schedule(&'a RouteId),
     /// Makes a dead letter outstanding again, unless it has changed since it was read.
-    #[cfg(feature = "sidecar")]
     Replay(&'a DeadDelivery),
     /// Skips a dead letter, unless it has changed since it was read.
-    #[cfg(feature = "sidecar")]
     Discard(&'a DeadDelivery),
     /// Changes the cause of a delivery that was skipped as unroutable to discarded.
-    #[cfg(feature = "sidecar")]
     DiscardUnroutable(&'a RouteId),
     /// Finishes a row, whatever its delivery state is, and lists these routes as discarded. If the
     /// row has no room for that, the store removes its event.
-    #[cfg(feature = "sidecar")]
     DiscardRow(&'a [RouteId]),
     /// Skips an outstanding delivery.
-    #[cfg(feature = "sidecar")]
     DiscardOutstanding {
         registry: &'a RegisteredRoutes,
         route: &'a RouteId,
     },
     /// Makes a delivered or skipped delivery outstanding again.
-    #[cfg(feature = "sidecar")]
     Reopen(&'a RouteId),
     /// Makes an [unconfirmed](SkipCause::Unconfirmed) delivery outstanding.
     ///
     /// Any transition revives the deliveries that a row still listed when someone else finished it.
     /// Unlike [`Reopen`](Self::Reopen), this therefore also matches an outstanding one.
-    #[cfg(feature = "sidecar")]
     ReopenUnconfirmed(&'a RouteId),
     /// Discards an unconfirmed delivery. Matches like [`ReopenUnconfirmed`](Self::ReopenUnconfirmed).
-    #[cfg(feature = "sidecar")]
     DiscardUnconfirmed(&'a RouteId),
     /// Makes a failed delivery due now. Does not match a delivery that was never attempted, which
     /// keeps its schedule, or one that an ordered sink's cursor schedules.
-    #[cfg(feature = "sidecar")]
     ClearBackoff(&'a RouteId),
 }
 
@@ -169,7 +159,6 @@ fn as_date<S: Serializer>(millis: &Option<i64>, serializer: S) -> Result<S::Ok, 
 
 /// An entry of a row's `dead` array.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[cfg(any(feature = "sidecar", feature = "sql"))]
 pub(crate) struct DeadDelivery {
     #[serde(flatten)]
     pub(crate) route: RouteId,
@@ -183,7 +172,6 @@ pub(crate) struct DeadDelivery {
 
 /// An entry of a row's `skipped` array: a delivery that ended without reaching its destination.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[cfg(any(feature = "sidecar", feature = "sql"))]
 pub(crate) struct SkippedDelivery {
     #[serde(flatten)]
     pub(crate) route: RouteId,
@@ -217,7 +205,6 @@ pub(crate) enum SkipCause {
 
 impl SkipCause {
     /// The causes that are stored.
-    #[cfg(any(feature = "sidecar", feature = "sql"))]
     pub(crate) const ALL: [Self; 6] = [
         Self::Discarded,
         Self::Expired,

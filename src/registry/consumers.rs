@@ -50,7 +50,6 @@ impl Registry {
     }
 
     /// Makes `partitions` of `sink` count as never having had a consumer.
-    #[cfg(feature = "sidecar")]
     pub(crate) async fn forget_consumers(&self, sink: &str, partitions: &[String]) -> Result<()> {
         self.upsert("forgetting a sink's consumers", &id(sink), |stored, _| {
             move_names(stored, partitions, "consumed", "forgotten")

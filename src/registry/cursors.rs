@@ -145,7 +145,6 @@ pub(crate) enum Start {
     /// With future commits, in the `stream` phase.
     Now,
     /// At a cluster time from [`Watermarks::start`], in the `stream` phase.
-    #[cfg(feature = "sidecar")]
     At(Timestamp),
 }
 
@@ -153,7 +152,6 @@ pub(crate) enum Start {
 ///
 /// An outbox is discovered only after it has rows, so a cursor that started then would have to read
 /// them in id order. It starts at an earlier time instead, the sink's watermark.
-#[cfg(feature = "sidecar")]
 #[async_trait]
 pub(crate) trait Watermarks: Send + Sync {
     /// Returns where the cursor of `sink` begins in a discovered outbox.

@@ -1,35 +1,20 @@
 //! Discovers the outboxes of a database. The name is not enough: an unrelated collection may be
 //! called `mail_outbox`, and must never be indexed or modified.
 
-#[cfg(feature = "sidecar")]
 use futures::{StreamExt, stream};
 
-#[cfg(feature = "sidecar")]
-use crate::registry::Registry;
-#[cfg(feature = "sidecar")]
-use crate::registry::RegistrySnapshot;
-#[cfg(feature = "sidecar")]
-use crate::registry::renamed::RenamedOutbox;
-#[cfg(feature = "sidecar")]
-use crate::store::DatabaseRef;
-#[cfg(feature = "sidecar")]
-use crate::store::FinishedRows;
-#[cfg(feature = "sidecar")]
-use crate::store::StoreOptions;
-#[cfg(feature = "sidecar")]
 use crate::{
     error::{Error, Result},
+    registry::{Registry, RegistrySnapshot, renamed::RenamedOutbox},
     routing::component::Component,
+    store::{DatabaseRef, FinishedRows, StoreOptions},
 };
 
-#[cfg(feature = "sidecar")]
 pub(crate) const CONCURRENCY: usize = 16;
 
-#[cfg(feature = "sidecar")]
 pub(crate) type NameFilter<'a> = dyn Fn(&str) -> bool + Sync + 'a;
 
 /// A collection that is named like an outbox.
-#[cfg(feature = "sidecar")]
 pub(crate) struct Candidate {
     pub(crate) component: Component,
     /// Set if the collection is not known to be an outbox.
@@ -46,19 +31,15 @@ pub(crate) enum Contents {
     Foreign(String),
     /// Rows, but without a table that belongs to them, as in a copy. Holds the problem.
     #[cfg_attr(not(feature = "sql"), expect(dead_code))]
-    Incomplete(
-        #[cfg_attr(all(feature = "sql", not(feature = "sidecar")), expect(dead_code))] String,
-    ),
+    Incomplete(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SkipReason {
-    #[cfg(feature = "sidecar")]
     #[error("it is empty, and will be discovered when it has a row")]
     Empty,
     #[error("its documents are not outbox rows (missing fields: {missing})")]
     Foreign { missing: String },
-    #[cfg(feature = "sidecar")]
     #[error(
         "it is relayed by the service that writes it{}; if that service is retired, run \
          `toa-outbox init --clear-embedded {collection}`",
@@ -69,12 +50,10 @@ pub(crate) enum SkipReason {
         /// The discovering sinks that were active on the outbox first.
         kept_by: Vec<String>,
     },
-    #[cfg(feature = "sidecar")]
     #[error(
         "it has rows, but no [[component]] in the configuration file; add one, or remove all [[component]] tables to discover every outbox"
     )]
     Undeclared,
-    #[cfg(feature = "sidecar")]
     #[error(
         "{problem}; if it is not a copy, run `toa-outbox init {collection}`, with the `--name`, \
          `--retention` and `--ordered` that it had"
@@ -85,20 +64,15 @@ pub(crate) enum SkipReason {
         /// If `true`, it is not a copy.
         has_manifest: bool,
     },
-    #[cfg(feature = "sidecar")]
     #[error("{cause}; upgrade toa-outbox")]
     NewerFormat { cause: String },
-    #[cfg(feature = "sidecar")]
     #[error("it cannot be read: {cause}")]
     Unreadable { cause: String },
-    #[cfg(feature = "sidecar")]
     #[error("{0}")]
     Renamed(RenamedOutbox),
-    #[cfg(feature = "sidecar")]
     #[error("it was renamed from {former}, and all of its rows are finished")]
     Archived { former: String },
     /// It may have been restored under another name, which leaves no trace of the former one.
-    #[cfg(feature = "sidecar")]
     #[error(
         "it was relayed before but has no name, and the outbox of {} is gone; give it that name or \
          another with `toa-outbox init {collection} --name NAME`",
@@ -110,7 +84,6 @@ pub(crate) enum SkipReason {
     },
 }
 
-#[cfg(feature = "sidecar")]
 impl SkipReason {
     /// Returns `true` if the collection may have rows that wait for an operator.
     pub(crate) fn needs_action(&self) -> bool {
@@ -129,7 +102,6 @@ impl SkipReason {
     }
 }
 
-#[cfg(feature = "sidecar")]
 fn except(sinks: &[String]) -> String {
     match sinks {
         [] => String::new(),
@@ -137,7 +109,6 @@ fn except(sinks: &[String]) -> String {
     }
 }
 
-#[cfg(feature = "sidecar")]
 impl Candidate {
     fn new(
         component: Component,
@@ -226,7 +197,6 @@ impl Candidate {
 ///
 /// [`Error::Store`] if the collections cannot be listed, if none of them can be read, or if the
 /// registry cannot be.
-#[cfg(feature = "sidecar")]
 pub(crate) async fn discover(
     database: &DatabaseRef,
     is_known: impl Fn(&str) -> bool + Sync,
@@ -274,7 +244,6 @@ pub(crate) async fn discover(
 }
 
 /// Returns the names of the outboxes that discovery would relay but that are not `declared`.
-#[cfg(feature = "sidecar")]
 pub(crate) async fn undeclared_outboxes(
     database: &DatabaseRef,
     declared: &[Component],

@@ -263,7 +263,6 @@ impl Registry {
     }
 
     /// Closes the gap of a sink that an operator has removed.
-    #[cfg(feature = "sidecar")]
     pub(crate) async fn close_gap(&self, collection: &str, sink: &str) -> Result<()> {
         let id = RegistrationId::new(Some(collection), sink).encode();
         self.upsert("closing the gap of a sink", &id, |stored, now| {

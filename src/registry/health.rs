@@ -28,7 +28,6 @@ pub(crate) struct HealthIssue {
 
 impl HealthIssue {
     /// Returns `true` if the issue does not block the whole sink in the outboxes it affects.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn is_partial(&self) -> bool {
         use IssueScope::{Outbox, Results, Sink};
         !matches!(self.scope, Sink | Outbox(_) | Results(_))

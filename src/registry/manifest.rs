@@ -131,7 +131,6 @@ fn rename(record: &mut Document, name: &str) -> EditResult {
 #[derive(Clone, Copy)]
 pub(crate) enum Author<'a> {
     /// A relay that discovered the outbox.
-    #[cfg_attr(not(any(test, feature = "sidecar")), expect(dead_code))]
     Discovery,
     /// A relay or a writer that declares the outbox as this component.
     Declaration(&'a str),
@@ -313,7 +312,6 @@ impl RegistrySnapshot {
 
     /// Returns the names that only outboxes have that are missing from `listed`. An outbox without
     /// a manifest may be one of those, renamed.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn vacant_names(&self, listed: &[String]) -> Vec<String> {
         let (mut vacant, mut taken) = (Vec::new(), Vec::new());
         for (collection, record) in &self.outboxes {

@@ -46,14 +46,12 @@ impl Registry {
     }
 
     /// Records that discovering `sinks` are active on `collection`, unless it is embedded.
-    #[cfg(feature = "sidecar")]
     pub(crate) async fn mark_discovered(&self, collection: &str, sinks: &[&str]) -> Result<()> {
         self.update_outbox(collection, |outbox| add_discoverers(outbox, sinks))
             .await
     }
 
     /// Records the ids of the outboxes that were recreated since their manifests were written.
-    #[cfg(feature = "sidecar")]
     pub(crate) async fn record_ids(&self, snapshot: &RegistrySnapshot) -> Result<()> {
         let names = snapshot.outboxes.keys().map(String::as_str);
         let names = Vec::from_iter(names.filter(|it| snapshot.stored_name(it).is_some()));
@@ -68,7 +66,6 @@ impl Registry {
     }
 
     /// Returns an embedded outbox to discovery. Returns `false` if it was not embedded.
-    #[cfg(feature = "sidecar")]
     pub(crate) async fn clear_embedded(&self, collection: &str) -> Result<bool> {
         let id = outbox_id(collection);
         self.update("clearing the embedded flag", &id, |outbox, _| {

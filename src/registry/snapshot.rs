@@ -57,7 +57,6 @@ pub(crate) struct SinkRecord {
 }
 
 impl SinkRecord {
-    #[cfg(feature = "sidecar")]
     pub(crate) fn all_routes(&self) -> impl Iterator<Item = &RouteId> {
         let removed = self.removed.iter().map(|entry| &entry.route);
         self.routes.iter().map(|entry| &entry.route).chain(removed)

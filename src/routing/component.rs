@@ -19,7 +19,6 @@ use crate::{
 
 const MAX_LABELS: usize = 64;
 
-#[cfg(feature = "sidecar")]
 const MAX_TYPO_DISTANCE: usize = 2;
 
 /// An entity collection, its outbox, and the events published from it. Each sink decides where
@@ -341,7 +340,6 @@ impl Component {
     }
 
     /// Suggests a label for a likely typo. Only a hint, since the pattern may match a named event.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn suggest_label(&self, pattern: &str) -> Option<String> {
         let id = self.id();
         let Coverage::Exact(name) = pattern::coverage(pattern, &format!("{id}.")) else {
@@ -509,7 +507,6 @@ mod tests {
         assert!(!is_match("placed", "placed"));
     }
 
-    #[cfg(feature = "sidecar")]
     #[test]
     fn misspelled_pattern_gets_suggestion() {
         let suggest_prefix = |pattern| pots().suggest_prefix(pattern);

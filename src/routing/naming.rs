@@ -5,7 +5,6 @@ use crate::model::row::event_name_error;
 const SUFFIX: &str = "_outbox";
 
 /// The outbox of an SQL database for which none is named.
-#[cfg(any(feature = "sidecar", feature = "sql"))]
 pub(crate) const DEFAULT_OUTBOX: &str = "outbox";
 
 /// The discovery rule of one database.
@@ -55,7 +54,6 @@ pub(super) fn entity_collection(outbox: &str) -> Option<&str> {
 
 /// Returns `true` if an operator may choose `name` for an outbox. It needs no escaping in SQL or
 /// JSON.
-#[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
 pub(crate) fn is_valid_name(name: &str) -> bool {
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
     let is_part = |part: &str| !part.is_empty() && part.chars().all(is_name_char);

@@ -21,7 +21,6 @@ pub(crate) enum Selector {
 
 impl Selector {
     /// Encodes the selector as a route, under which it is registered, renewed and removed.
-    #[cfg(any(test, feature = "sidecar"))]
     pub(crate) fn to_route(&self, sink: &str) -> RouteId {
         RouteId::new(sink, &serde_json::json!(self).to_string())
     }

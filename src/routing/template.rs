@@ -57,7 +57,6 @@ pub struct Template {
 }
 
 /// The start of a template's text that does not depend on the event.
-#[cfg(feature = "sidecar")]
 pub(crate) struct Prefix {
     pub(crate) text: String,
     /// `true` if nothing follows it.
@@ -136,7 +135,6 @@ impl Template {
         Ok(Self::new(segments))
     }
 
-    #[cfg(feature = "sidecar")]
     pub(crate) fn as_literal(&self) -> Option<&str> {
         match &self.segments[..] {
             [Segment::Literal(text)] => Some(text),
@@ -159,7 +157,6 @@ impl Template {
     }
 
     /// Returns what all messages of a route share. `has_label` is `false` for named events.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn prefix(&self, route: &MessageType, has_label: bool) -> Prefix {
         let is_known = |segment: &&Segment| has_label || !matches!(segment, Segment::Label);
         let segments = self.segments.iter();

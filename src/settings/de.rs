@@ -63,7 +63,6 @@ pub(crate) fn words<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<String>, 
 }
 
 /// Deserializes a unit enum from a string. Unlike `config`, it lists the valid variants on error.
-#[cfg(feature = "sidecar")]
 pub(crate) fn variant<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     input: D,
 ) -> Result<Option<T>, D::Error> {
@@ -72,7 +71,6 @@ pub(crate) fn variant<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 }
 
 /// Returns the keys of a struct that derives `Deserialize`.
-#[cfg(feature = "sidecar")]
 pub(crate) fn keys<T: serde::de::DeserializeOwned>() -> &'static [&'static str] {
     use serde::de::{Visitor, value};
 

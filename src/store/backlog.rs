@@ -1,8 +1,6 @@
 //! Counts of outstanding and dead-lettered rows. A scheduled row is not backlog until it is due.
 
-#[cfg(feature = "sidecar")]
-use std::collections::BTreeMap;
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use async_trait::async_trait;
 use serde::{Serialize, Serializer};
@@ -57,7 +55,6 @@ pub(crate) enum RowFilter<'a> {
     Dead,
     DeadFor(&'a str),
     /// With a dead letter, whether or not other deliveries are outstanding.
-    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
     AnyDead,
 }
 
@@ -102,7 +99,6 @@ impl BacklogStats {
 }
 
 #[derive(Debug, Default)]
-#[cfg(feature = "sidecar")]
 pub(crate) struct LaneBacklog {
     pub(crate) unpublished: u64,
     /// Whether `unpublished` was capped.

@@ -4,29 +4,22 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 
-#[cfg(feature = "sidecar")]
-use super::ConnectError;
-#[cfg(feature = "sidecar")]
-use super::ConnectOptions;
-#[cfg(feature = "sidecar")]
-use super::check::ServerReport;
-#[cfg(feature = "sidecar")]
-use super::check::Wording;
-#[cfg(feature = "sidecar")]
-use super::copy_trigger::CopyTriggers;
-#[cfg(feature = "sidecar")]
-use super::feed::Collections;
-#[cfg(feature = "sidecar")]
-use super::feed::InsertFeed;
-use super::{StoreRef, change_stream::ChangeSource, documents::Metadata};
-#[cfg(feature = "sidecar")]
-use crate::registry::cursors::Watermarks;
-#[cfg(feature = "sidecar")]
-use crate::registry::discovery::NameFilter;
+use super::{
+    ConnectError, ConnectOptions, StoreRef,
+    change_stream::ChangeSource,
+    check::{ServerReport, Wording},
+    copy_trigger::CopyTriggers,
+    documents::Metadata,
+    feed::{Collections, InsertFeed},
+};
 use crate::{
     error::{Error, Result},
     model::issue::IssueKind,
-    registry::{RegistrySnapshot, discovery::Contents},
+    registry::{
+        RegistrySnapshot,
+        cursors::Watermarks,
+        discovery::{Contents, NameFilter},
+    },
     routing::naming::Naming,
     settings::Settings,
     util::file_lock::FileLock,
@@ -98,53 +91,44 @@ pub(crate) trait Database: Metadata + Send + Sync {
     }
 
     /// Returns `true` if the database itself can refuse inserts into a full outbox.
-    #[cfg(feature = "sidecar")]
     fn can_limit_size(&self) -> bool {
         false
     }
 
     /// Returns `None` if the database has no triggers.
-    #[cfg(feature = "sidecar")]
     fn copy_triggers(&self) -> Option<&dyn CopyTriggers> {
         None
     }
 
     /// Returns the product's name in findings and health checks, such as `mongodb`.
-    #[cfg(feature = "sidecar")]
     fn kind(&self) -> &'static str;
 
     /// Fails unless a usable server responds.
-    #[cfg(feature = "sidecar")]
     async fn probe(&self) -> Result<()>;
 
     /// Sends a request to the server that the relay uses. The error is shown in `/readyz`.
-    #[cfg(feature = "sidecar")]
     async fn ping(&self) -> Result<(), String> {
         self.probe().await.map_err(|error| error.to_string())
     }
 
     /// Switches to the credentials and hosts of `url`, which has the same [kind](Self::kind).
     /// Changes nothing if it names another database, or if the server refuses the login.
-    #[cfg(feature = "sidecar")]
     async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError>;
 
     /// Returns the [`outbox_names`](Self::outbox_names), each with `true` if it has our schema.
     /// That need not be checked for an outbox that `is_known`.
-    #[cfg(feature = "sidecar")]
     async fn list_outboxes(&self, is_known: &NameFilter<'_>) -> Result<Vec<(String, bool)>>;
 
     /// Returns what a collection holds. One that does not exist is empty.
     async fn sample_contents(&self, name: &str) -> Result<Contents>;
 
     /// Returns other databases of the server that seem to have an outbox. Best effort.
-    #[cfg(feature = "sidecar")]
     async fn other_databases(&self) -> Vec<String> {
         Vec::new()
     }
 
     /// Follows all inserts from now on, including malformed rows. Without `with_payload`, events
     /// need only have their name and key.
-    #[cfg(feature = "sidecar")]
     async fn tail(
         &self,
         collections: &Collections,
@@ -153,22 +137,18 @@ pub(crate) trait Database: Metadata + Send + Sync {
 
     /// Creates the missing watermarks of a discovering sidecar's ordered `sinks`, before they are
     /// registered. Returns `None` if a cursor can order the rows that predate it.
-    #[cfg(feature = "sidecar")]
     async fn open_watermarks(&self, _sinks: Vec<Arc<str>>) -> Result<Option<Box<dyn Watermarks>>> {
         Ok(None)
     }
 
     /// Deletes the watermark of a removed sink, if it has one.
-    #[cfg(feature = "sidecar")]
     async fn delete_watermark(&self, _sink: &str) -> Result<()> {
         Ok(())
     }
 
     /// Describes the server, and measures its clock. Fails if it is unreachable.
-    #[cfg(feature = "sidecar")]
     async fn check_server(&self) -> Result<ServerReport>;
 
-    #[cfg(feature = "sidecar")]
     fn wording(&self) -> Wording;
 }
 
@@ -181,7 +161,6 @@ pub(crate) struct StoreOptions {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
 pub(crate) enum RelayRole {
     /// Part of the service that writes the outbox.
     Embedded,

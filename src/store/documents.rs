@@ -6,9 +6,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bson::{Document, oid::ObjectId};
 
-#[cfg(feature = "sidecar")]
-use super::audit_log::{AuditEntry, AuditResult};
-use super::stats::SinkMinute;
+use super::{
+    audit_log::{AuditEntry, AuditResult},
+    stats::SinkMinute,
+};
 use crate::{
     error::Result,
     lease::{
@@ -85,18 +86,14 @@ pub(crate) trait Metadata: Send + Sync {
 
     /// Returns at least the minutes that start at `since` (Unix milliseconds) or later, unsorted.
     /// The counts of different instances may be separate entries.
-    #[cfg(feature = "sidecar")]
     async fn read_stats(&self, since: i64) -> Result<Vec<SinkMinute>>;
 
     /// Durably stores an entry, which expires after [`RETENTION`](super::audit_log::RETENTION).
-    #[cfg(feature = "sidecar")]
     async fn insert_audit_entry(&self, entry: &AuditEntry) -> Result<()>;
 
     /// Sets the result of an entry, if that exists.
-    #[cfg(feature = "sidecar")]
     async fn set_audit_result(&self, id: &str, result: &AuditResult) -> Result<()>;
 
     /// Returns the entry with `id`, or else the latest `limit` entries, newest first.
-    #[cfg(feature = "sidecar")]
     async fn read_audit_log(&self, id: Option<&str>, limit: i64) -> Result<Vec<Document>>;
 }

@@ -18,13 +18,10 @@ pub(crate) struct Position(pub(crate) u64);
 pub(crate) struct Insert {
     pub(crate) row: Fetched,
     pub(crate) position: Position,
-    #[cfg(feature = "sidecar")]
     pub(crate) collection: String,
-    #[cfg(feature = "sidecar")]
     pub(crate) summary: super::inspect::RowSummary,
     /// `false` for a document that is not even meant as a row, in a collection that is only named
     /// like an outbox.
-    #[cfg(feature = "sidecar")]
     pub(crate) is_row: bool,
 }
 

@@ -25,7 +25,6 @@ pub(crate) enum StoredId {
 
 impl StoredId {
     /// Returns every id that `text` may denote.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn candidates(text: &str) -> Vec<Self> {
         let values = value_candidates(text).into_iter();
         values.map(Self::from_bson).collect()
@@ -113,7 +112,6 @@ pub(crate) fn decode_ref(mut document: Document) -> Option<RowRef> {
 }
 
 /// Returns every BSON value that `text` may denote as an `_id` or a key.
-#[cfg(feature = "sidecar")]
 pub(crate) fn value_candidates(text: &str) -> Vec<Bson> {
     use serde_json::Value;
 
@@ -140,7 +138,6 @@ pub(crate) fn value_candidates(text: &str) -> Vec<Bson> {
 }
 
 /// Returns `false` if `$in` would run `value` as a pattern, or reject it as an operator.
-#[cfg(feature = "sidecar")]
 fn is_literal(value: &Bson) -> bool {
     match value {
         Bson::RegularExpression(_) => false,
@@ -152,7 +149,7 @@ fn is_literal(value: &Bson) -> bool {
     }
 }
 
-#[cfg(all(test, feature = "sidecar"))]
+#[cfg(test)]
 mod tests {
     use bson::oid::ObjectId;
 

@@ -12,7 +12,6 @@ pub(crate) struct Migration {
     pub(crate) version: i64,
     /// The oldest format version that a relay may support and still use the outbox.
     pub(crate) min_version: i64,
-    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
     pub(crate) summary: &'static str,
     /// The statements for PostgreSQL, MySQL and SQLite, in titled sections. MongoDB needs none,
     /// because `init` always installs the current indexes and validator.
@@ -48,7 +47,6 @@ pub(crate) const FUTURE_MIGRATION: Migration = Migration {
 pub(crate) const LATEST: Migration = MIGRATIONS[MIGRATIONS.len() - 1];
 
 /// Returns the migrations that an outbox with the format `version` still needs.
-#[cfg(feature = "sidecar")]
 pub(crate) fn after(version: i64) -> &'static [Migration] {
     &MIGRATIONS[MIGRATIONS.partition_point(|it| it.version <= version)..]
 }

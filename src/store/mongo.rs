@@ -4,7 +4,6 @@ pub(crate) mod connection;
 mod database;
 mod documents;
 pub(crate) mod feed;
-#[cfg(feature = "sidecar")]
 mod inspect;
 pub(crate) mod rows;
 pub(crate) mod schema;

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::RelayRole;
-#[cfg(feature = "sidecar")]
 use super::{
+    RelayRole,
     check::{Drift, Writers},
     migration,
 };
@@ -31,7 +30,6 @@ pub(crate) trait Schema: Send + Sync {
     async fn ensure_schema(&self, settings: &Settings, role: RelayRole) -> Result<()>;
 
     /// Fails if [`ensure_schema`](Self::ensure_schema) would, or might. Changes nothing.
-    #[cfg(feature = "sidecar")]
     async fn check_schema(&self) -> Result<()>;
 
     /// Prepares the key counters for the writer of an ordered outbox. Runs before
@@ -39,38 +37,32 @@ pub(crate) trait Schema: Send + Sync {
     async fn ensure_keys(&self, settings: &Settings) -> Result<()>;
 
     /// Applies `migrations` to an existing outbox. Idempotent. Call [`init`](Self::init) afterwards.
-    #[cfg(feature = "sidecar")]
     async fn migrate(&self, _migrations: &[migration::Migration]) -> Result<()> {
         Ok(())
     }
 
     /// Creates whatever the outbox lacks of the latest format. Idempotent.
     /// Fails if its name is taken by something that is not an outbox.
-    #[cfg(feature = "sidecar")]
     async fn init(&self, options: InitOptions) -> Result<()>;
 
     /// Returns who can write to the outbox, if the database can tell.
-    #[cfg(feature = "sidecar")]
     async fn writers(&self) -> Result<Option<Writers>> {
         Ok(None)
     }
 
     /// Returns the account that must be kept, because every insert runs triggers as that account.
-    #[cfg(feature = "sidecar")]
     async fn definer(&self) -> Result<Option<String>> {
         Ok(None)
     }
 
     /// Shards the outbox and, if `with_keys`, its key counters. Otherwise like
     /// [`check_sharding`](Self::check_sharding).
-    #[cfg(feature = "sidecar")]
     async fn shard(&self, _ordered_sink: Option<&str>, _with_keys: bool) -> Result<()> {
         Ok(())
     }
 
     /// Compares the outbox with what [`init`](Self::init) creates. A `retention` of `None` accepts
     /// any that the server applies.
-    #[cfg(feature = "sidecar")]
     async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>>;
 
     /// Returns the tables whose inserts `init --from` copied to the outbox, and whose trigger is
@@ -84,7 +76,6 @@ pub(crate) trait Schema: Send + Sync {
     async fn hazards(&self) -> Result<Vec<Hazard>>;
 
     /// Fails if the outbox called `name` has a [hazard](Self::hazards).
-    #[cfg(any(feature = "mongodb", feature = "sidecar"))]
     async fn refuse_hazards(&self, database: &str, name: &str) -> Result<()> {
         let hazards = self.hazards().await?;
         if hazards.is_empty() {
@@ -130,7 +121,6 @@ pub(crate) enum FinishedRows {
 }
 
 /// What the DDL for a migration tool includes.
-#[cfg(feature = "sidecar")]
 #[cfg_attr(not(feature = "sql"), expect(dead_code, reason = "only SQL has DDL"))]
 pub(crate) struct DdlOptions<'a> {
     pub(crate) migrations: &'a [migration::Migration],
@@ -144,7 +134,6 @@ pub(crate) struct DdlOptions<'a> {
     pub(crate) retention: Option<Retention>,
 }
 
-#[cfg(feature = "sidecar")]
 #[derive(Clone, Copy)]
 pub(crate) struct InitOptions {
     /// Whether to create the key counters too.

@@ -14,7 +14,6 @@ mod database;
 mod dialect;
 mod documents;
 pub(crate) mod feed;
-#[cfg(feature = "sidecar")]
 mod inspect;
 pub(crate) mod rows;
 pub(crate) mod schema;

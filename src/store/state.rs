@@ -30,9 +30,10 @@ use std::sync::Arc;
 
 use bson::{RawBsonRef, RawDocument};
 
-#[cfg(any(feature = "sidecar", feature = "sql"))]
-use crate::model::transition::{DeadDelivery, SkippedDelivery};
-use crate::model::{route::RouteId, transition::SkipCause};
+use crate::model::{
+    route::RouteId,
+    transition::{DeadDelivery, SkipCause, SkippedDelivery},
+};
 
 pub(crate) use crate::model::transition::{
     Attempt, DeliveryUpdate, PendingDelivery, RegisteredRoutes,
@@ -110,7 +111,6 @@ pub(super) fn parse_remaining(raw: &RawDocument) -> Result<RemainingRoutes, &'st
     }
 }
 
-#[cfg(any(feature = "sidecar", feature = "sql"))]
 pub(crate) fn parse_dead(raw: &RawDocument) -> Vec<DeadDelivery> {
     let entry = |entry: &RawDocument| {
         Some(DeadDelivery {
@@ -123,7 +123,6 @@ pub(crate) fn parse_dead(raw: &RawDocument) -> Vec<DeadDelivery> {
     entries(raw, "dead").filter_map(entry).collect()
 }
 
-#[cfg(any(feature = "sidecar", feature = "sql"))]
 pub(super) fn parse_skipped(raw: &RawDocument) -> Vec<SkippedDelivery> {
     let entry = |entry: &RawDocument| {
         let reason = entry.get_str("reason").ok()?;
@@ -141,7 +140,6 @@ pub(super) fn parse_skipped(raw: &RawDocument) -> Vec<SkippedDelivery> {
 }
 
 /// Returns the routes that were made outstanding after routing, with their replay counts.
-#[cfg(any(feature = "sidecar", feature = "sql"))]
 pub(super) fn parse_reopened(raw: &RawDocument) -> Vec<(RouteId, u32)> {
     let entry = |entry| Some((parse_route(entry)?, parse_attempt(entry).replays));
     entries(raw, "reopened").filter_map(entry).collect()

@@ -94,38 +94,30 @@ impl Transition<'_> {
                     entry.next_attempt_at = Some(now.0);
                 }
             }
-            #[cfg(feature = "sidecar")]
             Self::Replay(DeadDelivery { route, .. }) | Self::Reopen(route) => {
                 row.reopen(route, now)
             }
-            #[cfg(feature = "sidecar")]
             Self::ReopenUnconfirmed(route) => row.reopen(route, now),
-            #[cfg(feature = "sidecar")]
             Self::DiscardUnconfirmed(route) => {
                 row.clear(route);
                 row.skip(route.clone(), 0, SkipCause::Discarded, now);
             }
-            #[cfg(feature = "sidecar")]
             Self::Discard(letter) => {
                 row.skip_dead(|dead| dead.route == letter.route, SkipCause::Discarded, now);
             }
-            #[cfg(feature = "sidecar")]
             Self::DiscardUnroutable(route) => {
                 let replays = row.unroutable(route).map_or(0, |entry| entry.replays);
                 row.skip(route.clone(), replays, SkipCause::Discarded, now);
             }
-            #[cfg(feature = "sidecar")]
             Self::DiscardRow(routes) => {
                 (row.deliveries, row.dead) = (None, Vec::new());
                 for route in routes {
                     row.skip(route.clone(), 0, SkipCause::Discarded, now);
                 }
             }
-            #[cfg(feature = "sidecar")]
             Self::DiscardOutstanding { route, .. } => {
                 row.skip_delivery(route, SkipCause::Discarded, now);
             }
-            #[cfg(feature = "sidecar")]
             Self::ClearBackoff(route) => {
                 if let Some(entry) = row.delivery_mut(route) {
                     entry.next_attempt_at = entry.next_attempt_at.min(Some(now.0));
@@ -143,7 +135,6 @@ impl Transition<'_> {
             | Self::DeadLetterOrphans { registry, .. }
             | Self::SkipBacklog { registry, .. }
             | Self::AddRoutes { registry, .. } => Some(registry),
-            #[cfg(feature = "sidecar")]
             Self::DiscardOutstanding { registry, .. } => Some(registry),
             _ => None,
         }
@@ -163,7 +154,6 @@ impl Transition<'_> {
             Self::DeadLetterScheduled(route) => {
                 !row.is_routed() && row.not_before.is_some() && !row.is_unfinished(route)
             }
-            #[cfg(feature = "sidecar")]
             Self::DiscardRow(_) => !row.is_published || row.published_at.is_none(),
             _ if is_early => false,
             Self::Publish { .. } => !row.is_routed() && !has_ended_any && !row.has_malformed_dead,
@@ -190,25 +180,19 @@ impl Transition<'_> {
                 let is_unscheduled = |entry: &PendingDelivery| entry.next_attempt_at.is_none();
                 !row.is_published && row.delivery(route).is_some_and(is_unscheduled)
             }
-            #[cfg(feature = "sidecar")]
             Self::Replay(letter) | Self::Discard(letter) => {
                 let is_same =
                     |dead: &DeadDelivery| dead.route == letter.route && dead.at == letter.at;
                 row.is_routed() && row.dead.iter().any(is_same)
             }
-            #[cfg(feature = "sidecar")]
             Self::DiscardOutstanding { route, .. } => {
                 !row.is_published && (!row.is_routed() || row.delivery(route).is_some())
             }
-            #[cfg(feature = "sidecar")]
             Self::DiscardUnroutable(route) => row.is_routed() && row.unroutable(route).is_some(),
-            #[cfg(feature = "sidecar")]
             Self::Reopen(route) => row.is_routed() && !row.is_unfinished(route),
-            #[cfg(feature = "sidecar")]
             Self::ReopenUnconfirmed(route) | Self::DiscardUnconfirmed(route) => {
                 row.is_routed() && row.dead.iter().all(|dead| dead.route != *route)
             }
-            #[cfg(feature = "sidecar")]
             Self::ClearBackoff(route) => {
                 let has_failed = |entry: &PendingDelivery| {
                     entry.error.is_some() && entry.next_attempt_at.is_some()
@@ -241,7 +225,6 @@ impl RowState {
         self.delivery(route).is_some() || self.dead.iter().any(|dead| dead.route == *route)
     }
 
-    #[cfg(feature = "sidecar")]
     fn unroutable(&self, route: &RouteId) -> Option<&SkippedDelivery> {
         let mut skipped = self.skipped.iter();
         skipped.find(|entry| entry.route == *route && entry.cause == SkipCause::Unroutable)
@@ -432,7 +415,6 @@ impl RowState {
         self.skipped.retain(|skipped| !is_same(&skipped.route));
     }
 
-    #[cfg(feature = "sidecar")]
     fn reopen(&mut self, route: &RouteId, now: Date) {
         let deliveries = self.deliveries.iter().flatten();
         let counts = deliveries

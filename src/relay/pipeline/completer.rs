@@ -855,7 +855,7 @@ pub(crate) async fn prune_dead(
     }
 }
 
-#[cfg(all(test, feature = "sidecar", feature = "mongodb"))]
+#[cfg(all(test, feature = "mongodb"))]
 mod property_tests;
 #[cfg(all(test, feature = "mongodb"))]
 mod tests;

@@ -500,7 +500,6 @@ impl Driver {
     }
 
     /// Makes the sink read its credential files again.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn reload(&self) {
         if let Err(error) = self.sink.reload() {
             tracing::error!(sink = self.name(), %error, "reloading credential files failed");

@@ -131,7 +131,7 @@ impl RegistryCache {
         current.check_format(collection)
     }
 
-    #[cfg(all(test, feature = "sidecar"))]
+    #[cfg(test)]
     pub(crate) fn inject_stale(&self, stale: Arc<RegistrySnapshot>) {
         *self.stale.lock().expect("lock poisoned") = Some(stale);
     }

@@ -6,41 +6,31 @@ use async_trait::async_trait;
 use bson::doc;
 use tokio::sync::OnceCell;
 
-#[cfg(feature = "sidecar")]
-use super::feed::watermark::SinkWatermarks;
-#[cfg(feature = "sidecar")]
-use super::feed::watermark::Watermark;
 use super::{
     Handle, MongoStore,
     connection::server::Hello,
-    feed::change_stream::InsertStream,
+    feed::{
+        change_stream::InsertStream,
+        watermark::{SinkWatermarks, Watermark},
+    },
     schema::{access, catalog, sharding},
 };
-#[cfg(feature = "sidecar")]
-use crate::model::row::now_millis;
-#[cfg(feature = "sidecar")]
-use crate::registry::cursors::Watermarks;
-#[cfg(feature = "sidecar")]
-use crate::registry::discovery::NameFilter;
-#[cfg(feature = "sidecar")]
-use crate::store::ConnectError;
-#[cfg(feature = "sidecar")]
-use crate::store::ConnectOptions;
-#[cfg(feature = "sidecar")]
-use crate::store::check::ClockSkew;
-#[cfg(feature = "sidecar")]
-use crate::store::check::ServerReport;
-#[cfg(feature = "sidecar")]
-use crate::store::check::Wording;
-#[cfg(feature = "sidecar")]
-use crate::store::feed::InsertFeed;
 use crate::{
     error::{Error, Result},
-    model::issue::IssueKind,
-    registry::{RegistrySnapshot, discovery::Contents},
+    model::{issue::IssueKind, row::now_millis},
+    registry::{
+        RegistrySnapshot,
+        cursors::Watermarks,
+        discovery::{Contents, NameFilter},
+    },
     routing::naming::Naming,
     settings::Settings,
-    store::{Database, DatabaseRef, NewRows, RelayRole, StoreOptions, StoreRef, feed::Collections},
+    store::{
+        ConnectError, ConnectOptions, Database, DatabaseRef, NewRows, RelayRole, StoreOptions,
+        StoreRef,
+        check::{ClockSkew, ServerReport, Wording},
+        feed::{Collections, InsertFeed},
+    },
 };
 
 /// The time between polls for new rows behind `mongos`.
@@ -187,24 +177,20 @@ impl Database for MongoDatabase {
         self.topology.get().is_some_and(Hello::is_mongos)
     }
 
-    #[cfg(feature = "sidecar")]
     fn kind(&self) -> &'static str {
         crate::store::connect::MONGODB
     }
 
-    #[cfg(feature = "sidecar")]
     async fn probe(&self) -> Result<()> {
         self.topology().await.map(drop)
     }
 
-    #[cfg(feature = "sidecar")]
     async fn ping(&self) -> Result<(), String> {
         let result = self.database().run_command(doc! { "ping": 1 }).await;
         // Use only the kind: the full error includes the raw server reply.
         result.map(drop).map_err(|error| error.kind.to_string())
     }
 
-    #[cfg(feature = "sidecar")]
     async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError> {
         let other = super::connection::open::connect(url, options).await?;
         if other.name() != self.name() {
@@ -217,7 +203,6 @@ impl Database for MongoDatabase {
         Ok(())
     }
 
-    #[cfg(feature = "sidecar")]
     async fn list_outboxes(&self, _: &NameFilter<'_>) -> Result<Vec<(String, bool)>> {
         catalog::list_outboxes(&self.database()).await
     }
@@ -226,12 +211,10 @@ impl Database for MongoDatabase {
         catalog::sample_contents(&self.database(), name).await
     }
 
-    #[cfg(feature = "sidecar")]
     async fn other_databases(&self) -> Vec<String> {
         catalog::other_databases(&self.database()).await
     }
 
-    #[cfg(feature = "sidecar")]
     async fn tail(
         &self,
         collections: &Collections,
@@ -246,18 +229,15 @@ impl Database for MongoDatabase {
         Ok(Box::new(stream))
     }
 
-    #[cfg(feature = "sidecar")]
     async fn open_watermarks(&self, sinks: Vec<Arc<str>>) -> Result<Option<Box<dyn Watermarks>>> {
         let watermarks = SinkWatermarks::open(self.handle.clone(), sinks).await?;
         Ok(Some(Box::new(watermarks)))
     }
 
-    #[cfg(feature = "sidecar")]
     async fn delete_watermark(&self, sink: &str) -> Result<()> {
         Watermark::delete(&self.database(), sink).await
     }
 
-    #[cfg(feature = "sidecar")]
     async fn check_server(&self) -> Result<ServerReport> {
         // Time the second request, since the first may wait for a connection.
         self.topology().await?;
@@ -278,7 +258,6 @@ impl Database for MongoDatabase {
         })
     }
 
-    #[cfg(feature = "sidecar")]
     fn wording(&self) -> Wording {
         Wording {
             check_connection: "check the connection string: hosts, replicaSet, user and password, \

@@ -15,8 +15,6 @@ use super::{
     MongoDatabase, WRITE_TIMEOUT, connection::server::Hello, fetch_all, majority_collection,
     primary, run_update, schema::create, server_now, timed,
 };
-#[cfg(feature = "sidecar")]
-use crate::store::audit_log::{self, AuditEntry, AuditResult};
 use crate::{
     error::{Error, Result},
     lease::{
@@ -25,7 +23,12 @@ use crate::{
         protocol::{Request, Response},
     },
     registry,
-    store::{documents::Metadata, stats, stats::SinkMinute},
+    store::{
+        audit_log::{self, AuditEntry, AuditResult},
+        documents::Metadata,
+        stats,
+        stats::SinkMinute,
+    },
 };
 
 const STATS_COLLECTION: &str = "outbox_stats";
@@ -228,7 +231,6 @@ impl Metadata for MongoDatabase {
         Ok(())
     }
 
-    #[cfg(feature = "sidecar")]
     async fn read_stats(&self, since: i64) -> Result<Vec<SinkMinute>> {
         let stages = [
             doc! { "$match": { "at": { "$gte": DateTime::from_millis(since) } } },
@@ -249,7 +251,6 @@ impl Metadata for MongoDatabase {
         fetch_all(&minutes, "reading delivery statistics", query).await
     }
 
-    #[cfg(feature = "sidecar")]
     async fn insert_audit_entry(&self, entry: &AuditEntry) -> Result<()> {
         let log = majority_collection(&self.database(), audit_log::COLLECTION);
         // Best effort: without the `createIndex` privilege, entries never expire.
@@ -259,7 +260,6 @@ impl Metadata for MongoDatabase {
         Ok(())
     }
 
-    #[cfg(feature = "sidecar")]
     async fn set_audit_result(&self, id: &str, result: &AuditResult) -> Result<()> {
         let log = majority_collection(&self.database(), audit_log::COLLECTION);
         let request = async {
@@ -270,7 +270,6 @@ impl Metadata for MongoDatabase {
         Ok(())
     }
 
-    #[cfg(feature = "sidecar")]
     async fn read_audit_log(&self, id: Option<&str>, limit: i64) -> Result<Vec<Document>> {
         let log = majority_collection(&self.database(), audit_log::COLLECTION);
         let filter = id.map_or_else(Document::new, |id| doc! { "_id": id });

@@ -6,5 +6,4 @@ pub(crate) mod cursors;
 pub(crate) mod ordered;
 pub(crate) mod pacing;
 pub(crate) mod pointers;
-#[cfg(feature = "sidecar")]
 pub(crate) mod watermark;

@@ -4,7 +4,6 @@ pub(crate) mod backlog;
 pub(crate) mod cancel;
 pub(crate) mod codec;
 pub(crate) mod keys;
-#[cfg(feature = "sidecar")]
 pub(crate) mod opaque;
 pub(crate) mod sequenced;
 pub(crate) mod update;
@@ -32,8 +31,6 @@ use super::{
     schema::{create, drift},
     server_now, timed, with_hint,
 };
-#[cfg(feature = "sidecar")]
-use crate::store::inspect::Inspector;
 use crate::{
     error::Result,
     model::{
@@ -50,6 +47,7 @@ use crate::{
         backlog::{Backlog, RowFilter},
         feed::{InsertFeed, Position},
         id::stored_refs,
+        inspect::Inspector,
     },
     util::lock::lock,
 };
@@ -78,7 +76,6 @@ impl Store for MongoStore {
         self
     }
 
-    #[cfg(feature = "sidecar")]
     fn inspector(&self) -> &dyn Inspector {
         self
     }
@@ -233,7 +230,6 @@ impl Store for MongoStore {
     ) -> Result<u64> {
         self.ensure_unique_ids().await?;
         let update = RowUpdate::new(rows, transition);
-        #[cfg(feature = "sidecar")]
         if let [row] = rows
             && let Some(filter) = opaque::id_filter(&row.id)
             && let matched @ 1.. = self.update_opaque(filter, update.clone()).await?
@@ -241,7 +237,6 @@ impl Store for MongoStore {
             return Ok(matched);
         }
         match (self.update_rows(update).await, transition) {
-            #[cfg(feature = "sidecar")]
             (Err(error), Transition::DiscardRow(routes)) if error.is_too_large() => {
                 let mut update = RowUpdate::new(rows, transition);
                 update.update = update::discard_full_row(routes);

@@ -5,7 +5,6 @@ pub(crate) mod catalog;
 pub(crate) mod create;
 pub(crate) mod drift;
 pub(crate) mod hazards;
-#[cfg(feature = "sidecar")]
 pub(crate) mod rebuild;
 pub(crate) mod retention;
 pub(crate) mod sharding;
@@ -13,13 +12,11 @@ pub(crate) mod sharding;
 use async_trait::async_trait;
 
 use super::{MongoStore, rows::keys::KeyCounters};
-#[cfg(feature = "sidecar")]
-use crate::store::{InitOptions, check::Drift};
 use crate::{
     error::Result,
     model::retention::Retention,
     settings::Settings,
-    store::{FinishedRows, Hazard, RelayRole, Schema, Store},
+    store::{FinishedRows, Hazard, InitOptions, RelayRole, Schema, Store, check::Drift},
 };
 use access::WriteKind;
 
@@ -37,7 +34,6 @@ impl Schema for MongoStore {
         KeyCounters::new(self).prepare(settings).await
     }
 
-    #[cfg(feature = "sidecar")]
     async fn init(&self, options: InitOptions) -> Result<()> {
         self.create().await?;
         if options.ordered {
@@ -46,7 +42,6 @@ impl Schema for MongoStore {
         self.raise_counters().await
     }
 
-    #[cfg(feature = "sidecar")]
     async fn shard(&self, ordered_sink: Option<&str>, with_keys: bool) -> Result<()> {
         self.shard_by_id(ordered_sink).await?;
         if with_keys {
@@ -55,7 +50,6 @@ impl Schema for MongoStore {
         Ok(())
     }
 
-    #[cfg(feature = "sidecar")]
     async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>> {
         let drift = self.schema_drift(retention).await?;
         let drift = drift.iter().map(|it| it.report(self.collection()));
@@ -82,7 +76,6 @@ impl Schema for MongoStore {
         self.update_ttl_index(retention).await
     }
 
-    #[cfg(feature = "sidecar")]
     async fn check_schema(&self) -> Result<()> {
         self.check_index_conflicts().await
     }

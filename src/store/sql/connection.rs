@@ -6,5 +6,4 @@ pub(crate) mod file;
 pub(crate) mod pool;
 pub(crate) mod session;
 pub(crate) mod settings;
-#[cfg(feature = "sidecar")]
 pub(crate) mod url;

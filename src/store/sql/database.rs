@@ -22,33 +22,21 @@ use super::{
     documents::renewals::RenewalLog,
     schema::{META, Presence, Section},
 };
-#[cfg(feature = "sidecar")]
-use crate::model::row::now_millis;
-#[cfg(feature = "sidecar")]
-use crate::registry::discovery::NameFilter;
-#[cfg(feature = "sidecar")]
-use crate::store::ConnectError;
-#[cfg(feature = "sidecar")]
-use crate::store::ConnectOptions;
-#[cfg(feature = "sidecar")]
-use crate::store::check::ClockSkew;
-#[cfg(feature = "sidecar")]
-use crate::store::check::ServerReport;
-#[cfg(feature = "sidecar")]
-use crate::store::check::Wording;
-#[cfg(feature = "sidecar")]
-use crate::store::copy_trigger::CopyTriggers;
-#[cfg(feature = "sidecar")]
-use crate::store::feed::Collections;
-#[cfg(feature = "sidecar")]
-use crate::store::feed::InsertFeed;
 use crate::{
     error::{ConnectionError, Error, Result, SqlFailure},
-    model::issue::IssueKind,
-    registry::{RegistrySnapshot, discovery::Contents},
+    model::{issue::IssueKind, row::now_millis},
+    registry::{
+        RegistrySnapshot,
+        discovery::{Contents, NameFilter},
+    },
     routing::naming::{DEFAULT_OUTBOX, Naming},
     settings::Settings,
-    store::{Database, NewRows, RelayGuard, RelayRole, StoreRef},
+    store::{
+        ConnectError, ConnectOptions, Database, NewRows, RelayGuard, RelayRole, StoreRef,
+        check::{ClockSkew, ServerReport, Wording},
+        copy_trigger::CopyTriggers,
+        feed::{Collections, InsertFeed},
+    },
     util::lock::lock,
 };
 
@@ -60,7 +48,6 @@ pub(super) const MAX_POLL_DELAY: Duration = Duration::from_millis(100);
 const LOCK_MARGIN: Duration = Duration::from_secs(2);
 
 /// `check` warns about a PostgreSQL transaction that has been open for longer.
-#[cfg(feature = "sidecar")]
 const OLD_SNAPSHOT_SECONDS: i64 = 60;
 
 #[derive(Clone)]
@@ -355,27 +342,22 @@ impl Database for SqlDatabase {
         }
     }
 
-    #[cfg(feature = "sidecar")]
     fn can_limit_size(&self) -> bool {
         self.dialect == Dialect::Sqlite
     }
 
-    #[cfg(feature = "sidecar")]
     fn copy_triggers(&self) -> Option<&dyn CopyTriggers> {
         Some(self)
     }
 
-    #[cfg(feature = "sidecar")]
     fn kind(&self) -> &'static str {
         self.dialect.name()
     }
 
-    #[cfg(feature = "sidecar")]
     async fn probe(&self) -> Result<()> {
         self.prioritized().now().await.map(drop)
     }
 
-    #[cfg(feature = "sidecar")]
     async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError> {
         let other = super::connection::url::open(url, options)?;
         let path = |database: &Self| database.file().map(|file| file.path.clone());
@@ -390,7 +372,6 @@ impl Database for SqlDatabase {
         Ok(())
     }
 
-    #[cfg(feature = "sidecar")]
     async fn list_outboxes(&self, is_known: &NameFilter<'_>) -> Result<Vec<(String, bool)>> {
         let mut outboxes = Vec::new();
         for name in self.outbox_names().await? {
@@ -402,7 +383,6 @@ impl Database for SqlDatabase {
         Ok(outboxes)
     }
 
-    #[cfg(feature = "sidecar")]
     async fn other_databases(&self) -> Vec<String> {
         let options = self.other_schemas().await.into_iter();
         options
@@ -434,7 +414,6 @@ impl Database for SqlDatabase {
         })
     }
 
-    #[cfg(feature = "sidecar")]
     async fn tail(&self, collections: &Collections, _: bool) -> Result<Box<dyn InsertFeed>> {
         let mut tables = Vec::new();
         let names = match collections {
@@ -449,7 +428,6 @@ impl Database for SqlDatabase {
         super::feed::tail::watch(tables).await
     }
 
-    #[cfg(feature = "sidecar")]
     async fn check_server(&self) -> Result<ServerReport> {
         // Every other check needs this table. This also connects before the clock is timed.
         self.ensure(Section::Meta, META, false).await?;
@@ -472,7 +450,6 @@ impl Database for SqlDatabase {
         })
     }
 
-    #[cfg(feature = "sidecar")]
     fn wording(&self) -> Wording {
         Wording {
             check_connection: "`toa-outbox config` shows which URL is used",

@@ -10,7 +10,6 @@ pub enum Dialect {
 
 impl Dialect {
     /// Returns the URL scheme, which is also the name of the Cargo feature.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Postgres => "postgres",

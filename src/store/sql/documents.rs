@@ -16,8 +16,6 @@ use super::{
     schema::META,
     text,
 };
-#[cfg(feature = "sidecar")]
-use crate::store::audit_log::{self, AuditEntry, AuditResult};
 use crate::{
     error::{Error, Result, SqlFailure},
     lease::{
@@ -26,7 +24,12 @@ use crate::{
     },
     model::{canonical, stats::Counts},
     registry,
-    store::{documents::Metadata, stats, stats::SinkMinute},
+    store::{
+        audit_log::{self, AuditEntry, AuditResult},
+        documents::Metadata,
+        stats,
+        stats::SinkMinute,
+    },
     util::clock::millis,
 };
 use renewals::{Renewal, Renewals};
@@ -35,7 +38,6 @@ use renewals::{Renewal, Renewals};
 pub(super) const REGISTRY: &str = "registry";
 pub(super) const MEMBERS: &str = "members";
 const STATS: &str = "stats";
-#[cfg(feature = "sidecar")]
 const ACTIONS: &str = "actions";
 
 /// The size of the `name` column on MySQL.
@@ -402,7 +404,6 @@ impl Metadata for SqlDatabase {
         .await
     }
 
-    #[cfg(feature = "sidecar")]
     async fn read_stats(&self, _: i64) -> Result<Vec<SinkMinute>> {
         let (documents, _) = self
             .read_all("reading delivery statistics", STATS, "", NO_PARAMS)
@@ -413,7 +414,6 @@ impl Metadata for SqlDatabase {
             .collect())
     }
 
-    #[cfg(feature = "sidecar")]
     async fn insert_audit_entry(&self, entry: &AuditEntry) -> Result<()> {
         self.put_expiring(
             "writing an audit log entry",
@@ -424,7 +424,6 @@ impl Metadata for SqlDatabase {
         .await
     }
 
-    #[cfg(feature = "sidecar")]
     async fn set_audit_result(&self, id: &str, result: &AuditResult) -> Result<()> {
         let operation = "updating an audit log entry";
         let result = self.serialize(operation, result)?;
@@ -436,7 +435,6 @@ impl Metadata for SqlDatabase {
         .await
     }
 
-    #[cfg(feature = "sidecar")]
     async fn read_audit_log(&self, id: Option<&str>, limit: i64) -> Result<Vec<Document>> {
         let operation = "reading the audit log";
         if let Some(id) = id {

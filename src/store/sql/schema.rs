@@ -2,20 +2,15 @@
 //!
 //! A relay runs DDL only for what is missing, because even DDL without effect blocks inserts.
 
-#[cfg(feature = "sidecar")]
 pub(crate) mod copy_trigger;
 pub(crate) mod counters;
-#[cfg(feature = "sidecar")]
 pub(crate) mod ddl;
 pub(crate) mod duplicates;
-#[cfg(feature = "sidecar")]
 pub(crate) mod grants;
 pub(crate) mod hazards;
 pub(crate) mod indexes;
 pub(crate) mod numbering;
-#[cfg(feature = "sidecar")]
 pub(crate) mod publication;
-#[cfg(feature = "sidecar")]
 pub(crate) mod rebuild;
 pub(crate) mod renamed;
 
@@ -369,7 +364,6 @@ impl SqlDatabase {
     }
 
     /// Returns `true` if a PostgreSQL outbox has lost the trigger that validates inserts.
-    #[cfg(feature = "sidecar")]
     pub(super) async fn lacks_insert_trigger(&self, table: &str) -> Result<bool> {
         if self.dialect != Dialect::Postgres {
             return Ok(false);

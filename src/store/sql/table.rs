@@ -6,12 +6,6 @@ use async_trait::async_trait;
 use bson::DateTime;
 use tokio::{sync::Mutex, time::Instant};
 
-#[cfg(feature = "sidecar")]
-use super::schema::META;
-#[cfg(feature = "sidecar")]
-use super::schema::Presence;
-#[cfg(feature = "sidecar")]
-use super::schema::numbering::Numbering;
 use super::{
     BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, SqlDatabase, StoreOptions,
     feed::{ordered::SqlCursor, tail, tail::Tail},
@@ -20,24 +14,13 @@ use super::{
         codec,
         codec::{DEAD, FINISHED, NEW, PARTIAL, Projection, STAMP, UNSCHEDULED},
     },
-    schema::{Section, indexes::Hints},
+    schema::{META, Presence, Section, indexes::Hints, numbering::Numbering},
 };
-#[cfg(feature = "sidecar")]
-use crate::model::retention::Retention;
-#[cfg(feature = "sidecar")]
-use crate::store::InitOptions;
-#[cfg(feature = "sidecar")]
-use crate::store::check::Drift;
-#[cfg(feature = "sidecar")]
-use crate::store::check::DriftKind;
-#[cfg(feature = "sidecar")]
-use crate::store::check::Writers;
-#[cfg(feature = "sidecar")]
-use crate::store::inspect::Inspector;
 use crate::{
     error::{Result, SqlFailure},
     model::{
         lane::LANES,
+        retention::Retention,
         route::{NAMED_PREFIX, RouteId},
         row::{RowId, RowRef, Sequence},
         sink::Order,
@@ -46,10 +29,12 @@ use crate::{
     registry::cursors::CursorStore,
     settings::Settings,
     store::{
-        Fetched, FinishedRows, Hazard, RelayRole, RoutedRows, RowCursor, RowPredicate, Schema,
-        Store, StoredId,
+        Fetched, FinishedRows, Hazard, InitOptions, RelayRole, RoutedRows, RowCursor, RowPredicate,
+        Schema, Store, StoredId,
         backlog::Backlog,
+        check::{Drift, DriftKind, Writers},
         feed::{InsertFeed, Position},
+        inspect::Inspector,
     },
     util::lock::lock,
 };
@@ -260,7 +245,6 @@ impl Store for Table {
         self
     }
 
-    #[cfg(feature = "sidecar")]
     fn inspector(&self) -> &dyn Inspector {
         self
     }
@@ -591,7 +575,6 @@ impl Schema for Table {
     }
 
     /// A missing table fails even with `auto_migrate`, because the user may be unable to create it.
-    #[cfg(feature = "sidecar")]
     async fn check_schema(&self) -> Result<()> {
         self.database
             .ensure(Section::Outbox, &self.name, false)
@@ -607,7 +590,6 @@ impl Schema for Table {
             .await
     }
 
-    #[cfg(feature = "sidecar")]
     async fn migrate(&self, migrations: &[crate::store::migration::Migration]) -> Result<()> {
         let (database, name) = (&self.database, self.name.as_str());
         for migration in migrations.chunks(1) {
@@ -620,7 +602,6 @@ impl Schema for Table {
         Ok(())
     }
 
-    #[cfg(feature = "sidecar")]
     async fn init(&self, options: InitOptions) -> Result<()> {
         let (database, name) = (&self.database, self.name.as_str());
         let mut sections = vec![(Section::Meta, META), (Section::Outbox, name)];
@@ -651,7 +632,6 @@ impl Schema for Table {
         Ok(())
     }
 
-    #[cfg(feature = "sidecar")]
     async fn drift(&self, _: Option<Retention>) -> Result<Vec<Drift>> {
         let (database, name) = (&self.database, self.name.as_str());
         let mut drift = Vec::new();
@@ -706,17 +686,14 @@ impl Schema for Table {
         Ok(drift)
     }
 
-    #[cfg(feature = "sidecar")]
     async fn detached_sources(&self) -> Result<Vec<String>> {
         self.database.detached_sources(&self.name).await
     }
 
-    #[cfg(feature = "sidecar")]
     async fn writers(&self) -> Result<Option<Writers>> {
         self.list_writers().await
     }
 
-    #[cfg(feature = "sidecar")]
     async fn definer(&self) -> Result<Option<String>> {
         self.database.definer(&self.name).await
     }

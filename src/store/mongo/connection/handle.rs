@@ -58,7 +58,6 @@ impl Handle {
     }
 
     /// Makes later requests use the clients of `other`.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn adopt(&self, other: &Self) {
         let clients = lock(&other.clients).clone();
         *lock(&self.clients) = clients;

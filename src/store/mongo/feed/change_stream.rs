@@ -64,7 +64,6 @@ impl InsertStream {
     }
 
     /// Watches all inserts, including malformed rows. Empties `event` unless `with_payload` is set.
-    #[cfg(feature = "sidecar")]
     pub(crate) async fn open_all(
         handle: &Handle,
         collections: &Collections,
@@ -198,11 +197,8 @@ impl InsertFeed for InsertStream {
             Some(Insert {
                 row: codec::decode(raw, self.require_digest),
                 position: to_position(event.cluster_time()?),
-                #[cfg(feature = "sidecar")]
                 collection: event.collection()?.to_owned(),
-                #[cfg(feature = "sidecar")]
                 summary: crate::store::mongo::inspect::summary::summarize(raw),
-                #[cfg(feature = "sidecar")]
                 is_row: codec::is_row(raw),
             })
         }))

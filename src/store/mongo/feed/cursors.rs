@@ -92,7 +92,6 @@ impl CursorStore for MongoCursor {
                 self.stream_if_empty().await
             }
             Start::Now => self.insert(Phase::Stream, self.next_start().await?).await,
-            #[cfg(feature = "sidecar")]
             Start::At(start) => self.insert(Phase::Stream, start).await,
         }
     }

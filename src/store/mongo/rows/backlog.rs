@@ -8,19 +8,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bson::{Bson, DateTime, Document, RawDocument, RawDocumentBuf, doc};
-use futures::TryStreamExt;
-#[cfg(feature = "sidecar")]
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use mongodb::{
     error::Error as DriverError,
     options::{AggregateOptions, FindOneOptions, Hint},
 };
 
 use super::{codec, update::distinct_deliveries};
-#[cfg(feature = "sidecar")]
-use crate::store::mongo::with_hint;
-#[cfg(feature = "sidecar")]
-use crate::store::{StoredId, backlog::LaneBacklog};
 use crate::{
     error::{MAX_TIME_EXPIRED, Result, code},
     model::{
@@ -30,9 +24,10 @@ use crate::{
         transition::{ORPHANED, SkipCause},
     },
     store::{
-        backlog::{Backlog, BacklogStats, OldestRow, RowFilter},
+        StoredId,
+        backlog::{Backlog, BacklogStats, LaneBacklog, OldestRow, RowFilter},
         evidence::{FINISHED_ELSEWHERE_AT, UnconfirmedRow},
-        mongo::{BAD_HINT, MongoStore, fetch_all, schema::create, server_now, timed},
+        mongo::{BAD_HINT, MongoStore, fetch_all, schema::create, server_now, timed, with_hint},
         state::LISTS,
     },
     util::clock::millis,
@@ -45,7 +40,6 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 /// has to pass over many deleted index entries.
 const OLDEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-#[cfg(feature = "sidecar")]
 const LANE_CONCURRENCY: usize = 8;
 
 const SAMPLE_SIZE: u64 = 1000;
@@ -258,7 +252,6 @@ impl MongoStore {
     }
 
     /// Returns the id of each lane's first row in index order.
-    #[cfg(feature = "sidecar")]
     pub(crate) async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>> {
         let collection = &self.rows();
         let operation = "reading the first row of each lane";
@@ -279,7 +272,6 @@ impl MongoStore {
         timed(collection, operation, query.try_collect()).await
     }
 
-    #[cfg(feature = "sidecar")]
     pub(crate) async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
         let query = self.aggregate_totals(kind, max, size_group(), None);
         let totals = timed(&self.rows(), "measuring the backlog size", query).await?;
@@ -317,7 +309,6 @@ impl MongoStore {
         Ok(groups.into_iter().next().unwrap_or_default())
     }
 
-    #[cfg(feature = "sidecar")]
     pub(crate) async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
         let by_lane = doc! { "$group": {
             "_id": "$lane",
@@ -373,7 +364,6 @@ impl MongoStore {
     }
 }
 
-#[cfg(feature = "sidecar")]
 impl LaneBacklog {
     fn add(&mut self, lane: &RawDocument) {
         let rows = get_u64(lane, "rows");

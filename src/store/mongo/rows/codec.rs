@@ -146,7 +146,6 @@ pub(crate) fn is_scheduled(raw: &RawDocument) -> bool {
     raw.get_datetime("notBefore").is_ok() && raw.get_array("deliveries").is_err()
 }
 
-#[cfg(feature = "sidecar")]
 pub(crate) fn is_row(document: &RawDocument) -> bool {
     let mut fields = REQUIRED_FIELDS.into_iter();
     fields.all(|field| matches!(document.get(field), Ok(Some(_))))

@@ -65,7 +65,6 @@ impl KeyCounters {
     }
 
     /// Shards the collection by hashed `_id`, unless it is sharded by `_id` already.
-    #[cfg(feature = "sidecar")]
     pub(crate) async fn shard(&self) -> Result<()> {
         MongoStore::new(&self.database, self.counters.name())
             .shard_by_id(None)

@@ -1,6 +1,6 @@
 //! The MongoDB filter and update for each [`Transition`].
 
-#[cfg(all(test, feature = "sidecar"))]
+#[cfg(test)]
 mod property_tests;
 
 use std::{
@@ -12,15 +12,13 @@ use bson::{Bson, DateTime, Document, doc};
 use mongodb::options::UpdateModifications;
 
 use super::codec;
-#[cfg(feature = "sidecar")]
-use crate::model::transition::DeadDelivery;
 use crate::{
     model::{
         route::RouteId,
         row::{EventKind, RowRef},
         transition::{
-            Attempt, DeliveryUpdate, ORPHANED, PARKED, REGISTRY_MAX_AGE, RegisteredRoute,
-            RegisteredRoutes, SkipCause, Transition, UpdateGroup,
+            Attempt, DeadDelivery, DeliveryUpdate, ORPHANED, PARKED, REGISTRY_MAX_AGE,
+            RegisteredRoute, RegisteredRoutes, SkipCause, Transition, UpdateGroup,
         },
     },
     store::{
@@ -51,7 +49,6 @@ impl RowUpdate {
         filter.extend(to_filter(transition));
         filter = match transition {
             Transition::DeadLetterScheduled(_) => filter,
-            #[cfg(feature = "sidecar")]
             Transition::DiscardRow(_) => filter,
             _ => exclude_early(filter),
         };
@@ -119,7 +116,6 @@ pub(crate) fn exclude_full(mut filter: Document) -> Document {
 
 /// Returns the update of [`Transition::DiscardRow`] for a row that has no room for it. It keeps
 /// only a stub of the event, which the validator accepts and the digest makes undeliverable.
-#[cfg(feature = "sidecar")]
 pub(super) fn discard_full_row(routes: &[RouteId]) -> UpdateModifications {
     let stub =
         doc! { "$cond": [is_named(), { "name": "$event.name" }, { "$literal": { "state": {} } }] };
@@ -131,7 +127,6 @@ pub(super) fn discard_full_row(routes: &[RouteId]) -> UpdateModifications {
 }
 
 /// Unlike the other transitions, this relies on no field being valid.
-#[cfg(feature = "sidecar")]
 fn discard_row(routes: &[RouteId]) -> Document {
     let entries = routes.iter().map(|route| {
         doc! {
@@ -278,38 +273,31 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             doc! { "published": false, "deliveries": { "$elemMatch": entry } }
         }
         // Matches on `at`, so a delivery that was replayed and dead-lettered again does not match.
-        #[cfg(feature = "sidecar")]
         Transition::Replay(dead) | Transition::Discard(dead) => {
             let route = &dead.route;
             let entry = doc! { "sink": &*route.sink, "label": &*route.label, "at": dead.at };
             doc! { "dead": { "$elemMatch": entry }, "$or": is_routed() }
         }
-        #[cfg(feature = "sidecar")]
         Transition::DiscardOutstanding { registry, route } => doc! {
             "published": false,
             "$or": [{ "deliveries": null }, { "deliveries": has_entry(route) }],
             "$expr": is_fresh(registry.read_at),
         },
-        #[cfg(feature = "sidecar")]
         Transition::DiscardUnroutable(route) => {
             let reason = SkipCause::Unroutable.as_str();
             let entry = doc! { "sink": &*route.sink, "label": &*route.label, "reason": reason };
             doc! { "skipped": { "$elemMatch": entry }, "$or": is_routed() }
         }
-        #[cfg(feature = "sidecar")]
         Transition::DiscardRow(_) => {
             doc! { "$nor": [{ "published": true, "publishedAt": { "$type": "date" } }] }
         }
-        #[cfg(feature = "sidecar")]
         Transition::Reopen(route) => {
             let absent = doc! { "$not": has_entry(route) };
             doc! { "$or": is_routed(), "deliveries": &absent, "dead": &absent }
         }
-        #[cfg(feature = "sidecar")]
         Transition::ReopenUnconfirmed(route) | Transition::DiscardUnconfirmed(route) => {
             doc! { "$or": is_routed(), "dead": { "$not": has_entry(route) } }
         }
-        #[cfg(feature = "sidecar")]
         Transition::ClearBackoff(route) => {
             let failed = doc! {
                 "sink": &*route.sink,
@@ -378,23 +366,18 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             let due = doc! { "nextAttemptAt": server_now() };
             (None, vec![update_deliveries(&matches_route(route), &due)])
         }
-        #[cfg(feature = "sidecar")]
         Transition::Replay(DeadDelivery { route, .. }) | Transition::Reopen(route) => {
             (None, vec![reopen(route)])
         }
-        #[cfg(feature = "sidecar")]
         Transition::Discard(dead) => {
             let change = skip("dead", &matches_route(&dead.route), SkipCause::Discarded);
             (None, vec![change])
         }
-        #[cfg(feature = "sidecar")]
         Transition::DiscardUnroutable(route) => {
             let change = skip("skipped", &matches_route(route), SkipCause::Discarded);
             (None, vec![change])
         }
-        #[cfg(feature = "sidecar")]
         Transition::ReopenUnconfirmed(route) => (None, vec![reopen(route)]),
-        #[cfg(feature = "sidecar")]
         Transition::DiscardUnconfirmed(route) => {
             let (is_route, cause) = (matches_route(route), SkipCause::Discarded.as_str());
             let entry = doc! {
@@ -407,14 +390,11 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             };
             (None, vec![change])
         }
-        #[cfg(feature = "sidecar")]
         Transition::DiscardRow(routes) => return vec![discard_row(routes)].into(),
-        #[cfg(feature = "sidecar")]
         Transition::DiscardOutstanding { registry, route } => {
             let change = skip("deliveries", &matches_route(route), SkipCause::Discarded);
             (Some(registry), vec![change])
         }
-        #[cfg(feature = "sidecar")]
         Transition::ClearBackoff(route) => {
             let due = doc! { "nextAttemptAt": { "$min": ["$$this.nextAttemptAt", server_now()] } };
             (None, vec![update_deliveries(&matches_route(route), &due)])
@@ -588,7 +568,6 @@ fn reassign(from: &RouteId, to: &[RouteId]) -> Vec<Document> {
 }
 
 /// Makes the route due now, with one replay more than any of its entries has.
-#[cfg(feature = "sidecar")]
 fn reopen(route: &RouteId) -> Document {
     let is_route = matches_route(route);
     let entries = doc! { "$concatArrays": LISTS.map(|list| format!("${list}")).to_vec() };

@@ -1,32 +1,25 @@
 //! Lists and samples the collections that may be outboxes.
 
 use bson::{Document, doc};
-use futures::TryStreamExt;
-#[cfg(feature = "sidecar")]
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use mongodb::{Database, results::CollectionSpecification};
 
 use super::create;
-#[cfg(feature = "sidecar")]
-use crate::registry::discovery::CONCURRENCY;
 use crate::{
     error::{Error, Result},
-    registry::discovery::{Contents, SkipReason},
+    registry::discovery::{CONCURRENCY, Contents, SkipReason},
     store::mongo::{OUTBOX_PATTERN, fetch_all, majority_collection, rows::codec::REQUIRED_FIELDS},
 };
 
 /// Documents sampled from each end of a collection, so that one malformed row cannot hide it.
 const SAMPLE_SIZE: i64 = 10;
 
-#[cfg(feature = "sidecar")]
 const SYSTEM_DATABASES: [&str; 3] = ["admin", "config", "local"];
 
-#[cfg(feature = "sidecar")]
 const MAX_DATABASES: usize = 100;
 
 /// Returns other databases with a collection named like an outbox. Best effort: ignores errors, and
 /// checks at most [`MAX_DATABASES`].
-#[cfg(feature = "sidecar")]
 pub(crate) async fn other_databases(database: &Database) -> Vec<String> {
     let names = database.client().list_database_names().await;
     let mut names = names.unwrap_or_default();
@@ -50,7 +43,6 @@ pub(crate) async fn outbox_names(database: &Database) -> Result<Vec<String>> {
     Ok(collections.into_iter().map(|it| it.name).collect())
 }
 
-#[cfg(feature = "sidecar")]
 pub(crate) async fn list_outboxes(database: &Database) -> Result<Vec<(String, bool)>> {
     let collections = list_collections(database, outbox_filter()).await?;
     Ok(collections

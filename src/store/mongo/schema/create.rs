@@ -43,7 +43,6 @@ pub(crate) const DEAD_INDEX: &str = "toa_outbox_dead";
 pub(crate) const UNROUTABLE_INDEX: &str = "toa_outbox_unroutable";
 pub(crate) const UNCONFIRMED_INDEX: &str = "toa_outbox_unconfirmed";
 pub(crate) const TTL_INDEX: &str = "toa_outbox_ttl";
-#[cfg(feature = "sidecar")]
 pub(crate) const ID_INDEX: &str = "_id_";
 
 /// Creates an outbox collection with its indexes and a validator that rejects malformed rows.

@@ -7,9 +7,14 @@ use futures::TryStreamExt;
 use mongodb::IndexModel;
 
 use super::create;
-#[cfg(feature = "sidecar")]
-use crate::store::check::{Drift, DriftKind};
-use crate::{error::Result, model::retention::Retention, store::mongo::MongoStore};
+use crate::{
+    error::Result,
+    model::retention::Retention,
+    store::{
+        check::{Drift, DriftKind},
+        mongo::MongoStore,
+    },
+};
 
 /// A difference between an outbox and its expected schema.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -52,7 +57,6 @@ impl SchemaDrift {
         }
     }
 
-    #[cfg(feature = "sidecar")]
     pub(crate) fn report(&self, collection: &str) -> Drift {
         Drift {
             kind: match self {
@@ -70,7 +74,6 @@ impl SchemaDrift {
 
 impl MongoStore {
     /// Returns all drift of this outbox. A `retention` of `None` accepts the current one.
-    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
     pub(crate) async fn schema_drift(
         &self,
         retention: Option<Retention>,

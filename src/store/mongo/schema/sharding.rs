@@ -54,7 +54,6 @@ impl MongoStore {
 
     /// Shards the outbox by hashed `_id`, unless it is sharded by `_id` already. `ordered_sink` is
     /// as for [`check_sharding`](Self::check_sharding).
-    #[cfg(feature = "sidecar")]
     pub(crate) async fn shard_by_id(&self, ordered_sink: Option<&str>) -> Result<()> {
         let database = &self.database();
         if shard_key(database, &self.name()).await?.is_some() {

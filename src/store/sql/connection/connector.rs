@@ -73,7 +73,6 @@ impl Connector {
     }
 
     /// Makes later connections use the hosts and credentials of `other`.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn adopt(&self, other: &Self) {
         let hosts = lock(&other.hosts).clone();
         *lock(&self.hosts) = hosts;

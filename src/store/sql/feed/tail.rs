@@ -141,11 +141,8 @@ impl InsertFeed for Feed {
             if let Some(record) = self.buffer.pop_front() {
                 return Ok(Some(Insert {
                     position: Position(record.count(column::ID)),
-                    #[cfg(feature = "sidecar")]
                     collection: table.name.clone(),
-                    #[cfg(feature = "sidecar")]
                     summary: crate::store::sql::inspect::summary::summarize(&record),
-                    #[cfg(feature = "sidecar")]
                     is_row: true,
                     row: table.decode(record),
                 }));

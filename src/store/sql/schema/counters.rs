@@ -57,7 +57,6 @@ impl SqlDatabase {
     }
 
     /// Returns a key whose counter is behind, looking at the newest rows until `deadline`.
-    #[cfg_attr(not(feature = "sidecar"), expect(dead_code))]
     pub(super) async fn find_counter_behind(
         &self,
         table: &str,
