@@ -4,6 +4,7 @@ mod cli;
 mod config;
 mod console;
 mod health;
+pub(crate) mod parse;
 mod preflight;
 mod privacy;
 mod server;

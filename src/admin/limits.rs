@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::{error::Error, model::retry::APPROVAL_THRESHOLD, store::inspect::parse};
+use crate::{app::parse, error::Error, model::retry::APPROVAL_THRESHOLD};
 
 const MAX_APPROVAL_LEN: usize = 128;
 

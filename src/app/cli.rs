@@ -7,6 +7,7 @@ mod console;
 #[cfg(feature = "sqlite")]
 mod demo;
 mod failure;
+mod filter;
 mod help;
 mod init;
 mod log;

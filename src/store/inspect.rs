@@ -4,7 +4,6 @@ pub(crate) mod cause;
 mod failures;
 mod malformed;
 mod merge;
-pub(crate) mod parse;
 mod query;
 
 use async_trait::async_trait;

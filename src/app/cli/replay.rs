@@ -48,6 +48,7 @@ impl ReplayArgs {
         options: &Options,
     ) -> CliResult {
         let Selector { filter, target } = self.selector;
+        let filter = Filter::from(filter);
         let is_by_key = filter.key.is_some() && filter.ids.is_empty() && filter.state.is_none();
         if filter.ids.is_empty() && filter.state.is_none() && filter.sink.is_none() {
             if is_by_key {

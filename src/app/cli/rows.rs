@@ -4,6 +4,7 @@ use clap::Args;
 
 use super::{
     failure::{CliError, CliResult, print_stderr},
+    filter::FilterArgs,
     options::Options,
     output::{Column, Output, or_dash},
     target::Target,
@@ -24,7 +25,7 @@ use crate::{
 #[derive(Args)]
 pub(super) struct Selector {
     #[command(flatten)]
-    pub(super) filter: Filter,
+    pub(super) filter: FilterArgs,
     #[command(flatten)]
     pub(super) target: Target,
 }
@@ -91,6 +92,7 @@ async fn open(target: &Target, options: &Options) -> Result<Outboxes, Error> {
 }
 
 pub(super) async fn list(Selector { filter, target }: &Selector, options: &Options) -> CliResult {
+    let filter = &Filter::from(filter.clone());
     let outboxes = open(target, options).await?;
     let registry = load_registry(&outboxes.database, &outboxes.collections).await?;
     let mut rows = search(&outboxes.collections, &registry, filter).await?;

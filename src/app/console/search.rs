@@ -13,10 +13,11 @@ use super::{
 };
 use crate::{
     admin::{AdminError, Date, OutboxHandle, Outboxes, invalid_arg},
+    app::parse,
     model::route::RouteId,
     store::{
         StoredId,
-        inspect::{Filter, StateFilter, parse},
+        inspect::{Filter, StateFilter},
         value_candidates,
     },
 };

@@ -1,7 +1,5 @@
 //! The queries of the CLI and console.
 
-use clap::Parser;
-
 use super::*;
 use crate::store::{
     inspect::{FinalState, RowMatch, SCAN_WINDOW, StateFilter},
@@ -66,10 +64,37 @@ const QUERIES: &str = "
     done retry --state delivered --sink b          | done retry
     altered new --state unreadable                 | altered";
 
-#[derive(Parser)]
-struct List {
-    #[command(flatten)]
-    filter: Filter,
+/// Returns the filter that these options of `list` stand for.
+fn parse_filter(options: &str) -> Filter {
+    let mut filter = Filter {
+        limit: 100,
+        ..Filter::default()
+    };
+    let mut words = options.split_whitespace();
+    while let Some(word) = words.next() {
+        let Some(option) = word.strip_prefix("--") else {
+            filter.ids.push(word.into());
+            continue;
+        };
+        let value = words.next().unwrap();
+        let time = || Some(DateTime::parse_rfc3339_str(value).unwrap());
+        match option {
+            "state" => {
+                let mut states = StateFilter::VALUES.into_iter();
+                filter.state = Some(states.find(|it| it.as_str() == value).unwrap());
+            }
+            "sink" => filter.sink = Some(value.into()),
+            "event" => filter.labels.push(value.into()),
+            "reason" => filter.reason = Some(value.into()),
+            "partition" => filter.partition = Some(value.into()),
+            "key" => filter.key = Some(value.into()),
+            "lane" => filter.lane = Some(value.parse().unwrap()),
+            "since" => filter.since = time(),
+            "until" => filter.until = time(),
+            _ => panic!("unknown option {word}"),
+        }
+    }
+    filter
 }
 
 /// Creates a row in every state. Only `dead` and `skip` change after the returned time.
@@ -135,8 +160,7 @@ async fn query_selects_by_state_and_filter() {
         .skip(1)
     {
         let (options, expected) = line.split_once('|').unwrap();
-        let arguments = ["list"].into_iter().chain(options.split_whitespace());
-        let mut filter = List::try_parse_from(arguments).unwrap().filter;
+        let mut filter = parse_filter(options);
         for is_console in [false, true] {
             (filter.newest, filter.is_bounded) = (is_console, is_console);
             assert_eq!(
@@ -344,8 +368,7 @@ async fn backfill_of_another_pattern_does_not_hide_a_missed_row() {
 
 /// Returns the rows that `options` select, if the sink `a` has the routes `labels`.
 async fn list_for(fixture: &Fixture, labels: &[&str], options: &str) -> Vec<(String, FinalState)> {
-    let arguments = ["list"].into_iter().chain(options.split_whitespace());
-    let filter = List::try_parse_from(arguments).unwrap().filter;
+    let filter = parse_filter(options);
     let routes = Vec::from_iter(labels.iter().map(|it| (RouteId::new("a", it), Date(0))));
     let query = fixture
         .store

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bson::{DateTime, Document};
-use clap::{Args, ValueEnum};
 use serde::Serialize;
 
 use super::{RowSummary, cause};
@@ -14,87 +13,95 @@ use crate::{
         transition::{SkipCause, SkippedDelivery},
     },
     routing::routes::matches_name,
-    store::{DeadDelivery, StoredId, inspect::parse},
+    store::{DeadDelivery, StoredId},
 };
 
 /// The number of rows that a [bounded](Filter::is_bounded) query examines per index.
 pub(crate) const SCAN_WINDOW: usize = 10_000;
 
 /// The delivery state that a [`Filter`] selects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StateFilter {
-    /// Not delivered yet, and not scheduled for later
+    /// Not delivered yet, and not scheduled for later.
     Outstanding,
-    /// Scheduled for later
+    /// Scheduled for later.
     Scheduled,
-    /// Outstanding after a failed attempt
+    /// Outstanding after a failed attempt.
     Retrying,
-    /// Dead-lettered
+    /// Dead-lettered.
     Dead,
-    /// Finished on every sink and not unroutable, or delivered to the one given with --sink
+    /// Finished on every sink and not unroutable, or delivered to the sink that the filter names.
     Delivered,
-    /// Discarded, expired, cancelled, unroutable, unconfirmed, or from before the sink's start
+    /// Discarded, expired, cancelled, unroutable, unconfirmed, or from before the sink's start.
     Skipped,
-    /// Malformed, altered or too large, so it cannot be delivered
+    /// Malformed, altered or too large, so it cannot be delivered.
     Unreadable,
-    /// Outstanding, scheduled, dead-lettered, delivered or skipped
+    /// Outstanding, scheduled, dead-lettered, delivered or skipped.
     All,
 }
 
+impl StateFilter {
+    pub(crate) const VALUES: [Self; 8] = [
+        Self::Outstanding,
+        Self::Scheduled,
+        Self::Retrying,
+        Self::Dead,
+        Self::Delivered,
+        Self::Skipped,
+        Self::Unreadable,
+        Self::All,
+    ];
+
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Outstanding => "outstanding",
+            Self::Scheduled => "scheduled",
+            Self::Retrying => "retrying",
+            Self::Dead => "dead",
+            Self::Delivered => "delivered",
+            Self::Skipped => "skipped",
+            Self::Unreadable => "unreadable",
+            Self::All => "all",
+        }
+    }
+}
+
 /// Selects rows, and deliveries within them.
-#[derive(Args, Clone, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Filter {
-    /// Row ids, as printed by `list`
-    #[arg(value_name = "ID")]
+    /// Row ids, as printed by `list`.
     pub(crate) ids: Vec<String>,
-    /// Only rows in this state
-    #[arg(long)]
+    /// Only rows in this state.
     pub(crate) state: Option<StateFilter>,
-    /// Only deliveries to this sink
-    #[arg(long, value_name = "NAME")]
+    /// Only deliveries to this sink.
     pub(crate) sink: Option<String>,
-    /// Only deliveries of events with this name or entity label; can be repeated
-    #[arg(long = "event", value_name = "NAME")]
+    /// Only deliveries of events with this name or entity label; can be repeated.
     pub(crate) labels: Vec<String>,
-    /// Only deliveries with exactly this last error or skip reason, or with this cause from `status`
-    #[arg(long, value_name = "TEXT")]
+    /// Only deliveries with exactly this last error or skip reason, or with this cause from `status`.
     pub(crate) reason: Option<String>,
-    /// Only rows with a message that was unroutable on this exchange
-    #[arg(long, visible_alias = "exchange", value_name = "NAME")]
+    /// Only rows with a message that was unroutable on this exchange.
     pub(crate) partition: Option<String>,
-    /// Only rows that became due, dead or delivered at or after this time (RFC 3339, or an age such
-    /// as 2h)
-    #[arg(long, value_name = "TIME", value_parser = parse::timestamp)]
+    /// Only rows that became due, dead or delivered at or after this time.
     pub(crate) since: Option<DateTime>,
-    /// Only rows that became due, dead or delivered before this time
-    #[arg(long, visible_alias = "older-than", value_name = "TIME", value_parser = parse::timestamp)]
+    /// Only rows that became due, dead or delivered before this time.
     pub(crate) until: Option<DateTime>,
-    /// Only rows in this lane
-    #[arg(long, value_parser = clap::value_parser!(u8).range(0..128))]
+    /// Only rows in this lane.
     pub(crate) lane: Option<u8>,
-    /// Only rows with this ordering key, event key or entity id, in sequence order
-    #[arg(long, value_name = "KEY")]
+    /// Only rows with this ordering key, event key or entity id, in sequence order.
     pub(crate) key: Option<String>,
-    /// Only rows that match this MongoDB filter
-    #[arg(long = "where", value_name = "JSON", value_parser = parse::filter)]
+    /// Only rows that match this MongoDB filter.
     pub(crate) condition: Option<Document>,
-    /// Maximum number of rows, or 0 for no limit; ignored if ids are given
-    #[arg(long, value_name = "N", default_value_t = 100)]
+    /// Maximum number of rows, or 0 for no limit; ignored if ids are given.
     pub(crate) limit: u32,
-    /// Start with the newest row
-    #[arg(long)]
+    /// Start with the newest row.
     pub(crate) newest: bool,
     /// If not empty, only these dead letters, each as collection, row id and displayed route.
-    #[arg(skip)]
     pub(crate) dead_letters: Vec<(String, String, RouteId)>,
     /// Caps the cost of a console page by examining only [`SCAN_WINDOW`] rows of each index.
-    #[arg(skip)]
     pub(crate) is_bounded: bool,
     /// The server-side time limit of each query.
-    #[arg(skip)]
     pub(crate) timeout: Option<Duration>,
     /// Makes [`StateFilter::Delivered`] keep rows on which some of the selected routes are skipped.
-    #[arg(skip)]
     pub(crate) allows_skipped: bool,
 }
 

@@ -1,0 +1,99 @@
+//! The arguments that select rows.
+
+use bson::{DateTime, Document};
+use clap::{Args, ValueEnum, builder::PossibleValue};
+
+use crate::{
+    app::parse,
+    store::inspect::{Filter, StateFilter},
+};
+
+/// Selects rows, and deliveries within them.
+#[derive(Args, Clone)]
+pub(super) struct FilterArgs {
+    /// Row ids, as printed by `list`
+    #[arg(value_name = "ID")]
+    ids: Vec<String>,
+    /// Only rows in this state
+    #[arg(long)]
+    state: Option<StateFilter>,
+    /// Only deliveries to this sink
+    #[arg(long, value_name = "NAME")]
+    sink: Option<String>,
+    /// Only deliveries of events with this name or entity label; can be repeated
+    #[arg(long = "event", value_name = "NAME")]
+    labels: Vec<String>,
+    /// Only deliveries with exactly this last error or skip reason, or with this cause from `status`
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+    /// Only rows with a message that was unroutable on this exchange
+    #[arg(long, visible_alias = "exchange", value_name = "NAME")]
+    partition: Option<String>,
+    /// Only rows that became due, dead or delivered at or after this time (RFC 3339, or an age such
+    /// as 2h)
+    #[arg(long, value_name = "TIME", value_parser = parse::timestamp)]
+    since: Option<DateTime>,
+    /// Only rows that became due, dead or delivered before this time
+    #[arg(long, visible_alias = "older-than", value_name = "TIME", value_parser = parse::timestamp)]
+    until: Option<DateTime>,
+    /// Only rows in this lane
+    #[arg(long, value_parser = clap::value_parser!(u8).range(0..128))]
+    lane: Option<u8>,
+    /// Only rows with this ordering key, event key or entity id, in sequence order
+    #[arg(long, value_name = "KEY")]
+    key: Option<String>,
+    /// Only rows that match this MongoDB filter
+    #[arg(long = "where", value_name = "JSON", value_parser = parse::filter)]
+    condition: Option<Document>,
+    /// Maximum number of rows, or 0 for no limit; ignored if ids are given
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    limit: u32,
+    /// Start with the newest row
+    #[arg(long)]
+    newest: bool,
+}
+
+impl From<FilterArgs> for Filter {
+    fn from(args: FilterArgs) -> Self {
+        Self {
+            ids: args.ids,
+            state: args.state,
+            sink: args.sink,
+            labels: args.labels,
+            reason: args.reason,
+            partition: args.partition,
+            since: args.since,
+            until: args.until,
+            lane: args.lane,
+            key: args.key,
+            condition: args.condition,
+            limit: args.limit,
+            newest: args.newest,
+            ..Self::default()
+        }
+    }
+}
+
+impl ValueEnum for StateFilter {
+    fn value_variants<'a>() -> &'a [Self] {
+        &Self::VALUES
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        let help = match self {
+            Self::Outstanding => "Not delivered yet, and not scheduled for later",
+            Self::Scheduled => "Scheduled for later",
+            Self::Retrying => "Outstanding after a failed attempt",
+            Self::Dead => "Dead-lettered",
+            Self::Delivered => {
+                "Finished on every sink and not unroutable, or delivered to the one given with --sink"
+            }
+            Self::Skipped => {
+                "Discarded, expired, cancelled, unroutable, unconfirmed, or from before the sink's start"
+            }
+            Self::Unreadable => "Malformed, altered or too large, so it cannot be delivered",
+            Self::All => "Outstanding, scheduled, dead-lettered, delivered or skipped",
+        };
+        Some(PossibleValue::new(self.as_str()).help(help))
+    }
+}
