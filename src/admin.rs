@@ -1,5 +1,6 @@
 //! Operator queries and actions. They return data, which the CLI and the console render.
 
+pub(crate) mod audit_log;
 pub(crate) mod check;
 pub(crate) mod diff;
 pub(crate) mod failures;

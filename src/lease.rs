@@ -30,9 +30,9 @@ use crate::{
     },
     routing::routes::{RouteSet, Routes},
     settings::Settings,
-    store::DatabaseRef,
     util::{clock::LeaseDeadline, lock::lock},
 };
+use group::GroupStoreRef;
 use member::{GroupMember, Shared};
 
 /// This instance's membership in the groups of one database.
@@ -106,7 +106,7 @@ fn process_name() -> String {
 
 impl Membership {
     /// Creates a membership that joins a sink's group once an outbox serves a route to that sink.
-    pub(crate) fn new(settings: &Settings, database: &DatabaseRef) -> Self {
+    pub(crate) fn new(settings: &Settings, store: GroupStoreRef) -> Self {
         let (subscriptions, subscription_rx) = watch::channel(Subscriptions::default());
         let (assigned, assigned_rx) = watch::channel(());
         let (groups, group_rx) = mpsc::unbounded_channel();
@@ -114,7 +114,7 @@ impl Membership {
         let (leave, operations) = (CancellationToken::new(), Operations::default());
         let shared = Shared {
             instance: format!("{}-{:016x}", process_name(), rand::random::<u64>()),
-            database: database.clone(),
+            store,
             heartbeat: settings.heartbeat,
             subscriptions: subscription_rx,
             assigned,

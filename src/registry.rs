@@ -44,7 +44,10 @@ use crate::{
         sink::{Order, SinkKind},
         transition::REGISTRY_MAX_AGE,
     },
-    store::DatabaseRef,
+    store::{
+        DatabaseRef,
+        documents::{Query, REGISTRY_COLLECTION, outbox_id},
+    },
     util::clock::{BootInstant, millis},
 };
 use edit::{EditResult, array, entries_for, remove_entries, set_default};
@@ -58,8 +61,6 @@ pub(crate) use manifest::Author;
 pub(crate) use records::RegistrationId;
 pub(crate) use snapshot::{Registration, RegistrySnapshot, RemovedRegistration, SinkRecord};
 
-pub(crate) const COLLECTION: &str = "outbox_sinks";
-
 /// How long a route stays registered without renewal, by default.
 pub(crate) const DEFAULT_GRACE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
@@ -68,37 +69,6 @@ pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// The time after which a route's removal has taken effect everywhere: older registry snapshots
 /// are stale, and updates based on them have finished.
 pub(crate) const PROPAGATION_DELAY: Duration = Duration::from_secs(45);
-
-/// The fields that a snapshot needs. The rest, such as resume tokens, can be large.
-pub(crate) const FIELDS: &[&str] = &[
-    "kind",
-    "order",
-    "since",
-    "activeAt",
-    "routes",
-    "removed",
-    "gap",
-    "phase",
-    "name",
-    "namespace",
-    "adopted",
-    "retention",
-    "version",
-    "minVersion",
-    "ids",
-    "components",
-    "embedded",
-    "discoveredBy",
-    "omitWindow",
-    "mandatory",
-    "consumed",
-    "forgotten",
-    "paused",
-    "retryAt",
-    "health",
-    "failure",
-    "orderLoss",
-];
 
 #[derive(Clone)]
 pub(crate) struct Registry {
@@ -284,7 +254,7 @@ impl Registry {
     ///
     /// [`Error::Store`] if it cannot be read. Callers must not complete any row then.
     pub(crate) async fn load(&self) -> Result<RegistrySnapshot> {
-        let mut snapshot = self.read(None).await?;
+        let mut snapshot = self.read(Query::Registry).await?;
         snapshot.include_recorded();
         Ok(snapshot)
     }
@@ -292,12 +262,12 @@ impl Registry {
     /// Reads only what decides the routes of `collection`. Much cheaper than [`load`](Self::load)
     /// in a database with many outboxes.
     pub(crate) async fn load_routes(&self, collection: &str) -> Result<RegistrySnapshot> {
-        self.read(Some(collection)).await
+        self.read(Query::Routes(collection)).await
     }
 
-    async fn read(&self, collection: Option<&str>) -> Result<RegistrySnapshot> {
+    async fn read(&self, query: Query<'_>) -> Result<RegistrySnapshot> {
         let (operation, requested_at) = ("reading the sink registry", BootInstant::now());
-        let (documents, read_at) = self.database.read_registry(operation, collection).await?;
+        let (documents, read_at) = self.database.list_documents(operation, query).await?;
         let mut snapshot = RegistrySnapshot {
             read_at,
             requested_at,
@@ -324,7 +294,11 @@ impl Registry {
     }
 
     fn error(&self, operation: &'static str, problem: String) -> Error {
-        Error::store(operation, self.database.metadata_name(COLLECTION), problem)
+        Error::store(
+            operation,
+            self.database.qualified_name(REGISTRY_COLLECTION),
+            problem,
+        )
     }
 
     fn damaged(&self, operation: &'static str, id: impl Display, error: impl Display) -> Error {
@@ -350,10 +324,6 @@ impl Registry {
 
 fn pause_id(sink: &str) -> Document {
     doc! { "sink": sink }
-}
-
-pub(crate) fn outbox_id(collection: &str) -> Document {
-    doc! { "outbox": collection }
 }
 
 /// Returns the filter and the fields of a pause document.

@@ -4,7 +4,6 @@
 //! reads and updates rows, and leads to its other roles, the [`Schema`], the [`Backlog`] counts and
 //! the queries of operators.
 
-pub(crate) mod audit_log;
 pub(crate) mod backlog;
 pub(crate) mod change_stream;
 pub(crate) mod check;
@@ -26,7 +25,6 @@ mod schema;
 #[cfg(feature = "sql")]
 pub(crate) mod sql;
 pub(crate) mod state;
-pub(crate) mod stats;
 mod url_file;
 
 use std::{sync::Arc, time::Duration};

@@ -13,14 +13,14 @@ use crate::{
         Observations,
         probe::{OutboxProbe, Probe},
     },
-    lease::{group, group::snapshot::MembershipSnapshot},
+    lease::group::snapshot::MembershipSnapshot,
     model::{route::RouteId, row::EventKind, sink::AMQP},
-    registry,
     registry::RegistrySnapshot,
     sink::config::{Check, DEFAULT_KIND, Finding},
     store::{
         DatabaseRef,
         check::{Drift, DriftKind},
+        documents::REGISTRY_COLLECTION,
         inspect::ScanDepth,
     },
 };
@@ -117,8 +117,7 @@ impl Inspection {
             }
         };
         let membership = MembershipSnapshot::load(database).await;
-        let membership =
-            membership.map_err(|error| fail(database.metadata_name(group::COLLECTION), error));
+        let membership = membership.map_err(|error| fail(database.groups_name(), error));
         match load_registry(database, &outboxes.collections).await {
             Ok(registry) => {
                 if let Ok(membership) = membership {
@@ -126,7 +125,7 @@ impl Inspection {
                 }
                 self.registry = registry;
             }
-            Err(error) => fail(database.metadata_name(registry::COLLECTION), error),
+            Err(error) => fail(database.qualified_name(REGISTRY_COLLECTION), error),
         }
         self.outboxes = outboxes.collections;
         Ok(())

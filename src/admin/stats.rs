@@ -9,9 +9,9 @@ use crate::{
     error::Result,
     model::{
         row::now_millis,
-        stats::{Counts, MINUTE_MS, WINDOW_MINUTES, minute_of},
+        stats::{Counts, MINUTE_MS, SinkMinute, WINDOW_MINUTES, minute_of},
     },
-    store::{DatabaseRef, stats::SinkMinute},
+    store::{DatabaseRef, documents::Query},
 };
 
 #[derive(Debug, Serialize)]
@@ -32,7 +32,7 @@ pub(crate) struct SinkStats {
 impl LastHour {
     pub(crate) async fn load(database: &DatabaseRef) -> Result<Self> {
         let since = window_start(now_millis());
-        let stored = database.read_stats(since).await?;
+        let stored = read_minutes(database, since).await?;
         Ok(Self::new(since, stored))
     }
 
@@ -53,6 +53,15 @@ impl LastHour {
             sinks,
         }
     }
+}
+
+/// Returns at least the minutes that start at `since` or later.
+pub(crate) async fn read_minutes(database: &DatabaseRef, since: i64) -> Result<Vec<SinkMinute>> {
+    let read = database.list_documents("reading delivery statistics", Query::Stats(since));
+    let documents = read.await?.0.into_iter();
+    Ok(documents
+        .flat_map(bson::deserialize_from_document)
+        .collect())
 }
 
 fn window_start(now: i64) -> i64 {

@@ -28,6 +28,7 @@ use axum::{
 use crate::{
     admin::{
         Outboxes,
+        audit_log::AuditLog,
         failures::{FailureSummary, failure_groups},
         stats::LastHour,
         status::{Status, load_status},
@@ -35,7 +36,7 @@ use crate::{
     app::{config::Config, privacy::Privacy},
     error::Result,
     health::{assess, sink::MAX_COUNT},
-    store::{DatabaseRef, audit_log::AuditLog},
+    store::DatabaseRef,
 };
 use actions::RunningActions;
 use auth::Authenticator;

@@ -12,16 +12,14 @@ use serde_json::Value;
 use crate::{
     admin::{
         AdminError, OutboxHandle,
+        audit_log::AuditEntry,
         failures::failure_groups,
         replay::SelectedDeadLetter,
         rows::{Page, Rendered, RowDetails},
         tail::CommittedRow,
     },
     health::{Observations, probe::Probe},
-    store::{
-        audit_log::AuditEntry,
-        inspect::{Filter, StateFilter, cause},
-    },
+    store::inspect::{Filter, StateFilter, cause},
 };
 
 /// Masks are keyed, so that a reader cannot confirm a guessed value by hashing it.

@@ -147,7 +147,7 @@ impl Sidecar {
             Ok((guard, RegistryCache::open(registry.clone()).await?))
         };
         let (guard, cache) = outlast_outage(report, claim).await?;
-        let membership = Membership::new(settings, &connections.membership);
+        let membership = Membership::new(settings, connections.membership.clone());
         let mut sidecar = Self {
             watermarks: None,
             activation: Activation::default(),

@@ -455,7 +455,7 @@ impl<D> Builder<D> {
         }
         let starts_now = |sink: &str| starting.contains(collection, sink);
         create_cursors(&store, &routes, &workers.workers, starts_now).await?;
-        let membership = Membership::new(settings, database);
+        let membership = Membership::new(settings, database.clone());
         let (stores, operations) = (std::slice::from_ref(&store), &membership.operations);
         let activation =
             registration::register(&cache, &requests, stores, &starting, operations).await?;

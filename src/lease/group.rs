@@ -1,18 +1,45 @@
-//! The collection that stores one membership group per sink.
+//! The stored membership groups, one per sink.
 
 pub(crate) mod codec;
 mod owners;
 pub(crate) mod snapshot;
 pub(crate) mod watch;
 
-use std::fmt::Display;
+use std::{fmt::Display, sync::Arc, time::Duration};
 
-use crate::{model::route::RouteId, routing::routes::covers};
+use async_trait::async_trait;
+use bson::Document;
+
+use super::protocol::{Request, Response};
+use crate::{error::Result, model::route::RouteId, routing::routes::covers};
+use codec::RequestError;
 
 pub(crate) use owners::Owners;
 
-/// Lives in the same database as the outboxes.
-pub(crate) const COLLECTION: &str = "outbox_members";
+pub(crate) type GroupStoreRef = Arc<dyn GroupStore>;
+
+/// Stores the group documents, in the form of [`codec`].
+#[async_trait]
+pub(crate) trait GroupStore: Send + Sync {
+    /// Returns the qualified name of the collection or table, for errors.
+    fn groups_name(&self) -> String;
+
+    /// Executes a membership request atomically. The caller drops the future after `timeout`.
+    async fn execute_request(
+        &self,
+        group: &str,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<Response, RequestError>;
+
+    /// Reads at least the `protocol`, `epoch` and `members.ackedEpoch` of a group. They need not be
+    /// durable yet. The caller drops the future some time after `timeout`.
+    async fn poll_group(&self, group: &str, timeout: Duration) -> Result<Option<Document>>;
+
+    /// Returns all group documents, and the server's time in Unix milliseconds. That may be zero if
+    /// there are none.
+    async fn read_groups(&self) -> Result<(Vec<Document>, i64)>;
+}
 
 /// Returns the name of an outbox's route in a group document.
 pub(crate) fn route_name(collection: &str, route: impl Display) -> String {

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     LaneSubscriber, Revocation, SinkLanes, Subscriptions, UnhealthySinks, group,
-    group::{Owners, declaration_name, route_name},
+    group::{GroupStoreRef, Owners, declaration_name, route_name},
     protocol,
     protocol::{Epoch, Input, Output, Ownership, Protocol, Route, Routes, Timing},
 };
@@ -23,7 +23,6 @@ use crate::{
     model::sink::IssueScope,
     operations::Operations,
     routing::routes::RouteSet,
-    store::DatabaseRef,
     util::clock::{BootInstant, ClockSample, LeaseDeadline, SharedDeadline},
 };
 use log::MembershipLog;
@@ -38,7 +37,7 @@ const MAX_HINT_MEMBERS: usize = 32;
 pub(super) struct Shared {
     /// Starts every member id. Never reused, not even by a process with the same name.
     pub(super) instance: String,
-    pub(super) database: DatabaseRef,
+    pub(super) store: GroupStoreRef,
     pub(super) heartbeat: Duration,
     pub(super) subscriptions: watch::Receiver<Subscriptions>,
     /// Notified when lane ownership changes.
@@ -77,7 +76,7 @@ impl GroupMember {
     ) -> Self {
         let timing = Timing::new(shared.heartbeat);
         let sample = ClockSample::now();
-        let database = shared.database.clone();
+        let store = shared.store.clone();
         let name = format!("maintaining the lease of sink {sink}");
         let operation = shared
             .operations
@@ -88,7 +87,7 @@ impl GroupMember {
             is_yielding: false,
             held: None,
             acks: mpsc::unbounded_channel(),
-            requests: RequestRunner::new(database, &sink, timing, operation),
+            requests: RequestRunner::new(store, &sink, timing, operation),
             last_sample: sample,
             log: MembershipLog::new(&sink, timing.lease),
             sink,
@@ -172,8 +171,8 @@ impl GroupMember {
         if !(1..=MAX_HINT_MEMBERS).contains(&self.member_count()) {
             *hints = None;
         } else if hints.is_none() {
-            let (database, id) = (self.shared.database.clone(), self.sink.to_string());
-            *hints = Some(group::watch::watch(database, id, self.timing.heartbeat).boxed());
+            let (store, id) = (self.shared.store.clone(), self.sink.to_string());
+            *hints = Some(group::watch::watch(store, id, self.timing.heartbeat).boxed());
         }
     }
 

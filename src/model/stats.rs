@@ -27,6 +27,15 @@ impl Counts {
     }
 }
 
+/// The counts of one sink and minute.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct SinkMinute {
+    pub(crate) sink: String,
+    /// The start of the minute, in Unix milliseconds.
+    pub(crate) minute: i64,
+    pub(crate) counts: Counts,
+}
+
 /// Rounds a time in Unix milliseconds down to the minute.
 pub(crate) fn minute_of(time: i64) -> i64 {
     time - time.rem_euclid(MINUTE_MS)

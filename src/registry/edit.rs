@@ -9,7 +9,7 @@ use backon::{BackoffBuilder, ExponentialBuilder};
 use bson::{Bson, DateTime, Document, doc};
 
 use super::{Registry, millis};
-use crate::{error::Result, model::route::RouteId};
+use crate::{error::Result, model::route::RouteId, store::documents::Key};
 
 /// With the backoff, this allows for about half a minute of contention.
 const MAX_RETRIES: usize = 80;
@@ -38,7 +38,7 @@ impl Registry {
         id: &Document,
         edit: impl Fn(&mut Option<Document>, DateTime) -> EditResult<T>,
     ) -> Result<T> {
-        let database = &self.database;
+        let (database, key) = (&self.database, Key::Registry(id));
         let mut delays = ExponentialBuilder::default()
             .with_min_delay(Duration::from_millis(4))
             .with_max_delay(Duration::from_millis(250))
@@ -46,12 +46,12 @@ impl Registry {
             .with_jitter()
             .build();
         loop {
-            let (old, now) = database.get_record(operation, id).await?;
+            let (old, now) = database.get_document(operation, key).await?;
             let mut new = old.clone();
             let output = edit(&mut new, DateTime::from_millis(now));
             let output = output.map_err(|error| self.damaged(operation, id, error))?;
             let deadline = now + millis(MAX_EDIT_AGE);
-            let swap = database.swap_record(operation, id, old.as_ref(), new.as_ref(), deadline);
+            let swap = database.swap_document(operation, key, old.as_ref(), new.as_ref(), deadline);
             if swap.await? {
                 return Ok(output);
             }
@@ -61,6 +61,13 @@ impl Registry {
             };
             tokio::time::sleep(delay).await;
         }
+    }
+
+    /// Deletes a document, if it exists, regardless of concurrent updates.
+    pub(super) async fn delete(&self, operation: &'static str, id: &Document) -> Result<()> {
+        self.database
+            .delete_document(operation, Key::Registry(id))
+            .await
     }
 
     /// Edits a document, which starts out with only its `_id` if it is missing.

@@ -10,6 +10,7 @@ use super::{Registry, RegistrySnapshot, get_date, get_datetime};
 use crate::{
     error::Result,
     model::{row::Date, sink::IssueScope},
+    store::documents::Query,
 };
 
 /// How long a health report stays valid, since the reporting instance may have crashed.
@@ -98,13 +99,16 @@ impl Registry {
 
     pub(crate) async fn delete_report(&self, sink: &str, instance: &str) -> Result<()> {
         let (operation, id) = ("deleting a health report", report_id(sink, instance));
-        self.database.delete_record(operation, &id).await
+        self.delete(operation, &id).await
     }
 
     /// Deletes the reports that crashed instances left behind.
     async fn delete_expired_reports(&self, sink: &str) -> Result<()> {
         let operation = "deleting expired health reports";
-        let (documents, now) = self.database.read_registry(operation, None).await?;
+        let (documents, now) = self
+            .database
+            .list_documents(operation, Query::Registry)
+            .await?;
         for report in &documents {
             let id = report.get_document("_id").ok();
             if let Some(id) = id.filter(|id| id.get_str("health").ok() == Some(sink))

@@ -140,7 +140,7 @@ impl Registry {
             && snapshot.sinks_named(sink).all(|sink| is_removed(&sink))
         {
             for id in [pause_id(sink), consumers::id(sink)] {
-                self.database.delete_record(OPERATION, &id).await?;
+                self.delete(OPERATION, &id).await?;
             }
         }
         Ok(())
@@ -148,7 +148,7 @@ impl Registry {
 
     pub(crate) async fn delete_cursor(&self, sink: &SinkRecord) -> Result<()> {
         let cursor = cursors::id(&sink.collection, &sink.sink);
-        self.database.delete_record(OPERATION, &cursor).await
+        self.delete(OPERATION, &cursor).await
     }
 }
 

@@ -10,7 +10,7 @@ use crate::store::mongo::MongoDatabase;
 pub(super) async fn open() -> (Registry, Collection<Document>) {
     let client = shared_mongo().await.client().await;
     let database = client.database(&unique("registry"));
-    let documents = database.collection(COLLECTION);
+    let documents = database.collection(REGISTRY_COLLECTION);
     let database = MongoDatabase::shared(&database);
     (Registry::new(&database), documents)
 }

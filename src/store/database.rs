@@ -9,11 +9,12 @@ use super::{
     change_stream::ChangeSource,
     check::{ServerReport, Wording},
     copy_trigger::CopyTriggers,
-    documents::Metadata,
+    documents::Documents,
     feed::{Collections, InsertFeed},
 };
 use crate::{
     error::{Error, Result},
+    lease::group::GroupStore,
     model::issue::IssueKind,
     registry::{
         RegistrySnapshot,
@@ -32,7 +33,7 @@ pub(crate) type RelayGuard = Option<FileLock>;
 
 /// A connection pool for one database.
 #[async_trait]
-pub(crate) trait Database: Metadata + Send + Sync {
+pub(crate) trait Database: Documents + GroupStore {
     fn name(&self) -> &str;
 
     /// Returns the discovery rule. Sends at most one request in the lifetime of this handle.

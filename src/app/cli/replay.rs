@@ -16,16 +16,14 @@ use super::{
 };
 use crate::{
     admin::{
+        audit_log::{AuditEntry, AuditLog, AuditResult},
         invalid_arg,
         limits::Limits,
         replay::{Operation, Plan, SkipReason},
     },
     error::Error,
     model::route::RouteId,
-    store::{
-        audit_log::{AuditEntry, AuditLog, AuditResult},
-        inspect::{Filter, StateFilter},
-    },
+    store::inspect::{Filter, StateFilter},
 };
 
 const BLOCKED_KEY_HINT: &str = "without --state, --key selects only dead letters; to unblock a key, find its first row with `toa-outbox list --key KEY`, then pass that row's id and --sink";

@@ -33,7 +33,9 @@ use super::{
 };
 use crate::{
     admin::{
-        AdminError, Date, invalid_arg,
+        AdminError, Date,
+        audit_log::{AuditEntry, AuditResult},
+        invalid_arg,
         limits::{Limits, parse_approval},
         replay::{Operation, Plan, SelectedDeadLetter, SkipReason},
         sinks::{pause, resume},
@@ -41,10 +43,7 @@ use crate::{
     health::sink::MAX_COUNT,
     model::{retry::APPROVAL_THRESHOLD, route::RouteId},
     registry::Registry,
-    store::{
-        audit_log::{AuditEntry, AuditResult},
-        inspect::{Filter, StateFilter},
-    },
+    store::inspect::{Filter, StateFilter},
     util::lock::lock,
 };
 

@@ -2,12 +2,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
 use bson::{Bson, DateTime, Document};
 
-use super::{Owners, codec, covers_route, declaration_name, instance_of, route_name};
+use super::{GroupStore, Owners, codec, covers_route, declaration_name, instance_of, route_name};
 use crate::{
     error::Result,
     lease::protocol::{GroupState, Member},
@@ -15,7 +16,6 @@ use crate::{
         lane::{LANES, Slot},
         route::RouteId,
     },
-    store::DatabaseRef,
 };
 
 #[derive(Clone, Debug, Default)]
@@ -34,9 +34,9 @@ pub(crate) struct Group {
 }
 
 impl MembershipSnapshot {
-    pub(crate) async fn load(database: &DatabaseRef) -> Result<Self> {
+    pub(crate) async fn load(store: &Arc<impl GroupStore + ?Sized>) -> Result<Self> {
         // Compare with the server's clock, which also wrote the timestamps.
-        let (documents, now) = database.read_groups().await?;
+        let (documents, now) = store.read_groups().await?;
         let mut snapshot = Self::default();
         for document in &documents {
             let Ok(sink) = document.get_str("_id").map(str::to_owned) else {

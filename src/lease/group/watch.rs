@@ -8,11 +8,8 @@ use std::time::Duration;
 use bson::{Bson, Document, doc};
 use futures::{Stream, stream};
 
-use super::codec;
-use crate::{
-    error::Result, lease::protocol::PROTOCOL_VERSION, store::DatabaseRef,
-    telemetry::log::LogThrottle,
-};
+use super::{GroupStoreRef, codec};
+use crate::{error::Result, lease::protocol::PROTOCOL_VERSION, telemetry::log::LogThrottle};
 
 /// Polls per heartbeat interval while the group is stable.
 const STABLE_POLLS: u32 = 4;
@@ -22,12 +19,12 @@ const REBALANCE_POLLS: u32 = 40;
 
 /// Yields after the first poll, and whenever the epoch or an acknowledgement changes.
 pub(crate) fn watch(
-    database: DatabaseRef,
+    store: GroupStoreRef,
     group: String,
     heartbeat: Duration,
 ) -> impl Stream<Item = ()> {
     let watcher = GroupWatcher {
-        database,
+        store,
         group,
         heartbeat,
         last: None,
@@ -41,7 +38,7 @@ pub(crate) fn watch(
 }
 
 struct GroupWatcher {
-    database: DatabaseRef,
+    store: GroupStoreRef,
     group: String,
     heartbeat: Duration,
     /// `None` before the first poll, `Some(None)` if the document does not exist.
@@ -76,7 +73,7 @@ impl GroupWatcher {
     }
 
     async fn load(&self) -> Result<Option<Document>> {
-        let group = self.database.poll_group(&self.group, self.heartbeat);
+        let group = self.store.poll_group(&self.group, self.heartbeat);
         Ok(group.await?.as_ref().map(watched_fields))
     }
 

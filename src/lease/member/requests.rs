@@ -10,16 +10,15 @@ use super::log::MembershipLog;
 use crate::{
     error::Error,
     lease::{
-        group::{COLLECTION, codec::RequestError},
+        group::{GroupStoreRef, codec::RequestError},
         protocol::{Request, Response, Timing},
     },
     operations::Operation,
-    store::DatabaseRef,
     util::clock::BootInstant,
 };
 
 pub(super) struct RequestRunner {
-    database: DatabaseRef,
+    store: GroupStoreRef,
     group: String,
     timing: Timing,
     /// May include requests that the protocol has abandoned. They time out shortly after.
@@ -41,14 +40,14 @@ struct FinishedRequest {
 
 impl RequestRunner {
     pub(super) fn new(
-        database: DatabaseRef,
+        store: GroupStoreRef,
         group: &str,
         timing: Timing,
         operation: Operation,
     ) -> Self {
         let now = BootInstant::now();
         Self {
-            database,
+            store,
             group: group.to_owned(),
             timing,
             in_flight: FuturesUnordered::new(),
@@ -69,9 +68,9 @@ impl RequestRunner {
             return self.in_flight.push(ready(unsent).boxed());
         }
         let timeout = self.timing.timeout;
-        let (database, group) = (self.database.clone(), self.group.clone());
+        let (store, group) = (self.store.clone(), self.group.clone());
         let future = async move {
-            let response = database.execute_request(&group, &request, timeout);
+            let response = store.execute_request(&group, &request, timeout);
             let outcome = match tokio::time::timeout(timeout, response).await {
                 Ok(outcome) => outcome,
                 Err(_) => Err(RequestError::Failed(format!("timed out after {timeout:?}"))),
@@ -101,7 +100,7 @@ impl RequestRunner {
             Ok(_) => self.last_reply = now,
             Err(RequestError::NotSent) => {}
             Err(error) if now.duration_since(self.last_write) > self.timing.lease => {
-                let name = self.database.metadata_name(COLLECTION);
+                let name = self.store.groups_name();
                 let failure = Error::store("maintaining the lease", name, error.to_string());
                 self.operation.set_error(Some(&failure));
                 if matches!(error, RequestError::Unacknowledged(_))

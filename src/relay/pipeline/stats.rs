@@ -22,12 +22,12 @@ use crate::{
     model::{
         row::now_millis,
         sink::IssueScope,
-        stats::{Counts, MINUTE_MS, WINDOW_MINUTES, minute_of},
+        stats::{Counts, MINUTE_MS, SinkMinute, WINDOW_MINUTES, minute_of},
     },
     operations::{Operation, Operations},
     routing::message::Message,
     sink::Outcome,
-    store::{DatabaseRef, stats::SinkMinute},
+    store::DatabaseRef,
     util::{clock::millis, lock::lock},
 };
 
@@ -110,7 +110,6 @@ pub(crate) struct StatsWriter {
     database: DatabaseRef,
     /// Distinguishes the documents of this writer, so that it is the only one to update them.
     instance: ObjectId,
-    is_prepared: bool,
     operation: Operation,
 }
 
@@ -124,7 +123,6 @@ impl StatsWriter {
             collector,
             database: database.clone(),
             instance: ObjectId::new(),
-            is_prepared: false,
             operation: operations.add_for_all("storing statistics".into(), IssueScope::Auxiliary),
         }
     }
@@ -164,11 +162,6 @@ impl StatsWriter {
 
     async fn write_changes(&mut self) -> Result<()> {
         for (key, counts) in self.collector.unwritten() {
-            // Never write documents that would not expire.
-            if !self.is_prepared {
-                self.database.prepare_stats().await?;
-                self.is_prepared = true;
-            }
             let entry = SinkMinute {
                 sink: key.1.to_string(),
                 minute: key.0,

@@ -4,15 +4,16 @@ use bson::oid::ObjectId;
 
 use super::*;
 use crate::{
+    admin::{
+        audit_log::{AuditEntry, AuditLog, AuditResult},
+        stats::read_minutes,
+    },
     lease::{
         group::codec,
         protocol::{Epoch, GroupState, Member, Request, Response, Routes},
     },
-    model::stats::{Counts, minute_of},
-    store::{
-        audit_log::{AuditEntry, AuditLog, AuditResult},
-        stats::SinkMinute,
-    },
+    model::stats::{Counts, SinkMinute, minute_of},
+    store::documents::{Key, Query},
 };
 
 const OPERATION: &str = "testing";
@@ -33,7 +34,13 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
     ];
     for name in names {
         let id = &doc! { "sink": name };
-        let get = async || database.get_record(OPERATION, id).await.unwrap().0;
+        let get = async || {
+            database
+                .get_document(OPERATION, Key::Registry(id))
+                .await
+                .unwrap()
+                .0
+        };
         let record = |kind: &str| doc! { "_id": id, "kind": kind, "z": [1, 1_i64, 0.1, null], "at": Date(PAST) };
         let (lower, upper) = (Some(&record("$a")), Some(&record("$A")));
         let mut current = None;
@@ -51,11 +58,11 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
             (None, lower),
         ] {
             if old != new {
-                let late = database.swap_record(OPERATION, id, old, new, PAST);
+                let late = database.swap_document(OPERATION, Key::Registry(id), old, new, PAST);
                 assert!(!late.await.unwrap(), "{old:?} to {new:?}");
             }
             let is_swapped = database
-                .swap_record(OPERATION, id, old, new, FUTURE)
+                .swap_document(OPERATION, Key::Registry(id), old, new, FUTURE)
                 .await
                 .unwrap();
             assert_eq!(is_swapped, old == current, "{old:?} to {new:?}");
@@ -67,14 +74,17 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
     }
     for _ in 0..2 {
         database
-            .delete_record(OPERATION, &doc! { "sink": "e" })
+            .delete_document(OPERATION, Key::Registry(&doc! { "sink": "e" }))
             .await
             .unwrap();
     }
     let started = now_millis();
-    let (records, read_at) = database.read_registry(OPERATION, None).await.unwrap();
+    let (records, read_at) = database
+        .list_documents(OPERATION, Query::Registry)
+        .await
+        .unwrap();
     let (_, missed_at) = database
-        .get_record(OPERATION, &doc! { "sink": "e" })
+        .get_document(OPERATION, Key::Registry(&doc! { "sink": "e" }))
         .await
         .unwrap();
     assert!(
@@ -91,7 +101,9 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
 async fn registry_of_one_outbox_has_only_what_decides_its_routes() {
     let fixture = Fixture::new().await;
     let database = &fixture.database;
-    let empty = database.read_registry(OPERATION, Some("absent")).await;
+    let empty = database
+        .list_documents(OPERATION, Query::Routes("absent"))
+        .await;
     assert!(empty.unwrap().1 > PAST, "an empty result has no time");
     let needed = [
         doc! { "collection": OUTBOX, "sink": "a" },
@@ -106,11 +118,12 @@ async fn registry_of_one_outbox_has_only_what_decides_its_routes() {
     ];
     for id in needed.iter().chain(&others) {
         let record = doc! { "_id": id };
-        let swap = database.swap_record(OPERATION, id, None, Some(&record), FUTURE);
+        let swap =
+            database.swap_document(OPERATION, Key::Registry(id), None, Some(&record), FUTURE);
         swap.await.unwrap();
     }
     let (records, _) = database
-        .read_registry(OPERATION, Some(OUTBOX))
+        .list_documents(OPERATION, Query::Routes(OUTBOX))
         .await
         .unwrap();
     assert_eq!(sorted(records.iter().map(|it| &it["_id"])), sorted(&needed));
@@ -126,11 +139,21 @@ async fn contended_swap_has_one_winner() {
     for round in 0..15 {
         let tasks = (0..6).map(async |task| {
             let new = (round % 3 < 2).then(|| doc! { "_id": id, "round": round, "task": task });
-            let swap = database.swap_record(OPERATION, id, current.as_ref(), new.as_ref(), FUTURE);
+            let swap = database.swap_document(
+                OPERATION,
+                Key::Registry(id),
+                current.as_ref(),
+                new.as_ref(),
+                FUTURE,
+            );
             swap.await.unwrap().then_some(new)
         });
         let winners = Vec::from_iter(join_all(tasks).await.into_iter().flatten());
-        current = database.get_record(OPERATION, id).await.unwrap().0;
+        current = database
+            .get_document(OPERATION, Key::Registry(id))
+            .await
+            .unwrap()
+            .0;
         assert_eq!(winners, [current.clone()]);
     }
 }
@@ -243,7 +266,6 @@ async fn repeated_or_delayed_statistics_change_nothing() {
     let fixture = Fixture::new().await;
     let (database, minute) = (&fixture.database, minute_of(now_millis()));
     let (first, second) = (ObjectId::new(), ObjectId::new());
-    database.prepare_stats().await.unwrap();
     for (instance, count) in [(first, 1), (first, 5), (first, 5), (first, 2), (second, 10)] {
         let counts = Counts {
             delivered: count,
@@ -263,7 +285,7 @@ async fn repeated_or_delayed_statistics_change_nothing() {
             .unwrap();
     }
     let mut total = Counts::default();
-    for entry in database.read_stats(minute).await.unwrap() {
+    for entry in read_minutes(database, minute).await.unwrap() {
         assert_eq!((&*entry.sink, entry.minute), ("a", minute));
         total.merge(entry.counts);
     }
@@ -299,7 +321,10 @@ async fn audit_log_lists_the_latest_entries() {
     for id in ["b", "missing"] {
         log.end(id, &result).await.unwrap();
     }
-    let latest = database.read_audit_log(None, 2).await.unwrap();
+    let (latest, _) = database
+        .list_documents(OPERATION, Query::Audit(2))
+        .await
+        .unwrap();
     assert_eq!(
         Vec::from_iter(latest.iter().map(|it| it.get_str("_id").unwrap())),
         ["a", "c"]

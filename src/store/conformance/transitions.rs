@@ -526,7 +526,7 @@ async fn stale_snapshot_matches_nothing() {
     fixture.complete(&["routed"], "b", failed("503")).await;
     let (_, now) = fixture
         .database
-        .read_registry("testing", None)
+        .list_documents("testing", crate::store::documents::Query::Registry)
         .await
         .unwrap();
     let read_at = now - millis(REGISTRY_MAX_AGE);

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bson::doc;
+use mongodb::results::CreateIndexResult;
 use tokio::sync::OnceCell;
 
 use super::{
@@ -39,6 +40,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct MongoDatabase {
     pub(super) handle: Handle,
     topology: OnceCell<Hello>,
+    /// Set once the TTL index of the statistics exists.
+    pub(super) stats_index: OnceCell<CreateIndexResult>,
 }
 
 impl MongoDatabase {
@@ -50,6 +53,7 @@ impl MongoDatabase {
         Self {
             handle,
             topology: OnceCell::new(),
+            stats_index: OnceCell::new(),
         }
     }
 

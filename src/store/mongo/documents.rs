@@ -1,4 +1,4 @@
-//! Stores each kind of [`Metadata`] in its own collection. TTL indexes enforce retention.
+//! Stores each kind of [`Documents`] in its own collection. TTL indexes enforce retention.
 
 mod commands;
 
@@ -18,19 +18,20 @@ use super::{
 use crate::{
     error::{Error, Result},
     lease::{
-        group,
-        group::codec::RequestError,
+        group::{GroupStore, codec::RequestError},
         protocol::{Request, Response},
     },
-    registry,
-    store::{
-        audit_log::{self, AuditEntry, AuditResult},
-        documents::Metadata,
-        stats,
-        stats::SinkMinute,
+    model::stats::SinkMinute,
+    store::documents::{
+        AUDIT_COLLECTION, AUDIT_RETENTION, Documents, Key, Query, REGISTRY_COLLECTION,
+        REGISTRY_FIELDS, STATS_RETENTION, outbox_id,
     },
 };
 
+pub(super) const GROUPS_COLLECTION: &str = "outbox_members";
+
+/// Has one document per instance, sink and minute:
+/// `{ _id: { instance, sink, minute }, at, delivered, failed, lagMillis }`.
 const STATS_COLLECTION: &str = "outbox_stats";
 
 /// `ConversionFailure`, which an insert raises on purpose once its deadline has passed.
@@ -38,7 +39,18 @@ const CONVERSION_FAILURE: i32 = 241;
 
 impl MongoDatabase {
     fn registry_collection(&self) -> Collection<Document> {
-        majority_collection(&self.database(), registry::COLLECTION)
+        majority_collection(&self.database(), REGISTRY_COLLECTION)
+    }
+
+    /// Returns the collection and the `_id` of a document.
+    fn locate(&self, key: Key<'_>) -> (Collection<Document>, Bson) {
+        match key {
+            Key::Registry(id) => (self.registry_collection(), id.into()),
+            Key::Audit(id) => (
+                majority_collection(&self.database(), AUDIT_COLLECTION),
+                id.into(),
+            ),
+        }
     }
 
     fn stats_collection(&self) -> Collection<Document> {
@@ -50,58 +62,48 @@ impl MongoDatabase {
         database.collection_with_options(STATS_COLLECTION, options.build())
     }
 
-    /// Inserts a registry document. Returns `false` if it exists or `deadline` has passed.
+    /// Inserts a document. Returns `false` if it exists or `deadline` has passed.
     ///
     /// Only an upsert can read the server's clock, and its filter cannot prevent the insert. The
     /// pipeline therefore aborts a late one, by converting the `_id` to a number.
-    async fn insert_record(
+    async fn insert(
         &self,
         operation: &'static str,
-        id: &Document,
+        key: Key<'_>,
         new: &Document,
         deadline: i64,
     ) -> Result<bool> {
-        let sinks = self.registry_collection();
+        let (collection, id) = self.locate(key);
+        if let Key::Audit(_) = key {
+            // Best effort: without the `createIndex` privilege, entries never expire.
+            let _ = collection.create_index(ttl_index(AUDIT_RETENTION)).await;
+            return match timed(&collection, operation, collection.insert_one(new)).await {
+                Err(error) if error.is_duplicate() => Ok(false),
+                result => result.map(|_| true),
+            };
+        }
         // Matches nothing, so an existing document causes a duplicate key error.
         let filter = doc! { "_id": id, "$nor": [{ "_id": { "$exists": true } }] };
         let abort = doc! { "$toInt": "$_id" };
         let document = doc! { "$cond": [is_in_time(deadline), { "$literal": new }, abort] };
         let update = vec![doc! { "$replaceWith": document }];
-        let request = sinks
+        let request = collection
             .find_one_and_update(filter, update)
             .upsert(true)
             .max_time(WRITE_TIMEOUT);
-        match timed(&sinks, operation, request).await {
+        match timed(&collection, operation, request).await {
             Err(error) if error.is_duplicate() || error.has_code(CONVERSION_FAILURE) => Ok(false),
             result => result.map(|_| true),
         }
     }
 
-    /// Returns the server's time for a registry query that has no results to carry it.
-    async fn fetch_time(&self, operation: &'static str) -> Result<i64> {
-        let request = async { Ok(Hello::fetch(&self.database()).await) };
-        let hello = timed(&self.registry_collection(), operation, request).await??;
-        hello.local_time().ok_or_else(|| {
-            let problem = "the server did not report its time";
-            Error::store(operation, self.handle.name(), problem)
-        })
-    }
-}
-
-#[async_trait]
-impl Metadata for MongoDatabase {
-    fn metadata_name(&self, collection: &str) -> String {
-        format!("{}.{collection}", self.handle.name())
-    }
-
     async fn read_registry(
         &self,
         operation: &'static str,
-        collection: Option<&str>,
+        filter: Document,
     ) -> Result<(Vec<Document>, i64)> {
         let sinks = self.registry_collection();
-        let filter = collection.map(routes_filter).unwrap_or_default();
-        let fields = registry::FIELDS.iter().map(|&it| (it.into(), 1.into()));
+        let fields = REGISTRY_FIELDS.iter().map(|&it| (it.into(), 1.into()));
         let mut projection = Document::from_iter(fields);
         projection.insert("now", "$$NOW");
         let query = sinks.find(filter).projection(projection);
@@ -114,17 +116,57 @@ impl Metadata for MongoDatabase {
         Ok((documents, now))
     }
 
-    async fn get_record(
+    /// Returns the server's time for a query that has no results to carry it.
+    async fn fetch_time(&self, operation: &'static str) -> Result<i64> {
+        let request = async { Ok(Hello::fetch(&self.database()).await) };
+        let hello = timed(&self.registry_collection(), operation, request).await??;
+        hello.local_time().ok_or_else(|| {
+            let problem = "the server did not report its time";
+            Error::store(operation, self.handle.name(), problem)
+        })
+    }
+}
+
+#[async_trait]
+impl Documents for MongoDatabase {
+    fn qualified_name(&self, collection: &str) -> String {
+        format!("{}.{collection}", self.handle.name())
+    }
+
+    async fn list_documents(
         &self,
         operation: &'static str,
-        id: &Document,
+        query: Query<'_>,
+    ) -> Result<(Vec<Document>, i64)> {
+        match query {
+            Query::Registry => self.read_registry(operation, Document::new()).await,
+            Query::Routes(outbox) => self.read_registry(operation, routes_filter(outbox)).await,
+            Query::Audit(limit) => {
+                let log = majority_collection(&self.database(), AUDIT_COLLECTION);
+                let query = log.find(doc! {}).sort(doc! { "at": -1 }).limit(limit);
+                Ok((fetch_all(&log, operation, query).await?, 0))
+            }
+            Query::Stats(since) => {
+                let minutes = self.stats_collection();
+                let query = minutes.aggregate(sum_minutes(since));
+                Ok((fetch_all(&minutes, operation, query).await?, 0))
+            }
+        }
+    }
+
+    async fn get_document(
+        &self,
+        operation: &'static str,
+        key: Key<'_>,
     ) -> Result<(Option<Document>, i64)> {
-        let sinks = self.registry_collection();
-        let query = sinks
+        let (collection, id) = self.locate(key);
+        let query = collection
             .find_one(doc! { "_id": id })
             .projection(doc! { "record": "$$ROOT", "now": "$$NOW" })
             .read_concern(ReadConcern::local());
-        let reply = timed(&sinks, operation, query).await?.unwrap_or_default();
+        let reply = timed(&collection, operation, query)
+            .await?
+            .unwrap_or_default();
         let now = match query_time(&reply) {
             Some(now) => now,
             None => self.fetch_time(operation).await?,
@@ -133,92 +175,60 @@ impl Metadata for MongoDatabase {
     }
 
     // Even a write that changes nothing waits until a majority has the state that it observed.
-    async fn swap_record(
+    async fn swap_document(
         &self,
         operation: &'static str,
-        id: &Document,
+        key: Key<'_>,
         old: Option<&Document>,
         new: Option<&Document>,
         deadline: i64,
     ) -> Result<bool> {
-        let (sinks, mut filter) = (self.registry_collection(), doc! { "_id": id });
+        let (collection, id) = self.locate(key);
+        let mut filter = doc! { "_id": &id };
         let Some(old) = old else {
             if let Some(new) = new {
-                return self.insert_record(operation, id, new, deadline).await;
+                return self.insert(operation, key, new, deadline).await;
             }
             let no_op = doc! { "$setOnInsert": { "_id": id } };
-            let request = sinks
+            let request = collection
                 .find_one_and_update(filter, no_op)
                 .max_time(WRITE_TIMEOUT);
-            return Ok(timed(&sinks, operation, request).await?.is_none());
+            return Ok(timed(&collection, operation, request).await?.is_none());
         };
         let is_current = doc! { "$eq": ["$$ROOT", { "$literal": old }] };
         filter.insert("$expr", doc! { "$and": [is_current, is_in_time(deadline)] });
         let matched = if let Some(new) = new {
-            let request = sinks
+            let request = collection
                 .find_one_and_replace(filter, new)
                 .projection(doc! { "_id": 1 });
-            timed(&sinks, operation, request.max_time(WRITE_TIMEOUT)).await?
+            timed(&collection, operation, request.max_time(WRITE_TIMEOUT)).await?
         } else {
-            let request = sinks.find_one_and_delete(filter).max_time(WRITE_TIMEOUT);
-            timed(&sinks, operation, request).await?
+            let request = collection
+                .find_one_and_delete(filter)
+                .max_time(WRITE_TIMEOUT);
+            timed(&collection, operation, request).await?
         };
         Ok(matched.is_some())
     }
 
-    async fn delete_record(&self, operation: &'static str, id: &Document) -> Result<()> {
-        let sinks = self.registry_collection();
-        let request = sinks
+    async fn delete_document(&self, operation: &'static str, key: Key<'_>) -> Result<()> {
+        let (collection, id) = self.locate(key);
+        let request = collection
             .find_one_and_delete(doc! { "_id": id })
             .max_time(WRITE_TIMEOUT);
-        timed(&sinks, operation, request).await.map(drop)
-    }
-
-    async fn execute_request(
-        &self,
-        group: &str,
-        request: &Request,
-        timeout: Duration,
-    ) -> Result<Response, RequestError> {
-        let command = commands::command(group::COLLECTION, group, request, timeout);
-        match self.database().run_command(command).await {
-            Ok(reply) => commands::parse_response(request, &reply),
-            Err(error) => Err(RequestError::Failed(error.kind.to_string())),
-        }
-    }
-
-    async fn poll_group(&self, group: &str, timeout: Duration) -> Result<Option<Document>> {
-        let groups = majority_collection(&self.database(), group::COLLECTION);
-        let query = groups
-            .find_one(doc! { "_id": group })
-            .projection(doc! { "protocol": 1, "epoch": 1, "members.ackedEpoch": 1 })
-            .max_time(timeout);
-        timed(&groups, "polling a group", query).await
-    }
-
-    async fn read_groups(&self) -> Result<(Vec<Document>, i64)> {
-        let database = &self.database();
-        let groups = database.collection::<Document>(group::COLLECTION);
-        let query = groups
-            .aggregate([doc! { "$addFields": { "now": "$$NOW" } }])
-            .read_concern(ReadConcern::majority())
-            .selection_criteria(primary());
-        let documents = fetch_all(&groups, "reading group membership", query).await?;
-        let now = documents.last().and_then(query_time).unwrap_or(0);
-        Ok((documents, now))
-    }
-
-    async fn prepare_stats(&self) -> Result<()> {
-        let minutes = self.stats_collection();
-        let request = minutes
-            .create_index(ttl_index(stats::RETENTION))
-            .max_time(WRITE_TIMEOUT);
-        timed(&minutes, "creating the TTL index", request).await?;
-        Ok(())
+        timed(&collection, operation, request).await.map(drop)
     }
 
     async fn write_stats(&self, instance: ObjectId, entry: &SinkMinute) -> Result<()> {
         let minutes = self.stats_collection();
+        // Never write documents that would not expire.
+        let create_index = || {
+            let request = minutes
+                .create_index(ttl_index(STATS_RETENTION))
+                .max_time(WRITE_TIMEOUT);
+            timed(&minutes, "creating the TTL index", request)
+        };
+        self.stats_index.get_or_try_init(create_index).await?;
         let id = doc! { "instance": instance, "sink": &entry.sink, "minute": entry.minute };
         let update = doc! { "$max": {
             "at": DateTime::from_millis(entry.minute),
@@ -230,51 +240,46 @@ impl Metadata for MongoDatabase {
         run_update(&minutes, "writing delivery statistics", statement).await?;
         Ok(())
     }
+}
 
-    async fn read_stats(&self, since: i64) -> Result<Vec<SinkMinute>> {
-        let stages = [
-            doc! { "$match": { "at": { "$gte": DateTime::from_millis(since) } } },
-            doc! { "$group": {
-                "_id": { "sink": "$_id.sink", "minute": "$_id.minute" },
-                "delivered": { "$sum": "$delivered" },
-                "failed": { "$sum": "$failed" },
-                "lagMillis": { "$max": "$lagMillis" },
-            } },
-            doc! { "$replaceWith": {
-                "sink": "$_id.sink",
-                "minute": "$_id.minute",
-                "counts": { "delivered": "$delivered", "failed": "$failed", "lagMillis": "$lagMillis" },
-            } },
-        ];
-        let minutes = self.stats_collection();
-        let query = minutes.aggregate(stages).with_type::<SinkMinute>();
-        fetch_all(&minutes, "reading delivery statistics", query).await
+#[async_trait]
+impl GroupStore for MongoDatabase {
+    fn groups_name(&self) -> String {
+        self.qualified_name(GROUPS_COLLECTION)
     }
 
-    async fn insert_audit_entry(&self, entry: &AuditEntry) -> Result<()> {
-        let log = majority_collection(&self.database(), audit_log::COLLECTION);
-        // Best effort: without the `createIndex` privilege, entries never expire.
-        let _ = log.create_index(ttl_index(audit_log::RETENTION)).await;
-        let log = log.clone_with_type::<AuditEntry>();
-        timed(&log, "writing an audit log entry", log.insert_one(entry)).await?;
-        Ok(())
+    async fn execute_request(
+        &self,
+        group: &str,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<Response, RequestError> {
+        let command = commands::command(GROUPS_COLLECTION, group, request, timeout);
+        match self.database().run_command(command).await {
+            Ok(reply) => commands::parse_response(request, &reply),
+            Err(error) => Err(RequestError::Failed(error.kind.to_string())),
+        }
     }
 
-    async fn set_audit_result(&self, id: &str, result: &AuditResult) -> Result<()> {
-        let log = majority_collection(&self.database(), audit_log::COLLECTION);
-        let request = async {
-            let update = doc! { "$set": { "result": bson::serialize_to_bson(result)? } };
-            log.update_one(doc! { "_id": id }, update).await
-        };
-        timed(&log, "updating an audit log entry", request).await?;
-        Ok(())
+    async fn poll_group(&self, group: &str, timeout: Duration) -> Result<Option<Document>> {
+        let groups = majority_collection(&self.database(), GROUPS_COLLECTION);
+        let query = groups
+            .find_one(doc! { "_id": group })
+            .projection(doc! { "protocol": 1, "epoch": 1, "members.ackedEpoch": 1 })
+            .max_time(timeout);
+        timed(&groups, "polling a group", query).await
     }
 
-    async fn read_audit_log(&self, id: Option<&str>, limit: i64) -> Result<Vec<Document>> {
-        let log = majority_collection(&self.database(), audit_log::COLLECTION);
-        let filter = id.map_or_else(Document::new, |id| doc! { "_id": id });
-        let query = log.find(filter).sort(doc! { "at": -1 }).limit(limit);
-        fetch_all(&log, "reading the audit log", query).await
+    async fn read_groups(&self) -> Result<(Vec<Document>, i64)> {
+        let database = &self.database();
+        let groups = database.collection::<Document>(GROUPS_COLLECTION);
+        let query = groups
+            .aggregate([doc! { "$addFields": { "now": "$$NOW" } }])
+            .read_concern(ReadConcern::majority())
+            .selection_criteria(primary());
+        let documents = fetch_all(&groups, "reading group membership", query).await?;
+        let now = documents.last().and_then(query_time).unwrap_or(0);
+        Ok((documents, now))
     }
 }
 
@@ -291,7 +296,25 @@ fn routes_filter(collection: &str) -> Document {
         doc! { "_id": { "$gte": bound(Bson::MinKey), "$lte": bound(Bson::MaxKey) } }
     };
     let (declared, discovered) = (scope(Some(collection)), scope(None));
-    doc! { "$or": [declared, discovered, { "_id": registry::outbox_id(collection) }] }
+    doc! { "$or": [declared, discovered, { "_id": outbox_id(collection) }] }
+}
+
+/// Returns the stages that sum the statistics of all instances into [`SinkMinute`]s.
+fn sum_minutes(since: i64) -> [Document; 3] {
+    [
+        doc! { "$match": { "at": { "$gte": DateTime::from_millis(since) } } },
+        doc! { "$group": {
+            "_id": { "sink": "$_id.sink", "minute": "$_id.minute" },
+            "delivered": { "$sum": "$delivered" },
+            "failed": { "$sum": "$failed" },
+            "lagMillis": { "$max": "$lagMillis" },
+        } },
+        doc! { "$replaceWith": {
+            "sink": "$_id.sink",
+            "minute": "$_id.minute",
+            "counts": { "delivered": "$delivered", "failed": "$failed", "lagMillis": "$lagMillis" },
+        } },
+    ]
 }
 
 /// Returns the `$$NOW` that a query added to its result, in Unix milliseconds.

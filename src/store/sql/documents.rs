@@ -4,7 +4,7 @@
 
 pub(crate) mod renewals;
 
-use std::time::Duration;
+use std::{cmp::Reverse, time::Duration};
 
 use async_trait::async_trait;
 use bson::{Bson, Document, doc, oid::ObjectId};
@@ -19,16 +19,12 @@ use super::{
 use crate::{
     error::{Error, Result, SqlFailure},
     lease::{
-        group::{codec, codec::RequestError},
+        group::{GroupStore, codec, codec::RequestError},
         protocol::{Request, Response},
     },
-    model::{canonical, stats::Counts},
-    registry,
-    store::{
-        audit_log::{self, AuditEntry, AuditResult},
-        documents::Metadata,
-        stats,
-        stats::SinkMinute,
+    model::{canonical, stats::SinkMinute},
+    store::documents::{
+        AUDIT_RETENTION, Documents, Key, NO_DEADLINE, Query, STATS_RETENTION, outbox_id,
     },
     util::clock::millis,
 };
@@ -56,6 +52,28 @@ pub(super) fn record_name(id: &Document) -> String {
     }
 }
 
+/// Returns the `kind` and the `name` of a document.
+fn locate(key: Key<'_>) -> (&'static str, String) {
+    match key {
+        Key::Registry(id) => (REGISTRY, record_name(id)),
+        Key::Audit(id) => (ACTIONS, id.to_owned()),
+    }
+}
+
+/// Returns how long documents of `kind` are kept. Creating one deletes those that have expired.
+fn retention(kind: &str) -> Option<Duration> {
+    match kind {
+        STATS => Some(STATS_RETENTION),
+        ACTIONS => Some(AUDIT_RETENTION),
+        _ => None,
+    }
+}
+
+async fn jitter() {
+    let delay = Duration::from_millis(rand::random_range(1..MAX_JITTER_MS));
+    tokio::time::sleep(delay).await;
+}
+
 /// Returns the condition for the registry documents that decide the routes of `collection`.
 fn decides_routes(collection: &str, params: &mut Params) -> String {
     let [declared, discovered] = [Some(collection), None].map(|scope| {
@@ -63,7 +81,7 @@ fn decides_routes(collection: &str, params: &mut Params) -> String {
         let length = prefix.chars().count();
         format!("substr(name, 1, {length}) = {}", params.bind(prefix))
     });
-    let outbox = params.bind(record_name(&registry::outbox_id(collection)));
+    let outbox = params.bind(record_name(&outbox_id(collection)));
     // A name that is a digest may belong to any document.
     format!("AND ({declared} OR {discovered} OR name = {outbox} OR substr(name, 1, 1) <> '{{')")
 }
@@ -106,7 +124,7 @@ impl SqlDatabase {
                 .filter(|it| it.contains_key("_id"))
                 .ok_or_else(|| {
                     let problem = format!("the row named {name} is damaged; repair or delete it");
-                    Error::store(operation, self.metadata_name(META), problem)
+                    Error::store(operation, self.qualify(META), problem)
                 })?;
             documents.push((document, body.to_owned()));
         }
@@ -131,37 +149,36 @@ impl SqlDatabase {
     async fn get(
         &self,
         operation: &'static str,
-        kind: &str,
-        name: &str,
+        key: (&str, &str),
     ) -> Result<(Option<Document>, i64)> {
-        self.modify(operation, (kind, name), None, |stored, now| {
-            (stored.clone(), now)
-        })
-        .await
+        self.modify(operation, key, |stored, now| (stored.clone(), now))
+            .await
     }
 
-    /// Applies `edit` to a document and the server's time, and repeats that after each conflict.
-    /// A document that this creates expires after `ttl`.
+    /// Applies `edit` to a document and the server's time, until no other write interferes.
     pub(super) async fn modify<T>(
         &self,
         operation: &'static str,
         key: (&str, &str),
-        ttl: Option<Duration>,
         edit: impl Fn(&mut Option<Document>, i64) -> T,
     ) -> Result<T> {
-        self.modify_until(operation, key, ttl, i64::MAX, edit).await
+        loop {
+            if let Some(output) = self.try_modify(operation, key, NO_DEADLINE, &edit).await? {
+                return Ok(output);
+            }
+            jitter().await;
+        }
     }
 
-    /// Like [`modify`](Self::modify), but a write after `deadline` counts as a conflict. From then
-    /// on, `edit` must leave the document unchanged.
-    async fn modify_until<T>(
+    /// Applies `edit` to a document and the server's time. Changes nothing and returns `None` if
+    /// another write interferes, or after `deadline`.
+    async fn try_modify<T>(
         &self,
         operation: &'static str,
         (kind, name): (&str, &str),
-        ttl: Option<Duration>,
         deadline: i64,
         edit: impl Fn(&mut Option<Document>, i64) -> T,
-    ) -> Result<T> {
+    ) -> Result<Option<T>> {
         let mut conflicts = 0;
         loop {
             // A lease or an edit is valid only if it is prompt, so it waits for one connection.
@@ -180,7 +197,7 @@ impl SqlDatabase {
             let mut new = old.clone();
             let output = edit(&mut new, now);
             if new == old {
-                return Ok(output);
+                return Ok(Some(output));
             }
             let is_renewal = (old.as_ref().zip(new.as_ref()))
                 .is_some_and(|(old, new)| self.renewals.accepts(old, new));
@@ -191,26 +208,33 @@ impl SqlDatabase {
                     return self
                         .renewals
                         .write(file, (kind, name), renewal)
-                        .map(|()| output);
+                        .map(|()| Some(output));
                 }
                 (_, stored, body) => {
                     let bodies = [stored, body].map(|body| body.map(|it| params.bind(it)));
-                    let expires_at = ttl.map(|ttl| now + millis(ttl));
+                    let expires_at = retention(kind).map(|ttl| now + millis(ttl));
                     let name = params.bind(name);
                     self.swap_statement((kind, &name), bodies, expires_at, deadline)
                 }
             };
-            match session.update(&sql, &params).await {
-                Ok(0) => {}
-                Err(error) if error.is_sql(SqlFailure::Duplicate) => {}
+            let result = session.update(&sql, &params).await;
+            drop(session);
+            match result {
+                Ok(0) => return Ok(None),
+                Err(error) if error.is_sql(SqlFailure::Duplicate) => return Ok(None),
                 // On MySQL, concurrent inserts of a deleted name can deadlock.
                 Err(error) if error.is_sql(SqlFailure::Conflict) && conflicts < MAX_RETRIES => {
                     conflicts += 1;
+                    jitter().await;
                 }
-                result => return result.map(|_| output),
+                Err(error) => return Err(error),
+                Ok(_) => {
+                    if old.is_none() && retention(kind).is_some() {
+                        self.delete_expired(operation, kind).await?;
+                    }
+                    return Ok(Some(output));
+                }
             }
-            drop(session);
-            tokio::time::sleep(Duration::from_millis(rand::random_range(1..MAX_JITTER_MS))).await;
         }
     }
 
@@ -241,51 +265,12 @@ impl SqlDatabase {
         }
     }
 
-    /// Stores the `value` that follows the stored one, and deletes expired documents of its kind.
-    async fn put_expiring<T: serde::Serialize>(
-        &self,
-        operation: &'static str,
-        key: (&str, &str),
-        ttl: Duration,
-        value: impl Fn(Option<Document>) -> T,
-    ) -> Result<()> {
-        let put = |stored: &mut Option<Document>, _| {
-            let mut document = self.serialize(operation, value(stored.clone()))?;
-            document.insert("_id", key.1);
-            Ok::<_, Error>(stored.replace(document))
-        };
-        if self
-            .modify(operation, key, Some(ttl), put)
-            .await??
-            .is_none()
-        {
-            let (kind, now) = (key.0, self.dialect.now());
-            let sql = format!("DELETE FROM {META} WHERE kind = '{kind}' AND expires_at < {now}");
-            self.update(operation, META, &sql, NO_PARAMS).await?;
-        }
-        Ok(())
-    }
-
-    fn serialize(&self, operation: &'static str, value: impl serde::Serialize) -> Result<Document> {
-        let result = bson::serialize_to_document(&value);
-        result.map_err(|error| Error::store(operation, self.metadata_name(META), error))
-    }
-
-    async fn apply_request(&self, group: &str, request: &Request) -> Result<Response, String> {
-        let edit = |stored: &mut Option<Document>, now| {
-            // The creator of a group waits for the leases of a deleted one. The file lock proves
-            // that there are none.
-            if self.dialect == Dialect::Sqlite && stored.is_none() && *request == Request::Read {
-                *stored = Some(codec::empty_group(group));
-            }
-            let (response, written) = codec::apply(stored.as_ref(), group, request, now)?;
-            *stored = written.or(stored.take());
-            Ok(response)
-        };
-        let result = self
-            .modify("updating the group", (MEMBERS, group), None, edit)
-            .await;
-        result.map_err(|error| error.to_string())?
+    async fn delete_expired(&self, operation: &'static str, kind: &str) -> Result<()> {
+        let now = self.dialect.now();
+        let sql = format!("DELETE FROM {META} WHERE kind = '{kind}' AND expires_at < {now}");
+        self.update(operation, META, &sql, NO_PARAMS)
+            .await
+            .map(drop)
     }
 
     /// Stores the renewals of earlier relays, and forgets their members. The caller must hold the
@@ -308,58 +293,91 @@ impl SqlDatabase {
 }
 
 #[async_trait]
-impl Metadata for SqlDatabase {
-    fn metadata_name(&self, _: &str) -> String {
+impl Documents for SqlDatabase {
+    fn qualified_name(&self, _: &str) -> String {
         self.qualify(META)
     }
 
-    async fn read_registry(
+    async fn get_document(
         &self,
         operation: &'static str,
-        collection: Option<&str>,
+        key: Key<'_>,
+    ) -> Result<(Option<Document>, i64)> {
+        let (kind, name) = locate(key);
+        self.get(operation, (kind, &name)).await
+    }
+
+    async fn list_documents(
+        &self,
+        operation: &'static str,
+        query: Query<'_>,
     ) -> Result<(Vec<Document>, i64)> {
         let mut params = Params::default();
-        let condition = collection.map_or_else(String::new, |it| decides_routes(it, &mut params));
-        self.read_all(operation, REGISTRY, &condition, &params)
-            .await
+        let (kind, clauses) = match query {
+            Query::Registry => (REGISTRY, String::new()),
+            Query::Routes(outbox) => (REGISTRY, decides_routes(outbox, &mut params)),
+            Query::Audit(limit) => (ACTIONS, format!("ORDER BY expires_at DESC LIMIT {limit}")),
+            Query::Stats(_) => (STATS, String::new()),
+        };
+        let (mut documents, now) = self.read_all(operation, kind, &clauses, &params).await?;
+        if kind == ACTIONS {
+            documents.sort_by_key(|entry| Reverse(entry.get_datetime("at").ok().copied()));
+        }
+        Ok((documents, now))
     }
 
-    async fn get_record(
+    async fn swap_document(
         &self,
         operation: &'static str,
-        id: &Document,
-    ) -> Result<(Option<Document>, i64)> {
-        self.get(operation, REGISTRY, &record_name(id)).await
-    }
-
-    async fn swap_record(
-        &self,
-        operation: &'static str,
-        id: &Document,
+        key: Key<'_>,
         old: Option<&Document>,
         new: Option<&Document>,
         deadline: i64,
     ) -> Result<bool> {
-        let name = record_name(id);
-        let key = (REGISTRY, name.as_str());
-        self.modify_until(operation, key, None, deadline, |stored, now| {
+        let (kind, name) = locate(key);
+        let swap = self.try_modify(operation, (kind, &name), deadline, |stored, now| {
             let is_current = stored.as_ref() == old && now <= deadline;
             if is_current {
                 *stored = new.cloned();
             }
             is_current
-        })
-        .await
+        });
+        Ok(swap.await? == Some(true))
     }
 
-    async fn delete_record(&self, operation: &'static str, id: &Document) -> Result<()> {
-        self.modify(
-            operation,
-            (REGISTRY, &record_name(id)),
-            None,
-            |stored, _| *stored = None,
-        )
-        .await
+    async fn delete_document(&self, operation: &'static str, key: Key<'_>) -> Result<()> {
+        let (kind, name) = locate(key);
+        self.modify(operation, (kind, &name), |stored, _| *stored = None)
+            .await
+    }
+
+    async fn write_stats(&self, instance: ObjectId, entry: &SinkMinute) -> Result<()> {
+        let name = format!("{}/{}/{instance}", entry.minute, entry.sink);
+        let raise = |stored: &mut Option<Document>, _| {
+            let old = stored
+                .take()
+                .and_then(|it| bson::deserialize_from_document(it).ok());
+            let (old, new) = (
+                old.map_or(entry.counts, |it: SinkMinute| it.counts),
+                entry.counts,
+            );
+            let counts = doc! {
+                "delivered": old.delivered.max(new.delivered),
+                "failed": old.failed.max(new.failed),
+                "lagMillis": old.lag_millis.max(new.lag_millis),
+            };
+            let (sink, minute) = (&entry.sink, entry.minute);
+            *stored = Some(doc! { "sink": sink, "minute": minute, "counts": counts, "_id": &name });
+        };
+        self.modify("writing delivery statistics", (STATS, &name), raise)
+            .await
+    }
+}
+
+#[async_trait]
+impl GroupStore for SqlDatabase {
+    fn groups_name(&self) -> String {
+        self.qualify(META)
     }
 
     async fn execute_request(
@@ -368,83 +386,30 @@ impl Metadata for SqlDatabase {
         request: &Request,
         _: Duration,
     ) -> Result<Response, RequestError> {
-        let result = self.apply_request(group, request).await;
-        result.map_err(RequestError::Failed)
+        let edit = |stored: &mut Option<Document>, now| {
+            // The creator of a group waits for the leases of a deleted one. The file lock proves
+            // that there are none.
+            if self.dialect == Dialect::Sqlite && stored.is_none() && *request == Request::Read {
+                *stored = Some(codec::empty_group(group));
+            }
+            let (response, written) = codec::apply(stored.as_ref(), group, request, now)?;
+            *stored = written.or(stored.take());
+            Ok::<_, String>(response)
+        };
+        let result = self
+            .modify("updating the group", (MEMBERS, group), edit)
+            .await;
+        result
+            .unwrap_or_else(|error| Err(error.to_string()))
+            .map_err(RequestError::Failed)
     }
 
     async fn poll_group(&self, group: &str, _: Duration) -> Result<Option<Document>> {
-        Ok(self.get("reading the group", MEMBERS, group).await?.0)
+        Ok(self.get("reading the group", (MEMBERS, group)).await?.0)
     }
 
     async fn read_groups(&self) -> Result<(Vec<Document>, i64)> {
         self.read_all("reading group membership", MEMBERS, "", NO_PARAMS)
             .await
-    }
-
-    async fn write_stats(&self, instance: ObjectId, entry: &SinkMinute) -> Result<()> {
-        let name = format!("{}/{}/{instance}", entry.minute, entry.sink);
-        self.put_expiring(
-            "writing delivery statistics",
-            (STATS, &name),
-            stats::RETENTION,
-            |stored| {
-                let stored = stored.and_then(|it| bson::deserialize_from_document(it).ok());
-                let old = stored.map_or(entry.counts, |it: SinkMinute| it.counts);
-                SinkMinute {
-                    sink: entry.sink.clone(),
-                    minute: entry.minute,
-                    counts: Counts {
-                        delivered: old.delivered.max(entry.counts.delivered),
-                        failed: old.failed.max(entry.counts.failed),
-                        lag_millis: old.lag_millis.max(entry.counts.lag_millis),
-                    },
-                }
-            },
-        )
-        .await
-    }
-
-    async fn read_stats(&self, _: i64) -> Result<Vec<SinkMinute>> {
-        let (documents, _) = self
-            .read_all("reading delivery statistics", STATS, "", NO_PARAMS)
-            .await?;
-        Ok(documents
-            .into_iter()
-            .flat_map(bson::deserialize_from_document)
-            .collect())
-    }
-
-    async fn insert_audit_entry(&self, entry: &AuditEntry) -> Result<()> {
-        self.put_expiring(
-            "writing an audit log entry",
-            (ACTIONS, &entry.id),
-            audit_log::RETENTION,
-            |_| entry,
-        )
-        .await
-    }
-
-    async fn set_audit_result(&self, id: &str, result: &AuditResult) -> Result<()> {
-        let operation = "updating an audit log entry";
-        let result = self.serialize(operation, result)?;
-        self.modify(operation, (ACTIONS, id), None, |stored, _| {
-            if let Some(entry) = stored {
-                entry.insert("result", &result);
-            }
-        })
-        .await
-    }
-
-    async fn read_audit_log(&self, id: Option<&str>, limit: i64) -> Result<Vec<Document>> {
-        let operation = "reading the audit log";
-        if let Some(id) = id {
-            return Ok(Vec::from_iter(self.get(operation, ACTIONS, id).await?.0));
-        }
-        let latest = format!("ORDER BY expires_at DESC LIMIT {limit}");
-        let (mut entries, _) = self
-            .read_all(operation, ACTIONS, &latest, NO_PARAMS)
-            .await?;
-        entries.sort_by_key(|entry| std::cmp::Reverse(entry.get_datetime("at").ok().copied()));
-        Ok(entries)
     }
 }

@@ -13,6 +13,7 @@ use crate::{
         Cursor, CursorStore, FeedOptions, OrderedFeed, Phase, Start, StoredRow, parse_cursor,
     },
     routing::routes::Routes,
+    store::documents::REGISTRY_COLLECTION,
     store::{
         Store,
         mongo::{MongoStore, WRITE_TIMEOUT, schema::access, timed, upsert},
@@ -37,7 +38,7 @@ impl MongoCursor {
     }
 
     pub(crate) fn cursors(&self) -> Collection<Document> {
-        crate::store::mongo::majority_collection(&self.outbox.database(), registry::COLLECTION)
+        crate::store::mongo::majority_collection(&self.outbox.database(), REGISTRY_COLLECTION)
     }
 
     pub(crate) fn id_filter(&self) -> Document {

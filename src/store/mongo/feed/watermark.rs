@@ -21,8 +21,8 @@ use tokio::{sync::Mutex, time::Instant};
 use super::change_stream;
 use crate::{
     error::Result,
-    registry,
     registry::cursors::{Start, Watermarks},
+    store::documents::REGISTRY_COLLECTION,
     store::mongo::{Handle, OUTBOX_PATTERN, majority_collection, timed, upsert},
 };
 
@@ -98,7 +98,7 @@ impl Watermark {
         let start = change_stream::next_operation_time(database).await?;
         let filter = doc! { "name": { "$regex": OUTBOX_PATTERN }, "type": "collection" };
         let names = database.list_collection_names().filter(filter);
-        let sinks = majority_collection(database, registry::COLLECTION);
+        let sinks = majority_collection(database, REGISTRY_COLLECTION);
         let operation = "listing collections (privilege listCollections)";
         let names = timed(&sinks, operation, names).await?;
         let keep_non_empty = |name: String| async move {
@@ -124,7 +124,7 @@ impl Watermark {
 
     /// Returns the watermark of `sink`, or `None` if it is missing or malformed.
     pub(crate) async fn load(database: &Database, sink: &str) -> Result<Option<Self>> {
-        let sinks = majority_collection(database, registry::COLLECTION);
+        let sinks = majority_collection(database, REGISTRY_COLLECTION);
         let operation = "reading the watermark of an ordered sink";
         let document = timed(&sinks, operation, sinks.find_one(id_filter(sink))).await?;
         Ok(document.and_then(|document| bson::deserialize_from_document(document).ok()))
@@ -140,7 +140,7 @@ impl Watermark {
     }
 
     async fn write(&self, database: &Database, sink: &str, operator: &str) -> Result<()> {
-        let sinks = majority_collection(database, registry::COLLECTION);
+        let sinks = majority_collection(database, REGISTRY_COLLECTION);
         let update = doc! { operator: { "start": self.start, "nonEmpty": &self.non_empty } };
         let operation = "saving the watermark of an ordered sink";
         let result = upsert(&sinks, operation, id_filter(sink), update).await;
@@ -148,7 +148,7 @@ impl Watermark {
     }
 
     pub(crate) async fn delete(database: &Database, sink: &str) -> Result<()> {
-        let sinks = majority_collection(database, registry::COLLECTION);
+        let sinks = majority_collection(database, REGISTRY_COLLECTION);
         let operation = "removing the watermark of an ordered sink";
         let result = timed(&sinks, operation, sinks.delete_one(id_filter(sink))).await;
         result.map(drop)

@@ -8,9 +8,10 @@ use mongodb::Database;
 
 use crate::{
     error::{Result, UNAUTHORIZED},
-    lease::group,
-    registry,
-    store::mongo::timed,
+    store::{
+        documents::REGISTRY_COLLECTION,
+        mongo::{documents::GROUPS_COLLECTION, timed},
+    },
 };
 
 #[derive(Clone, Copy)]
@@ -42,9 +43,9 @@ pub(crate) async fn check(database: &Database, collection: &str, write: WriteKin
 
 /// Checks access to the membership collection and the registry, which every relay writes.
 pub(crate) async fn check_shared(database: &Database) -> Result<()> {
-    check(database, group::COLLECTION, WriteKind::Upsert).await?;
-    check(database, registry::COLLECTION, WriteKind::Upsert).await?;
-    check(database, registry::COLLECTION, WriteKind::Remove).await
+    check(database, GROUPS_COLLECTION, WriteKind::Upsert).await?;
+    check(database, REGISTRY_COLLECTION, WriteKind::Upsert).await?;
+    check(database, REGISTRY_COLLECTION, WriteKind::Remove).await
 }
 
 /// Discards every error but `Unauthorized`. For example, the database may not exist yet.

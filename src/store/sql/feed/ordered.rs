@@ -92,7 +92,7 @@ impl SqlCursor {
     async fn modify<T>(&self, edit: impl Fn(&mut Option<Document>) -> T) -> Result<T> {
         let (database, name) = (&self.table.database, record_name(&self.id));
         database
-            .modify(OPERATION, (REGISTRY, &name), None, |stored, _| edit(stored))
+            .modify(OPERATION, (REGISTRY, &name), |stored, _| edit(stored))
             .await
     }
 

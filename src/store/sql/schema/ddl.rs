@@ -5,9 +5,9 @@ use serde_json::json;
 use super::{META, Section, render};
 use crate::{
     error::{Error, Result},
-    registry::outbox_id,
     store::{
         DdlOptions,
+        documents::outbox_id,
         migration::Migration,
         sql::{Dialect, TableName, documents::record_name},
     },
