@@ -13,10 +13,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::{
-    error::Error, model::sink::IssueScope, relay::pipeline::worker::SinkHandle,
-    store::sanitize_error, telemetry::log::LogThrottle, util::lock::lock,
-};
+use crate::{error::Error, model::sink::IssueScope, telemetry::log::LogThrottle, util::lock::lock};
 
 /// An operation is stalled once its progress is this late. Longer than a MongoDB election.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -69,14 +66,13 @@ impl Operations {
     }
 
     /// Adds an operation whose failure is also an issue of `sinks`.
-    pub(crate) fn add_for<'a>(
+    pub(crate) fn add_for(
         &self,
         name: String,
-        sinks: impl IntoIterator<Item = &'a Arc<SinkHandle>>,
+        sinks: Vec<Arc<str>>,
         scope: IssueScope,
     ) -> Operation {
-        let sinks = sinks.into_iter().map(|sink| sink.worker.name.clone());
-        self.insert(name, Some(scope), Some(sinks.collect()))
+        self.insert(name, Some(scope), Some(sinks))
     }
 
     /// Reports a failure that the caller has logged, until the handle is dropped. It is an issue of
@@ -128,8 +124,8 @@ impl Operations {
     }
 
     /// Returns the failures that affect `sink`.
-    pub(crate) fn failures_of(&self, sink: &Arc<str>) -> Vec<(IssueScope, Arc<str>)> {
-        let mut failures: Vec<(IssueScope, Arc<str>)> = Vec::new();
+    pub(crate) fn failures_of(&self, sink: &Arc<str>) -> Vec<(IssueScope, String)> {
+        let mut failures: Vec<(IssueScope, String)> = Vec::new();
         for record in self.records() {
             if let Some(scope) = record.scope_for(sink)
                 && let Some(failure) = record.failure()
@@ -137,7 +133,7 @@ impl Operations {
                 && !(matches!(scope, IssueScope::Outbox(_))
                     && failures.iter().any(|(known, _)| known == scope))
             {
-                failures.push((scope.clone(), sanitize_error(&failure)));
+                failures.push((scope.clone(), failure));
             }
         }
         failures

@@ -13,6 +13,7 @@
 //! Every instance polls the registry, and checks it again before it completes rows.
 
 mod admin;
+pub(crate) mod cache;
 mod consumers;
 #[cfg(feature = "sql")]
 mod copies;

@@ -50,7 +50,7 @@ use crate::{
     lease::{Leases, Membership},
     model::sink::{IssueScope, Order},
     operations::Operations,
-    registry::RegistrationRequest,
+    registry::{RegistrationRequest, cache::RegistryCache},
     routing::routes::Routes,
     settings::Settings,
     store::{DatabaseRef, NewRows, RelayGuard, StoreRef},
@@ -58,33 +58,25 @@ use crate::{
 };
 use pipeline::{
     completer,
-    completer::{Completer, PumpTimer, Rejections},
-    dispatcher::{Dispatcher, routes_to},
+    completer::{Completer, Rejections},
+    dispatcher::{Dispatcher, Dispatchers, routes_to},
     in_flight::InFlight,
+    pump_timer::{PollRange, PumpTimer},
     stats::{StatsCollector, StatsWriter},
-    worker::{SinkHandle, Worker, Workers},
+    worker::{SinkHandle, Worker, Workers, names_of},
 };
 use source::{
-    commit_order::OrderedStream,
-    handover::Handover,
-    key_order::{KeyedDelivery, Sequencer},
-    listener::{ChangeListener, StreamProgress},
-    pump,
-    pump::{PollRange, Pump},
+    commit_order::OrderedStream, key_order::KeyedDelivery, listener::ChangeListener, pump,
+    pump::Pump,
 };
-use supervisor::Supervisor;
+use supervisor::{Supervisor, Task};
 use upkeep::{
-    gaps::GapKeeper,
-    gauges::Gauges,
-    rebalance::Rebalance,
-    renamed, renewal,
-    renewal::{RegistryCache, RegistryMaintainer},
-    repair,
-    reporter::Reporter,
-    retention, sharding, watchdog,
+    gaps::GapKeeper, gauges::Gauges, handover::Handover, rebalance::Rebalance, renamed, renewal,
+    renewal::RegistryMaintainer, repair, reporter::Reporter, retention, sharding, watchdog,
 };
 
 pub(crate) use source::commit_order::{create_cursors, ordered_sinks};
+pub use supervisor::ShutdownReport;
 
 /// Upper bound on the time a completion waits to be batched with others.
 const MAX_LINGER: Duration = Duration::from_millis(500);
@@ -119,26 +111,6 @@ pub(crate) struct Relay {
     finished: Shared<BoxFuture<'static, ShutdownReport>>,
 }
 
-/// A background task, classified by the shutdown phase in which it ends.
-pub(super) enum Task {
-    /// Reads or sends rows. Ends first.
-    Delivery(BoxFuture<'static, ()>),
-    /// Ends after all delivery tasks, so that it can record their outcomes.
-    Completion(BoxFuture<'static, ()>),
-}
-
-/// Counts of the rows that were unfinished at shutdown.
-///
-/// These rows remain in the outbox and are delivered by another instance or after a restart.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ShutdownReport {
-    /// Rows that a sink had not acknowledged yet. The sink may have received them.
-    pub in_flight: usize,
-    /// Rows whose outcome was not yet written to the outbox. Their messages may be sent again.
-    pub unwritten: usize,
-}
-
 impl Relay {
     /// Starts the relay. It delivers nothing until an outbox is [attached](Self::attach).
     pub(crate) fn start(
@@ -157,10 +129,7 @@ impl Relay {
         } = workers;
         // Delivery can start before the registry maintainer's first refresh completes.
         renewal::update_drivers(&workers, &registry.snapshot());
-        let dispatchers = Dispatchers {
-            workers: workers.into(),
-            ..Dispatchers::default()
-        };
+        let dispatchers = Dispatchers::new(workers);
         let (drained, crashed) = (CancellationToken::new(), CancellationToken::new());
         let (flush_tx, flush_rx) = watch::channel(false);
         let (tasks, task_rx) = mpsc::unbounded_channel();
@@ -283,7 +252,7 @@ impl Relay {
                 sinks: sinks.clone(),
                 operation: self.operations.add_for(
                     format!("updating the missed rows of {}", store.name()),
-                    &sinks,
+                    names_of(&sinks),
                     IssueScope::Results(store.collection().to_owned()),
                 ),
             };
@@ -292,7 +261,7 @@ impl Relay {
                 let scope = IssueScope::Results(store.collection().to_owned());
                 self.operations.add_for(
                     format!("recording results in {}", store.name()),
-                    &sinks,
+                    names_of(&sinks),
                     scope,
                 )
             };
@@ -320,7 +289,7 @@ impl Relay {
                     .filter(|it| it.worker.options.order == Order::Key);
                 Arc::new(Dispatcher {
                     sequencers: keyed
-                        .map(|sink| Sequencer::new(sink, store.collection()))
+                        .map(|sink| (sink.clone(), sink.worker.add_sequencer(store.collection())))
                         .collect(),
                     store: store.clone(),
                     routes: routes.clone(),
@@ -364,7 +333,7 @@ impl Relay {
             Arc::new(tokio::sync::Mutex::new(Pump {
                 operation: self.operations.add_for(
                     format!("polling {}", store.name()),
-                    sink.map_or(&dispatcher.sinks[..], std::slice::from_ref),
+                    names_of(sink.map_or(&dispatcher.sinks[..], std::slice::from_ref)),
                     IssueScope::Outbox(store.collection().to_owned()),
                 ),
                 dispatcher: dispatcher.clone(),
@@ -397,11 +366,8 @@ impl Relay {
         let (operations, stop) = (&self.operations, self.stop.clone());
         let (done, is_done) = oneshot::channel();
         self.spawn_cancellable(Handover::new(dispatcher, sink, operations).run(done));
-        let mut sequencers = dispatcher.sequencers.iter();
-        let delivery = if let Some(sequencer) = sequencers.find(|it| Arc::ptr_eq(&it.sink, sink)) {
-            KeyedDelivery::new(dispatcher, sequencer, operations)
-                .run(stop)
-                .boxed()
+        let delivery = if let Some(keyed) = KeyedDelivery::new(dispatcher, sink, operations) {
+            keyed.run(stop).boxed()
         } else if let Some(stream) = OrderedStream::new(dispatcher, sink, operations) {
             stream.run(stop).boxed()
         } else {
@@ -423,7 +389,13 @@ impl Relay {
     /// Starts refreshing the registry, renewing registrations, storing health reports and looking
     /// for renamed outboxes.
     pub(crate) fn start_registry(&self) {
-        let maintainer = RegistryMaintainer::new(self);
+        let maintainer = RegistryMaintainer::new(
+            &self.registry,
+            &self.dispatchers,
+            &self.settings,
+            &self.requests,
+            &self.operations,
+        );
         self.spawn(Task::Completion(
             maintainer.run(self.drained.clone()).boxed(),
         ));
@@ -438,7 +410,7 @@ impl Relay {
         let name = "verifying that no rows wait in a renamed outbox".to_owned();
         let operation = self
             .operations
-            .add_for(name, [], IssueScope::Maintenance(None));
+            .add_for(name, Vec::new(), IssueScope::Maintenance(None));
         let (dispatchers, cache) = (self.dispatchers.clone(), self.registry.clone());
         let interval = self.settings.interval;
         self.spawn_cancellable(renamed::monitor(dispatchers, cache, operation, interval));
@@ -471,7 +443,15 @@ impl Relay {
 
     /// Starts updating the per-sink backlog gauges and, if `with_backlog`, the per-outbox totals.
     pub(crate) fn start_gauges(&self, with_backlog: bool) {
-        self.spawn_cancellable(Gauges::new(self, with_backlog).run());
+        let gauges = Gauges::new(
+            &self.registry,
+            &self.dispatchers,
+            &self.stats,
+            &self.operations,
+            self.settings.interval,
+            with_backlog,
+        );
+        self.spawn_cancellable(gauges.run());
     }
 
     pub(crate) fn spawn_cancellable(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -542,80 +522,4 @@ impl Relay {
 pub(crate) struct AttachedOutbox {
     pub(crate) dispatcher: Arc<Dispatcher>,
     pumps: Vec<Arc<tokio::sync::Mutex<Pump>>>,
-}
-
-#[derive(Clone, Default)]
-pub(crate) struct Dispatchers {
-    inner: Arc<Mutex<Inner>>,
-    pub(crate) workers: Arc<[Arc<Worker>]>,
-    /// Written by the change listener and read by every outbox's pump.
-    progress: Arc<StreamProgress>,
-}
-
-#[derive(Default)]
-struct Inner {
-    dispatchers: Vec<Arc<Dispatcher>>,
-    is_listening: bool,
-    polling: Option<PollRange>,
-}
-
-impl Inner {
-    fn update_polling(&self) {
-        let Some(range) = self.polling else { return };
-        let range = range.shared_by(self.dispatchers.len());
-        for dispatcher in &self.dispatchers {
-            dispatcher.timer.polling.send_replace(Some(range));
-        }
-    }
-}
-
-impl Dispatchers {
-    fn add(&self, dispatcher: &Arc<Dispatcher>) {
-        let mut inner = lock(&self.inner);
-        if inner.is_listening {
-            dispatcher.in_flight.open_listener();
-        }
-        inner.dispatchers.push(dispatcher.clone());
-        inner.update_polling();
-    }
-
-    /// Enables fast polls, also in outboxes attached later.
-    fn start_polling(&self, range: PollRange) {
-        let mut inner = lock(&self.inner);
-        inner.polling = Some(range);
-        inner.update_polling();
-    }
-
-    pub(crate) fn list(&self) -> Vec<Arc<Dispatcher>> {
-        lock(&self.inner).dispatchers.clone()
-    }
-
-    /// Returns `true` if the lease of `sink` is valid in every outbox that needs it.
-    pub(crate) fn has_lease(&self, sink: &str) -> bool {
-        self.list().iter().all(|it| it.lanes.has_lease(sink))
-    }
-
-    /// Starts or stops tracking rows for the change listener, also in outboxes attached later.
-    fn set_listening(&self, is_listening: bool) {
-        let mut inner = lock(&self.inner);
-        inner.is_listening = is_listening;
-        for dispatcher in &inner.dispatchers {
-            if is_listening {
-                dispatcher.in_flight.open_listener()
-            } else {
-                dispatcher.in_flight.close_listener()
-            }
-        }
-    }
-
-    fn shutdown_report(&self) -> ShutdownReport {
-        let inner = lock(&self.inner);
-        let mut report = ShutdownReport::default();
-        for dispatcher in &inner.dispatchers {
-            let counts = dispatcher.in_flight.counts();
-            report.in_flight += counts.sending;
-            report.unwritten += counts.unwritten;
-        }
-        report
-    }
 }

@@ -27,7 +27,7 @@ use crate::{
         transition::SkipCause,
     },
     registry::{RegistrationId, Registry, RegistrySnapshot, SinkRecord},
-    relay::pipeline::completer,
+    relay::upkeep::cleanup,
     routing::routes::matches_name,
     store::{
         DatabaseRef, RemainingRoutes, StoreOptions, StoreRef, StoredId,
@@ -539,21 +539,21 @@ pub(crate) async fn remove(
         };
         let kept = current.routes_to(&sink.collection, name);
         for route in routes {
-            completer::reassign_route(store, route, &kept).await?;
-            while completer::release_route(store, route, &registry)
+            cleanup::reassign_route(store, route, &kept).await?;
+            while cleanup::release_route(store, route, &registry)
                 .await?
                 .is_some()
             {}
         }
         if args.discard_dead {
-            completer::prune_dead(store, name, DateTime::MAX, SkipCause::Discarded).await?;
+            cleanup::prune_dead(store, name, DateTime::MAX, SkipCause::Discarded).await?;
         }
     }
     for store in &gaps {
         registry.close_gap(store.collection(), name).await?;
     }
     for store in expired.iter().filter(|_| args.discard_dead) {
-        completer::prune_dead(store, name, DateTime::MAX, SkipCause::Discarded).await?;
+        cleanup::prune_dead(store, name, DateTime::MAX, SkipCause::Discarded).await?;
     }
     // With `--force`, an instance may still serve the sink and must keep its position.
     if !args.force {

@@ -26,6 +26,7 @@ use crate::{
     operations::Operation,
     registry::{
         Author, RegistrationRequest, Registry, RegistrySnapshot,
+        cache::RegistryCache,
         cursors::Watermarks,
         discovery::{Candidate, SkipReason, discover, undeclared_outboxes},
     },
@@ -37,7 +38,6 @@ use crate::{
         },
         create_cursors, ordered_sinks,
         pipeline::worker::{Worker, Workers},
-        upkeep::renewal::RegistryCache,
     },
     routing::{
         component::Component,

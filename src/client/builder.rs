@@ -7,8 +7,6 @@ use std::{
 
 use futures::FutureExt;
 
-#[cfg(feature = "amqp")]
-use crate::sink::amqp::Amqp;
 use crate::{
     error::{BoxError, Error, Result},
     lease::Membership,
@@ -16,7 +14,10 @@ use crate::{
         retry::RetryPolicy,
         sink::{AMQP, Order, SinkKind},
     },
-    registry::{Author, Registry, RegistrySnapshot},
+    registry::{
+        Author, Registry, RegistrySnapshot,
+        cache::{RegistryCache, omit_window},
+    },
     relay::{
         AttachedOutbox, Relay,
         attach::{
@@ -25,7 +26,6 @@ use crate::{
         },
         create_cursors, ordered_sinks,
         pipeline::worker::Workers,
-        upkeep::renewal::{RegistryCache, omit_window},
     },
     routing::{component::Component, message::Message, routes::Routes},
     settings::Settings,
@@ -33,6 +33,9 @@ use crate::{
     store::{DatabaseRef, RelayRole, StoreRef},
     telemetry::metrics,
 };
+
+#[cfg(feature = "amqp")]
+use crate::sink::amqp::Amqp;
 
 const MAX_HANDLER_ATTEMPTS: u32 = 10;
 

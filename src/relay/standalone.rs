@@ -8,7 +8,7 @@ use futures::future::join_all;
 use tokio::{sync::mpsc, time::Instant};
 
 use super::pipeline::{
-    completer::Completion,
+    completion::Completion,
     driver::Driver,
     in_flight::Attempts,
     worker::{Job, SinkHandle, Worker},

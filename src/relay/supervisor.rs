@@ -2,6 +2,7 @@
 
 use std::{fmt::Display, time::Duration};
 
+use futures::future::BoxFuture;
 use tokio::{
     sync::mpsc,
     task::JoinSet,
@@ -9,11 +10,31 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Dispatchers, ShutdownReport, Task};
+use super::pipeline::dispatcher::Dispatchers;
 use crate::util::clock::sleep_until_opt;
 
 /// Time allowed for leaving the group, even if the shutdown timeout has already elapsed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A background task, classified by the shutdown phase in which it ends.
+pub(crate) enum Task {
+    /// Reads or sends rows. Ends first.
+    Delivery(BoxFuture<'static, ()>),
+    /// Ends after all delivery tasks, so that it can record their outcomes.
+    Completion(BoxFuture<'static, ()>),
+}
+
+/// Counts of the rows that were unfinished at shutdown.
+///
+/// These rows remain in the outbox and are delivered by another instance or after a restart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ShutdownReport {
+    /// Rows that a sink had not acknowledged yet. The sink may have received them.
+    pub in_flight: usize,
+    /// Rows whose outcome was not yet written to the outbox. Their messages may be sent again.
+    pub unwritten: usize,
+}
 
 pub(crate) struct Supervisor {
     /// Tasks that read and send rows. They drain and exit after `stop`.
@@ -37,7 +58,7 @@ impl Supervisor {
         let mut deadline = None;
         let is_drained = self.supervise(&mut deadline).await;
         // Count before aborting the tasks, which releases their in-flight rows.
-        let report = self.dispatchers.shutdown_report();
+        let report = self.count_unfinished();
         if !is_drained {
             // Abort the sends, so that none goes out after shutdown has returned.
             let workers = self.dispatchers.workers.iter();
@@ -51,6 +72,16 @@ impl Supervisor {
             unwritten = report.unwritten,
             "relay stopped, undelivered rows remain in the outbox"
         );
+        report
+    }
+
+    fn count_unfinished(&self) -> ShutdownReport {
+        let mut report = ShutdownReport::default();
+        for dispatcher in self.dispatchers.list() {
+            let counts = dispatcher.in_flight.counts();
+            report.in_flight += counts.sending;
+            report.unwritten += counts.unwritten;
+        }
         report
     }
 

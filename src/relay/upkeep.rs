@@ -1,7 +1,9 @@
 //! Background tasks that keep the registry, the outboxes and the health reports current.
 
+pub(crate) mod cleanup;
 pub(crate) mod gaps;
 pub(crate) mod gauges;
+pub(crate) mod handover;
 pub(crate) mod rebalance;
 pub(crate) mod renamed;
 pub(crate) mod renewal;

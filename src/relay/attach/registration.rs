@@ -15,13 +15,13 @@ use crate::{
     error::{BoxError, Error, Result},
     model::{route::RouteId, row::Date, sink::IssueScope},
     operations::Operations,
-    registry::{DEFAULT_GRACE, RegistrationId, RegistrationRequest, RegistrySnapshot},
+    registry::{
+        DEFAULT_GRACE, RegistrationId, RegistrationRequest, RegistrySnapshot,
+        cache::{RegistryCache, refresh_interval},
+    },
     relay::{
-        pipeline::{
-            completer::{BATCH_SIZE, reassign_route, skip_backlog},
-            worker::Worker,
-        },
-        upkeep::renewal::{RegistryCache, refresh_interval},
+        pipeline::{completer::BATCH_SIZE, worker::Worker},
+        upkeep::cleanup::{expire_if_orphaned, reassign_route, skip_backlog},
     },
     routing::{component::Component, routes::Routes},
     settings::Settings,
@@ -269,7 +269,7 @@ async fn expire_displaced(cache: &RegistryCache, store: &StoreRef) -> Result<()>
         let declared = Vec::from_iter(routes.filter(|route| !displaced.contains(route)));
         for route in &displaced {
             reassign_route(store, route, &declared).await?;
-            while cache.expire_route(store, &Routes::default(), route).await? {}
+            while expire_if_orphaned(cache, store, &Routes::default(), route).await? {}
         }
         cache.registry.expire_routes(sink, &displaced).await?;
         let labels: Vec<&str> = displaced.iter().map(|route| &*route.label).collect();

@@ -23,7 +23,6 @@ use std::{
     time::Duration,
 };
 
-use bson::DateTime;
 use futures::future::join_all;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -32,24 +31,22 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    completion::{Completion, EventKey, RowOutcome},
     in_flight::{Attempts, InFlight},
+    pump_timer::PumpTimer,
     worker::SinkHandle,
 };
 use crate::{
     error::Result,
     model::{
-        lane::LANES,
-        raw_event::RawEvent,
         route::RouteId,
-        row::{EventKind, Row, RowRef},
-        sink::Order,
-        transition::{PARKED, RegisteredRoute, SkipCause, Transition, UpdateGroup},
+        row::{EventKind, RowRef},
+        transition::{RegisteredRoute, Transition, UpdateGroup},
     },
     operations::Operation,
-    registry::{Registry, RegistrySnapshot},
-    relay::{source::pump::PollRange, upkeep::renewal::RegistryCache},
+    registry::cache::RegistryCache,
     routing::routes::{RouteSet, Routes, matches_name},
-    store::{DeliveryUpdate, RegisteredRoutes, RemainingRoutes, StoreRef, any_rows, retry_delays},
+    store::{DeliveryUpdate, RegisteredRoutes, StoreRef, retry_delays},
     util::clock::sleep_until_opt,
 };
 use rejected::{Rejected, RejectedQueue};
@@ -68,189 +65,6 @@ const PARTIAL_LINGER: Duration = Duration::from_millis(500);
 /// Linger while a sender awaits the write: just enough for it to submit its whole batch.
 const AWAITED_LINGER: Duration = Duration::from_millis(1);
 
-/// Added to wakeup times, because the server's clock is only estimated.
-const CLOCK_MARGIN: Duration = Duration::from_millis(20);
-
-/// The part of an event that determines which routes match it.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum EventKey {
-    Change,
-    Named(Arc<str>),
-}
-
-impl EventKey {
-    pub(crate) fn new(event: &RawEvent) -> Self {
-        event.name().cloned().map_or(Self::Change, Self::Named)
-    }
-
-    pub(crate) fn name(&self) -> Option<&str> {
-        match self {
-            Self::Change => None,
-            Self::Named(name) => Some(&**name),
-        }
-    }
-}
-
-/// The outcomes of some routes of one row.
-pub(crate) struct Completion {
-    row: RowRef,
-    pub(crate) attempts: Attempts,
-    pub(crate) outcome: RowOutcome,
-    /// The row's other outstanding routes to this sink, which separate completions report.
-    unreported: RouteSet,
-    /// Set by a sender that waits for the update to keep an order. The update is then written
-    /// without lingering. Dropped if nothing will be written.
-    pub(crate) ack: Option<oneshot::Sender<Written>>,
-    /// Whether the sender submits nothing more until this is written, so lingering is pointless.
-    pub(crate) ends_batch: bool,
-}
-
-/// The state of a completion's routes after its update.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Written {
-    /// All were delivered, dead-lettered or skipped.
-    Finished,
-    Outstanding,
-    /// The server rejects the update, because the row has no room for it.
-    Refused,
-}
-
-impl Completion {
-    /// Returns `true` if the sender claimed these routes in [`InFlight`].
-    ///
-    /// A sender that keeps an order claims nothing, so its updates must not release a
-    /// claim: the pump may already be delivering the same route.
-    fn holds_claim(&self) -> bool {
-        self.ack.is_none()
-    }
-
-    /// Returns `true` if this completion finishes the last of one sink's `routes`.
-    fn finishes(&self, routes: RouteSet) -> bool {
-        !self.outcome.finished().intersection(routes).is_empty()
-            && self.outstanding().intersection(routes).is_empty()
-    }
-
-    fn outstanding(&self) -> RouteSet {
-        let outstanding = self.attempts.routes.difference(self.outcome.finished());
-        outstanding.union(self.unreported)
-    }
-
-    fn written(&self, is_refused: bool) -> Written {
-        let failures = self.outcome.failures.iter();
-        let dead = failures.filter(|(_, update)| matches!(update, DeliveryUpdate::Dead { .. }));
-        let dead = dead.map(|(route, _)| *route).collect();
-        if is_refused {
-            Written::Refused
-        } else if self.outstanding().difference(dead).is_empty() {
-            Written::Finished
-        } else {
-            Written::Outstanding
-        }
-    }
-
-    /// Returns the routes without an outcome. They stay outstanding, and the pump retries them.
-    pub(crate) fn unattempted(&self) -> RouteSet {
-        self.attempts.routes.difference(self.outcome.routes())
-    }
-
-    pub(crate) fn new(row: &RowRef, attempts: Attempts) -> Self {
-        Self {
-            row: row.clone(),
-            attempts,
-            outcome: RowOutcome::default(),
-            unreported: RouteSet::default(),
-            ack: None,
-            ends_batch: false,
-        }
-    }
-
-    /// Splits off the outcomes received so far. `self` keeps the `unacked` routes.
-    pub(super) fn split(&mut self, unacked: RouteSet) -> Self {
-        let mut remainder = Self::new(&self.row, self.attempts.restrict(unacked));
-        remainder.unreported = self.outstanding().difference(unacked);
-        remainder.outcome.by_writer = self.outcome.by_writer;
-        remainder.outcome.event = self.outcome.event.clone();
-        let mut finished = mem::replace(self, remainder);
-        finished.attempts = finished
-            .attempts
-            .restrict(finished.attempts.routes.difference(unacked));
-        finished.unreported = finished.unreported.union(unacked);
-        finished
-    }
-
-    /// Records a route's outcome. `None` leaves it [unattempted](Self::unattempted).
-    pub(crate) fn record(&mut self, route: usize, update: Option<DeliveryUpdate>) {
-        match update {
-            Some(DeliveryUpdate::Delivered) => self.outcome.done.insert(route),
-            Some(other) => self.outcome.failures.push((route, other)),
-            None => {}
-        }
-    }
-
-    /// Returns the attempts that were used up, leaving out those that were skipped or postponed.
-    fn spent_attempts(&self) -> Attempts {
-        let failures = self.outcome.failures.iter();
-        let postponed =
-            failures.filter(|(_, update)| matches!(update, DeliveryUpdate::Postponed { .. }));
-        let postponed = postponed.map(|(route, _)| *route).collect();
-        self.attempts
-            .restrict(self.outcome.routes().difference(postponed))
-    }
-
-    pub(crate) fn merge(&mut self, other: Self) {
-        let unreported = other.unreported.difference(self.attempts.routes);
-        self.unreported = self
-            .unreported
-            .difference(other.attempts.routes)
-            .union(unreported);
-        self.attempts.merge(&other.attempts);
-        let (outcome, later) = (&mut self.outcome, other.outcome);
-        outcome.done = outcome.done.union(later.done);
-        outcome.failures.extend(later.failures);
-        outcome.by_writer &= later.by_writer;
-    }
-}
-
-/// What happened to a row. The registry snapshot determines the update that follows from it.
-#[derive(Clone, Default, PartialEq, Eq, Hash)]
-pub(crate) struct RowOutcome {
-    pub(crate) done: RouteSet,
-    pub(crate) failures: Vec<(usize, DeliveryUpdate)>,
-    /// Whether this process wrote the row and sent it before `pending`.
-    pub(crate) by_writer: bool,
-    /// `None` if the event was not decoded.
-    pub(crate) event: Option<EventKey>,
-}
-
-impl RowOutcome {
-    /// Returns the routes that were delivered or skipped.
-    fn finished(&self) -> RouteSet {
-        let failures = self.failures.iter();
-        let skipped = failures.filter(|(_, update)| {
-            matches!(
-                update,
-                DeliveryUpdate::Unroutable { .. } | DeliveryUpdate::Filtered { .. }
-            )
-        });
-        skipped
-            .map(|(route, _)| *route)
-            .collect::<RouteSet>()
-            .union(self.done)
-    }
-
-    fn restrict(&self, routes: RouteSet) -> Self {
-        let mut subset = self.clone();
-        subset.done = self.done.intersection(routes);
-        subset.failures.retain(|(route, _)| routes.contains(*route));
-        subset
-    }
-
-    fn routes(&self) -> RouteSet {
-        let failures = self.failures.iter().map(|(route, _)| *route);
-        failures.collect::<RouteSet>().union(self.done)
-    }
-}
-
 pub(crate) struct Completer {
     pub(crate) store: StoreRef,
     pub(crate) routes: Arc<Routes>,
@@ -264,38 +78,6 @@ pub(crate) struct Completer {
     pub(crate) sinks: Vec<Arc<SinkHandle>>,
     pub(crate) operation: Operation,
     pub(crate) rejections: Rejections,
-}
-
-/// Wakes an outbox's pumps before their next interval.
-#[derive(Default)]
-pub(crate) struct PumpTimer {
-    pub(crate) wakeups: watch::Sender<()>,
-    /// The earliest scheduled wakeup.
-    pub(crate) scheduled: watch::Sender<Option<Instant>>,
-    /// Enables the fast polls of the pump for new rows.
-    pub(crate) polling: watch::Sender<Option<PollRange>>,
-    /// Brings the next fast poll forward, if they are enabled.
-    pub(crate) new_rows: tokio::sync::Notify,
-}
-
-impl PumpTimer {
-    /// Wakes every pump now. Calls coalesce.
-    pub(crate) fn wake(&self) {
-        self.wakeups.send_replace(());
-    }
-
-    /// Wakes every pump after `delay`, unless an earlier wakeup is already scheduled.
-    pub(crate) fn wake_after(&self, delay: Duration) {
-        let now = Instant::now();
-        let wake_at = now + delay + CLOCK_MARGIN;
-        self.scheduled.send_if_modified(|current| {
-            let is_sooner = current.is_none_or(|current| current <= now || wake_at < current);
-            if is_sooner {
-                *current = Some(wake_at);
-            }
-            is_sooner
-        });
-    }
 }
 
 #[derive(Default)]
@@ -669,136 +451,6 @@ impl Batch {
     }
 }
 
-/// Dead-letters one batch of an orphaned route's deliveries. Returns `true` if more may remain.
-///
-/// A delivery is completed instead if its route cannot carry the event, or if the same message is
-/// outstanding for the sink through another pattern. Label conditions are not evaluated, because
-/// the orphan's declaration may differ from ours.
-pub(crate) async fn expire_route(
-    store: &StoreRef,
-    routes: &Routes,
-    route: &RouteId,
-    snapshot: &RegistrySnapshot,
-    registry: &Registry,
-) -> Result<bool> {
-    let registrations = &snapshot.registered_routes(store.collection(), routes);
-    let registered = || registrations.routes.iter().map(|entry| &entry.route);
-    let is_registered = registered().any(|known| known == route);
-    let is_skippable = |row: &Row, remaining: &RemainingRoutes| {
-        let has_other = |name: &str| {
-            registered().any(|other| {
-                let is_other = other != route && other.sink == route.sink;
-                is_other && matches_name(other, name) && remaining.contains(other)
-            })
-        };
-        match row.event.name() {
-            None => route.kind() != EventKind::Change,
-            Some(name) => !matches_name(route, name) || has_other(name),
-        }
-    };
-    let (rows, mut has_more) = store
-        .find_outstanding(route, is_registered, &is_skippable)
-        .await?;
-    // A route registered since `registrations` was read may need these rows, so start over.
-    let current = registry.load_routes(store.collection()).await?;
-    if !current.has_same_routes(snapshot, store.collection()) {
-        return Ok(true);
-    }
-    // While the route is registered, every new row matches it, so a busy outbox would never finish.
-    // Rows completed in the meantime list the route, and are found once it is marked as removed.
-    has_more |= !is_registered && !rows.is_empty();
-    let (skippable, outstanding): (Vec<_>, Vec<_>) = rows
-        .into_iter()
-        .partition(|(_, is_skippable)| *is_skippable);
-    let ids = |rows: Vec<(RowRef, bool)>| Vec::from_iter(rows.into_iter().map(|it| it.0));
-    if !skippable.is_empty() {
-        let transition = Transition::Complete {
-            registry: registrations,
-            updates: &[(route.clone(), DeliveryUpdate::Delivered)],
-        };
-        store.apply(&ids(skippable), &transition).await?;
-    }
-    if !outstanding.is_empty() {
-        let transition = Transition::DeadLetterOrphans {
-            registry: registrations,
-            route,
-        };
-        // No match may mean that the server refused the update for a stale snapshot.
-        has_more |= store.apply(&ids(outstanding), &transition).await? == 0;
-    }
-    // Scheduled rows are routed once they are due, and the route will be gone by then.
-    if is_registered && !has_more {
-        let mut batches = store.find_scheduled(route).await?;
-        while let Some(mut batch) = batches.next_batch().await? {
-            let rows = Vec::from_iter(batch.rows().filter_map(|fetched| match fetched {
-                Ok((row, remaining)) => (!is_skippable(&row, &remaining)).then(|| row.to_ref()),
-                Err(malformed) => malformed.row,
-            }));
-            store
-                .apply(&rows, &Transition::DeadLetterScheduled(route))
-                .await?;
-        }
-    }
-    Ok(has_more)
-}
-
-/// Lists each delivery that is outstanding under the pattern `from` under those of its sink's routes
-/// `to` that select the event instead. Leaves it as it is if there are none. Idempotent.
-pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[RouteId]) -> Result<()> {
-    let is_other = |route: &RouteId| route != from && route.kind() == EventKind::Named;
-    if from.kind() != EventKind::Named || !to.iter().any(is_other) {
-        return Ok(());
-    }
-    let (labels, lanes) = ([&*from.label], Vec::from_iter(0..LANES));
-    // Without an order, every delivery is due at the end of time.
-    let (order, end, size) = (Order::None, PARKED - 1, BATCH_SIZE as u32);
-    let query = store.find_due_for_sink(&from.sink, &labels, order, end, &lanes, size);
-    let mut batches = query.await?;
-    while let Some(mut batch) = batches.next_batch().await? {
-        let mut groups = HashMap::<Vec<RouteId>, Vec<RowRef>>::new();
-        for (row, remaining) in batch.rows().flatten() {
-            // Routing lists a row under all patterns, so `from` may not select it.
-            let Some(name) = row.event.name().filter(|name| matches_name(from, name)) else {
-                continue;
-            };
-            let to = Vec::from_iter(to.iter().filter(|it| matches_name(it, name)).cloned());
-            let is_listed = to.contains(from) && to.iter().all(|it| remaining.contains(it));
-            if !to.is_empty() && !is_listed {
-                groups.entry(to).or_default().push(row.to_ref());
-            }
-        }
-        drop(batch);
-        for (to, rows) in &groups {
-            store
-                .apply(rows, &Transition::Reassign { from, to })
-                .await?;
-        }
-    }
-    Ok(())
-}
-
-/// Marks `routes` as skipped in those of `rows` that name no sink yet, and returns their number.
-pub(crate) async fn skip_backlog(
-    store: &StoreRef,
-    rows: &[RowRef],
-    routes: &[RouteId],
-    registry: &RegisteredRoutes,
-) -> Result<u64> {
-    let transition = Transition::SkipBacklog { routes, registry };
-    store.apply(rows, &transition).await
-}
-
-/// Dead-letters `route` in those of `rows` that were routed without it, and returns their number.
-pub(crate) async fn dead_letter_missed(
-    store: &StoreRef,
-    rows: &[RowRef],
-    route: &RouteId,
-) -> Result<u64> {
-    store
-        .apply(rows, &Transition::DeadLetterMissed(route))
-        .await
-}
-
 /// Lists the registered routes as outstanding in those of `rows` that are not routed yet.
 pub(crate) async fn route_rows(
     store: &StoreRef,
@@ -810,49 +462,6 @@ pub(crate) async fn route_rows(
         updates: &[],
     };
     store.apply(rows, &transition).await.map(drop)
-}
-
-/// Deletes a removed route from one batch of rows and returns their number. Returns `None` if no
-/// rows remain or the route was registered again.
-pub(crate) async fn release_route(
-    store: &StoreRef,
-    route: &RouteId,
-    registry: &Registry,
-) -> Result<Option<u64>> {
-    let rows = store.outstanding_ids(route).await?;
-    let mut snapshot = registry.load().await?;
-    snapshot.include(store.collection());
-    if rows.is_empty() || snapshot.registration(store.collection(), route).is_some() {
-        return Ok(None);
-    }
-    let transition = Transition::Cancel {
-        route,
-        read_at: snapshot.read_at,
-    };
-    store
-        .apply_stored(&any_rows(rows), &transition)
-        .await
-        .map(Some)
-}
-
-/// Marks the sink's dead letters that are older than `cutoff` as skipped.
-pub(crate) async fn prune_dead(
-    store: &StoreRef,
-    sink: &str,
-    cutoff: DateTime,
-    cause: SkipCause,
-) -> Result<()> {
-    let transition = Transition::PruneDead {
-        sink,
-        before: cutoff.into(),
-        cause,
-    };
-    loop {
-        let rows = store.dead_ids_before(sink, cutoff).await?;
-        if rows.is_empty() || store.apply_stored(&any_rows(rows), &transition).await? == 0 {
-            return Ok(());
-        }
-    }
 }
 
 #[cfg(all(test, feature = "mongodb"))]

@@ -8,13 +8,18 @@
 //! message carries this lease, which is checked again just before sending. A call that outlasts
 //! the lease may be repeated by the lane's owner.
 
+mod set;
+
 use std::{cell::LazyCell, collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::{FutureExt, future::select_all};
 
 use super::{
-    completer::{PumpTimer, route_rows},
+    completer::route_rows,
     in_flight::{Attempts, InFlight, Source},
+    pump_timer::PumpTimer,
+    sequencer::Sequencer,
+    stream_progress::StreamProgress,
     worker::{Job, SinkHandle, Worker},
 };
 use crate::{
@@ -25,10 +30,9 @@ use crate::{
         row::{Row, RowRef, now_millis},
         sink::Order,
     },
-    registry::RegistrySnapshot,
-    relay::{
-        source::{key_order::Sequencer, listener::StreamProgress},
-        upkeep::renewal::{RegistryCache, omit_window},
+    registry::{
+        RegistrySnapshot,
+        cache::{RegistryCache, omit_window},
     },
     routing::routes::{RouteSet, Routes},
     store::{Defect, Fetched, Malformed, RemainingRoutes, StoreRef},
@@ -38,6 +42,8 @@ use crate::{
         lock::lock,
     },
 };
+
+pub(crate) use set::Dispatchers;
 
 /// How often to recheck which sinks are available while waiting for capacity.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -50,8 +56,8 @@ pub(crate) struct Dispatcher {
     pub(crate) in_flight: Arc<InFlight>,
     /// Either all sinks without a cursor, or all sinks with one (for their retries). Never a mix.
     pub(crate) sinks: Vec<Arc<SinkHandle>>,
-    /// One for each of the `sinks` that has key order.
-    pub(crate) sequencers: Vec<Arc<Sequencer>>,
+    /// Those of the `sinks` that have key order, each with its sequencer.
+    pub(crate) sequencers: Vec<(Arc<SinkHandle>, Arc<Sequencer>)>,
     pub(crate) interval: Duration,
     pub(crate) timer: Arc<PumpTimer>,
     pub(crate) progress: Arc<StreamProgress>,
@@ -148,20 +154,23 @@ impl Dispatcher {
         attempts
     }
 
-    /// Returns the sequencers of the sinks that `attempts` lead to, each with those of the routes
-    /// that are not replays.
-    fn sequencers_for(&self, attempts: &Attempts) -> impl Iterator<Item = (&Sequencer, RouteSet)> {
-        self.sequencers.iter().filter_map(|sequencer| {
-            let routes = sequencer.sink.routes.intersection(attempts.routes).iter();
+    /// Returns the key-ordered sinks that `attempts` lead to, each with its sequencer and those of
+    /// the routes that are not replays.
+    fn sequencers_for(
+        &self,
+        attempts: &Attempts,
+    ) -> impl Iterator<Item = (&SinkHandle, &Sequencer, RouteSet)> {
+        self.sequencers.iter().filter_map(|(sink, sequencer)| {
+            let routes = sink.routes.intersection(attempts.routes).iter();
             let routes: RouteSet = routes.filter(|&it| attempts.get(it).replays == 0).collect();
-            (!routes.is_empty()).then_some((&**sequencer, routes))
+            (!routes.is_empty()).then_some((&**sink, &**sequencer, routes))
         })
     }
 
     /// Offers the row to the key-ordered sinks, and returns the routes that they take care of.
     pub(crate) fn offer(&self, row: &Row, attempts: &Attempts, is_polled: bool) -> RouteSet {
         let mut taken = RouteSet::default();
-        for (sequencer, routes) in self.sequencers_for(attempts) {
+        for (_, sequencer, routes) in self.sequencers_for(attempts) {
             sequencer.offer(row, &self.routes.entity_fields, is_polled);
             if row.sequence.is_some() {
                 taken = taken.union(routes);
@@ -243,15 +252,16 @@ impl Dispatcher {
         self.in_flight.wait_capacity().await;
         let mut sequencers = Vec::new();
         if row.sequence.is_some() {
-            for (sequencer, _) in self.sequencers_for(&attempts.restrict(routes)) {
-                routes = routes.difference(sequencer.sink.routes);
-                sequencers.push(sequencer);
+            for (sink, sequencer, _) in self.sequencers_for(&attempts.restrict(routes)) {
+                routes = routes.difference(sink.routes);
+                sequencers.push((sink, sequencer));
             }
         }
         loop {
-            let available = sequencers.iter().copied();
-            let available = available.filter(|it| it.sink.worker.driver.is_available());
-            let available: Vec<&Sequencer> = available.collect();
+            let available = sequencers
+                .iter()
+                .filter(|(sink, _)| sink.worker.driver.is_available());
+            let available: Vec<&Sequencer> = available.map(|(_, sequencer)| *sequencer).collect();
             if self.any_permit_soon(routes, false).await
                 || available.iter().any(|it| it.has_capacity())
             {

@@ -97,14 +97,14 @@ impl OrderedStream {
             sink: sink.clone(),
             order: sink.worker.options.cursor()?,
             cursors: dispatcher.store.cursor(&sink.worker.name),
-            saves: operations.add_for(
+            saves: operations.add_for_sink(
                 format!("saving the cursor of sink {}", sink.worker.name),
-                [sink],
+                &sink.worker.name,
                 IssueScope::Results(dispatcher.store.collection().to_owned()),
             ),
-            operation: operations.add_for(
+            operation: operations.add_for_sink(
                 format!("following {}", dispatcher.store.name()),
-                [sink],
+                &sink.worker.name,
                 IssueScope::Outbox(dispatcher.store.collection().to_owned()),
             ),
         })

@@ -12,51 +12,37 @@
 //! because the owner continues with a key until it has no outstanding rows. After a crash or an
 //! operator's intervention, a periodic scan finds their keys.
 
-mod keys;
 mod lookup;
-#[cfg(test)]
-mod tests;
 
-use std::{
-    pin::pin,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, StreamExt,
     future::{BoxFuture, Fuse, FusedFuture},
     stream::FuturesUnordered,
 };
-use tokio::{
-    sync::{Notify, oneshot, watch},
-    time::{Instant, sleep},
-};
+use tokio::{sync::oneshot, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     error::Result,
     lease::{Lanes, Lease, Ownership},
-    model::{
-        entity_fields::EntityFields,
-        row::{Row, RowRef, Sequence},
-        sink::{HealthIssue, IssueScope},
-    },
+    model::{row::RowRef, sink::IssueScope},
     operations::{Operation, Operations},
     relay::pipeline::{
-        completer::{Completion, Written},
+        completion::{Completion, Written},
         dispatcher::Dispatcher,
         in_flight::Attempts,
+        sequencer::{
+            MAX_KEYS, Sendable, Sequencer,
+            keys::{Found, Keys},
+        },
         worker::{Job, SinkHandle},
     },
     store::{DeliveryUpdate, retry_delays},
     util::lock::lock,
 };
-use keys::{Found, Keys};
-use lookup::{Lookup, Sendable};
-
-/// The number of keys and row ids in memory at which offers are refused.
-const MAX_KEYS: usize = 10_000;
+use lookup::Lookup;
 
 /// The size of the queued rows at which lookups stop. A sink's outboxes split it evenly, but each
 /// gets at least [`MIN_BYTES`].
@@ -69,96 +55,9 @@ const SCAN_INTERVALS: u32 = 12;
 /// Renewing an expired lease sends no notification, so waiting keys are checked at this interval.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long the sink is reported as degraded after a row that lacks a sequence number.
-const DEGRADED_PERIOD: Duration = Duration::from_secs(600);
-
-const MAX_REPORTED_KEYS: usize = 5;
-
-/// The state that the sources share with the [`KeyedDelivery`] task.
-pub(crate) struct Sequencer {
-    pub(crate) sink: Arc<SinkHandle>,
-    collection: String,
-    keys: Mutex<Keys<Sendable>>,
-    offered: Notify,
-    has_capacity: watch::Sender<bool>,
-    unnumbered_at: Mutex<Option<Instant>>,
-}
-
-impl Sequencer {
-    pub(crate) fn new(sink: &Arc<SinkHandle>, collection: &str) -> Arc<Self> {
-        let sequencer = Arc::new(Self {
-            sink: sink.clone(),
-            collection: collection.to_owned(),
-            keys: Mutex::default(),
-            offered: Notify::new(),
-            has_capacity: watch::Sender::new(true),
-            unnumbered_at: Mutex::default(),
-        });
-        lock(&sink.worker.sequencers).push(Arc::downgrade(&sequencer));
-        sequencer
-    }
-
-    /// Activates the row's key. Without capacity it does nothing, and a later poll finds the row.
-    pub(crate) fn offer(&self, row: &Row, fields: &EntityFields, is_polled: bool) {
-        match &row.sequence {
-            Some(sequence) if self.has_capacity() => {
-                self.activate(sequence, row.lane, is_polled.then(|| row.to_ref()).as_ref());
-            }
-            None if row.not_before.is_none() && row.event.entity_id(fields).as_null().is_none() => {
-                *lock(&self.unnumbered_at) = Some(Instant::now());
-            }
-            _ => {}
-        }
-    }
-
-    fn activate(&self, sequence: &Sequence, lane: u8, polled: Option<&RowRef>) {
-        let mut keys = lock(&self.keys);
-        keys.offer(sequence, lane, polled);
-        if keys.len() >= MAX_KEYS {
-            self.has_capacity.send_replace(false);
-        }
-        drop(keys);
-        self.offered.notify_one();
-    }
-
-    pub(crate) fn has_capacity(&self) -> bool {
-        *self.has_capacity.borrow()
-    }
-
-    /// Waits until offers are accepted. Cancel safe.
-    pub(crate) async fn wait_capacity(&self) {
-        // Cannot fail, because `self` owns the sender.
-        let _ = self.has_capacity.subscribe().wait_for(|it| *it).await;
-    }
-
-    pub(crate) fn health_issues(&self) -> Vec<HealthIssue> {
-        let (keys, collection) = (lock(&self.keys), &self.collection);
-        let blocked = keys.blocked().take(MAX_REPORTED_KEYS);
-        let mut reasons: Vec<String> = blocked
-            .map(|(key, reason)| format!("key {key:?} in {collection} is blocked by {reason}"))
-            .collect();
-        if keys.blocked().len() > MAX_REPORTED_KEYS {
-            reasons.push(format!("more keys in {collection} are blocked"));
-        }
-        let issues = reasons.into_iter().map(|reason| HealthIssue {
-            scope: IssueScope::Key,
-            reason,
-        });
-        let unnumbered = lock(&self.unnumbered_at).filter(|at| at.elapsed() < DEGRADED_PERIOD);
-        let unnumbered = unnumbered.map(|_| HealthIssue {
-            scope: IssueScope::Unnumbered,
-            reason: format!(
-                "rows of {collection} have a key but no sequence number, and are delivered in no \
-                 order; open the outbox as ordered in every writer or, in SQL, run \
-                 `toa-outbox init --ordered`"
-            ),
-        });
-        issues.chain(unnumbered).collect()
-    }
-}
-
 /// The task that looks up, sends and parks the rows of one [`Sequencer`].
 pub(crate) struct KeyedDelivery {
+    sink: Arc<SinkHandle>,
     sequencer: Arc<Sequencer>,
     dispatcher: Arc<Dispatcher>,
     lanes: Ownership,
@@ -184,27 +83,31 @@ impl PartialEq for LeaseGroup {
 }
 
 impl KeyedDelivery {
+    /// Returns `None` unless `sink` has key order.
     pub(crate) fn new(
         dispatcher: &Arc<Dispatcher>,
-        sequencer: &Arc<Sequencer>,
+        sink: &Arc<SinkHandle>,
         operations: &Operations,
-    ) -> Self {
+    ) -> Option<Self> {
+        let mut sequencers = dispatcher.sequencers.iter();
+        let (_, sequencer) = sequencers.find(|(keyed, _)| Arc::ptr_eq(keyed, sink))?;
         let operation = |action: &str| {
             let store = &dispatcher.store;
             let scope = IssueScope::Outbox(store.collection().to_owned());
-            operations.add_for(
+            operations.add_for_sink(
                 format!("{action} in {}", store.name()),
-                [&sequencer.sink],
+                &sink.worker.name,
                 scope,
             )
         };
-        Self {
-            lanes: dispatcher.lanes.restrict(sequencer.sink.routes),
+        Some(Self {
+            lanes: dispatcher.lanes.restrict(sink.routes),
+            sink: sink.clone(),
             sequencer: sequencer.clone(),
             dispatcher: dispatcher.clone(),
             lookups: operation("looking up keys"),
             scans: operation("scanning for waiting keys"),
-        }
+        })
     }
 
     /// Runs until `stop` is cancelled and the results of the rows in flight are stored.
@@ -220,7 +123,7 @@ impl KeyedDelivery {
     }
 
     async fn deliver(&self, sending: &mut FuturesUnordered<BoxFuture<'static, Sent>>) {
-        let (sequencer, worker) = (&*self.sequencer, &*self.sequencer.sink.worker);
+        let (sequencer, worker) = (&*self.sequencer, &*self.sink.worker);
         let (mut lookup, mut limit) = (pin!(Fuse::terminated()), lookup::MAX_ROWS);
         let (mut parking, mut availability) =
             (FuturesUnordered::new(), worker.driver.availability());
@@ -264,7 +167,7 @@ impl KeyedDelivery {
         keys: &mut Keys<Sendable>,
         sending: &FuturesUnordered<BoxFuture<'static, Sent>>,
     ) {
-        let sink = &self.sequencer.sink;
+        let sink = &self.sink;
         while let Some(next) = keys.peek_ready() {
             let permit = if sink.worker.driver.is_available() && next.row.lease.deadline.is_valid()
             {
@@ -311,7 +214,7 @@ impl KeyedDelivery {
 
     /// Keys keep waiting while the sink is unavailable or no lane is owned, as after a lease expiry.
     fn next_lookup(&self, keys: &mut Keys<Sendable>, lanes: &Lanes, limit: u32) -> Option<Lookup> {
-        let worker = &self.sequencer.sink.worker;
+        let worker = &self.sink.worker;
         let budget = MIN_BYTES.max(MAX_BYTES / lock(&worker.sequencers).len());
         if !keys.needs_lookup() || keys.bytes() >= budget || !worker.driver.is_available() {
             return None;
@@ -333,7 +236,7 @@ impl KeyedDelivery {
     /// Runs the lookup until it succeeds, and returns the limit for the next one.
     async fn load(&self, lookup: Lookup) -> u32 {
         let mut backoff = retry_delays();
-        let worker = &*self.sequencer.sink.worker;
+        let worker = &*self.sink.worker;
         let sink = &*worker.name;
         let (found, limit): (Vec<Found<Sendable>>, _) = loop {
             let turn = worker.limit.lock_lookup().await;
@@ -361,7 +264,7 @@ impl KeyedDelivery {
         let (ack, written) = oneshot::channel();
         completion.ack = Some(ack);
         // The completer outlives its senders.
-        let _ = self.sequencer.sink.completions.send(completion);
+        let _ = self.sink.completions.send(completion);
         Some(written)
     }
 
@@ -396,7 +299,7 @@ impl KeyedDelivery {
         sequencer.offered.notify_one();
         let routes = self.dispatcher.routes.ids(lanes.routes_for(&owned));
         let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
-        let (store, sink) = (&self.dispatcher.store, &sequencer.sink.worker.name);
+        let (store, sink) = (&self.dispatcher.store, &self.sink.worker.name);
         let mut after = Arc::from("");
         loop {
             sequencer.wait_capacity().await;

@@ -30,9 +30,6 @@ use crate::{
     util::clock::{next_tick, sleep_until_opt, ticker},
 };
 
-/// Limits an instance with many outboxes to 100 fast polls per second.
-const MIN_DELAY_PER_OUTBOX: Duration = Duration::from_millis(10);
-
 /// How long a poll waits for scheduled rows to be routed.
 const ROUTING_WAIT: Duration = Duration::from_secs(1);
 
@@ -55,24 +52,6 @@ pub(crate) struct Pump {
     pub(crate) is_interrupted: bool,
     /// At most one update that routes scheduled rows.
     pub(crate) routing: Mutex<JoinSet<Result<()>>>,
-}
-
-/// The bounds of the delay between fast polls.
-#[derive(Clone, Copy)]
-pub(crate) struct PollRange {
-    pub(crate) min: Duration,
-    pub(crate) max: Duration,
-}
-
-impl PollRange {
-    /// Returns the range for each of an instance's `outboxes`.
-    pub(crate) fn shared_by(self, outboxes: usize) -> Self {
-        let floor = MIN_DELAY_PER_OUTBOX * u32::try_from(outboxes).unwrap_or(u32::MAX);
-        Self {
-            min: self.min.max(floor),
-            max: self.max.max(floor),
-        }
-    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

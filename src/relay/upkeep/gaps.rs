@@ -7,14 +7,14 @@ use std::{collections::HashMap, sync::Arc};
 
 use tokio::time::Instant;
 
-use super::renewal::RegistryCache;
+use super::cleanup::dead_letter_missed;
 use crate::{
     error::Result,
     model::{lane::LANES, route::RouteId, row::RowRef, transition::missed_fingerprint},
     operations::Operation,
-    registry::{Gap, PROPAGATION_DELAY, RegistrySnapshot},
+    registry::{Gap, PROPAGATION_DELAY, RegistrySnapshot, cache::RegistryCache},
     relay::pipeline::{
-        completer::{BATCH_SIZE, dead_letter_missed, route_rows},
+        completer::{BATCH_SIZE, route_rows},
         worker::SinkHandle,
     },
     routing::routes::{RouteSet, Routes},
@@ -37,7 +37,7 @@ impl GapKeeper {
     /// Runs after every refresh of the registry. Sends no request unless there is a gap.
     pub(crate) async fn run(self) {
         let mut searches = Searches::new();
-        let mut snapshots = self.cache.snapshot.subscribe();
+        let mut snapshots = self.cache.subscribe();
         snapshots.mark_changed();
         while snapshots.changed().await.is_ok() {
             let result = self.run_once(&self.cache.snapshot(), &mut searches).await;

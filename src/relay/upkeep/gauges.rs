@@ -13,7 +13,6 @@ use std::{
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::renewal::RegistryCache;
 use crate::{
     error::{Error, Result},
     health::{
@@ -26,11 +25,11 @@ use crate::{
         issue::{IssueKind, Severity, SinkState},
         sink::IssueScope,
     },
-    operations::Operation,
-    registry::RegistrySnapshot,
-    relay::{
-        Dispatchers, Relay,
-        pipeline::{dispatcher::Dispatcher, stats::StatsCollector},
+    operations::{Operation, Operations},
+    registry::{RegistrySnapshot, cache::RegistryCache},
+    relay::pipeline::{
+        dispatcher::{Dispatcher, Dispatchers},
+        stats::StatsCollector,
     },
     telemetry::{
         log::LogThrottle,
@@ -104,19 +103,24 @@ impl OutboxGauges {
 }
 
 impl Gauges {
-    pub(crate) fn new(relay: &Relay, with_backlog: bool) -> Self {
+    pub(crate) fn new(
+        cache: &Arc<RegistryCache>,
+        dispatchers: &Dispatchers,
+        stats: &StatsCollector,
+        operations: &Operations,
+        interval: Duration,
+        with_backlog: bool,
+    ) -> Self {
         Self {
-            cache: relay.registry.clone(),
-            dispatchers: relay.dispatchers.clone(),
-            stats: relay.stats.clone(),
+            cache: cache.clone(),
+            dispatchers: dispatchers.clone(),
+            stats: stats.clone(),
             with_backlog,
-            min_interval: relay.settings.interval.max(MIN_INTERVAL),
+            min_interval: interval.max(MIN_INTERVAL),
             outboxes: HashMap::new(),
             membership: MembershipSnapshot::default(),
             issues: BTreeMap::new(),
-            operation: relay
-                .operations
-                .add_for_all(OPERATION.into(), IssueScope::Auxiliary),
+            operation: operations.add_for_all(OPERATION.into(), IssueScope::Auxiliary),
             log_throttle: LogThrottle::default(),
         }
     }

@@ -16,10 +16,10 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::renewal::RegistryCache;
 use crate::{
     lease::{Revocation, Revocations},
-    relay::{Dispatchers, pipeline::in_flight::RouteCounts},
+    registry::cache::RegistryCache,
+    relay::pipeline::{dispatcher::Dispatchers, in_flight::RouteCounts},
     util::lock::lock,
 };
 

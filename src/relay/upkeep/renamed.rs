@@ -6,12 +6,11 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 
-use super::renewal::RegistryCache;
 use crate::{
     error::{Error, Result},
     operations::Operation,
-    registry::renamed::RenamedOutbox,
-    relay::Dispatchers,
+    registry::{cache::RegistryCache, renamed::RenamedOutbox},
+    relay::pipeline::dispatcher::Dispatchers,
 };
 
 /// The time between checks that find nothing.

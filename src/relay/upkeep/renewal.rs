@@ -1,45 +1,36 @@
-//! Registers and renews this instance's routes, caches the registry, and expires orphaned routes.
+//! Registers and renews this instance's routes, refreshes the registry, and expires orphaned routes.
 
 mod expiry;
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use bson::DateTime;
 use futures::future::select_all;
-use tokio::{
-    sync::{Mutex, watch},
-    time::{Instant, sleep_until, timeout},
-};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::cleanup::{expire_if_orphaned, prune_dead, release_route};
 use crate::{
     error::Result,
     model::{pause::Pause, route::RouteId, sink::IssueScope, transition::SkipCause},
     operations::{Operation, Operations},
     registry::{
-        PROPAGATION_DELAY, Registration, RegistrationRequest, Registry, RegistrySnapshot,
-        SinkRecord,
+        PROPAGATION_DELAY, Registration, RegistrationRequest, RegistrySnapshot, SinkRecord,
+        cache::{RegistryCache, refresh_interval},
     },
-    relay::{
-        Dispatchers, Relay,
-        pipeline::{
-            completer::{expire_route, prune_dead, release_route},
-            dispatcher::Dispatcher,
-            worker::Worker,
-        },
+    relay::pipeline::{
+        dispatcher::{Dispatcher, Dispatchers},
+        worker::Worker,
     },
-    routing::routes::Routes,
     settings::Settings,
-    store::{StoreRef, retry_delays},
+    store::retry_delays,
     util::{clock::ticker, lock::lock},
 };
 use expiry::ExpiryTracker;
-
-/// Must stay well below the age at which a snapshot becomes stale.
-const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(4);
-
-/// How late a refresh may be before a writer without sinks stops omitting rows.
-const OMIT_MARGIN: Duration = Duration::from_secs(2);
 
 /// Time allowed for the final registry write at shutdown.
 const CLEANUP_TIMEOUT: Duration = Duration::from_millis(500);
@@ -53,126 +44,11 @@ const CONSUMER_WRITE_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of poll intervals between deletions of expired dead letters.
 const PRUNE_INTERVALS: u32 = 12;
 
-pub(crate) struct RegistryCache {
-    pub(crate) registry: Registry,
-    pub(super) snapshot: watch::Sender<Arc<RegistrySnapshot>>,
-    load_lock: Mutex<()>,
-    /// Returned once by `fresh_snapshot`, to simulate a process that froze after a registry read.
-    #[cfg(test)]
-    stale: std::sync::Mutex<Option<Arc<RegistrySnapshot>>>,
-}
-
-impl RegistryCache {
-    pub(crate) async fn open(registry: Registry) -> Result<Arc<Self>> {
-        let snapshot = registry.load().await?;
-        Ok(Arc::new(Self {
-            registry,
-            snapshot: watch::Sender::new(Arc::new(snapshot)),
-            load_lock: Mutex::default(),
-            #[cfg(test)]
-            stale: std::sync::Mutex::default(),
-        }))
-    }
-
-    pub(crate) fn snapshot(&self) -> Arc<RegistrySnapshot> {
-        self.snapshot.borrow().clone()
-    }
-
-    /// Waits until `collection` has a format that this release must not write.
-    pub(super) async fn wait_newer_format(&self, collection: &str) {
-        let mut snapshots = self.snapshot.subscribe();
-        // Fails only without a sender, which `self` is.
-        let _ = snapshots
-            .wait_for(|it| it.newer_format(collection).is_some())
-            .await;
-    }
-
-    /// Returns the estimated server time in Unix milliseconds.
-    pub(crate) fn now(&self) -> i64 {
-        self.snapshot.borrow().now()
-    }
-
-    /// Returns the cached snapshot, reloading it first if it is stale.
-    pub(crate) async fn fresh_snapshot(&self) -> Result<Arc<RegistrySnapshot>> {
-        let snapshot = self.snapshot();
-        #[cfg(test)]
-        if let Some(stale) = self.stale.lock().expect("lock poisoned").take() {
-            return Ok(stale);
-        }
-        if snapshot.is_fresh() {
-            return Ok(snapshot);
-        }
-        let _guard = self.load_lock.lock().await;
-        let snapshot = self.snapshot();
-        if snapshot.is_fresh() {
-            Ok(snapshot)
-        } else {
-            self.load().await
-        }
-    }
-
-    /// Reloads the snapshot. The result includes everything registered before this call.
-    pub(crate) async fn refresh(&self) -> Result<Arc<RegistrySnapshot>> {
-        // Serialize loads, so that an older snapshot never replaces a newer one.
-        let _guard = self.load_lock.lock().await;
-        self.load().await
-    }
-
-    /// Ensures that the snapshot has every route registered for `collection` before this call.
-    ///
-    /// Call it between reading rows and updating them. An older snapshot may lack a sink that was
-    /// registered before the rows were committed, and the update would complete them without it.
-    /// Fails if the outbox has been migrated to a format that this release must not write.
-    pub(crate) async fn sync_routes(&self, collection: &str) -> Result<()> {
-        let current = self.registry.load_routes(collection).await?;
-        if !current.has_same_routes(&self.snapshot(), collection) {
-            self.refresh().await?;
-        }
-        current.check_format(collection)
-    }
-
-    #[cfg(test)]
-    pub(crate) fn inject_stale(&self, stale: Arc<RegistrySnapshot>) {
-        *self.stale.lock().expect("lock poisoned") = Some(stale);
-    }
-
-    /// Dead-letters one batch of an orphaned route's deliveries. Returns `true` if more may remain.
-    /// Does nothing if the route is served again.
-    pub(crate) async fn expire_route(
-        &self,
-        store: &StoreRef,
-        local: &Routes,
-        route: &RouteId,
-    ) -> Result<bool> {
-        let (collection, snapshot) = (store.collection(), self.refresh().await?);
-        let mut removals = snapshot
-            .sinks_for(collection)
-            .flat_map(|sink| &sink.removed);
-        let is_orphaned = removals.any(|removed| removed.route == *route)
-            || snapshot
-                .registration(collection, route)
-                .is_some_and(Registration::is_expired);
-        Ok(is_orphaned && expire_route(store, local, route, &snapshot, &self.registry).await?)
-    }
-
-    /// Loads the registry. Restores deleted registrations first, so no row completes without them.
-    async fn load(&self) -> Result<Arc<RegistrySnapshot>> {
-        let (registry, previous) = (&self.registry, self.snapshot());
-        let mut snapshot = registry.load().await?;
-        while registry.restore(&previous, &snapshot).await? {
-            snapshot = registry.load().await?;
-        }
-        let snapshot = Arc::new(snapshot);
-        self.snapshot.send_replace(snapshot.clone());
-        Ok(snapshot)
-    }
-}
-
 pub(crate) struct RegistryMaintainer {
     cache: Arc<RegistryCache>,
     dispatchers: Dispatchers,
     settings: Settings,
-    requests: Arc<std::sync::Mutex<Vec<RegistrationRequest>>>,
+    requests: Arc<Mutex<Vec<RegistrationRequest>>>,
     /// After a failure to store a pause: the number of failures, and when to try again.
     pause_backoff: Option<(usize, Instant)>,
     operations: Operations,
@@ -190,21 +66,27 @@ pub(crate) struct RegistryMaintainer {
 }
 
 impl RegistryMaintainer {
-    pub(crate) fn new(relay: &Relay) -> Self {
-        let add = |name: &str, scope| relay.operations.add_for_all(name.into(), scope);
+    pub(crate) fn new(
+        cache: &Arc<RegistryCache>,
+        dispatchers: &Dispatchers,
+        settings: &Settings,
+        requests: &Arc<Mutex<Vec<RegistrationRequest>>>,
+        operations: &Operations,
+    ) -> Self {
+        let add = |name: &str, scope| operations.add_for_all(name.into(), scope);
         Self {
-            requests: relay.requests.clone(),
+            requests: requests.clone(),
             pause_backoff: None,
-            cache: relay.registry.clone(),
-            dispatchers: relay.dispatchers.clone(),
-            settings: relay.settings.clone(),
-            operations: relay.operations.clone(),
-            progress: relay.operations.add("maintaining the registry".into()),
+            cache: cache.clone(),
+            dispatchers: dispatchers.clone(),
+            settings: settings.clone(),
+            operations: operations.clone(),
+            progress: operations.add("maintaining the registry".into()),
             refreshes: add("refreshing the registry", IssueScope::Coordination),
             consumers: add("storing consumers", IssueScope::Maintenance(None)),
             selectors: add("expiring a discovering sink", IssueScope::Maintenance(None)),
             cleanups: HashMap::new(),
-            formats: relay.operations.add("checking formats".into()),
+            formats: operations.add("checking formats".into()),
             pauses: add("storing a pause", IssueScope::Coordination),
             pruned_at: Instant::now(),
             expiry: ExpiryTracker::default(),
@@ -213,7 +95,7 @@ impl RegistryMaintainer {
 
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut tick = ticker(refresh_interval(self.settings.interval));
-        let mut snapshots = self.cache.snapshot.subscribe();
+        let mut snapshots = self.cache.subscribe();
         let mut store_consumers_at = Instant::now();
         while !stop.is_cancelled() {
             let consumers_due = async {
@@ -395,7 +277,11 @@ impl RegistryMaintainer {
             .map(|registration| registration.route.clone())
             .collect();
         for route in &stale {
-            if !repeat_until(deadline, || self.cache.expire_route(store, routes, route)).await? {
+            if !repeat_until(deadline, || {
+                expire_if_orphaned(&self.cache, store, routes, route)
+            })
+            .await?
+            {
                 return Ok(());
             }
         }
@@ -421,7 +307,7 @@ impl RegistryMaintainer {
                 repeat_until(deadline, release).await
             } else {
                 repeat_until(deadline, || {
-                    self.cache.expire_route(store, routes, &removed.route)
+                    expire_if_orphaned(&self.cache, store, routes, &removed.route)
                 })
                 .await
             };
@@ -463,15 +349,6 @@ async fn repeat_until<F: Future<Output = Result<bool>>>(
         }
     }
     Ok(false)
-}
-
-pub(crate) fn refresh_interval(interval: Duration) -> Duration {
-    interval.clamp(Duration::from_secs(1), MAX_REFRESH_INTERVAL)
-}
-
-/// Returns how long a writer may rely on a snapshot that shows no sink, and omit rows.
-pub(crate) fn omit_window(interval: Duration) -> Duration {
-    refresh_interval(interval) + OMIT_MARGIN
 }
 
 /// Applies the pauses, retry requests and consumer histories of `snapshot`.

@@ -5,8 +5,9 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep_until};
 
-use super::renewal::RegistryCache;
-use crate::{operations::Operation, store::StoreRef, util::clock::next_tick};
+use crate::{
+    operations::Operation, registry::cache::RegistryCache, store::StoreRef, util::clock::next_tick,
+};
 
 /// The time between pages of rows that need no repair.
 const PAUSE: Duration = Duration::from_secs(5);

@@ -13,6 +13,7 @@ use crate::{
     operations::Operations,
     registry::{ISSUE_TTL, Registry},
     relay::pipeline::worker::Worker,
+    store::sanitize_error,
     util::clock::ticker,
 };
 
@@ -50,7 +51,8 @@ impl Reporter {
         loop {
             tick.tick().await;
             let mut issues = worker.health_issues();
-            issues.extend(self.operations.failures_of(sink));
+            let failures = self.operations.failures_of(sink).into_iter();
+            issues.extend(failures.map(|(scope, cause)| (scope, sanitize_error(&cause))));
             if issues == stored && Instant::now() < renew_at {
                 continue;
             }

@@ -4,10 +4,14 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep_until};
 
-use super::renewal::RegistryCache;
 use crate::{
-    error::Result, model::retention::Retention, operations::Operation, registry::RegistrySnapshot,
-    store::StoreRef, telemetry::log::shell_word, util::clock::next_tick,
+    error::Result,
+    model::retention::Retention,
+    operations::Operation,
+    registry::{RegistrySnapshot, cache::RegistryCache},
+    store::StoreRef,
+    telemetry::log::shell_word,
+    util::clock::next_tick,
 };
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);

@@ -3,8 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    error::Error, model::sink::IssueScope, operations::Operations,
-    relay::pipeline::worker::SinkHandle, store::StoreRef, util::clock::ticker,
+    error::Error,
+    model::sink::IssueScope,
+    operations::Operations,
+    relay::pipeline::worker::{SinkHandle, names_of},
+    store::StoreRef,
+    util::clock::ticker,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -15,8 +19,8 @@ pub(crate) async fn monitor(store: StoreRef, sinks: Vec<Arc<SinkHandle>>, operat
     let ordered = ordered.map(|sink| &*sink.worker.name);
     let scope = IssueScope::Sharding(store.collection().to_owned());
     let name = format!("checking the sharding of {}", store.name());
-    let verdict = operations.add_for(name.clone(), &sinks, scope);
-    let requests = operations.add_for(name, &sinks, IssueScope::Auxiliary);
+    let verdict = operations.add_for(name.clone(), names_of(&sinks), scope);
+    let requests = operations.add_for(name, names_of(&sinks), IssueScope::Auxiliary);
     let mut tick = ticker(CHECK_INTERVAL);
     loop {
         tick.tick().await;

@@ -6,7 +6,8 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    lease::UnhealthySinks, operations::Operations, relay::Dispatchers, settings::Settings,
+    lease::UnhealthySinks, operations::Operations, relay::pipeline::dispatcher::Dispatchers,
+    settings::Settings,
 };
 
 /// Minimum time that writes must stall before lanes are given up. Longer than a MongoDB election.

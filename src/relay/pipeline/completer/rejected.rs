@@ -7,8 +7,11 @@ use std::{collections::VecDeque, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{BATCH_SIZE, Completer, Completion};
-use crate::{error::Error, model::row::RowRef, operations::Operation, telemetry::log::shell_word};
+use super::{BATCH_SIZE, Completer};
+use crate::{
+    error::Error, model::row::RowRef, operations::Operation,
+    relay::pipeline::completion::Completion, telemetry::log::shell_word,
+};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 

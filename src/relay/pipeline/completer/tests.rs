@@ -8,7 +8,11 @@ use test_support::{row, shared_mongo, unique};
 use super::*;
 use crate::{
     RowId,
-    relay::pipeline::in_flight::Source,
+    registry::Registry,
+    relay::{
+        pipeline::{completion::Written, in_flight::Source},
+        upkeep::cleanup::expire_route,
+    },
     routing::{component::Component, label::Label},
     store::mongo::{MongoDatabase, MongoStore, rows::update::RowUpdate},
 };

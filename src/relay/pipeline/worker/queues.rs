@@ -6,16 +6,15 @@
 use std::{
     cmp::Reverse,
     collections::{HashMap, VecDeque},
-    sync::Arc,
     time::Duration,
 };
 
 use tokio::time::Instant;
 
-use super::ActiveJob;
+use super::job::Reply;
 use crate::{
     relay::pipeline::driver::{BatchResult, Blocked, Driver, Slot, requested_delay},
-    routing::{message::Message, routes::RouteSet},
+    routing::message::Message,
     sink::Outcome,
 };
 
@@ -36,18 +35,6 @@ const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const LEASE_EXPIRED: &str = "the lease ended before the message was acknowledged";
 const UNAVAILABLE: &str = "not sent: the sink is temporarily unavailable";
 const SLOW: &str = "not sent: the destination is slow or unresponsive";
-
-/// Where the outcome of a message goes.
-pub(super) struct Reply {
-    pub(super) job: Arc<ActiveJob>,
-    pub(super) routes: RouteSet,
-}
-
-impl Reply {
-    fn send(self, message: &Message, outcome: &Outcome) {
-        self.job.record(self.routes, message, outcome);
-    }
-}
 
 struct Entry {
     message: Message,

@@ -15,7 +15,7 @@ use crate::{
     model::row::RowRef,
     registry::cursors::{Cursor, Phase},
     relay::pipeline::{
-        completer::Completion,
+        completion::Completion,
         in_flight::{Attempts, OrderedGuard},
     },
     store::{Attempt, DeliveryUpdate, retry_delays},

@@ -7,7 +7,7 @@ use crate::{
     model::row::RowRef,
     registry::cursors::Phase,
     relay::pipeline::{
-        completer::{Completion, EventKey},
+        completion::{Completion, EventKey},
         in_flight::Attempts,
         worker::SinkHandle,
     },

@@ -14,7 +14,7 @@ use crate::{
     error::Result,
     registry::cursors::{Cursor, FeedOptions, Phase, token_position},
     relay::pipeline::{
-        completer::EventKey,
+        completion::EventKey,
         worker::{RENDER_SLICE, add_message},
     },
     routing::routes::Rendering,

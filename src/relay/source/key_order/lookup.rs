@@ -2,12 +2,18 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use super::keys::{Found, Loaded};
 use crate::{
     error::Result,
     lease::Lease,
-    model::{row::Row, transition::PendingDelivery},
-    relay::pipeline::{dispatcher::Dispatcher, in_flight::Attempts},
+    model::transition::PendingDelivery,
+    relay::pipeline::{
+        dispatcher::Dispatcher,
+        in_flight::Attempts,
+        sequencer::{
+            Sendable,
+            keys::{Found, Loaded},
+        },
+    },
     store::{Fetched, RemainingRoutes},
 };
 
@@ -19,14 +25,6 @@ pub(super) const MAX_ROWS: u32 = 2000;
 /// in memory, so a few keys could otherwise use up the budget.
 const MAX_KEY_ROWS: usize = 32;
 const MAX_KEY_BYTES: usize = 64 << 10;
-
-/// A row that may be sent once its predecessors are finished.
-pub(super) struct Sendable {
-    pub(super) row: Arc<Row>,
-    pub(super) attempts: Attempts,
-    /// Predates the lookup. Under a later lease, another instance may have sent the row.
-    pub(super) lease: Lease,
-}
 
 pub(super) struct Lookup {
     pub(super) keys: Vec<Arc<str>>,

@@ -12,6 +12,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use bson::DateTime;
 use tokio::{sync::oneshot, time::sleep};
 
+use super::cleanup::reassign_route;
 use crate::{
     error::Result,
     model::{
@@ -21,7 +22,7 @@ use crate::{
         transition::REGISTRY_MAX_AGE,
     },
     operations::{Operation, Operations},
-    relay::pipeline::{completer::reassign_route, dispatcher::Dispatcher, worker::SinkHandle},
+    relay::pipeline::{dispatcher::Dispatcher, worker::SinkHandle},
     routing::routes::covers,
     store::retry_delays,
 };
@@ -53,9 +54,9 @@ impl Handover {
         Self {
             dispatcher: dispatcher.clone(),
             sink: sink.clone(),
-            operation: operations.add_for(
+            operation: operations.add_for_sink(
                 format!("taking over deliveries in {}", store.name()),
-                [sink],
+                &sink.worker.name,
                 IssueScope::Outbox(store.collection().to_owned()),
             ),
         }

@@ -18,7 +18,7 @@ use crate::model::row::{RowRef, Sequence};
 const MAX_BLOCKED: usize = 1000;
 
 /// The keys that may have outstanding rows. `T` is a row that is ready to be sent.
-pub(super) struct Keys<T> {
+pub(crate) struct Keys<T> {
     active: HashMap<Arc<str>, ActiveKey<T>>,
     /// The keys that need a lookup, oldest first.
     waiting: VecDeque<Arc<str>>,
@@ -58,14 +58,14 @@ struct BlockedKey {
     reason: String,
 }
 
-pub(super) struct Loaded<T> {
-    pub(super) number: i64,
-    pub(super) bytes: usize,
-    pub(super) row: T,
+pub(crate) struct Loaded<T> {
+    pub(crate) number: i64,
+    pub(crate) bytes: usize,
+    pub(crate) row: T,
 }
 
 /// What a lookup found for one key.
-pub(super) enum Found<T> {
+pub(crate) enum Found<T> {
     /// The first outstanding rows, in order. If `has_more`, there may be others.
     Rows {
         rows: Vec<Loaded<T>>,
@@ -94,7 +94,7 @@ impl<T> Default for Keys<T> {
 
 impl<T> Keys<T> {
     /// Notes that a row may be outstanding. Pass its id if it was polled, so that it can be parked.
-    pub(super) fn offer(&mut self, sequence: &Sequence, lane: u8, polled: Option<&RowRef>) {
+    pub(crate) fn offer(&mut self, sequence: &Sequence, lane: u8, polled: Option<&RowRef>) {
         let (name, number) = (&sequence.key, sequence.number);
         if !self.active.contains_key(name) {
             if self.blocked.get(name).is_some_and(|it| it.number < number) {
@@ -123,7 +123,7 @@ impl<T> Keys<T> {
     }
 
     /// Activates the blocked keys, whose first rows an operator may have deleted or discarded.
-    pub(super) fn recheck_blocked(&mut self) {
+    pub(crate) fn recheck_blocked(&mut self) {
         let heads = self.blocked.iter().map(|(key, blocked)| {
             let (key, number) = (key.clone(), blocked.number);
             (Sequence { key, number }, blocked.lane)
@@ -133,14 +133,14 @@ impl<T> Keys<T> {
         }
     }
 
-    pub(super) fn clear_blocked(&mut self) {
+    pub(crate) fn clear_blocked(&mut self) {
         self.blocked.clear();
     }
 
     /// Takes up to `max` waiting keys of one group. Each must be passed to [`loaded`](Self::loaded).
     ///
     /// `group_of` returns the group of a lane, or `None` to forget the keys in it.
-    pub(super) fn start_lookup<G: PartialEq>(
+    pub(crate) fn start_lookup<G: PartialEq>(
         &mut self,
         max: usize,
         group_of: impl Fn(u8) -> Option<G>,
@@ -171,7 +171,7 @@ impl<T> Keys<T> {
         Some((selected?, names))
     }
 
-    pub(super) fn loaded(&mut self, name: Arc<str>, found: Found<T>) {
+    pub(crate) fn loaded(&mut self, name: Arc<str>, found: Found<T>) {
         let Some(key) = self.active.get_mut(&name) else {
             return;
         };
@@ -202,13 +202,13 @@ impl<T> Keys<T> {
     }
 
     /// Returns the row that [`pop_ready`](Self::pop_ready) would return.
-    pub(super) fn peek_ready(&self) -> Option<&Loaded<T>> {
+    pub(crate) fn peek_ready(&self) -> Option<&Loaded<T>> {
         self.active.get(self.ready.front()?)?.queue.front()
     }
 
     /// Takes the next row to send. Its key does nothing until it is passed to
     /// [`finished`](Self::finished), [`reload`](Self::reload) or [`block`](Self::block).
-    pub(super) fn pop_ready(&mut self) -> Option<(Arc<str>, Loaded<T>)> {
+    pub(crate) fn pop_ready(&mut self) -> Option<(Arc<str>, Loaded<T>)> {
         let name = self.ready.pop_front()?;
         let row = self.active.get_mut(&name)?.queue.pop_front()?;
         self.bytes -= row.bytes;
@@ -216,13 +216,13 @@ impl<T> Keys<T> {
     }
 
     /// Continues with the key. Call this only once it is stored that its row is not outstanding.
-    pub(super) fn finished(&mut self, name: Arc<str>) {
+    pub(crate) fn finished(&mut self, name: Arc<str>) {
         self.blocked.remove(&name);
         self.advance(name);
     }
 
     /// Drops the key's queued rows and looks it up again.
-    pub(super) fn reload(&mut self, name: Arc<str>) {
+    pub(crate) fn reload(&mut self, name: Arc<str>) {
         if let Some(key) = self.active.get_mut(&name) {
             self.bytes -= key.queue.drain(..).map(|row| row.bytes).sum::<usize>();
             key.extent = None;
@@ -231,7 +231,7 @@ impl<T> Keys<T> {
     }
 
     /// Forgets the key until the row with `number` is offered again.
-    pub(super) fn block(&mut self, name: Arc<str>, number: i64, reason: String) {
+    pub(crate) fn block(&mut self, name: Arc<str>, number: i64, reason: String) {
         let Some(lane) = self.forget(&name) else {
             return;
         };
@@ -267,26 +267,26 @@ impl<T> Keys<T> {
         Some(key.lane)
     }
 
-    pub(super) fn take_parked(&mut self) -> Vec<(u8, RowRef)> {
+    pub(crate) fn take_parked(&mut self) -> Vec<(u8, RowRef)> {
         mem::take(&mut self.to_park)
     }
 
-    pub(super) fn needs_lookup(&self) -> bool {
+    pub(crate) fn needs_lookup(&self) -> bool {
         !self.waiting.is_empty() || !self.unreached.is_empty()
     }
 
     /// Returns the number of keys and row ids that are held.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.active.len() + self.polled + self.to_park.len()
     }
 
     /// Returns the size of the queued rows.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Returns the blocked keys in sorted order, each with the reason.
-    pub(super) fn blocked(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
+    pub(crate) fn blocked(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
         let keys = self.blocked.iter();
         keys.map(|(key, blocked)| (&**key, &*blocked.reason))
     }

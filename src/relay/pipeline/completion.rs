@@ -1,0 +1,192 @@
+//! The outcomes that a sender reports to the completer.
+
+use std::{mem, sync::Arc};
+
+use tokio::sync::oneshot;
+
+use super::in_flight::Attempts;
+use crate::{
+    model::{raw_event::RawEvent, row::RowRef},
+    routing::routes::RouteSet,
+    store::DeliveryUpdate,
+};
+
+/// The part of an event that determines which routes match it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum EventKey {
+    Change,
+    Named(Arc<str>),
+}
+
+impl EventKey {
+    pub(crate) fn new(event: &RawEvent) -> Self {
+        event.name().cloned().map_or(Self::Change, Self::Named)
+    }
+
+    pub(crate) fn name(&self) -> Option<&str> {
+        match self {
+            Self::Change => None,
+            Self::Named(name) => Some(&**name),
+        }
+    }
+}
+
+/// The outcomes of some routes of one row.
+pub(crate) struct Completion {
+    pub(super) row: RowRef,
+    pub(crate) attempts: Attempts,
+    pub(crate) outcome: RowOutcome,
+    /// The row's other outstanding routes to this sink, which separate completions report.
+    unreported: RouteSet,
+    /// Set by a sender that waits for the update to keep an order. The update is then written
+    /// without lingering. Dropped if nothing will be written.
+    pub(crate) ack: Option<oneshot::Sender<Written>>,
+    /// Whether the sender submits nothing more until this is written, so lingering is pointless.
+    pub(crate) ends_batch: bool,
+}
+
+/// The state of a completion's routes after its update.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Written {
+    /// All were delivered, dead-lettered or skipped.
+    Finished,
+    Outstanding,
+    /// The server rejects the update, because the row has no room for it.
+    Refused,
+}
+
+impl Completion {
+    /// Returns `true` if the sender claimed these routes [in flight](super::in_flight).
+    ///
+    /// A sender that keeps an order claims nothing, so its updates must not release a
+    /// claim: the pump may already be delivering the same route.
+    pub(super) fn holds_claim(&self) -> bool {
+        self.ack.is_none()
+    }
+
+    /// Returns `true` if this completion finishes the last of one sink's `routes`.
+    pub(super) fn finishes(&self, routes: RouteSet) -> bool {
+        !self.outcome.finished().intersection(routes).is_empty()
+            && self.outstanding().intersection(routes).is_empty()
+    }
+
+    fn outstanding(&self) -> RouteSet {
+        let outstanding = self.attempts.routes.difference(self.outcome.finished());
+        outstanding.union(self.unreported)
+    }
+
+    pub(super) fn written(&self, is_refused: bool) -> Written {
+        let failures = self.outcome.failures.iter();
+        let dead = failures.filter(|(_, update)| matches!(update, DeliveryUpdate::Dead { .. }));
+        let dead = dead.map(|(route, _)| *route).collect();
+        if is_refused {
+            Written::Refused
+        } else if self.outstanding().difference(dead).is_empty() {
+            Written::Finished
+        } else {
+            Written::Outstanding
+        }
+    }
+
+    /// Returns the routes without an outcome. They stay outstanding, and the pump retries them.
+    pub(crate) fn unattempted(&self) -> RouteSet {
+        self.attempts.routes.difference(self.outcome.routes())
+    }
+
+    pub(crate) fn new(row: &RowRef, attempts: Attempts) -> Self {
+        Self {
+            row: row.clone(),
+            attempts,
+            outcome: RowOutcome::default(),
+            unreported: RouteSet::default(),
+            ack: None,
+            ends_batch: false,
+        }
+    }
+
+    /// Splits off the outcomes received so far. `self` keeps the `unacked` routes.
+    pub(super) fn split(&mut self, unacked: RouteSet) -> Self {
+        let mut remainder = Self::new(&self.row, self.attempts.restrict(unacked));
+        remainder.unreported = self.outstanding().difference(unacked);
+        remainder.outcome.by_writer = self.outcome.by_writer;
+        remainder.outcome.event = self.outcome.event.clone();
+        let mut finished = mem::replace(self, remainder);
+        finished.attempts = finished
+            .attempts
+            .restrict(finished.attempts.routes.difference(unacked));
+        finished.unreported = finished.unreported.union(unacked);
+        finished
+    }
+
+    /// Records a route's outcome. `None` leaves it [unattempted](Self::unattempted).
+    pub(crate) fn record(&mut self, route: usize, update: Option<DeliveryUpdate>) {
+        match update {
+            Some(DeliveryUpdate::Delivered) => self.outcome.done.insert(route),
+            Some(other) => self.outcome.failures.push((route, other)),
+            None => {}
+        }
+    }
+
+    /// Returns the attempts that were used up, leaving out those that were skipped or postponed.
+    pub(super) fn spent_attempts(&self) -> Attempts {
+        let failures = self.outcome.failures.iter();
+        let postponed =
+            failures.filter(|(_, update)| matches!(update, DeliveryUpdate::Postponed { .. }));
+        let postponed = postponed.map(|(route, _)| *route).collect();
+        self.attempts
+            .restrict(self.outcome.routes().difference(postponed))
+    }
+
+    pub(crate) fn merge(&mut self, other: Self) {
+        let unreported = other.unreported.difference(self.attempts.routes);
+        self.unreported = self
+            .unreported
+            .difference(other.attempts.routes)
+            .union(unreported);
+        self.attempts.merge(&other.attempts);
+        let (outcome, later) = (&mut self.outcome, other.outcome);
+        outcome.done = outcome.done.union(later.done);
+        outcome.failures.extend(later.failures);
+        outcome.by_writer &= later.by_writer;
+    }
+}
+
+/// What happened to a row. The registry snapshot determines the update that follows from it.
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+pub(crate) struct RowOutcome {
+    pub(crate) done: RouteSet,
+    pub(crate) failures: Vec<(usize, DeliveryUpdate)>,
+    /// Whether this process wrote the row and sent it before `pending`.
+    pub(crate) by_writer: bool,
+    /// `None` if the event was not decoded.
+    pub(crate) event: Option<EventKey>,
+}
+
+impl RowOutcome {
+    /// Returns the routes that were delivered or skipped.
+    fn finished(&self) -> RouteSet {
+        let failures = self.failures.iter();
+        let skipped = failures.filter(|(_, update)| {
+            matches!(
+                update,
+                DeliveryUpdate::Unroutable { .. } | DeliveryUpdate::Filtered { .. }
+            )
+        });
+        skipped
+            .map(|(route, _)| *route)
+            .collect::<RouteSet>()
+            .union(self.done)
+    }
+
+    pub(super) fn restrict(&self, routes: RouteSet) -> Self {
+        let mut subset = self.clone();
+        subset.done = self.done.intersection(routes);
+        subset.failures.retain(|(route, _)| routes.contains(*route));
+        subset
+    }
+
+    pub(super) fn routes(&self) -> RouteSet {
+        let failures = self.failures.iter().map(|(route, _)| *route);
+        failures.collect::<RouteSet>().union(self.done)
+    }
+}
