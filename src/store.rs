@@ -21,6 +21,7 @@ pub(crate) mod inspect;
 pub(crate) mod migration;
 #[cfg(feature = "mongodb")]
 pub(crate) mod mongo;
+mod scan;
 mod schema;
 #[cfg(feature = "sql")]
 pub(crate) mod sql;
@@ -31,14 +32,14 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use backon::{BackoffBuilder, ExponentialBuilder};
-use bson::DateTime;
+use futures::stream::BoxStream;
 
 use crate::{
     error::Result,
     model::{
         retention::Retention,
         route::RouteId,
-        row::{Row, RowRef, Sequence},
+        row::{RowRef, Sequence},
         sink::Order,
         transition::{Transition, UpdateGroup},
     },
@@ -62,6 +63,7 @@ pub(crate) use fetched::{Defect, Fetched, Malformed, RowCursor, fetched_ref};
 pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref, value_candidates};
 #[cfg(feature = "mongodb")]
 pub use mongo::init;
+pub(crate) use scan::{RoutedRows, RowClass};
 pub(crate) use schema::{DdlOptions, FinishedRows, Hazard, InitOptions, Schema};
 pub(crate) use state::{
     Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error,
@@ -74,17 +76,6 @@ const BATCH_SIZE: i64 = 1000;
 pub(crate) const DEFAULT_RETENTION: Retention = Retention::For(Duration::from_secs(86_400));
 
 pub(crate) type StoreRef = Arc<dyn Store>;
-
-pub(crate) type RowPredicate<'a> = dyn Fn(&Row, &RemainingRoutes) -> bool + Sync + 'a;
-
-/// A class of rows that have been routed. Each is served by an index.
-#[derive(Clone, Copy)]
-pub(crate) enum RoutedRows {
-    Outstanding,
-    /// With a dead letter and nothing outstanding.
-    Dead,
-    FinishedSince(i64),
-}
 
 /// The rows of one outbox.
 ///
@@ -142,31 +133,14 @@ pub(crate) trait Store: Send + Sync {
         batch_size: u32,
     ) -> Result<Box<dyn RowCursor>>;
 
-    /// Returns the scheduled rows that are not routed yet and have no dead letter on `route`.
-    async fn find_scheduled(&self, route: &RouteId) -> Result<Box<dyn RowCursor>>;
+    /// Returns the rows of one class, in any order.
+    async fn scan(&self, class: RowClass<'_>) -> Result<Box<dyn RowCursor>>;
 
-    /// Returns the rows of one class that have `fingerprint` among those they were routed with.
-    async fn find_routed(&self, class: RoutedRows, fingerprint: i32) -> Result<Box<dyn RowCursor>>;
-
-    /// Passes the rows that are due and have no `deliveries` to `each`.
-    async fn list_due(&self, each: &mut (dyn FnMut(RowRef) -> Result<()> + Send)) -> Result<()>;
-
-    /// Returns a batch of rows that are outstanding on `route`, each with the result of `test`, and
-    /// `true` if there may be more. Rows without `deliveries` are included only if the route
-    /// `is_registered`, and they are not scheduled for later. A malformed row fails the test.
-    async fn find_outstanding(
-        &self,
-        route: &RouteId,
-        is_registered: bool,
-        test: &RowPredicate<'_>,
-    ) -> Result<(Vec<(RowRef, bool)>, bool)>;
-
-    /// Returns a batch of ids of rows with a dead letter for `sink` that is older than `before`.
-    /// An id may appear once per dead letter.
-    async fn dead_ids_before(&self, sink: &str, before: DateTime) -> Result<Vec<StoredId>>;
-
-    /// Returns a batch of ids of rows that list `route` in `deliveries`.
-    async fn outstanding_ids(&self, route: &RouteId) -> Result<Vec<StoredId>>;
+    /// Like [`scan`](Self::scan), but does not read the events.
+    async fn scan_refs<'a>(
+        &'a self,
+        class: RowClass<'_>,
+    ) -> Result<BoxStream<'a, Result<RowRef<StoredId>>>>;
 
     /// Returns up to `limit` numbered rows of `keys` that are new, or outstanding for `sink` under
     /// one of `labels`, sorted by key and sequence number. Replays do not count as outstanding.
@@ -192,11 +166,6 @@ pub(crate) trait Store: Send + Sync {
 
     /// Applies a transition atomically to each row, and returns the number of rows that met its
     /// precondition. `rows` may be empty. Another row with the same id is left unchanged.
-    async fn apply(&self, rows: &[RowRef], transition: &Transition<'_>) -> Result<u64> {
-        self.apply_stored(&id::stored_refs(rows), transition).await
-    }
-
-    /// Like [`apply`](Self::apply), for rows whose ids may be invalid.
     async fn apply_stored(
         &self,
         rows: &[RowRef<StoredId>],
@@ -230,7 +199,12 @@ pub(crate) trait Store: Send + Sync {
     fn cursor(&self, sink: &str) -> Arc<dyn CursorStore>;
 }
 
-impl dyn Store {
+impl dyn Store + '_ {
+    /// Like [`apply_stored`](Store::apply_stored), for rows whose ids are valid.
+    pub(crate) async fn apply(&self, rows: &[RowRef], transition: &Transition<'_>) -> Result<u64> {
+        self.apply_stored(&id::stored_refs(rows), transition).await
+    }
+
     /// Makes `route` due now in those of `rows` where it is outstanding without `nextAttemptAt`.
     pub(crate) async fn schedule(&self, rows: &[RowRef], route: &RouteId) -> Result<()> {
         let transition = Transition::Schedule(route);

@@ -823,7 +823,8 @@ async fn drop_empty_resends(
         return Ok(());
     }
     let (store, id) = (&collection.store, std::slice::from_ref(&stored.stored.id));
-    if let Some(Ok((row, _))) = store.inspector().find_by_ids(id).await?.pop() {
+    let stored = store.inspector().describe(id).await?.pop();
+    if let Some(Ok((row, _))) = stored.map(|it| it.fetched) {
         let is_empty = |route: &RouteId| render(collection, &row, route).is_empty();
         steps.retain(|(route, step)| !(is_resend(step) && is_empty(route)));
     }

@@ -248,12 +248,8 @@ impl Resumption<'_> {
                     rendered.any(|rendered| !rendered.is_empty())
                 })
             };
-            let rows = store
-                .inspector()
-                .find_by_ids(&rows)
-                .await?
-                .into_iter()
-                .flatten();
+            let rows = store.inspector().describe(&rows).await?;
+            let rows = rows.into_iter().filter_map(|it| it.fetched.ok());
             let canaries = rows.filter(|(row, _)| has_message(row));
             let canaries = canaries.map(|(row, _)| row.id.clone().into()).collect();
             by_outbox.push(canaries);
@@ -456,7 +452,7 @@ pub(crate) async fn remove(
                 let dropped = count_dropped(&store, &routes, &kept).await?;
                 outstanding.rows = dropped.unwrap_or(outstanding.rows);
             }
-            dead = store.backlog().count_dead(name, MAX_COUNT).await?;
+            dead = store.backlog().count_dead(name, None, MAX_COUNT).await?;
         }
         reports.push(RemovalReport {
             sink: name.to_owned(),
@@ -487,7 +483,7 @@ pub(crate) async fn remove(
     let mut expired = gaps.clone();
     expired.retain(|store| reports.iter().all(|it| it.collection != store.collection()));
     for store in &expired {
-        let dead = store.backlog().count_dead(name, MAX_COUNT).await?;
+        let dead = store.backlog().count_dead(name, None, MAX_COUNT).await?;
         reports.push(RemovalReport {
             sink: name.to_owned(),
             collection: store.collection().to_owned(),

@@ -161,11 +161,16 @@ impl OutboxCounts {
             if !sink.is_removed() {
                 outstanding.merge(total.clone());
             }
-            let dead = store.backlog().count_dead(&sink.sink, MAX_COUNT).await?;
+            let dead = store
+                .backlog()
+                .count_dead(&sink.sink, None, MAX_COUNT)
+                .await?;
             let mut missed = 0;
             if dead > 0 && !sink.is_removed() {
                 let labels = Vec::from_iter(sink.routes.iter().map(|it| &*it.route.label));
-                let count = store.backlog().count_missed(&sink.sink, &labels, MAX_COUNT);
+                let count = store
+                    .backlog()
+                    .count_dead(&sink.sink, Some(&labels), MAX_COUNT);
                 missed = count.await?;
             }
             let unroutable = count_unroutable(store, registry, sink).await?;

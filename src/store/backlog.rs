@@ -17,12 +17,9 @@ pub(crate) trait Backlog: Send + Sync {
     /// Summarizes up to `max` rows of one class.
     async fn stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats>;
 
-    /// Counts the dead letters of `sink` in up to `max` rows.
-    async fn count_dead(&self, sink: &str, max: u64) -> Result<u64>;
-
-    /// Like [`count_dead`](Self::count_dead), but only those under `labels` that were never
-    /// attempted, because no instance served them.
-    async fn count_missed(&self, sink: &str, labels: &[&str], max: u64) -> Result<u64>;
+    /// Counts the dead letters of `sink` in up to `max` rows. With `missed`, counts only those under
+    /// these labels that were never attempted, because no instance served them.
+    async fn count_dead(&self, sink: &str, missed: Option<&[&str]>, max: u64) -> Result<u64>;
 
     /// Counts the rows that `sink` skipped as unroutable in each of `partitions`, up to `max` rows
     /// in total. Leaves out the partitions that have none.

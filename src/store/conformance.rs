@@ -21,7 +21,8 @@ use futures::{TryStreamExt, future::join_all};
 use test_support::{eventually, store_test};
 
 use super::{
-    BATCH_SIZE, Fetched, FinishedRows, InitOptions, RowCursor, Store, StoreOptions, StoredId,
+    BATCH_SIZE, Fetched, FinishedRows, InitOptions, RowClass, RowCursor, Store, StoreOptions,
+    StoredId,
     backlog::RowFilter,
     fetched_ref,
     inspect::{Filter, RowSummary, StateFilter},
@@ -135,13 +136,8 @@ async fn drain(cursor: Result<Box<dyn RowCursor>>) -> Vec<String> {
 }
 
 async fn list_due(store: &dyn Store) -> Vec<String> {
-    let mut ids = Vec::new();
-    let mut collect = |id: RowRef| {
-        ids.push(id);
-        Ok(())
-    };
-    store.list_due(&mut collect).await.unwrap();
-    sorted(ids)
+    let rows = store.scan_refs(RowClass::Due).await.unwrap();
+    from_ids(rows.map_ok(|row| row.id).try_collect().await)
 }
 
 /// Creates and acquires a cursor that starts with the outstanding rows.

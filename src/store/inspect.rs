@@ -46,12 +46,10 @@ pub(crate) trait Inspector: Send + Sync {
     /// Counts unpublished rows by lane, scanning up to `max` rows of each class.
     async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog>;
 
-    async fn find_by_ids(&self, ids: &[StoredId]) -> Result<Vec<Fetched>>;
-
-    /// Like [`find_by_ids`](Self::find_by_ids), but does not read the payloads.
+    /// Reads rows by id, without their payloads.
     async fn summaries(&self, ids: &[StoredId]) -> Result<Vec<RowSummary>>;
 
-    /// Like [`find_by_ids`](Self::find_by_ids), with everything that can be shown of each row.
+    /// Reads rows by id, with everything that can be shown of each.
     async fn describe(&self, ids: &[StoredId]) -> Result<Vec<RowDescription>>;
 
     /// Groups by cause the failures in up to `max_rows` dead and `max_rows` outstanding rows.

@@ -27,7 +27,7 @@ use mongodb::{
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::sync::OnceCell;
 
-use super::{BATCH_SIZE, Fetched, Store, StoreOptions, StoredId, id};
+use super::{Fetched, Store, StoreOptions, id};
 use crate::{
     error::{Error, Result, code},
     model::row::RowId,
@@ -37,7 +37,7 @@ use crate::{
 use connection::handle::Handle;
 #[cfg(test)]
 use rows::update::RowUpdate;
-use rows::{backlog, codec, update};
+use rows::{backlog, codec};
 
 pub(crate) use database::MongoDatabase;
 pub use schema::create::init;
@@ -164,17 +164,6 @@ impl MongoStore {
             rows.with_type::<RawDocumentBuf>()
         })
         .await
-    }
-
-    async fn find_ids(&self, filter: Document) -> Result<Vec<StoredId>> {
-        let collection = &self.rows();
-        let query = collection.find(update::exclude_full(codec::exclude_toa_managed(filter)));
-        let query = query.limit(BATCH_SIZE).projection(doc! { "_id": 1 });
-        let rows = fetch_all(collection, "querying row ids", query).await?;
-        Ok(rows
-            .iter()
-            .filter_map(|row| codec::stored_id(row))
-            .collect())
     }
 
     fn error(&self, operation: &'static str, error: DriverError) -> Error {

@@ -13,7 +13,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::spool::{SpoolReader, SpoolWriter};
 use crate::{
     error::{BoxError, Error, Result},
-    model::{route::RouteId, row::Date, sink::IssueScope},
+    model::{
+        route::RouteId,
+        row::{Date, RowRef},
+        sink::IssueScope,
+    },
     operations::Operations,
     registry::{
         DEFAULT_GRACE, RegistrationId, RegistrationRequest, RegistrySnapshot,
@@ -26,7 +30,7 @@ use crate::{
     routing::{component::Component, routes::Routes},
     settings::Settings,
     sink::options::SinkOptions,
-    store::{DatabaseRef, StoreRef},
+    store::{DatabaseRef, RowClass, StoreRef},
 };
 
 /// The number of concurrent registrations.
@@ -291,12 +295,17 @@ async fn list_backlog(store: &StoreRef) -> Result<Option<SpoolReader>> {
         path: std::env::temp_dir(),
         source,
     };
-    let mut spool = SpoolWriter::new();
-    match store
-        .list_due(&mut |id| spool.push(&id).map_err(to_error))
-        .await
-    {
-        Ok(()) => spool.finish().map(Some).map_err(to_error),
+    let list = async {
+        let (mut rows, mut spool) = (store.scan_refs(RowClass::Due).await?, SpoolWriter::new());
+        while let Some(RowRef { id, stamp }) = rows.try_next().await? {
+            if let Some(id) = id.into_valid() {
+                spool.push(&RowRef { id, stamp }).map_err(to_error)?;
+            }
+        }
+        spool.finish().map_err(to_error)
+    };
+    match list.await {
+        Ok(rows) => Ok(Some(rows)),
         Err(error) if error.is_unauthorized() => Ok(None),
         Err(error) => Err(error),
     }

@@ -16,7 +16,7 @@ use crate::{
     registry::{Registration, Registry, RegistrySnapshot, cache::RegistryCache},
     relay::pipeline::completer::BATCH_SIZE,
     routing::routes::{Routes, matches_name},
-    store::{DeliveryUpdate, RegisteredRoutes, RemainingRoutes, StoreRef, any_rows},
+    store::{DeliveryUpdate, RegisteredRoutes, RemainingRoutes, RowClass, StoreRef, any_rows},
 };
 
 /// Like [`expire_route`], but does nothing if a new snapshot shows that the route is served again.
@@ -94,7 +94,7 @@ pub(crate) async fn expire_route(
     }
     // Scheduled rows are routed once they are due, and the route will be gone by then.
     if is_registered && !has_more {
-        let mut batches = store.find_scheduled(route).await?;
+        let mut batches = store.scan(RowClass::ScheduledFor(route)).await?;
         while let Some(mut batch) = batches.next_batch().await? {
             let rows = Vec::from_iter(batch.rows().filter_map(|fetched| match fetched {
                 Ok((row, remaining)) => (!is_skippable(&row, &remaining)).then(|| row.to_ref()),
@@ -172,7 +172,7 @@ pub(crate) async fn release_route(
     route: &RouteId,
     registry: &Registry,
 ) -> Result<Option<u64>> {
-    let rows = store.outstanding_ids(route).await?;
+    let rows = store.first_ids(RowClass::OutstandingOn(route)).await?;
     let mut snapshot = registry.load().await?;
     snapshot.include(store.collection());
     if rows.is_empty() || snapshot.registration(store.collection(), route).is_some() {
@@ -201,7 +201,9 @@ pub(crate) async fn prune_dead(
         cause,
     };
     loop {
-        let rows = store.dead_ids_before(sink, cutoff).await?;
+        let rows = store
+            .first_ids(RowClass::DeadBefore(sink, cutoff.into()))
+            .await?;
         if rows.is_empty() || store.apply_stored(&any_rows(rows), &transition).await? == 0 {
             return Ok(());
         }

@@ -18,7 +18,7 @@ use crate::{
         worker::SinkHandle,
     },
     routing::routes::{RouteSet, Routes},
-    store::{RoutedRows, StoreRef},
+    store::{RoutedRows, RowClass, StoreRef},
     util::clock::millis,
 };
 
@@ -132,7 +132,10 @@ impl GapKeeper {
             RoutedRows::Dead,
             RoutedRows::FinishedSince(since),
         ] {
-            let mut batches = self.store.find_routed(class, fingerprint).await?;
+            let mut batches = self
+                .store
+                .scan(RowClass::RoutedWith(fingerprint, class))
+                .await?;
             while let Some(mut batch) = batches.next_batch().await? {
                 let mut groups = HashMap::<&RouteId, Vec<RowRef>>::new();
                 for (row, _) in batch.rows().flatten() {

@@ -126,9 +126,10 @@ async fn similar_ids_and_keys_stay_distinct() {
     for name in names.iter().map(String::as_str) {
         let found = store
             .inspector()
-            .find_by_ids(&to_ids(&[name, name, "missing"]))
+            .describe(&to_ids(&[name, name, "missing"]))
             .await
             .unwrap();
+        let found = Vec::from_iter(found.into_iter().map(|it| it.fetched));
         let [found] = <[Fetched; 1]>::try_from(found).unwrap();
         let (row, _) = found.unwrap();
         assert_eq!(row.id.to_string(), name);
@@ -173,7 +174,7 @@ async fn scans_page_through_equal_times() {
         ..Filter::default()
     };
     assert_eq!(fixture.query(&filter).await, ids);
-    assert_eq!(store.backlog().count_dead("a", 7).await.unwrap(), 7);
+    assert_eq!(store.backlog().count_dead("a", None, 7).await.unwrap(), 7);
     assert_eq!(
         store.backlog().size(BacklogLimit::Rows(7)).await.unwrap(),
         7
@@ -181,7 +182,7 @@ async fn scans_page_through_equal_times() {
 
     let (route, mut cancelled) = (&route("b"), 0);
     while cancelled < MANY as u64 {
-        let batch = from_ids(store.outstanding_ids(route).await);
+        let batch = from_ids(store.first_ids(RowClass::OutstandingOn(route)).await);
         assert!((1..MANY).contains(&batch.len()));
         let matched = fixture
             .apply(

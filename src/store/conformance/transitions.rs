@@ -304,7 +304,7 @@ impl Model {
 
     async fn check_lookups(&self, store: &dyn Store, route: &RouteId, before: Date) {
         let lists_route = |state: &RowState| has_delivery(state, |it| it.route == *route);
-        let ids = from_ids(store.outstanding_ids(route).await);
+        let ids = from_ids(store.first_ids(RowClass::OutstandingOn(route)).await);
         assert_eq!(ids, self.ids(|_, state| lists_route(state)));
         for is_registered in [false, true] {
             let test = |row: &Row, _: &RemainingRoutes| row.id.to_string() == SENTINEL;
@@ -327,12 +327,12 @@ impl Model {
                 && state.dead.iter().all(|it| it.route != *route)
         });
         assert_eq!(
-            sorted(drain(store.find_scheduled(route).await).await),
+            sorted(drain(store.scan(RowClass::ScheduledFor(route)).await).await),
             expected
         );
 
         let is_old = |it: &DeadDelivery| it.route.sink == route.sink && it.at < before;
-        let ids = store.dead_ids_before(&route.sink, DateTime::from_millis(before.0));
+        let ids = store.first_ids(RowClass::DeadBefore(&route.sink, before));
         assert_eq!(
             distinct(from_ids(ids.await)),
             self.ids(|_, state| state.dead.iter().any(is_old))
@@ -415,7 +415,7 @@ impl Model {
         assert_eq!(stats.failed, self.count(|it| has_delivery(it, has_failed)));
 
         assert_eq!(
-            store.backlog().count_dead(sink, 100).await.unwrap(),
+            store.backlog().count_dead(sink, None, 100).await.unwrap(),
             self.count(|it| it.dead.iter().any(|dead| *dead.route.sink == *sink))
         );
         let last = store
@@ -692,11 +692,21 @@ async fn dropped_transition_leaves_rows_unlocked_and_indexed() {
         fixture.complete(id, "a", dead("400")).await;
     }
     assert_eq!(
-        fixture.store.backlog().count_dead("a", 100).await.unwrap(),
+        fixture
+            .store
+            .backlog()
+            .count_dead("a", None, 100)
+            .await
+            .unwrap(),
         12
     );
     assert_eq!(
-        from_ids(fixture.store.outstanding_ids(&route("b")).await),
+        from_ids(
+            fixture
+                .store
+                .first_ids(RowClass::OutstandingOn(&route("b")))
+                .await
+        ),
         ids
     );
 }

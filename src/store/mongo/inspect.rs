@@ -19,7 +19,7 @@ use crate::{
     error::Result,
     model::{extended_json, route::RouteId, row::Date},
     store::{
-        Fetched, StoredId,
+        StoredId,
         backlog::{LaneBacklog, RowFilter},
         inspect::{
             FailureStats, Filter, Inspector, RowDescription, RowMatch, RowSummary, ScanDepth,
@@ -49,11 +49,6 @@ fn has_id(ids: &[StoredId]) -> Document {
 
 #[async_trait]
 impl Inspector for MongoStore {
-    async fn find_by_ids(&self, ids: &[StoredId]) -> Result<Vec<Fetched>> {
-        let rows = self.read_by_ids(ids).await?.into_iter();
-        Ok(rows.map(|raw| self.decode(&raw)).collect())
-    }
-
     async fn summaries(&self, ids: &[StoredId]) -> Result<Vec<RowSummary>> {
         let collection = &self.rows();
         let query = collection.find(has_id(ids));

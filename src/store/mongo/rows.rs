@@ -17,8 +17,11 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bson::{Document, RawDocument, RawDocumentBuf, doc};
-use futures::TryStreamExt;
+use bson::{Document, RawDocument, doc};
+use futures::{
+    StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
 use mongodb::{
     options::{FindOptions, Hint, ReadConcern},
     raw_batch_cursor::{RawBatch, RawBatchCursor},
@@ -35,15 +38,13 @@ use crate::{
     error::Result,
     model::{
         lane::LANES,
-        route::RouteId,
-        row::{RowRef, Sequence},
+        row::{Date, RowRef, Sequence},
         sink::Order,
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
     registry::cursors::CursorStore,
     store::{
-        BATCH_SIZE, Fetched, RoutedRows, RowBatch, RowCursor, RowPredicate, Schema, Store,
-        StoredId,
+        BATCH_SIZE, Fetched, RoutedRows, RowBatch, RowClass, RowCursor, Schema, Store, StoredId,
         backlog::{Backlog, RowFilter},
         feed::{InsertFeed, Position},
         id::stored_refs,
@@ -136,91 +137,20 @@ impl Store for MongoStore {
             .await
     }
 
-    async fn find_scheduled(&self, route: &RouteId) -> Result<Box<dyn RowCursor>> {
-        let filter = update::is_scheduled_for(route);
-        self.find(filter, create::DUE_INDEX, BATCH_SIZE as u32)
-            .await
+    async fn scan(&self, class: RowClass<'_>) -> Result<Box<dyn RowCursor>> {
+        Ok(self.batches(self.open_scan(class, None).await?))
     }
 
-    async fn find_routed(&self, class: RoutedRows, fingerprint: i32) -> Result<Box<dyn RowCursor>> {
-        let (mut filter, index) = match class {
-            RoutedRows::Outstanding => (RowFilter::Partial.filter(), RowFilter::Partial.index()),
-            RoutedRows::Dead => (RowFilter::Dead.filter(), RowFilter::Dead.index()),
-            RoutedRows::FinishedSince(since) => {
-                let since = bson::DateTime::from_millis(since);
-                let filter = doc! { "published": true, "publishedAt": { "$gte": since } };
-                (filter, create::TTL_INDEX)
-            }
-        };
-        filter.insert("routed", fingerprint);
-        let collection = &self.rows();
-        // An outbox that keeps its rows forever has no TTL index, which is not worth a warning.
-        let query = with_hint(Some(index), |hint| {
-            let options = FindOptions::builder().hint(hint).build();
-            let rows = collection.find(filter.clone()).with_options(options);
-            let rows = rows.batch_size(BATCH_SIZE as u32);
-            rows.read_concern(ReadConcern::majority()).batch()
+    async fn scan_refs<'a>(
+        &'a self,
+        class: RowClass<'_>,
+    ) -> Result<BoxStream<'a, Result<RowRef<StoredId>>>> {
+        let cursor = self.open_scan(class, Some(ref_projection())).await?;
+        let batches = stream::try_unfold(cursor, move |mut cursor| async move {
+            let batch = timed(&self.rows(), MORE_OPERATION, cursor.try_next()).await?;
+            Result::<_>::Ok(batch.map(|batch| (stream::iter(read_refs(&batch)).map(Ok), cursor)))
         });
-        Ok(self.batches(timed(collection, "querying routed rows", query).await?))
-    }
-
-    async fn list_due(&self, each: &mut (dyn FnMut(RowRef) -> Result<()> + Send)) -> Result<()> {
-        let collection = &self.rows();
-        let filter = doc! {
-            "published": false,
-            "deliveries": null,
-            "lane": { "$gte": 0 },
-            "$expr": { "$lte": ["$pending", server_now()] },
-        };
-        let query = collection.find(filter).projection(ref_projection());
-        let query = query.read_concern(ReadConcern::majority()).batch();
-        let mut cursor = timed(collection, "listing due rows", query).await?;
-        while let Some(batch) = timed(collection, MORE_OPERATION, cursor.try_next()).await? {
-            let mut ids = documents(&batch).filter_map(codec::read_ref);
-            ids.try_for_each(&mut *each)?;
-        }
-        Ok(())
-    }
-
-    async fn find_outstanding(
-        &self,
-        route: &RouteId,
-        is_registered: bool,
-        test: &RowPredicate<'_>,
-    ) -> Result<(Vec<(RowRef, bool)>, bool)> {
-        let collection = &self.rows();
-        let delivery = doc! { "sink": &*route.sink, "label": &*route.label };
-        // Two queries rather than an `$or`, because each has its own index.
-        let explicit = doc! { "published": false, "deliveries": { "$elemMatch": delivery } };
-        let implicit = doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } };
-        let implicit = update::exclude_early(implicit);
-        let (mut matches, mut has_more) = (Vec::new(), false);
-        for filter in [Some(explicit), is_registered.then_some(implicit)] {
-            let Some(filter) = filter else { continue };
-            let filter = update::exclude_full(codec::exclude_toa_managed(filter));
-            let query = collection.find(filter).limit(BATCH_SIZE);
-            let to_entry = |raw: RawDocumentBuf| {
-                let result = self.decode(&raw).is_ok_and(|(row, rest)| test(&row, &rest));
-                Some((codec::read_ref(&raw)?, result))
-            };
-            let query = async { query.await?.map_ok(to_entry).try_collect::<Vec<_>>().await };
-            let rows = timed(collection, "querying outstanding rows", query).await?;
-            has_more |= rows.len() as i64 >= BATCH_SIZE;
-            matches.extend(rows.into_iter().flatten());
-        }
-        Ok((matches, has_more))
-    }
-
-    async fn dead_ids_before(&self, sink: &str, before: bson::DateTime) -> Result<Vec<StoredId>> {
-        let expired = doc! { "sink": sink, "at": { "$lt": before } };
-        self.find_ids(doc! { "dead": { "$elemMatch": expired } })
-            .await
-    }
-
-    async fn outstanding_ids(&self, route: &RouteId) -> Result<Vec<StoredId>> {
-        let delivery = doc! { "sink": &*route.sink, "label": &*route.label };
-        self.find_ids(doc! { "published": false, "deliveries": { "$elemMatch": delivery } })
-            .await
+        Ok(batches.try_flatten().boxed())
     }
 
     async fn apply_stored(
@@ -325,6 +255,68 @@ impl MongoStore {
         super::run_update(&self.rows(), operation, statement).await
     }
 
+    async fn open_scan(
+        &self,
+        class: RowClass<'_>,
+        projection: Option<Document>,
+    ) -> Result<RawBatchCursor> {
+        let unrouted = || doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } };
+        let updatable = |filter| update::exclude_full(codec::exclude_toa_managed(filter));
+        let mut options = FindOptions::builder().projection(projection).build();
+        let (filter, index, operation) = match class {
+            RowClass::Due => {
+                let mut filter = unrouted();
+                filter.insert("$expr", doc! { "$lte": ["$pending", server_now()] });
+                (filter, None, "listing due rows")
+            }
+            RowClass::Unrouted => {
+                let filter = update::exclude_early(unrouted());
+                (updatable(filter), None, "querying outstanding rows")
+            }
+            RowClass::ScheduledFor(route) => {
+                let index = create::DUE_INDEX;
+                let index = lock(&self.index_names)
+                    .get(index)
+                    .cloned()
+                    .or(Some(index.into()));
+                (update::is_scheduled_for(route), index, "querying due rows")
+            }
+            RowClass::OutstandingOn(route) => {
+                let filter = doc! { "published": false, "deliveries": update::has_entry(route) };
+                (updatable(filter), None, "querying outstanding rows")
+            }
+            RowClass::DeadBefore(sink, before) => {
+                let entry = doc! { "sink": sink, "at": { "$lt": before } };
+                let filter = doc! { "dead": { "$elemMatch": entry } };
+                (updatable(filter), None, "querying row ids")
+            }
+            RowClass::RoutedWith(fingerprint, rows) => {
+                let (mut filter, index) = routed_filter(rows);
+                filter.insert("routed", fingerprint);
+                (filter, Some(index.into()), "querying routed rows")
+            }
+        };
+        // Every due row is read, so the server may fill each batch.
+        options.batch_size = (!matches!(class, RowClass::Due)).then_some(BATCH_SIZE as u32);
+        // Cleanup ends when no row is left, so it must also see the writes that lack a majority.
+        let is_cleanup = matches!(
+            class,
+            RowClass::Unrouted | RowClass::OutstandingOn(_) | RowClass::DeadBefore(..)
+        );
+        options.read_concern = (!is_cleanup).then(ReadConcern::majority);
+        let collection = &self.rows();
+        // An outbox that keeps its rows forever has no TTL index, which is not worth a warning.
+        let query = with_hint(index.as_deref(), |hint| {
+            let mut options = options.clone();
+            options.hint = hint;
+            collection
+                .find(filter.clone())
+                .with_options(options)
+                .batch()
+        });
+        timed(collection, operation, query).await
+    }
+
     async fn find(
         &self,
         filter: Document,
@@ -404,6 +396,25 @@ impl RowBatch for Batch {
 fn documents(batch: &RawBatch) -> impl Iterator<Item = &RawDocument> + Send {
     let slices = batch.doc_slices().into_iter().flatten();
     slices.filter_map(|raw| raw.ok()?.as_document())
+}
+
+fn read_refs(batch: &RawBatch) -> Vec<RowRef<StoredId>> {
+    let read = |raw: &RawDocument| {
+        let (id, stamp) = (codec::stored_id(raw)?, codec::read_stamp(raw));
+        Some(RowRef { id, stamp })
+    };
+    documents(batch).filter_map(read).collect()
+}
+
+fn routed_filter(rows: RoutedRows) -> (Document, &'static str) {
+    match rows {
+        RoutedRows::Outstanding => (RowFilter::Partial.filter(), RowFilter::Partial.index()),
+        RoutedRows::Dead => (RowFilter::Dead.filter(), RowFilter::Dead.index()),
+        RoutedRows::FinishedSince(since) => {
+            let filter = doc! { "published": true, "publishedAt": { "$gte": Date(since) } };
+            (filter, create::TTL_INDEX)
+        }
+    }
 }
 
 /// Matches `lanes`, as one range if it contains all of them. With `$in`, every lane's seek passes

@@ -33,7 +33,7 @@ use crate::{
         transition::SkipCause,
     },
     store::{
-        Fetched, StoredId, any_rows,
+        StoredId, any_rows,
         backlog::{LaneBacklog, RowFilter},
         inspect::{
             FailureStats, Filter, Inspector, MAX_UNREADABLE, RouteState, RowDescription, RowMatch,
@@ -110,11 +110,6 @@ impl Inspector for Table {
         Ok(rows
             .filter_map(|(lane, id)| lanes.insert(lane).then_some(id))
             .collect())
-    }
-
-    async fn find_by_ids(&self, ids: &[StoredId]) -> Result<Vec<Fetched>> {
-        let records = self.read_by_ids(ids, Projection::Full).await?.into_iter();
-        Ok(records.map(|record| self.decode(record)).collect())
     }
 
     async fn summaries(&self, ids: &[StoredId]) -> Result<Vec<RowSummary>> {
@@ -268,19 +263,11 @@ impl Inspector for Table {
             Projection::Summary
         };
         let streams = self.search_scans(filter).into_iter().map(|scan| {
-            let batches = stream::try_unfold(self.read([scan], projection), |mut rows| async {
-                Ok::<_, Error>(
-                    rows.next()
-                        .await?
-                        .map(|batch| (stream::iter(batch).map(Ok), rows)),
-                )
-            });
             // A row has one entry for each of its dead letters.
             let (may_repeat, mut seen) = (filter.state() == StateFilter::Dead, HashSet::new());
+            let rows = self.read([scan], projection).into_stream();
             let (rows, to_match) = (
-                batches
-                    .try_flatten()
-                    .take(window(filter).unwrap_or(usize::MAX)),
+                rows.take(window(filter).unwrap_or(usize::MAX)),
                 to_match.clone(),
             );
             rows.try_filter_map(move |record| {

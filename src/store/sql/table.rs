@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use bson::DateTime;
+use futures::{StreamExt, TryStreamExt, future::ready, stream::BoxStream};
 use tokio::{sync::Mutex, time::Instant};
 
 use super::{
@@ -12,7 +12,7 @@ use super::{
     list,
     rows::{
         codec,
-        codec::{DEAD, FINISHED, NEW, PARTIAL, Projection, STAMP, UNSCHEDULED},
+        codec::{FINISHED, NEW, PARTIAL, Projection, STAMP, UNSCHEDULED},
     },
     schema::{META, Presence, Section, indexes::Hints, numbering::Numbering},
 };
@@ -29,8 +29,8 @@ use crate::{
     registry::cursors::CursorStore,
     settings::Settings,
     store::{
-        Fetched, FinishedRows, Hazard, InitOptions, RelayRole, RoutedRows, RowCursor, RowPredicate,
-        Schema, Store, StoredId,
+        Fetched, FinishedRows, Hazard, InitOptions, RelayRole, RowClass, RowCursor, Schema, Store,
+        StoredId,
         backlog::Backlog,
         check::{Drift, DriftKind, Writers},
         feed::{InsertFeed, Position},
@@ -337,88 +337,20 @@ impl Store for Table {
         Ok(Box::new(rows.matching(format!("state + 0 = {PARTIAL}"))))
     }
 
-    async fn find_scheduled(&self, route: &RouteId) -> Result<Box<dyn RowCursor>> {
-        let (scan, route) = (self.scan_new().and("not_before IS NOT NULL"), route.clone());
-        let is_alive = move |record: &Record| {
-            let dead = codec::parse_state(record).dead;
-            dead.iter().all(|dead| dead.route != route)
-        };
-        Ok(Box::new(
-            self.read([scan], Projection::Full).filter(is_alive),
-        ))
+    async fn scan(&self, class: RowClass<'_>) -> Result<Box<dyn RowCursor>> {
+        Ok(Box::new(self.read_class(class, Projection::Full).await?))
     }
 
-    async fn find_routed(&self, class: RoutedRows, fingerprint: i32) -> Result<Box<dyn RowCursor>> {
-        let scan = match class {
-            RoutedRows::Outstanding => self.scan_state(PARTIAL),
-            RoutedRows::Dead => self.scan_state(DEAD),
-            RoutedRows::FinishedSince(since) => self.scan_state(FINISHED).starting_at(since),
-        };
-        let is_match = move |record: &Record| {
-            let routed = codec::parse_state(record).routed;
-            routed.is_some_and(|routed| routed.contains(&fingerprint))
-        };
-        Ok(Box::new(
-            self.read([scan], Projection::Full).filter(is_match),
-        ))
-    }
-
-    async fn list_due(&self, each: &mut (dyn FnMut(RowRef) -> Result<()> + Send)) -> Result<()> {
-        let scan = self
-            .scan_state(NEW)
-            .and_time("<=", self.database.now().await?);
-        let mut rows = self.read([scan], Projection::Summary);
-        while let Some(batch) = rows.next().await? {
-            batch
-                .iter()
-                .filter_map(codec::read_ref)
-                .try_for_each(&mut *each)?;
-        }
-        Ok(())
-    }
-
-    async fn find_outstanding(
-        &self,
-        route: &RouteId,
-        is_registered: bool,
-        test: &RowPredicate<'_>,
-    ) -> Result<(Vec<(RowRef, bool)>, bool)> {
-        let mut scans = vec![self.scan_route(&route.sink, &route.label, "TRUE")];
-        if is_registered {
-            // Not by `pending`, which is in the future for a new row if the clock was set back.
-            let is_due = format!("coalesce(not_before, 0) <= {}", self.dialect().now());
-            scans.push(self.scan_state(NEW).and(is_due));
-        }
-        let rows = self.read(scans, Projection::Full);
-        let rows = rows
-            .first(|record| {
-                let row = codec::read_ref(&record)?;
-                Some((
-                    row,
-                    self.decode(record)
-                        .is_ok_and(|(row, rest)| test(&row, &rest)),
-                ))
-            })
-            .await?;
-        let has_more = rows.len() >= BATCH_SIZE as usize;
-        Ok((rows, has_more))
-    }
-
-    async fn dead_ids_before(&self, sink: &str, before: DateTime) -> Result<Vec<StoredId>> {
-        let scan = self
-            .scan_dead("TRUE")
-            .and_equals("sink", sink)
-            .and_time("<", before.timestamp_millis());
-        self.read([scan], Projection::Summary)
-            .first(|record| codec::stored_id(&record))
-            .await
-    }
-
-    async fn outstanding_ids(&self, route: &RouteId) -> Result<Vec<StoredId>> {
-        let scan = self.scan_route(&route.sink, &route.label, "TRUE");
-        self.read([scan], Projection::Summary)
-            .first(|record| codec::stored_id(&record))
-            .await
+    async fn scan_refs<'a>(
+        &'a self,
+        class: RowClass<'_>,
+    ) -> Result<BoxStream<'a, Result<RowRef<StoredId>>>> {
+        let records = self
+            .read_class(class, Projection::Summary)
+            .await?
+            .into_stream();
+        let refs = records.try_filter_map(|it| ready(Ok(codec::stored_ref(&it))));
+        Ok(refs.boxed())
     }
 
     async fn find_sequenced(

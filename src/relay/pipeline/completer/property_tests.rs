@@ -352,7 +352,7 @@ impl Simulation {
 
     async fn run_operator(&self, seed: u64) {
         let mut rng = StdRng::seed_from_u64(seed);
-        let store = MongoStore::new(&self.database, COLLECTION);
+        let store: &dyn Store = &MongoStore::new(&self.database, COLLECTION);
         let rows = self.database.collection::<bson::RawDocumentBuf>(COLLECTION);
         while !self.stop.load(Relaxed) {
             let dead = rows

@@ -110,16 +110,18 @@ impl Backlog for MongoStore {
         timed(&self.rows(), "reading backlog statistics", query).await
     }
 
-    async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
-        self.count_dead_if(sink, true.into(), max).await
-    }
-
-    async fn count_missed(&self, sink: &str, labels: &[&str], max: u64) -> Result<u64> {
-        let is_missed = doc! { "$and": [
-            { "$eq": ["$$this.error", ORPHANED] },
-            { "$in": ["$$this.label", { "$literal": labels }] },
-        ] };
-        self.count_dead_if(sink, is_missed.into(), max).await
+    async fn count_dead(&self, sink: &str, missed: Option<&[&str]>, max: u64) -> Result<u64> {
+        let mut conditions = vec![doc! { "$eq": ["$$this.sink", { "$literal": sink }] }];
+        if let Some(labels) = missed {
+            conditions.push(doc! { "$eq": ["$$this.error", ORPHANED] });
+            conditions.push(doc! { "$in": ["$$this.label", { "$literal": labels }] });
+        }
+        let entries = doc! { "$filter": { "input": "$dead", "cond": { "$and": conditions } } };
+        let group =
+            doc! { "_id": null, "dead": { "$sum": { "$size": distinct_deliveries(entries) } } };
+        let query = self.aggregate_totals(RowFilter::DeadFor(sink), max, group, None);
+        let totals = timed(&self.rows(), "counting dead letters", query).await?;
+        Ok(get_u64(&totals, "dead"))
     }
 
     async fn count_unroutable(
@@ -193,19 +195,6 @@ impl Backlog for MongoStore {
 }
 
 impl MongoStore {
-    /// Counts the dead letters of `sink` that meet `condition`, in up to `max` rows.
-    async fn count_dead_if(&self, sink: &str, condition: Bson, max: u64) -> Result<u64> {
-        let entries = doc! { "$filter": {
-            "input": "$dead",
-            "cond": { "$and": [{ "$eq": ["$$this.sink", { "$literal": sink }] }, condition] },
-        } };
-        let group =
-            doc! { "_id": null, "dead": { "$sum": { "$size": distinct_deliveries(entries) } } };
-        let query = self.aggregate_totals(RowFilter::DeadFor(sink), max, group, None);
-        let totals = timed(&self.rows(), "counting dead letters", query).await?;
-        Ok(get_u64(&totals, "dead"))
-    }
-
     /// Returns the filter of `kind`, restricted by the schedule at the server's current time.
     async fn current_filter(&self, kind: RowFilter<'_>) -> Result<Document, DriverError> {
         let mut filter = kind.filter();

@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::{
     model::{
         extended_json,
-        row::{Date, EventKind, RowRef, Stamp},
+        row::{Date, EventKind},
     },
     store::{
         Fetched,
@@ -64,10 +64,7 @@ impl Table {
             collection: self.name.clone(),
             row: summarize(&record),
             bytes: record.count(column::SIZE),
-            stored: RowRef {
-                id: codec::stored_id(&record)?,
-                stamp: Some(Stamp(record.int(column::STAMP))),
-            },
+            stored: codec::stored_ref(&record)?,
             is_toa_managed: false,
             kind: EventKind::Named,
             has_sink: false,

@@ -222,33 +222,26 @@ impl Backlog for Table {
         Ok(rows)
     }
 
-    async fn count_dead(&self, sink: &str, max: u64) -> Result<u64> {
-        let scans = self.scans(RowFilter::DeadFor(sink)).await?;
-        let (entries, _) = self.measure(&scans, max).await?;
-        let Some(scan) = scans.first().filter(|_| (2..max).contains(&entries)) else {
-            return Ok(entries);
-        };
-        // A row has an entry for each of the sink's patterns that selects it.
-        let entries = scan.select("row_id", max);
-        let sql = format!("SELECT count(DISTINCT row_id) FROM ({entries}) entries");
-        Ok(self
-            .fetch_one(OPERATION, &sql, &scan.params)
-            .await?
-            .count(0))
-    }
-
-    async fn count_missed(&self, sink: &str, labels: &[&str], max: u64) -> Result<u64> {
+    async fn count_dead(&self, sink: &str, missed: Option<&[&str]>, max: u64) -> Result<u64> {
         let mut scan = self.scan_dead("TRUE").and_equals("sink", sink);
-        let (error, labels) = (scan.params.bind(ORPHANED), scan.params.bind_all(labels));
-        // Filter after the limit, which bounds the cost.
-        let sql = format!(
-            "SELECT count(*) FROM ({}) entries WHERE error = {error} AND label IN ({labels})",
-            scan.select("label, error", max),
-        );
-        Ok(self
-            .fetch_one(OPERATION, &sql, &scan.params)
-            .await?
-            .count(0))
+        let sql = if let Some(labels) = missed {
+            let (error, labels) = (scan.params.bind(ORPHANED), scan.params.bind_all(labels));
+            // Filter after the limit, which bounds the cost.
+            format!(
+                "SELECT count(*) FROM ({}) entries WHERE error = {error} AND label IN ({labels})",
+                scan.select("label, error", max),
+            )
+        } else {
+            let (entries, _) = self.measure(std::slice::from_ref(&scan), max).await?;
+            if !(2..max).contains(&entries) {
+                return Ok(entries);
+            }
+            // A row has an entry for each of the sink's patterns that selects it.
+            let entries = scan.select("row_id", max);
+            format!("SELECT count(DISTINCT row_id) FROM ({entries}) entries")
+        };
+        let count = self.fetch_one(OPERATION, &sql, &scan.params).await?;
+        Ok(count.count(0))
     }
 
     async fn size(&self, limit: BacklogLimit) -> Result<u64> {

@@ -126,6 +126,13 @@ pub(crate) fn display_id(record: &Record) -> String {
     stored_id(record).map_or_else(|| "null".into(), |id| id.to_string())
 }
 
+pub(crate) fn stored_ref(record: &Record) -> Option<RowRef<StoredId>> {
+    Some(RowRef {
+        id: stored_id(record)?,
+        stamp: Some(Stamp(record.int(column::STAMP))),
+    })
+}
+
 /// Returns `None` if the id is invalid.
 pub(crate) fn read_ref(record: &Record) -> Option<RowRef> {
     Some(RowRef {

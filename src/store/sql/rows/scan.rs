@@ -5,15 +5,19 @@
 use std::collections::{HashMap, VecDeque};
 
 use async_trait::async_trait;
+use futures::{
+    StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
 
 use super::{
     codec,
-    codec::{FINISHED, NEW, PARTIAL, Projection, column},
+    codec::{DEAD, FINISHED, NEW, PARTIAL, Projection, column},
 };
 use crate::{
     error::Result,
     store::{
-        Fetched, RowBatch, RowCursor,
+        Fetched, RoutedRows, RowBatch, RowClass, RowCursor,
         sql::{BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, Table, list},
     },
 };
@@ -223,6 +227,52 @@ impl Table {
         }
     }
 
+    pub(crate) async fn read_class(
+        &self,
+        class: RowClass<'_>,
+        projection: Projection,
+    ) -> Result<Rows> {
+        let read = |scan: Scan| self.read([scan], projection);
+        Ok(match class {
+            RowClass::Due => {
+                let now = self.database.now().await?;
+                read(self.scan_state(NEW).and_time("<=", now))
+            }
+            RowClass::Unrouted => {
+                // Not by `pending`, which is in the future for a new row if the clock was set back.
+                let is_due = format!("coalesce(not_before, 0) <= {}", self.dialect().now());
+                read(self.scan_state(NEW).and(is_due))
+            }
+            RowClass::ScheduledFor(route) => {
+                let route = route.clone();
+                read(self.scan_new().and("not_before IS NOT NULL")).filter(move |record| {
+                    let dead = codec::parse_state(record).dead;
+                    dead.iter().all(|dead| dead.route != route)
+                })
+            }
+            RowClass::OutstandingOn(route) => {
+                read(self.scan_route(&route.sink, &route.label, "TRUE"))
+            }
+            RowClass::DeadBefore(sink, before) => {
+                let scan = self.scan_dead("TRUE").and_equals("sink", sink);
+                read(scan.and_time("<", before.0))
+            }
+            RowClass::RoutedWith(fingerprint, rows) => {
+                let scan = match rows {
+                    RoutedRows::Outstanding => self.scan_state(PARTIAL),
+                    RoutedRows::Dead => self.scan_state(DEAD),
+                    RoutedRows::FinishedSince(since) => {
+                        self.scan_state(FINISHED).starting_at(since)
+                    }
+                };
+                read(scan).filter(move |record| {
+                    let routed = codec::parse_state(record).routed;
+                    routed.is_some_and(|routed| routed.contains(&fingerprint))
+                })
+            }
+        })
+    }
+
     /// Returns the listed rows, in that order.
     pub(crate) fn read_entries(
         &self,
@@ -365,6 +415,14 @@ impl Rows {
             items.extend(rows.into_iter().filter_map(&extract));
         }
         Ok(items)
+    }
+
+    pub(crate) fn into_stream(self) -> BoxStream<'static, Result<Record>> {
+        let batches = stream::try_unfold(self, |mut rows| async move {
+            let batch = rows.next().await?;
+            Result::<_>::Ok(batch.map(|batch| (stream::iter(batch).map(Ok), rows)))
+        });
+        batches.try_flatten().boxed()
     }
 }
 
