@@ -97,6 +97,9 @@ impl ClockSample {
     }
 }
 
+/// How often to check a lease while waiting, because its expiry and renewal send no notification.
+pub(crate) const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
 /// When a lease ends. Holders check it before each use, so expiry does not depend on another task.
 #[derive(Clone, Debug)]
 pub(crate) enum LeaseDeadline {

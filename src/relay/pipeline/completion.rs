@@ -104,6 +104,15 @@ impl Completion {
         }
     }
 
+    /// Returns a completion with the same `update` for the first attempt on each of `routes`.
+    pub(crate) fn uniform(row: &RowRef, routes: RouteSet, update: &DeliveryUpdate) -> Self {
+        let mut completion = Self::new(row, Attempts::first(routes));
+        for route in routes.iter() {
+            completion.record(route, Some(update.clone()));
+        }
+        completion
+    }
+
     /// Splits off the outcomes received so far. `self` keeps the `unacked` routes.
     pub(super) fn split(&mut self, unacked: RouteSet) -> Self {
         let mut remainder = Self::new(&self.row, self.attempts.restrict(unacked));

@@ -25,25 +25,14 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{driver::Driver, limit::InFlightLimit, sequencer::Sequencer, stats::StatsCollector};
 use crate::{
-    error::BoxError,
     health::instance::LocalSink,
-    model::{
-        row::{EventKind, Row},
-        sink::IssueScope,
-    },
-    routing::{
-        format::Renderer,
-        message::Message,
-        routes::{Rendering, Route, RouteSet},
-    },
+    model::sink::IssueScope,
+    routing::format::Renderer,
     settings::Settings,
     sink::{DynSink, options::SinkOptions},
-    store::{Attempt, sanitize_error},
+    store::sanitize_error,
     telemetry::log::LogThrottle,
-    util::{
-        clock::{LeaseDeadline, sleep_until_opt},
-        lock::lock,
-    },
+    util::{clock::sleep_until_opt, lock::lock},
 };
 use queues::Queues;
 
@@ -159,22 +148,6 @@ impl Worker {
         self.jobs.is_closed()
     }
 
-    /// Renders `row` for this sink. Every ordering mode does so here, so user code that fails or
-    /// panics on a message does it before the message reaches the driver.
-    pub(crate) fn render(
-        &self,
-        route: &Route,
-        row: &Arc<Row>,
-        attempt: Attempt,
-        deadline: &LeaseDeadline,
-    ) -> Result<Rendering, BoxError> {
-        let mut rendering = route.render(row, &self.renderer, attempt, deadline)?;
-        if let Rendering::Message(message) = &mut rendering {
-            self.driver.assign_partition(message)?;
-        }
-        Ok(rendering)
-    }
-
     /// Processes jobs until `stop` is cancelled, then drains the queued and in-flight ones.
     async fn run(self: Arc<Self>, mut jobs: mpsc::UnboundedReceiver<Job>, stop: CancellationToken) {
         let (mut changes, mut aborts) = (self.driver.changes(), self.driver.aborts());
@@ -209,14 +182,5 @@ impl Worker {
                 () = sleep_until_opt(wake_at) => {}
             }
         }
-    }
-}
-
-/// Adds a rendered message. A named event that matches several of a sink's patterns is sent once,
-/// and its outcome applies to all of those routes.
-pub(crate) fn add_message(messages: &mut Vec<(RouteSet, Message)>, route: usize, message: Message) {
-    match (message.row.event.kind(), messages.first_mut()) {
-        (EventKind::Named, Some((routes, _))) => routes.insert(route),
-        _ => messages.push((RouteSet::single(route), message)),
     }
 }

@@ -39,15 +39,12 @@ use crate::{
     routing::routes::Routes,
     sink::options::OrderOptions,
     telemetry::{log::LogThrottle, metrics},
-    util::clock::LeaseDeadline,
+    util::clock::{LEASE_CHECK_INTERVAL, LeaseDeadline},
 };
 use delivery::DeliveryLoop;
 
 pub(crate) use start::{create_cursors, ordered_sinks};
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// Lease expiry sends no notification, so the owner polls for it.
-const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Delivery from one outbox to one ordered sink.
 #[derive(Clone)]

@@ -14,7 +14,7 @@
 
 mod lookup;
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc};
 
 use futures::{
     FutureExt, StreamExt,
@@ -32,7 +32,6 @@ use crate::{
     relay::pipeline::{
         completion::{Completion, Written},
         dispatcher::Dispatcher,
-        in_flight::Attempts,
         sequencer::{
             MAX_KEYS, Sendable, Sequencer,
             keys::{Found, Keys},
@@ -40,7 +39,7 @@ use crate::{
         worker::{Job, SinkHandle},
     },
     store::{DeliveryUpdate, retry_delays},
-    util::lock::lock,
+    util::{clock::LEASE_CHECK_INTERVAL, lock::lock},
 };
 use lookup::Lookup;
 
@@ -51,9 +50,6 @@ const MIN_BYTES: usize = 512 << 10;
 
 /// The number of poll intervals between scans for waiting keys.
 const SCAN_INTERVALS: u32 = 12;
-
-/// Renewing an expired lease sends no notification, so waiting keys are checked at this interval.
-const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The task that looks up, sends and parks the rows of one [`Sequencer`].
 pub(crate) struct KeyedDelivery {
@@ -257,15 +253,8 @@ impl KeyedDelivery {
 
     fn park(&self, lanes: &Lanes, lane: u8, row: &RowRef) -> Option<oneshot::Receiver<Written>> {
         let routes = lanes.leases(lane).pop()?.routes;
-        let mut completion = Completion::new(row, Attempts::first(routes));
-        for route in routes.iter() {
-            completion.record(route, Some(DeliveryUpdate::Parked));
-        }
-        let (ack, written) = oneshot::channel();
-        completion.ack = Some(ack);
-        // The completer outlives its senders.
-        let _ = self.sink.completions.send(completion);
-        Some(written)
+        let completion = Completion::uniform(row, routes, &DeliveryUpdate::Parked);
+        Some(self.sink.submit_awaited(completion))
     }
 
     /// Scans whenever lanes are assigned, and periodically because a former owner can park late.

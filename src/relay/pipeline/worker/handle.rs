@@ -2,23 +2,30 @@
 
 use std::sync::Arc;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use super::Worker;
 use crate::{
+    error::BoxError,
     model::{
         retry::{RetryDecision, RetryPolicy},
-        row::{RowId, now_millis},
+        row::{Row, RowId, now_millis},
     },
-    relay::pipeline::completion::Completion,
-    routing::routes::{RouteSet, Routes},
+    relay::pipeline::{
+        completion::{Completion, Written},
+        in_flight::Attempts,
+    },
+    routing::{
+        message::Message,
+        routes::{Rendering, RouteSet, Routes},
+    },
     sink::Outcome,
     store::{Attempt, DeliveryUpdate, sanitize_error},
     telemetry::{
         log::{Escaped, shell_word},
         metrics::{FailureKind, SinkMetrics},
     },
-    util::lock::lock,
+    util::{clock::LeaseDeadline, lock::lock},
 };
 
 /// A sink's worker, together with its routes, metrics and completer for one outbox.
@@ -31,11 +38,73 @@ pub(crate) struct SinkHandle {
     pub(crate) completions: mpsc::UnboundedSender<Completion>,
 }
 
+/// What a sink's routes make of a row.
+#[derive(Default)]
+pub(crate) struct RenderedRow {
+    /// Each message with the routes that share its outcome.
+    pub(crate) messages: Vec<(RouteSet, Message)>,
+    /// The routes that do not carry the event.
+    pub(crate) unmatched: RouteSet,
+    /// The routes whose message the sink's filter has left out.
+    pub(crate) filtered: RouteSet,
+    pub(crate) failed: Vec<(usize, BoxError)>,
+}
+
 pub(crate) fn names_of(sinks: &[Arc<SinkHandle>]) -> Vec<Arc<str>> {
     sinks.iter().map(|sink| sink.worker.name.clone()).collect()
 }
 
 impl SinkHandle {
+    /// Renders `row` for the routes of `attempts`. Every ordering mode does so here, so user code
+    /// that fails or panics on a message does it before the message reaches the driver.
+    pub(crate) fn render(
+        &self,
+        row: &Arc<Row>,
+        attempts: &Attempts,
+        deadline: &LeaseDeadline,
+    ) -> RenderedRow {
+        let render_route = |index: usize| -> Result<Rendering, BoxError> {
+            let Some(route) = self.all_routes.list.get(index) else {
+                return Ok(Rendering::Unmatched);
+            };
+            let (worker, attempt) = (&self.worker, attempts.get(index));
+            let mut rendering = route.render(row, &worker.renderer, attempt, deadline)?;
+            if let Rendering::Message(message) = &mut rendering {
+                worker.driver.assign_partition(message)?;
+            }
+            Ok(rendering)
+        };
+        // Makes the labels share one decoded copy of the event, if any of them needs it.
+        let _decoded = row.event.decoded();
+        let name = row.event.name().map(|name| &**name);
+        let mut rendered = RenderedRow::default();
+        for route in attempts.routes.iter() {
+            match render_route(route) {
+                Ok(Rendering::Message(message)) => match rendered.messages.first_mut() {
+                    // A named event that matches several of the sink's patterns is sent once.
+                    Some((routes, _)) if name.is_some() => routes.insert(route),
+                    _ => rendered.messages.push((RouteSet::single(route), message)),
+                },
+                Ok(Rendering::Unmatched) => rendered.unmatched.insert(route),
+                Ok(Rendering::Filtered) => rendered.filtered.insert(route),
+                Err(error) => {
+                    self.metrics.record_failed(route, name, FailureKind::Render);
+                    rendered.failed.push((route, error));
+                }
+            }
+        }
+        rendered
+    }
+
+    /// Submits the completion of a sender that keeps an order, and so waits for the update.
+    pub(crate) fn submit_awaited(&self, mut completion: Completion) -> oneshot::Receiver<Written> {
+        let (ack, written) = oneshot::channel();
+        completion.ack = Some(ack);
+        // The completer outlives its senders.
+        let _ = self.completions.send(completion);
+        written
+    }
+
     /// Converts an outcome into a row update, and logs failures. `name` is that of a named event.
     /// `partition` matters only for an unroutable message.
     pub(crate) fn resolve(

@@ -4,9 +4,8 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::oneshot;
 
-use super::{add_message, handle::SinkHandle};
+use super::handle::SinkHandle;
 use crate::{
-    error::BoxError,
     lease::Lease,
     model::row::{Row, RowId},
     relay::pipeline::{
@@ -14,13 +13,10 @@ use crate::{
         in_flight::Attempts,
         limit::Permit,
     },
-    routing::{
-        message::Message,
-        routes::{Rendering, RouteSet},
-    },
+    routing::{message::Message, routes::RouteSet},
     sink::Outcome,
-    store::{Attempt, DeliveryUpdate},
-    telemetry::metrics::{FailureKind, InFlightGuard},
+    store::DeliveryUpdate,
+    telemetry::metrics::InFlightGuard,
     util::lock::lock,
 };
 
@@ -106,30 +102,19 @@ impl Job {
         let (row, sink) = (&self.row, &*self.sink);
         completion.outcome.by_writer = self.lease.by_writer;
         completion.outcome.event = Some(EventKey::new(&row.event));
-        // Makes the labels share one decoded copy of the event, if any of them needs it.
-        let _decoded = row.event.decoded();
-        let mut messages = Vec::new();
-        for route in self.attempts.routes.iter() {
+        let rendered = sink.render(row, &self.attempts, &self.lease.deadline);
+        completion.outcome.done = rendered.unmatched;
+        for route in rendered.filtered.iter() {
             let attempt = self.attempts.get(route);
-            match self.render(route, attempt) {
-                Ok(Rendering::Message(message)) => add_message(&mut messages, route, message),
-                Ok(Rendering::Unmatched) => {
-                    completion.record(route, Some(DeliveryUpdate::Delivered))
-                }
-                Ok(Rendering::Filtered) => {
-                    completion.record(route, Some(DeliveryUpdate::Filtered { attempt }));
-                }
-                Err(error) => {
-                    let name = row.event.name().map(|name| &**name);
-                    sink.metrics.record_failed(route, name, FailureKind::Render);
-                    let outcome = Outcome::unrenderable(row, error.to_string());
-                    completion.record(
-                        route,
-                        sink.resolve(&row.id, name, route, "", attempt, &outcome),
-                    );
-                }
-            }
+            completion.record(route, Some(DeliveryUpdate::Filtered { attempt }));
         }
+        for (route, error) in rendered.failed {
+            let (name, attempt) = (row.event.name().map(|it| &**it), self.attempts.get(route));
+            let outcome = Outcome::unrenderable(row, error.to_string());
+            let update = sink.resolve(&row.id, name, route, "", attempt, &outcome);
+            completion.record(route, update);
+        }
+        let messages = rendered.messages;
         let sizes = messages.iter().map(|(_, message)| message.size());
         self.permit.resize(sizes.sum());
         let routes = messages.iter().map(|(routes, _)| *routes);
@@ -152,13 +137,5 @@ impl Job {
             let job = job.clone();
             enqueue(message, Reply { job, routes });
         }
-    }
-
-    fn render(&self, route: usize, attempt: Attempt) -> Result<Rendering, BoxError> {
-        let Some(route) = self.sink.all_routes.list.get(route) else {
-            return Ok(Rendering::Unmatched);
-        };
-        let worker = &self.sink.worker;
-        worker.render(route, &self.row, attempt, &self.lease.deadline)
     }
 }

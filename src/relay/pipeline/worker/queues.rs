@@ -16,6 +16,7 @@ use crate::{
     relay::pipeline::driver::{BatchResult, Blocked, Driver, Slot, requested_delay},
     routing::message::Message,
     sink::Outcome,
+    util::clock::LEASE_CHECK_INTERVAL,
 };
 
 /// How long messages wait for a busy partition, while they hold permits that the others need.
@@ -28,9 +29,6 @@ const PROBE_DELAY: Duration = Duration::from_millis(50);
 /// [`FILL_DELAY`]. Many partitions would otherwise split the load into batches of a few messages.
 const BUSY_MESSAGES: usize = 200;
 const FILL_DELAY: Duration = Duration::from_millis(10);
-
-/// Lease expiry sends no notification, so the queues are checked at this interval.
-const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 const LEASE_EXPIRED: &str = "the lease ended before the message was acknowledged";
 const UNAVAILABLE: &str = "not sent: the sink is temporarily unavailable";

@@ -4,20 +4,14 @@ use std::{collections::VecDeque, mem::take, time::Duration};
 
 use bson::Bson;
 use futures::future::try_join_all;
-use tokio::{
-    sync::oneshot,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use super::{Owner, StopReason, check_saved, item::Item};
 use crate::{
     error::Result,
     model::row::RowRef,
     registry::cursors::{Cursor, Phase},
-    relay::pipeline::{
-        completion::Completion,
-        in_flight::{Attempts, OrderedGuard},
-    },
+    relay::pipeline::{completion::Completion, in_flight::OrderedGuard},
     store::{Attempt, DeliveryUpdate, retry_delays},
 };
 
@@ -144,13 +138,9 @@ impl Owner<'_> {
         if let Some(last) = completions.last_mut() {
             last.ends_batch = true;
         }
-        let acks = completions.into_iter().map(|mut completion| {
-            let (ack, receiver) = oneshot::channel();
-            completion.ack = Some(ack);
-            // The completer outlives its senders.
-            let _ = self.stream.sink.completions.send(completion);
-            receiver
-        });
+        let acks = completions
+            .into_iter()
+            .map(|it| self.stream.sink.submit_awaited(it));
         let result = try_join_all(acks).await;
         result.map(drop).map_err(|_| StopReason::Cancelled)
     }
@@ -166,13 +156,9 @@ impl Owner<'_> {
             delay: Duration::ZERO,
             error: "not delivered by the change stream".into(),
         };
-        let completions = outstanding.iter().map(|row| {
-            let mut completion = Completion::new(row, Attempts::first(sink_routes));
-            sink_routes
-                .iter()
-                .for_each(|route| completion.record(route, Some(update.clone())));
-            completion
-        });
+        let completions = outstanding
+            .iter()
+            .map(|row| Completion::uniform(row, sink_routes, &update));
         self.complete(completions.collect()).await?;
         // This comes last, because a new row has no deliveries until it is first completed.
         for route in self.stream.remote_routes() {

@@ -13,14 +13,9 @@ use super::{OrderedStream, StopReason, item::Item};
 use crate::{
     error::Result,
     registry::cursors::{Cursor, FeedOptions, Phase, token_position},
-    relay::pipeline::{
-        completion::EventKey,
-        worker::{RENDER_SLICE, add_message},
-    },
-    routing::routes::Rendering,
+    relay::pipeline::{completion::EventKey, in_flight::Attempts, worker::RENDER_SLICE},
     sink::Outcome,
     store::{Attempt, Defect, Fetched, fetched_ref},
-    telemetry::metrics::FailureKind,
     util::clock::LeaseDeadline,
 };
 
@@ -113,35 +108,24 @@ impl OrderedStream {
             .dispatcher
             .outstanding(&row, &remaining, |_, due_at| due_at.is_none());
         let matching = self.routes().candidates(&row.event);
-        // Makes the labels share one decoded copy of the event, if any of them needs it.
-        let _decoded = row.event.decoded();
-        let sink_routes = self.sink.routes.intersection(matching);
-        for index in outstanding.routes.intersection(sink_routes).iter() {
-            let Some(route) = self.routes().list.get(index) else {
-                continue;
-            };
-            let first_result = |result: Outcome| (index, Attempt::default(), result);
-            match self
-                .sink
-                .worker
-                .render(route, &row, Attempt::default(), deadline)
-            {
-                Ok(Rendering::Unmatched) => item.results.push(first_result(Outcome::Delivered)),
-                Ok(Rendering::Filtered) => item.filtered.insert(index),
-                Ok(Rendering::Message(mut message)) => {
-                    message.position = position.clone();
-                    add_message(&mut item.unsent, index, message);
-                }
-                Err(error) => {
-                    let name = item.event_name();
-                    metrics.record_failed(index, name, FailureKind::Render);
-                    let reason = format!("label {}: {error}", name.unwrap_or(&*route.id.label));
-                    if dead_letters {
-                        item.results.push(first_result(Outcome::Reject(reason)))
-                    } else {
-                        item.blocked = Some(reason)
-                    }
-                }
+        let routes = self.sink.routes.intersection(matching);
+        let attempts = Attempts::first(outstanding.routes.intersection(routes));
+        let rendered = self.sink.render(&row, &attempts, deadline);
+        (item.unsent, item.filtered) = (rendered.messages, rendered.filtered);
+        for (_, message) in &mut item.unsent {
+            message.position = position.clone();
+        }
+        let first = Attempt::default();
+        for route in rendered.unmatched.iter() {
+            item.results.push((route, first, Outcome::Delivered));
+        }
+        for (route, error) in rendered.failed {
+            let label = &*self.routes().list[route].id.label;
+            let reason = format!("label {}: {error}", item.event_name().unwrap_or(label));
+            if dead_letters {
+                item.results.push((route, first, Outcome::Reject(reason)));
+            } else {
+                item.blocked = Some(reason);
             }
         }
         item

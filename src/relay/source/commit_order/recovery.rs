@@ -3,11 +3,12 @@
 
 use tokio::time::sleep;
 
-use super::{LEASE_CHECK_INTERVAL, Owner, StopReason, check_saved};
+use super::{Owner, StopReason, check_saved};
 use crate::{
     error::Result,
     model::pause::Pause,
     registry::cursors::{Cursor, OrderLoss},
+    util::clock::LEASE_CHECK_INTERVAL,
 };
 
 const PAUSE_REASON: &str = "commit order was lost with the change stream history; resuming \
