@@ -1,7 +1,6 @@
 //! Operator queries and actions. They return data, which the CLI and the console render.
 
 pub(crate) mod audit_log;
-pub(crate) mod check;
 pub(crate) mod diff;
 pub(crate) mod failures;
 pub(crate) mod limits;
@@ -11,13 +10,11 @@ pub(crate) mod rows;
 pub(crate) mod sinks;
 pub(crate) mod stats;
 pub(crate) mod status;
-pub(crate) mod tail;
-pub(crate) mod topology;
 
 use std::collections::HashMap;
 
-use self::topology::{Preview, Topology};
 use crate::{
+    app::topology::{Preview, Topology},
     error::{Error, Result},
     model::retention::Retention,
     registry::{

@@ -1,5 +1,6 @@
 //! The `toa-outbox` binary: configuration file, CLI, console, health endpoints and sidecar.
 
+pub(crate) mod check;
 mod cli;
 mod config;
 mod console;
@@ -9,5 +10,7 @@ mod preflight;
 mod privacy;
 mod server;
 mod sidecar;
+pub(crate) mod tail;
+pub(crate) mod topology;
 
 pub use cli::main;

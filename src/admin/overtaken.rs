@@ -47,10 +47,10 @@ impl Position {
 
 /// A keyed event that is about to be sent again.
 pub(super) struct Replayed<'a> {
-    pub(super) id: &'a str,
-    pub(super) key: &'a str,
+    pub(crate) id: &'a str,
+    pub(crate) key: &'a str,
     pub(super) position: Position,
-    pub(super) sinks: Vec<&'a str>,
+    pub(crate) sinks: Vec<&'a str>,
 }
 
 /// The number of replayed events that arrive after later events of their keys.

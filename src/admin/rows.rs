@@ -92,7 +92,7 @@ fn compare_in_key(a: &RowMatch, b: &RowMatch) -> Ordering {
 }
 
 /// Streams the rows of `collections` that match `filter`, in time order.
-pub(super) async fn scan<'a: 'f, 'f>(
+pub(crate) async fn scan<'a: 'f, 'f>(
     collections: &'a [OutboxHandle],
     registry: &RegistrySnapshot,
     filter: &'f Filter,
@@ -370,7 +370,7 @@ pub(crate) enum Rendered {
 
 impl Rendered {
     /// Returns `true` if the row is known to produce no message.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         matches!(self, Self::Unmatched | Self::Filtered)
     }
 }

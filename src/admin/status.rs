@@ -6,8 +6,9 @@ use std::{collections::BTreeMap, slice};
 use futures::{StreamExt, future::try_join_all, stream};
 use serde::Serialize;
 
-use super::{OutboxHandle, Outboxes, Topology, format_secs, load_registry, topology::SinkConfig};
+use super::{OutboxHandle, Outboxes, Topology, format_secs, load_registry};
 use crate::{
+    app::topology::SinkConfig,
     error::Result,
     health::{
         Observations, Report,
@@ -142,7 +143,7 @@ async fn load_backlog(
     Ok((backlog, unreadable))
 }
 
-pub(super) fn unreadable_probe(
+pub(crate) fn unreadable_probe(
     database: &DatabaseRef,
     outbox: &OutboxHandle,
     report: UnreadableReport,
@@ -157,7 +158,7 @@ pub(super) fn unreadable_probe(
 }
 
 /// Counts the rows of each outbox and sink, and compares the configuration with the outboxes.
-pub(super) async fn observe(
+pub(crate) async fn observe(
     outboxes: &Outboxes,
     topology: &Topology<'_>,
     membership: MembershipSnapshot,

@@ -11,8 +11,8 @@ pub(crate) mod sinks;
 use serde::Deserialize;
 use tokio::sync::OnceCell;
 
+use super::topology::{SinkConfig, Topology};
 use crate::{
-    admin::topology::{SinkConfig, Topology},
     error::Result,
     routing::component::Component,
     settings::{Settings, env, layer::Layer, section::Section},

@@ -2,8 +2,8 @@
 //!
 //! `run` stops at the first that fails, and `check` lists them all.
 
+use super::check::Inspection;
 use crate::{
-    admin::check::Inspection,
     app::config::Config,
     error::{Error, Result},
     health::probe::StartupFailure,

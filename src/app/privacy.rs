@@ -9,6 +9,7 @@ use std::sync::LazyLock;
 use aws_lc_rs::hmac;
 use serde_json::Value;
 
+use super::tail::CommittedRow;
 use crate::{
     admin::{
         AdminError, OutboxHandle,
@@ -16,7 +17,6 @@ use crate::{
         failures::failure_groups,
         replay::SelectedDeadLetter,
         rows::{Page, Rendered, RowDetails},
-        tail::CommittedRow,
     },
     health::{Observations, probe::Probe},
     store::inspect::{Filter, StateFilter, cause},

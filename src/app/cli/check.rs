@@ -14,8 +14,7 @@ use super::{
     target::Target,
 };
 use crate::{
-    admin::check::inspect,
-    app::{config::Config, health::is_served_at, preflight},
+    app::{check::inspect, config::Config, health::is_served_at, preflight},
     health::{
         Passed, assess,
         probe::{Probe, StartupFailure},

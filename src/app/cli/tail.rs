@@ -10,11 +10,11 @@ use super::{
     target::Target,
 };
 use crate::{
-    admin::{
-        OutboxHandle, Outboxes,
+    admin::{OutboxHandle, Outboxes},
+    app::{
+        config::Config,
         tail::{CommittedRow, RowTail},
     },
-    app::config::Config,
     error::Error,
     store::DatabaseRef,
 };

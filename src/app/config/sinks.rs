@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
-    admin::topology::SinkConfig,
+    app::topology::SinkConfig,
     error::Result,
     model::{
         rate_limit::{MAX_WINDOW, RateLimit},

@@ -26,10 +26,8 @@ use super::{
     view::{View, format_count},
 };
 use crate::{
-    admin::{
-        AdminError,
-        tail::{CommittedRow, RowTail},
-    },
+    admin::AdminError,
+    app::tail::{CommittedRow, RowTail},
     error::Result,
     util::lock::lock,
 };

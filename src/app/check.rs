@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::{
-    OutboxHandle, Outboxes, Topology, load_registry,
-    status::{observe, unreadable_probe},
-    topology::SinkConfig,
-};
+use super::topology::SinkConfig;
 use crate::{
+    admin::{
+        OutboxHandle, Outboxes, Topology, load_registry,
+        status::{observe, unreadable_probe},
+    },
     error::{Error, Result},
     health::{
         Observations,

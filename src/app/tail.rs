@@ -3,8 +3,8 @@
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{Date, Outboxes};
 use crate::{
+    admin::{Date, Outboxes},
     error::Result,
     model::extended_json,
     registry::Registry,

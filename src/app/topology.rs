@@ -38,10 +38,10 @@ pub(crate) struct SinkConfig {
 }
 
 /// Shows the messages of a sink without starting it.
-pub(super) struct Preview {
-    pub(super) kind: &'static Kind,
-    pub(super) target: Arc<dyn Target>,
-    pub(super) renderer: Renderer,
+pub(crate) struct Preview {
+    pub(crate) kind: &'static Kind,
+    pub(crate) target: Arc<dyn Target>,
+    pub(crate) renderer: Renderer,
 }
 
 impl Preview {
@@ -77,14 +77,14 @@ impl Topology<'_> {
     }
 
     /// Returns the name and the event patterns of each sink that has patterns.
-    pub(super) fn patterns(&self) -> impl Iterator<Item = (&str, &[String])> {
+    pub(crate) fn patterns(&self) -> impl Iterator<Item = (&str, &[String])> {
         let sinks = self.sinks.iter();
         sinks.filter_map(|sink| Some((&*sink.name, sink.patterns.as_deref()?)))
     }
 
     /// Returns how each configured sink renders its messages. Unless it is configured, the default
     /// sink is assumed to have the default settings.
-    pub(super) fn previews(&self) -> Result<HashMap<String, Preview>> {
+    pub(crate) fn previews(&self) -> Result<HashMap<String, Preview>> {
         let mut previews = HashMap::new();
         for sink in self.sinks {
             let preview = Preview::new(sink.kind, sink.target.clone(), sink.options.filter.clone());
