@@ -24,7 +24,7 @@ use crate::{
     },
     routing::{component::Component, routes::Routes},
     settings::mask_uris,
-    store::{DEFAULT_RETENTION, DatabaseRef, FinishedRows, StoreOptions, StoreRef},
+    store::{DEFAULT_RETENTION, DatabaseRef, FinishedRows, StoreRef, open_store},
 };
 
 pub(crate) use crate::{
@@ -216,14 +216,6 @@ impl OutboxHandle {
             Ok(FinishedRows::None) | Err(_) => Some(DEFAULT_RETENTION),
         }
     }
-}
-
-pub(crate) fn open_store(database: &DatabaseRef, component: &Component) -> StoreRef {
-    let options = StoreOptions {
-        require_digest: component.integrity,
-        ..StoreOptions::default()
-    };
-    database.store(&component.outbox_collection(), options)
 }
 
 #[derive(Debug, thiserror::Error)]

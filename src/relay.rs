@@ -28,7 +28,7 @@ pub(crate) mod upkeep;
 
 use std::{
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, Once,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -47,15 +47,15 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::{
     error::Result,
     health::instance::Instance,
-    lease::{Leases, Membership},
+    lease::{Leases, Membership, Ownership},
     model::sink::{IssueScope, Order},
-    operations::Operations,
-    registry::{RegistrationRequest, cache::RegistryCache},
-    routing::routes::Routes,
+    operations::{Operation, Operations},
+    registry::cache::RegistryCache,
     settings::Settings,
-    store::{DatabaseRef, NewRows, RelayGuard, StoreRef},
-    util::lock::lock,
+    store::{DatabaseRef, NewRows, RelayGuard, RelayRole, StoreRef},
+    telemetry::metrics,
 };
+use attach::{Attacher, PlannedOutbox};
 use pipeline::{
     completer,
     completer::{Completer, Rejections},
@@ -75,7 +75,6 @@ use upkeep::{
     renewal::RegistryMaintainer, repair, reporter::Reporter, retention, sharding, watchdog,
 };
 
-pub(crate) use source::commit_order::{create_cursors, ordered_sinks};
 pub use supervisor::ShutdownReport;
 
 /// Upper bound on the time a completion waits to be batched with others.
@@ -95,8 +94,12 @@ pub(crate) struct Relay {
     pub(crate) dispatchers: Dispatchers,
     pub(crate) registry: Arc<RegistryCache>,
     pub(crate) operations: Operations,
-    /// This instance's registrations, which it renews.
-    requests: Arc<Mutex<Vec<RegistrationRequest>>>,
+    /// Notified when the change stream of a discovering relay sees a row in an unknown collection.
+    pub(crate) new_outbox: Arc<Notify>,
+    role: RelayRole,
+    /// Whether the gauges include the totals of each outbox.
+    with_backlog: bool,
+    first_attach: Once,
     stats: StatsCollector,
     tasks: mpsc::UnboundedSender<Task>,
     flush_rx: watch::Receiver<bool>,
@@ -112,15 +115,18 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    /// Starts the relay. It delivers nothing until an outbox is [attached](Self::attach).
+    /// Starts the relay, once `attacher` has registered its sinks. It delivers nothing until an
+    /// outbox is [attached](Self::attach), and holds `guard` until it has finished.
     pub(crate) fn start(
-        database: &DatabaseRef,
-        settings: &Settings,
+        attacher: &Attacher,
         membership: Membership,
         workers: Workers,
-        registry: Arc<RegistryCache>,
         guard: RelayGuard,
+        with_backlog: bool,
     ) -> Self {
+        metrics::describe();
+        let (database, settings) = (attacher.database(), &attacher.settings);
+        let registry = attacher.cache.clone();
         let Workers {
             workers,
             tasks: mut delivery_tasks,
@@ -172,14 +178,17 @@ impl Relay {
             drop(guard);
         });
         let finished = tokio::spawn(supervise).map(Result::unwrap_or_default);
-        Self {
+        let relay = Self {
             settings: settings.clone(),
             database: database.clone(),
             leases: membership.leases,
             dispatchers,
             registry,
             operations: membership.operations,
-            requests: Arc::default(),
+            new_outbox: Arc::default(),
+            role: attacher.role,
+            with_backlog,
+            first_attach: Once::new(),
             stats,
             tasks,
             flush_rx,
@@ -189,136 +198,193 @@ impl Relay {
             crashed,
             has_leased: AtomicBool::new(false),
             finished: finished.boxed().shared(),
-        }
+        };
+        relay.start_registry(attacher);
+        relay
+    }
+
+    /// Starts refreshing the registry, renewing registrations, storing health reports and looking
+    /// for renamed outboxes.
+    fn start_registry(&self, attacher: &Attacher) {
+        let maintainer = RegistryMaintainer::new(
+            &self.registry,
+            &self.dispatchers,
+            &self.settings,
+            &attacher.requests,
+            &self.operations,
+        );
+        self.spawn(Task::Completion(
+            maintainer.run(self.drained.clone()).boxed(),
+        ));
+        let reporter = Reporter {
+            registry: self.registry.registry.clone(),
+            instance: self.leases.instance.clone(),
+            workers: self.dispatchers.workers.clone(),
+            operations: self.operations.clone(),
+        };
+        self.spawn(Task::Completion(reporter.run(self.drained.clone()).boxed()));
+        // No sink reports this, because `status` finds renamed outboxes by itself.
+        let name = "verifying that no rows wait in a renamed outbox".to_owned();
+        let operation = self
+            .operations
+            .add_for(name, Vec::new(), IssueScope::Maintenance(None));
+        let (dispatchers, cache) = (self.dispatchers.clone(), self.registry.clone());
+        let interval = self.settings.interval;
+        self.spawn_cancellable(renamed::monitor(dispatchers, cache, operation, interval));
     }
 
     /// Starts delivering the rows of these outboxes, in the lanes assigned to this instance.
     ///
-    /// If there is no outbox yet, joins the groups of all sinks in anticipation of the first one.
-    pub(crate) fn attach(
-        &self,
-        components: Vec<(StoreRef, Arc<Routes>)>,
-    ) -> Vec<Arc<AttachedOutbox>> {
-        let total = self.dispatchers.list().len() + components.len();
-        let (mut outboxes, mut subscribers) = (Vec::new(), Vec::new());
-        for (store, routes) in components {
-            let ownership = self.leases.subscribe(store.collection(), &routes);
-            subscribers.push(ownership.clone());
-            let timer = Arc::<PumpTimer>::default();
-            // Outboxes share the deduplication budget. Each gets at least `max_in_flight` rows and
-            // at least five completer batches.
-            let capacity = self.settings.max_in_flight as usize * (DEDUP_FACTOR / total).max(1);
-            let capacity = capacity.max(5 * completer::BATCH_SIZE);
-            let in_flight = InFlight::new(capacity);
-            let (completions, receiver) = mpsc::unbounded_channel();
-            let new_handle = |worker: &Arc<Worker>| SinkHandle {
-                worker: worker.clone(),
-                all_routes: routes.clone(),
-                routes: routes.for_sink(&worker.name),
-                metrics: routes.metrics(&worker.name, self.database.has_entities()),
-                completions: completions.clone(),
-            };
-            let sinks = self.dispatchers.workers.iter().map(new_handle);
-            let sinks = sinks.filter(|sink| !sink.routes.is_empty()).map(Arc::new);
-            let sinks: Vec<Arc<SinkHandle>> = sinks.collect();
-            let mut linger = (self.settings.interval / 10).min(MAX_LINGER);
-            if let NewRows::Poll { max, .. } = self.database.new_rows() {
-                // A poll may read a delivered row again until it is marked.
-                linger = linger.min(max / 2);
-            }
-            let maintenance = |action: &str| {
-                let scope = IssueScope::Maintenance(Some(store.collection().to_owned()));
-                self.operations
-                    .add_for_all(format!("{action} in {}", store.name()), scope)
-            };
-            let repairs = maintenance("verifying the index of deliveries");
-            self.spawn_cancellable(repair::run(store.clone(), self.registry.clone(), repairs));
-            if self.database.is_sharded() && !sinks.is_empty() {
-                let operations = self.operations.clone();
-                self.spawn_cancellable(sharding::monitor(store.clone(), sinks.clone(), operations));
-            }
-            let cleaner = retention::Cleaner {
-                store: store.clone(),
-                registry: self.registry.clone(),
-                configured: self.settings.retention,
-                may_migrate: self.settings.auto_migrate,
-                operation: maintenance("expiring finished rows"),
-            };
-            self.spawn_cancellable(cleaner.run(self.settings.interval));
-            let gaps = GapKeeper {
-                store: store.clone(),
-                routes: routes.clone(),
-                cache: self.registry.clone(),
-                sinks: sinks.clone(),
-                operation: self.operations.add_for(
-                    format!("updating the missed rows of {}", store.name()),
-                    names_of(&sinks),
-                    IssueScope::Results(store.collection().to_owned()),
-                ),
-            };
-            self.spawn_cancellable(gaps.run());
-            let recording = || {
-                let scope = IssueScope::Results(store.collection().to_owned());
-                self.operations.add_for(
-                    format!("recording results in {}", store.name()),
-                    names_of(&sinks),
-                    scope,
-                )
-            };
-            let completer = Completer {
-                store: store.clone(),
-                routes: routes.clone(),
-                registry: self.registry.clone(),
-                in_flight: in_flight.clone(),
-                linger,
-                flush_rx: self.flush_rx.clone(),
-                timer: timer.clone(),
-                sinks: sinks.clone(),
-                operation: recording(),
-                rejections: Rejections {
-                    invalid: recording(),
-                    oversized: maintenance("recording a result"),
-                },
-            };
-            self.spawn(Task::Completion(
-                completer.run(receiver, self.drained.clone()).boxed(),
-            ));
-            let new_dispatcher = |sinks: Vec<Arc<SinkHandle>>| {
-                let keyed = sinks
-                    .iter()
-                    .filter(|it| it.worker.options.order == Order::Key);
-                Arc::new(Dispatcher {
-                    sequencers: keyed
-                        .map(|sink| (sink.clone(), sink.worker.add_sequencer(store.collection())))
-                        .collect(),
-                    store: store.clone(),
-                    routes: routes.clone(),
-                    lanes: ownership.restrict(routes_to(&sinks)),
-                    registry: self.registry.clone(),
-                    in_flight: in_flight.clone(),
-                    sinks,
-                    interval: self.settings.interval,
-                    timer: timer.clone(),
-                    progress: self.dispatchers.progress.clone(),
-                    log_throttle: Mutex::default(),
-                })
-            };
-            let (ordered, sinks) = sinks
-                .into_iter()
-                .partition(|sink| sink.worker.options.order.is_ordered());
-            let outbox = self.start_sources(new_dispatcher(sinks), new_dispatcher(ordered));
-            self.dispatchers.add(&outbox.dispatcher);
-            outbox.dispatcher.follow(&self.registry.snapshot());
-            outboxes.push(Arc::new(outbox));
+    /// The first call also starts the tasks that watch all outboxes, so make it even without any.
+    pub(crate) fn attach(&self, outboxes: Vec<PlannedOutbox>) -> Vec<Arc<AttachedOutbox>> {
+        let total = self.dispatchers.list().len() + outboxes.len();
+        let (mut attached, mut subscribers) = (Vec::new(), Vec::new());
+        for outbox in &outboxes {
+            let ownership = self
+                .leases
+                .subscribe(outbox.store.collection(), &outbox.routes);
+            attached.push(Arc::new(self.start_outbox(outbox, &ownership, total)));
+            subscribers.push(ownership);
         }
         // Join last, so that the dispatchers exist by the time lanes are assigned.
-        self.leases.join(subscribers);
-        if total == 0 {
-            let workers = self.dispatchers.workers.iter();
-            self.leases
-                .join_early(workers.map(|worker| worker.name.clone()));
+        if !subscribers.is_empty() {
+            self.leases.join(subscribers);
         }
-        outboxes
+        self.first_attach.call_once(|| {
+            if total == 0 && self.role == RelayRole::Discovering {
+                let workers = self.dispatchers.workers.iter();
+                self.leases.join_early(workers.map(|it| it.name.clone()));
+            }
+            self.start_listener();
+            let has_routes = outboxes.iter().any(|it| !it.routes.list.is_empty());
+            if has_routes || self.role != RelayRole::Embedded {
+                self.start_gauges();
+            }
+        });
+        attached
+    }
+
+    /// Starts the tasks of an outbox, which is one of `total`.
+    fn start_outbox(
+        &self,
+        outbox: &PlannedOutbox,
+        ownership: &Ownership,
+        total: usize,
+    ) -> AttachedOutbox {
+        let PlannedOutbox { store, routes, .. } = outbox;
+        let timer = Arc::<PumpTimer>::default();
+        // Outboxes share the deduplication budget. Each gets at least `max_in_flight` rows and
+        // at least five completer batches.
+        let capacity = self.settings.max_in_flight as usize * (DEDUP_FACTOR / total).max(1);
+        let capacity = capacity.max(5 * completer::BATCH_SIZE);
+        let in_flight = InFlight::new(capacity);
+        let (completions, receiver) = mpsc::unbounded_channel();
+        let new_handle = |worker: &Arc<Worker>| SinkHandle {
+            worker: worker.clone(),
+            all_routes: routes.clone(),
+            routes: routes.for_sink(&worker.name),
+            metrics: routes.metrics(&worker.name, self.database.has_entities()),
+            completions: completions.clone(),
+        };
+        let sinks = self.dispatchers.workers.iter().map(new_handle);
+        let sinks = sinks.filter(|sink| !sink.routes.is_empty()).map(Arc::new);
+        let sinks: Vec<Arc<SinkHandle>> = sinks.collect();
+        let mut linger = (self.settings.interval / 10).min(MAX_LINGER);
+        if let NewRows::Poll { max, .. } = self.database.new_rows() {
+            // A poll may read a delivered row again until it is marked.
+            linger = linger.min(max / 2);
+        }
+        self.start_upkeep(outbox, &sinks);
+        let recording = || {
+            let scope = IssueScope::Results(store.collection().to_owned());
+            self.operations.add_for(
+                format!("recording results in {}", store.name()),
+                names_of(&sinks),
+                scope,
+            )
+        };
+        let completer = Completer {
+            store: store.clone(),
+            routes: routes.clone(),
+            registry: self.registry.clone(),
+            in_flight: in_flight.clone(),
+            linger,
+            flush_rx: self.flush_rx.clone(),
+            timer: timer.clone(),
+            sinks: sinks.clone(),
+            operation: recording(),
+            rejections: Rejections {
+                invalid: recording(),
+                oversized: self.maintenance(store, "recording a result"),
+            },
+        };
+        self.spawn(Task::Completion(
+            completer.run(receiver, self.drained.clone()).boxed(),
+        ));
+        let new_dispatcher = |sinks: Vec<Arc<SinkHandle>>| {
+            let keyed = sinks
+                .iter()
+                .filter(|it| it.worker.options.order == Order::Key);
+            Arc::new(Dispatcher {
+                sequencers: keyed
+                    .map(|sink| (sink.clone(), sink.worker.add_sequencer(store.collection())))
+                    .collect(),
+                store: store.clone(),
+                routes: routes.clone(),
+                lanes: ownership.restrict(routes_to(&sinks)),
+                registry: self.registry.clone(),
+                in_flight: in_flight.clone(),
+                sinks,
+                interval: self.settings.interval,
+                timer: timer.clone(),
+                progress: self.dispatchers.progress.clone(),
+                log_throttle: Mutex::default(),
+            })
+        };
+        let (ordered, sinks) = sinks
+            .into_iter()
+            .partition(|sink| sink.worker.options.order.is_ordered());
+        let attached = self.start_sources(new_dispatcher(sinks), new_dispatcher(ordered));
+        self.dispatchers.add(&attached.dispatcher);
+        attached.dispatcher.follow(&self.registry.snapshot());
+        attached
+    }
+
+    /// Starts the tasks that maintain an outbox.
+    fn start_upkeep(&self, outbox: &PlannedOutbox, sinks: &[Arc<SinkHandle>]) {
+        let PlannedOutbox { store, routes, .. } = outbox;
+        let repairs = self.maintenance(store, "verifying the index of deliveries");
+        self.spawn_cancellable(repair::run(store.clone(), self.registry.clone(), repairs));
+        if self.database.is_sharded() && !sinks.is_empty() {
+            let operations = self.operations.clone();
+            self.spawn_cancellable(sharding::monitor(store.clone(), sinks.to_vec(), operations));
+        }
+        let cleaner = retention::Cleaner {
+            store: store.clone(),
+            registry: self.registry.clone(),
+            configured: self.settings.retention,
+            may_migrate: self.settings.auto_migrate,
+            operation: self.maintenance(store, "expiring finished rows"),
+        };
+        self.spawn_cancellable(cleaner.run(self.settings.interval));
+        let gaps = GapKeeper {
+            store: store.clone(),
+            routes: routes.clone(),
+            cache: self.registry.clone(),
+            sinks: sinks.to_vec(),
+            operation: self.operations.add_for(
+                format!("updating the missed rows of {}", store.name()),
+                names_of(sinks),
+                IssueScope::Results(store.collection().to_owned()),
+            ),
+        };
+        self.spawn_cancellable(gaps.run());
+    }
+
+    fn maintenance(&self, store: &StoreRef, action: &str) -> Operation {
+        let scope = IssueScope::Maintenance(Some(store.collection().to_owned()));
+        self.operations
+            .add_for_all(format!("{action} in {}", store.name()), scope)
     }
 
     /// Starts one pump for new rows, shared by the sinks without a cursor, one retry pump per sink,
@@ -381,59 +447,31 @@ impl Relay {
         })));
     }
 
-    /// Keeps renewing `requests`, which must be registered already.
-    pub(crate) fn renew(&self, requests: Vec<RegistrationRequest>) {
-        lock(&self.requests).extend(requests);
-    }
-
-    /// Starts refreshing the registry, renewing registrations, storing health reports and looking
-    /// for renamed outboxes.
-    pub(crate) fn start_registry(&self) {
-        let maintainer = RegistryMaintainer::new(
-            &self.registry,
-            &self.dispatchers,
-            &self.settings,
-            &self.requests,
-            &self.operations,
-        );
-        self.spawn(Task::Completion(
-            maintainer.run(self.drained.clone()).boxed(),
-        ));
-        let reporter = Reporter {
-            registry: self.registry.registry.clone(),
-            instance: self.leases.instance.clone(),
-            workers: self.dispatchers.workers.clone(),
-            operations: self.operations.clone(),
-        };
-        self.spawn(Task::Completion(reporter.run(self.drained.clone()).boxed()));
-        // No sink reports this, because `status` finds renamed outboxes by itself.
-        let name = "verifying that no rows wait in a renamed outbox".to_owned();
-        let operation = self
-            .operations
-            .add_for(name, Vec::new(), IssueScope::Maintenance(None));
-        let (dispatchers, cache) = (self.dispatchers.clone(), self.registry.clone());
-        let interval = self.settings.interval;
-        self.spawn_cancellable(renamed::monitor(dispatchers, cache, operation, interval));
-    }
-
-    /// Starts one change listener for all outboxes, including those attached later.
-    ///
-    /// With `all_outboxes`, an insert into an unattached outbox notifies `discovery`.
-    ///
-    /// If the database has no change stream, makes the pumps poll frequently instead.
-    pub(crate) fn start_listener(&self, discovery: &Arc<Notify>, all_outboxes: bool) {
+    /// Starts one change listener for all outboxes, including those attached later. If the database
+    /// has no change stream, makes the pumps poll frequently instead.
+    fn start_listener(&self) {
+        if self.settings.defer {
+            return;
+        }
         let source = match self.database.new_rows() {
             NewRows::Stream(source) => source,
             NewRows::Poll { min, max } => {
                 return self.dispatchers.start_polling(PollRange { min, max });
             }
         };
+        // A service has its commit hook. But only a lane's owner sends to a key-ordered sink, so it
+        // has to see other instances' rows.
+        let dispatchers = self.dispatchers.list();
+        let is_keyed = dispatchers.iter().any(|it| !it.sequencers.is_empty());
+        if self.role == RelayRole::Embedded && !is_keyed {
+            return;
+        }
         let listener = ChangeListener {
             source,
             dispatchers: self.dispatchers.clone(),
             assigned: self.leases.assigned(),
-            discovery: discovery.clone(),
-            all_outboxes,
+            discovery: self.new_outbox.clone(),
+            all_outboxes: self.role == RelayRole::Discovering,
             operation: self
                 .operations
                 .add_for_all("reading the change stream".into(), IssueScope::Auxiliary),
@@ -441,15 +479,15 @@ impl Relay {
         self.spawn_cancellable(listener.run());
     }
 
-    /// Starts updating the per-sink backlog gauges and, if `with_backlog`, the per-outbox totals.
-    pub(crate) fn start_gauges(&self, with_backlog: bool) {
+    /// Also needed without a metrics endpoint, because the gauges sample the lag for the console.
+    fn start_gauges(&self) {
         let gauges = Gauges::new(
             &self.registry,
             &self.dispatchers,
             &self.stats,
             &self.operations,
             self.settings.interval,
-            with_backlog,
+            self.with_backlog,
         );
         self.spawn_cancellable(gauges.run());
     }

@@ -56,7 +56,9 @@ pub(crate) use connect::{
     ConnectError, ConnectOptions, MONGODB, Purpose, connect, copy_trigger_ddl, ddl, describe_error,
     has_one_pool, resolve_name, url_kind, validate_url,
 };
-pub(crate) use database::{Database, DatabaseRef, NewRows, RelayGuard, RelayRole, StoreOptions};
+pub(crate) use database::{
+    Database, DatabaseRef, NewRows, RelayGuard, RelayRole, StoreOptions, open_store,
+};
 #[cfg(any(feature = "mongodb", feature = "sql"))]
 pub(crate) use fetched::RowBatch;
 pub(crate) use fetched::{Defect, Fetched, Malformed, RowCursor, fetched_ref};

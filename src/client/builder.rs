@@ -14,24 +14,16 @@ use crate::{
         retry::RetryPolicy,
         sink::{AMQP, Order, SinkKind},
     },
-    registry::{
-        Author, Registry, RegistrySnapshot,
-        cache::{RegistryCache, omit_window},
-    },
+    registry::{Registry, RegistrySnapshot},
     relay::{
         AttachedOutbox, Relay,
-        attach::{
-            registration,
-            registration::{Activation, BacklogSkips},
-        },
-        create_cursors, ordered_sinks,
+        attach::{self, Attacher, registration::Activation},
         pipeline::worker::Workers,
     },
     routing::{component::Component, message::Message, routes::Routes},
     settings::Settings,
     sink::{Consumer, DynSink, Handler, Sink, name_error, options::SinkOptions},
     store::{DatabaseRef, RelayRole, StoreRef},
-    telemetry::metrics,
 };
 
 #[cfg(feature = "amqp")]
@@ -398,95 +390,34 @@ impl<D> Builder<D> {
     }
 
     /// Registers the routes and starts the relay. A widened pattern also serves its earlier routes.
-    ///
-    /// `always_listens` is for writers without a commit hook. It has no effect with `defer`.
     pub(super) async fn start_relay(
         &mut self,
         database: &DatabaseRef,
         store: StoreRef,
-        mut routes: Routes,
-        always_listens: bool,
+        routes: Routes,
     ) -> Result<StartedRelay> {
-        let (collection, registry) = (store.collection(), Registry::new(database));
-        store.schema().check_access(RelayRole::Embedded).await?;
-        let guard = database
-            .prepare_relay(&self.settings, RelayRole::Embedded)
-            .await?;
-        // Also without sinks, because writing starts as soon as another instance registers one.
-        if self.component.ordered {
-            store.schema().ensure_keys(&self.settings).await?;
-        }
-        let cache = RegistryCache::open(registry.clone()).await?;
-        let (snapshot, workers) = (cache.snapshot(), self.build_workers(&routes)?);
-        let settings = &self.settings;
-        registration::complete_routes(&mut routes, &workers.workers);
-        let requests =
-            registration::declared_requests(collection, &routes, &workers.workers, settings);
-        registration::check_orders(&requests, &snapshot)?;
-        let components = std::slice::from_ref(&self.component);
-        let starting = BacklogSkips::find(database, components, &requests, &snapshot).await?;
-        if database.is_sharded() && !requests.is_empty() {
-            let ordered = ordered_sinks(&routes, &workers.workers);
-            store
-                .schema()
-                .check_sharding(ordered.first().copied())
-                .await?;
-        }
-        let id = self.component.id();
-        let author = Author::Declaration(&id);
-        if !requests.is_empty() || snapshot.needs_rows(collection) {
-            store
-                .schema()
-                .ensure_schema(settings, RelayRole::Embedded)
-                .await?;
-            registry
-                .attach(&*store, &snapshot, author, settings)
-                .await?;
-        } else {
-            let manifest = registry.write_manifest(&*store, &snapshot, author, settings.retention);
-            manifest.await?;
-            tracing::info!(
-                component = self.component.id(),
-                "no sink is registered, so no rows are written until one is"
-            );
-        }
-        if requests.is_empty() {
-            let window = omit_window(settings.interval);
-            registry.allow_omitting(collection, window).await?;
-        } else {
-            registry.embed(&store, &snapshot).await?;
-        }
-        let starts_now = |sink: &str| starting.contains(collection, sink);
-        create_cursors(&store, &routes, &workers.workers, starts_now).await?;
-        let membership = Membership::new(settings, database.clone());
-        let (stores, operations) = (std::slice::from_ref(&store), &membership.operations);
-        let activation =
-            registration::register(&cache, &requests, stores, &starting, operations).await?;
-        let routes = Arc::new(routes);
+        let role = RelayRole::Embedded;
+        // Name the outbox rather than the registry if the user may write neither.
+        store.schema().check_access(role).await?;
+        let (guard, cache) = attach::claim(database, &self.settings, role).await?;
+        let workers = self.build_workers(&routes)?;
+        let membership = Membership::new(&self.settings, database.clone());
+        let attacher = Attacher::new(&self.settings, role, cache, &workers, &membership);
+        let outbox = attacher.plan(&self.component, store, routes)?;
+        let routes = outbox.routes.clone();
+        let declared = attacher.declare(vec![outbox]).await?;
         if self.settings.defer {
             tracing::info!(
                 component = self.component.id(),
                 "TOA_OUTBOX_DEFER is set, so rows are delivered by polling instead of on commit"
             );
         }
-        metrics::describe();
-        let relay = Relay::start(database, settings, membership, workers, cache, guard);
-        if !requests.is_empty() {
-            relay.start_gauges(false);
-        }
-        relay.renew(requests);
-        relay.start_registry();
-        let mut collections = relay.attach(vec![(store, routes.clone())]);
-        // Only a lane's owner sends to a key-ordered sink, so it has to see other instances' rows.
-        let is_keyed = routes.list.iter().any(|route| route.order == Order::Key);
-        if !settings.defer && (always_listens || is_keyed) {
-            relay.start_listener(&Arc::default(), false);
-        }
+        let relay = Relay::start(&attacher, membership, workers, guard, false);
         Ok(StartedRelay {
+            outbox: relay.attach(declared.outboxes).swap_remove(0),
             relay,
-            outbox: collections.swap_remove(0),
             routes,
-            activation,
+            activation: declared.activation,
         })
     }
 }

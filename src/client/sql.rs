@@ -142,9 +142,7 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         }
         let (mut started, mut operations) = (None, Operations::default());
         if has_relay {
-            let relay = self
-                .start_relay(&database, store.clone(), routes, true)
-                .await?;
+            let relay = self.start_relay(&database, store.clone(), routes).await?;
             relay.activation.wait().await;
             operations = relay.relay.operations.clone();
             started = Some(relay);

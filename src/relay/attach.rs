@@ -1,4 +1,280 @@
-//! The startup sequence.
+//! The startup sequence, which the library and both kinds of sidecar share.
+//!
+//! 1. [`claim`] checks the database and reads the registry.
+//! 2. An [`Attacher`] [checks](check) each outbox and prepares its schema, manifest and cursors.
+//! 3. It [registers](registration) the sinks. From then on, rows wait for them.
+//! 4. The relay starts, and attaches the prepared outboxes.
+//!
+//! [Discovery](discovery) registers its sinks once, for all outboxes, and prepares each outbox when
+//! it finds it.
 
+pub(crate) mod check;
+pub(crate) mod discovery;
 pub(crate) mod registration;
-pub(crate) mod spool;
+mod spool;
+
+use std::sync::{Arc, Mutex};
+
+use crate::{
+    error::{Error, Result},
+    lease::Membership,
+    model::issue::IssueKind,
+    operations::Operations,
+    registry::{
+        Author, RegistrationRequest, Registry, RegistrySnapshot,
+        cache::{RegistryCache, omit_window},
+        cursors::Watermarks,
+    },
+    relay::{
+        pipeline::worker::{Worker, Workers},
+        source::commit_order::{create_cursors, ordered_sinks},
+    },
+    routing::{component::Component, routes::Routes},
+    settings::Settings,
+    store::{DatabaseRef, RelayGuard, RelayRole, StoreRef, open_store},
+    util::lock::lock,
+};
+use registration::{Activation, BacklogSkips};
+
+/// Fails if a relay could not run on `database`, and otherwise reads its registry.
+///
+/// If the database supports only one relay, the guard excludes the others. It is taken first,
+/// because the previous relay may change the registry until it has finished.
+pub(crate) async fn claim(
+    database: &DatabaseRef,
+    settings: &Settings,
+    role: RelayRole,
+) -> Result<(RelayGuard, Arc<RegistryCache>)> {
+    let guard = database.prepare_relay(settings, role).await?;
+    Ok((guard, RegistryCache::open(Registry::new(database)).await?))
+}
+
+/// An outbox whose routes have passed their checks.
+pub(crate) struct PlannedOutbox {
+    pub(crate) component: Component,
+    pub(crate) store: StoreRef,
+    pub(crate) routes: Arc<Routes>,
+}
+
+/// The result of [`Attacher::declare`].
+pub(crate) struct Declared {
+    /// Ready to be attached.
+    pub(crate) outboxes: Vec<PlannedOutbox>,
+    /// The components whose outbox is unavailable, or needs a privilege that the user lacks.
+    pub(crate) deferred: Vec<(Component, Error)>,
+    pub(crate) activation: Activation,
+}
+
+/// Prepares outboxes for one relay and registers its sinks, before it starts or while it runs.
+pub(crate) struct Attacher {
+    pub(super) settings: Settings,
+    pub(super) role: RelayRole,
+    pub(super) cache: Arc<RegistryCache>,
+    /// Every registration so far. The relay keeps renewing them.
+    pub(super) requests: Arc<Mutex<Vec<RegistrationRequest>>>,
+    workers: Vec<Arc<Worker>>,
+    operations: Operations,
+    /// Set by discovery, if it has an ordered sink and the database needs them.
+    watermarks: Option<Box<dyn Watermarks>>,
+}
+
+impl Attacher {
+    /// `cache` comes from [`claim`].
+    pub(crate) fn new(
+        settings: &Settings,
+        role: RelayRole,
+        cache: Arc<RegistryCache>,
+        workers: &Workers,
+        membership: &Membership,
+    ) -> Self {
+        Self {
+            settings: settings.clone(),
+            role,
+            cache,
+            requests: Arc::default(),
+            workers: workers.workers.clone(),
+            operations: membership.operations.clone(),
+            watermarks: None,
+        }
+    }
+
+    pub(super) fn database(&self) -> &DatabaseRef {
+        self.cache.registry.database()
+    }
+
+    /// Checks the routes of an outbox, and gives them the settings of their sinks.
+    pub(crate) fn plan(
+        &self,
+        component: &Component,
+        store: StoreRef,
+        mut routes: Routes,
+    ) -> Result<PlannedOutbox> {
+        check::routes(component, &routes, &self.cache.snapshot())?;
+        for worker in &self.workers {
+            let digest = worker.renderer.digest();
+            for route in routes.for_sink_mut(&worker.name) {
+                (route.order, route.sink_digest) = (worker.options.order, digest.clone());
+            }
+        }
+        Ok(PlannedOutbox {
+            component: component.clone(),
+            store,
+            routes: Arc::new(routes),
+        })
+    }
+
+    /// Like [`plan`](Self::plan), for a relay that does not write the outbox. Returns `None`, with
+    /// a warning, if no sink matches the component.
+    pub(crate) fn plan_if_routed(
+        &self,
+        component: &Component,
+        routes: Routes,
+    ) -> Result<Option<PlannedOutbox>> {
+        let outbox = self.plan(component, open_store(self.database(), component), routes)?;
+        if outbox.routes.list.is_empty() {
+            tracing::warn!(
+                component = component.id(),
+                "component has no routes, its rows will not be delivered"
+            );
+            return Ok(None);
+        }
+        Ok(Some(outbox))
+    }
+
+    /// Prepares declared outboxes and registers their sinks. Safe to repeat.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an outbox is misconfigured, or if all of them would have to be deferred.
+    pub(crate) async fn declare(&self, planned: Vec<PlannedOutbox>) -> Result<Declared> {
+        let snapshot = self.cache.snapshot();
+        let (mut components, mut requests) = (Vec::new(), Vec::new());
+        for outbox in &planned {
+            components.push(outbox.component.clone());
+            for worker in &self.workers {
+                requests.extend(registration::declared_request(
+                    &worker.name,
+                    &worker.options,
+                    outbox.store.collection(),
+                    &outbox.routes,
+                    &self.settings,
+                ));
+            }
+        }
+        check::orders(&requests, &snapshot)?;
+        let skips = BacklogSkips::find(self.database(), &components, &requests, &snapshot).await?;
+        // Register only what is prepared. A registration makes writers store rows, which need the
+        // schema, and an ordered sink would miss those that commit before its cursor exists.
+        let (mut outboxes, mut stores, mut deferred) = (Vec::new(), Vec::new(), Vec::new());
+        for outbox in planned {
+            match self.prepare(&outbox, &snapshot, &skips).await {
+                Ok(()) => {
+                    stores.push(outbox.store.clone());
+                    outboxes.push(outbox);
+                }
+                Err(error) if error.is_outage() || error.is_unauthorized() => {
+                    requests.retain(|request| !request.id.covers(outbox.store.collection()));
+                    deferred.push((outbox.component, error));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        if outboxes.is_empty() && !deferred.is_empty() {
+            return Err(deferred.swap_remove(0).1);
+        }
+        Ok(Declared {
+            activation: self.register(requests, &stores, &skips).await?,
+            outboxes,
+            deferred,
+        })
+    }
+
+    /// Checks an outbox, and then creates what it lacks of its schema, manifest and cursors.
+    async fn prepare(
+        &self,
+        outbox: &PlannedOutbox,
+        snapshot: &RegistrySnapshot,
+        skips: &BacklogSkips,
+    ) -> Result<()> {
+        let (store, routes) = (&outbox.store, &outbox.routes);
+        let (registry, name) = (&self.cache.registry, store.collection());
+        let has_routes = !routes.list.is_empty();
+        let ordered = ordered_sinks(routes, &self.workers).first().copied();
+        for (kind, error) in check::outbox(self.database(), store, self.role, ordered).await {
+            // A writer without sinks does not depend on the shard key.
+            if has_routes || kind != IssueKind::Sharding {
+                return Err(error);
+            }
+        }
+        self.migrate(outbox, snapshot).await?;
+        let mut workers = self.workers.clone();
+        match self.role {
+            RelayRole::Embedded if has_routes => registry.embed(store, snapshot).await?,
+            RelayRole::Embedded => {
+                let window = omit_window(self.settings.interval);
+                registry.allow_omitting(name, window).await?;
+            }
+            RelayRole::Declaring => {}
+            RelayRole::Discovering => {
+                let sinks: Vec<&str> = self.workers.iter().map(|it| &*it.name).collect();
+                registry.mark_discovered(name, &sinks).await?;
+                let served = snapshot.served(name, routes);
+                workers.retain(|it| !routes.for_sink(&it.name).intersection(served).is_empty());
+            }
+        }
+        let starts_now = |sink: &str| skips.contains(name, sink);
+        let Some(watermarks) = &self.watermarks else {
+            return create_cursors(store, routes, &workers, starts_now).await;
+        };
+        for sink in ordered_sinks(routes, &workers) {
+            let start = watermarks.start(name, sink, starts_now(sink)).await?;
+            store.cursor(sink).create(start).await?;
+        }
+        Ok(())
+    }
+
+    /// Migrates the schema, and then writes the manifest, whose retention needs that schema.
+    async fn migrate(&self, outbox: &PlannedOutbox, snapshot: &RegistrySnapshot) -> Result<()> {
+        let (registry, settings, store) = (&self.cache.registry, &self.settings, &*outbox.store);
+        // Also without sinks, because writing starts as soon as another instance registers one.
+        if self.role == RelayRole::Embedded && outbox.component.ordered {
+            store.schema().ensure_keys(settings).await?;
+        }
+        let (id, is_discovered) = (outbox.component.id(), self.role == RelayRole::Discovering);
+        let author = if is_discovered {
+            Author::Discovery
+        } else {
+            Author::Declaration(&id)
+        };
+        if outbox.routes.list.is_empty() && !snapshot.needs_rows(store.collection()) {
+            let manifest = registry.write_manifest(store, snapshot, author, settings.retention);
+            manifest.await?;
+            tracing::info!(
+                component = id,
+                "no sink is registered, so no rows are written until one is"
+            );
+            return Ok(());
+        }
+        store.schema().ensure_schema(settings, self.role).await?;
+        let manifest = registry.attach(store, snapshot, author, settings).await?;
+        if is_discovered && manifest.name != Some(id) {
+            let problem = "it was renamed while it was being attached";
+            return Err(Error::unsupported(self.database().name(), problem));
+        }
+        Ok(())
+    }
+
+    /// [Registers](registration::register) `requests`, and has the relay renew them.
+    async fn register(
+        &self,
+        requests: Vec<RegistrationRequest>,
+        outboxes: &[StoreRef],
+        skips: &BacklogSkips,
+    ) -> Result<Activation> {
+        let (cache, operations) = (&self.cache, &self.operations);
+        let activation =
+            registration::register(cache, &requests, outboxes, skips, operations).await?;
+        lock(&self.requests).extend(requests);
+        Ok(activation)
+    }
+}

@@ -21,7 +21,7 @@ use crate::{
         cursors::Watermarks,
         discovery::{Contents, NameFilter},
     },
-    routing::naming::Naming,
+    routing::{component::Component, naming::Naming},
     settings::Settings,
     util::file_lock::FileLock,
 };
@@ -159,6 +159,15 @@ pub(crate) struct StoreOptions {
     pub(crate) require_digest: bool,
     /// How long a new row may be reserved for its writer. It counts as backlog meanwhile.
     pub(crate) gap: Duration,
+}
+
+/// Returns a handle to the outbox of `component`, for a process that does not write it.
+pub(crate) fn open_store(database: &DatabaseRef, component: &Component) -> StoreRef {
+    let options = StoreOptions {
+        require_digest: component.integrity,
+        ..StoreOptions::default()
+    };
+    database.store(&component.outbox_collection(), options)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -139,9 +139,7 @@ impl Builder<Database> {
             .with_options(options);
         let shared: StoreRef = Arc::new(store.clone());
         let (routes, mode, activation) = if has_transactions {
-            let started = self
-                .start_relay(&database, shared.clone(), routes, false)
-                .await?;
+            let started = self.start_relay(&database, shared.clone(), routes).await?;
             let mode = Mode::Relayed(Box::new(started.relay), started.outbox);
             (started.routes, mode, started.activation)
         } else {

@@ -24,7 +24,7 @@ use crate::{
         cache::{RegistryCache, refresh_interval},
     },
     relay::{
-        pipeline::{completer::BATCH_SIZE, worker::Worker},
+        pipeline::completer::BATCH_SIZE,
         upkeep::cleanup::{expire_if_orphaned, reassign_route, skip_backlog},
     },
     routing::{component::Component, routes::Routes},
@@ -39,18 +39,8 @@ const CONCURRENCY: usize = 16;
 /// How long a backlog that could not be skipped is reported. Skipping is never repeated.
 const UNSKIPPED_NOTICE: Duration = Duration::from_secs(60 * 60);
 
-/// Gives each route its sink's settings.
-pub(crate) fn complete_routes(routes: &mut Routes, workers: &[Arc<Worker>]) {
-    for worker in workers {
-        let digest = worker.renderer.digest();
-        for route in routes.for_sink_mut(&worker.name) {
-            (route.order, route.sink_digest) = (worker.options.order, digest.clone());
-        }
-    }
-}
-
 /// Returns the registration of a sink for one declared outbox, or for all discovered ones.
-pub(crate) fn request(
+pub(super) fn request(
     sink: &str,
     options: &SinkOptions,
     collection: Option<&str>,
@@ -71,35 +61,16 @@ pub(crate) fn request(
     }
 }
 
-/// Returns the registrations of the sinks that have `routes` from a declared outbox.
-pub(crate) fn declared_requests(
-    collection: &str,
+/// Returns the registration of a sink for a declared outbox, unless it has none of its `routes`.
+pub(super) fn declared_request(
+    sink: &str,
+    options: &SinkOptions,
+    outbox: &str,
     routes: &Routes,
-    workers: &[Arc<Worker>],
     settings: &Settings,
-) -> Vec<RegistrationRequest> {
-    let requests = workers.iter().map(|worker| {
-        let ids = routes.ids(routes.for_sink(&worker.name));
-        request(
-            &worker.name,
-            &worker.options,
-            Some(collection),
-            ids,
-            settings,
-        )
-    });
-    requests.filter(|it| !it.routes.is_empty()).collect()
-}
-
-/// Fails if a sink is registered with a conflicting order. Call this before modifying anything.
-pub(crate) fn check_orders(
-    requests: &[RegistrationRequest],
-    snapshot: &RegistrySnapshot,
-) -> Result<()> {
-    requests.iter().try_for_each(|request| {
-        let conflict = snapshot.conflicting_order(request);
-        conflict.map_or(Ok(()), |order| Err(request.order_error(order)))
-    })
+) -> Option<RegistrationRequest> {
+    let ids = routes.ids(routes.for_sink(sink));
+    (!ids.is_empty()).then(|| request(sink, options, Some(outbox), ids, settings))
 }
 
 /// For each outbox, the sinks that skip its backlog if this instance is the first to register them.
@@ -107,11 +78,11 @@ pub(crate) fn check_orders(
 /// A sink must not skip rows that have waited for it. So it has to be new to the outbox, to its
 /// former name if the database reveals that, and to the other outboxes of its component.
 #[derive(Default)]
-pub(crate) struct BacklogSkips(BTreeMap<String, Vec<String>>);
+pub(super) struct BacklogSkips(BTreeMap<String, Vec<String>>);
 
 impl BacklogSkips {
     /// Call this before modifying the outboxes, which may remove the traces of a rename.
-    pub(crate) async fn find(
+    pub(super) async fn find(
         database: &DatabaseRef,
         components: &[Component],
         requests: &[RegistrationRequest],
@@ -137,7 +108,7 @@ impl BacklogSkips {
         Ok(Self(sinks.collect()))
     }
 
-    pub(crate) fn contains(&self, collection: &str, sink: &str) -> bool {
+    pub(super) fn contains(&self, collection: &str, sink: &str) -> bool {
         let sinks = self.0.get(collection);
         sinks.is_some_and(|sinks| sinks.iter().any(|it| it == sink))
     }
@@ -184,7 +155,7 @@ impl Activation {
 ///
 /// [`Error::Setting`] if a sink is registered with a conflicting order, and [`Error::Store`] or
 /// [`Error::File`] if the registry cannot be written or a backlog cannot be listed.
-pub(crate) async fn register(
+pub(super) async fn register(
     cache: &RegistryCache,
     requests: &[RegistrationRequest],
     outboxes: &[StoreRef],

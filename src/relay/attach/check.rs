@@ -1,0 +1,133 @@
+//! The conditions under which a relay starts. Testing them changes nothing.
+//!
+//! There is one function per scope: [`Database::check_relay`](crate::store::Database::check_relay),
+//! [`orders`], [`routes`] and [`outbox`]. A starting relay stops at their first failure, and a
+//! [`DryRun`] lists them all, so a new check belongs in one of them.
+
+use super::registration;
+use crate::{
+    error::{Error, Result},
+    model::issue::IssueKind,
+    registry::{RegistrationRequest, RegistrySnapshot},
+    routing::{component::Component, routes::Routes},
+    settings::Settings,
+    sink::options::SinkOptions,
+    store::{DatabaseRef, RelayRole, StoreRef},
+};
+
+/// Fails if a sink is registered with a conflicting order.
+pub(super) fn orders(requests: &[RegistrationRequest], snapshot: &RegistrySnapshot) -> Result<()> {
+    requests.iter().try_for_each(|request| {
+        let conflict = snapshot.conflicting_order(request);
+        conflict.map_or(Ok(()), |order| Err(request.order_error(order)))
+    })
+}
+
+/// Fails if only a newer release can route the rows of `component`, or if it has too many routes.
+pub(super) fn routes(
+    component: &Component,
+    routes: &Routes,
+    snapshot: &RegistrySnapshot,
+) -> Result<()> {
+    snapshot.check_format(&component.outbox_collection())?;
+    routes.check_limit(component.id())
+}
+
+/// Returns why an outbox, which need not exist, cannot be relayed. `ordered_sink` is one of its
+/// sinks with commit or audit order.
+pub(super) async fn outbox(
+    database: &DatabaseRef,
+    store: &StoreRef,
+    role: RelayRole,
+    ordered_sink: Option<&str>,
+) -> Vec<(IssueKind, Error)> {
+    let mut failures = Vec::new();
+    if let Err(error) = store.schema().check_access(role).await {
+        failures.push((IssueKind::Privileges, error));
+    }
+    if database.is_sharded()
+        && let Err(error) = store.schema().check_sharding(ordered_sink).await
+    {
+        failures.push((IssueKind::Sharding, error));
+    }
+    failures
+}
+
+/// A sidecar that is checked instead of started.
+pub(crate) struct DryRun<'a> {
+    pub(crate) database: &'a DatabaseRef,
+    pub(crate) settings: &'a Settings,
+    pub(crate) snapshot: &'a RegistrySnapshot,
+    pub(crate) role: RelayRole,
+    /// Whether the settings are those of a service, which needs less of the database.
+    pub(crate) is_service: bool,
+    pub(crate) sinks: Vec<(&'a str, &'a SinkOptions)>,
+    pub(crate) outboxes: Vec<CheckedOutbox<'a>>,
+}
+
+pub(crate) struct CheckedOutbox<'a> {
+    pub(crate) component: &'a Component,
+    pub(crate) store: &'a StoreRef,
+    pub(crate) routes: &'a Routes,
+    /// A sink with commit or audit order, which may be that of another instance.
+    pub(crate) ordered_sink: Option<String>,
+}
+
+impl DryRun<'_> {
+    /// Returns every failure, each with the name of its outbox if it concerns only one.
+    pub(crate) async fn failures(&self) -> Vec<(Option<String>, IssueKind, Error)> {
+        let role = if self.is_service {
+            RelayRole::Embedded
+        } else {
+            self.role
+        };
+        let mut shared = self.database.check_relay(self.settings, role).await;
+        if let Err(error) = orders(&self.requests(), self.snapshot) {
+            shared.push((IssueKind::OrderConflict, error));
+        }
+        let mut all = Vec::from_iter(shared.into_iter().map(|(kind, error)| (None, kind, error)));
+        for checked in &self.outboxes {
+            for (kind, error) in self.outbox_failures(checked).await {
+                all.push((Some(checked.store.collection().to_owned()), kind, error));
+            }
+        }
+        all
+    }
+
+    fn requests(&self) -> Vec<RegistrationRequest> {
+        let (settings, mut requests) = (self.settings, Vec::new());
+        for &(sink, options) in &self.sinks {
+            if self.role == RelayRole::Discovering {
+                let request = registration::request(sink, options, None, Vec::new(), settings);
+                requests.push(request);
+            } else {
+                requests.extend(self.outboxes.iter().filter_map(|it| {
+                    let outbox = it.store.collection();
+                    registration::declared_request(sink, options, outbox, it.routes, settings)
+                }));
+            }
+        }
+        requests
+    }
+
+    async fn outbox_failures(&self, checked: &CheckedOutbox<'_>) -> Vec<(IssueKind, Error)> {
+        let (store, ordered_sink) = (checked.store, checked.ordered_sink.as_deref());
+        let mut failures = Vec::new();
+        if let Err(error) = routes(checked.component, checked.routes, self.snapshot) {
+            failures.push((IssueKind::Unattached, error));
+        }
+        failures.extend(outbox(self.database, store, self.role, ordered_sink).await);
+        // The rest stands in for the steps that write: migrating, and creating a cursor. With an
+        // existing cursor, the relay would start without the privilege but deliver nothing.
+        if let Err(error) = store.schema().check_schema().await {
+            failures.push((IssueKind::Schema, error));
+        }
+        if ordered_sink.is_some()
+            && let Err(error) = store.watch().await
+            && error.is_unauthorized()
+        {
+            failures.push((IssueKind::Privileges, error));
+        }
+        failures
+    }
+}

@@ -1,0 +1,232 @@
+//! Finds and prepares the outboxes of a relay that declares none.
+
+use std::{
+    collections::{HashMap, HashSet},
+    fmt::Display,
+    mem::{Discriminant, discriminant},
+    sync::Mutex,
+};
+
+use futures::{StreamExt, stream};
+
+use super::{
+    Attacher, PlannedOutbox, check,
+    registration::{self, Activation, BacklogSkips},
+};
+use crate::{
+    error::{Error, Result},
+    model::sink::IssueScope,
+    registry::{
+        RegistrySnapshot,
+        discovery::{SkipReason, discover},
+    },
+    relay::pipeline::worker::Worker,
+    routing::{component::Component, routes::Routes, selector::Selector},
+    store::{StoreRef, open_store},
+    util::lock::lock,
+};
+
+/// The number of outboxes prepared concurrently.
+const CONCURRENCY: usize = 16;
+
+/// Why an outbox is not attached.
+pub(crate) struct AttachFailure {
+    /// Where the stored health reports list it, or `None` if `status` finds it by itself.
+    pub(crate) scope: Option<IssueScope>,
+    pub(crate) cause: String,
+}
+
+impl AttachFailure {
+    pub(crate) fn new(component: &Component, cause: impl Display) -> Self {
+        let name = component.outbox_collection();
+        Self {
+            cause: format!("cannot attach {name}: {cause}; run `toa-outbox check` for details"),
+            scope: Some(IssueScope::Unattached(Some(name))),
+        }
+    }
+}
+
+impl From<Error> for AttachFailure {
+    fn from(error: Error) -> Self {
+        Self {
+            scope: Some(IssueScope::Unattached(None)),
+            cause: error.to_string(),
+        }
+    }
+}
+
+/// The outboxes of one round of discovery.
+#[derive(Default)]
+pub(crate) struct Found {
+    /// Those that this relay may attach.
+    components: Vec<Component>,
+    /// Those that are unreadable, or were renamed with a backlog.
+    failures: Vec<AttachFailure>,
+    /// Empty after the first round, because a sink skips its backlog only when it is registered.
+    skips: BacklogSkips,
+}
+
+/// What earlier rounds have found.
+#[derive(Default)]
+pub(crate) struct Discovery {
+    prepared: Mutex<HashSet<String>>,
+    /// The outboxes that no local sink matches, each with the number of its component names. A new
+    /// name may make it match.
+    unmatched: Mutex<HashMap<String, usize>>,
+    /// The last logged skip reason of each skipped collection.
+    skipped: Mutex<HashMap<String, Discriminant<SkipReason>>>,
+    /// The renamed outboxes that were found to have only finished rows.
+    archived: Mutex<HashSet<String>>,
+}
+
+impl Discovery {
+    /// Registers each sink with its `selector` for all outboxes, present and future, and returns
+    /// the present ones. Safe to repeat.
+    pub(crate) async fn register(
+        &self,
+        attacher: &mut Attacher,
+        selector: impl Fn(&str) -> Selector,
+    ) -> Result<(Activation, Found)> {
+        let (database, snapshot) = (attacher.database().clone(), attacher.cache.snapshot());
+        let formats = database.outbox_names().await?;
+        let formats: Vec<_> = formats.iter().map(|it| snapshot.check_format(it)).collect();
+        // With nothing to serve, registering the sinks would only make rows wait for them.
+        if formats.iter().all(Result::is_err) {
+            formats.into_iter().collect::<Result<()>>()?;
+        }
+        let request = |Worker { name, options, .. }: &Worker| {
+            let routes = vec![selector(name).to_route(name)];
+            registration::request(name, options, None, routes, &attacher.settings)
+        };
+        let requests = Vec::from_iter(attacher.workers.iter().map(|worker| request(worker)));
+        check::orders(&requests, &snapshot)?;
+        // Watermarks stand in for the cursors that do not exist yet, so they too must precede the
+        // registration.
+        let workers = attacher.workers.iter();
+        let ordered = workers.filter(|it| it.options.order.is_ordered());
+        let ordered: Vec<_> = ordered.map(|sink| sink.name.clone()).collect();
+        if !ordered.is_empty() {
+            attacher.watermarks = database.open_watermarks(ordered).await?;
+        }
+        // An unreadable outbox keeps its backlog, even for a sink that starts now.
+        let mut found = self.find(attacher).await?;
+        let components = found.components.iter();
+        let stores: Vec<StoreRef> = components
+            .filter(|it| snapshot.newer_format(&it.outbox_collection()).is_none())
+            .map(|it| open_store(&database, it))
+            .collect();
+        found.skips =
+            BacklogSkips::find(&database, &found.components, &requests, &snapshot).await?;
+        let activation = attacher.register(requests, &stores, &found.skips).await?;
+        if found.components.is_empty() {
+            tracing::info!("no outboxes found, watching for new ones");
+        }
+        Ok((activation, found))
+    }
+
+    /// Returns the outboxes that are not prepared yet. Logs each skipped one once.
+    pub(crate) async fn find(&self, attacher: &Attacher) -> Result<Found> {
+        let (database, snapshot) = (attacher.database(), attacher.cache.snapshot());
+        let is_known = |name: &str| {
+            lock(&self.prepared).contains(name)
+                || lock(&self.unmatched).get(name) == Some(&snapshot.aliases(name).len())
+        };
+        let is_local = |sink: &String| attacher.workers.iter().any(|it| *it.name == **sink);
+        let mut found = Found::default();
+        for outbox in discover(database, is_known).await? {
+            let (name, component) = (outbox.component.outbox_collection(), outbox.component);
+            match outbox.sidecar_skip_reason {
+                None => found.components.push(component),
+                Some(SkipReason::Renamed(renamed)) => {
+                    let is_archived = lock(&self.archived).contains(&name);
+                    if !is_archived && renamed.has_unfinished_rows(database).await {
+                        let cause = format!("skipping outbox {name}: {renamed}");
+                        found.failures.push(AttachFailure { scope: None, cause });
+                    } else if lock(&self.archived).insert(name.clone()) {
+                        let former = renamed.former;
+                        let reason = SkipReason::Archived { former };
+                        tracing::info!("skipping outbox {name}: {reason}");
+                    }
+                }
+                Some(SkipReason::Unreadable { cause }) => {
+                    found.failures.push(AttachFailure::new(&component, cause));
+                }
+                // Preparing it fails, which reports the problem.
+                Some(reason) if reason.is_error() => found.components.push(component),
+                Some(SkipReason::Embedded { kept_by, .. }) if kept_by.iter().any(is_local) => {
+                    found.components.push(component);
+                }
+                Some(reason) => {
+                    let kind = discriminant(&reason);
+                    if lock(&self.skipped).insert(name.clone(), kind) != Some(kind) {
+                        tracing::info!("skipping outbox {name}: {reason}");
+                    }
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Prepares each outbox independently. The caller must attach those that are returned, because
+    /// the next round finds only the others again.
+    pub(crate) async fn prepare(
+        &self,
+        attacher: &Attacher,
+        found: Found,
+        routes: impl Fn(&Component, &RegistrySnapshot) -> Result<Routes>,
+    ) -> (Vec<PlannedOutbox>, Vec<AttachFailure>) {
+        let (mut outboxes, mut failures) = (Vec::new(), found.failures);
+        // The cached snapshot may lack the component name that a new outbox's writer declared.
+        if !found.components.is_empty()
+            && let Err(error) = attacher.cache.refresh().await
+        {
+            failures.push(error.into());
+            return (outboxes, failures);
+        }
+        let (snapshot, skips) = (&attacher.cache.snapshot(), &found.skips);
+        let prepare = |component| {
+            let planned = routes(component, snapshot)
+                .and_then(|routes| attacher.plan_if_routed(component, routes));
+            async move {
+                let planned = planned?;
+                if let Some(outbox) = &planned {
+                    attacher.prepare(outbox, snapshot, skips).await?;
+                }
+                Ok::<_, Error>(planned)
+            }
+        };
+        let prepared = Vec::from_iter(found.components.iter().map(prepare));
+        let results: Vec<_> = stream::iter(prepared).buffered(CONCURRENCY).collect().await;
+        for (component, result) in found.components.iter().zip(results) {
+            let name = component.outbox_collection();
+            match result {
+                Ok(Some(outbox)) => {
+                    lock(&self.prepared).insert(name);
+                    outboxes.push(outbox);
+                }
+                Ok(None) => {
+                    let names = snapshot.aliases(&name).len();
+                    lock(&self.unmatched).insert(name, names);
+                }
+                Err(error) => failures.push(AttachFailure::new(component, error)),
+            }
+        }
+        // Only a manifest that is cached can be restored.
+        if !outboxes.is_empty()
+            && let Err(error) = attacher.cache.refresh().await
+        {
+            failures.push(error.into());
+        }
+        (outboxes, failures)
+    }
+}
+
+impl Attacher {
+    /// Call this after each round of discovery has attached its outboxes.
+    pub(crate) async fn advance_watermarks(&self) -> Result<()> {
+        match &self.watermarks {
+            Some(watermarks) => watermarks.advance().await,
+            None => Ok(()),
+        }
+    }
+}
