@@ -6,27 +6,21 @@
 
 #[cfg(feature = "amqp")]
 pub(crate) mod amqp;
-#[cfg(feature = "broker")]
-mod broker;
+mod common;
 #[cfg(feature = "sidecar")]
 pub(crate) mod config;
-#[cfg(feature = "amqp")]
-mod connect;
 pub(crate) mod file;
 #[cfg(test)]
 pub(crate) mod fixtures;
 mod handler;
 #[cfg(feature = "http")]
 pub(crate) mod http;
-mod json;
 #[cfg(feature = "kafka")]
 pub(crate) mod kafka;
 #[cfg(feature = "nats")]
 pub(crate) mod nats;
 pub(crate) mod options;
 pub(crate) mod stdout;
-#[cfg(any(feature = "amqp", feature = "http", feature = "nats"))]
-mod tls;
 
 use std::{fmt::Display, time::Duration};
 

@@ -19,7 +19,7 @@ use tokio::sync::{Mutex, OnceCell};
 
 use super::{
     BatchError, Limits, Outcome, Sink,
-    json::{self, encode_lines},
+    common::json::{self, encode_lines},
 };
 use crate::{
     model::sink::HealthIssue,

@@ -13,7 +13,7 @@ use tokio::sync::Mutex;
 
 use super::{
     BatchError, Limits, Outcome, Sink,
-    json::{self, encode_lines},
+    common::json::{self, encode_lines},
 };
 use crate::routing::{encoding::Encoding, format::Format, message::Message, template::Template};
 

@@ -28,7 +28,7 @@ use crate::{
             Rules,
         },
     },
-    sink::connect::connect_any,
+    sink::common::connect::connect_any,
     util::lock::lock,
 };
 

@@ -11,7 +11,7 @@ use super::connection::ConnectFailure;
 use crate::{
     error::Result,
     settings::Settings,
-    sink::tls::{PemFile, config_builder},
+    sink::common::tls::{PemFile, config_builder},
 };
 
 const CA_SETTING: &str = "amqp_ca";

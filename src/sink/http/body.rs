@@ -7,7 +7,7 @@ use crate::{
         encoding::Encoding,
         message::Message,
     },
-    sink::json::ObjectWriter,
+    sink::common::json::ObjectWriter,
 };
 
 #[derive(Clone, Copy, Debug)]

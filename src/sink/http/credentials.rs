@@ -21,7 +21,7 @@ use super::{ORIGIN, headers::is_reserved, invalid_setting, signature::parse_secr
 use crate::{
     error::{Error, Result},
     settings::layer::{mask_path, read_secret},
-    sink::tls::{PemFile, config_builder, provider_builder},
+    sink::common::tls::{PemFile, config_builder, provider_builder},
     util::lock::lock,
 };
 

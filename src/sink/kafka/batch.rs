@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::{Kafka, is_plain, producer::Producer, round::RoundLimits};
 use crate::{
     routing::message::Message,
-    sink::{BatchError, Outcome, broker},
+    sink::{BatchError, Outcome, common::broker},
     util::lock::lock,
 };
 

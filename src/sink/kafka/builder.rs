@@ -13,7 +13,7 @@ use super::{
 use crate::{
     error::Result,
     routing::{encoding::Encoding, format::Format, template::Template},
-    sink::broker::is_reserved,
+    sink::common::broker::is_reserved,
 };
 
 pub(super) const DEFAULT_TOPIC: &str = "{namespace}.{name}";

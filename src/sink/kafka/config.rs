@@ -23,7 +23,8 @@ use crate::{
     routing::{encoding::Encoding, format::Format, message::Message},
     settings::{de, layer::join, section::Section},
     sink::{
-        DynSink, broker,
+        DynSink,
+        common::broker,
         config::{Check, Context, Finding, Headers, NodeStatus, Table, Target, template},
     },
 };

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     error::Result,
     routing::{encoding::Encoding, format::Format, template::Template},
-    sink::{Limits, broker},
+    sink::{Limits, common::broker},
 };
 
 pub(super) const DEFAULT_SUBJECT: &str = "{namespace}.{name}.{label}";

@@ -7,7 +7,7 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use crate::{
     error::BoxError,
     routing::{format::Format, message::Message},
-    sink::broker,
+    sink::common::broker,
 };
 
 /// The server closes the connection if a protocol line exceeds 4 KiB.

@@ -10,7 +10,7 @@ use super::{ORIGIN, invalid_setting};
 use crate::{
     error::{Error, Result},
     settings::layer::{mask_path, read_secret},
-    sink::tls::{PemFile, config_builder},
+    sink::common::tls::{PemFile, config_builder},
 };
 
 const EXPECTED_URL: &str = "expected URLs such as nats://host[:port] or tls://host[:port], with \

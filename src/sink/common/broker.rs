@@ -2,7 +2,6 @@
 
 use bson::Bson;
 
-use super::{KEY_HEADER, SEQUENCE_HEADER};
 use crate::{
     error::BoxError,
     routing::{
@@ -10,6 +9,7 @@ use crate::{
         encoding::to_text,
         message::Message,
     },
+    sink::{KEY_HEADER, SEQUENCE_HEADER},
 };
 
 const CONTENT_TYPE: &str = "content-type";
@@ -19,7 +19,7 @@ const METADATA_PREFIX: &str = "toa-";
 /// those cannot override. Null values are omitted.
 ///
 /// With a `cloud_events` prefix, the CloudEvents attributes are added under it.
-pub(super) fn headers(
+pub(in crate::sink) fn headers(
     message: &Message,
     cloud_events: Option<&str>,
 ) -> Result<Vec<(String, String)>, BoxError> {
@@ -47,7 +47,7 @@ pub(super) fn headers(
 }
 
 /// Returns `true` if only the relay may set the header. Some clients ignore the case of names.
-pub(super) fn is_reserved(name: &str) -> bool {
+pub(in crate::sink) fn is_reserved(name: &str) -> bool {
     let prefix = name.get(..METADATA_PREFIX.len()).unwrap_or_default();
     prefix.eq_ignore_ascii_case(METADATA_PREFIX) || name.eq_ignore_ascii_case(CONTENT_TYPE)
 }

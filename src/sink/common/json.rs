@@ -6,18 +6,19 @@ use serde::Serialize;
 use crate::{
     error::BoxError,
     routing::{encoding::Encoding, message::Message},
+    sink::Limits,
 };
 
 /// Returns the limits of a sink that writes JSON Lines. Large batches amortize each flush.
-pub(super) fn limits() -> super::Limits {
-    super::Limits {
+pub(in crate::sink) fn limits() -> Limits {
+    Limits {
         batch_size: 500,
-        ..super::Limits::default()
+        ..Limits::default()
     }
 }
 
 /// Encodes one newline-terminated JSON object per message.
-pub(super) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
+pub(in crate::sink) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
     let mut lines = Vec::new();
     for message in batch {
         let mut line = ObjectWriter::default();
@@ -39,20 +40,20 @@ pub(super) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
 }
 
 #[derive(Default)]
-pub(super) struct ObjectWriter(Vec<u8>);
+pub(in crate::sink) struct ObjectWriter(Vec<u8>);
 
 impl ObjectWriter {
-    pub(super) fn add(&mut self, name: &str, value: impl Serialize) -> Result<(), BoxError> {
+    pub(in crate::sink) fn add(&mut self, name: &str, value: impl Serialize) -> Result<(), BoxError> {
         self.name(name);
         Ok(serde_json::to_writer(&mut self.0, &value)?)
     }
 
-    pub(super) fn add_entity(&mut self, message: &Message) -> Result<(), BoxError> {
+    pub(in crate::sink) fn add_entity(&mut self, message: &Message) -> Result<(), BoxError> {
         self.add_json("entity", &Encoding::Json.encode(message.entity_id())?);
         Ok(())
     }
 
-    pub(super) fn add_sequence(&mut self, message: &Message) -> Result<(), BoxError> {
+    pub(in crate::sink) fn add_sequence(&mut self, message: &Message) -> Result<(), BoxError> {
         if let Some((key, sequence)) = message.numbering() {
             self.add("key", key)?;
             self.add("seq", sequence)?;
@@ -60,7 +61,7 @@ impl ObjectWriter {
         Ok(())
     }
 
-    pub(super) fn add_headers(&mut self, message: &Message) -> Result<(), BoxError> {
+    pub(in crate::sink) fn add_headers(&mut self, message: &Message) -> Result<(), BoxError> {
         if !message.headers().is_empty() {
             let headers = Encoding::Json.encode_document(message.headers())?;
             self.add_json("headers", &headers);
@@ -69,7 +70,7 @@ impl ObjectWriter {
     }
 
     /// Adds a JSON body under `json_key`, or any other body in base64 under `base64_key`.
-    pub(super) fn add_body(
+    pub(in crate::sink) fn add_body(
         &mut self,
         message: &Message,
         json_key: &str,
@@ -95,7 +96,7 @@ impl ObjectWriter {
         self.0.extend(b"\":");
     }
 
-    pub(super) fn finish(mut self) -> Vec<u8> {
+    pub(in crate::sink) fn finish(mut self) -> Vec<u8> {
         self.0.push(b'}');
         self.0
     }

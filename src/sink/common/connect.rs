@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// Returns the first successful connection. Each attempt starts when the previous one fails or uses
 /// up its share of `timeout`. Earlier attempts keep running.
-pub(super) async fn connect_any<T, F>(
+pub(in crate::sink) async fn connect_any<T, F>(
     addresses: Vec<SocketAddr>,
     timeout: Duration,
     connect: impl Fn(SocketAddr) -> F,

@@ -23,18 +23,18 @@ const EXPECTED_KEY: &str =
     "expected a PEM file of a private key (unencrypted PKCS#8, SEC1 or PKCS#1)";
 
 /// A PEM file, with the name and origin of its setting for error messages.
-pub(super) struct PemFile {
+pub(in crate::sink) struct PemFile {
     name: &'static str,
     origin: &'static str,
     path: PathBuf,
 }
 
 impl PemFile {
-    pub(super) fn new(name: &'static str, origin: &'static str, path: PathBuf) -> Self {
+    pub(in crate::sink) fn new(name: &'static str, origin: &'static str, path: PathBuf) -> Self {
         Self { name, origin, path }
     }
 
-    pub(super) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>> {
+    pub(in crate::sink) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>> {
         let text = fs::read(&self.path)
             .map_err(|error| self.invalid(format!("{EXPECTED_CERTS}: {error}")))?;
         let result: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
@@ -47,7 +47,7 @@ impl PemFile {
         }
     }
 
-    pub(super) fn key(&self) -> Result<PrivateKeyDer<'static>> {
+    pub(in crate::sink) fn key(&self) -> Result<PrivateKeyDer<'static>> {
         let text = fs::read(&self.path).map_err(|error| {
             let problem = format!("{EXPECTED_KEY}: {error}");
             Error::setting(self.name, self.origin, mask_path(&self.path), problem)
@@ -61,14 +61,14 @@ impl PemFile {
         })
     }
 
-    pub(super) fn invalid(&self, expected: impl Into<String>) -> Error {
+    pub(in crate::sink) fn invalid(&self, expected: impl Into<String>) -> Error {
         let path = self.path.display().to_string();
         Error::setting(self.name, self.origin, path, expected)
     }
 }
 
 /// Trusts the certificates in `ca`, or the system roots if it is `None`. Errors cite `name`.
-pub(super) fn config_builder(
+pub(in crate::sink) fn config_builder(
     name: &str,
     ca: Option<&PemFile>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
@@ -90,7 +90,7 @@ pub(super) fn config_builder(
 }
 
 /// Returns a builder that trusts nothing yet.
-pub(super) fn provider_builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error>
+pub(in crate::sink) fn provider_builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error>
 {
     // Choose explicitly, because rustls panics if the application compiles in a second provider.
     let provider = CryptoProvider::get_default().cloned();
