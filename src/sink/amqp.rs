@@ -34,7 +34,7 @@ use std::{
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{BatchError, Limits, Outcome, Sink, options::SinkOptions};
+use super::{BatchError, Limits, Outcome, Sink, common::limits::Batching, options::SinkOptions};
 use crate::{
     error::Result,
     model::{retry::RetryPolicy, sink::HealthIssue},
@@ -79,8 +79,7 @@ const MAX_BATCH_SIZE: usize = 200;
 pub struct Amqp {
     shared: Arc<Shared>,
     addressing: Addressing,
-    concurrency: usize,
-    batch_size: usize,
+    batching: Batching,
     _stop_guard: Arc<DropGuard>,
 }
 
@@ -127,8 +126,7 @@ impl Amqp {
         Ok(Self {
             shared,
             addressing: Addressing::default(),
-            concurrency: DEFAULT_CONCURRENCY,
-            batch_size: DEFAULT_BATCH_SIZE,
+            batching: Batching::default(),
             _stop_guard: Arc::new(stop.drop_guard()),
         })
     }
@@ -197,7 +195,7 @@ impl Amqp {
     /// Each batch uses a channel. At the connection's channel limit, batches wait for a free one.
     #[must_use]
     pub fn concurrency(mut self, batches: usize) -> Self {
-        self.concurrency = batches;
+        self.batching.concurrency = Some(batches);
         self
     }
 
@@ -207,7 +205,7 @@ impl Amqp {
     /// stall the whole connection.
     #[must_use]
     pub fn batch_size(mut self, messages: usize) -> Self {
-        self.batch_size = messages.min(MAX_BATCH_SIZE);
+        self.batching.batch_size = Some(messages);
         self
     }
 
@@ -230,14 +228,16 @@ impl Sink for Amqp {
     }
 
     fn limits(&self) -> Limits {
-        Limits {
-            batch_size: self.batch_size,
-            concurrency: self.concurrency,
+        let mut limits = self.batching.apply(Limits {
+            batch_size: DEFAULT_BATCH_SIZE,
+            concurrency: DEFAULT_CONCURRENCY,
             // The confirm timeout applies instead, which does not run while the broker blocks.
             timeout: Some(Duration::MAX),
             mixes_partitions: true,
             ..Limits::default()
-        }
+        });
+        limits.batch_size = limits.batch_size.min(MAX_BATCH_SIZE);
+        limits
     }
 
     fn format(&self) -> Format {

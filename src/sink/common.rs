@@ -1,9 +1,15 @@
 //! What several kinds of sinks share.
+//!
+//! [`Content`](content::Content), [`Login`](secret::Login), [`Tls`](tls::Tls) and
+//! [`Batching`](limits::Batching) are groups of settings. A builder sets their fields, and the
+//! configuration file has a key for each.
 
 #[cfg(feature = "broker")]
 pub(super) mod broker;
 #[cfg(feature = "amqp")]
 pub(super) mod connect;
+pub(super) mod content;
 pub(super) mod json;
-#[cfg(any(feature = "amqp", feature = "http", feature = "nats"))]
+pub(super) mod limits;
+pub(super) mod secret;
 pub(super) mod tls;

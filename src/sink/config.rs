@@ -3,16 +3,19 @@
 //! A kind is a folder with a [`Table`] for its keys, and the [`Target`] that is built from it. To
 //! add one, list its table in [`KINDS`].
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use bson::Bson;
-use config::Value as RawValue;
-use secrecy::{ExposeSecret, SecretString};
-use serde::{Deserialize, Serialize, Serializer, de::DeserializeOwned};
+use config::{Map, Value as RawValue};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{DynSink, amqp, file, http, stdout};
+use super::{
+    DynSink, amqp,
+    common::{content::Content, limits::Batching, secret::Login, tls::Tls},
+    file, http, stdout,
+};
 use crate::{
     error::Result,
     model::{
@@ -28,17 +31,50 @@ pub(crate) const DEFAULT_KIND: Kind = Kind::of::<amqp::config::AmqpTable>();
 
 pub(crate) const KINDS: &[Kind] = &[
     DEFAULT_KIND,
-    Kind::of::<http::config::HttpTable>(),
+    Kind::of::<http::builder::HttpConfig>(),
     Kind::of::<file::config::FileTable>(),
     Kind::of::<stdout::config::StdoutTable>(),
     #[cfg(feature = "kafka")]
-    Kind::of::<super::kafka::config::KafkaTable>(),
+    Kind::of::<super::kafka::builder::KafkaConfig>(),
     #[cfg(feature = "nats")]
-    Kind::of::<super::nats::config::NatsTable>(),
+    Kind::of::<super::nats::builder::NatsConfig>(),
 ];
 
 /// The kinds that are Cargo features of the same name.
 pub(crate) const OPTIONAL_KINDS: &[&str] = &["kafka", "nats"];
+
+const GROUPS: &[Group] = &[
+    Group::of::<Content>("<content>"),
+    Group::of::<Login>("<login>"),
+    Group::of::<Tls>("<tls>"),
+    Group::of::<Batching>("<batching>"),
+];
+
+/// Keys that several kinds share. A [`Table`] includes them with a field that is renamed to the
+/// group's name. With `serde(flatten)`, its keys could not be listed, and errors would name none.
+struct Group {
+    name: &'static str,
+    keys: fn() -> &'static [&'static str],
+    /// Deserializes the group from a sink's table, so that an error has the path of its key.
+    check: fn(RawValue, &Section<'_>) -> Result<()>,
+}
+
+impl Group {
+    const fn of<T: DeserializeOwned>(name: &'static str) -> Self {
+        Self {
+            name,
+            keys: de::keys::<T>,
+            check: |table, section| {
+                let Section { layer, path } = section;
+                layer.deserialize_value::<T>(path, table).map(drop)
+            },
+        }
+    }
+
+    fn named(name: &str) -> Option<&'static Self> {
+        GROUPS.iter().find(|group| group.name == name)
+    }
+}
 
 /// The keys of a `[[sink]]` table that belong to one kind.
 pub(super) trait Table: DeserializeOwned {
@@ -77,7 +113,7 @@ pub(crate) struct Kind {
     pub(crate) requires_order: bool,
     /// See [`Table::SECRET_LOG_TARGETS`].
     pub(crate) secret_log_targets: &'static [&'static str],
-    pub(crate) keys: fn() -> &'static [&'static str],
+    pub(crate) keys: fn() -> Vec<&'static str>,
     /// Deserializes and builds a table, ignoring other keys than these.
     pub(crate) load: fn(RawValue, &Context<'_>) -> Result<Box<dyn Target>>,
 }
@@ -89,17 +125,33 @@ impl Kind {
             destination: T::DESTINATION,
             requires_order: T::REQUIRES_ORDER,
             secret_log_targets: T::SECRET_LOG_TARGETS,
-            keys: de::keys::<T>,
-            load: |table, context| {
-                let Section { layer, path } = context.section;
-                layer.deserialize_value::<T>(path, table)?.build(context)
-            },
+            keys: keys::<T>,
+            load: load::<T>,
         }
     }
 
     pub(crate) fn is_broker(&self) -> bool {
         self.destination.is_some()
     }
+}
+
+fn keys<T: Table>() -> Vec<&'static str> {
+    let expand = |field: &'static str| {
+        Group::named(field).map_or(vec![field], |group| (group.keys)().to_vec())
+    };
+    de::keys::<T>().iter().copied().flat_map(expand).collect()
+}
+
+fn load<T: Table>(table: RawValue, context: &Context<'_>) -> Result<Box<dyn Target>> {
+    let Section { layer, path } = context.section;
+    let mut fields: Map<String, RawValue> = layer.deserialize_value(path, table.clone())?;
+    for group in de::keys::<T>().iter().copied().filter_map(Group::named) {
+        (group.check)(table.clone(), context.section)?;
+        fields.insert(group.name.to_owned(), table.clone());
+    }
+    layer
+        .deserialize_value::<T>(path, fields.into())?
+        .build(context)
 }
 
 /// A configured sink that has not been started.
@@ -226,34 +278,10 @@ pub(super) fn template(
     Ok(template.map(|template| template.named(key)))
 }
 
-/// Header templates by name. Values may be credentials, so they serialize as `…`.
-#[derive(Default, Deserialize)]
-#[serde(transparent)]
-pub(super) struct Headers(pub(super) BTreeMap<String, SecretString>);
-
-impl Headers {
-    pub(super) fn compile(&self, section: &Section<'_>) -> Result<Vec<(String, Template)>> {
-        let compile = |(name, source): (&String, &SecretString)| {
-            Ok((name.clone(), Self::compile_one(section, name, source)?))
-        };
-        self.0.iter().map(compile).collect()
-    }
-
-    pub(super) fn compile_one(
-        section: &Section<'_>,
-        name: &str,
-        source: &SecretString,
-    ) -> Result<Template> {
-        // The parser's message may quote the value.
-        let expected = "expected text with valid CEL expressions in braces, such as {payload.id}; \
-                        write {'{'} and {'}'} for literal braces";
-        let template = Template::parse(source.expose_secret());
-        template.map_err(|_| section.error(&format!("headers.{name}"), expected))
-    }
-}
-
-impl Serialize for Headers {
-    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
-        output.collect_map(self.0.keys().map(|name| (name, "…")))
-    }
+/// Fails if a key of [`Login`] or [`Tls`] is set without the one that it needs.
+pub(super) fn check_pairs(section: &Section<'_>) -> Result<()> {
+    section.check_requires("password", "username")?;
+    section.check_requires("password_file", "username")?;
+    section.check_requires("cert", "key")?;
+    section.check_requires("key", "cert")
 }

@@ -1,9 +1,9 @@
 //! The webhook sink.
 
 mod body;
-mod builder;
+pub(super) mod builder;
 #[cfg(feature = "sidecar")]
-pub(super) mod config;
+mod config;
 mod credentials;
 mod destinations;
 mod headers;
@@ -26,6 +26,7 @@ use reqwest::{
 
 use self::{
     body::BodyFormat,
+    builder::HttpConfig,
     credentials::{CredentialStore, Credentials},
     destinations::Destinations,
     response::Response,
@@ -161,7 +162,10 @@ impl Http {
     /// `https://partner.example/hooks/{label}`. Its values are percent-encoded. That requires a
     /// [batch size](HttpBuilder::batch_size) of 1.
     pub fn builder(url: impl Into<String>) -> HttpBuilder {
-        HttpBuilder::new(url.into())
+        HttpBuilder::new(HttpConfig {
+            url: url.into(),
+            ..HttpConfig::default()
+        })
     }
 
     /// Returns the scheme, host and port, which are safe to log.

@@ -4,9 +4,9 @@
 //! limit of its own, so that no topic can fill it. The relay bounds what is in flight.
 
 mod batch;
-mod builder;
+pub(super) mod builder;
 #[cfg(feature = "sidecar")]
-pub(super) mod config;
+mod config;
 mod monitor;
 #[cfg(feature = "sidecar")]
 mod probe;
@@ -18,7 +18,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 
-use self::{monitor::Monitor, producer::Producer};
+use self::{builder::KafkaConfig, monitor::Monitor, producer::Producer};
 use super::{BatchError, Limits, Outcome, Sink, options::SinkOptions};
 use crate::{
     error::Error,
@@ -30,9 +30,6 @@ pub use builder::{KafkaBuilder, KafkaCompression, SaslMechanism};
 
 /// The origin of a setting in errors.
 const ORIGIN: &str = "kafka sink";
-
-/// Below librdkafka's `batch.size`, so that a batch rarely needs two requests per Kafka partition.
-const BATCH_BYTES: usize = 512 * 1024;
 
 /// A [`Sink`] that produces to Kafka with `acks=all` and idempotence.
 ///
@@ -75,15 +72,17 @@ pub struct Kafka {
     format: Format,
     cloud_events: bool,
     tombstones: bool,
-    concurrency: usize,
-    batch_size: usize,
+    limits: Limits,
     timeout: Duration,
 }
 
 impl Kafka {
     /// Returns a builder for the cluster with these bootstrap brokers, each as `host:port`.
     pub fn builder(brokers: impl IntoIterator<Item = impl Into<String>>) -> KafkaBuilder {
-        KafkaBuilder::new(brokers.into_iter().map(Into::into).collect())
+        KafkaBuilder::new(KafkaConfig {
+            brokers: brokers.into_iter().map(Into::into).collect(),
+            ..KafkaConfig::default()
+        })
     }
 }
 
@@ -94,15 +93,7 @@ impl Sink for Kafka {
     }
 
     fn limits(&self) -> Limits {
-        Limits {
-            batch_size: self.batch_size,
-            batch_bytes: BATCH_BYTES,
-            concurrency: self.concurrency,
-            // The producer times out instead, because only it can expire single messages.
-            timeout: Some(Duration::MAX),
-            mixes_partitions: true,
-            reports_unroutable: false,
-        }
+        self.limits
     }
 
     fn format(&self) -> Format {

@@ -1,11 +1,11 @@
 //! The NATS JetStream sink.
 
 mod ack;
-mod builder;
+pub(super) mod builder;
 #[cfg(feature = "sidecar")]
 mod check;
 #[cfg(feature = "sidecar")]
-pub(super) mod config;
+mod config;
 mod connection;
 mod connector;
 mod envelope;
@@ -18,6 +18,7 @@ use tokio_util::sync::DropGuard;
 
 use self::{
     ack::Ack,
+    builder::NatsConfig,
     connection::{Connection, NoReply},
     connector::Connector,
     envelope::Envelope,
@@ -77,7 +78,10 @@ impl Nats {
     /// List every server of a cluster, because no others are used. A URL may contain
     /// `user:password@` or `token@`, percent-encoded.
     pub fn builder(urls: impl Into<String>) -> NatsBuilder {
-        NatsBuilder::new(servers::Secret::Text(urls.into()))
+        NatsBuilder::new(NatsConfig {
+            url: vec![urls.into()],
+            ..NatsConfig::default()
+        })
     }
 
     /// Like [`publish`](Self::publish), but replaces each id that the stream has blocked. It would

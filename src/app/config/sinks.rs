@@ -186,7 +186,7 @@ fn build(table: RawValue, section: &Section<'_>, settings: &Settings) -> Result<
 fn check_key(key: &str, kind: Option<&Kind>, section: &Section<'_>) -> Result<()> {
     let kinds = kind.map_or(KINDS, std::slice::from_ref);
     let mut known = de::keys::<SinkTable>().to_vec();
-    for &key in kinds.iter().flat_map(|kind| (kind.keys)()) {
+    for key in kinds.iter().flat_map(|kind| (kind.keys)()) {
         if !known.contains(&key) {
             known.push(key);
         }

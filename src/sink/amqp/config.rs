@@ -1,6 +1,6 @@
 //! The keys of a `[[sink]]` table with `kind = "amqp"`.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc};
 
 use async_trait::async_trait;
 use bson::Bson;
@@ -22,7 +22,8 @@ use crate::{
     settings::{Settings, de, env::key_for_var, layer::read_secret, mask_uris, section::Section},
     sink::{
         DynSink,
-        config::{Check, Context, Finding, Headers, NodeStatus, Table, Target, template},
+        common::{content::Headers, limits::Batching, tls::Tls},
+        config::{Check, Context, Finding, NodeStatus, Table, Target, template},
     },
 };
 
@@ -43,15 +44,10 @@ pub(in crate::sink) struct AmqpTable {
     encoding: Option<Encoding>,
     cloud_events: bool,
     mandatory: Option<bool>,
-    ca: Option<PathBuf>,
-    cert: Option<PathBuf>,
-    key: Option<PathBuf>,
-    #[serde(deserialize_with = "de::positive")]
-    concurrency: Option<u32>,
-    #[serde(deserialize_with = "de::positive")]
-    batch_size: Option<u32>,
-    #[serde(deserialize_with = "de::duration")]
-    timeout: Option<Duration>,
+    #[serde(rename = "<tls>")]
+    tls: Tls,
+    #[serde(rename = "<batching>")]
+    batching: Batching,
 }
 
 struct Broker {
@@ -87,8 +83,8 @@ impl Target for Broker {
             "exchange_type": self.addressing.exchange_type, "routing_key": table.routing_key,
             "headers": table.headers, "priority": table.priority, "expiration": table.expiration,
             "cloud_events": table.cloud_events, "mandatory": self.mandatory(),
-            "concurrency": table.concurrency, "batch_size": table.batch_size,
-            "timeout": table.timeout.map(|timeout| format_duration(timeout).to_string()),
+            "concurrency": table.batching.concurrency, "batch_size": table.batching.batch_size,
+            "timeout": table.batching.timeout.map(|timeout| format_duration(timeout).to_string()),
         })
     }
 
@@ -103,12 +99,7 @@ impl Target for Broker {
     fn start(&self) -> Result<Arc<dyn DynSink>> {
         let mut amqp = Amqp::start(&self.settings)?;
         amqp.addressing = self.addressing.clone();
-        if let Some(concurrency) = self.table.concurrency {
-            amqp = amqp.concurrency(concurrency as usize);
-        }
-        if let Some(batch_size) = self.table.batch_size {
-            amqp = amqp.batch_size(batch_size as usize);
-        }
+        amqp.batching = self.table.batching;
         Ok(Arc::new(amqp))
     }
 
@@ -234,10 +225,10 @@ impl AmqpTable {
             settings.amqp = url.split_whitespace().map(str::to_owned).collect();
             settings.amqp_file = self.url_file.clone();
         }
-        settings.amqp_ca = self.ca.clone().or(settings.amqp_ca);
-        settings.amqp_cert = self.cert.clone().or(settings.amqp_cert);
-        settings.amqp_key = self.key.clone().or(settings.amqp_key);
-        settings.confirm_timeout = self.timeout.unwrap_or(settings.confirm_timeout);
+        settings.amqp_ca = self.tls.ca.clone().or(settings.amqp_ca);
+        settings.amqp_cert = self.tls.cert.clone().or(settings.amqp_cert);
+        settings.amqp_key = self.tls.key.clone().or(settings.amqp_key);
+        settings.confirm_timeout = self.batching.timeout.unwrap_or(settings.confirm_timeout);
         let url_key = url.map_or("url", |(key, _)| key);
         let locate = |error| locate(error, section, url_key);
         settings.validate("settings").map_err(locate)?;

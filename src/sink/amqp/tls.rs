@@ -3,72 +3,38 @@
 //! Files are validated at startup and reloaded for each connection, so renewals need no restart. An
 //! invalid renewal fails that connection attempt, which is retried.
 
-use std::{io, path::PathBuf, sync::Arc};
+use std::{io, sync::Arc};
 
 use rustls::{AlertDescription as Alert, CertificateError, ClientConfig};
 
 use super::connection::ConnectFailure;
-use crate::{
-    error::Result,
-    settings::Settings,
-    sink::common::tls::{PemFile, config_builder},
-};
+use crate::{error::Result, settings::Settings, sink::common::tls::Tls};
 
-const CA_SETTING: &str = "amqp_ca";
+/// The origin and the prefix of the settings in errors.
+const ORIGIN: &str = "settings";
+const PREFIX: &str = "amqp_";
 
-pub(super) struct Certificates {
-    /// Trusted CA certificates. `None` uses the system roots.
-    ca: Option<PemFile>,
-    /// Client certificate and private key.
-    client_auth: Option<(PemFile, PemFile)>,
-}
+pub(super) struct Certificates(Tls);
 
 impl Certificates {
     /// Fails if a file is invalid, or if files are configured but no URI uses `amqps`.
     pub(super) fn new(settings: &Settings, is_secure: bool) -> Result<Self> {
-        let pem =
-            |name, path: &Option<PathBuf>| Some(PemFile::new(name, "settings", path.clone()?));
-        let ca = pem(CA_SETTING, &settings.amqp_ca);
-        let cert = pem("amqp_cert", &settings.amqp_cert);
-        let key = pem("amqp_key", &settings.amqp_key);
-        if let Some(file) = [&ca, &cert, &key].into_iter().flatten().next()
-            && !is_secure
-        {
-            return Err(file.invalid("certificates require an amqps:// URI"));
-        }
-        let client_auth = match (cert, key) {
-            (Some(cert), Some(key)) => Some((cert, key)),
-            (None, None) => None,
-            (Some(cert), None) => {
-                let hint = "also set the matching private key";
-                return Err(cert.invalid(hint));
-            }
-            (None, Some(key)) => {
-                let hint = "also set the matching certificate";
-                return Err(key.invalid(hint));
-            }
+        let tls = Tls {
+            ca: settings.amqp_ca.clone(),
+            cert: settings.amqp_cert.clone(),
+            key: settings.amqp_key.clone(),
         };
-        let certificates = Self { ca, client_auth };
         if is_secure {
-            certificates.load()?;
+            tls.load(ORIGIN, PREFIX)?;
+        } else {
+            tls.forbid(ORIGIN, PREFIX, "certificates require an amqps:// URI")?;
         }
-        Ok(certificates)
+        Ok(Self(tls))
     }
 
     /// Builds a TLS configuration from the current file contents.
     pub(super) fn load(&self) -> Result<Arc<ClientConfig>> {
-        let builder = config_builder(CA_SETTING, self.ca.as_ref())?;
-        let config = match &self.client_auth {
-            None => builder.with_no_client_auth(),
-            Some((cert, key)) => builder
-                .with_client_auth_cert(cert.certificates()?, key.key()?)
-                .map_err(|error| {
-                    key.invalid(format!(
-                        "expected the private key of the client certificate: {error}"
-                    ))
-                })?,
-        };
-        Ok(Arc::new(config))
+        self.0.load(ORIGIN, PREFIX).map(Arc::new)
     }
 }
 
@@ -127,7 +93,7 @@ fn is_client_cert_alert(alert: Alert) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
+    use std::{fs, path::PathBuf};
 
     use base64::{Engine, engine::general_purpose::STANDARD};
     use rcgen::{CertificateParams, KeyPair};

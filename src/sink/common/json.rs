@@ -43,7 +43,11 @@ pub(in crate::sink) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxErr
 pub(in crate::sink) struct ObjectWriter(Vec<u8>);
 
 impl ObjectWriter {
-    pub(in crate::sink) fn add(&mut self, name: &str, value: impl Serialize) -> Result<(), BoxError> {
+    pub(in crate::sink) fn add(
+        &mut self,
+        name: &str,
+        value: impl Serialize,
+    ) -> Result<(), BoxError> {
         self.name(name);
         Ok(serde_json::to_writer(&mut self.0, &value)?)
     }

@@ -1,10 +1,13 @@
 //! TLS configuration shared by the network sinks.
 
-use std::{fs, path::PathBuf, sync::Arc};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use rustls::{
     ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier,
-    client::WantsClientCert,
     crypto::{CryptoProvider, aws_lc_rs},
     pki_types::{
         CertificateDer, PrivateKeyDer,
@@ -12,6 +15,7 @@ use rustls::{
     },
 };
 use rustls_platform_verifier::BuilderVerifierExt;
+use serde::Deserialize;
 
 use crate::{
     error::{Error, Result},
@@ -22,20 +26,99 @@ const EXPECTED_CERTS: &str = "expected a PEM file of certificates";
 const EXPECTED_KEY: &str =
     "expected a PEM file of a private key (unencrypted PKCS#8, SEC1 or PKCS#1)";
 
-/// A PEM file, with the name and origin of its setting for error messages.
-pub(in crate::sink) struct PemFile {
-    name: &'static str,
-    origin: &'static str,
-    path: PathBuf,
+/// The paths of PEM files.
+///
+/// Errors name a setting by its `origin`, and by a `prefix` followed by the name of the field.
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+pub(in crate::sink) struct Tls {
+    /// The trusted CA certificates. `None` uses the system roots.
+    pub(in crate::sink) ca: Option<PathBuf>,
+    /// The client certificate.
+    pub(in crate::sink) cert: Option<PathBuf>,
+    /// The private key of `cert`.
+    pub(in crate::sink) key: Option<PathBuf>,
 }
 
-impl PemFile {
-    pub(in crate::sink) fn new(name: &'static str, origin: &'static str, path: PathBuf) -> Self {
-        Self { name, origin, path }
+impl Tls {
+    pub(in crate::sink) fn set_client_cert(&mut self, cert: PathBuf, key: PathBuf) {
+        (self.cert, self.key) = (Some(cert), Some(key));
     }
 
-    pub(in crate::sink) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>> {
-        let text = fs::read(&self.path)
+    /// Returns the paths that are set.
+    pub(in crate::sink) fn paths(&self) -> impl Iterator<Item = &PathBuf> {
+        [&self.ca, &self.cert, &self.key].into_iter().flatten()
+    }
+
+    /// Fails with `problem` if a path is set. For connections without TLS.
+    pub(in crate::sink) fn forbid(
+        &self,
+        origin: &'static str,
+        prefix: &str,
+        problem: &str,
+    ) -> Result<()> {
+        let first = self.files(origin, prefix).into_iter().flatten().next();
+        first.map_or(Ok(()), |file| Err(file.invalid(problem)))
+    }
+
+    /// Builds a configuration from the current contents of the files. Blocks.
+    pub(in crate::sink) fn load(&self, origin: &'static str, prefix: &str) -> Result<ClientConfig> {
+        let [ca, cert, key] = self.files(origin, prefix);
+        let identity = match (cert, key) {
+            (Some(cert), None) => return Err(cert.invalid("also set the matching private key")),
+            (None, Some(key)) => return Err(key.invalid("also set the matching certificate")),
+            (cert, key) => cert.zip(key),
+        };
+        let no_roots = |error: rustls::Error| {
+            let expected =
+                format!("not set, and the system root certificates cannot be used: {error}");
+            Error::setting(format!("{prefix}ca"), "settings", "", expected)
+        };
+        let builder = provider_builder().map_err(no_roots)?;
+        let builder = match ca {
+            Some(ca) => builder.with_root_certificates(ca.roots()?),
+            None => builder.with_platform_verifier().map_err(no_roots)?,
+        };
+        let Some((cert, key)) = identity else {
+            return Ok(builder.with_no_client_auth());
+        };
+        // A setting with a prefix has other names in a sink's table and in the environment.
+        let owner = match prefix {
+            "" => "`cert`",
+            _ => "the client certificate",
+        };
+        builder
+            .with_client_auth_cert(cert.certificates()?, key.key()?)
+            .map_err(|error| key.invalid(format!("expected the private key of {owner}: {error}")))
+    }
+
+    fn files(&self, origin: &'static str, prefix: &str) -> [Option<PemFile<'_>>; 3] {
+        [("ca", &self.ca), ("cert", &self.cert), ("key", &self.key)].map(|(field, path)| {
+            let (name, path) = (format!("{prefix}{field}"), path.as_deref()?);
+            Some(PemFile { name, origin, path })
+        })
+    }
+}
+
+/// A PEM file, with the name and origin of its setting for error messages.
+struct PemFile<'a> {
+    name: String,
+    origin: &'static str,
+    path: &'a Path,
+}
+
+impl PemFile<'_> {
+    fn roots(&self) -> Result<RootCertStore> {
+        let mut roots = RootCertStore::empty();
+        for certificate in self.certificates()? {
+            let result = roots.add(certificate);
+            result.map_err(|error| self.invalid(format!("{EXPECTED_CERTS}: {error}")))?;
+        }
+        Ok(roots)
+    }
+
+    fn certificates(&self) -> Result<Vec<CertificateDer<'static>>> {
+        let text = fs::read(self.path)
             .map_err(|error| self.invalid(format!("{EXPECTED_CERTS}: {error}")))?;
         let result: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
         match result {
@@ -47,10 +130,10 @@ impl PemFile {
         }
     }
 
-    pub(in crate::sink) fn key(&self) -> Result<PrivateKeyDer<'static>> {
-        let text = fs::read(&self.path).map_err(|error| {
+    fn key(&self) -> Result<PrivateKeyDer<'static>> {
+        let text = fs::read(self.path).map_err(|error| {
             let problem = format!("{EXPECTED_KEY}: {error}");
-            Error::setting(self.name, self.origin, mask_path(&self.path), problem)
+            Error::setting(&self.name, self.origin, mask_path(self.path), problem)
         })?;
         PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
             pem::Error::NoItemsFound => {
@@ -61,37 +144,15 @@ impl PemFile {
         })
     }
 
-    pub(in crate::sink) fn invalid(&self, expected: impl Into<String>) -> Error {
+    fn invalid(&self, expected: impl Into<String>) -> Error {
         let path = self.path.display().to_string();
-        Error::setting(self.name, self.origin, path, expected)
+        Error::setting(&self.name, self.origin, path, expected)
     }
-}
-
-/// Trusts the certificates in `ca`, or the system roots if it is `None`. Errors cite `name`.
-pub(in crate::sink) fn config_builder(
-    name: &str,
-    ca: Option<&PemFile>,
-) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
-    let to_error = |error: rustls::Error| {
-        let expected = format!("not set, and the system root certificates cannot be used: {error}");
-        Error::setting(name, "settings", "", expected)
-    };
-    let builder = provider_builder().map_err(to_error)?;
-    let Some(ca) = ca else {
-        return builder.with_platform_verifier().map_err(to_error);
-    };
-    let mut roots = RootCertStore::empty();
-    for certificate in ca.certificates()? {
-        roots
-            .add(certificate)
-            .map_err(|error| ca.invalid(format!("{EXPECTED_CERTS}: {error}")))?;
-    }
-    Ok(builder.with_root_certificates(roots))
 }
 
 /// Returns a builder that trusts nothing yet.
-pub(in crate::sink) fn provider_builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error>
-{
+pub(in crate::sink) fn provider_builder()
+-> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error> {
     // Choose explicitly, because rustls panics if the application compiles in a second provider.
     let provider = CryptoProvider::get_default().cloned();
     let provider = provider.unwrap_or_else(|| Arc::new(aws_lc_rs::default_provider()));
@@ -104,11 +165,11 @@ mod tests {
 
     #[test]
     fn key_given_instead_of_its_path_is_not_echoed() {
-        let file = PemFile::new(
-            "key",
-            "settings",
-            "-----BEGIN PRIVATE KEY----- hunter2".into(),
-        );
+        let file = PemFile {
+            name: "key".into(),
+            origin: "settings",
+            path: Path::new("-----BEGIN PRIVATE KEY----- hunter2"),
+        };
         let error = file.key().unwrap_err().to_string();
         assert!(
             error.contains("`key`") && !error.contains("hunter2"),

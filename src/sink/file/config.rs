@@ -3,7 +3,7 @@
 use std::{
     fs::{self, OpenOptions},
     io,
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
 };
 
@@ -15,11 +15,12 @@ use super::{JsonLines, directory};
 use crate::{
     error::Result,
     model::issue::IssueKind,
-    routing::{encoding::Encoding, format::Format},
+    routing::format::Format,
     settings::de,
     sink::{
         DynSink,
-        config::{Check, Context, Finding, Headers, Table, Target},
+        common::content::Content,
+        config::{Check, Context, Finding, Table, Target},
     },
 };
 
@@ -29,26 +30,20 @@ const DEFAULT_MAX_FILES: u32 = 5;
 #[serde(default)]
 pub(in crate::sink) struct FileTable {
     path: String,
-    headers: Headers,
-    #[serde(deserialize_with = "de::variant")]
-    encoding: Option<Encoding>,
+    #[serde(rename = "<content>")]
+    content: Content,
     #[serde(deserialize_with = "de::size")]
     max_size: Option<u64>,
     #[serde(deserialize_with = "de::positive")]
     max_files: Option<u32>,
-}
-
-struct File {
-    path: PathBuf,
-    /// Maximum file size in bytes, and the number of rotated files to keep.
-    rotation: Option<(u64, usize)>,
+    #[serde(skip)]
     format: Format,
 }
 
 impl Table for FileTable {
     const KIND: &'static str = "file";
 
-    fn build(self, context: &Context<'_>) -> Result<Box<dyn Target>> {
+    fn build(mut self, context: &Context<'_>) -> Result<Box<dyn Target>> {
         let section = context.section;
         section.require("path", &self.path)?;
         if self.path.contains('{') {
@@ -56,19 +51,13 @@ impl Table for FileTable {
                            events with `events` or `filter`";
             return Err(section.error("path", problem));
         }
-        let mut format = Format::default().encoding(self.encoding.unwrap_or_default());
-        format.headers = self.headers.compile(section)?;
-        let max_files = self.max_files.unwrap_or(DEFAULT_MAX_FILES) as usize;
-        Ok(Box::new(File {
-            path: self.path.into(),
-            rotation: self.max_size.map(|max_size| (max_size, max_files)),
-            format,
-        }))
+        self.content.apply(section, &mut self.format)?;
+        Ok(Box::new(self))
     }
 }
 
 #[async_trait]
-impl Target for File {
+impl Target for FileTable {
     fn summary(&self) -> Value {
         json!({ "to": self.path })
     }
@@ -79,19 +68,23 @@ impl Target for File {
 
     fn start(&self) -> Result<Arc<dyn DynSink>> {
         let mut file = JsonLines::new(&self.path);
-        (file.rotation, file.format) = (self.rotation, self.format.clone());
+        let max_files = self.max_files.unwrap_or(DEFAULT_MAX_FILES) as usize;
+        file.rotation = self.max_size.map(|max_size| (max_size, max_files));
+        file.format = self.format.clone();
         Ok(Arc::new(file))
     }
 
     async fn check(&self, check: &Check<'_>) -> Result<Vec<Finding>> {
-        Ok(Vec::from_iter(probe(&self.path).err().map(|error| {
-            Finding::error(
-                IssueKind::File,
-                format!("sink {}", check.sink),
-                format!("cannot open {}: {error}", self.path.display()),
-                "create the directory and make it writable for the relay's user",
-            )
-        })))
+        Ok(Vec::from_iter(probe(self.path.as_ref()).err().map(
+            |error| {
+                Finding::error(
+                    IssueKind::File,
+                    format!("sink {}", check.sink),
+                    format!("cannot open {}: {error}", self.path),
+                    "create the directory and make it writable for the relay's user",
+                )
+            },
+        )))
     }
 }
 

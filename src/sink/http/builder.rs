@@ -1,13 +1,14 @@
 //! Configuration of the webhook sink.
 
-use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use reqwest::{Url, header::HeaderName};
+use serde::Deserialize;
 
 use super::{
-    Http,
+    Http, ORIGIN,
     body::BodyFormat,
-    credentials::{CredentialSources, CredentialStore, Scheme, Secret, Source},
+    credentials::{CredentialSources, CredentialStore, Scheme},
     destinations::Destinations,
     invalid_setting,
     templates::{Templates, constant_prefix},
@@ -15,7 +16,16 @@ use super::{
 use crate::{
     error::Result,
     routing::{encoding::Encoding, template::Template},
-    sink::Limits,
+    settings::de,
+    sink::{
+        Limits,
+        common::{
+            content::Content,
+            limits::Batching,
+            secret::{Login, Secret},
+            tls::Tls,
+        },
+    },
 };
 
 const DEFAULT_CONCURRENCY: usize = 32;
@@ -26,6 +36,31 @@ const BATCH_BYTES: usize = 1024 * 1024;
 
 const AUTHORIZATION: &str = "authorization";
 
+/// The sink's settings, and the keys of a `[[sink]]` table with `kind = "http"`.
+///
+/// Only the file sets the headers, secrets and `login` here. They are then added to the builder's
+/// lists, whose order decides which of two conflicting settings an error names.
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+pub(in crate::sink) struct HttpConfig {
+    pub(super) url: String,
+    #[serde(rename = "<content>")]
+    pub(super) content: Content,
+    pub(super) cloud_events: bool,
+    pub(super) capture_response: bool,
+    #[serde(deserialize_with = "de::words")]
+    pub(super) secret: Vec<String>,
+    pub(super) secret_file: Option<PathBuf>,
+    pub(super) header_files: BTreeMap<String, PathBuf>,
+    pub(super) bearer_token_file: Option<PathBuf>,
+    #[serde(rename = "<login>")]
+    pub(super) login: Login,
+    #[serde(rename = "<tls>")]
+    pub(super) tls: Tls,
+    #[serde(rename = "<batching>")]
+    pub(super) batching: Batching,
+}
+
 /// A builder for [`Http`], created by [`Http::builder`].
 ///
 /// Files are read by [`build`](Self::build), and [again](Http#credential-files) when they may have
@@ -33,36 +68,24 @@ const AUTHORIZATION: &str = "authorization";
 #[derive(Clone)]
 #[must_use]
 pub struct HttpBuilder {
-    url: String,
+    pub(super) config: HttpConfig,
     sources: CredentialSources,
     header_templates: Vec<(String, Template)>,
-    encoding: Encoding,
-    concurrency: usize,
-    batch_size: usize,
-    timeout: Duration,
-    is_cloud_events: bool,
-    captures_response: bool,
 }
 
 impl HttpBuilder {
-    pub(super) fn new(url: String) -> Self {
+    pub(super) fn new(config: HttpConfig) -> Self {
         Self {
-            url,
+            config,
             sources: CredentialSources::default(),
             header_templates: Vec::new(),
-            encoding: Encoding::default(),
-            concurrency: DEFAULT_CONCURRENCY,
-            batch_size: 1,
-            timeout: DEFAULT_TIMEOUT,
-            is_cloud_events: false,
-            captures_response: false,
         }
     }
 
     /// Sets the maximum number of concurrent requests per instance. Defaults to 32. The relay
     /// [sends fewer](crate::Sink#concurrency) if the receiver cannot keep up.
     pub fn concurrency(mut self, concurrency: usize) -> Self {
-        self.concurrency = concurrency;
+        self.config.batching.concurrency = Some(concurrency);
         self
     }
 
@@ -70,7 +93,7 @@ impl HttpBuilder {
     ///
     /// Above 1, every body is a JSON array. It contains at most 1 MiB, or one larger payload.
     pub fn batch_size(mut self, batch_size: usize) -> Self {
-        self.batch_size = batch_size;
+        self.config.batching.batch_size = Some(batch_size);
         self
     }
 
@@ -79,19 +102,19 @@ impl HttpBuilder {
     /// It includes reading the response, and connecting, which may take half of it or 10 seconds,
     /// whichever is less.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.config.batching.timeout = Some(timeout);
         self
     }
 
     /// Sets the encoding of payloads. Defaults to [`Encoding::Json`].
     pub fn encoding(mut self, encoding: Encoding) -> Self {
-        self.encoding = encoding;
+        self.config.content.encoding = Some(encoding);
         self
     }
 
     /// Sends CloudEvents 1.0 JSON, in structured mode or, with a batch size, in batched mode.
     pub fn cloud_events(mut self) -> Self {
-        self.is_cloud_events = true;
+        self.config.cloud_events = true;
         self
     }
 
@@ -101,7 +124,7 @@ impl HttpBuilder {
     /// Control characters and literal copies of the URL path, query and configured header values
     /// are removed.
     pub fn capture_response(mut self) -> Self {
-        self.captures_response = true;
+        self.config.capture_response = true;
         self
     }
 
@@ -110,7 +133,7 @@ impl HttpBuilder {
     /// Transport headers such as `Content-Length`, `webhook-*` and `toa-*` are reserved.
     pub fn header(self, name: impl Into<String>, value: impl Into<String>) -> Self {
         let name = name.into();
-        let secret = text(header_setting("headers", &name), value);
+        let secret = Secret::text(ORIGIN, &header_setting("headers", &name), value.into());
         self.add_header(name, Scheme::Verbatim, secret)
     }
 
@@ -124,26 +147,33 @@ impl HttpBuilder {
     /// Like [`header`](Self::header), but reads the value from a file.
     pub fn header_file(self, name: impl Into<String>, path: impl Into<PathBuf>) -> Self {
         let name = name.into();
-        let secret = file(header_setting("header_files", &name), path);
+        let secret = Secret::file(ORIGIN, &header_setting("header_files", &name), path.into());
         self.add_header(name, Scheme::Verbatim, secret)
     }
 
     /// Sends `Authorization: Bearer` with the token in a file.
     pub fn bearer_token_file(self, path: impl Into<PathBuf>) -> Self {
-        let secret = file("bearer_token_file", path);
+        let secret = Secret::file(ORIGIN, "bearer_token_file", path.into());
         self.add_header(AUTHORIZATION.into(), Scheme::Bearer, secret)
     }
 
     /// Uses HTTP basic authentication.
     pub fn basic_auth(self, username: impl Into<String>, password: impl Into<String>) -> Self {
-        let (username, secret) = (username.into(), text("password", password));
-        self.add_header(AUTHORIZATION.into(), Scheme::Basic { username }, secret)
+        self.login(&Login::text(username.into(), password.into()))
     }
 
     /// Like [`basic_auth`](Self::basic_auth), but reads the password from a file.
     pub fn basic_auth_file(self, username: impl Into<String>, path: impl Into<PathBuf>) -> Self {
-        let (username, secret) = (username.into(), file("password_file", path));
-        self.add_header(AUTHORIZATION.into(), Scheme::Basic { username }, secret)
+        self.login(&Login::file(username.into(), path.into()))
+    }
+
+    pub(super) fn login(self, login: &Login) -> Self {
+        let Some(username) = login.username.clone() else {
+            return self;
+        };
+        // Some APIs take a key as the user name, with an empty password.
+        let password = login.password(ORIGIN);
+        self.add_header(AUTHORIZATION.into(), Scheme::Basic { username }, password)
     }
 
     fn add_header(mut self, name: String, scheme: Scheme, secret: Secret) -> Self {
@@ -156,32 +186,28 @@ impl HttpBuilder {
     ///
     /// Requests carry one signature per secret, so add two while rotating.
     pub fn secret(mut self, secret: impl Into<String>) -> Self {
-        self.sources.secrets.push(text("secret", secret));
+        let secret = Secret::text(ORIGIN, "secret", secret.into());
+        self.sources.secrets.push(secret);
         self
     }
 
     /// Adds the signing [secrets](Self::secret) in a file, one per line.
     pub fn secret_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.sources.secrets.push(file("secret_file", path));
+        let secret = Secret::file(ORIGIN, "secret_file", path.into());
+        self.sources.secrets.push(secret);
         self
     }
 
     /// Trusts the CA certificates in this PEM file instead of the system roots.
     pub fn ca(mut self, path: impl Into<PathBuf>) -> Self {
-        self.sources.ca = Some(path.into());
+        self.config.tls.ca = Some(path.into());
         self
     }
 
     /// Presents a client certificate. Both files are PEM, and the key is unencrypted.
     pub fn client_cert(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
-        self.sources.identity = Some((cert.into(), key.into()));
+        self.config.tls.set_client_cert(cert.into(), key.into());
         self
-    }
-
-    /// Validates the URL and returns its scheme, host and port, which are safe to log.
-    #[cfg(feature = "sidecar")]
-    pub(crate) fn address(&self) -> Result<String> {
-        Ok(parse_url(&self.url)?.origin().ascii_serialization())
     }
 
     /// Builds the sink without connecting.
@@ -190,18 +216,21 @@ impl HttpBuilder {
     ///
     /// Returns [`Error::Setting`](crate::Error::Setting) if a setting or file is invalid, or if a
     /// header is set twice. The error never contains credentials or the URL.
-    pub fn build(self) -> Result<Http> {
-        let url = parse_url(&self.url)?;
-        for (name, is_zero) in [
-            ("concurrency", self.concurrency == 0),
-            ("batch_size", self.batch_size == 0),
-            ("timeout", self.timeout.is_zero()),
-        ] {
-            if is_zero {
-                return Err(invalid_setting(name, "must be greater than zero"));
-            }
-        }
-        let templates = Templates::new(&self.url, &self.header_templates, self.batch_size > 1)?;
+    pub fn build(mut self) -> Result<Http> {
+        let config = self.config;
+        let url = parse_url(&config.url)?;
+        config.batching.validate(ORIGIN)?;
+        let timeout = config.batching.timeout.unwrap_or(DEFAULT_TIMEOUT);
+        let limits = config.batching.apply(Limits {
+            batch_size: 1,
+            batch_bytes: BATCH_BYTES,
+            concurrency: DEFAULT_CONCURRENCY,
+            timeout: Some(timeout),
+            reports_unroutable: false,
+            ..Limits::default()
+        });
+        let is_batched = limits.batch_size > 1;
+        let templates = Templates::new(&config.url, &self.header_templates, is_batched)?;
         for (name, _) in &self.header_templates {
             let mut constants = self.sources.headers.iter();
             if constants.any(|(other, ..)| other.eq_ignore_ascii_case(name)) {
@@ -209,26 +238,20 @@ impl HttpBuilder {
                 return Err(invalid_setting(&header_setting("headers", name), expected));
             }
         }
-        let credentials = CredentialStore::new(self.sources, url.clone(), self.timeout)?;
+        self.sources.tls = config.tls;
+        let credentials = CredentialStore::new(self.sources, url.clone(), timeout)?;
         let templates = Arc::new(templates);
         Ok(Http {
             url,
             destinations: (templates.has_url()).then(|| Destinations::new(templates.clone())),
             templates,
-            encoding: self.encoding,
+            encoding: config.content.encoding.unwrap_or_default(),
             format: BodyFormat {
-                is_batched: self.batch_size > 1,
-                is_cloud_events: self.is_cloud_events,
+                is_batched,
+                is_cloud_events: config.cloud_events,
             },
-            limits: Limits {
-                batch_size: self.batch_size,
-                batch_bytes: BATCH_BYTES,
-                concurrency: self.concurrency,
-                timeout: Some(self.timeout),
-                reports_unroutable: false,
-                ..Limits::default()
-            },
-            captures_response: self.captures_response,
+            limits,
+            captures_response: config.capture_response,
             credentials: Arc::new(credentials),
         })
     }
@@ -243,17 +266,7 @@ fn header_setting(table: &str, name: &str) -> String {
     }
 }
 
-fn text(setting: impl Into<String>, value: impl Into<String>) -> Secret {
-    let (setting, source) = (setting.into(), Source::Text(value.into()));
-    Secret { setting, source }
-}
-
-fn file(setting: impl Into<String>, path: impl Into<PathBuf>) -> Secret {
-    let (setting, source) = (setting.into(), Source::File(path.into()));
-    Secret { setting, source }
-}
-
-fn parse_url(text: &str) -> Result<Url> {
+pub(super) fn parse_url(text: &str) -> Result<Url> {
     let is_http = |url: &Url| matches!(url.scheme(), "http" | "https") && url.port() != Some(0);
     let Some(url) = Url::parse(constant_prefix(text)?).ok().filter(is_http) else {
         let expected = "expected a URL such as https://host[:port][/path][?query] (or http://)";
@@ -270,9 +283,7 @@ fn parse_url(text: &str) -> Result<Url> {
 impl fmt::Debug for HttpBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("HttpBuilder")
-            .field("concurrency", &self.concurrency)
-            .field("batch_size", &self.batch_size)
-            .field("timeout", &self.timeout)
+            .field("batching", &self.config.batching)
             .finish_non_exhaustive()
     }
 }

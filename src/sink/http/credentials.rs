@@ -3,7 +3,7 @@
 use std::{
     cmp::Reverse,
     fs,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -19,9 +19,11 @@ use rustls::{ClientConfig, RootCertStore};
 
 use super::{ORIGIN, headers::is_reserved, invalid_setting, signature::parse_secret};
 use crate::{
-    error::{Error, Result},
-    settings::layer::{mask_path, read_secret},
-    sink::common::tls::{PemFile, config_builder, provider_builder},
+    error::Result,
+    sink::common::{
+        secret::Secret,
+        tls::{Tls, provider_builder},
+    },
     util::lock::lock,
 };
 
@@ -36,20 +38,6 @@ const MIN_REDACTED_LEN: usize = 4;
 const EXPECTED_SECRET: &str = "expected whsec_ followed by padded base64, as Standard Webhooks \
     libraries require; generate a secret with: echo whsec_$(openssl rand -base64 32)";
 
-/// A confidential setting. Does not implement `Debug`, to keep it out of logs.
-#[derive(Clone)]
-pub(super) struct Secret {
-    /// The name of the setting, for errors.
-    pub(super) setting: String,
-    pub(super) source: Source,
-}
-
-#[derive(Clone)]
-pub(super) enum Source {
-    Text(String),
-    File(PathBuf),
-}
-
 /// How a [`Secret`] becomes a header value.
 #[derive(Clone)]
 pub(super) enum Scheme {
@@ -63,9 +51,7 @@ pub(super) enum Scheme {
 pub(super) struct CredentialSources {
     pub(super) headers: Vec<(String, Scheme, Secret)>,
     pub(super) secrets: Vec<Secret>,
-    pub(super) ca: Option<PathBuf>,
-    /// The client certificate and its private key.
-    pub(super) identity: Option<(PathBuf, PathBuf)>,
+    pub(super) tls: Tls,
 }
 
 /// One consistent version of the credentials.
@@ -155,9 +141,8 @@ impl CredentialStore {
 impl CredentialSources {
     fn paths(&self) -> impl Iterator<Item = &PathBuf> {
         let secrets = self.headers.iter().map(|(_, _, secret)| secret);
-        let secrets = secrets.chain(&self.secrets).filter_map(Secret::path);
-        let identity = self.identity.iter().flat_map(|(cert, key)| [cert, key]);
-        secrets.chain(&self.ca).chain(identity)
+        let paths = secrets.chain(&self.secrets).flat_map(|secret| &secret.path);
+        paths.chain(self.tls.paths())
     }
 
     fn contents(&self) -> Vec<Option<Vec<u8>>> {
@@ -246,53 +231,14 @@ impl CredentialSources {
     }
 
     fn load_tls(&self, url: &Url) -> Result<ClientConfig> {
-        let pem = |name, path: &Path| PemFile::new(name, ORIGIN, path.to_owned());
-        let ca = self.ca.as_ref().map(|path| pem("ca", path));
-        let identity = self.identity.as_ref();
-        let identity = identity.map(|(cert, key)| (pem("cert", cert), pem("key", key)));
-        if url.scheme() == "http" {
-            if let Some(file) = ca.or(identity.map(|(cert, _)| cert)) {
-                return Err(file.invalid("certificates require an https:// URL"));
-            }
-            // Plain HTTP must work on a system without root certificates.
-            let builder =
-                provider_builder().map_err(|it| invalid_setting("url", it.to_string()))?;
-            let builder = builder.with_root_certificates(RootCertStore::empty());
-            return Ok(builder.with_no_client_auth());
+        if url.scheme() != "http" {
+            return self.tls.load(ORIGIN, "");
         }
-        let builder = config_builder("ca", ca.as_ref())?;
-        let Some((cert, key)) = identity else {
-            return Ok(builder.with_no_client_auth());
-        };
-        builder
-            .with_client_auth_cert(cert.certificates()?, key.key()?)
-            .map_err(|error| key.invalid(format!("expected the private key of `cert`: {error}")))
-    }
-}
-
-impl Secret {
-    fn path(&self) -> Option<&PathBuf> {
-        match &self.source {
-            Source::Text(_) => None,
-            Source::File(path) => Some(path),
-        }
-    }
-
-    /// Returns the value, without the trailing newline of a file.
-    fn read(&self) -> Result<String> {
-        match &self.source {
-            Source::Text(text) => Ok(text.clone()),
-            Source::File(path) => {
-                let text = read_secret(path).map_err(|problem| self.invalid(problem))?;
-                Ok(text.trim_end_matches(['\r', '\n']).to_owned())
-            }
-        }
-    }
-
-    fn invalid(&self, expected: impl Into<String>) -> Error {
-        match self.path() {
-            Some(path) => Error::setting(&self.setting, ORIGIN, mask_path(path), expected),
-            None => invalid_setting(&self.setting, expected),
-        }
+        self.tls
+            .forbid(ORIGIN, "", "certificates require an https:// URL")?;
+        // Plain HTTP must work on a system without root certificates.
+        let builder = provider_builder().map_err(|it| invalid_setting("url", it.to_string()))?;
+        let builder = builder.with_root_certificates(RootCertStore::empty());
+        Ok(builder.with_no_client_auth())
     }
 }

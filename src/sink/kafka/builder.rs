@@ -2,24 +2,35 @@
 
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
+use config::{Map, Value as RawValue};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Kafka, invalid_setting,
-    monitor::Monitor,
-    producer,
-    properties::{ClientSettings, Password},
-};
+use super::{Kafka, ORIGIN, invalid_setting, monitor::Monitor, producer};
 use crate::{
     error::Result,
     routing::{encoding::Encoding, format::Format, template::Template},
-    sink::common::broker::is_reserved,
+    settings::de,
+    sink::{
+        Limits,
+        common::{
+            broker::is_reserved, content::Content, limits::Batching, secret::Login, tls::Tls,
+        },
+    },
 };
 
 pub(super) const DEFAULT_TOPIC: &str = "{namespace}.{name}";
-const DEFAULT_CONCURRENCY: usize = 8;
-const DEFAULT_BATCH_SIZE: usize = 500;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
+const DEFAULT_LIMITS: Limits = Limits {
+    batch_size: 500,
+    // Below librdkafka's `batch.size`, so a batch rarely needs two requests per Kafka partition.
+    batch_bytes: 512 * 1024,
+    concurrency: 8,
+    // The producer times out instead, because only it can expire single messages.
+    timeout: Some(Duration::MAX),
+    mixes_partitions: true,
+    reports_unroutable: false,
+};
 
 /// A compression codec for Kafka record batches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -54,35 +65,62 @@ pub enum SaslMechanism {
     ScramSha512,
 }
 
+/// The sink's settings, and the keys of a `[[sink]]` table with `kind = "kafka"`.
+///
+/// Only the file sets `topic`, `message_key`, `content` and `property_table`, as text to parse.
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+pub(in crate::sink) struct KafkaConfig {
+    #[serde(deserialize_with = "de::words")]
+    pub(super) brokers: Vec<String>,
+    pub(super) topic: Option<String>,
+    pub(super) message_key: Option<String>,
+    #[serde(rename = "<content>")]
+    pub(super) content: Content,
+    pub(super) cloud_events: bool,
+    pub(super) tombstones: bool,
+    #[serde(deserialize_with = "de::variant")]
+    pub(super) compression: Option<KafkaCompression>,
+    #[serde(rename = "properties")]
+    pub(super) property_table: Map<String, RawValue>,
+    #[serde(skip)]
+    pub(super) properties: Vec<(String, String)>,
+    pub(super) tls: Option<bool>,
+    #[serde(rename = "<tls>")]
+    pub(super) certificates: Tls,
+    #[serde(deserialize_with = "de::variant")]
+    pub(super) sasl_mechanism: Option<SaslMechanism>,
+    #[serde(rename = "<login>")]
+    pub(super) login: Login,
+    #[serde(rename = "<batching>")]
+    pub(super) batching: Batching,
+}
+
+impl KafkaConfig {
+    pub(super) fn limits(&self) -> Limits {
+        self.batching.apply(DEFAULT_LIMITS)
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.batching.timeout.unwrap_or(DEFAULT_TIMEOUT)
+    }
+}
+
 /// A builder for [`Kafka`], created by [`Kafka::builder`].
 #[derive(Clone)]
 #[must_use]
 pub struct KafkaBuilder {
-    pub(super) client: ClientSettings,
+    pub(super) config: KafkaConfig,
     pub(super) format: Format,
-    pub(super) cloud_events: bool,
-    pub(super) tombstones: bool,
-    pub(super) concurrency: usize,
-    pub(super) batch_size: usize,
 }
 
 impl KafkaBuilder {
-    pub(super) fn new(brokers: Vec<String>) -> Self {
+    pub(super) fn new(config: KafkaConfig) -> Self {
         let key = Template::from_fn(|message| Ok(message.key().map(str::to_owned)));
-        Self {
-            client: ClientSettings {
-                brokers,
-                timeout: DEFAULT_TIMEOUT,
-                ..ClientSettings::default()
-            },
-            format: Format::default()
-                .destination(Template::built_in(DEFAULT_TOPIC))
-                .routing_key(key),
-            cloud_events: false,
-            tombstones: false,
-            concurrency: DEFAULT_CONCURRENCY,
-            batch_size: DEFAULT_BATCH_SIZE,
-        }
+        let format = Format::default()
+            .destination(Template::built_in(DEFAULT_TOPIC))
+            .routing_key(key);
+        Self { config, format }
     }
 
     /// Sets the topic. Defaults to `{namespace}.{name}`, which keeps an entity's events together.
@@ -112,20 +150,20 @@ impl KafkaBuilder {
 
     /// Adds `ce_` headers, as in the binary mode of the CloudEvents 1.0 Kafka binding.
     pub fn cloud_events(mut self) -> Self {
-        self.cloud_events = true;
+        self.config.cloud_events = true;
         self
     }
 
     /// Sends a null payload as a record without a value, which deletes its key from a compacted
     /// topic. Binary payloads are not affected.
     pub fn tombstones(mut self) -> Self {
-        self.tombstones = true;
+        self.config.tombstones = true;
         self
     }
 
     /// Sets the compression. Defaults to none.
     pub fn compression(mut self, codec: KafkaCompression) -> Self {
-        self.client.compression = codec;
+        self.config.compression = Some(codec);
         self
     }
 
@@ -134,25 +172,27 @@ impl KafkaBuilder {
     ///
     /// [librdkafka property]: https://github.com/confluentinc/librdkafka/blob/master/CONFIGURATION.md
     pub fn property(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
-        self.client.properties.push((name.into(), value.into()));
+        self.config.properties.push((name.into(), value.into()));
         self
     }
 
     /// Connects with TLS and trusts the system roots. Any other TLS setting implies this.
     pub fn tls(mut self) -> Self {
-        self.client.tls = true;
+        self.config.tls = Some(true);
         self
     }
 
     /// Trusts the CA certificates in this PEM file instead of the system roots.
     pub fn ca(mut self, path: impl Into<PathBuf>) -> Self {
-        self.client.ca = Some(path.into());
+        self.config.certificates.ca = Some(path.into());
         self
     }
 
     /// Presents a client certificate. Both files are PEM.
     pub fn client_cert(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
-        (self.client.cert, self.client.key) = (Some(cert.into()), Some(key.into()));
+        self.config
+            .certificates
+            .set_client_cert(cert.into(), key.into());
         self
     }
 
@@ -163,7 +203,8 @@ impl KafkaBuilder {
         username: impl Into<String>,
         password: impl Into<String>,
     ) -> Self {
-        self.client.login = Some((mechanism, username.into(), Password::Text(password.into())));
+        self.config.sasl_mechanism = Some(mechanism);
+        self.config.login = Login::text(username.into(), password.into());
         self
     }
 
@@ -174,44 +215,41 @@ impl KafkaBuilder {
         username: impl Into<String>,
         path: impl Into<PathBuf>,
     ) -> Self {
-        self.client.login = Some((mechanism, username.into(), Password::File(path.into())));
+        self.config.sasl_mechanism = Some(mechanism);
+        self.config.login = Login::file(username.into(), path.into());
         self
     }
 
     /// Sets the maximum number of unacknowledged batches per topic. Defaults to 8.
     pub fn concurrency(mut self, batches: usize) -> Self {
-        self.concurrency = batches;
+        self.config.batching.concurrency = Some(batches);
         self
     }
 
     /// Sets the maximum number of messages per batch. Defaults to 500.
     pub fn batch_size(mut self, messages: usize) -> Self {
-        self.batch_size = messages;
+        self.config.batching.batch_size = Some(messages);
         self
     }
 
     /// Sets how long the producer tries to deliver a message before the relay takes it back, from
     /// 1 ms to 1 day. Defaults to 30 seconds.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.client.timeout = timeout;
+        self.config.batching.timeout = Some(timeout);
         self
     }
 
     /// Validates everything but the files.
-    pub(super) fn validate(&self) -> Result<()> {
-        for (name, value) in [
-            ("concurrency", self.concurrency),
-            ("batch_size", self.batch_size),
-        ] {
-            if value == 0 {
-                return Err(invalid_setting(name, "must be greater than zero"));
-            }
-        }
+    pub(super) fn check_settings(&self) -> Result<()> {
+        // The timeout has a range of its own.
+        let mut batching = self.config.batching;
+        batching.timeout = None;
+        batching.validate(ORIGIN)?;
         if self.format.headers.iter().any(|it| is_reserved(&it.0)) {
             let problem = "the sink controls `content-type` and `toa-*`; remove that header";
             return Err(invalid_setting("headers", problem));
         }
-        self.client.validate()
+        self.config.validate()
     }
 
     /// Builds the sink, which connects in the background and reconnects until it is dropped.
@@ -221,17 +259,17 @@ impl KafkaBuilder {
     /// Returns [`Error::Setting`](crate::Error::Setting) if a setting, property or file is invalid.
     /// The error never contains a password or the value of a property.
     pub fn build(self) -> Result<Kafka> {
-        self.validate()?;
-        let monitor = Arc::new(Monitor::new(self.client.brokers.join(",")));
+        self.check_settings()?;
+        let Self { config, format } = self;
+        let monitor = Arc::new(Monitor::new(config.brokers.join(",")));
         Ok(Kafka {
-            timeout: self.client.timeout,
-            producer: producer::start(self.client, monitor.clone())?,
+            format,
+            cloud_events: config.cloud_events,
+            tombstones: config.tombstones,
+            limits: config.limits(),
+            timeout: config.timeout(),
+            producer: producer::start(config, monitor.clone())?,
             monitor,
-            format: self.format,
-            cloud_events: self.cloud_events,
-            tombstones: self.tombstones,
-            concurrency: self.concurrency,
-            batch_size: self.batch_size,
         })
     }
 }

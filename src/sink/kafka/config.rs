@@ -1,116 +1,72 @@
-//! The keys of a `[[sink]]` table with `kind = "kafka"`.
+//! Validates and describes a `[[sink]]` table with `kind = "kafka"`.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use async_trait::async_trait;
 use config::{Map, Value as RawValue, ValueKind};
 use futures::future::try_join_all;
 use humantime::format_duration;
 use rdkafka::producer::{BaseProducer, DefaultProducerContext};
-use secrecy::{ExposeSecret, SecretString};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    KafkaBuilder, KafkaCompression, SaslMechanism,
+    KafkaBuilder,
     batch::{CLOUD_EVENTS_PREFIX, EXPECTED_TOPIC, is_topic},
-    builder::DEFAULT_TOPIC,
+    builder::{DEFAULT_TOPIC, KafkaConfig},
     probe,
     properties::create,
 };
 use crate::{
     error::Result,
-    routing::{encoding::Encoding, format::Format, message::Message},
-    settings::{de, layer::join, section::Section},
+    routing::{format::Format, message::Message},
+    settings::{layer::join, section::Section},
     sink::{
         DynSink,
         common::broker,
-        config::{Check, Context, Finding, Headers, NodeStatus, Table, Target, template},
+        config::{Check, Context, Finding, NodeStatus, Table, Target, template},
     },
 };
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(in crate::sink) struct KafkaTable {
-    #[serde(deserialize_with = "de::words")]
-    brokers: Vec<String>,
-    topic: Option<String>,
-    message_key: Option<String>,
-    headers: Headers,
-    #[serde(deserialize_with = "de::variant")]
-    encoding: Option<Encoding>,
-    cloud_events: bool,
-    tombstones: bool,
-    #[serde(deserialize_with = "de::variant")]
-    compression: Option<KafkaCompression>,
-    properties: Map<String, RawValue>,
-    tls: Option<bool>,
-    ca: Option<PathBuf>,
-    cert: Option<PathBuf>,
-    key: Option<String>,
-    #[serde(deserialize_with = "de::variant")]
-    sasl_mechanism: Option<SaslMechanism>,
-    username: Option<String>,
-    password: Option<SecretString>,
-    password_file: Option<PathBuf>,
-    #[serde(deserialize_with = "de::positive")]
-    concurrency: Option<u32>,
-    #[serde(deserialize_with = "de::positive")]
-    batch_size: Option<u32>,
-    #[serde(deserialize_with = "de::duration")]
-    timeout: Option<Duration>,
-}
-
-/// A Kafka sink whose credentials have not been loaded yet.
-struct Cluster {
-    builder: KafkaBuilder,
-    table: KafkaTable,
-}
-
-impl Table for KafkaTable {
+impl Table for KafkaConfig {
     const KIND: &'static str = "kafka";
     const DESTINATION: Option<&'static str> = Some("topic");
     const REQUIRES_ORDER: bool = true;
 
-    fn build(self, context: &Context<'_>) -> Result<Box<dyn Target>> {
+    fn build(mut self, context: &Context<'_>) -> Result<Box<dyn Target>> {
         let section = context.section;
         section.require("brokers", &self.brokers.concat())?;
         // Other clients take the list as one string with commas.
         let brokers = self.brokers.iter().flat_map(|it| it.split_terminator(','));
-        let builder = KafkaBuilder::new(brokers.map(|it| it.trim().to_owned()).collect());
-        let mut builder = self.add_credentials(builder, section)?;
-        if let Some(topic) = template(section, "topic", self.topic.as_deref())? {
+        self.brokers = brokers.map(|it| it.trim().to_owned()).collect();
+        self.check_credentials(section)?;
+        let mut kafka = KafkaBuilder::new(self);
+        if let Some(topic) = template(section, "topic", kafka.config.topic.as_deref())? {
             if topic.as_literal().is_some_and(|name| !is_topic(name)) {
                 return Err(section.error("topic", EXPECTED_TOPIC));
             }
-            builder = builder.topic(topic);
+            kafka = kafka.topic(topic);
         }
-        if let Some(key) = template(section, "message_key", self.message_key.as_deref())? {
-            builder = builder.message_key(key);
+        if let Some(key) = template(section, "message_key", kafka.config.message_key.as_deref())? {
+            kafka = kafka.message_key(key);
         }
-        builder.format.headers = self.headers.compile(section)?;
-        builder.format.encoding = self.encoding.unwrap_or_default();
-        builder.cloud_events = self.cloud_events;
-        builder.tombstones = self.tombstones;
-        builder.concurrency = self.concurrency.map_or(builder.concurrency, |n| n as usize);
-        builder.batch_size = self.batch_size.map_or(builder.batch_size, |n| n as usize);
-        let client = &mut builder.client;
-        client.compression = self.compression.unwrap_or_default();
-        client.timeout = self.timeout.unwrap_or(client.timeout);
-        flatten("", &self.properties, &mut client.properties, section)?;
-        if self.tls == Some(false) && client.uses_tls() {
+        let config = &mut kafka.config;
+        config.content.apply(section, &mut kafka.format)?;
+        flatten("", &config.property_table, &mut config.properties, section)?;
+        if config.tls == Some(false) && config.uses_tls() {
             return Err(section.error("tls", "other settings configure TLS; remove them or this"));
         }
-        builder.validate().map_err(|error| section.locate(error))?;
-        let table = self;
-        Ok(Box::new(Cluster { builder, table }))
+        kafka
+            .check_settings()
+            .map_err(|error| section.locate(error))?;
+        Ok(Box::new(kafka))
     }
 }
 
-impl KafkaTable {
-    fn add_credentials(&self, mut kafka: KafkaBuilder, section: &Section) -> Result<KafkaBuilder> {
-        let is_misplaced = |key: &String| key.contains('{') || self.cert.is_none();
-        if self.key.as_ref().is_some_and(is_misplaced) {
+impl KafkaConfig {
+    fn check_credentials(&self, section: &Section) -> Result<()> {
+        if let Some(key) = &self.certificates.key
+            && (key.to_string_lossy().contains('{') || self.certificates.cert.is_none())
+        {
             let problem = "this is the file with the private key of `cert`; for the key of a \
                            record, set `message_key`";
             return Err(section.error("key", problem));
@@ -121,17 +77,13 @@ impl KafkaTable {
         for key in ["sasl_mechanism", "password", "password_file"] {
             section.check_requires(key, "username")?;
         }
-        kafka.client.tls = self.tls == Some(true);
-        (kafka.client.ca, kafka.client.cert) = (self.ca.clone(), self.cert.clone());
-        kafka.client.key = self.key.as_ref().map(PathBuf::from);
-        let (Some(mechanism), Some(username)) = (self.sasl_mechanism, &self.username) else {
-            return Ok(kafka);
-        };
-        match (&self.password, &self.password_file) {
-            (Some(password), _) => Ok(kafka.sasl(mechanism, username, password.expose_secret())),
-            (_, Some(path)) => Ok(kafka.sasl_file(mechanism, username, path)),
-            _ => Err(section.error("username", "also set `password` or `password_file`")),
+        if section.is_set("username")
+            && !section.is_set("password")
+            && !section.is_set("password_file")
+        {
+            return Err(section.error("username", "also set `password` or `password_file`"));
         }
+        Ok(())
     }
 }
 
@@ -154,38 +106,39 @@ fn flatten(
 }
 
 #[async_trait]
-impl Target for Cluster {
+impl Target for KafkaBuilder {
     fn summary(&self) -> Value {
-        let (table, builder, client) = (&self.table, &self.builder, &self.builder.client);
-        let properties = BTreeMap::from_iter(client.properties.iter().map(|it| (&it.0, "…")));
+        let (config, limits) = (&self.config, self.config.limits());
+        let properties = BTreeMap::from_iter(config.properties.iter().map(|it| (&it.0, "…")));
         json!({
-            "to": client.brokers.join(" "),
-            "topic": table.topic.as_deref().unwrap_or(DEFAULT_TOPIC),
-            "message_key": table.message_key, "headers": table.headers,
-            "cloud_events": table.cloud_events, "compression": client.compression,
-            "tombstones": table.tombstones, "properties": properties, "tls": client.uses_tls(),
-            "sasl_mechanism": table.sasl_mechanism,
-            "concurrency": builder.concurrency, "batch_size": builder.batch_size,
-            "timeout": format_duration(client.timeout).to_string(),
+            "to": config.brokers.join(" "),
+            "topic": config.topic.as_deref().unwrap_or(DEFAULT_TOPIC),
+            "message_key": config.message_key, "headers": config.content.headers,
+            "cloud_events": config.cloud_events,
+            "compression": config.compression.unwrap_or_default(),
+            "tombstones": config.tombstones, "properties": properties, "tls": config.uses_tls(),
+            "sasl_mechanism": config.sasl_mechanism,
+            "concurrency": limits.concurrency, "batch_size": limits.batch_size,
+            "timeout": format_duration(config.timeout()).to_string(),
         })
     }
 
     fn format(&self) -> Format {
-        self.builder.format.clone()
+        self.format.clone()
     }
 
     fn validate(&self) -> Result<()> {
-        let mut properties = self.builder.client.load()?;
+        let mut properties = self.config.load()?;
         properties.remove("bootstrap.servers");
         create::<_, BaseProducer>(&properties, DefaultProducerContext).map(drop)
     }
 
     fn start(&self) -> Result<Arc<dyn DynSink>> {
-        Ok(Arc::new(self.builder.clone().build()?))
+        Ok(Arc::new(self.clone().build()?))
     }
 
     fn properties(&self, message: &Message) -> Value {
-        let prefix = self.table.cloud_events.then_some(CLOUD_EVENTS_PREFIX);
+        let prefix = self.config.cloud_events.then_some(CLOUD_EVENTS_PREFIX);
         let headers = BTreeMap::from_iter(broker::headers(message, prefix).unwrap_or_default());
         json!({
             "content_type": message.content_type(), "key": message.routing_key(),
@@ -194,11 +147,8 @@ impl Target for Cluster {
     }
 
     async fn nodes(&self) -> Result<Vec<NodeStatus>> {
-        let client = &self.builder.client;
-        let checks = client
-            .brokers
-            .iter()
-            .map(|it| probe::check_node(client, it));
+        let brokers = self.config.brokers.iter();
+        let checks = brokers.map(|it| probe::check_node(&self.config, it));
         try_join_all(checks).await
     }
 
@@ -206,10 +156,10 @@ impl Target for Cluster {
         if !check.nodes.iter().any(NodeStatus::is_reachable) {
             return Ok(Vec::new());
         }
-        let (client, sink) = (self.builder.client.clone(), check.sink.to_owned());
+        let (config, sink) = (self.config.clone(), check.sink.to_owned());
         let topics = check.destinations.clone();
         let task =
-            tokio::task::spawn_blocking(move || probe::check_topics(&client, &sink, &topics));
+            tokio::task::spawn_blocking(move || probe::check_topics(&config, &sink, &topics));
         let result = task.await;
         let mut findings =
             result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;

@@ -11,9 +11,10 @@ use rdkafka::{
 
 use super::{
     batch::{CREATE_TOPIC, GRANT_WRITE},
+    builder::KafkaConfig,
     monitor::Monitor,
     producer,
-    properties::{ClientSettings, create},
+    properties::create,
 };
 use crate::{
     error::Result,
@@ -30,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Starts a producer that bootstraps from `address`. This also tests the login, and the addresses
 /// that the cluster advertises.
-pub(super) async fn check_node(settings: &ClientSettings, address: &str) -> Result<NodeStatus> {
+pub(super) async fn check_node(settings: &KafkaConfig, address: &str) -> Result<NodeStatus> {
     let mut settings = settings.clone();
     settings.brokers = vec![address.to_owned()];
     let monitor = Arc::new(Monitor::new(String::new()));
@@ -55,7 +56,7 @@ pub(super) async fn check_node(settings: &ClientSettings, address: &str) -> Resu
 
 /// Checks that `topics` exist and are visible, without creating them. Blocks.
 pub(super) fn check_topics(
-    settings: &ClientSettings,
+    settings: &KafkaConfig,
     sink: &str,
     topics: &[String],
 ) -> Result<Vec<Finding>> {

@@ -27,9 +27,10 @@ use tokio::sync::{oneshot, watch};
 
 use super::{
     batch::Record,
+    builder::KafkaConfig,
     invalid_setting,
     monitor::Monitor,
-    properties::{ClientSettings, Properties, create},
+    properties::{Properties, create},
     round::{RoundLimits, TopicLocks},
 };
 use crate::{error::Result, util::lock::lock};
@@ -190,7 +191,7 @@ impl Drop for CloseOnDrop<'_> {
 
 /// Starts a producer, and a thread that keeps it usable until the returned receiver is dropped.
 pub(super) fn start(
-    settings: ClientSettings,
+    settings: KafkaConfig,
     monitor: Arc<Monitor>,
 ) -> Result<watch::Receiver<Arc<Producer>>> {
     let properties = settings.load()?;
@@ -207,7 +208,7 @@ pub(super) fn start(
 }
 
 struct Supervisor {
-    settings: ClientSettings,
+    settings: KafkaConfig,
     /// Those of the current producer.
     properties: Properties,
     monitor: Arc<Monitor>,
@@ -289,10 +290,9 @@ mod tests {
 
     #[test]
     fn stopped_thread_is_an_outage() {
-        let settings = ClientSettings {
+        let settings = KafkaConfig {
             brokers: vec!["127.0.0.1:1".into()],
-            timeout: Duration::from_secs(30),
-            ..ClientSettings::default()
+            ..KafkaConfig::default()
         };
         let (properties, monitor) = (
             settings.load().unwrap(),

@@ -1,11 +1,6 @@
 //! Translates the sink's settings into librdkafka properties.
 
-use std::{
-    collections::BTreeMap,
-    env,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{collections::BTreeMap, env, path::Path, time::Duration};
 
 use rdkafka::{
     ClientConfig, ClientContext,
@@ -14,11 +9,8 @@ use rdkafka::{
     types::RDKafkaConfRes,
 };
 
-use super::{KafkaCompression, ORIGIN, SaslMechanism, invalid_setting, is_plain};
-use crate::{
-    error::{Error, Result},
-    settings::layer::{mask_path, read_secret},
-};
+use super::{ORIGIN, builder::KafkaConfig, invalid_setting, is_plain};
+use crate::{error::Result, sink::common::secret::Secret};
 
 pub(super) type Properties = BTreeMap<String, String>;
 
@@ -52,36 +44,14 @@ const DEFAULTS: [(&str, &str); 8] = [
     ("socket.keepalive.enable", "true"),
 ];
 
-/// Does not implement `Debug`, to keep it out of logs.
-#[derive(Clone)]
-pub(super) enum Password {
-    Text(String),
-    File(PathBuf),
-}
-
-/// Everything that a client is created from.
-#[derive(Clone, Default)]
-pub(super) struct ClientSettings {
-    pub(super) brokers: Vec<String>,
-    pub(super) timeout: Duration,
-    pub(super) compression: KafkaCompression,
-    pub(super) properties: Vec<(String, String)>,
-    pub(super) tls: bool,
-    pub(super) ca: Option<PathBuf>,
-    pub(super) cert: Option<PathBuf>,
-    pub(super) key: Option<PathBuf>,
-    /// The mechanism, the user name and the password.
-    pub(super) login: Option<(SaslMechanism, String, Password)>,
-}
-
-impl ClientSettings {
+impl KafkaConfig {
     /// Validates everything but the files.
     pub(super) fn validate(&self) -> Result<()> {
         if self.brokers.is_empty() || !self.brokers.iter().all(|it| is_address(it)) {
             let expected = "expected a list of host:port, without a scheme or credentials";
             return Err(invalid_setting("brokers", expected));
         }
-        if !(Duration::from_millis(1)..=Duration::from_secs(86_400)).contains(&self.timeout) {
+        if !(Duration::from_millis(1)..=Duration::from_secs(86_400)).contains(&self.timeout()) {
             return Err(invalid_setting("timeout", "expected 1ms to 1 day"));
         }
         for (name, value) in &self.properties {
@@ -98,7 +68,7 @@ impl ClientSettings {
 
     pub(super) fn uses_tls(&self) -> bool {
         let has_property = self.properties.iter().any(|it| it.0.starts_with("ssl."));
-        self.tls || self.ca.is_some() || self.cert.is_some() || has_property
+        self.tls == Some(true) || self.certificates.paths().next().is_some() || has_property
     }
 
     /// Returns the properties, with the contents of the files. A producer can therefore be rebuilt
@@ -107,7 +77,7 @@ impl ClientSettings {
         let mut properties = Properties::new();
         let mut set = |name: &str, value: &str| properties.insert(name.into(), value.into());
         // A request times out early enough to be retried, and on the broker first.
-        let request_ms = (self.timeout.as_millis() / 3).clamp(1000, 300_000);
+        let request_ms = (self.timeout().as_millis() / 3).clamp(1000, 300_000);
         set("socket.timeout.ms", &request_ms.to_string());
         set("request.timeout.ms", &(request_ms * 9 / 10).to_string());
         let own = self.properties.iter().map(|it| (canonical(&it.0), &*it.1));
@@ -115,30 +85,33 @@ impl ClientSettings {
             set(name, value);
         }
         set("bootstrap.servers", &self.brokers.join(","));
-        set("message.timeout.ms", &self.timeout.as_millis().to_string());
-        set("compression.type", &variant_name(self.compression));
-        let protocol = match (self.login.is_some(), self.uses_tls()) {
+        set(
+            "message.timeout.ms",
+            &self.timeout().as_millis().to_string(),
+        );
+        set(
+            "compression.type",
+            &variant_name(self.compression.unwrap_or_default()),
+        );
+        let protocol = match (self.sasl_mechanism.is_some(), self.uses_tls()) {
             (false, false) => "plaintext",
             (false, true) => "ssl",
             (true, false) => "sasl_plaintext",
             (true, true) => "sasl_ssl",
         };
         set("security.protocol", protocol);
-        if let Some((mechanism, username, password)) = &self.login {
+        if let (Some(mechanism), Some(username)) = (self.sasl_mechanism, &self.login.username) {
             set("sasl.mechanism", &variant_name(mechanism));
             set("sasl.username", username);
-            match password {
-                Password::Text(text) => set("sasl.password", text),
-                Password::File(path) => set("sasl.password", &read("password_file", path)?),
-            };
+            set("sasl.password", &self.login.password(ORIGIN).read()?);
         }
         for (name, property, path) in [
-            ("ca", "ssl.ca.pem", &self.ca),
-            ("cert", "ssl.certificate.pem", &self.cert),
-            ("key", "ssl.key.pem", &self.key),
+            ("ca", "ssl.ca.pem", &self.certificates.ca),
+            ("cert", "ssl.certificate.pem", &self.certificates.cert),
+            ("key", "ssl.key.pem", &self.certificates.key),
         ] {
             if let Some(path) = path {
-                set(property, &read(name, path)?);
+                set(property, &Secret::file(ORIGIN, name, path.clone()).read()?);
             }
         }
         if self.uses_tls() && !properties.contains_key("ssl.ca.pem") {
@@ -240,12 +213,6 @@ fn is_address(address: &str) -> bool {
 fn variant_name(variant: impl serde::Serialize) -> String {
     let name = serde_json::json!(variant);
     name.as_str().unwrap_or_default().to_owned()
-}
-
-fn read(name: &str, path: &Path) -> Result<String> {
-    let invalid = |problem| Error::setting(name, ORIGIN, mask_path(path), problem);
-    let text = read_secret(path).map_err(invalid)?;
-    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 #[cfg(test)]

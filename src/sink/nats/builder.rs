@@ -3,56 +3,87 @@
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use async_nats::HeaderName;
+use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Nats,
+    Nats, ORIGIN,
     connector::Connector,
     envelope::{Envelope, is_directive, syntax_error},
     invalid_setting,
-    servers::{Login, Secret, Servers},
 };
 use crate::{
     error::Result,
     routing::{encoding::Encoding, format::Format, template::Template},
-    sink::{Limits, common::broker},
+    settings::de,
+    sink::{
+        Limits,
+        common::{broker, content::Content, limits::Batching, secret::Login, tls::Tls},
+    },
 };
 
 pub(super) const DEFAULT_SUBJECT: &str = "{namespace}.{name}.{label}";
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The `Nats-*` headers that a sink may set. Others could drop or erase messages.
 const ALLOWED_DIRECTIVES: [&str; 2] = ["Nats-Expected-Stream", "Nats-TTL"];
+
+/// The sink's settings, and the keys of a `[[sink]]` table with `kind = "nats"`.
+///
+/// Only the file sets `subject` and `content`, which are then parsed. At most one of `login`, the
+/// token and `credentials_file` is set.
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+pub(in crate::sink) struct NatsConfig {
+    #[serde(deserialize_with = "de::words")]
+    pub(super) url: Vec<String>,
+    pub(super) url_file: Option<PathBuf>,
+    pub(super) subject: Option<String>,
+    #[serde(rename = "<content>")]
+    pub(super) content: Content,
+    pub(super) cloud_events: bool,
+    #[serde(rename = "<tls>")]
+    pub(super) tls: Tls,
+    #[serde(rename = "<login>")]
+    pub(super) login: Login,
+    pub(super) token: Option<String>,
+    pub(super) token_file: Option<PathBuf>,
+    /// A `.creds` file with a user JWT and an NKey seed.
+    pub(super) credentials_file: Option<PathBuf>,
+    pub(super) inbox_prefix: Option<String>,
+    #[serde(rename = "<batching>")]
+    pub(super) batching: Batching,
+}
+
+impl NatsConfig {
+    pub(super) fn limits(&self) -> Limits {
+        self.batching.apply(Limits {
+            batch_size: 100,
+            concurrency: 8,
+            // The sink's own timeout applies, which excludes the wait for a busy connection.
+            timeout: Some(Duration::MAX),
+            reports_unroutable: false,
+            ..Limits::default()
+        })
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.batching.timeout.unwrap_or(DEFAULT_TIMEOUT)
+    }
+}
 
 /// A builder for [`Nats`], created by [`Nats::builder`]. Of the ways to log in, the last applies.
 #[derive(Clone)]
 #[must_use]
 pub struct NatsBuilder {
-    pub(super) servers: Servers,
-    pub(super) envelope: Envelope,
-    pub(super) concurrency: usize,
-    pub(super) batch_size: usize,
-    pub(super) timeout: Duration,
+    pub(super) config: NatsConfig,
+    pub(super) format: Format,
 }
 
 impl NatsBuilder {
-    pub(super) fn new(urls: Secret) -> Self {
-        let builder = Self {
-            servers: Servers {
-                urls,
-                login: None,
-                ca: None,
-                identity: None,
-                inbox_prefix: "_INBOX".into(),
-            },
-            envelope: Envelope {
-                format: Format::default(),
-                is_cloud_events: false,
-            },
-            concurrency: 8,
-            batch_size: 100,
-            timeout: Duration::from_secs(5),
-        };
-        builder.subject(Template::built_in(DEFAULT_SUBJECT))
+    pub(super) fn new(config: NatsConfig) -> Self {
+        let format = Format::default();
+        Self { config, format }.subject(Template::built_in(DEFAULT_SUBJECT))
     }
 
     /// Sets the subject. Defaults to `{namespace}.{name}.{label}`.
@@ -60,97 +91,101 @@ impl NatsBuilder {
     /// A message is rejected if its subject has a wildcard, whitespace, an empty token or more than
     /// 1024 bytes, or starts with `$` or `_INBOX`.
     pub fn subject(mut self, template: Template) -> Self {
-        self.envelope.format.destination = Some(template.named("subject"));
+        self.format.destination = Some(template.named("subject"));
         self
     }
 
     /// Adds a header, replacing the event's. A null value removes it. `content-type`, `toa-*` and
     /// `Nats-*` are reserved, except for `Nats-Expected-Stream` and `Nats-TTL`.
     pub fn header(mut self, name: impl Into<String>, template: Template) -> Self {
-        self.envelope.format.headers.push((name.into(), template));
+        self.format.headers.push((name.into(), template));
         self
     }
 
     /// Sets the encoding of the body. Defaults to [`Encoding::Json`].
     pub fn encoding(mut self, encoding: Encoding) -> Self {
-        self.envelope.format.encoding = encoding;
+        self.format.encoding = encoding;
         self
     }
 
     /// Adds the CloudEvents attributes as `ce-` headers, as in the NATS binding's binary mode.
     pub fn cloud_events(mut self) -> Self {
-        self.envelope.is_cloud_events = true;
+        self.config.cloud_events = true;
         self
     }
 
     /// Logs in with a user name and a password.
-    pub fn user(self, username: impl Into<String>, password: impl Into<String>) -> Self {
-        self.login(Login::Password(
-            username.into(),
-            Secret::Text(password.into()),
-        ))
+    pub fn user(mut self, username: impl Into<String>, password: impl Into<String>) -> Self {
+        self.reset_login().login = Login::text(username.into(), password.into());
+        self
     }
 
     /// Like [`user`](Self::user), but reads the password from a file.
-    pub fn user_file(self, username: impl Into<String>, path: impl Into<PathBuf>) -> Self {
-        self.login(Login::Password(username.into(), Secret::File(path.into())))
+    pub fn user_file(mut self, username: impl Into<String>, path: impl Into<PathBuf>) -> Self {
+        self.reset_login().login = Login::file(username.into(), path.into());
+        self
     }
 
     /// Logs in with a token.
-    pub fn token(self, token: impl Into<String>) -> Self {
-        self.login(Login::Token(Secret::Text(token.into())))
+    pub fn token(mut self, token: impl Into<String>) -> Self {
+        self.reset_login().token = Some(token.into());
+        self
     }
 
     /// Like [`token`](Self::token), but reads it from a file.
-    pub fn token_file(self, path: impl Into<PathBuf>) -> Self {
-        self.login(Login::Token(Secret::File(path.into())))
+    pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.reset_login().token_file = Some(path.into());
+        self
     }
 
     /// Logs in with a `.creds` file, which holds a user JWT and an NKey seed.
-    pub fn credentials_file(self, path: impl Into<PathBuf>) -> Self {
-        self.login(Login::Credentials(path.into()))
+    pub fn credentials_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.reset_login().credentials_file = Some(path.into());
+        self
     }
 
-    fn login(mut self, login: Login) -> Self {
-        self.servers.login = Some(login);
-        self
+    fn reset_login(&mut self) -> &mut NatsConfig {
+        let config = &mut self.config;
+        config.login = Login::default();
+        (config.token, config.token_file, config.credentials_file) = (None, None, None);
+        config
     }
 
     /// Requires TLS, and trusts the CA certificates in this PEM file instead of the system roots.
     pub fn ca(mut self, path: impl Into<PathBuf>) -> Self {
-        self.servers.ca = Some(path.into());
+        self.config.tls.ca = Some(path.into());
         self
     }
 
     /// Requires TLS, and presents a client certificate. Both files are PEM, and the key is
     /// unencrypted.
     pub fn client_cert(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
-        self.servers.identity = Some((cert.into(), key.into()));
+        self.config.tls.set_client_cert(cert.into(), key.into());
         self
     }
 
     /// Sets the prefix of the subjects that acknowledgements arrive on. Defaults to `_INBOX`.
     pub fn inbox_prefix(mut self, prefix: impl Into<String>) -> Self {
-        self.servers.inbox_prefix = prefix.into();
+        self.config.inbox_prefix = Some(prefix.into());
         self
     }
 
     /// Sets the maximum number of unacknowledged batches per subject. Defaults to 8.
     pub fn concurrency(mut self, concurrency: usize) -> Self {
-        self.concurrency = concurrency;
+        self.config.batching.concurrency = Some(concurrency);
         self
     }
 
     /// Sets the maximum number of messages per batch. Defaults to 100.
     pub fn batch_size(mut self, batch_size: usize) -> Self {
-        self.batch_size = batch_size;
+        self.config.batching.batch_size = Some(batch_size);
         self
     }
 
     /// Sets how long a message that was sent waits for its acknowledgement. Defaults to 5 seconds.
     /// A server that ignores pings for three quarters of that is considered down.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.config.batching.timeout = Some(timeout);
         self
     }
 
@@ -165,41 +200,32 @@ impl NatsBuilder {
     ///
     /// Panics outside a tokio runtime.
     pub fn build(self) -> Result<Nats> {
-        self.validate()?;
-        self.servers.load()?;
-        let connector = Arc::new(Connector::new(self.servers, self.timeout));
+        self.check_settings()?;
+        let Self { config, format } = self;
+        config.load()?;
+        let limits = config.limits();
+        let envelope = Envelope {
+            format,
+            is_cloud_events: config.cloud_events,
+        };
+        let connector = Arc::new(Connector::new(config));
         let (stop, run) = (CancellationToken::new(), connector.clone().run());
         tokio::spawn(stop.clone().run_until_cancelled_owned(run));
         Ok(Nats {
             connector,
-            envelope: self.envelope,
-            limits: Limits {
-                batch_size: self.batch_size,
-                concurrency: self.concurrency,
-                // The sink's own timeout applies, which excludes the wait for a busy connection.
-                timeout: Some(Duration::MAX),
-                reports_unroutable: false,
-                ..Limits::default()
-            },
+            envelope,
+            limits,
             _stop_guard: stop.drop_guard(),
         })
     }
 
     /// Validates the settings that need no file.
-    pub(super) fn validate(&self) -> Result<()> {
-        for (name, is_zero) in [
-            ("concurrency", self.concurrency == 0),
-            ("batch_size", self.batch_size == 0),
-            ("timeout", self.timeout.is_zero()),
-        ] {
-            if is_zero {
-                return Err(invalid_setting(name, "must be greater than zero"));
-            }
-        }
-        if let Some(problem) = syntax_error(&self.servers.inbox_prefix) {
+    pub(super) fn check_settings(&self) -> Result<()> {
+        self.config.batching.validate(ORIGIN)?;
+        if let Some(problem) = self.config.inbox_prefix.as_deref().and_then(syntax_error) {
             return Err(invalid_setting("inbox_prefix", problem));
         }
-        for (name, _) in &self.envelope.format.headers {
+        for (name, _) in &self.format.headers {
             if name.is_empty() || name.parse::<HeaderName>().is_err() {
                 let expected = "expected ASCII header names, without colons or spaces";
                 return Err(invalid_setting("headers", expected));

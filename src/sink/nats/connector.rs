@@ -11,7 +11,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{connection::Connection, servers::Servers};
+use super::{builder::NatsConfig, connection::Connection};
 use crate::{model::sink::HealthIssue, telemetry::log::LogThrottle, util::lock::lock};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
@@ -21,8 +21,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 const CONNECT_GRACE: Duration = Duration::from_secs(2);
 
 pub(super) struct Connector {
-    servers: Servers,
-    timeout: Duration,
+    config: NatsConfig,
     state: Mutex<State>,
     /// Is `true` while connected, and signalled whenever the connection changes.
     pub(super) readiness: watch::Sender<bool>,
@@ -35,11 +34,10 @@ enum State {
 }
 
 impl Connector {
-    pub(super) fn new(servers: Servers, timeout: Duration) -> Self {
+    pub(super) fn new(config: NatsConfig) -> Self {
         let (since, reason) = (Instant::now(), "still connecting".into());
         Self {
-            servers,
-            timeout,
+            config,
             state: Mutex::new(State::Disconnected { since, reason }),
             readiness: watch::Sender::new(false),
             reload: Notify::new(),
@@ -116,8 +114,8 @@ impl Connector {
 
     /// Tries each server once, starting after the one that was used last.
     async fn connect(&self, next_server: &mut usize) -> Result<Arc<Connection>, String> {
-        let servers = self.servers.clone();
-        let servers = spawn_blocking(move || servers.load().map_err(|it| it.to_string())).await;
+        let config = self.config.clone();
+        let servers = spawn_blocking(move || config.load().map_err(|it| it.to_string())).await;
         let mut servers = servers.map_err(|error| error.to_string())??;
         let first = *next_server % servers.len();
         servers.rotate_left(first);
@@ -125,7 +123,7 @@ impl Connector {
         for server in servers {
             *next_server += 1;
             let address = server.address.clone();
-            match Connection::open(server, self.timeout).await {
+            match Connection::open(server, self.config.timeout()).await {
                 Ok(connection) => {
                     tracing::info!(address, "connected to NATS");
                     return Ok(Arc::new(connection));
@@ -170,18 +168,14 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::sink::nats::servers::Secret;
 
     #[tokio::test(start_paused = true)]
     async fn stopped_task_is_an_issue() {
-        let servers = Servers {
-            urls: Secret::Text("nats://127.0.0.1:1".into()),
-            login: None,
-            ca: None,
-            identity: None,
-            inbox_prefix: "_INBOX".into(),
+        let config = NatsConfig {
+            url: vec!["nats://127.0.0.1:1".into()],
+            ..NatsConfig::default()
         };
-        let connector = Arc::new(Connector::new(servers, Duration::from_secs(5)));
+        let connector = Arc::new(Connector::new(config));
         connector.readiness.send_replace(true);
         assert!(connector.clone().run().now_or_never().is_none());
         assert!(!*connector.readiness.borrow());

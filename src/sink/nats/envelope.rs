@@ -21,7 +21,6 @@ const NAME: &AsciiSet = &CONTROLS.add(b' ').add(b':');
 /// What the CloudEvents NATS binding percent-encodes in a value, besides non-ASCII.
 const ATTRIBUTE: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 
-#[derive(Clone)]
 pub(super) struct Envelope {
     pub(super) format: Format,
     pub(super) is_cloud_events: bool,

@@ -1,46 +1,13 @@
 //! Turns URLs, credentials and certificates into the options for connecting to each server.
 
-use std::path::{Path, PathBuf};
-
 use async_nats::{ConnectOptions, ServerAddr};
 use percent_encoding::percent_decode_str;
-use rustls::ClientConfig;
 
-use super::{ORIGIN, invalid_setting};
-use crate::{
-    error::{Error, Result},
-    settings::layer::{mask_path, read_secret},
-    sink::common::tls::{PemFile, config_builder},
-};
+use super::{ORIGIN, builder::NatsConfig};
+use crate::{error::Result, sink::common::secret::Secret};
 
 const EXPECTED_URL: &str = "expected URLs such as nats://host[:port] or tls://host[:port], with \
                             any credentials percent-encoded";
-
-/// A confidential setting. Does not implement `Debug`, to keep it out of logs.
-#[derive(Clone)]
-pub(super) enum Secret {
-    Text(String),
-    File(PathBuf),
-}
-
-#[derive(Clone)]
-pub(super) enum Login {
-    Password(String, Secret),
-    Token(Secret),
-    /// A `.creds` file with a user JWT and an NKey seed.
-    Credentials(PathBuf),
-}
-
-/// Where the servers and the means to connect to them come from.
-#[derive(Clone)]
-pub(super) struct Servers {
-    pub(super) urls: Secret,
-    pub(super) login: Option<Login>,
-    pub(super) ca: Option<PathBuf>,
-    /// The client certificate and its private key.
-    pub(super) identity: Option<(PathBuf, PathBuf)>,
-    pub(super) inbox_prefix: String,
-}
 
 pub(super) struct Server {
     /// The scheme, host and port, which are safe to log.
@@ -48,18 +15,19 @@ pub(super) struct Server {
     pub(super) options: ConnectOptions,
 }
 
-impl Servers {
+impl NatsConfig {
     /// Reads all files and returns at least one server. Blocks.
     pub(super) fn load(&self) -> Result<Vec<Server>> {
         let urls = self.parse_urls()?;
         let requires_tls = self.requires_tls(&urls);
-        let tls = match self.load_tls() {
+        let tls = match self.tls.load(ORIGIN, "") {
             // Plain TCP must work on a system without root certificates.
             Err(_) if !requires_tls => None,
             result => Some(result?),
         };
+        let inbox_prefix = self.inbox_prefix.as_deref().unwrap_or("_INBOX");
         let server = |url: &ServerAddr| {
-            let mut options = self.log_in(url)?.custom_inbox_prefix(&self.inbox_prefix);
+            let mut options = self.log_in(url)?.custom_inbox_prefix(inbox_prefix);
             if let Some(tls) = &tls {
                 options = options.tls_client_config(tls.clone());
             }
@@ -82,7 +50,12 @@ impl Servers {
 
     /// A failover must not downgrade to plain TCP, so this applies to all servers.
     fn requires_tls(&self, urls: &[ServerAddr]) -> bool {
-        self.ca.is_some() || self.identity.is_some() || urls.iter().any(ServerAddr::tls_required)
+        self.tls.paths().next().is_some() || urls.iter().any(ServerAddr::tls_required)
+    }
+
+    fn urls(&self) -> Secret {
+        let text = Some(self.url.join(" "));
+        Secret::either(ORIGIN, "url", text, self.url_file.as_deref())
     }
 
     fn parse_urls(&self) -> Result<Vec<ServerAddr>> {
@@ -97,51 +70,40 @@ impl Servers {
                 .ok()
                 .filter(|it| url.contains("://") && is_valid(it))
         };
-        let text = self.urls.read("url")?;
+        let text = self.urls().read()?;
         let urls = text.split(|c: char| c == ',' || c.is_whitespace());
         let urls: Option<Vec<_>> = urls.filter(|url| !url.is_empty()).map(parse).collect();
         let urls = urls.filter(|urls| !urls.is_empty());
-        urls.ok_or_else(|| self.urls.invalid("url", EXPECTED_URL))
+        urls.ok_or_else(|| self.urls().invalid(EXPECTED_URL))
     }
 
     fn log_in(&self, url: &ServerAddr) -> Result<ConnectOptions> {
         let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let options = ConnectOptions::new();
-        Ok(match (&self.login, url.username(), url.password()) {
-            (None, None, _) => options,
-            (None, Some(token), None) => options.token(decode(token)),
-            (None, Some(user), Some(password)) => {
-                options.user_and_password(decode(user), decode(password))
-            }
-            (Some(_), Some(_), _) => {
+        let has_token = self.token.is_some() || self.token_file.is_some();
+        if let Some(user) = url.username() {
+            if self.login.username.is_some() || has_token || self.credentials_file.is_some() {
                 let problem = "credentials are set both in the URL and separately; remove one";
-                return Err(self.urls.invalid("url", problem));
+                return Err(self.urls().invalid(problem));
             }
-            (Some(Login::Password(user, password)), ..) => {
-                options.user_and_password(user.clone(), password.read("password")?)
-            }
-            (Some(Login::Token(token)), ..) => options.token(token.read("token")?),
-            (Some(Login::Credentials(path)), ..) => {
-                let file = Secret::File(path.clone());
-                // The parser requires the final newline.
-                let options = options.credentials(&(file.read("credentials")? + "\n"));
-                let expected = "expected a .creds file with a user JWT and an NKey seed";
-                options.map_err(|_| file.invalid("credentials", expected))?
-            }
-        })
-    }
-
-    fn load_tls(&self) -> Result<ClientConfig> {
-        let pem = |name, path: &Path| PemFile::new(name, ORIGIN, path.to_owned());
-        let ca = self.ca.as_ref().map(|path| pem("ca", path));
-        let builder = config_builder("ca", ca.as_ref())?;
-        let Some((cert, key)) = &self.identity else {
-            return Ok(builder.with_no_client_auth());
-        };
-        let (cert, key) = (pem("cert", cert), pem("key", key));
-        builder
-            .with_client_auth_cert(cert.certificates()?, key.key()?)
-            .map_err(|error| key.invalid(format!("expected the private key of `cert`: {error}")))
+            Ok(match url.password() {
+                Some(password) => options.user_and_password(decode(user), decode(password)),
+                None => options.token(decode(user)),
+            })
+        } else if let Some(user) = &self.login.username {
+            Ok(options.user_and_password(user.clone(), self.login.password(ORIGIN).read()?))
+        } else if has_token {
+            let (text, path) = (self.token.clone(), self.token_file.as_deref());
+            Ok(options.token(Secret::either(ORIGIN, "token", text, path).read()?))
+        } else if let Some(path) = &self.credentials_file {
+            let file = Secret::file(ORIGIN, "credentials_file", path.clone());
+            // The parser requires the final newline.
+            let options = options.credentials(&(file.read()? + "\n"));
+            let expected = "expected a .creds file with a user JWT and an NKey seed";
+            options.map_err(|_| file.invalid(expected))
+        } else {
+            Ok(options)
+        }
     }
 }
 
@@ -150,27 +112,5 @@ fn address(url: &ServerAddr, requires_tls: bool) -> String {
     match (url.host(), url.port()) {
         (host, port) if host.contains(':') => format!("{scheme}://[{host}]:{port}"),
         (host, port) => format!("{scheme}://{host}:{port}"),
-    }
-}
-
-impl Secret {
-    /// Returns the value of `setting`, without the trailing newline of a file.
-    fn read(&self, setting: &str) -> Result<String> {
-        match self {
-            Self::Text(text) => Ok(text.clone()),
-            Self::File(path) => {
-                let text = read_secret(path).map_err(|problem| self.invalid(setting, problem))?;
-                Ok(text.trim_end_matches(['\r', '\n']).to_owned())
-            }
-        }
-    }
-
-    fn invalid(&self, setting: &str, expected: impl Into<String>) -> Error {
-        match self {
-            Self::Text(_) => invalid_setting(setting, expected),
-            Self::File(path) => {
-                Error::setting(format!("{setting}_file"), ORIGIN, mask_path(path), expected)
-            }
-        }
     }
 }

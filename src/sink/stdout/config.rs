@@ -9,28 +9,26 @@ use serde_json::{Value, json};
 use super::Stdout;
 use crate::{
     error::Result,
-    routing::{encoding::Encoding, format::Format},
-    settings::de,
+    routing::format::Format,
     sink::{
         DynSink,
-        config::{Context, Headers, Table, Target},
+        common::content::Content,
+        config::{Context, Table, Target},
     },
 };
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
+#[derive(Deserialize)]
 pub(in crate::sink) struct StdoutTable {
-    headers: Headers,
-    #[serde(deserialize_with = "de::variant")]
-    encoding: Option<Encoding>,
+    #[serde(rename = "<content>")]
+    content: Content,
 }
 
 impl Table for StdoutTable {
     const KIND: &'static str = "stdout";
 
     fn build(self, context: &Context<'_>) -> Result<Box<dyn Target>> {
-        let mut stdout = Stdout::new().encoding(self.encoding.unwrap_or_default());
-        stdout.format.headers = self.headers.compile(context.section)?;
+        let mut stdout = Stdout::new();
+        self.content.apply(context.section, &mut stdout.format)?;
         Ok(Box::new(stdout))
     }
 }

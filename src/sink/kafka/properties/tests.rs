@@ -46,7 +46,7 @@ fn properties_replace_defaults_under_every_name() {
         .property("topic.partitioner", "fnv1a")
         .property("queue.buffering.max.ms", "7")
         .property("topic.metadata.propagation.max.ms", "9");
-    let properties = builder.client.load().unwrap();
+    let properties = builder.config.load().unwrap();
     assert_eq!(properties["acks"], "all");
     assert_eq!(properties["partitioner"], "fnv1a");
     assert_eq!(properties["linger.ms"], "7");
