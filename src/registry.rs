@@ -13,6 +13,7 @@
 //! Every instance polls the registry, and checks it again before it completes rows.
 
 mod admin;
+mod backfill;
 pub(crate) mod cache;
 mod consumers;
 #[cfg(feature = "sql")]
@@ -312,7 +313,7 @@ impl Registry {
 
     /// Pauses a sink on all instances. An existing pause is left unchanged.
     pub(crate) async fn pause(&self, sink: &str, pause: &Pause) -> Result<()> {
-        let (_, fields) = encode_pause(sink, pause);
+        let fields = encode_pause(pause);
         self.upsert("pausing a sink", &pause_id(sink), |stored, _| {
             if !stored.contains_key("paused") {
                 stored.extend(fields.clone());
@@ -327,18 +328,17 @@ fn pause_id(sink: &str) -> Document {
     doc! { "sink": sink }
 }
 
-/// Returns the filter and the fields of a pause document.
-pub(crate) fn encode_pause(sink: &str, pause: &Pause) -> (Document, Document) {
-    let fields = doc! { "paused": {
+/// Returns the fields of a pause document.
+fn encode_pause(pause: &Pause) -> Document {
+    doc! { "paused": {
         "circuit": &pause.circuit,
         "reason": &pause.reason,
         "since": pause.since,
         "retryAfter": pause.retry_after_seconds.and_then(|seconds| i64::try_from(seconds).ok()),
-    } };
-    (doc! { "_id": pause_id(sink) }, fields)
+    } }
 }
 
-pub(crate) fn get_date(document: &Document, field: &str) -> Option<Date> {
+fn get_date(document: &Document, field: &str) -> Option<Date> {
     get_datetime(document, field).map(Date::from)
 }
 

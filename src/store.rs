@@ -32,6 +32,7 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use backon::{BackoffBuilder, ExponentialBuilder};
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 
 use crate::{
@@ -43,10 +44,9 @@ use crate::{
         sink::Order,
         transition::{Transition, UpdateGroup},
     },
-    registry::cursors::CursorStore,
 };
 use backlog::Backlog;
-use feed::{InsertFeed, Position};
+use feed::{InsertFeed, Position, ordered::OrderedRows};
 use inspect::Inspector;
 
 #[cfg(test)]
@@ -187,7 +187,13 @@ pub(crate) trait Store: Send + Sync {
 
     /// Deletes a batch of rows that finished more than `retention` ago, unless the server does that
     /// itself. Returns `true` if there may be more.
-    async fn delete_expired(&self, _retention: Duration) -> Result<bool> {
+    ///
+    /// Awaits `is_held` after listing the rows, and deletes none if that is `true`.
+    async fn delete_expired(
+        &self,
+        _retention: Duration,
+        _is_held: BoxFuture<'_, Result<bool>>,
+    ) -> Result<bool> {
         Ok(false)
     }
 
@@ -197,8 +203,8 @@ pub(crate) trait Store: Send + Sync {
     /// Returns a position at or after that of every row committed so far.
     async fn position(&self) -> Result<Position>;
 
-    /// Returns the cursor of a sink with commit or audit order. Sends no request.
-    fn cursor(&self, sink: &str) -> Arc<dyn CursorStore>;
+    /// Returns the rows of a sink with commit or audit order. Sends no request.
+    fn ordered_rows(&self, sink: &str) -> Arc<dyn OrderedRows>;
 }
 
 impl dyn Store + '_ {

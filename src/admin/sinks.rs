@@ -555,7 +555,7 @@ pub(crate) async fn remove(
     if !args.force {
         registry.reset_sink(name).await?;
         if !selectors.is_empty() && args.events.is_none() {
-            database.delete_watermark(name).await?;
+            registry.delete_watermark(name).await?;
         }
     }
     Ok(reports)

@@ -13,87 +13,132 @@
 //!   orderLoss, // { at, reason, recoveredAt } of the last fallback to id order
 //!   at }       // the time of the last save
 //! ```
+//!
+//! In a database without a [`CommitLog`], a cursor has only `epoch`, `version`, `phase` and
+//! `failure`, and no `backlog` phase.
 
 mod order_loss;
+mod watermarks;
 
-use std::time::Duration;
+use std::sync::Arc;
 
-use async_trait::async_trait;
 use bson::{Bson, DateTime, Document, Timestamp, doc};
 
+use super::{HealthIssue, Registry, encode_pause, get_date, pause_id};
 use crate::{
-    error::{Error, Result},
+    error::Result,
     model::{pause::Pause, route::RouteId, row::RowRef, sink::IssueScope},
-    registry,
-    registry::HealthIssue,
-    routing::routes::Routes,
-    store::{Fetched, StoredId, id, sanitize_error},
+    store::{
+        StoreRef, StoredId,
+        documents::{Key, NO_DEADLINE},
+        feed::ordered::{
+            CommitLog, FeedOptions, FeedStart, OrderedFeed, OrderedRows, Phase, SAVE_OPERATION,
+            cursor_id,
+        },
+        id, sanitize_error,
+    },
 };
 
 pub(crate) use order_loss::OrderLoss;
+pub(crate) use watermarks::Watermarks;
+
 /// The cursor of one sink in one outbox, and the rows that it has to deliver.
-///
-/// Those are the new rows without `notBefore`, and the deliveries without `nextAttemptAt`.
-#[async_trait]
-pub(crate) trait CursorStore: Send + Sync {
-    /// Creates the cursor with epoch and version 0, unless it exists. Fails if the user may not
-    /// read the feed.
-    async fn create(&self, start: Start) -> Result<()>;
+#[derive(Clone)]
+pub(crate) struct SinkCursor {
+    pub(super) registry: Registry,
+    pub(super) store: StoreRef,
+    pub(super) sink: String,
+    pub(super) id: Document,
+    pub(crate) rows: Arc<dyn OrderedRows>,
+}
 
-    /// Increments the epoch, which fences earlier owners. Returns `None` if the cursor is missing.
-    async fn acquire(&self) -> Result<Option<Cursor>>;
+impl Registry {
+    /// Returns the cursor of a sink with commit or audit order. Sends no request.
+    pub(crate) fn cursor(&self, store: &StoreRef, sink: &str) -> SinkCursor {
+        SinkCursor {
+            registry: self.clone(),
+            store: store.clone(),
+            sink: sink.to_owned(),
+            id: cursor_id(store.collection(), sink),
+            rows: store.ordered_rows(sink),
+        }
+    }
+}
 
-    /// Calls [`Cursor::next_version`] and stores the result, provided that the stored cursor has
-    /// the same epoch and a lower version. Returns `false` otherwise.
-    async fn write(&self, cursor: &mut Cursor) -> Result<bool>;
-
-    /// Makes every existing row outstanding for the sink, so that retention cannot delete it, and
-    /// ends the `snapshot` phase. Does nothing in other phases. Rows that are scheduled for later
-    /// stay unrouted, and so do all new rows if it is the
-    /// [only sink](registry::RegistrySnapshot::is_only_sink).
-    ///
-    /// Each batch must check the phase in its transaction. Once any instance has finished the
-    /// snapshot, a slower one then cannot reopen rows that the sink has received since.
-    async fn snapshot(&self, routes: &Routes) -> Result<()>;
-
-    /// Ends the `snapshot` phase, if any. The backlog is then whatever is outstanding.
-    async fn end_snapshot(&self) -> Result<()>;
-
-    /// Returns the rows after `cursor`, which is past the `snapshot` phase, in delivery order.
-    fn feed<'a>(&'a self, cursor: Cursor, options: FeedOptions<'a>) -> Box<dyn OrderedFeed + 'a>;
-
-    /// Returns those of `rows` that are still outstanding on `routes` without `nextAttemptAt`,
-    /// except for new rows that are scheduled.
-    async fn filter_outstanding(&self, rows: &[RowRef], routes: &[RouteId]) -> Result<Vec<RowRef>>;
-
-    /// Returns those of `rows` that are scheduled and not routed yet.
-    async fn filter_scheduled(&self, rows: &[RowRef]) -> Result<Vec<RowRef>>;
-
-    /// Reads the latest version of a row that the feed has returned, for a sink with `routes`.
-    async fn reload(&self, row: &RowRef, routes: &[RouteId]) -> Result<StoredRow>;
-
-    /// Returns those of `rows` that still exist, each with the routes of this sink that an operator
-    /// has discarded.
-    async fn find_existing(&self, rows: &[RowRef]) -> Result<Vec<(RowRef, Vec<RouteId>)>>;
-
-    /// Resets `cursor` to deliver what is outstanding on `routes` in id order, and then stream from
-    /// now. The caller saves it. Returns whether anything is outstanding, or `None` if ownership
-    /// was lost. Called only after [`FeedError::HistoryLost`].
-    async fn restart(&self, _cursor: &mut Cursor, _routes: &[RouteId]) -> Result<Option<bool>> {
-        Ok(None)
+impl SinkCursor {
+    pub(super) fn log(&self) -> Option<&dyn CommitLog> {
+        self.registry.database.commit_log()
     }
 
-    /// Saves the cursor and pauses the sink in one transaction, so that a loss pauses it exactly
-    /// once. Returns `false` if ownership was lost. Called only after [`restart`](Self::restart).
+    /// Creates the cursor with epoch and version 0, unless it exists. Fails if the user may not
+    /// read the feed. The snapshot, which can take minutes, runs later.
     ///
-    /// Replaces an existing pause, because resuming that one must not approve the loss.
-    async fn save_and_pause(&self, _cursor: &mut Cursor, _pause: &Pause) -> Result<bool> {
-        Ok(false)
+    /// Call this before registering the sink, so that each of its rows is either already in the
+    /// outbox or committed after the cursor's start.
+    pub(crate) async fn create(&self, start: Start) -> Result<()> {
+        let phase = match start {
+            Start::Existing => Phase::Snapshot,
+            Start::Now | Start::At(_) => Phase::Stream,
+        };
+        let mut cursor =
+            doc! { "_id": &self.id, "epoch": 0_i64, "version": 0_i64, "phase": phase.as_str() };
+        if let Some(log) = self.log() {
+            // Fail early, because rows would pile up for a sink that cannot read its stream.
+            if let Some(error) = self.store.watch().await.err()
+                && error.is_unauthorized()
+            {
+                return Err(error);
+            }
+            let time = match start {
+                Start::At(time) => time,
+                Start::Existing | Start::Now => log.next_start().await?,
+            };
+            cursor.insert("start", time);
+        }
+        // The write is durable, so later reads see every row committed before `start`. Unlike an
+        // upsert, it does not conflict with the batches of a running snapshot.
+        let operation = "creating the cursor of an ordered sink";
+        while !self.swap(operation, None, &cursor).await? {
+            let key = Key::Registry(&self.id);
+            if let (Some(_), _) = self.registry.database.get_document(operation, key).await? {
+                break;
+            }
+        }
+        if phase == Phase::Snapshot {
+            self.skip_snapshot_if_empty().await?;
+        }
+        Ok(())
+    }
+
+    /// Increments the epoch, which fences earlier owners. Returns `None` if the cursor is missing.
+    pub(crate) async fn acquire(&self) -> Result<Option<Cursor>> {
+        let operation = "acquiring the cursor of an ordered sink";
+        let update = self.registry.update(operation, &self.id, |stored, _| {
+            stored.insert("epoch", Cursor::parse(stored).epoch + 1);
+            Ok(Some(Cursor::parse(stored)))
+        });
+        update.await
+    }
+
+    /// Returns the rows after `cursor`, which is past the `snapshot` phase, in delivery order.
+    pub(crate) fn feed<'a>(
+        &'a self,
+        cursor: Cursor,
+        options: FeedOptions<'a>,
+    ) -> Box<dyn OrderedFeed + 'a> {
+        let start = FeedStart {
+            phase: cursor.phase,
+            time: cursor.start,
+            max_id: cursor.max_id,
+            row: cursor.row,
+            token: cursor.token,
+        };
+        self.rows.feed(start, options)
     }
 
     /// Advances the cursor to `row` and `token`. Returns `false` if ownership was lost. Safe to
     /// retry until the next save.
-    async fn save(
+    pub(crate) async fn save(
         &self,
         cursor: &mut Cursor,
         row: Option<&RowRef>,
@@ -110,7 +155,7 @@ pub(crate) trait CursorStore: Send + Sync {
 
     /// Records why `row` blocks the sink, for `status` and later owners. Returns `false` if
     /// ownership was lost. An unchanged failure is not written again, and returns `true`.
-    async fn record_failure(
+    pub(crate) async fn record_failure(
         &self,
         cursor: &mut Cursor,
         row: &RowRef,
@@ -135,6 +180,120 @@ pub(crate) trait CursorStore: Send + Sync {
         cursor.failure = Some(failure);
         self.write(cursor).await
     }
+
+    /// Stores the next version of `cursor`, provided that the stored cursor has the same epoch and
+    /// a lower version. Returns `false` otherwise.
+    pub(crate) async fn write(&self, cursor: &mut Cursor) -> Result<bool> {
+        cursor.next_version();
+        // The stored cursor is nearly always the one that its owner last saw, which saves a read.
+        let mut new = self.encode(cursor, &cursor.stored);
+        if !self
+            .swap(SAVE_OPERATION, Some(&cursor.stored), &new)
+            .await?
+        {
+            let update = self.registry.update(SAVE_OPERATION, &self.id, |stored, _| {
+                let old = Cursor::parse(stored);
+                if old.epoch != cursor.epoch || old.version >= cursor.version {
+                    return Ok(None);
+                }
+                *stored = self.encode(cursor, stored);
+                Ok(Some(stored.clone()))
+            });
+            match update.await? {
+                Some(stored) => new = stored,
+                None => return Ok(false),
+            }
+        }
+        cursor.stored = new;
+        Ok(true)
+    }
+
+    /// Resets `cursor` to deliver what is outstanding on `routes` in id order, and then stream from
+    /// now. The caller saves it. Returns whether anything is outstanding, or `None` if ownership
+    /// was lost. Call this only after the feed has lost its history, which takes a [`CommitLog`].
+    pub(crate) async fn restart(
+        &self,
+        cursor: &mut Cursor,
+        routes: &[RouteId],
+    ) -> Result<Option<bool>> {
+        let Some(log) = self.log() else {
+            return Ok(None);
+        };
+        // The stream was to stand in for the snapshot, but has returned nothing.
+        let needs_snapshot = cursor.phase == Phase::Stream && cursor.is_unused();
+        let (outbox, start) = (self.store.collection(), log.next_start().await?);
+        // This durable write makes every commit before `start` visible to the next reads.
+        if !self.write(cursor).await? {
+            return Ok(None);
+        }
+        let has_backlog = log.has_queued(outbox, &self.sink, routes).await?;
+        if needs_snapshot {
+            cursor.reset(Phase::Snapshot, start, None);
+        } else if has_backlog {
+            cursor.reset(Phase::Backlog, start, log.max_id(outbox).await?);
+        } else {
+            cursor.reset(Phase::Stream, start, None);
+        }
+        Ok(Some(has_backlog))
+    }
+
+    /// Saves the cursor and pauses the sink in one transaction, so that a loss pauses it exactly
+    /// once. Returns `false` if ownership was lost. Call this only after [`Self::restart`].
+    ///
+    /// Replaces an existing pause, because resuming that one must not approve the loss.
+    pub(crate) async fn save_and_pause(&self, cursor: &mut Cursor, pause: &Pause) -> Result<bool> {
+        let Some(log) = self.log() else {
+            return Ok(false);
+        };
+        cursor.next_version();
+        cursor.stored = self.encode(cursor, &cursor.stored);
+        let (id, fields) = (pause_id(&self.sink), encode_pause(pause));
+        log.save_and_pause(&cursor.stored, &id, &fields).await
+    }
+
+    /// Needs no deadline, because the version keeps a delayed write from having an effect.
+    async fn swap(
+        &self,
+        operation: &'static str,
+        old: Option<&Document>,
+        new: &Document,
+    ) -> Result<bool> {
+        let database = &self.registry.database;
+        let swap = database.swap_document(
+            operation,
+            Key::Registry(&self.id),
+            old,
+            Some(new),
+            NO_DEADLINE,
+        );
+        swap.await
+    }
+
+    /// Returns `stored` with the state of `cursor`. Unknown fields survive.
+    fn encode(&self, cursor: &Cursor, stored: &Document) -> Document {
+        let mut new = stored.clone();
+        new.extend(doc! { "version": cursor.version, "phase": cursor.phase.as_str() });
+        if self.log().is_none() {
+            new.insert("failure", &cursor.failure);
+            return new;
+        }
+        let order_loss = cursor.order_loss.as_ref().map(OrderLoss::encode);
+        for (field, value) in [
+            ("start", Some(Bson::from(cursor.start))),
+            ("maxId", cursor.max_id.clone()),
+            ("row", cursor.row.clone()),
+            ("token", cursor.token.clone()),
+            ("failure", cursor.failure.clone().map(Bson::from)),
+            ("orderLoss", order_loss.map(Bson::from)),
+            ("at", Some(DateTime::now().into())),
+        ] {
+            match value {
+                Some(value) => new.insert(field, value),
+                None => new.remove(field),
+            };
+        }
+        new
+    }
 }
 
 /// Where a new cursor begins.
@@ -148,95 +307,43 @@ pub(crate) enum Start {
     At(Timestamp),
 }
 
-/// Gives the ordered sinks of a discovering sidecar commit order from a new outbox's first row.
-///
-/// An outbox is discovered only after it has rows, so a cursor that started then would have to read
-/// them in id order. It starts at an earlier time instead, the sink's watermark.
-#[async_trait]
-pub(crate) trait Watermarks: Send + Sync {
-    /// Returns where the cursor of `sink` begins in a discovered outbox.
-    async fn start(&self, collection: &str, sink: &str, starts_now: bool) -> Result<Start>;
-
-    /// Advances the watermarks if that is due. Call this after each discovery round has attached
-    /// its outboxes.
-    async fn advance(&self) -> Result<()>;
-}
-
-pub(crate) struct FeedOptions<'a> {
-    pub(crate) batch_size: u32,
-    /// How often to look for [passed rows](FeedEntry::passed_rows).
-    pub(crate) interval: Duration,
-    /// The sink's routes in this instance.
-    pub(crate) routes: Vec<RouteId>,
-    /// Returns the sink's other registered routes.
-    pub(crate) remote_routes: &'a (dyn Fn() -> Vec<RouteId> + Sync),
-    /// Returns the estimated server time in Unix milliseconds.
-    pub(crate) now: &'a (dyn Fn() -> i64 + Sync),
-}
-
-/// The rows of an ordered sink. It is read ahead of delivery, so a row that it has returned may
-/// stay outstanding for any length of time.
-#[async_trait]
-pub(crate) trait OrderedFeed: Send {
-    /// Returns the next entry. An idle feed returns one without a row after a short wait.
-    ///
-    /// Not cancel safe. Discard the feed after an error or a cancellation.
-    async fn next(&mut self) -> Result<FeedEntry, FeedError>;
-}
-
-pub(crate) struct FeedEntry {
-    /// The cursor enters this phase once it advances past the entry.
-    pub(crate) phase: Phase,
-    /// Never a new row with `notBefore`.
-    pub(crate) row: Option<Fetched>,
-    /// When `row` was seen to exist and not to be discarded, if that is known. In Unix milliseconds
-    /// by the local clock.
-    pub(crate) read_at: Option<i64>,
-    /// The resume token after this entry, if the feed has positions.
-    pub(crate) token: Option<Bson>,
-    /// Due rows that may be outstanding, but that neither this entry nor a later one returns:
-    /// scheduled rows, malformed rows, and rows for remote routes. The relay hands them to the
-    /// pumps, unless they are finished or still queued.
-    pub(crate) passed_rows: Vec<RowRef>,
-}
-
-#[derive(Debug)]
-pub(crate) enum FeedError {
-    /// The feed cannot resume from the cursor's position.
-    HistoryLost(String),
-    Failed(Error),
-}
-
-impl From<Error> for FeedError {
-    fn from(error: Error) -> Self {
-        Self::Failed(error)
-    }
-}
-
-/// The current state of a row that an ordered sink is about to retry.
-pub(crate) enum StoredRow {
-    Deleted,
-    /// It was routed before the sink was registered, so its state says nothing about the sink.
-    Unrouted,
-    Published,
-    Unpublished(Fetched),
-}
-
 /// The owner's copy of a cursor. Saving it fails once another instance has acquired the cursor.
 #[derive(Clone, Debug)]
 pub(crate) struct Cursor {
     pub(crate) epoch: i64,
-    pub(crate) version: i64,
+    version: i64,
     pub(crate) phase: Phase,
-    pub(crate) start: Timestamp,
-    pub(crate) max_id: Option<Bson>,
-    pub(crate) row: Option<Bson>,
-    pub(crate) token: Option<Bson>,
+    start: Timestamp,
+    max_id: Option<Bson>,
+    row: Option<Bson>,
+    token: Option<Bson>,
     pub(crate) failure: Option<Document>,
     pub(crate) order_loss: Option<OrderLoss>,
+    /// The document as the owner last read or wrote it.
+    stored: Document,
 }
 
 impl Cursor {
+    fn parse(document: &Document) -> Self {
+        let get_i64 = |field| document.get_i64(field).unwrap_or(0);
+        Self {
+            epoch: get_i64("epoch"),
+            version: get_i64("version"),
+            phase: Phase::of(document),
+            // Not all zeros, which MongoDB replaces with the current time when it is saved.
+            start: document.get_timestamp("start").unwrap_or(Timestamp {
+                time: 0,
+                increment: 1,
+            }),
+            max_id: document.get("maxId").cloned(),
+            row: document.get("row").cloned(),
+            token: document.get("token").cloned(),
+            failure: document.get_document("failure").ok().cloned(),
+            order_loss: OrderLoss::parse(document),
+            stored: document.clone(),
+        }
+    }
+
     /// Returns `true` if no owner has ever saved the cursor.
     pub(crate) fn is_unused(&self) -> bool {
         self.version == 0
@@ -249,13 +356,13 @@ impl Cursor {
     }
 
     /// Starts over in `phase`, with a backlog up to `max_id` and a stream from `start`.
-    pub(crate) fn reset(&mut self, phase: Phase, start: Timestamp, max_id: Option<Bson>) {
+    fn reset(&mut self, phase: Phase, start: Timestamp, max_id: Option<Bson>) {
         (self.phase, self.start, self.max_id) = (phase, start, max_id);
         (self.row, self.token, self.failure) = (None, None, None);
     }
 
     /// Prepares the cursor for a write.
-    pub(crate) fn next_version(&mut self) {
+    fn next_version(&mut self) {
         if let Some(loss) = &mut self.order_loss
             && self.phase == Phase::Stream
         {
@@ -278,52 +385,14 @@ fn is_failure_of(failure: &Document, row: &RowRef) -> bool {
         && failure.get_i64("stamp").ok() == row.stamp.map(|it| it.0)
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
-    /// Existing rows are being made outstanding. Nothing is delivered yet.
-    Snapshot,
-    /// Existing rows are delivered in `_id` order.
-    Backlog,
-    /// New rows are delivered in commit order.
-    Stream,
-}
-
-impl Phase {
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Snapshot => "snapshot",
-            Self::Backlog => "backlog",
-            Self::Stream => "stream",
-        }
-    }
-
-    fn parse(name: &str) -> Self {
-        match name {
-            "snapshot" => Self::Snapshot,
-            "stream" => Self::Stream,
-            // Also the safe choice for an unknown phase, because it delivers all outstanding rows.
-            _ => Self::Backlog,
-        }
-    }
-}
-
-pub(crate) fn id_filter(collection: &str, sink: &str) -> Document {
-    doc! { "_id": id(collection, sink) }
-}
-
-pub(crate) fn id(collection: &str, sink: &str) -> Document {
-    doc! { "cursor": { "collection": collection, "sink": sink } }
-}
-
 /// Returns the id of a cursor in the `snapshot` phase, and `None` for other registry documents.
-pub(crate) fn parse_snapshot_id(document: &Document) -> Option<Document> {
+pub(super) fn parse_snapshot_id(document: &Document) -> Option<Document> {
     let id = document.get_document("_id").ok()?;
-    let phase = Phase::parse(document.get_str("phase").ok()?);
-    (phase == Phase::Snapshot).then(|| id.clone())
+    (Phase::of(document) == Phase::Snapshot).then(|| id.clone())
 }
 
 /// Returns the health issues that a cursor records. Returns `None` for other registry documents.
-pub(crate) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
+pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
     let id = document.get_document("_id").ok()?;
     let key = id.get_document("cursor").ok()?;
     let (sink, collection) = (key.get_str("sink").ok()?, key.get_str("collection").ok()?);
@@ -338,7 +407,7 @@ pub(crate) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         let row = StoredId::from_bson(failure.get("row")?.clone()).into_valid()?;
         let error = failure.get_str("error").unwrap_or_default();
         let reason = format!("blocked by row {row}: {error}");
-        let since = registry::get_date(failure, "since");
+        let since = get_date(failure, "since");
         Some(issue(IssueScope::Sink, reason, since))
     });
     let lost = OrderLoss::parse(document).and_then(|loss| {
@@ -346,27 +415,4 @@ pub(crate) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         Some(issue(IssueScope::Order, reason, Some(loss.at.into())))
     });
     Some(blocked.into_iter().chain(lost).collect())
-}
-
-pub(crate) fn parse_cursor(document: &Document) -> Cursor {
-    let get_i64 = |field| document.get_i64(field).unwrap_or(0);
-    Cursor {
-        epoch: get_i64("epoch"),
-        version: get_i64("version"),
-        phase: Phase::parse(document.get_str("phase").unwrap_or_default()),
-        start: document.get_timestamp("start").unwrap_or(Timestamp {
-            time: 0,
-            increment: 0,
-        }),
-        max_id: document.get("maxId").cloned(),
-        row: document.get("row").cloned(),
-        token: document.get("token").cloned(),
-        failure: document.get_document("failure").ok().cloned(),
-        order_loss: OrderLoss::parse(document),
-    }
-}
-
-/// Returns the resume token's `_data` string, which sorts in commit order.
-pub(crate) fn token_position(token: &Bson) -> Option<&str> {
-    token.as_document()?.get_str("_data").ok()
 }

@@ -4,11 +4,10 @@ use bson::{Bson, DateTime, Document, doc};
 
 use super::{
     DEFAULT_GRACE, Gap, RegistrationId, Registry, RemovedRegistration, SinkRecord, consumers,
-    cursors,
     edit::{array, entries_for, get_number, is_listed, remove_entries},
     get_datetime, millis, pause_id,
 };
-use crate::{error::Result, model::route::RouteId};
+use crate::{error::Result, model::route::RouteId, store::feed::ordered::cursor_id};
 
 const OPERATION: &str = "removing routes from a sink";
 
@@ -147,7 +146,7 @@ impl Registry {
     }
 
     pub(crate) async fn delete_cursor(&self, sink: &SinkRecord) -> Result<()> {
-        let cursor = cursors::id(&sink.collection, &sink.sink);
+        let cursor = cursor_id(&sink.collection, &sink.sink);
         self.delete(OPERATION, &cursor).await
     }
 }

@@ -15,7 +15,7 @@ use std::{
 use bson::{DateTime, Document};
 
 use super::{
-    ConsumerHistory, HealthIssue, RENEW_INTERVAL, RegistrationRequest, cursors, millis,
+    ConsumerHistory, HealthIssue, RENEW_INTERVAL, RegistrationRequest, millis,
     records::{OutboxRecord, RegistrationId, StoredRoute, StoredSink, duration},
 };
 use crate::{
@@ -30,6 +30,7 @@ use crate::{
         routes::{RouteSet, Routes},
         selector::Selector,
     },
+    store::feed::ordered::cursor_id,
     util::clock::BootInstant,
 };
 
@@ -257,8 +258,7 @@ impl RegistrySnapshot {
 
     /// Returns `true` if the ordered `sink` has yet to make the retained rows outstanding.
     pub(crate) fn is_taking_snapshot(&self, collection: &str, sink: &str) -> bool {
-        self.snapshot_cursors
-            .contains(&cursors::id(collection, sink))
+        self.snapshot_cursors.contains(&cursor_id(collection, sink))
     }
 
     /// Returns those of the local `routes` that this instance may send and complete.

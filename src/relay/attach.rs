@@ -23,12 +23,9 @@ use crate::{
     registry::{
         Author, RegistrationRequest, Registry, RegistrySnapshot,
         cache::{RegistryCache, omit_window},
-        cursors::Watermarks,
+        cursors::{Start, Watermarks},
     },
-    relay::{
-        pipeline::worker::{Worker, Workers},
-        source::commit_order::{create_cursors, ordered_sinks},
-    },
+    relay::pipeline::worker::{Worker, Workers},
     routing::{component::Component, routes::Routes},
     settings::Settings,
     store::{DatabaseRef, RelayGuard, RelayRole, StoreRef, open_store},
@@ -75,7 +72,7 @@ pub(crate) struct Attacher {
     workers: Vec<Arc<Worker>>,
     operations: Operations,
     /// Set by discovery, if it has an ordered sink and the database needs them.
-    watermarks: Option<Box<dyn Watermarks>>,
+    watermarks: Option<Watermarks>,
 }
 
 impl Attacher {
@@ -222,13 +219,14 @@ impl Attacher {
                 workers.retain(|it| !routes.for_sink(&it.name).intersection(served).is_empty());
             }
         }
-        let starts_now = |sink: &str| skips.contains(name, sink);
-        let Some(watermarks) = &self.watermarks else {
-            return create_cursors(store, routes, &workers, starts_now).await;
-        };
         for sink in ordered_sinks(routes, &workers) {
-            let start = watermarks.start(name, sink, starts_now(sink)).await?;
-            store.cursor(sink).create(start).await?;
+            let starts_now = skips.contains(name, sink);
+            let start = match &self.watermarks {
+                Some(watermarks) => watermarks.start(name, sink, starts_now).await?,
+                None if starts_now => Start::Now,
+                None => Start::Existing,
+            };
+            registry.cursor(store, sink).create(start).await?;
         }
         Ok(())
     }
@@ -277,4 +275,13 @@ impl Attacher {
         lock(&self.requests).extend(requests);
         Ok(activation)
     }
+}
+
+/// Returns the names of the ordered `sinks` that have one of `routes`.
+fn ordered_sinks<'a>(routes: &Routes, sinks: &'a [Arc<Worker>]) -> Vec<&'a str> {
+    let ordered = sinks.iter().filter(|sink| sink.options.order.is_ordered());
+    let names = ordered.map(|sink| &*sink.name);
+    names
+        .filter(|name| !routes.for_sink(name).is_empty())
+        .collect()
 }

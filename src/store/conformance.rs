@@ -24,6 +24,7 @@ use super::{
     BATCH_SIZE, Fetched, FinishedRows, InitOptions, RowClass, RowCursor, Store, StoreOptions,
     StoredId,
     backlog::RowFilter,
+    feed::ordered::{FeedOptions, OrderedFeed, Unsent},
     fetched_ref,
     inspect::{Filter, RowSummary, StateFilter},
 };
@@ -40,7 +41,10 @@ use crate::{
             SkipCause, Transition,
         },
     },
-    registry::cursors::{Cursor, FeedOptions, OrderedFeed, Start},
+    registry::{
+        Registry,
+        cursors::{Cursor, SinkCursor, Start},
+    },
     util::clock::millis,
 };
 use fixture::{Fixture, NewRow, keyed, row, scheduled};
@@ -141,8 +145,8 @@ async fn list_due(store: &dyn Store) -> Vec<String> {
 }
 
 /// Creates and acquires a cursor that starts with the outstanding rows.
-async fn backlog_cursor(store: &dyn Store, sink: &str) -> Cursor {
-    let cursor = store.cursor(sink);
+async fn backlog_cursor(fixture: &Fixture, sink: &str) -> Cursor {
+    let cursor = fixture.cursor(sink);
     cursor.create(Start::Existing).await.unwrap();
     cursor.end_snapshot().await.unwrap();
     cursor.acquire().await.unwrap().unwrap()

@@ -10,7 +10,7 @@ use super::{
     check::{ServerReport, Wording},
     copy_trigger::CopyTriggers,
     documents::Documents,
-    feed::{Collections, InsertFeed},
+    feed::{Collections, InsertFeed, ordered::CommitLog},
 };
 use crate::{
     error::{Error, Result},
@@ -18,7 +18,6 @@ use crate::{
     model::issue::IssueKind,
     registry::{
         RegistrySnapshot,
-        cursors::Watermarks,
         discovery::{Contents, NameFilter},
     },
     routing::{component::Component, naming::Naming},
@@ -136,15 +135,9 @@ pub(crate) trait Database: Documents + GroupStore {
         with_payload: bool,
     ) -> Result<Box<dyn InsertFeed>>;
 
-    /// Creates the missing watermarks of a discovering sidecar's ordered `sinks`, before they are
-    /// registered. Returns `None` if a cursor can order the rows that predate it.
-    async fn open_watermarks(&self, _sinks: Vec<Arc<str>>) -> Result<Option<Box<dyn Watermarks>>> {
-        Ok(None)
-    }
-
-    /// Deletes the watermark of a removed sink, if it has one.
-    async fn delete_watermark(&self, _sink: &str) -> Result<()> {
-        Ok(())
+    /// Returns `None` if ids are in commit order.
+    fn commit_log(&self) -> Option<&dyn CommitLog> {
+        None
     }
 
     /// Describes the server, and measures its clock. Fails if it is unreachable.

@@ -1,4 +1,6 @@
-//! A best-effort feed of inserted rows, for subscriptions and `tail`.
+//! Feeds of inserted rows: a best-effort one for subscriptions and `tail`, and an [ordered] one.
+
+pub(crate) mod ordered;
 
 use async_trait::async_trait;
 

@@ -35,7 +35,7 @@ impl OrderLoss {
         })
     }
 
-    pub(crate) fn encode(&self) -> Document {
+    pub(super) fn encode(&self) -> Document {
         doc! { "at": self.at, "reason": &self.reason, "recoveredAt": self.recovered_at }
     }
 

@@ -18,6 +18,7 @@ use crate::{
     model::sink::IssueScope,
     registry::{
         RegistrySnapshot,
+        cursors::Watermarks,
         discovery::{SkipReason, discover},
     },
     relay::pipeline::worker::Worker,
@@ -105,9 +106,7 @@ impl Discovery {
         let workers = attacher.workers.iter();
         let ordered = workers.filter(|it| it.options.order.is_ordered());
         let ordered: Vec<_> = ordered.map(|sink| sink.name.clone()).collect();
-        if !ordered.is_empty() {
-            attacher.watermarks = database.open_watermarks(ordered).await?;
-        }
+        attacher.watermarks = Watermarks::open(&database, ordered).await?;
         // An unreadable outbox keeps its backlog, even for a sink that starts now.
         let mut found = self.find(attacher).await?;
         let components = found.components.iter();

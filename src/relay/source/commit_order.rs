@@ -4,7 +4,7 @@
 //! in id order. Later rows follow the change stream, which, unlike paging by id, cannot miss a
 //! transaction that commits late with an older id.
 //!
-//! - **No gaps.** The snapshot covers the rows committed before the cursor's [start] and the stream
+//! - **No gaps.** The snapshot covers the rows committed before the cursor's [Start] and the stream
 //!   covers the rest. A row in both is delivered twice only if id order differed from commit order,
 //!   or if the owner changed in between.
 //! - **Missed rows**, such as a malformed row that was fixed later, are found by the [reader] and
@@ -24,7 +24,7 @@ mod item;
 mod policy;
 mod reader;
 mod recovery;
-mod start;
+
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
@@ -34,16 +34,16 @@ use crate::{
     error::{Error, Result},
     model::{retry::RetryPolicy, route::RouteId, row::now_millis, sink::IssueScope},
     operations::{Operation, Operations},
-    registry::cursors::{Cursor, CursorStore, FeedError, Phase, Start},
+    registry::cursors::{Cursor, SinkCursor, Start},
     relay::pipeline::{dispatcher::Dispatcher, driver::Driver, worker::SinkHandle},
     routing::routes::Routes,
     sink::options::OrderOptions,
+    store::feed::ordered::{FeedError, Phase},
     telemetry::{log::LogThrottle, metrics},
     util::clock::{LEASE_CHECK_INTERVAL, LeaseDeadline},
 };
 use delivery::DeliveryLoop;
 
-pub(crate) use start::{create_cursors, ordered_sinks};
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Delivery from one outbox to one ordered sink.
@@ -52,7 +52,7 @@ pub(crate) struct OrderedStream {
     dispatcher: Arc<Dispatcher>,
     sink: Arc<SinkHandle>,
     order: OrderOptions,
-    cursors: Arc<dyn CursorStore>,
+    cursors: SinkCursor,
     operation: Operation,
     saves: Operation,
 }
@@ -93,7 +93,10 @@ impl OrderedStream {
             dispatcher: dispatcher.clone(),
             sink: sink.clone(),
             order: sink.worker.options.cursor()?,
-            cursors: dispatcher.store.cursor(&sink.worker.name),
+            cursors: dispatcher
+                .registry
+                .registry
+                .cursor(&dispatcher.store, &sink.worker.name),
             saves: operations.add_for_sink(
                 format!("saving the cursor of sink {}", sink.worker.name),
                 &sink.worker.name,

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures::FutureExt;
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
@@ -59,10 +60,12 @@ impl Cleaner {
             Some(Retention::For(retention)) if self.store.has_expired(retention).await? => {}
             _ => return Ok(()),
         }
+        let (registry, outbox) = (&self.registry.registry, self.store.collection());
+        let is_held = || registry.is_backfilling(outbox).boxed();
         // The cached retention may have just been raised.
         let mut snapshot = self.registry.refresh().await?;
         while let Some(Retention::For(retention)) = self.retention(&snapshot)
-            && self.store.delete_expired(retention).await?
+            && self.store.delete_expired(retention, is_held()).await?
         {
             snapshot = self.registry.fresh_snapshot().await?;
         }

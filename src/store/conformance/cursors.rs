@@ -3,8 +3,8 @@
 use super::*;
 use crate::{
     Component,
-    registry::cursors::{Phase, StoredRow},
     routing::routes::Routes,
+    store::feed::ordered::{Phase, StoredRow},
 };
 
 fn row_id(id: &str) -> RowRef {
@@ -15,11 +15,11 @@ fn row_id(id: &str) -> RowRef {
 #[tokio::test]
 async fn new_owner_fences_the_previous_one() {
     let fixture = Fixture::new().await;
-    let (store, row) = (fixture.store.cursor("a"), &row_id("blocking"));
+    let (store, row) = (fixture.cursor("a"), &row_id("blocking"));
     let acquire = async || store.acquire().await.unwrap().unwrap();
     assert!(store.acquire().await.unwrap().is_none());
     join_all((0..4).map(async |_| store.create(Start::Now).await.unwrap())).await;
-    assert!(fixture.store.cursor("A").acquire().await.unwrap().is_none());
+    assert!(fixture.cursor("A").acquire().await.unwrap().is_none());
 
     let mut first = acquire().await;
     assert!(first.is_unused() && first.phase == Phase::Stream);
@@ -50,7 +50,7 @@ async fn new_owner_fences_the_previous_one() {
 #[tokio::test]
 async fn snapshot_makes_existing_rows_outstanding_once() {
     let fixture = Fixture::new().await;
-    let (store, ids) = (fixture.store.cursor("c"), fixture.fill(MANY).await);
+    let (store, ids) = (fixture.cursor("c"), fixture.fill(MANY).await);
     let mut routes = Routes {
         list: Component::new("tea", "pots").sink_routes(&"c".into(), &["*".into()]),
         ..Routes::default()
@@ -94,9 +94,9 @@ async fn snapshot_makes_existing_rows_outstanding_once() {
 #[tokio::test]
 async fn feed_follows_commit_order_while_rows_are_routed() {
     let fixture = Fixture::new().await;
-    let (store, mut registry) = (fixture.store.cursor("a"), registry(&["a", "b"]));
+    let (store, mut registry) = (fixture.cursor("a"), registry(&["a", "b"]));
     registry.routes[0].is_ordered = true;
-    let cursor = backlog_cursor(&*fixture.store, "a").await;
+    let cursor = backlog_cursor(&fixture, "a").await;
     let mut feed = store.feed(cursor, feed_options(&[route("a")], 2));
     // Neither the ids nor the times are in commit order.
     let rows = Vec::from_iter((0..20).rev().map(|index| NewRow {
@@ -120,7 +120,7 @@ async fn feed_follows_commit_order_while_rows_are_routed() {
 #[tokio::test]
 async fn feed_reports_the_rows_that_bypass_it() {
     let fixture = Fixture::new().await;
-    let (store, routes) = (fixture.store.cursor("a"), &[RouteId::new("a", "*:boil*")]);
+    let (store, routes) = (fixture.cursor("a"), &[RouteId::new("a", "*:boil*")]);
     fixture.insert(&[row("remote")]).await;
     fixture
         .apply(
@@ -157,7 +157,7 @@ async fn feed_reports_the_rows_that_bypass_it() {
 #[tokio::test]
 async fn lookups_see_the_latest_state() {
     let (fixture, ids) = (Fixture::new().await, ["discarded", "new", "published"]);
-    let store = fixture.store.cursor("a");
+    let store = fixture.cursor("a");
     fixture.insert(&ids.map(row)).await;
     fixture.publish(&["published"]).await;
     let discard = Transition::DiscardOutstanding {
@@ -166,7 +166,13 @@ async fn lookups_see_the_latest_state() {
     };
     fixture.apply(&["discarded"], discard).await;
 
-    let reload = async |id, sink| store.reload(&row_id(id), &[route(sink)]).await.unwrap();
+    let reload = async |id, sink| {
+        store
+            .rows
+            .reload(&row_id(id), &[route(sink)])
+            .await
+            .unwrap()
+    };
     assert!(matches!(reload("missing", "a").await, StoredRow::Deleted));
     assert!(matches!(
         reload("new", "a").await,
@@ -182,8 +188,8 @@ async fn lookups_see_the_latest_state() {
     ));
     let rows = ["discarded", "missing", "new"].map(row_id);
     for (sink, discarded) in [("a", vec![route("a")]), ("b", vec![])] {
-        let cursor = fixture.store.cursor(sink);
-        let mut existing = cursor.find_existing(&rows).await.unwrap();
+        let cursor = fixture.cursor(sink);
+        let mut existing = cursor.rows.find_existing(&rows).await.unwrap();
         existing.sort_by_key(|(row, _)| row.to_string());
         let existing = existing.into_iter();
         assert_eq!(

@@ -167,6 +167,10 @@ impl Fixture {
         }
     }
 
+    pub(super) fn cursor(&self, sink: &str) -> SinkCursor {
+        Registry::new(&self.database).cursor(&self.store, sink)
+    }
+
     /// Returns `None` on MongoDB.
     pub(super) fn sql(&self) -> Option<&TestDatabase> {
         match &self.writer {

@@ -327,8 +327,8 @@ async fn poll_reads_lazily_and_ends_while_rows_arrive() {
 #[tokio::test]
 async fn late_commit_is_invisible_and_then_found() {
     let fixture = Fixture::new().await;
-    let (store, cursor) = (&fixture.store, fixture.store.cursor("a"));
-    let position = backlog_cursor(&**store, "a").await;
+    let (store, cursor) = (&fixture.store, fixture.cursor("a"));
+    let position = backlog_cursor(&fixture, "a").await;
     let mut ordered = cursor.feed(position, feed_options(&[route("a")], 10));
     let mut inserts = store.watch().await.unwrap();
     let recent = async || drain(store.find_recent(&[0], 10).await).await;
@@ -424,9 +424,10 @@ async fn retention_deletes_only_finished_rows() {
         store.schema().finished_rows().await.unwrap(),
         FinishedRows::Retained
     );
+    let not_held = || futures::FutureExt::boxed(async { Ok(false) });
     let (hour, second) = (Duration::from_secs(3600), Duration::from_secs(1));
     assert!(!store.has_expired(hour).await.unwrap());
-    assert!(!store.delete_expired(hour).await.unwrap());
+    assert!(!store.delete_expired(hour, not_held()).await.unwrap());
     assert_eq!(fixture.summaries(&finished[..5]).await.len(), 5);
     store
         .schema()
@@ -435,7 +436,7 @@ async fn retention_deletes_only_finished_rows() {
         .unwrap();
     eventually(TIMEOUT, "the finished rows are deleted", async || {
         while store.has_expired(second).await.unwrap()
-            && store.delete_expired(second).await.unwrap()
+            && store.delete_expired(second, not_held()).await.unwrap()
         {}
         store
             .inspector()

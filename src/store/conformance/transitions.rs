@@ -427,8 +427,8 @@ impl Model {
         assert_eq!(last, self.states().filter_map(|it| it.published_at).max());
     }
 
-    async fn check_cursor(&self, store: &dyn Store, sink: &str, position: Cursor) {
-        let (cursor, routes) = (store.cursor(sink), routes_of(sink));
+    async fn check_cursor(&self, fixture: &Fixture, sink: &str, position: Cursor) {
+        let (cursor, routes) = (fixture.cursor(sink), routes_of(sink));
         let all = Vec::from_iter(self.0.iter().map(|(row, _)| row.to_ref()));
         let queued = self.ids(|row, state| {
             is_new(state) && row.not_before.is_none()
@@ -439,12 +439,18 @@ impl Model {
         let mut feed = cursor.feed(position, feed_options(&routes, 8));
         assert_eq!(read_until(&mut *feed, SENTINEL).await, queued);
         assert_eq!(
-            sorted(cursor.filter_outstanding(&all, &routes).await.unwrap()),
+            sorted(
+                cursor
+                    .rows
+                    .filter(&all, Unsent::Queued(&routes))
+                    .await
+                    .unwrap()
+            ),
             queued
         );
         let scheduled = self.ids(|row, state| is_new(state) && row.not_before.is_some());
         assert_eq!(
-            sorted(cursor.filter_scheduled(&all).await.unwrap()),
+            sorted(cursor.rows.filter(&all, Unsent::Scheduled).await.unwrap()),
             scheduled
         );
     }
@@ -480,7 +486,7 @@ async fn random_transitions_match_the_model() {
         let all = sorted(rows.iter().map(|row| &row.id));
         let mut model = Model::load(store, &all).await;
         let cursors =
-            join_all(SINKS.map(async |sink| (sink, backlog_cursor(store, sink).await))).await;
+            join_all(SINKS.map(async |sink| (sink, backlog_cursor(&fixture, sink).await))).await;
 
         for _ in 0..STEPS {
             // `Complete` has the most cases.
@@ -513,7 +519,7 @@ async fn random_transitions_match_the_model() {
                 .await;
             model.check_keys(store, sink, rng).await;
             model.check_counts(store, sink).await;
-            model.check_cursor(store, sink, cursor).await;
+            model.check_cursor(&fixture, sink, cursor).await;
         }
     }
 }

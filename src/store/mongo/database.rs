@@ -10,10 +10,7 @@ use tokio::sync::OnceCell;
 use super::{
     Handle, MongoStore,
     connection::server::Hello,
-    feed::{
-        change_stream::InsertStream,
-        watermark::{SinkWatermarks, Watermark},
-    },
+    feed::change_stream::InsertStream,
     schema::{access, catalog, sharding},
 };
 use crate::{
@@ -21,7 +18,6 @@ use crate::{
     model::{issue::IssueKind, row::now_millis},
     registry::{
         RegistrySnapshot,
-        cursors::Watermarks,
         discovery::{Contents, NameFilter},
     },
     routing::naming::Naming,
@@ -30,7 +26,7 @@ use crate::{
         ConnectError, ConnectOptions, Database, DatabaseRef, NewRows, RelayRole, StoreOptions,
         StoreRef,
         check::{ClockSkew, ServerReport, Wording},
-        feed::{Collections, InsertFeed},
+        feed::{Collections, InsertFeed, ordered::CommitLog},
     },
 };
 
@@ -233,13 +229,8 @@ impl Database for MongoDatabase {
         Ok(Box::new(stream))
     }
 
-    async fn open_watermarks(&self, sinks: Vec<Arc<str>>) -> Result<Option<Box<dyn Watermarks>>> {
-        let watermarks = SinkWatermarks::open(self.handle.clone(), sinks).await?;
-        Ok(Some(Box::new(watermarks)))
-    }
-
-    async fn delete_watermark(&self, sink: &str) -> Result<()> {
-        Watermark::delete(&self.database(), sink).await
+    fn commit_log(&self) -> Option<&dyn CommitLog> {
+        Some(&self.handle)
     }
 
     async fn check_server(&self) -> Result<ServerReport> {

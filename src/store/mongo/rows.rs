@@ -29,7 +29,7 @@ use mongodb::{
 
 use super::{
     MongoStore,
-    feed::{change_stream, change_stream::InsertStream, cursors::MongoCursor},
+    feed::{change_stream, change_stream::InsertStream, scans::SinkRows},
     ref_projection,
     schema::{create, drift},
     server_now, timed, with_hint,
@@ -42,11 +42,10 @@ use crate::{
         sink::Order,
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
-    registry::cursors::CursorStore,
     store::{
         BATCH_SIZE, Fetched, RoutedRows, RowBatch, RowClass, RowCursor, Schema, Store, StoredId,
         backlog::{Backlog, RowFilter},
-        feed::{InsertFeed, Position},
+        feed::{InsertFeed, Position, ordered::OrderedRows},
         id::stored_refs,
         inspect::Inspector,
     },
@@ -194,8 +193,8 @@ impl Store for MongoStore {
         Ok(change_stream::to_position(time))
     }
 
-    fn cursor(&self, sink: &str) -> Arc<dyn CursorStore> {
-        Arc::new(MongoCursor::new(self, sink))
+    fn ordered_rows(&self, sink: &str) -> Arc<dyn OrderedRows> {
+        Arc::new(SinkRows::new(self, sink))
     }
 
     async fn find_sequenced(

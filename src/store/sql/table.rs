@@ -3,12 +3,13 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, future::ready, stream::BoxStream};
 use tokio::{sync::Mutex, time::Instant};
 
 use super::{
     BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, SqlDatabase, StoreOptions,
-    feed::{ordered::SqlCursor, tail, tail::Tail},
+    feed::{ordered::SinkRows, tail, tail::Tail},
     list,
     rows::{
         codec,
@@ -26,14 +27,13 @@ use crate::{
         sink::Order,
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
-    registry::cursors::CursorStore,
     settings::Settings,
     store::{
         Fetched, FinishedRows, Hazard, InitOptions, RelayRole, RowClass, RowCursor, Schema, Store,
         StoredId,
         backlog::Backlog,
         check::{Drift, DriftKind, Writers},
-        feed::{InsertFeed, Position},
+        feed::{InsertFeed, Position, ordered::OrderedRows},
         inspect::Inspector,
     },
     util::lock::lock,
@@ -450,8 +450,12 @@ impl Store for Table {
         Ok(!self.find_expired(retention, 1).await?.is_empty())
     }
 
-    async fn delete_expired(&self, retention: Duration) -> Result<bool> {
-        self.expire(retention).await
+    async fn delete_expired(
+        &self,
+        retention: Duration,
+        is_held: BoxFuture<'_, Result<bool>>,
+    ) -> Result<bool> {
+        self.expire(retention, is_held).await
     }
 
     async fn watch(&self) -> Result<Box<dyn InsertFeed>> {
@@ -462,8 +466,8 @@ impl Store for Table {
         Ok(Position(self.max_id().await?.unsigned_abs()))
     }
 
-    fn cursor(&self, sink: &str) -> Arc<dyn CursorStore> {
-        Arc::new(SqlCursor::new(self, sink))
+    fn ordered_rows(&self, sink: &str) -> Arc<dyn OrderedRows> {
+        Arc::new(SinkRows::new(self, sink))
     }
 }
 

@@ -10,9 +10,13 @@ use super::{Owner, StopReason, check_saved, item::Item};
 use crate::{
     error::Result,
     model::row::RowRef,
-    registry::cursors::{Cursor, Phase},
+    registry::cursors::Cursor,
     relay::pipeline::{completion::Completion, in_flight::OrderedGuard},
-    store::{Attempt, DeliveryUpdate, retry_delays},
+    store::{
+        Attempt, DeliveryUpdate,
+        feed::ordered::{Phase, Unsent},
+        retry_delays,
+    },
 };
 
 /// How long a busy stream collects outcomes before it records them.
@@ -98,7 +102,8 @@ impl Checkpoint {
             let scheduled = owner
                 .stream
                 .cursors
-                .filter_scheduled(&this.passed_rows)
+                .rows
+                .filter(&this.passed_rows, Unsent::Scheduled)
                 .await?;
             owner.stream.dispatcher.route_scheduled(&scheduled).await?;
             owner.reschedule(&this.passed_rows).await?;
@@ -149,7 +154,7 @@ impl Owner<'_> {
     async fn reschedule(&self, rows: &[RowRef]) -> Result<(), StopReason> {
         let sink_routes = self.stream.sink.routes;
         let (cursors, routes) = (&self.stream.cursors, self.stream.routes().ids(sink_routes));
-        let outstanding = cursors.filter_outstanding(rows, &routes).await?;
+        let outstanding = cursors.rows.filter(rows, Unsent::Queued(&routes)).await?;
         // Due immediately, so the pump delivers it (a malformed row only once it is fixed).
         let update = DeliveryUpdate::Postponed {
             attempt: Attempt::default(),

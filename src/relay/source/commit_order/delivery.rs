@@ -23,11 +23,11 @@ use super::{
 use crate::{
     error::Result,
     model::row::{RowRef, now_millis},
-    registry::cursors::{Cursor, StoredRow},
+    registry::cursors::Cursor,
     relay::pipeline::driver::BatchResult,
     routing::{message::Message, routes::RouteSet},
     sink::Outcome,
-    store::Attempt,
+    store::{Attempt, feed::ordered::StoredRow},
     telemetry::log::LogThrottle,
     util::clock::sleep_until_opt,
 };
@@ -450,7 +450,7 @@ impl<'a> DeliveryLoop<'a> {
             Some(_) => RowRef::any(stall.row.id.clone()),
             None => stall.row.clone(),
         };
-        let has_changed = match stream.cursors.reload(&row, &routes).await? {
+        let has_changed = match stream.cursors.rows.reload(&row, &routes).await? {
             StoredRow::Unpublished(row) => {
                 let token = head.token.clone();
                 head.update(stream.build_item(head.phase, row, token, &self.owner.deadline))
@@ -484,7 +484,7 @@ impl<'a> DeliveryLoop<'a> {
     async fn drop_withdrawn(&mut self) -> Result<bool, StopReason> {
         let (stream, now) = (self.owner.stream, now_millis());
         let rows: Vec<RowRef> = self.queue.iter().filter_map(|it| it.row.clone()).collect();
-        let existing = stream.cursors.find_existing(&rows).await?;
+        let existing = stream.cursors.rows.find_existing(&rows).await?;
         let existing: HashMap<_, _> = existing.iter().map(|it| (&it.0.id, it)).collect();
         let mut has_changed = false;
         for item in &mut self.queue {

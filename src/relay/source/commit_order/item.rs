@@ -5,7 +5,6 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{
     model::row::RowRef,
-    registry::cursors::Phase,
     relay::pipeline::{
         completion::{Completion, EventKey},
         in_flight::Attempts,
@@ -13,7 +12,7 @@ use crate::{
     },
     routing::{message::Message, routes::RouteSet},
     sink::Outcome,
-    store::{Attempt, DeliveryUpdate},
+    store::{Attempt, DeliveryUpdate, feed::ordered::Phase},
 };
 
 pub(super) struct Item {

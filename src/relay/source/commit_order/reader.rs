@@ -12,10 +12,14 @@ use tokio::{
 use super::{OrderedStream, StopReason, item::Item};
 use crate::{
     error::Result,
-    registry::cursors::{Cursor, FeedOptions, Phase, token_position},
+    registry::cursors::Cursor,
     relay::pipeline::{completion::EventKey, in_flight::Attempts, worker::RENDER_SLICE},
     sink::Outcome,
-    store::{Attempt, Defect, Fetched, fetched_ref},
+    store::{
+        Attempt, Defect, Fetched,
+        feed::ordered::{FeedOptions, Phase, token_position},
+        fetched_ref,
+    },
     util::clock::LeaseDeadline,
 };
 

@@ -8,19 +8,38 @@
 use std::{collections::HashMap, time::Duration};
 
 use async_trait::async_trait;
-use bson::{RawDocument, RawDocumentBuf, Timestamp};
-use mongodb::Cursor as Rows;
+use bson::{RawDocument, RawDocumentBuf, Timestamp, doc};
+use futures::stream::{self, BoxStream};
+use mongodb::{Cursor as Rows, options::ReadConcern};
 use tokio::time::Instant;
 
 use super::{
-    backfill::IdScan, change_stream, change_stream::ChangeEvent, cursors::MongoCursor,
+    change_stream,
+    change_stream::ChangeEvent,
     pointers::PointerStream,
+    scans::{IdScan, READ_OPERATION, SinkRows, retry_transient},
 };
 use crate::{
     error::Result,
-    model::row::RowRef,
-    registry::cursors::{Cursor, FeedEntry, FeedError, FeedOptions, OrderedFeed, Phase},
-    store::{Fetched, change_stream::has_passed, mongo::rows::codec, state},
+    model::{route::RouteId, row::RowRef, transition::Transition},
+    store::{
+        Fetched, StoredId,
+        change_stream::has_passed,
+        feed::ordered::{
+            FeedEntry, FeedError, FeedOptions, FeedStart, OrderedFeed, OrderedRows, Phase,
+            Retained, SNAPSHOT_OPERATION, StoredRow, Unsent, cursor_id,
+        },
+        id::stored_refs,
+        mongo::{
+            fetch_all, ref_projection,
+            rows::{
+                codec,
+                update::{RowUpdate, is_one_of},
+            },
+            start_transaction, timed,
+        },
+        state,
+    },
 };
 
 /// Clock skew between writers and MongoDB beyond which a backlog row may be delivered twice.
@@ -32,9 +51,92 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(45);
 
 const MAX_DEDUP_ROWS: usize = 100_000;
 
-pub(super) struct Feed<'a> {
-    store: &'a MongoCursor,
-    cursor: Cursor,
+#[async_trait]
+impl OrderedRows for SinkRows {
+    fn feed<'a>(&'a self, start: FeedStart, options: FeedOptions<'a>) -> Box<dyn OrderedFeed + 'a> {
+        Box::new(Feed {
+            store: self,
+            start,
+            options,
+            backlog: None,
+            dedup: BacklogDedup::default(),
+            stream: None,
+            scan: None,
+            next_scan: Instant::now(),
+            fenced: None,
+            last_advance: (None, Instant::now()),
+        })
+    }
+
+    fn scan(&self, class: Retained<'_>) -> BoxStream<'_, Result<Vec<StoredId>>> {
+        let scan = self.scan_retained(class);
+        Box::pin(stream::try_unfold(scan, |mut scan| async move {
+            let ids = scan.next_batch(codec::stored_id).await;
+            ids.map(|ids| ids.zip(Some(scan)))
+        }))
+    }
+
+    async fn apply_in_snapshot(
+        &self,
+        rows: &[RowRef<StoredId>],
+        transition: &Transition<'_>,
+    ) -> Result<Option<u64>> {
+        let (cursors, collection) = (&self.cursors(), &self.outbox.rows());
+        let id = cursor_id(&self.outbox.collection, &self.sink);
+        let cursor = &doc! { "_id": id, "phase": Phase::Snapshot.as_str() };
+        let transaction = || async move {
+            let mut session = cursors.client().start_session().await?;
+            start_transaction(&mut session).await?;
+            // Writing to the cursor makes this transaction conflict with a concurrent phase change.
+            let update = doc! { "$inc": { "snapshotBatches": 1_i64 } };
+            let lock = cursors.update_one(cursor.clone(), update);
+            if lock.session(&mut session).await?.matched_count == 0 {
+                session.abort_transaction().await?;
+                return Ok(None);
+            }
+            let RowUpdate { filter, update } = RowUpdate::new(rows, transition);
+            let request = collection.update_many(filter, update);
+            let count = request.session(&mut session).await?.matched_count;
+            session.commit_transaction().await?;
+            Ok(Some(count))
+        };
+        retry_transient(|| timed(cursors, SNAPSHOT_OPERATION, transaction())).await
+    }
+
+    async fn filter(&self, rows: &[RowRef], class: Unsent<'_>) -> Result<Vec<RowRef>> {
+        self.filter_rows(rows, class).await
+    }
+
+    /// Reads the primary's latest data, because a secondary or the majority snapshot of a new
+    /// primary may lack the row, which would pass for a deletion.
+    async fn reload(&self, row: &RowRef, routes: &[RouteId]) -> Result<StoredRow> {
+        let collection = &self.outbox.rows();
+        let query = collection.find_one(is_one_of(&stored_refs(std::slice::from_ref(row))));
+        let query = query.read_concern(ReadConcern::local());
+        let raw = timed(&self.cursors(), READ_OPERATION, query).await?;
+        Ok(match raw {
+            None => StoredRow::Deleted,
+            Some(raw) if !state::was_routed_to(&raw, routes) => StoredRow::Unrouted,
+            Some(raw) if matches!(raw.get_bool("published"), Ok(true)) => StoredRow::Published,
+            Some(raw) => StoredRow::Unpublished(self.outbox.decode(&raw)),
+        })
+    }
+
+    async fn find_existing(&self, rows: &[RowRef]) -> Result<Vec<(RowRef, Vec<RouteId>)>> {
+        let collection = &self.outbox.rows();
+        let (filter, mut projection) = (is_one_of(&stored_refs(rows)), ref_projection());
+        projection.insert("skipped", 1);
+        let query = collection.find(filter).projection(projection);
+        let rows = fetch_all(&self.cursors(), READ_OPERATION, query).await?;
+        let parse =
+            |raw: &RawDocumentBuf| Some((codec::read_ref(raw)?, state::discarded(raw, &self.sink)));
+        Ok(rows.iter().filter_map(parse).collect())
+    }
+}
+
+struct Feed<'a> {
+    store: &'a SinkRows,
+    start: FeedStart,
     options: FeedOptions<'a>,
     backlog: Option<Rows<RawDocumentBuf>>,
     dedup: BacklogDedup,
@@ -49,7 +151,7 @@ pub(super) struct Feed<'a> {
 #[async_trait]
 impl OrderedFeed for Feed<'_> {
     async fn next(&mut self) -> Result<FeedEntry, FeedError> {
-        if self.cursor.phase != Phase::Backlog || !self.advance_backlog().await? {
+        if self.start.phase != Phase::Backlog || !self.advance_backlog().await? {
             return self.next_in_stream().await;
         }
         Ok(FeedEntry {
@@ -65,22 +167,7 @@ impl OrderedFeed for Feed<'_> {
     }
 }
 
-impl<'a> Feed<'a> {
-    pub(crate) fn new(store: &'a MongoCursor, cursor: Cursor, options: FeedOptions<'a>) -> Self {
-        Self {
-            store,
-            cursor,
-            options,
-            backlog: None,
-            dedup: BacklogDedup::default(),
-            stream: None,
-            scan: None,
-            next_scan: Instant::now(),
-            fenced: None,
-            last_advance: (None, Instant::now()),
-        }
-    }
-
+impl Feed<'_> {
     /// Moves to the next backlog row. At the end, enters the stream phase and returns `false`.
     async fn advance_backlog(&mut self) -> Result<bool> {
         let rows = match &mut self.backlog {
@@ -88,11 +175,11 @@ impl<'a> Feed<'a> {
             None => {
                 let query = self
                     .store
-                    .read_backlog(&self.cursor, self.options.batch_size);
+                    .read_backlog(&self.start, self.options.batch_size);
                 self.backlog.insert(query.await?)
             }
         };
-        let start_ms = i64::from(self.cursor.start.time) * 1000;
+        let start_ms = i64::from(self.start.time.time) * 1000;
         while self.store.advance(rows).await? {
             let raw = rows.current();
             if codec::is_scheduled(raw) {
@@ -109,7 +196,7 @@ impl<'a> Feed<'a> {
             }
             return Ok(true);
         }
-        (self.backlog, self.cursor.phase) = (None, Phase::Stream);
+        (self.backlog, self.start.phase) = (None, Phase::Stream);
         Ok(false)
     }
 
@@ -118,7 +205,7 @@ impl<'a> Feed<'a> {
         let stream = match &mut self.stream {
             Some(stream) => stream,
             None => {
-                let stream = PointerStream::open(outbox, &self.cursor).await?;
+                let stream = PointerStream::open(outbox, &self.start).await?;
                 self.last_advance = (None, Instant::now());
                 self.stream.insert(stream)
             }
@@ -157,7 +244,7 @@ impl<'a> Feed<'a> {
         let is_checked =
             stored.is_some_and(|raw| state::discarded(raw, &self.store.sink).is_empty());
         Ok(FeedEntry {
-            phase: self.cursor.phase,
+            phase: self.start.phase,
             row,
             read_at: is_checked.then_some(pointer.read_at),
             token: pointer.token,

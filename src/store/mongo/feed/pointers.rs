@@ -15,10 +15,10 @@ use super::{
 use crate::{
     error::{Error, Result},
     model::row::{RowId, RowRef, now_millis},
-    registry::cursors::{Cursor, FeedError},
     store::{
         Store,
         change_stream::ChangeStream,
+        feed::ordered::{FeedError, FeedStart},
         id,
         mongo::{MongoStore, fetch_all, rows::codec},
     },
@@ -60,11 +60,11 @@ pub(super) struct PointerStream<'a> {
 }
 
 impl<'a> PointerStream<'a> {
-    pub(crate) async fn open(outbox: &'a MongoStore, cursor: &Cursor) -> Result<Self, FeedError> {
-        let token = cursor.token.as_ref().map(change_stream::parse_token);
+    pub(crate) async fn open(outbox: &'a MongoStore, start: &FeedStart) -> Result<Self, FeedError> {
+        let token = start.token.as_ref().map(change_stream::parse_token);
         let token = token.transpose().map_err(FeedError::HistoryLost)?;
         // Boxed, so that the future for each row stays small.
-        let result = Box::pin(InsertStream::resume_outbox(outbox, cursor.start, token)).await;
+        let result = Box::pin(InsertStream::resume_outbox(outbox, start.time, token)).await;
         let stream = result.map_err(|error| classify(error, false))?;
         let ((sender, unread), mut reader) = (mpsc::channel(MAX_ROWS), JoinSet::new());
         reader.spawn(read(stream, sender));

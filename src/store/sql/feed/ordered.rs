@@ -7,12 +7,11 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     mem::take,
-    sync::Arc,
     time::Duration,
 };
 
 use async_trait::async_trait;
-use bson::{Document, doc};
+use futures::stream::{self, BoxStream};
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
@@ -22,16 +21,12 @@ use crate::{
         row::{EventKind, RowRef, Stamp, now_millis},
         transition::Transition,
     },
-    registry::{
-        Registry, RegistrySnapshot, cursors,
-        cursors::{
-            Cursor, CursorStore, FeedEntry, FeedError, FeedOptions, OrderedFeed, Phase, Start,
-            StoredRow, parse_cursor,
-        },
-    },
-    routing::routes::Routes,
     store::{
-        DatabaseRef, StoredId, any_rows,
+        StoredId,
+        feed::ordered::{
+            FeedEntry, FeedError, FeedOptions, FeedStart, OrderedFeed, OrderedRows, Phase,
+            Retained, SNAPSHOT_OPERATION, StoredRow, Unsent, cursor_id,
+        },
         id::stored_refs,
         sql::{
             BATCH_SIZE, NO_PARAMS, Params, Record, Table,
@@ -49,88 +44,47 @@ use crate::{
     util::clock::next_tick,
 };
 
-const OPERATION: &str = "saving the cursor of an ordered sink";
-
 const BATCHES_PER_POLL: usize = 8;
 
-pub(crate) struct SqlCursor {
+/// The ids above the first, up to and including the second.
+type IdRange = (i64, i64);
+
+/// The rows of one outbox for one ordered sink.
+pub(crate) struct SinkRows {
     table: Table,
     sink: String,
-    id: Document,
 }
 
-impl Table {
-    async fn load_registry(&self) -> Result<RegistrySnapshot> {
-        let database: DatabaseRef = Arc::new(self.database.clone());
-        Registry::new(&database).load_routes(&self.name).await
-    }
-
-    /// Returns `true` while a new ordered sink has yet to claim the finished rows.
-    pub(crate) async fn is_backfilling(&self) -> Result<bool> {
-        let registry = self.load_registry().await?;
-        for sink in registry.records(&self.name).iter() {
-            if sink.is_ordered()
-                && !sink.is_removed()
-                && SqlCursor::new(self, &sink.sink).is_in_snapshot().await?
-            {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-}
-
-impl SqlCursor {
+impl SinkRows {
     pub(crate) fn new(table: &Table, sink: &str) -> Self {
         Self {
             table: table.clone(),
             sink: sink.to_owned(),
-            id: cursors::id(&table.name, sink),
         }
     }
 
-    async fn modify<T>(&self, edit: impl Fn(&mut Option<Document>) -> T) -> Result<T> {
-        let (database, name) = (&self.table.database, record_name(&self.id));
-        database
-            .modify(OPERATION, (REGISTRY, &name), |stored, _| edit(stored))
-            .await
-    }
-
-    async fn is_in_snapshot(&self) -> Result<bool> {
-        self.modify(|stored| stored.as_ref().is_some_and(is_in_snapshot))
-            .await
-    }
-
-    /// Returns `false` if the snapshot phase has ended.
-    async fn snapshot_batch(&self, rows: &[RowRef<StoredId>], routes: &Routes) -> Result<bool> {
-        let (table, mut params) = (&self.table, Params::default());
-        // The lock keeps the phase from changing until the commit.
+    /// Returns the first page of `range`, and the rest of it. `None` stands for all current ids.
+    async fn next_page(
+        &self,
+        range: Option<IdRange>,
+        skips_new: bool,
+    ) -> Result<Option<(Vec<StoredId>, Option<IdRange>)>> {
+        let table = &self.table;
+        let (after, max_id) = match range {
+            Some(range) => range,
+            None => (0, table.max_id().await?),
+        };
         let sql = format!(
-            "SELECT body FROM {META} WHERE kind = '{REGISTRY}' AND name = {} {}",
-            params.bind(record_name(&self.id)),
-            table.dialect().for_update(),
+            "SELECT id, event_id, state FROM {} WHERE id > {after} AND id <= {max_id} \
+             ORDER BY id LIMIT {BATCH_SIZE}",
+            table.quoted(),
         );
-        loop {
-            let (snapshot, mut session) = (table.load_registry().await?, table.begin().await?);
-            let cursor = session.query(&sql, &params).await?;
-            let cursor = cursor
-                .first()
-                .and_then(|record| parse_document(record.text(0)?));
-            if !cursor.as_ref().is_some_and(is_in_snapshot) {
-                return Ok(false);
-            }
-            let registry = &snapshot.registered_routes(&table.name, routes);
-            // The first instance to finish ends the snapshot, so it adds the others' routes too.
-            let transition = Transition::AddRoutes {
-                routes: &registry.routes_to(&self.sink),
-                registry,
-            };
-            let matched = table.transition_in(&mut session, rows, &transition).await?;
-            session.commit().await?;
-            if matched > 0 || snapshot.is_fresh() {
-                return Ok(true);
-            }
-        }
+        let records = table.fetch(SNAPSHOT_OPERATION, &sql, NO_PARAMS).await?;
+        let rest = records.last().map(|last| (last.int(0), max_id));
+        let records = records.iter().filter(|it| !skips_new || it.int(2) != NEW);
+        let ids = records.filter_map(|record| record.event_id(1));
+        let ids = Vec::from_iter(ids.filter(|id| matches!(id, StoredId::Valid(_))));
+        Ok(rest.is_some().then_some((ids, rest)))
     }
 
     async fn filter_map<T>(
@@ -146,10 +100,6 @@ impl SqlCursor {
     }
 }
 
-fn is_in_snapshot(cursor: &Document) -> bool {
-    parse_cursor(cursor).phase == Phase::Snapshot
-}
-
 /// Returns `true` if the cursor has to deliver the row on one of `routes`.
 fn is_queued(record: &Record, routes: &[RouteId]) -> bool {
     codec::is_outstanding(record, |entry| {
@@ -158,92 +108,8 @@ fn is_queued(record: &Record, routes: &[RouteId]) -> bool {
 }
 
 #[async_trait]
-impl CursorStore for SqlCursor {
-    async fn create(&self, start: Start) -> Result<()> {
-        let phase = if matches!(start, Start::Existing) {
-            Phase::Snapshot
-        } else {
-            Phase::Stream
-        };
-        let cursor =
-            doc! { "_id": &self.id, "epoch": 0_i64, "version": 0_i64, "phase": phase.as_str() };
-        self.modify(|stored| {
-            stored.get_or_insert_with(|| cursor.clone());
-        })
-        .await
-    }
-
-    async fn acquire(&self) -> Result<Option<Cursor>> {
-        self.modify(|stored| {
-            let stored = stored.as_mut()?;
-            stored.insert("epoch", parse_cursor(stored).epoch + 1);
-            Some(parse_cursor(stored))
-        })
-        .await
-    }
-
-    async fn write(&self, cursor: &mut Cursor) -> Result<bool> {
-        cursor.next_version();
-        self.modify(|stored| {
-            let old = stored.as_ref().map(parse_cursor);
-            let is_owner =
-                old.is_some_and(|old| old.epoch == cursor.epoch && old.version < cursor.version);
-            if is_owner {
-                stored.get_or_insert_default().extend(doc! {
-                    "epoch": cursor.epoch,
-                    "version": cursor.version,
-                    "phase": cursor.phase.as_str(),
-                    "failure": &cursor.failure,
-                });
-            }
-            is_owner
-        })
-        .await
-    }
-
-    async fn snapshot(&self, routes: &Routes) -> Result<()> {
-        if !self.is_in_snapshot().await? {
-            return Ok(());
-        }
-        let (table, mut after, max_id) = (&self.table, 0, self.table.max_id().await?);
-        let registry = table.load_registry().await?;
-        let skips_new = registry.is_only_sink(&table.name, &self.sink);
-        loop {
-            let sql = format!(
-                "SELECT id, event_id, state FROM {} WHERE id > {after} AND id <= {max_id} \
-                 ORDER BY id LIMIT {BATCH_SIZE}",
-                table.quoted(),
-            );
-            let records = table
-                .fetch("snapshotting rows for an ordered sink", &sql, NO_PARAMS)
-                .await?;
-            let Some(last) = records.last() else {
-                return self.end_snapshot().await;
-            };
-            after = last.int(0);
-            let records = records.iter().filter(|it| !skips_new || it.int(2) != NEW);
-            let ids = records.filter_map(|record| record.event_id(1));
-            let rows = any_rows(ids.filter(|id| matches!(id, StoredId::Valid(_))));
-            if !rows.is_empty()
-                && !table
-                    .write_batch(|| self.snapshot_batch(&rows, routes))
-                    .await?
-            {
-                return Ok(());
-            }
-        }
-    }
-
-    async fn end_snapshot(&self) -> Result<()> {
-        self.modify(|stored| {
-            if let Some(cursor) = stored {
-                cursor.insert("phase", Phase::Stream.as_str());
-            }
-        })
-        .await
-    }
-
-    fn feed<'a>(&'a self, _: Cursor, options: FeedOptions<'a>) -> Box<dyn OrderedFeed + 'a> {
+impl OrderedRows for SinkRows {
+    fn feed<'a>(&'a self, _: FeedStart, options: FeedOptions<'a>) -> Box<dyn OrderedFeed + 'a> {
         Box::new(Feed {
             table: &self.table,
             options,
@@ -257,16 +123,49 @@ impl CursorStore for SqlCursor {
         })
     }
 
-    async fn filter_outstanding(&self, rows: &[RowRef], routes: &[RouteId]) -> Result<Vec<RowRef>> {
-        self.filter_map(rows, |record| {
-            codec::read_ref(record).filter(|_| is_queued(record, routes))
-        })
-        .await
+    fn scan(&self, class: Retained<'_>) -> BoxStream<'_, Result<Vec<StoredId>>> {
+        match class {
+            Retained::Expiring => Box::pin(stream::empty()),
+            Retained::Lacking { skips_new, .. } => {
+                let next_page = move |range| self.next_page(range, skips_new);
+                Box::pin(stream::try_unfold(None, next_page))
+            }
+        }
     }
 
-    async fn filter_scheduled(&self, rows: &[RowRef]) -> Result<Vec<RowRef>> {
+    async fn apply_in_snapshot(
+        &self,
+        rows: &[RowRef<StoredId>],
+        transition: &Transition<'_>,
+    ) -> Result<Option<u64>> {
+        let (table, mut params) = (&self.table, Params::default());
+        // The lock keeps the phase from changing until the commit.
+        let sql = &format!(
+            "SELECT body FROM {META} WHERE kind = '{REGISTRY}' AND name = {} {}",
+            params.bind(record_name(&cursor_id(&table.name, &self.sink))),
+            table.dialect().for_update(),
+        );
+        let params = &params;
+        let transaction = || async move {
+            let mut session = table.begin().await?;
+            let records = session.query(sql, params).await?;
+            let cursor = records.first().and_then(|it| parse_document(it.text(0)?));
+            if cursor.is_none_or(|cursor| Phase::of(&cursor) != Phase::Snapshot) {
+                return Ok(None);
+            }
+            let matched = table.transition_in(&mut session, rows, transition).await?;
+            session.commit().await?;
+            Ok(Some(matched))
+        };
+        table.write_batch(transaction).await
+    }
+
+    async fn filter(&self, rows: &[RowRef], class: Unsent<'_>) -> Result<Vec<RowRef>> {
         self.filter_map(rows, |record| {
-            codec::read_ref(record).filter(|_| codec::is_scheduled(record))
+            codec::read_ref(record).filter(|_| match class {
+                Unsent::Queued(routes) => is_queued(record, routes),
+                Unsent::Scheduled => codec::is_scheduled(record),
+            })
         })
         .await
     }

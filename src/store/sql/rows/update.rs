@@ -6,6 +6,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use backon::Retryable;
+use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -284,11 +285,15 @@ impl Table {
     }
 
     /// Deletes a batch of finished rows whose retention is over. Returns `true` if it was full.
-    pub(crate) async fn expire(&self, retention: Duration) -> Result<bool> {
+    pub(crate) async fn expire(
+        &self,
+        retention: Duration,
+        is_held: BoxFuture<'_, Result<bool>>,
+    ) -> Result<bool> {
         let operation = "deleting expired rows";
         let expired = self.find_expired(retention, BATCH_SIZE).await?;
         let cutoff = self.cutoff(retention);
-        if expired.is_empty() || self.is_backfilling().await? {
+        if expired.is_empty() || is_held.await? {
             return Ok(false);
         }
         // A row may have been replayed since it was listed.

@@ -1,0 +1,221 @@
+//! The `snapshot` phase of a cursor, which makes the existing rows outstanding for a new ordered
+//! sink. Every instance runs it, and the first to finish ends it. It races with:
+//!
+//! - **A faster instance**, whose owner may already be delivering. Each batch holds the phase in
+//!   its transaction, so it cannot reopen a row that the sink has received since.
+//! - **Retention.** If the server deletes finished rows, their period is restarted first. If relays
+//!   do, they wait while an outbox [is backfilling](Registry::is_backfilling).
+//! - **Registrations.** A batch routes its rows, so it reads the registry after they were listed.
+//!   If that is stale by the time of the update, no row matches and the batch is repeated.
+//! - **Completions** that were prepared before the sink was registered. They would finish a new row
+//!   without the sink, so new rows are routed too, unless there is no other sink.
+
+use bson::{Bson, doc};
+use futures::TryStreamExt;
+
+use super::{Registry, cursors::SinkCursor};
+use crate::{
+    error::Result,
+    model::{row::RowRef, transition::Transition},
+    routing::routes::Routes,
+    store::{
+        StoredId, any_rows,
+        documents::Key,
+        feed::ordered::{Phase, Retained, SNAPSHOT_OPERATION, cursor_id},
+    },
+};
+
+impl SinkCursor {
+    /// Makes every existing row outstanding for the sink, so that retention cannot delete it, and
+    /// ends the `snapshot` phase. Does nothing in other phases. Rows that are scheduled for later
+    /// stay unrouted, and so do all new rows if it is the
+    /// [only sink](super::RegistrySnapshot::is_only_sink).
+    pub(crate) async fn snapshot(&self, routes: &Routes) -> Result<()> {
+        let (registry, outbox) = (&self.registry, self.store.collection());
+        if !registry.is_in_snapshot(outbox, &self.sink).await? {
+            return Ok(());
+        }
+        let snapshot = registry.load_routes(outbox).await?;
+        self.renew_ttl().await?;
+        let mut scan = self.rows.scan(Retained::Lacking {
+            routes: &routes.ids(routes.for_sink(&self.sink)),
+            skips_new: snapshot.is_only_sink(outbox, &self.sink),
+        });
+        while let Some(ids) = scan.try_next().await? {
+            if !ids.is_empty() && !self.add_routes(&any_rows(ids), routes).await? {
+                return Ok(());
+            }
+        }
+        self.end_snapshot().await
+    }
+
+    /// Restarts the retention period of finished rows. This is much faster than the snapshot,
+    /// during which they could otherwise expire.
+    async fn renew_ttl(&self) -> Result<()> {
+        let mut scan = self.rows.scan(Retained::Expiring);
+        while let Some(ids) = scan.try_next().await? {
+            let rows = any_rows(ids);
+            self.store
+                .apply_stored(&rows, &Transition::RenewTtl)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Makes `rows` outstanding for the sink. Returns `false` if the `snapshot` phase has ended.
+    async fn add_routes(&self, rows: &[RowRef<StoredId>], routes: &Routes) -> Result<bool> {
+        let outbox = self.store.collection();
+        loop {
+            let snapshot = self.registry.load_routes(outbox).await?;
+            let registry = &snapshot.registered_routes(outbox, routes);
+            // The first instance to finish ends the snapshot, so it adds the others' routes too.
+            let transition = Transition::AddRoutes {
+                routes: &registry.routes_to(&self.sink),
+                registry,
+            };
+            match self.rows.apply_in_snapshot(rows, &transition).await? {
+                Some(0) if !snapshot.is_fresh() => {}
+                matched => return Ok(matched.is_some()),
+            }
+        }
+    }
+
+    /// Ends the `snapshot` phase, if any. The backlog is then whatever is outstanding.
+    pub(crate) async fn end_snapshot(&self) -> Result<()> {
+        let max_id = match self.log() {
+            Some(log) => log.max_id(self.store.collection()).await?,
+            None => None,
+        };
+        self.leave_snapshot(max_id).await
+    }
+
+    /// Lets the rows of an outbox that is still empty follow the log from the first one.
+    pub(super) async fn skip_snapshot_if_empty(&self) -> Result<()> {
+        if let Some(log) = self.log()
+            && log.max_id(self.store.collection()).await?.is_none()
+        {
+            self.leave_snapshot(None).await?;
+        }
+        Ok(())
+    }
+
+    /// Moves on to a backlog that ends at `max_id`, or else to the stream.
+    async fn leave_snapshot(&self, max_id: Option<Bson>) -> Result<()> {
+        let fields = match max_id {
+            Some(max_id) => doc! { "phase": Phase::Backlog.as_str(), "maxId": max_id },
+            None => doc! { "phase": Phase::Stream.as_str() },
+        };
+        let (id, phase) = (&self.id, Phase::Snapshot);
+        if let Some(log) = self.log() {
+            // Here every batch of a slower instance changes the cursor, which would starve a swap.
+            let update = log.set_fields(SNAPSHOT_OPERATION, id, Some(phase), fields);
+            return update.await;
+        }
+        let update = self.registry.update(SNAPSHOT_OPERATION, id, |cursor, _| {
+            if Phase::of(cursor) == phase {
+                cursor.extend(fields.clone());
+            }
+            Ok(())
+        });
+        update.await
+    }
+}
+
+impl Registry {
+    /// Returns `true` while a new ordered sink has yet to claim the finished rows of `outbox`.
+    pub(crate) async fn is_backfilling(&self, outbox: &str) -> Result<bool> {
+        let snapshot = self.load_routes(outbox).await?;
+        for sink in snapshot.records(outbox).iter() {
+            if sink.is_ordered()
+                && !sink.is_removed()
+                && self.is_in_snapshot(outbox, &sink.sink).await?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn is_in_snapshot(&self, outbox: &str, sink: &str) -> Result<bool> {
+        let id = cursor_id(outbox, sink);
+        let (cursor, _) = self
+            .database
+            .get_document(SNAPSHOT_OPERATION, Key::Registry(&id))
+            .await?;
+        Ok(cursor.is_some_and(|cursor| Phase::of(&cursor) == Phase::Snapshot))
+    }
+}
+
+#[cfg(all(test, feature = "mongodb"))]
+mod tests {
+    use bson::Document;
+
+    use super::*;
+    use crate::{
+        model::transition::REGISTRY_MAX_AGE,
+        registry::cursors::Start,
+        routing::{component::Component, label::Label},
+        store::{StoreOptions, mongo::MongoDatabase},
+    };
+    use test_support::{shared_mongo, unique};
+
+    const OUTBOX: &str = "pots_outbox";
+
+    fn cursor(database: &mongodb::Database) -> SinkCursor {
+        let database = MongoDatabase::shared(database);
+        let store = database.store(OUTBOX, StoreOptions::default());
+        Registry::new(&database).cursor(&store, "new")
+    }
+
+    /// The process may stop right after the renewal, before the snapshot has updated any row.
+    #[tokio::test]
+    #[ignore = "needs MongoDB"]
+    async fn renewal_keeps_dead_letters_out_of_ttl_index() {
+        let client = shared_mongo().await.client().await;
+        let database = client.database(&unique("origin"));
+        let rows = database.collection::<Document>(OUTBOX);
+        let epoch = bson::DateTime::from_millis(0);
+        let dead = doc! { "sink": "hook", "label": "created", "at": epoch };
+        let dead = doc! { "_id": "dead", "published": true, "dead": [dead] };
+        let delivered = doc! { "_id": "delivered", "published": true, "publishedAt": epoch };
+        rows.insert_many([&dead, &delivered]).await.unwrap();
+
+        let cursors = cursor(&database);
+        cursors.renew_ttl().await.unwrap();
+
+        let find = async |id| rows.find_one(doc! { "_id": id }).await.unwrap().unwrap();
+        assert_eq!(find("dead").await, dead);
+        assert!(*find("delivered").await.get_datetime("publishedAt").unwrap() > epoch);
+    }
+
+    #[tokio::test]
+    #[ignore = "needs MongoDB"]
+    async fn snapshot_survives_conflict_outlasting_registry_freshness() {
+        let client = shared_mongo().await.client().await;
+        let database = client.database(&unique("origin"));
+        let pots = Component::new("tea", "pots").labels([Label::created()]);
+        let mut routes = pots.broker_routes(Some(&[])).unwrap();
+        let new_routes = pots.sink_routes(&"new".into(), &["*".into()]);
+        routes.list.extend(new_routes);
+        let cursors = cursor(&database);
+        let rows = database.collection::<Document>(OUTBOX);
+        let delivery = doc! { "sink": "other", "label": "created", "nextAttemptAt": 0_i64 };
+        let row = doc! { "published": false, "deliveries": [delivery], "event": { "state": {} } };
+        rows.insert_one(row).await.unwrap();
+        cursors.create(Start::Existing).await.unwrap();
+        let mut session = client.start_session().await.unwrap();
+        session.start_transaction().await.unwrap();
+        let lock = rows.update_one(doc! {}, doc! { "$set": { "held": true } });
+        lock.session(&mut session).await.unwrap();
+        let release = async {
+            tokio::time::sleep(REGISTRY_MAX_AGE * 2).await;
+            session.abort_transaction().await.unwrap();
+        };
+        let (result, ()) = tokio::join!(cursors.snapshot(&routes), release);
+        result.unwrap();
+        let count = rows
+            .count_documents(doc! { "deliveries.sink": "new" })
+            .await;
+        assert_eq!(count.unwrap(), 1);
+    }
+}

@@ -1,0 +1,158 @@
+//! Records which outboxes had rows at a point in time, per discovering ordered sink.
+//!
+//! ```js
+//! { _id: { watermark: sink },
+//!   start,     // a cluster time
+//!   nonEmpty } // the outboxes that had rows from before `start`
+//! ```
+//!
+//! A change stream from `start` returns every row of any other outbox. This does not depend on the
+//! sink's state, so an old or overwritten watermark is still correct.
+
+use std::{sync::Arc, time::Duration};
+
+use bson::{Document, Timestamp, doc};
+use futures::{StreamExt, future::ready, stream};
+use serde::Deserialize;
+use tokio::{sync::Mutex, time::Instant};
+
+use super::Start;
+use crate::{
+    error::Result,
+    registry::Registry,
+    store::{
+        DatabaseRef, StoreOptions,
+        documents::{Key, NO_DEADLINE},
+        feed::ordered::CommitLog,
+    },
+};
+
+const SAVE_OPERATION: &str = "saving the watermark of an ordered sink";
+
+const CONCURRENCY: usize = 16;
+
+/// How often to advance the watermarks, so that they stay within the oplog.
+const ADVANCE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Gives the ordered sinks of a discovering sidecar commit order from a new outbox's first row.
+///
+/// An outbox is discovered only after it has rows, so a cursor that started then would have to read
+/// them in id order. It starts at an earlier time instead, the sink's watermark.
+pub(crate) struct Watermarks {
+    database: DatabaseRef,
+    sinks: Vec<Arc<str>>,
+    /// The cluster time before this instance registered its sinks.
+    opened_at: Timestamp,
+    /// The next watermark, and when to store it. The delay lets discovery create the cursors of
+    /// the outboxes it lists, which need the previous watermark.
+    next: Mutex<(Watermark, Instant)>,
+}
+
+impl Watermarks {
+    /// Creates the missing watermarks of a discovering sidecar's ordered `sinks`, before they are
+    /// registered. Returns `None` if a cursor can order the rows that predate it.
+    pub(crate) async fn open(database: &DatabaseRef, sinks: Vec<Arc<str>>) -> Result<Option<Self>> {
+        let Some(log) = database.commit_log().filter(|_| !sinks.is_empty()) else {
+            return Ok(None);
+        };
+        let watermark = Watermark::measure(database, log).await?;
+        for sink in &sinks {
+            let id = id(sink);
+            let key = Key::Registry(&id);
+            if let (None, _) = database.get_document(SAVE_OPERATION, key).await? {
+                let mut new = doc! { "_id": &id };
+                new.extend(watermark.fields());
+                let swap =
+                    database.swap_document(SAVE_OPERATION, key, None, Some(&new), NO_DEADLINE);
+                swap.await?;
+            }
+        }
+        Ok(Some(Self {
+            database: database.clone(),
+            sinks,
+            opened_at: watermark.start,
+            // After a long outage, the stored watermarks may no longer be in the oplog.
+            next: Mutex::new((watermark, Instant::now())),
+        }))
+    }
+
+    /// Returns where the cursor of `sink` begins in a discovered outbox.
+    pub(crate) async fn start(&self, outbox: &str, sink: &str, starts_now: bool) -> Result<Start> {
+        if starts_now {
+            return Ok(Start::At(self.opened_at));
+        }
+        let operation = "reading the watermark of an ordered sink";
+        let (stored, _) = self
+            .database
+            .get_document(operation, Key::Registry(&id(sink)))
+            .await?;
+        let watermark = stored.and_then(|it| bson::deserialize_from_document(it).ok());
+        let start = watermark.and_then(|it: Watermark| it.before_first_row(outbox));
+        Ok(start.map_or(Start::Existing, Start::At))
+    }
+
+    /// Advances the watermarks if that is due. Call this after each discovery round has attached
+    /// its outboxes.
+    pub(crate) async fn advance(&self) -> Result<()> {
+        let mut next = self.next.lock().await;
+        let (watermark, due_at) = &*next;
+        if let Some(log) = self.database.commit_log()
+            && *due_at <= Instant::now()
+        {
+            for sink in &self.sinks {
+                log.set_fields(SAVE_OPERATION, &id(sink), None, watermark.fields())
+                    .await?;
+            }
+            let watermark = Watermark::measure(&self.database, log).await?;
+            *next = (watermark, Instant::now() + ADVANCE_INTERVAL);
+        }
+        Ok(())
+    }
+}
+
+impl Registry {
+    /// Deletes the watermark of a removed sink, if it has one.
+    pub(crate) async fn delete_watermark(&self, sink: &str) -> Result<()> {
+        let operation = "removing the watermark of an ordered sink";
+        self.delete(operation, &id(sink)).await
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Watermark {
+    start: Timestamp,
+    non_empty: Vec<String>,
+}
+
+impl Watermark {
+    /// Reads the cluster time, and then which outboxes have rows.
+    async fn measure(database: &DatabaseRef, log: &dyn CommitLog) -> Result<Self> {
+        let start = log.next_start().await?;
+        let keep_non_empty = |name: String| async move {
+            let store = database.store(&name, StoreOptions::default());
+            // An unreadable outbox may have rows.
+            store.has_rows().await.unwrap_or(true).then_some(name)
+        };
+        let names = stream::iter(database.outbox_names().await?).map(keep_non_empty);
+        let names = names.buffered(CONCURRENCY).filter_map(ready);
+        Ok(Self {
+            start,
+            non_empty: names.collect().await,
+        })
+    }
+
+    /// Returns a time that precedes every row of `outbox`, if one is known.
+    fn before_first_row(&self, outbox: &str) -> Option<Timestamp> {
+        let had_rows = self.non_empty.iter().any(|name| name == outbox);
+        (!had_rows).then_some(self.start)
+    }
+
+    fn fields(&self) -> Document {
+        doc! { "start": self.start, "nonEmpty": &self.non_empty }
+    }
+}
+
+fn id(sink: &str) -> Document {
+    doc! { "watermark": sink }
+}

@@ -1,0 +1,213 @@
+//! What a store executes for a sink with commit or audit order. The registry has the rules.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bson::{Bson, Document, Timestamp, doc};
+use futures::stream::BoxStream;
+
+use crate::{
+    error::{Error, Result},
+    model::{route::RouteId, row::RowRef, transition::Transition},
+    store::{Fetched, StoredId},
+};
+
+pub(crate) const SAVE_OPERATION: &str = "saving the cursor of an ordered sink";
+pub(crate) const SNAPSHOT_OPERATION: &str = "snapshotting rows for an ordered sink";
+
+/// The rows of one outbox, as one ordered sink sees them.
+#[async_trait]
+pub(crate) trait OrderedRows: Send + Sync {
+    /// Returns the [queued](Unsent::Queued) rows after `start`, in delivery order.
+    fn feed<'a>(&'a self, start: FeedStart, options: FeedOptions<'a>) -> Box<dyn OrderedFeed + 'a>;
+
+    /// Returns batches of ids, each small enough for one transaction. An id may occur twice.
+    fn scan(&self, class: Retained<'_>) -> BoxStream<'_, Result<Vec<StoredId>>>;
+
+    /// Applies `transition` in a transaction during which the sink's cursor stays in the `snapshot`
+    /// phase. Returns the number of rows that met its precondition, or `None` in any other phase.
+    async fn apply_in_snapshot(
+        &self,
+        rows: &[RowRef<StoredId>],
+        transition: &Transition<'_>,
+    ) -> Result<Option<u64>>;
+
+    /// Returns those of `rows` that are in `class`.
+    async fn filter(&self, rows: &[RowRef], class: Unsent<'_>) -> Result<Vec<RowRef>>;
+
+    /// Reads the latest version of a row that the feed has returned, for a sink with `routes`.
+    async fn reload(&self, row: &RowRef, routes: &[RouteId]) -> Result<StoredRow>;
+
+    /// Returns those of `rows` that still exist, each with the routes of this sink that an operator
+    /// has discarded.
+    async fn find_existing(&self, rows: &[RowRef]) -> Result<Vec<(RowRef, Vec<RouteId>)>>;
+}
+
+/// The log of a database whose ids are not in commit order. Feeds follow it from a stored position.
+///
+/// Without one, a feed returns the lowest outstanding ids, and its cursor holds no position.
+#[async_trait]
+pub(crate) trait CommitLog: Send + Sync {
+    /// Returns the time from which a feed returns only future commits.
+    async fn next_start(&self) -> Result<Timestamp>;
+
+    /// Returns the highest durable id in `outbox`.
+    async fn max_id(&self, outbox: &str) -> Result<Option<Bson>>;
+
+    /// Returns `true` if `outbox` has a row that is [queued](Unsent::Queued) on `routes` of `sink`.
+    async fn has_queued(&self, outbox: &str, sink: &str, routes: &[RouteId]) -> Result<bool>;
+
+    /// Durably sets `fields` in a registry document without reading it. With a `phase`, does so
+    /// only in a cursor that has it. Otherwise, creates a missing document.
+    async fn set_fields(
+        &self,
+        operation: &'static str,
+        id: &Document,
+        phase: Option<Phase>,
+        fields: Document,
+    ) -> Result<()>;
+
+    /// Replaces a cursor that has the same `_id` and `epoch` and a lower `version`, and sets the
+    /// `fields` of a pause document, in one transaction. Returns `false` without such a cursor.
+    async fn save_and_pause(
+        &self,
+        cursor: &Document,
+        pause_id: &Document,
+        fields: &Document,
+    ) -> Result<bool>;
+}
+
+/// A class of the rows that exist when a new sink starts.
+#[derive(Clone, Copy)]
+pub(crate) enum Retained<'a> {
+    /// The finished rows that the server itself will delete.
+    Expiring,
+    /// At least the rows that do not list all of `routes` as outstanding, except for the new rows
+    /// if it `skips_new`.
+    Lacking {
+        routes: &'a [RouteId],
+        skips_new: bool,
+    },
+}
+
+/// A class of the rows that an ordered sink has yet to receive.
+#[derive(Clone, Copy)]
+pub(crate) enum Unsent<'a> {
+    /// The rows that its feed delivers: new rows without `notBefore`, and those with a delivery on
+    /// one of these routes without `nextAttemptAt`.
+    Queued(&'a [RouteId]),
+    /// The scheduled rows that are not routed yet.
+    Scheduled,
+}
+
+/// The position of a cursor that is past the `snapshot` phase.
+pub(crate) struct FeedStart {
+    pub(crate) phase: Phase,
+    /// Where the stream opens without a `token`.
+    pub(crate) time: Timestamp,
+    /// The highest id of the backlog.
+    pub(crate) max_id: Option<Bson>,
+    /// The id of the last delivered row.
+    pub(crate) row: Option<Bson>,
+    pub(crate) token: Option<Bson>,
+}
+
+pub(crate) struct FeedOptions<'a> {
+    pub(crate) batch_size: u32,
+    /// How often to look for [passed rows](FeedEntry::passed_rows).
+    pub(crate) interval: Duration,
+    /// The sink's routes in this instance.
+    pub(crate) routes: Vec<RouteId>,
+    /// Returns the sink's other registered routes.
+    pub(crate) remote_routes: &'a (dyn Fn() -> Vec<RouteId> + Sync),
+    /// Returns the estimated server time in Unix milliseconds.
+    pub(crate) now: &'a (dyn Fn() -> i64 + Sync),
+}
+
+/// The rows of an ordered sink. It is read ahead of delivery, so a row that it has returned may
+/// stay outstanding for any length of time.
+#[async_trait]
+pub(crate) trait OrderedFeed: Send {
+    /// Returns the next entry. An idle feed returns one without a row after a short wait.
+    ///
+    /// Not cancel safe. Discard the feed after an error or a cancellation.
+    async fn next(&mut self) -> Result<FeedEntry, FeedError>;
+}
+
+pub(crate) struct FeedEntry {
+    /// The cursor enters this phase once it advances past the entry.
+    pub(crate) phase: Phase,
+    /// Never a new row with `notBefore`.
+    pub(crate) row: Option<Fetched>,
+    /// When `row` was seen to exist and not to be discarded, if that is known. In Unix milliseconds
+    /// by the local clock.
+    pub(crate) read_at: Option<i64>,
+    /// The resume token after this entry, if the feed has positions.
+    pub(crate) token: Option<Bson>,
+    /// Due rows that may be outstanding, but that neither this entry nor a later one returns:
+    /// scheduled rows, malformed rows, and rows for remote routes. The relay hands them to the
+    /// pumps, unless they are finished or still queued.
+    pub(crate) passed_rows: Vec<RowRef>,
+}
+
+#[derive(Debug)]
+pub(crate) enum FeedError {
+    /// The feed cannot resume from the cursor's position.
+    HistoryLost(String),
+    Failed(Error),
+}
+
+impl From<Error> for FeedError {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// The current state of a row that an ordered sink is about to retry.
+pub(crate) enum StoredRow {
+    Deleted,
+    /// It was routed before the sink was registered, so its state says nothing about the sink.
+    Unrouted,
+    Published,
+    Unpublished(Fetched),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// Existing rows are being made outstanding. Nothing is delivered yet.
+    Snapshot,
+    /// Existing rows are delivered in `_id` order.
+    Backlog,
+    /// New rows are delivered in commit order.
+    Stream,
+}
+
+impl Phase {
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Snapshot => "snapshot",
+            Self::Backlog => "backlog",
+            Self::Stream => "stream",
+        }
+    }
+
+    /// Returns the phase of a stored cursor.
+    pub(crate) fn of(cursor: &Document) -> Self {
+        match cursor.get_str("phase").unwrap_or_default() {
+            "snapshot" => Self::Snapshot,
+            "stream" => Self::Stream,
+            // Also the safe choice for an unknown phase, because it delivers all outstanding rows.
+            _ => Self::Backlog,
+        }
+    }
+}
+
+/// Returns the `_id` of a cursor in the registry.
+pub(crate) fn cursor_id(outbox: &str, sink: &str) -> Document {
+    doc! { "cursor": { "collection": outbox, "sink": sink } }
+}
+
+/// Returns the resume token's `_data` string, which sorts in commit order.
+pub(crate) fn token_position(token: &Bson) -> Option<&str> {
+    token.as_document()?.get_str("_data").ok()
+}

@@ -1,0 +1,100 @@
+//! The oplog, as far as the cursors and watermarks of ordered sinks depend on it.
+
+use async_trait::async_trait;
+use bson::{Bson, Document, Timestamp, doc};
+use mongodb::options::ReadConcern;
+
+use super::{
+    change_stream,
+    scans::{SinkRows, cursors, retry_transient},
+};
+use crate::{
+    error::Result,
+    model::route::RouteId,
+    store::{
+        feed::ordered::{CommitLog, Phase, SAVE_OPERATION, Unsent},
+        mongo::{Handle, MongoStore, fetch_all, rows::codec, start_transaction, timed, upsert},
+    },
+};
+
+/// How many of the highest ids may be unusable, because they are not UTF-8.
+const MAX_INVALID_IDS: i64 = 100;
+
+#[async_trait]
+impl CommitLog for Handle {
+    async fn next_start(&self) -> Result<Timestamp> {
+        change_stream::next_operation_time(&self.database()).await
+    }
+
+    async fn max_id(&self, outbox: &str) -> Result<Option<Bson>> {
+        let collection = &MongoStore::open(self.clone(), outbox).rows();
+        let query = collection
+            .find(doc! {})
+            .sort(doc! { "_id": -1 })
+            .limit(MAX_INVALID_IDS)
+            .projection(doc! { "_id": 1 })
+            .read_concern(ReadConcern::majority());
+        let rows = fetch_all(&cursors(self), "reading the highest row id", query).await?;
+        Ok(rows
+            .iter()
+            .find_map(|row| Some(codec::stored_id(row)?.to_bson())))
+    }
+
+    async fn has_queued(&self, outbox: &str, sink: &str, routes: &[RouteId]) -> Result<bool> {
+        let store = SinkRows::new(&MongoStore::open(self.clone(), outbox), sink);
+        let mut scan = store.scan_outstanding(routes, i64::MAX);
+        while let Some(rows) = scan.next_rows().await? {
+            if !store
+                .filter_rows(&rows, Unsent::Queued(routes))
+                .await?
+                .is_empty()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn set_fields(
+        &self,
+        operation: &'static str,
+        id: &Document,
+        phase: Option<Phase>,
+        fields: Document,
+    ) -> Result<()> {
+        let (cursors, update) = (&cursors(self), doc! { "$set": fields });
+        let Some(phase) = phase else {
+            return upsert(cursors, operation, doc! { "_id": id }, update)
+                .await
+                .map(drop);
+        };
+        let request = cursors.update_one(doc! { "_id": id, "phase": phase.as_str() }, update);
+        timed(cursors, operation, request).await.map(drop)
+    }
+
+    async fn save_and_pause(
+        &self,
+        cursor: &Document,
+        pause_id: &Document,
+        fields: &Document,
+    ) -> Result<bool> {
+        let cursors = &cursors(self);
+        let [id, epoch, version] = ["_id", "epoch", "version"].map(|it| cursor.get(it).cloned());
+        let filter = &doc! { "_id": id, "epoch": epoch, "version": { "$lt": version } };
+        let transaction = || async move {
+            let mut session = cursors.client().start_session().await?;
+            start_transaction(&mut session).await?;
+            let request = cursors.replace_one(filter.clone(), cursor);
+            if request.session(&mut session).await?.matched_count == 0 {
+                session.abort_transaction().await?;
+                return Ok(false);
+            }
+            let request = cursors.update_one(doc! { "_id": pause_id }, doc! { "$set": fields });
+            request.upsert(true).session(&mut session).await?;
+            session.commit_transaction().await?;
+            Ok(true)
+        };
+        // The sink's other outboxes usually lose their history at the same time.
+        retry_transient(|| timed(cursors, SAVE_OPERATION, transaction())).await
+    }
+}

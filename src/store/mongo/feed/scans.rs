@@ -1,0 +1,218 @@
+//! Finds the rows of an ordered sink that its change stream does not return: those that predate
+//! the sink or a lost resume token, and those that the stream has already passed.
+
+use std::time::Duration;
+
+use backon::Retryable;
+use bson::{Document, RawDocument, RawDocumentBuf, doc};
+use futures::{StreamExt, TryStreamExt, future::ready};
+use mongodb::{
+    Collection, Cursor as Rows,
+    options::{Hint, ReadConcern},
+};
+
+use crate::{
+    error::{Error, Result},
+    model::{route::RouteId, row::RowRef},
+    store::{
+        documents::REGISTRY_COLLECTION,
+        feed::ordered::{FeedStart, Retained, Unsent},
+        id::stored_refs,
+        mongo::{
+            Handle, MongoStore, fetch_all, majority_collection, ref_projection,
+            rows::{codec, update::is_one_of},
+            timed, timed_with,
+        },
+        retry_delays,
+    },
+};
+
+/// Rows per snapshot transaction. Kept small because the transaction blocks their completion.
+const BATCH_SIZE: usize = 1000;
+
+/// The timeout of a backlog read, which may have to pass over millions of published rows.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
+
+pub(super) const READ_OPERATION: &str = "scanning rows for an ordered sink";
+
+/// Returns the collection that holds the cursors.
+pub(super) fn cursors(handle: &Handle) -> Collection<Document> {
+    majority_collection(&handle.database(), REGISTRY_COLLECTION)
+}
+
+/// Repeats a transaction until it no longer conflicts with others.
+pub(super) async fn retry_transient<T, F: Future<Output = Result<T>>>(
+    transaction: impl FnMut() -> F,
+) -> Result<T> {
+    let retry = transaction.retry(retry_delays());
+    retry.when(Error::is_transient).await
+}
+
+/// The rows of one outbox for one ordered sink.
+pub(crate) struct SinkRows {
+    pub(super) outbox: MongoStore,
+    pub(super) sink: String,
+}
+
+impl SinkRows {
+    pub(crate) fn new(outbox: &MongoStore, sink: &str) -> Self {
+        Self {
+            outbox: outbox.clone(),
+            sink: sink.to_owned(),
+        }
+    }
+
+    pub(super) fn cursors(&self) -> Collection<Document> {
+        cursors(&self.outbox.handle)
+    }
+
+    fn scan_ids(&self, queries: Vec<(Document, Document)>) -> IdScan<'_> {
+        IdScan {
+            store: self,
+            queries: queries.into_iter(),
+            cursor: None,
+        }
+    }
+
+    pub(super) fn scan_retained(&self, class: Retained<'_>) -> IdScan<'_> {
+        let Retained::Lacking { routes, skips_new } = class else {
+            let expiring = doc! { "published": true, "publishedAt": { "$type": "date" } };
+            let expiring = codec::exclude_toa_managed(expiring);
+            // `$$NOW` is fixed for the cursor, so it does not return renewed rows again.
+            let is_stale = doc! { "$expr": { "$lt": ["$publishedAt", "$$NOW"] } };
+            let stale = doc! { "$and": [expiring, is_stale] };
+            return self.scan_ids(vec![(stale, doc! { "publishedAt": 1 })]);
+        };
+        // Start with the rows closest to expiry. The second scan covers all others, including rows
+        // that are published in the meantime.
+        let published = (doc! { "published": true }, doc! { "publishedAt": 1 });
+        let has_route = |route: &RouteId| doc! { "deliveries": { "$elemMatch": { "sink": &*route.sink, "label": &*route.label } } };
+        let conditions: Vec<Document> = routes.iter().map(has_route).collect();
+        let mut excluded = vec![doc! { "$and": conditions }];
+        if skips_new {
+            excluded.push(doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } });
+        }
+        let remaining = (doc! { "$nor": excluded }, doc! { "_id": 1 });
+        self.scan_ids(vec![published, remaining])
+    }
+
+    /// Returns the sink's outstanding rows without `nextAttemptAt` in `_id` order, from the last
+    /// delivered row to `max_id`, both inclusive. The bounds use `min` and `$expr` because a plain
+    /// range filter matches ids of only one BSON type.
+    pub(super) async fn read_backlog(
+        &self,
+        start: &FeedStart,
+        batch_size: u32,
+    ) -> Result<Rows<RawDocumentBuf>> {
+        let collection = &self.outbox.rows();
+        let mut filter = doc! {
+            "published": false,
+            "$or": [{ "deliveries": { "$elemMatch": { "sink": &self.sink, "nextAttemptAt": null } } }, { "deliveries": null }],
+        };
+        if let Some(max_id) = &start.max_id {
+            filter.insert("$expr", doc! { "$lte": ["$_id", { "$literal": max_id }] });
+        }
+        let mut query = collection
+            .find(filter)
+            .sort(doc! { "_id": 1 })
+            .hint(Hint::Keys(doc! { "_id": 1 }))
+            .batch_size(batch_size)
+            .read_concern(ReadConcern::majority());
+        if let Some(row) = &start.row {
+            query = query.min(doc! { "_id": row });
+        }
+        let operation = "querying the backlog of an ordered sink";
+        timed_with(SCAN_TIMEOUT, &self.cursors(), operation, query).await
+    }
+
+    pub(super) async fn advance(&self, rows: &mut Rows<RawDocumentBuf>) -> Result<bool> {
+        let operation = "fetching more backlog rows of an ordered sink";
+        timed_with(SCAN_TIMEOUT, &self.cursors(), operation, rows.advance()).await
+    }
+
+    /// Scans the rows that are outstanding on `routes` without `nextAttemptAt`, whether or not the
+    /// change stream will still return them. Skips new rows whose `pending` is after `until`.
+    pub(super) fn scan_outstanding(&self, routes: &[RouteId], until: i64) -> IdScan<'_> {
+        let is_due = doc! { "$not": { "$gt": until } };
+        // An unpublished row can gain `deliveries` but not lose it, so this order misses no row.
+        let implicit = (
+            doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 }, "pending": is_due },
+            doc! { "lane": 1, "pending": 1 },
+        );
+        let explicit = (
+            doc! { "published": false, "deliveries": self.unscheduled_filter(routes) },
+            doc! {},
+        );
+        self.scan_ids(vec![implicit, explicit])
+    }
+
+    pub(super) async fn filter_rows(
+        &self,
+        rows: &[RowRef],
+        class: Unsent<'_>,
+    ) -> Result<Vec<RowRef>> {
+        let mut filter = match class {
+            Unsent::Queued(routes) => doc! {
+                "published": false,
+                "$or": [
+                    { "deliveries": null, "notBefore": { "$not": { "$type": "date" } } },
+                    { "deliveries": self.unscheduled_filter(routes) },
+                ],
+            },
+            Unsent::Scheduled => {
+                doc! { "published": false, "deliveries": null, "notBefore": { "$type": "date" } }
+            }
+        };
+        let collection = &self.outbox.rows();
+        filter.extend(is_one_of(&stored_refs(rows)));
+        let query = collection.find(codec::exclude_toa_managed(filter));
+        let query = query.read_concern(ReadConcern::majority());
+        let query = query.projection(ref_projection());
+        let rows = fetch_all(&self.cursors(), READ_OPERATION, query).await?;
+        Ok(rows.iter().filter_map(|row| codec::read_ref(row)).collect())
+    }
+
+    fn unscheduled_filter(&self, routes: &[RouteId]) -> Document {
+        let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
+        doc! { "$elemMatch": { "sink": &self.sink, "label": { "$in": labels }, "nextAttemptAt": null } }
+    }
+}
+
+pub(super) struct IdScan<'a> {
+    store: &'a SinkRows,
+    /// The remaining `(filter, sort)` pairs.
+    queries: std::vec::IntoIter<(Document, Document)>,
+    cursor: Option<Rows<RawDocumentBuf>>,
+}
+
+impl IdScan<'_> {
+    pub(super) async fn next_batch<T>(
+        &mut self,
+        read: fn(&RawDocument) -> Option<T>,
+    ) -> Result<Option<Vec<T>>> {
+        loop {
+            if let Some(cursor) = &mut self.cursor {
+                let query = cursor
+                    .try_filter_map(|row| ready(Ok(read(&row))))
+                    .take(BATCH_SIZE)
+                    .try_collect::<Vec<_>>();
+                let ids = timed(&self.store.cursors(), READ_OPERATION, query).await?;
+                if !ids.is_empty() {
+                    return Ok(Some(ids));
+                }
+            }
+            let Some((filter, sort)) = self.queries.next() else {
+                return Ok(None);
+            };
+            let rows = &self.store.outbox.rows();
+            let query = rows.find(filter).projection(ref_projection()).sort(sort);
+            let query = query.read_concern(ReadConcern::majority());
+            self.cursor = Some(timed(&self.store.cursors(), READ_OPERATION, query).await?);
+        }
+    }
+
+    /// Returns the next batch, omitting ids of unsupported types.
+    pub(super) async fn next_rows(&mut self) -> Result<Option<Vec<RowRef>>> {
+        self.next_batch(codec::read_ref).await
+    }
+}
