@@ -21,7 +21,7 @@ pub(crate) struct Evidence {
     /// Whether the row is still outstanding on every registered route.
     is_new: bool,
     /// The routes that have an entry in any list.
-    listed: Vec<RouteId>,
+    pub(super) listed: Vec<RouteId>,
     /// The routes that were still outstanding when someone else finished the row.
     pub(super) abandoned: Vec<RouteId>,
     /// When the row was first finished or, if that was not recorded, when it was due.
@@ -43,8 +43,6 @@ impl Evidence {
     }
 
     /// Returns why `route`, registered at `since`, has not had the row although no list says so.
-    ///
-    /// MongoDB's row query must agree with this.
     pub(crate) fn skip_cause(&self, route: &RouteId, since: Date) -> Option<SkipCause> {
         match &self.routed {
             _ if self.abandoned.contains(route) => Some(SkipCause::Unconfirmed),

@@ -139,6 +139,11 @@ impl RowSummary {
         self.not_before.filter(|due| is_new && due.0 > now_millis())
     }
 
+    /// Returns `true` if a problem with the row matters: it is neither finished nor only dead letters.
+    pub(super) fn is_stuck(&self) -> bool {
+        !self.is_published || self.published_at.is_none() && self.dead.is_empty()
+    }
+
     /// Returns `route` with the name of a named event in place of its pattern.
     pub(crate) fn display_route(&self, route: &RouteId) -> RouteId {
         route.for_event(self.name.as_deref())

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bson::{DateTime, Document};
 use serde::Serialize;
 
-use super::{RowSummary, cause};
+use super::{RouteState, RowSummary, cause};
 use crate::{
     model::{
         route::RouteId,
@@ -187,6 +187,87 @@ impl Filter {
 
     pub(crate) fn max_rows(&self) -> Option<u32> {
         (self.limit > 0 && self.ids.is_empty()).then_some(self.limit)
+    }
+
+    /// Returns how many rows of each scan are examined. Lists of dead letters are always complete,
+    /// because operators act on them.
+    pub(crate) fn window(&self) -> Option<usize> {
+        let is_windowed =
+            self.is_bounded && self.ids.is_empty() && self.state() != StateFilter::Dead;
+        // One more, so that the last page can tell whether more rows follow.
+        is_windowed.then_some(SCAN_WINDOW + 1)
+    }
+
+    /// Returns `true` if the filter selects by sink, label or reason.
+    pub(crate) fn restricts_routes(&self) -> bool {
+        self.sink.is_some() || !self.labels.is_empty() || self.reason.is_some()
+    }
+
+    /// Returns the row, [with its routes](RowMatch::with_routes), if the filter selects it.
+    ///
+    /// Every row of a query passes through here. The store has evaluated `ids`, `key` and
+    /// `condition`, whose meaning depends on its value types.
+    pub(crate) fn select(&self, matched: RowMatch, routes: &[(RouteId, Date)]) -> Option<RowMatch> {
+        let matched = matched.with_routes(routes);
+        let row = &matched.row;
+        let time = row.published_at.or(row.pending);
+        let is_in_range = self.since.is_none_or(|since| time >= Some(since.into()))
+            && self.until.is_none_or(|until| time < Some(until.into()));
+        let mut partitions = row.skipped.iter().map(|it| &it.partition);
+        // The time range of dead letters applies to each entry instead.
+        let is_selected = (is_in_range || self.state() == StateFilter::Dead)
+            && self.lane.is_none_or(|lane| row.lane == Some(lane.into()))
+            && (self.partition.is_none() || partitions.any(|it| *it == self.partition))
+            && self.has_state(&matched, routes);
+        is_selected.then_some(matched)
+    }
+
+    /// Returns `true` if a selected delivery of the row is in the selected state.
+    fn has_state(&self, matched: &RowMatch, routes: &[(RouteId, Date)]) -> bool {
+        let row = &matched.row;
+        // New and delivered rows do not list their routes.
+        let routes = routes.iter().map(|(route, _)| route);
+        let mut implied =
+            routes.filter(|it| matched.is_carried_by(it) && self.matches(row, it, None));
+        let is_implied = !self.restricts_routes() || implied.clone().next().is_some();
+        let unfinished = row.unfinished();
+        let mut unfinished =
+            unfinished.filter(|(_, route, error)| self.matches(row, route, *error));
+        let mut skipped = row
+            .skipped
+            .iter()
+            .filter(|it| self.matches_skipped(row, it));
+        match self.state() {
+            StateFilter::Outstanding if row.outstanding.is_none() => {
+                is_implied && row.scheduled_for().is_none()
+            }
+            StateFilter::Outstanding => unfinished.any(|(is_dead, ..)| !is_dead),
+            StateFilter::Scheduled => is_implied && row.scheduled_for().is_some(),
+            StateFilter::Retrying => {
+                unfinished.any(|(is_dead, _, error)| !is_dead && error.is_some())
+            }
+            StateFilter::Dead => self.dead_deliveries(matched).next().is_some(),
+            StateFilter::Delivered if self.restricts_routes() => {
+                // A route that was registered after the row was routed does not count against it.
+                let counts = |it: &SkippedDelivery| {
+                    it.cause != SkipCause::BeforeStart || row.evidence.listed.contains(&it.route)
+                };
+                implied.any(|route| matches!(row.state(route), RouteState::Delivered))
+                    && unfinished.next().is_none()
+                    && (self.allows_skipped || !skipped.any(counts))
+            }
+            StateFilter::Delivered => {
+                let mut causes = row.skipped.iter().map(|it| it.cause);
+                let is_lost =
+                    causes.any(|it| matches!(it, SkipCause::Unroutable | SkipCause::Unconfirmed));
+                row.published_at.is_some() && row.was_relayed() && (self.allows_skipped || !is_lost)
+            }
+            StateFilter::Skipped => skipped.next().is_some(),
+            StateFilter::Unreadable => row.is_stuck() && matched.problem.is_some(),
+            StateFilter::All => {
+                is_implied || skipped.next().is_some() || unfinished.next().is_some()
+            }
+        }
     }
 
     pub(crate) fn matches(&self, row: &RowSummary, route: &RouteId, error: Option<&str>) -> bool {

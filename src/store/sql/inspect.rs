@@ -1,5 +1,5 @@
-//! The queries of the CLI and console. An index selects rows by state and time, and the remaining
-//! conditions are evaluated here.
+//! The queries of the CLI and console. An index selects rows by state and time, and
+//! [`Filter::select`] evaluates the remaining conditions.
 
 pub(super) mod summary;
 
@@ -30,15 +30,13 @@ use crate::{
     model::{
         route::RouteId,
         row::{Date, now_millis},
-        transition::SkipCause,
     },
     store::{
         StoredId, any_rows,
         backlog::{LaneBacklog, RowFilter},
         inspect::{
-            FailureStats, Filter, Inspector, MAX_UNREADABLE, RouteState, RowDescription, RowMatch,
-            RowSummary, SAMPLE_ROWS, SCAN_WINDOW, ScanDepth, StateFilter, UnreadableReport, cause,
-            group_by_cause,
+            FailureStats, Filter, Inspector, MAX_UNREADABLE, RowDescription, RowMatch, RowSummary,
+            SAMPLE_ROWS, ScanDepth, StateFilter, UnreadableReport, cause, group_by_cause,
         },
     },
 };
@@ -217,7 +215,7 @@ impl Inspector for Table {
                 && let Some(batch) = rows.next().await?
             {
                 scanned += batch.len();
-                let stuck = batch.into_iter().filter(|it| is_stuck(&summarize(it)));
+                let stuck = batch.into_iter().filter(|it| summarize(it).is_stuck());
                 stuck
                     .filter_map(|it| self.diagnose(it).1)
                     .for_each(|it| report.add(it));
@@ -245,10 +243,9 @@ impl Inspector for Table {
         let query = Arc::new((component.to_owned(), filter.clone(), routes.to_vec()));
         let to_match = move |record: Record| {
             let (component, filter, routes) = &*query;
-            let matched = self
-                .to_match(component, record, filter.needs_validation())?
-                .with_routes(routes);
-            is_selected(filter, &matched, routes).then_some(matched)
+            let matched = self.to_match(component, record, filter.needs_validation())?;
+            let has_key = filter.key.is_none() || filter.key == matched.row.key;
+            filter.select(matched, routes).filter(|_| has_key)
         };
         if !filter.ids.is_empty() {
             let ids = Vec::from_iter(filter.ids.iter().flat_map(|id| StoredId::candidates(id)));
@@ -267,7 +264,7 @@ impl Inspector for Table {
             let (may_repeat, mut seen) = (filter.state() == StateFilter::Dead, HashSet::new());
             let rows = self.read([scan], projection).into_stream();
             let (rows, to_match) = (
-                rows.take(window(filter).unwrap_or(usize::MAX)),
+                rows.take(filter.window().unwrap_or(usize::MAX)),
                 to_match.clone(),
             );
             rows.try_filter_map(move |record| {
@@ -282,7 +279,7 @@ impl Inspector for Table {
     }
 
     async fn exceeds_window(&self, filter: &Filter, _: &[(RouteId, Date)]) -> Result<bool> {
-        let Some(window) = window(filter) else {
+        let Some(window) = filter.window() else {
             return Ok(false);
         };
         for scan in self.search_scans(filter) {
@@ -322,68 +319,4 @@ impl Inspector for Table {
         unknown.retain(|(_, rows)| *rows > 0);
         Ok(unknown)
     }
-}
-
-/// Returns how many rows of each scan are examined. Lists of dead letters are always complete.
-fn window(filter: &Filter) -> Option<usize> {
-    let is_windowed =
-        filter.is_bounded && filter.ids.is_empty() && filter.state() != StateFilter::Dead;
-    // One more, so that the last page can tell whether more rows follow.
-    is_windowed.then_some(SCAN_WINDOW + 1)
-}
-
-/// Returns `true` if a problem with the row matters: it is neither finished nor only dead letters.
-fn is_stuck(row: &RowSummary) -> bool {
-    !row.is_published || row.published_at.is_none() && row.dead.is_empty()
-}
-
-fn is_selected(filter: &Filter, matched: &RowMatch, routes: &[(RouteId, Date)]) -> bool {
-    let (row, state) = (&matched.row, filter.state());
-    let is_unrestricted =
-        filter.sink.is_none() && filter.labels.is_empty() && filter.reason.is_none();
-    // New and delivered rows do not list their routes.
-    let routes = routes.iter().map(|(route, _)| route);
-    let mut implied =
-        routes.filter(|it| matched.is_carried_by(it) && filter.matches(row, it, None));
-    let is_implied = is_unrestricted || implied.clone().next().is_some();
-    let mut unfinished = row
-        .unfinished()
-        .filter(|(_, route, error)| filter.matches(row, route, *error));
-    let is_skipped = row.skipped.iter().any(|it| filter.matches_skipped(row, it));
-    let has_state = match state {
-        StateFilter::Outstanding if row.outstanding.is_none() => {
-            is_implied && row.scheduled_for().is_none()
-        }
-        StateFilter::Outstanding => unfinished.any(|(is_dead, ..)| !is_dead),
-        StateFilter::Scheduled => is_implied && row.scheduled_for().is_some(),
-        StateFilter::Retrying => unfinished.any(|(is_dead, _, error)| !is_dead && error.is_some()),
-        StateFilter::Dead => filter.dead_deliveries(matched).next().is_some(),
-        StateFilter::Delivered if is_unrestricted => {
-            let is_lost = row
-                .skipped
-                .iter()
-                .any(|it| matches!(it.cause, SkipCause::Unroutable | SkipCause::Unconfirmed));
-            row.published_at.is_some() && row.was_relayed() && (filter.allows_skipped || !is_lost)
-        }
-        StateFilter::Delivered => {
-            implied.any(|route| matches!(row.state(route), RouteState::Delivered))
-                && unfinished.next().is_none()
-                && (filter.allows_skipped || !is_skipped)
-        }
-        StateFilter::Skipped => is_skipped,
-        StateFilter::Unreadable => is_stuck(row) && matched.problem.is_some(),
-        StateFilter::All => is_implied || is_skipped || unfinished.next().is_some(),
-    };
-    let time = row.published_at.or(row.pending);
-    let is_in_range = filter.since.is_none_or(|since| time >= Some(since.into()))
-        && filter.until.is_none_or(|until| time < Some(until.into()));
-    has_state
-        && (is_in_range || state == StateFilter::Dead)
-        && filter.lane.is_none_or(|lane| row.lane == Some(lane.into()))
-        && (filter.partition.is_none()
-            || row
-                .skipped
-                .iter()
-                .any(|it| it.partition == filter.partition))
-        && (filter.key.is_none() || filter.key == row.key)
 }

@@ -1,12 +1,17 @@
-//! Translates a [`Filter`] into aggregation pipelines.
+//! Reads the rows that a [`Filter`] may select.
+//!
+//! [`Filter::select`] decides. The conditions here choose the indexes, and keep the server from
+//! sending the rows that plainly do not match.
 
-use bson::{Bson, DateTime, Document, doc};
+use std::{collections::HashSet, sync::Arc};
+
+use bson::{Bson, DateTime, Document, RawDocumentBuf, doc};
 use futures::{
     StreamExt, TryStreamExt,
-    future::{ready, try_join_all},
+    future::try_join_all,
     stream::{BoxStream, try_unfold},
 };
-use mongodb::options::AggregateOptions;
+use mongodb::{Cursor, options::AggregateOptions};
 
 use super::{EVENT_KEY_PATHS, event_key_expr, summary_projection};
 use crate::{
@@ -14,7 +19,7 @@ use crate::{
     model::{
         lane::LANES,
         route::{NAMED_PREFIX, RouteId},
-        row::{Date, EventKind, now_millis},
+        row::{Date, EventKind, Stamp, now_millis},
         transition::SkipCause,
     },
     routing::routes::matches_name,
@@ -22,34 +27,57 @@ use crate::{
         StoredId,
         backlog::RowFilter,
         evidence::FINISHED_ELSEWHERE_AT,
-        inspect::{Filter, RowMatch, SCAN_WINDOW, StateFilter, cause},
+        inspect::{Filter, RowMatch, StateFilter, cause},
         mongo::{
             MongoStore,
             rows::{opaque, update::has_entry},
             schema::create::{ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere},
             timed,
         },
-        state::LISTS,
         value_candidates,
     },
 };
 
-/// One row more than the window, so that its last page can tell whether more rows follow.
-const MAX_SCANNED: i64 = SCAN_WINDOW as i64 + 1;
-
 /// Rows per cursor batch. Bounds memory use when a listing has no limit.
 const BATCH_SIZE: u32 = 1000;
 
+const DEAD_AT: &str = "dead.at";
+
 /// The rows of a query that one index covers. The scans of a query are disjoint.
+#[derive(Clone)]
 struct Scan {
     /// The condition that the index answers.
     base: Document,
-    index: Option<&'static str>,
+    index: &'static str,
     /// The remaining conditions, including the time range.
     residual: Document,
     time_field: &'static str,
     /// Whether the index returns rows in `time_field` order.
     is_sorted: bool,
+}
+
+impl Scan {
+    fn new(base: Document, index: &'static str, residual: Document) -> Self {
+        Self {
+            base,
+            index,
+            residual,
+            time_field: "pending",
+            is_sorted: false,
+        }
+    }
+
+    fn of(class: RowFilter<'_>, residual: Document) -> Self {
+        Self::new(class.filter(), class.index(), residual)
+    }
+
+    fn sorted_by(self, time_field: &'static str) -> Self {
+        Self {
+            time_field,
+            is_sorted: true,
+            ..self
+        }
+    }
 }
 
 impl Filter {
@@ -95,253 +123,211 @@ impl Filter {
         Some(is_carried_by(route))
     }
 
-    /// If the reason is a cause, returns the start of its errors. The server can match only that.
-    fn cause_prefix(&self) -> Option<&str> {
-        cause::literal_prefix(self.reason.as_deref()?)
-    }
-
-    /// Returns `true` if the server evaluates the whole filter, so that it can apply the limit.
-    fn is_exact(&self) -> bool {
-        self.state() != StateFilter::Unreadable && self.cause_prefix().is_none()
-    }
-
-    /// Evaluates what the server cannot, for a filter that is not [exact](Self::is_exact).
-    fn confirms(&self, matched: &RowMatch) -> bool {
-        let row = &matched.row;
-        let mut failed = row
-            .unfinished()
-            .filter(|(_, route, error)| self.matches(row, route, *error));
-        match self.state() {
-            StateFilter::Unreadable => matched.problem.is_some(),
-            StateFilter::Dead => self.dead_deliveries(matched).next().is_some(),
-            StateFilter::Outstanding | StateFilter::Retrying => {
-                failed.any(|(is_dead, ..)| !is_dead)
-            }
-            StateFilter::All => failed.next().is_some(),
-            StateFilter::Scheduled | StateFilter::Delivered | StateFilter::Skipped => false,
-        }
-    }
-
-    /// Returns the scans that answer this filter, given the collection's routes and when each was
-    /// registered.
-    fn scans(&self, routes: &[(RouteId, Date)]) -> Vec<Scan> {
-        let state = self.state();
-        let mut entry = Document::new();
+    /// Returns the condition that `list` has an entry for a selected route that meets `entry`.
+    fn lists(&self, list: &str, mut entry: Document) -> Document {
         if let Some(sink) = &self.sink {
             entry.insert("sink", sink);
         }
-        if !self.labels.is_empty() {
-            entry.insert("label", doc! { "$in": &self.labels });
+        if entry.is_empty() && self.labels.is_empty() {
+            return entry;
         }
-        if let Some(prefix) = self.cause_prefix() {
-            let literal = prefix.replace(r"\E", r"\E\\E\Q");
-            entry.insert("error", doc! { "$regex": format!(r"^\Q{literal}\E") });
-        } else if let Some(reason) = &self.reason {
-            entry.insert("error", reason);
-        } else if state == StateFilter::Retrying {
-            entry.insert("error", doc! { "$exists": true });
+        if self.labels.is_empty() {
+            return doc! { list: { "$elemMatch": entry } };
         }
-        let elem_match = |field: &str, entry: &Document| {
-            if entry.is_empty() {
-                return Document::new();
-            }
-            let by_label = doc! { field: { "$elemMatch": entry } };
-            if self.labels.is_empty() {
-                return by_label;
-            }
-            let mut named = entry.clone();
-            named.insert("label", doc! { "$regex": format!(r"^\Q{NAMED_PREFIX}") });
-            let by_name =
-                doc! { "event.name": { "$in": &self.labels }, field: { "$elemMatch": named } };
-            doc! { "$or": [by_label, by_name] }
-        };
-        let scan = |base, index, time_field, is_sorted, residual: Document| Scan {
-            residual: doc! { "$and": [residual, self.time_range(time_field)] },
-            base,
-            index,
-            time_field,
-            is_sorted,
-        };
-        let by_pending = |kind: RowFilter<'_>, residual| {
-            let index = Some(kind.index());
-            scan(kind.filter(), index, "pending", false, residual)
-        };
+        let mut named = entry.clone();
+        named.insert("label", doc! { "$regex": format!(r"^\Q{NAMED_PREFIX}") });
+        entry.insert("label", doc! { "$in": &self.labels });
+        doc! { "$or": [
+            { list: { "$elemMatch": entry } },
+            { "event.name": { "$in": &self.labels }, list: { "$elemMatch": named } },
+        ] }
+    }
 
-        let implied = self.implied(routes);
-        let is_implied = implied.is_some();
-        let implied = implied.unwrap_or_default();
+    /// Returns the condition on the error of an outstanding delivery or a dead letter.
+    fn has_error(&self) -> Document {
+        let Some(reason) = &self.reason else {
+            return match self.state() {
+                StateFilter::Retrying => doc! { "error": { "$exists": true } },
+                _ => doc! {},
+            };
+        };
+        // Of a cause, the server can match only the text that its errors start with.
+        match cause::literal_prefix(reason).map(|it| it.replace(r"\E", r"\E\\E\Q")) {
+            Some(prefix) => doc! { "error": { "$regex": format!(r"^\Q{prefix}\E") } },
+            None => doc! { "error": reason },
+        }
+    }
+
+    /// Matches the rows that list a selected skip, or lack the evidence for a selected route.
+    fn may_be_skipped(&self, routes: &[(RouteId, Date)]) -> Document {
+        let reason = self.reason.as_ref();
+        let entry = reason.map(|it| doc! { "reason": it }).unwrap_or_default();
+        let is_array = doc! { "skipped": { "$type": "array" } };
+        let mut branches = vec![doc! { "$and": [is_array, self.lists("skipped", entry)] }];
+        for (route, _) in routes {
+            let unsent = [
+                (
+                    SkipCause::BeforeStart,
+                    doc! { "routed": { "$ne": route.fingerprint() } },
+                ),
+                (SkipCause::Unconfirmed, doc! { "routed": null }),
+                (
+                    SkipCause::Unconfirmed,
+                    doc! { "published": true, "deliveries": has_entry(route) },
+                ),
+            ];
+            for (cause, condition) in unsent {
+                if reason.is_none_or(|it| it == cause.as_str()) {
+                    branches.extend(
+                        self.carries(route)
+                            .map(|it| doc! { "$and": [it, condition] }),
+                    );
+                }
+            }
+        }
+        doc! { "$or": branches }
+    }
+
+    /// Matches the rows that a relay took on, for the selected sink if there is one.
+    fn may_be_delivered(&self, routes: &[(RouteId, Date)]) -> Document {
+        let routed = self
+            .sink
+            .as_ref()
+            .map_or(doc! { "$type": "array" }, |sink| {
+                let routes = routes.iter().filter(|(route, _)| *route.sink == **sink);
+                doc! { "$in": Vec::from_iter(routes.map(|(route, _)| route.fingerprint())) }
+            });
+        let mut condition =
+            doc! { "$or": [{ "routed": routed }, { "reopened": { "$type": "array" } }] };
+        if !self.allows_skipped && !self.restricts_routes() {
+            condition.insert(
+                "skipped.reason",
+                doc! { "$ne": SkipCause::Unroutable.as_str() },
+            );
+        }
+        condition
+    }
+
+    /// Scans the rows without `deliveries` whose event meets `implied`.
+    fn scan_new(&self, implied: &Document) -> Scan {
         // Listing every lane lets the server merge the index ranges in `pending` order.
-        let mut new = RowFilter::New.filter();
-        new.insert("lane", doc! { "$in": Vec::from_iter(0..i32::from(LANES)) });
+        let mut base = RowFilter::New.filter();
+        base.insert("lane", doc! { "$in": Vec::from_iter(0..i32::from(LANES)) });
         let now = now_millis();
         let is_scheduled = doc! { "notBefore": { "$gt": DateTime::from_millis(now) } };
-        let residual = match state {
-            StateFilter::Outstanding => doc! { "$and": [&implied], "$nor": [is_scheduled] },
+        let residual = match self.state() {
+            StateFilter::Outstanding => doc! { "$and": [implied], "$nor": [is_scheduled] },
             StateFilter::Scheduled => {
                 // `pending` is indexed, and is never earlier than `notBefore`.
-                new.insert("pending", doc! { "$gt": now });
-                doc! { "$and": [&implied, is_scheduled] }
+                base.insert("pending", doc! { "$gt": now });
+                doc! { "$and": [implied, is_scheduled] }
             }
             _ => implied.clone(),
         };
-        let new = scan(new, Some(RowFilter::New.index()), "pending", true, residual);
-        let delivered = doc! { "published": true, "publishedAt": { "$gte": DateTime::MIN } };
-        let finished = |residual| {
-            scan(
-                delivered.clone(),
-                Some(TTL_INDEX),
-                "publishedAt",
-                true,
-                residual,
-            )
-        };
-        let partial = self
+        Scan::new(base, RowFilter::New.index(), residual).sorted_by("pending")
+    }
+
+    /// Returns the scans that cover the selected state.
+    fn state_scans(&self, routes: &[(RouteId, Date)]) -> Vec<Scan> {
+        let implied = self.implied(routes);
+        let new = implied.as_ref().map(|implied| self.scan_new(implied));
+        let stored = ["deliveries", "dead"].map(|list| self.lists(list, self.has_error()));
+        let class = self
             .sink
             .as_deref()
             .map_or(RowFilter::Partial, RowFilter::OutstandingFor);
-        let partial = by_pending(partial, elem_match("deliveries", &entry));
+        let partial = Scan::of(class, stored[0].clone());
         let unfinished = |residual: Document| {
-            [RowFilter::Partial, RowFilter::Dead].map(|kind| by_pending(kind, residual.clone()))
+            [RowFilter::Partial, RowFilter::Dead].map(|class| Scan::of(class, residual.clone()))
         };
-        let stored = vec![elem_match("deliveries", &entry), elem_match("dead", &entry)];
-
-        let mut skip_entry = entry.clone();
-        if let Some(reason) = skip_entry.remove("error") {
-            skip_entry.insert("reason", reason);
-        }
-        let has_skip = doc! { "$and": [{ "skipped": { "$type": "array" } }, elem_match("skipped", &skip_entry)] };
-        let selected = routes.iter().filter_map(|(route, since)| {
-            Some((self.carries(route)?, unsent(route, *since, routes)))
-        });
-        let (mut skipped, mut unconfirmed) = (vec![has_skip.clone()], Vec::new());
-        for (carries, causes) in selected.clone() {
-            for (cause, condition) in causes {
-                let condition = doc! { "$and": [&carries, condition] };
-                if cause == SkipCause::Unconfirmed {
-                    unconfirmed.push(condition.clone());
-                }
-                if self.reason.as_ref().is_none_or(|it| it == cause.as_str()) {
-                    skipped.push(condition);
-                }
-            }
-        }
-        let skipped = doc! { "$or": skipped };
+        let finished = |residual| {
+            let base = doc! { "published": true, "publishedAt": { "$gte": DateTime::MIN } };
+            Scan::new(base, TTL_INDEX, residual).sorted_by("publishedAt")
+        };
         // Someone else may finish a row without `publishedAt`, which no other scan finds.
         let undated = |residual| {
             let lacks = doc! { FINISHED_ELSEWHERE_AT: null, "publishedAt": null, "dead": null };
-            let base = finished_elsewhere(&lacks);
-            scan(base, Some(UNCONFIRMED_INDEX), "pending", false, residual)
+            Scan::new(finished_elsewhere(&lacks), UNCONFIRMED_INDEX, residual)
         };
-
         let mut scans = Vec::new();
-        match state {
-            StateFilter::Outstanding => {
-                scans.extend(is_implied.then_some(new));
-                scans.push(partial);
-            }
-            StateFilter::Scheduled => scans.extend(is_implied.then_some(new)),
+        match self.state() {
+            StateFilter::Outstanding => scans.extend(new.into_iter().chain([partial])),
+            StateFilter::Scheduled => scans.extend(new),
             StateFilter::Retrying => scans.push(partial),
             StateFilter::Dead => {
+                let mut entry = self.has_error();
                 entry.extend(self.time_range("at"));
-                scans.push(Scan {
-                    base: doc! { "$and": [RowFilter::AnyDead.filter(), elem_match("dead", &entry)] },
-                    index: Some(RowFilter::AnyDead.index()),
-                    residual: doc! {},
-                    time_field: "dead.at",
-                    is_sorted: false,
-                });
+                let base =
+                    doc! { "$and": [RowFilter::AnyDead.filter(), self.lists("dead", entry)] };
+                let mut scan = Scan::new(base, RowFilter::AnyDead.index(), doc! {});
+                scan.time_field = DEAD_AT;
+                scans.push(scan);
             }
-            // Without a sink or label, this selects every finished row that lost no message.
-            StateFilter::Delivered if is_implied && implied.is_empty() => {
-                let lost = Vec::from_iter(
-                    (!self.allows_skipped).then_some(SkipCause::Unroutable.as_str()),
-                );
-                let mut delivered = doc! {
-                    "skipped.reason": { "$nin": lost },
-                    "$or": [{ "routed": { "$type": "array" } }, { "reopened": { "$type": "array" } }],
-                };
-                if !self.allows_skipped {
-                    unconfirmed.push(doc! { "deliveries": { "$type": "object" } });
-                    delivered.insert("$nor", unconfirmed);
-                }
-                scans.push(finished(delivered))
-            }
-            StateFilter::Delivered if is_implied => {
-                let routed = selected.map(|(carries, causes)| {
-                    let conditions = causes.map(|(_, condition)| condition);
-                    doc! { "$and": [carries], "$nor": conditions.to_vec() }
-                });
-                let mut delivered = doc! { "$or": Vec::from_iter(routed) };
-                if !self.allows_skipped {
-                    unconfirmed.push(has_skip);
-                    delivered.insert("$nor", unconfirmed);
-                }
+            StateFilter::Delivered => {
+                let Some(implied) = implied else { return scans };
+                let delivered = doc! { "$and": [implied, self.may_be_delivered(routes)] };
                 scans.push(finished(delivered.clone()));
                 if self.sink.is_some() {
-                    scans.extend(unfinished(doc! { "$and": [delivered], "$nor": stored }));
+                    scans.extend(unfinished(
+                        doc! { "$and": [delivered], "$nor": stored.to_vec() },
+                    ));
                 }
             }
-            StateFilter::Delivered => {}
             StateFilter::Skipped => {
-                scans.push(finished(skipped.clone()));
-                scans.push(undated(skipped.clone()));
+                let skipped = self.may_be_skipped(routes);
+                scans.extend([finished(skipped.clone()), undated(skipped.clone())]);
                 scans.extend(unfinished(skipped));
             }
             StateFilter::All => {
-                let mut clauses = vec![skipped];
-                clauses.extend(is_implied.then(|| implied.clone()));
-                scans.extend(is_implied.then_some(new));
+                let mut clauses = Vec::from_iter(implied);
+                clauses.push(self.may_be_skipped(routes));
+                scans.extend(new);
                 scans.push(finished(doc! { "$or": &clauses }));
                 scans.push(undated(doc! { "$or": &clauses }));
                 clauses.extend(stored);
                 scans.extend(unfinished(doc! { "$or": clauses }));
             }
             StateFilter::Unreadable => {
-                let suspects = MongoStore::suspect_filters(true).into_iter();
-                scans.extend(
-                    suspects.map(|(base, index)| scan(base, index, "pending", false, doc! {})),
-                );
+                for (base, index) in MongoStore::suspect_filters(true) {
+                    scans.push(Scan::new(base, index.unwrap_or(ID_INDEX), doc! {}));
+                }
             }
         }
+        for scan in scans.iter_mut().filter(|it| it.time_field != DEAD_AT) {
+            scan.residual = doc! { "$and": [&scan.residual, self.time_range(scan.time_field)] };
+        }
+        scans
+    }
+
+    /// Returns the scans that answer this filter, given the outbox's routes.
+    fn scans(&self, routes: &[(RouteId, Date)]) -> Vec<Scan> {
+        let scans = self.state_scans(routes);
         if self.ids.is_empty() || scans.is_empty() {
             return scans;
         }
         // Named rows take one lookup by `_id`. Without further conditions it also finds rows that
         // are too malformed for any scan.
-        let is_any = state == StateFilter::All && self.since.or(self.until).is_none();
-        let ids: Vec<Bson> = self
-            .ids
-            .iter()
-            .flat_map(|id| value_candidates(id))
-            .collect();
+        let is_any = self.state() == StateFilter::All && self.since.or(self.until).is_none();
+        let ids = Vec::from_iter(self.ids.iter().flat_map(|id| value_candidates(id)));
         let branches = scans
             .iter()
             .map(|scan| doc! { "$and": [&scan.base, &scan.residual] })
-            .chain((is_any && is_implied).then_some(implied));
+            .chain(self.implied(routes).filter(|_| is_any));
+        let residual = doc! { "$or": Vec::from_iter(branches) };
         vec![Scan {
-            base: doc! { "_id": { "$in": ids } },
-            index: Some(ID_INDEX),
-            residual: doc! { "$or": Vec::from_iter(branches) },
             time_field: scans[0].time_field,
-            is_sorted: false,
+            ..Scan::new(doc! { "_id": { "$in": ids } }, ID_INDEX, residual)
         }]
     }
 
-    /// Returns `true` if only [`SCAN_WINDOW`] rows of `scan` are examined. The server reads ahead
-    /// to the end of the window, so a scan that stops at the row limit by itself has none.
-    fn is_windowed(&self, scan: &Scan) -> bool {
-        let is_selective = self.sink.is_some()
-            || !self.labels.is_empty()
-            || self.reason.is_some()
-            || self.key.is_some()
-            || self.condition.is_some();
-        let needs_window = match self.state() {
-            // This list is always complete, because operators act on it.
-            StateFilter::Dead => false,
-            StateFilter::Delivered | StateFilter::All => is_selective || !scan.is_sorted,
-            _ => true,
-        };
-        self.is_bounded && self.ids.is_empty() && needs_window
+    /// Returns how many rows of `scan` are examined. The server reads ahead to the end of the
+    /// window, so a scan that stops at the row limit by itself has none.
+    fn window_of(&self, scan: &Scan) -> Option<i64> {
+        let is_selective =
+            self.restricts_routes() || self.key.is_some() || self.condition.is_some();
+        let is_common = matches!(self.state(), StateFilter::Delivered | StateFilter::All);
+        let window = self.window().map(|rows| rows as i64);
+        window.filter(|_| is_selective || !is_common || !scan.is_sorted)
     }
 
     /// Returns the stage that selects the index range of `scan`.
@@ -353,18 +339,15 @@ impl Filter {
         }
     }
 
-    fn pipeline(&self, scan: Scan) -> Vec<Document> {
+    fn pipeline(&self, scan: &Scan) -> Vec<Document> {
         // Only the client can tell whether a row is unreadable, and sorting all suspects is costly.
         let is_sortable = self.state() != StateFilter::Unreadable;
         let direction = if self.newest { -1 } else { 1 };
         let sort = is_sortable.then(|| doc! { "$sort": { scan.time_field: direction } });
-        let mut stages = vec![self.index_stage(&scan)];
+        let mut stages = vec![self.index_stage(scan)];
         stages.extend(sort.clone().filter(|_| scan.is_sorted));
-        stages.extend(
-            self.is_windowed(&scan)
-                .then(|| doc! { "$limit": MAX_SCANNED }),
-        );
-        stages.push(doc! { "$match": scan.residual });
+        stages.extend(self.window_of(scan).map(|rows| doc! { "$limit": rows }));
+        stages.push(doc! { "$match": &scan.residual });
         if let Some(lane) = self.lane {
             stages.push(doc! { "$match": { "lane": i32::from(lane) } });
         }
@@ -390,8 +373,6 @@ impl Filter {
             stages.push(doc! { "$project": summary_projection() });
         }
         stages.extend(sort.filter(|_| !scan.is_sorted));
-        let limit = self.max_rows().filter(|_| self.is_exact());
-        stages.extend(limit.map(|limit| doc! { "$limit": i64::from(limit) }));
         stages
     }
 }
@@ -412,48 +393,48 @@ fn is_carried_by(route: &RouteId) -> Document {
     is_named(doc! { "$regex": regex })
 }
 
-/// Must agree with `RowSummary::is_delivered_on`, for the rows that `route` carries.
-fn is_delivered_on(route: &RouteId) -> Document {
-    let entries = ["deliveries", "dead", "skipped"].map(|list| doc! { list: has_entry(route) });
-    doc! {
-        "$and": [is_carried_by(route)],
-        "$or": [{ "routed": route.fingerprint() }, { "reopened": has_entry(route) }],
-        "$nor": entries.to_vec(),
-    }
+/// The selected rows of one scan.
+///
+/// The server first returns only as many rows as the filter asks for, so that it need not sort all
+/// of them. If the filter rejects any of those, the scan is repeated without a limit.
+struct Matches<'a> {
+    store: &'a MongoStore,
+    query: Arc<(String, Filter, Vec<(RouteId, Date)>)>,
+    scan: Scan,
+    cursor: Cursor<RawDocumentBuf>,
+    /// How many more rows the server may return, if it has a limit.
+    remaining: Option<u32>,
+    /// The rows that were returned under the limit.
+    seen: HashSet<(String, Option<Stamp>)>,
+    has_rejected: bool,
 }
 
-/// Returns each cause that `RowMatch::with_routes` gives for `route`, and the rows that have it.
-fn unsent(route: &RouteId, since: Date, routes: &[(RouteId, Date)]) -> [(SkipCause, Document); 2] {
-    let is_unlisted = doc! { "$nor": LISTS.map(|list| doc! { list: has_entry(route) }).to_vec() };
-    let is_foreign = doc! {
-        "routed": null,
-        "$or": [{ "published": true }, { "deliveries": { "$type": "object" } }],
-    };
-    let is_earlier = bson::bson!([
-        { FINISHED_ELSEWHERE_AT: { "$lt": since } },
-        { FINISHED_ELSEWHERE_AT: null, "publishedAt": { "$lt": since } },
-        { FINISHED_ELSEWHERE_AT: null, "publishedAt": null, "pending": { "$lt": since.0 } },
-    ]);
-    let mut predates = doc! { "$and": [&is_unlisted], "$or": [
-        { "routed": { "$type": "array", "$ne": route.fingerprint() } },
-        { "$and": [&is_foreign], "$or": &is_earlier },
-    ] };
-    let is_pattern = |it: &RouteId| it.sink == route.sink && it.kind() == EventKind::Named;
-    let others = routes
-        .iter()
-        .filter(|it| it.0 != *route && is_pattern(&it.0));
-    let delivered = Vec::from_iter(others.map(|it| is_delivered_on(&it.0)));
-    if is_pattern(route) && !delivered.is_empty() {
-        predates.insert("$nor", delivered);
+impl Matches<'_> {
+    async fn next(&mut self) -> Result<Option<RowMatch>> {
+        let (store, (component, filter, routes)) = (self.store, &*self.query);
+        loop {
+            let Some(raw) = timed(&store.rows(), "reading rows", self.cursor.try_next()).await?
+            else {
+                if self.remaining.take() != Some(0) || !self.has_rejected {
+                    return Ok(None);
+                }
+                self.cursor = store.open_query(filter, &self.scan, None).await?;
+                continue;
+            };
+            let matched = store.to_match(component, &raw, filter.needs_validation());
+            let id = (matched.row.id.clone(), matched.stored.stamp);
+            if let Some(remaining) = &mut self.remaining {
+                *remaining -= 1;
+                self.seen.insert(id);
+            } else if self.seen.contains(&id) {
+                continue;
+            }
+            match filter.select(matched, routes) {
+                Some(matched) => return Ok(Some(matched)),
+                None => self.has_rejected = true,
+            }
+        }
     }
-    let unconfirmed = doc! { "$or": [
-        { "published": true, "deliveries": has_entry(route) },
-        { "$and": [is_unlisted, is_foreign], "$nor": is_earlier },
-    ] };
-    [
-        (SkipCause::BeforeStart, predates),
-        (SkipCause::Unconfirmed, unconfirmed),
-    ]
 }
 
 impl MongoStore {
@@ -463,43 +444,59 @@ impl MongoStore {
         filter: &Filter,
         routes: &[(RouteId, Date)],
     ) -> Result<Vec<BoxStream<'_, Result<RowMatch>>>> {
+        // Most rows that are examined for being unreadable are rejected.
+        let limit = filter
+            .max_rows()
+            .filter(|_| filter.state() != StateFilter::Unreadable);
+        let open = |scan: Scan| async move {
+            let mut cursors = vec![self.open_query(filter, &scan, limit).await?];
+            let ids = Vec::from_iter(filter.ids.iter().flat_map(|id| StoredId::candidates(id)));
+            for id_filter in ids.iter().filter_map(opaque::id_filter) {
+                // The first stage selects the ids.
+                let stages = filter.pipeline(&scan);
+                let cursor = self.aggregate_opaque(id_filter, &stages[1..]);
+                cursors.push(timed(&self.rows(), "querying rows", cursor).await?);
+            }
+            Result::<_>::Ok((scan, cursors))
+        };
+        let scans = try_join_all(filter.scans(routes).into_iter().map(open)).await?;
+        let query = Arc::new((component.to_owned(), filter.clone(), routes.to_vec()));
+        let mut streams = Vec::new();
+        for (scan, cursors) in scans {
+            for cursor in cursors {
+                let matches = Matches {
+                    store: self,
+                    query: query.clone(),
+                    scan: scan.clone(),
+                    cursor,
+                    remaining: limit,
+                    seen: HashSet::new(),
+                    has_rejected: false,
+                };
+                let rows = try_unfold(matches, |mut matches| async move {
+                    Ok(matches.next().await?.map(|row| (row, matches)))
+                });
+                streams.push(rows.boxed());
+            }
+        }
+        Ok(streams)
+    }
+
+    async fn open_query(
+        &self,
+        filter: &Filter,
+        scan: &Scan,
+        limit: Option<u32>,
+    ) -> Result<Cursor<RawDocumentBuf>> {
         let options = AggregateOptions::builder()
             .allow_disk_use(true)
             .batch_size(BATCH_SIZE)
             .max_time(filter.timeout)
             .build();
-        let needs_validation = filter.needs_validation();
-        let open = |scan: Scan| async {
-            let (index, stages) = (scan.index.unwrap_or(ID_INDEX), filter.pipeline(scan));
-            let cursor = self.aggregate(&stages, index, options.clone());
-            let mut cursors = vec![timed(&self.rows(), "querying rows", cursor).await?];
-            let ids = Vec::from_iter(filter.ids.iter().flat_map(|id| StoredId::candidates(id)));
-            for id_filter in ids.iter().filter_map(opaque::id_filter) {
-                // The first stage selects the ids.
-                let cursor = self.aggregate_opaque(id_filter, &stages[1..]);
-                cursors.push(timed(&self.rows(), "querying rows", cursor).await?);
-            }
-            Result::<_>::Ok(cursors)
-        };
-        let mut streams = Vec::new();
-        let cursors = try_join_all(filter.scans(routes).into_iter().map(open)).await?;
-        for cursor in cursors.into_iter().flatten() {
-            let (component, routes) = (component.to_owned(), routes.to_vec());
-            let filter = filter.clone();
-            let rows = try_unfold(cursor, move |mut cursor| async move {
-                let next = timed(&self.rows(), "reading rows", cursor.try_next()).await?;
-                Ok(next.map(|row| (row, cursor)))
-            });
-            let rows = rows.try_filter_map(move |raw| {
-                let matched = self
-                    .to_match(&component, &raw, needs_validation)
-                    .with_routes(&routes);
-                let is_match = filter.is_exact() || filter.confirms(&matched);
-                ready(Ok(is_match.then_some(matched)))
-            });
-            streams.push(rows.boxed());
-        }
-        Ok(streams)
+        let mut stages = filter.pipeline(scan);
+        stages.extend(limit.map(|limit| doc! { "$limit": i64::from(limit) }));
+        let cursor = self.aggregate(&stages, scan.index, options);
+        timed(&self.rows(), "querying rows", cursor).await
     }
 
     pub(crate) async fn exceeds_window(
@@ -509,16 +506,16 @@ impl MongoStore {
     ) -> Result<bool> {
         let options = AggregateOptions::builder().max_time(filter.timeout).build();
         for scan in filter.scans(routes) {
-            if !filter.is_windowed(&scan) {
+            let Some(window) = filter.window_of(&scan) else {
                 continue;
-            }
+            };
             let stages = [
                 filter.index_stage(&scan),
-                doc! { "$skip": MAX_SCANNED },
+                doc! { "$skip": window },
                 doc! { "$limit": 1 },
                 doc! { "$project": { "_id": 1 } },
             ];
-            let cursor = self.aggregate(&stages, scan.index.unwrap_or(ID_INDEX), options.clone());
+            let cursor = self.aggregate(&stages, scan.index, options.clone());
             let mut cursor = timed(&self.rows(), "querying rows", cursor).await?;
             let next = timed(&self.rows(), "reading rows", cursor.try_next()).await?;
             if next.is_some() {
