@@ -16,8 +16,6 @@ mod admin;
 mod backfill;
 pub(crate) mod cache;
 mod consumers;
-#[cfg(feature = "sql")]
-mod copies;
 pub(crate) mod cursors;
 pub(crate) mod discovery;
 mod edit;
@@ -55,8 +53,6 @@ use crate::{
 use edit::{EditResult, array, entries_for, remove_entries, set_default};
 
 pub(crate) use consumers::ConsumerHistory;
-#[cfg(feature = "sql")]
-pub(crate) use copies::merge_copies;
 pub(crate) use gaps::Gap;
 pub(crate) use health::{HealthIssue, ISSUE_TTL};
 pub(crate) use manifest::Author;

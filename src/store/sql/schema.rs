@@ -2,6 +2,7 @@
 //!
 //! A relay runs DDL only for what is missing, because even DDL without effect blocks inserts.
 
+mod copies;
 pub(crate) mod copy_trigger;
 pub(crate) mod counters;
 pub(crate) mod ddl;

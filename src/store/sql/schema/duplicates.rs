@@ -6,10 +6,9 @@
 
 use bson::Bson;
 
-use super::META;
+use super::{META, copies::merge_copies};
 use crate::{
     error::Result,
-    registry::merge_copies,
     store::sql::{
         NO_PARAMS, Params,
         connection::session::Session,

@@ -4,7 +4,7 @@ use bson::{Bson, Document};
 
 /// Returns `kept` with everything that only `other` has. A route that either has registered stays
 /// registered, and a name that either has goes on matching.
-pub(crate) fn merge_copies(mut kept: Document, mut other: Document) -> Document {
+pub(super) fn merge_copies(mut kept: Document, mut other: Document) -> Document {
     drop_tombstones(&mut kept, &other);
     drop_tombstones(&mut other, &kept);
     if let (Ok(name), Ok(alias)) = (kept.get_str("name"), other.get_str("name"))
