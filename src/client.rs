@@ -9,6 +9,8 @@ pub(crate) mod event;
 pub(crate) mod health;
 #[cfg(feature = "mongodb")]
 pub(crate) mod inbox;
+#[cfg(feature = "mongodb")]
+pub(crate) mod init;
 mod key;
 #[cfg(feature = "mongodb")]
 pub(crate) mod outbox;

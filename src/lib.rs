@@ -114,6 +114,7 @@ pub use client::{
 #[cfg(feature = "mongodb")]
 pub use client::{
     inbox::Inbox,
+    init::init,
     outbox::{Outbox, StagedRow, Transaction},
 };
 pub use error::{AsStdError, BoxError, Error, Result};
@@ -148,8 +149,6 @@ pub use sink::{
     options::{AfterOutage, SinkOptions},
     stdout::Stdout,
 };
-#[cfg(feature = "mongodb")]
-pub use store::init;
 
 /// Compiles the examples in the README and `docs/` as doctests.
 #[cfg(all(doctest, feature = "http", feature = "mongodb"))]

@@ -286,7 +286,7 @@ impl Registry {
         Ok(RegistrySnapshot {
             database: self.database.name().to_owned(),
             naming: self.database.naming().await?,
-            has_entities: self.database.has_entities(),
+            has_entities: self.database.capabilities().has_entities,
             ..RegistrySnapshot::default()
         })
     }

@@ -283,14 +283,14 @@ impl Relay {
             worker: worker.clone(),
             all_routes: routes.clone(),
             routes: routes.for_sink(&worker.name),
-            metrics: routes.metrics(&worker.name, self.database.has_entities()),
+            metrics: routes.metrics(&worker.name, self.database.capabilities().has_entities),
             completions: completions.clone(),
         };
         let sinks = self.dispatchers.workers.iter().map(new_handle);
         let sinks = sinks.filter(|sink| !sink.routes.is_empty()).map(Arc::new);
         let sinks: Vec<Arc<SinkHandle>> = sinks.collect();
         let mut linger = (self.settings.interval / 10).min(MAX_LINGER);
-        if let NewRows::Poll { max, .. } = self.database.new_rows() {
+        if let NewRows::Poll { max, .. } = self.database.capabilities().new_rows {
             // A poll may read a delivered row again until it is marked.
             linger = linger.min(max / 2);
         }
@@ -355,7 +355,7 @@ impl Relay {
         let PlannedOutbox { store, routes, .. } = outbox;
         let repairs = self.maintenance(store, "verifying the index of deliveries");
         self.spawn_cancellable(repair::run(store.clone(), self.registry.clone(), repairs));
-        if self.database.is_sharded() && !sinks.is_empty() {
+        if self.database.capabilities().is_sharded && !sinks.is_empty() {
             let operations = self.operations.clone();
             self.spawn_cancellable(sharding::monitor(store.clone(), sinks.to_vec(), operations));
         }
@@ -453,7 +453,7 @@ impl Relay {
         if self.settings.defer {
             return;
         }
-        let source = match self.database.new_rows() {
+        let source = match self.database.capabilities().new_rows {
             NewRows::Stream(source) => source,
             NewRows::Poll { min, max } => {
                 return self.dispatchers.start_polling(PollRange { min, max });

@@ -57,14 +57,13 @@ pub(crate) use connect::{
     has_one_pool, resolve_name, url_kind, validate_url,
 };
 pub(crate) use database::{
-    Database, DatabaseRef, NewRows, RelayGuard, RelayRole, StoreOptions, open_store,
+    Capabilities, Contents, Database, DatabaseRef, NameFilter, NewRows, RelayGuard, RelayRole,
+    StoreOptions, open_store,
 };
 #[cfg(any(feature = "mongodb", feature = "sql"))]
 pub(crate) use fetched::RowBatch;
 pub(crate) use fetched::{Defect, Fetched, Malformed, RowCursor, fetched_ref};
 pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref, value_candidates};
-#[cfg(feature = "mongodb")]
-pub use mongo::init;
 pub(crate) use scan::{RoutedRows, RowClass};
 pub(crate) use schema::{DdlOptions, FinishedRows, Hazard, InitOptions, Schema};
 pub(crate) use state::{

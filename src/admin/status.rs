@@ -152,7 +152,7 @@ pub(crate) fn unreadable_probe(
         name: outbox.store.name(),
         collection: outbox.name().to_owned(),
         component: outbox.component.id(),
-        wording: database.wording(),
+        wording: database.capabilities().wording,
         report,
     }
 }

@@ -60,8 +60,8 @@ pub(crate) async fn inspect(
         ..Inspection::default()
     };
     let mut probes = vec![Probe::Server {
-        kind: database.kind(),
-        wording: database.wording(),
+        kind: database.capabilities().kind,
+        wording: database.capabilities().wording,
         result,
     }];
     if inspection.is_reachable {
@@ -76,7 +76,7 @@ pub(crate) async fn inspect(
     for sink in topology.sinks {
         let nodes = sink.target.nodes().await?;
         let Destinations { names, prefixes } =
-            inspection.destinations(sink, database.has_entities());
+            inspection.destinations(sink, database.capabilities().has_entities);
         let check = Check {
             sink: &sink.name,
             nodes: &nodes,
@@ -142,7 +142,7 @@ impl Inspection {
         let mut probe = OutboxProbe {
             name: store.name(),
             collection: outbox.name().to_owned(),
-            wording: database.wording(),
+            wording: database.capabilities().wording,
             ordered_across_shards: None,
             drift: Vec::new(),
             is_at_risk: observed.any(|it| it.collection == outbox.name() && !it.hazards.is_empty()),
@@ -153,7 +153,7 @@ impl Inspection {
             error: None,
         };
         let scan = async {
-            if database.is_sharded() {
+            if database.capabilities().is_sharded {
                 probe.ordered_across_shards =
                     topology.ordered_sink(&outbox.component, &self.registry)?;
             }
@@ -166,11 +166,12 @@ impl Inspection {
                 && self.registry.manifest(outbox.name()).is_some()
                 && probe.drift.iter().all(|it| it.kind != DriftKind::Retention)
             {
-                probe.drift.push(Drift {
-                    kind: DriftKind::Retention,
-                    message: format!("the stored retention is {actual}, expected {expected}"),
-                    remedy: format!("run: toa-outbox init {}", outbox.name()),
-                });
+                let message = format!("the stored retention is {actual}, expected {expected}");
+                probe.drift.push(Drift::repairable(
+                    DriftKind::Retention,
+                    message,
+                    outbox.name(),
+                ));
             }
             let has_drift = |kind| probe.drift.iter().any(|drift| drift.kind == kind);
             if has_drift(DriftKind::Missing) {

@@ -7,12 +7,10 @@ use crate::{
     error::{Error, Result},
     registry::{Registry, RegistrySnapshot, renamed::RenamedOutbox},
     routing::component::Component,
-    store::{DatabaseRef, FinishedRows, StoreOptions},
+    store::{Contents, DatabaseRef, FinishedRows, StoreOptions},
 };
 
-pub(crate) const CONCURRENCY: usize = 16;
-
-pub(crate) type NameFilter<'a> = dyn Fn(&str) -> bool + Sync + 'a;
+const CONCURRENCY: usize = 16;
 
 /// A collection that is named like an outbox.
 pub(crate) struct Candidate {
@@ -24,21 +22,11 @@ pub(crate) struct Candidate {
     pub(crate) sidecar_skip_reason: Option<SkipReason>,
 }
 
-pub(crate) enum Contents {
-    Rows,
-    Empty,
-    /// Documents that are not rows. Holds the names of the missing fields.
-    Foreign(String),
-    /// Rows, but without a table that belongs to them, as in a copy. Holds the problem.
-    #[cfg_attr(not(feature = "sql"), expect(dead_code))]
-    Incomplete(String),
-}
-
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SkipReason {
     #[error("it is empty, and will be discovered when it has a row")]
     Empty,
-    #[error("its documents are not outbox rows (missing fields: {missing})")]
+    #[error("{}", Contents::describe_foreign(.missing))]
     Foreign { missing: String },
     #[error(
         "it is relayed by the service that writes it{}; if that service is retired, run \

@@ -10,7 +10,6 @@ use serde::{Deserialize, Deserializer, de};
 
 use super::{
     Registry, RegistrySnapshot,
-    discovery::Contents,
     edit::{EditResult, get_number, set_default},
     outbox_id,
     outboxes::add_names,
@@ -21,7 +20,7 @@ use crate::{
     routing::{component::Component, naming::Naming},
     settings::Settings,
     store::{
-        DEFAULT_RETENTION, FinishedRows, Store,
+        Contents, DEFAULT_RETENTION, FinishedRows, Store,
         migration::{LATEST, Migration},
     },
 };

@@ -9,9 +9,27 @@ use super::{
     edit::{EditResult, array, get_number},
     millis, outbox_id,
 };
-use crate::{error::Result, store::StoreRef};
+use crate::{
+    error::{Error, Result},
+    store::{Hazard, Store, StoreRef},
+};
 
 impl Registry {
+    /// Fails if the database can delete unfinished rows of an outbox that is about to be recorded.
+    pub(crate) async fn refuse_hazards(&self, outbox: &dyn Store) -> Result<()> {
+        let hazards = outbox.schema().hazards().await?;
+        if hazards.is_empty() {
+            return Ok(());
+        }
+        let describe = |it: &Hazard| format!("{}; {}", it.cause, it.remedy);
+        let hazards = Vec::from_iter(hazards.iter().map(describe)).join("; also, ");
+        let problem = format!(
+            "{} is not safe as an outbox: {hazards}",
+            outbox.collection()
+        );
+        Err(Error::unsupported(self.database.name(), problem))
+    }
+
     /// Announces a writer that omits rows while a snapshot younger than `window` shows no sink.
     ///
     /// The writer must load its first such snapshot after this call. A new sink then either appears

@@ -26,7 +26,8 @@ impl RenamedOutbox {
         database: &DatabaseRef,
         registry: &RegistrySnapshot,
     ) -> Result<Vec<Self>> {
-        let names = database.former_names(registry).await?.into_iter();
+        let known = registry.outboxes_by_id();
+        let names = database.former_names(&known).await?.into_iter();
         let names = names.filter(|(collection, _)| registry.stored_name(collection).is_none());
         let renamed = names.filter_map(|(collection, former)| {
             let name = registry.stored_name(&former)?;

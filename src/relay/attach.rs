@@ -42,7 +42,11 @@ pub(crate) async fn claim(
     settings: &Settings,
     role: RelayRole,
 ) -> Result<(RelayGuard, Arc<RegistryCache>)> {
-    let guard = database.prepare_relay(settings, role).await?;
+    let failures = database.check_relay(settings, role).await;
+    if let Some((_, error)) = failures.into_iter().next() {
+        return Err(error);
+    }
+    let guard = database.claim(settings).await?;
     Ok((guard, RegistryCache::open(Registry::new(database)).await?))
 }
 
@@ -253,7 +257,10 @@ impl Attacher {
             );
             return Ok(());
         }
-        store.schema().ensure_schema(settings, self.role).await?;
+        store
+            .schema()
+            .ensure_schema(settings.auto_migrate, self.role)
+            .await?;
         let manifest = registry.attach(store, snapshot, author, settings).await?;
         if is_discovered && manifest.name != Some(id) {
             let problem = "it was renamed while it was being attached";

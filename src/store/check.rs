@@ -30,6 +30,35 @@ pub(crate) struct Drift {
     pub(crate) remedy: String,
 }
 
+impl Drift {
+    pub(crate) fn new(
+        kind: DriftKind,
+        message: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
+        Self {
+            kind,
+            message: message.into(),
+            remedy: remedy.into(),
+        }
+    }
+
+    /// Returns a difference that running `init` on `outbox` removes.
+    pub(crate) fn repairable(kind: DriftKind, message: impl Into<String>, outbox: &str) -> Self {
+        Self::new(kind, message, format!("run: toa-outbox init {outbox}"))
+    }
+
+    /// Reports key counters that are behind the rows, as after a restore of the outbox alone. A
+    /// counter that is ahead only leaves a gap.
+    pub(super) fn counters_behind(kind: DriftKind, counters: &str, outbox: &str) -> Self {
+        let message = format!(
+            "counters in {counters} are behind the rows of their keys, so new events would repeat \
+             numbers and overtake older ones"
+        );
+        Self::repairable(kind, message, outbox)
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DriftKind {
     /// The outbox does not exist, so its rows are not checked.

@@ -51,6 +51,7 @@ use fixture::{Fixture, NewRow, keyed, row, scheduled};
 
 const OUTBOX: &str = "tea_pots_outbox";
 const INIT: InitOptions = InitOptions {
+    migrations: &[],
     ordered: true,
     max_size: None,
 };

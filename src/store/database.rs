@@ -1,6 +1,6 @@
 //! A database that holds outboxes.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 
@@ -16,10 +16,6 @@ use crate::{
     error::{Error, Result},
     lease::group::GroupStore,
     model::issue::IssueKind,
-    registry::{
-        RegistrySnapshot,
-        discovery::{Contents, NameFilter},
-    },
     routing::{component::Component, naming::Naming},
     settings::Settings,
     util::file_lock::FileLock,
@@ -30,10 +26,16 @@ pub(crate) type DatabaseRef = Arc<dyn Database>;
 /// A locked file that excludes other relays, if the database supports only one.
 pub(crate) type RelayGuard = Option<FileLock>;
 
+pub(crate) type NameFilter<'a> = dyn Fn(&str) -> bool + Sync + 'a;
+
 /// A connection pool for one database.
 #[async_trait]
 pub(crate) trait Database: Documents + GroupStore {
     fn name(&self) -> &str;
+
+    /// Sends no request. What depends on the topology, `is_sharded` and `new_rows`, is valid only
+    /// after `check_relay`, `probe` or `check_server`.
+    fn capabilities(&self) -> Capabilities<'_>;
 
     /// Returns the discovery rule. Sends at most one request in the lifetime of this handle.
     async fn naming(&self) -> Result<Naming>;
@@ -46,9 +48,6 @@ pub(crate) trait Database: Documents + GroupStore {
     /// Returns a handle to an outbox, which need not exist. Sends no request.
     fn store(&self, name: &str, options: StoreOptions) -> StoreRef;
 
-    /// Returns the names of all collections that are named like an outbox.
-    async fn outbox_names(&self) -> Result<Vec<String>>;
-
     /// Returns those of `names` that exist, each with an id that survives a rename. Returns none if
     /// the database has no such ids, or the user may not read them.
     async fn collection_ids(&self, _names: &[&str]) -> Result<Vec<(String, String)>> {
@@ -56,52 +55,17 @@ pub(crate) trait Database: Documents + GroupStore {
     }
 
     /// Returns the collections that were an outbox under another name, each with that name.
-    async fn former_names(&self, registry: &RegistrySnapshot) -> Result<Vec<(String, String)>>;
+    /// `known` maps the [ids](Self::collection_ids) that outboxes have had to their names.
+    async fn former_names(&self, known: &HashMap<&str, &str>) -> Result<Vec<(String, String)>>;
 
     /// Returns every reason why a relay could not run here. Changes nothing.
     async fn check_relay(&self, settings: &Settings, role: RelayRole) -> Vec<(IssueKind, Error)>;
 
     /// Creates what relays share, and excludes other relays if the database supports only one.
+    /// Call this before reading the registry, and hold the guard until the relay has finished.
     async fn claim(&self, _settings: &Settings) -> Result<RelayGuard> {
         Ok(None)
     }
-
-    /// Fails if a relay could not run here. Call this before reading the registry, and hold the
-    /// guard until the relay has finished.
-    async fn prepare_relay(&self, settings: &Settings, role: RelayRole) -> Result<RelayGuard> {
-        match self.check_relay(settings, role).await.into_iter().next() {
-            Some((_, error)) => Err(error),
-            None => self.claim(settings).await,
-        }
-    }
-
-    /// Returns `true` if rows can hold entity changes. Otherwise they hold only named events, and the
-    /// routes of entity labels are registered but never used.
-    fn has_entities(&self) -> bool {
-        false
-    }
-
-    /// Returns how a relay learns of new rows. Valid after [`prepare_relay`](Self::prepare_relay).
-    fn new_rows(&self) -> NewRows;
-
-    /// Returns `true` for a sharded cluster. Valid after `prepare_relay`, `probe` or
-    /// `check_server`.
-    fn is_sharded(&self) -> bool {
-        false
-    }
-
-    /// Returns `true` if the database itself can refuse inserts into a full outbox.
-    fn can_limit_size(&self) -> bool {
-        false
-    }
-
-    /// Returns `None` if the database has no triggers.
-    fn copy_triggers(&self) -> Option<&dyn CopyTriggers> {
-        None
-    }
-
-    /// Returns the product's name in findings and health checks, such as `mongodb`.
-    fn kind(&self) -> &'static str;
 
     /// Fails unless a usable server responds.
     async fn probe(&self) -> Result<()>;
@@ -111,12 +75,12 @@ pub(crate) trait Database: Documents + GroupStore {
         self.probe().await.map_err(|error| error.to_string())
     }
 
-    /// Switches to the credentials and hosts of `url`, which has the same [kind](Self::kind).
+    /// Switches to the credentials and hosts of `url`, which has the same [kind](Capabilities::kind).
     /// Changes nothing if it names another database, or if the server refuses the login.
     async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError>;
 
-    /// Returns the [`outbox_names`](Self::outbox_names), each with `true` if it has our schema.
-    /// That need not be checked for an outbox that `is_known`.
+    /// Returns the collections that are named like an outbox, each with `true` if it has our
+    /// schema. That need not be checked for an outbox that `is_known`.
     async fn list_outboxes(&self, is_known: &NameFilter<'_>) -> Result<Vec<(String, bool)>>;
 
     /// Returns what a collection holds. One that does not exist is empty.
@@ -142,8 +106,48 @@ pub(crate) trait Database: Documents + GroupStore {
 
     /// Describes the server, and measures its clock. Fails if it is unreachable.
     async fn check_server(&self) -> Result<ServerReport>;
+}
 
-    fn wording(&self) -> Wording;
+impl dyn Database {
+    /// Returns the names of all collections that are named like an outbox.
+    pub(crate) async fn outbox_names(&self) -> Result<Vec<String>> {
+        let outboxes = self.list_outboxes(&|_| true).await?;
+        Ok(outboxes.into_iter().map(|(name, _)| name).collect())
+    }
+}
+
+/// What sets one database apart from the others.
+pub(crate) struct Capabilities<'a> {
+    /// The product's name in findings and health checks, such as `mongodb`.
+    pub(crate) kind: &'static str,
+    /// Whether rows can hold entity changes. Otherwise they hold only named events, and the routes
+    /// of entity labels are registered but never used.
+    pub(crate) has_entities: bool,
+    pub(crate) is_sharded: bool,
+    /// Whether the database itself can refuse inserts into a full outbox.
+    pub(crate) can_limit_size: bool,
+    pub(crate) new_rows: NewRows,
+    /// `None` if the database has no triggers.
+    pub(crate) copy_triggers: Option<&'a dyn CopyTriggers>,
+    pub(crate) wording: Wording,
+}
+
+/// What a collection that is named like an outbox holds.
+pub(crate) enum Contents {
+    Rows,
+    Empty,
+    /// Documents that are not rows. Holds the names of the missing fields.
+    Foreign(String),
+    /// Rows, but without a table that belongs to them, as in a copy. Holds the problem.
+    #[cfg_attr(not(feature = "sql"), expect(dead_code))]
+    Incomplete(String),
+}
+
+impl Contents {
+    /// Explains why a collection with [`Foreign`](Self::Foreign) contents is not an outbox.
+    pub(crate) fn describe_foreign(missing: &str) -> String {
+        format!("its documents are not outbox rows (missing fields: {missing})")
+    }
 }
 
 #[derive(Clone, Copy, Default)]

@@ -40,7 +40,6 @@ use rows::update::RowUpdate;
 use rows::{backlog, codec};
 
 pub(crate) use database::MongoDatabase;
-pub use schema::create::init;
 
 /// The client-side timeout of one request. The server ends a read once its connection is closed.
 /// For reads, `maxTimeMS` is unsuitable: it accumulates over the life of a cursor, and would abort

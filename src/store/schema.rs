@@ -19,7 +19,7 @@ pub(crate) trait Schema: Send + Sync {
 
     /// Fails if the outbox is sharded in a way that the relay does not support. `ordered_sink` is
     /// one of its sinks with commit or audit order. Call this only if the database
-    /// [is sharded](super::Database::is_sharded).
+    /// [is sharded](super::Capabilities::is_sharded).
     async fn check_sharding(&self, _ordered_sink: Option<&str>) -> Result<()> {
         Ok(())
     }
@@ -27,31 +27,22 @@ pub(crate) trait Schema: Send + Sync {
     /// Prepares the outbox at startup. With `auto_migrate`, creates it and any missing indexes,
     /// except that discovery runs no DDL on SQL. Safe to run concurrently. Missing privileges are
     /// logged as a warning rather than returned.
-    async fn ensure_schema(&self, settings: &Settings, role: RelayRole) -> Result<()>;
-
-    /// Fails if [`ensure_schema`](Self::ensure_schema) would, or might. Changes nothing.
-    async fn check_schema(&self) -> Result<()>;
+    ///
+    /// Without `auto_migrate`, this only checks the outbox, and changes nothing.
+    async fn ensure_schema(&self, auto_migrate: bool, role: RelayRole) -> Result<()>;
 
     /// Prepares the key counters for the writer of an ordered outbox. Runs before
     /// [`ensure_schema`](Self::ensure_schema), so the outbox may not exist yet.
     async fn ensure_keys(&self, settings: &Settings) -> Result<()>;
 
-    /// Applies `migrations` to an existing outbox. Idempotent. Call [`init`](Self::init) afterwards.
-    async fn migrate(&self, _migrations: &[migration::Migration]) -> Result<()> {
-        Ok(())
-    }
-
-    /// Creates whatever the outbox lacks of the latest format. Idempotent.
-    /// Fails if its name is taken by something that is not an outbox.
-    async fn init(&self, options: InitOptions) -> Result<()>;
+    /// Creates whatever the outbox lacks of the latest format. Idempotent. Fails if its name is
+    /// taken by something that is not an outbox.
+    ///
+    /// Returns the account that must be kept, if every insert runs triggers as that account.
+    async fn init(&self, options: InitOptions) -> Result<Option<String>>;
 
     /// Returns who can write to the outbox, if the database can tell.
     async fn writers(&self) -> Result<Option<Writers>> {
-        Ok(None)
-    }
-
-    /// Returns the account that must be kept, because every insert runs triggers as that account.
-    async fn definer(&self) -> Result<Option<String>> {
         Ok(None)
     }
 
@@ -74,18 +65,6 @@ pub(crate) trait Schema: Send + Sync {
     /// Returns what can delete unfinished rows, as far as the user may read the catalog. The outbox
     /// need not exist.
     async fn hazards(&self) -> Result<Vec<Hazard>>;
-
-    /// Fails if the outbox called `name` has a [hazard](Self::hazards).
-    async fn refuse_hazards(&self, database: &str, name: &str) -> Result<()> {
-        let hazards = self.hazards().await?;
-        if hazards.is_empty() {
-            return Ok(());
-        }
-        let describe = |it: &Hazard| format!("{}; {}", it.cause, it.remedy);
-        let hazards = Vec::from_iter(hazards.iter().map(describe)).join("; also, ");
-        let problem = format!("{name} is not safe as an outbox: {hazards}");
-        Err(crate::error::Error::unsupported(database, problem))
-    }
 
     /// Looks for what an outbox without a manifest has retained.
     async fn finished_rows(&self) -> Result<FinishedRows>;
@@ -136,9 +115,12 @@ pub(crate) struct DdlOptions<'a> {
 
 #[derive(Clone, Copy)]
 pub(crate) struct InitOptions {
+    /// What to apply first to an existing outbox.
+    #[cfg_attr(not(feature = "sql"), expect(dead_code, reason = "only SQL has DDL"))]
+    pub(crate) migrations: &'static [migration::Migration],
     /// Whether to create the key counters too.
     pub(crate) ordered: bool,
     /// The limit on the size of the unfinished rows, if the database
-    /// [enforces one](super::Database::can_limit_size). `u64::MAX` removes it, and `None` keeps it.
+    /// [enforces one](super::Capabilities::can_limit_size). `u64::MAX` removes it, and `None` keeps it.
     pub(crate) max_size: Option<u64>,
 }

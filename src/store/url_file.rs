@@ -69,7 +69,7 @@ async fn reconnect(
 ) -> Result<(), ConnectError> {
     let mut schema = options.schema.clone();
     validate_url(url, &mut schema)?;
-    if schema != options.schema || super::url_kind(url) != database.kind() {
+    if schema != options.schema || super::url_kind(url) != database.capabilities().kind {
         return Err(ConnectError::other_database());
     }
     database.reconnect(url, options).await

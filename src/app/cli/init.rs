@@ -122,7 +122,13 @@ impl Init {
         config.process.may_create = trigger.is_none();
         let database = config.connect().await?;
         let copy = match &trigger {
-            Some(it) => Some((database.copy_triggers().ok_or_else(|| no_triggers(it))?, it)),
+            Some(it) => Some((
+                database
+                    .capabilities()
+                    .copy_triggers
+                    .ok_or_else(|| no_triggers(it))?,
+                it,
+            )),
             None => None,
         };
         if let Some((triggers, trigger)) = copy {
@@ -131,7 +137,7 @@ impl Init {
             }
             triggers.check_source(trigger).await?;
         }
-        if self.max_size.is_some() && !database.can_limit_size() {
+        if self.max_size.is_some() && !database.capabilities().can_limit_size {
             return Err(
                 invalid_arg("--max-size", "", "only SQLite supports it; omit the option").into(),
             );
@@ -139,7 +145,7 @@ impl Init {
         if self.shard {
             database.probe().await?;
         }
-        if self.shard && !database.is_sharded() {
+        if self.shard && !database.capabilities().is_sharded {
             let message = "--shard needs a sharded cluster; connect to mongos, or omit the option";
             return Err(CliError::Failed(message.into()));
         }
@@ -311,14 +317,16 @@ impl Init {
         let collection = &component.outbox_collection();
         let store = database.store(collection, StoreOptions::default());
         let (ordered, max_size) = (self.ordered, self.max_size);
-        let schema = store.schema();
-        schema.refuse_hazards(database.name(), collection).await?;
+        registry.refuse_hazards(&*store).await?;
         let before = snapshot.manifest(collection);
         let pending = migration::after(before.map_or(0, |it| it.version));
-        if before.is_some() {
-            schema.migrate(pending).await?;
-        }
-        schema.init(InitOptions { ordered, max_size }).await?;
+        let migrations = if before.is_some() { pending } else { &[] };
+        let options = InitOptions {
+            migrations,
+            ordered,
+            max_size,
+        };
+        let mut definer = store.schema().init(options).await?;
 
         let former_name = before.and_then(|it| it.name.as_ref());
         let first_name = former_name.is_none().then(|| component.id());
@@ -405,7 +413,6 @@ impl Init {
             "version": manifest.version,
             "warnings": warnings,
         });
-        let mut definer = store.schema().definer().await?;
         if let Some(((_, trigger), installed)) = copy.zip(installed) {
             json["from"] = trigger.source.to_string().into();
             json["trigger"] = installed.trigger.into();

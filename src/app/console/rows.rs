@@ -148,7 +148,7 @@ impl Rows {
                 @if self.show_payloads {
                     label { "Key" input name="key" value=[param("key")] placeholder="order-7" size="10"; }
                 }
-                @if self.show_payloads && self.outboxes.database.kind() == MONGODB {
+                @if self.show_payloads && self.outboxes.database.capabilities().kind == MONGODB {
                     label { "Event field" input name="field" value=[param("field")] placeholder="payload.country" size="14"; }
                     label { "Equals" input name="value" value=[param("value")] placeholder="de" size="8"; }
                 }

@@ -93,7 +93,7 @@ impl BacklogSkips {
         if starting.is_empty() {
             return Ok(Self::default());
         }
-        let renames = database.former_names(snapshot).await?;
+        let renames = database.former_names(&snapshot.outboxes_by_id()).await?;
         let sinks = components.iter().map(|component| {
             let collection = component.outbox_collection();
             let former = renames.iter().filter(|(name, _)| *name == collection);

@@ -276,7 +276,7 @@ mod tests {
         // No server is needed, because the listener sends no request.
         let client = mongodb::Client::with_uri_str("mongodb://localhost").await;
         let database = MongoDatabase::shared(&client.unwrap().database("tea"));
-        let NewRows::Stream(source) = database.new_rows() else {
+        let NewRows::Stream(source) = database.capabilities().new_rows else {
             panic!("expected a change stream");
         };
         let (_sender, assigned) = watch::channel(());

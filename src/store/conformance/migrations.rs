@@ -11,8 +11,11 @@ async fn migration_is_repeatable_and_keeps_the_rows() {
     let fixture = Fixture::new().await;
     let (ids, schema) = (fixture.fill(2).await, fixture.store.schema());
     for _ in 0..2 {
-        schema.migrate(&[FUTURE_MIGRATION]).await.unwrap();
-        schema.init(INIT).await.unwrap();
+        let options = InitOptions {
+            migrations: &[FUTURE_MIGRATION],
+            ..INIT
+        };
+        schema.init(options).await.unwrap();
     }
     if let Some(database) = fixture.sql() {
         assert_eq!(database.count(COUNT_NOTES).await, 0);

@@ -3,10 +3,9 @@
 use super::*;
 use crate::{
     model::retention::Retention,
-    registry::discovery::Contents,
     settings::Settings,
     store::{
-        RelayRole, RemainingRoutes,
+        Contents, RelayRole, RemainingRoutes,
         check::DriftKind,
         feed::{Collections, Insert, InsertFeed},
     },
@@ -48,15 +47,14 @@ async fn schema_is_created_concurrently_and_discovered() {
         .await
         .unwrap();
 
-    let _guard = database
-        .prepare_relay(&settings, RelayRole::Declaring)
-        .await
-        .unwrap();
+    let failures = database.check_relay(&settings, RelayRole::Declaring).await;
+    assert!(failures.is_empty(), "{failures:?}");
+    let _guard = database.claim(&settings).await.unwrap();
     join_all((0..4).map(async |_| {
         store.schema().ensure_keys(&settings).await.unwrap();
         store
             .schema()
-            .ensure_schema(&settings, RelayRole::Declaring)
+            .ensure_schema(settings.auto_migrate, RelayRole::Declaring)
             .await
             .unwrap();
     }))
@@ -91,10 +89,14 @@ async fn schema_is_created_concurrently_and_discovered() {
     database.ping().await.unwrap();
     let server = database.check_server().await.unwrap();
     assert!(server.old_snapshots.is_empty(), "{server:?}");
-    assert!(!server.skew.is_large() && !database.is_sharded());
+    assert!(!server.skew.is_large() && !database.capabilities().is_sharded);
     let failures = database.check_relay(&settings, RelayRole::Declaring).await;
     assert!(failures.is_empty(), "{failures:?}");
-    store.schema().check_schema().await.unwrap();
+    store
+        .schema()
+        .ensure_schema(false, RelayRole::Declaring)
+        .await
+        .unwrap();
 }
 
 #[store_test(mongodb, sql, pgbouncer)]

@@ -1,6 +1,6 @@
 //! A MongoDB database: its topology, its outboxes and the user's privileges.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bson::doc;
@@ -16,15 +16,11 @@ use super::{
 use crate::{
     error::{Error, Result},
     model::{issue::IssueKind, row::now_millis},
-    registry::{
-        RegistrySnapshot,
-        discovery::{Contents, NameFilter},
-    },
     routing::naming::Naming,
     settings::Settings,
     store::{
-        ConnectError, ConnectOptions, Database, DatabaseRef, NewRows, RelayRole, StoreOptions,
-        StoreRef,
+        Capabilities, ConnectError, ConnectOptions, Contents, Database, DatabaseRef, NameFilter,
+        NewRows, RelayRole, StoreOptions, StoreRef,
         check::{ClockSkew, ServerReport, Wording},
         feed::{Collections, InsertFeed, ordered::CommitLog},
     },
@@ -69,6 +65,10 @@ impl MongoDatabase {
             .await
     }
 
+    fn is_sharded(&self) -> bool {
+        self.topology.get().is_some_and(Hello::is_mongos)
+    }
+
     /// Opens the change stream that a sidecar listens to, and discards it.
     async fn try_watch(&self) -> Result<()> {
         let stream = InsertStream::open(&self.handle, &Collections::All, &[]).await;
@@ -82,6 +82,38 @@ impl Database for MongoDatabase {
         self.handle.name()
     }
 
+    fn capabilities(&self) -> Capabilities<'_> {
+        // `mongos` returns a change only once every shard has reported a later cluster time. A
+        // quiet shard therefore delays a change stream by seconds, and one that is down stops it.
+        let new_rows = if self.is_sharded() {
+            NewRows::Poll {
+                min: POLL_INTERVAL,
+                max: POLL_INTERVAL,
+            }
+        } else {
+            NewRows::Stream(Arc::new(self.handle.clone()))
+        };
+        Capabilities {
+            kind: crate::store::MONGODB,
+            has_entities: true,
+            is_sharded: self.is_sharded(),
+            can_limit_size: false,
+            new_rows,
+            copy_triggers: None,
+            wording: Wording {
+                check_connection: "check the connection string: hosts, replicaSet, user and \
+                                   password, tls options",
+                valid_outbox: "indexes, validator and rows are valid",
+                fix_malformed: |outbox| {
+                    format!(
+                        "fix or delete them, and run `toa-outbox init {outbox}` to install a \
+                         validator that rejects such rows"
+                    )
+                },
+            },
+        }
+    }
+
     async fn naming(&self) -> Result<Naming> {
         Ok(Naming {
             namespace: self.name().to_owned(),
@@ -93,21 +125,15 @@ impl Database for MongoDatabase {
         Arc::new(MongoStore::open(self.handle.clone(), name).with_options(options))
     }
 
-    async fn outbox_names(&self) -> Result<Vec<String>> {
-        catalog::outbox_names(&self.database()).await
-    }
-
     async fn collection_ids(&self, names: &[&str]) -> Result<Vec<(String, String)>> {
         catalog::collection_ids(&self.database(), doc! { "name": { "$in": names } }).await
     }
 
-    async fn former_names(&self, registry: &RegistrySnapshot) -> Result<Vec<(String, String)>> {
-        let outboxes = registry.outboxes_by_id();
-        let uuids = outboxes.keys().flat_map(bson::Uuid::parse_str);
+    async fn former_names(&self, known: &HashMap<&str, &str>) -> Result<Vec<(String, String)>> {
+        let uuids = known.keys().flat_map(bson::Uuid::parse_str);
         let filter = doc! { "info.uuid": { "$in": Vec::from_iter(uuids) } };
         let ids = catalog::collection_ids(&self.database(), filter).await?;
-        let with_former =
-            |(name, id): (String, String)| Some((name, outboxes.get(&*id)?.to_string()));
+        let with_former = |(name, id): (String, String)| Some((name, known.get(&*id)?.to_string()));
         Ok(ids.into_iter().filter_map(with_former).collect())
     }
 
@@ -154,31 +180,6 @@ impl Database for MongoDatabase {
         let denied = privileges.into_iter().filter_map(Result::err);
         failures.extend(denied.map(|error| (IssueKind::Privileges, error)));
         failures
-    }
-
-    fn has_entities(&self) -> bool {
-        true
-    }
-
-    /// `mongos` returns a change only once every shard has reported a later cluster time. A quiet
-    /// shard therefore delays a change stream by seconds, and one that is down stops it.
-    fn new_rows(&self) -> NewRows {
-        if self.is_sharded() {
-            NewRows::Poll {
-                min: POLL_INTERVAL,
-                max: POLL_INTERVAL,
-            }
-        } else {
-            NewRows::Stream(Arc::new(self.handle.clone()))
-        }
-    }
-
-    fn is_sharded(&self) -> bool {
-        self.topology.get().is_some_and(Hello::is_mongos)
-    }
-
-    fn kind(&self) -> &'static str {
-        crate::store::connect::MONGODB
     }
 
     async fn probe(&self) -> Result<()> {
@@ -251,19 +252,5 @@ impl Database for MongoDatabase {
             skew,
             old_snapshots: Vec::new(),
         })
-    }
-
-    fn wording(&self) -> Wording {
-        Wording {
-            check_connection: "check the connection string: hosts, replicaSet, user and password, \
-                               tls options",
-            valid_outbox: "indexes, validator and rows are valid",
-            fix_malformed: |outbox| {
-                format!(
-                    "fix or delete them, and run `toa-outbox init {outbox}` to install a \
-                     validator that rejects such rows"
-                )
-            },
-        }
     }
 }

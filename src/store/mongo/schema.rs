@@ -34,12 +34,12 @@ impl Schema for MongoStore {
         KeyCounters::new(self).prepare(settings).await
     }
 
-    async fn init(&self, options: InitOptions) -> Result<()> {
+    async fn init(&self, options: InitOptions) -> Result<Option<String>> {
         self.create().await?;
         if options.ordered {
             KeyCounters::new(self).create().await?;
         }
-        self.raise_counters().await
+        self.raise_counters().await.map(|()| None)
     }
 
     async fn shard(&self, ordered_sink: Option<&str>, with_keys: bool) -> Result<()> {
@@ -60,8 +60,8 @@ impl Schema for MongoStore {
         Self::check_sharding(self, ordered_sink).await
     }
 
-    async fn ensure_schema(&self, settings: &Settings, _: RelayRole) -> Result<()> {
-        Self::ensure_schema(self, settings.auto_migrate).await
+    async fn ensure_schema(&self, auto_migrate: bool, _: RelayRole) -> Result<()> {
+        Self::ensure_schema(self, auto_migrate).await
     }
 
     async fn hazards(&self) -> Result<Vec<Hazard>> {
@@ -74,9 +74,5 @@ impl Schema for MongoStore {
 
     async fn set_retention(&self, retention: Retention) -> Result<()> {
         self.update_ttl_index(retention).await
-    }
-
-    async fn check_schema(&self) -> Result<()> {
-        self.check_index_conflicts().await
     }
 }

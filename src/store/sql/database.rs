@@ -1,6 +1,7 @@
 //! The outboxes of one schema.
 
 use std::{
+    collections::HashMap,
     path::PathBuf,
     ptr,
     sync::{self, Arc, Weak},
@@ -25,16 +26,12 @@ use super::{
 use crate::{
     error::{ConnectionError, Error, Result, SqlFailure},
     model::{issue::IssueKind, row::now_millis},
-    registry::{
-        RegistrySnapshot,
-        discovery::{Contents, NameFilter},
-    },
     routing::naming::{DEFAULT_OUTBOX, Naming},
     settings::Settings,
     store::{
-        ConnectError, ConnectOptions, Database, NewRows, RelayGuard, RelayRole, StoreRef,
+        Capabilities, ConnectError, ConnectOptions, Contents, Database, NameFilter, NewRows,
+        RelayGuard, RelayRole, StoreRef,
         check::{ClockSkew, ServerReport, Wording},
-        copy_trigger::CopyTriggers,
         feed::{Collections, InsertFeed},
     },
     util::lock::lock,
@@ -213,6 +210,13 @@ impl SqlDatabase {
         Error::unsupported(&self.name, problem)
     }
 
+    async fn outbox_names(&self) -> Result<Vec<String>> {
+        let mut names = self.table_names().await?;
+        names.retain(|name| name == DEFAULT_OUTBOX || name.ends_with("_outbox"));
+        names.retain(|name| TableName::parse(name).is_ok_and(|it| it.schema.is_none()));
+        Ok(names)
+    }
+
     /// Fails unless discovery would find an outbox. Unlike a collection, a table does not appear
     /// with its first row, so there is no point in waiting for one.
     async fn require_outbox(&self) -> Result<()> {
@@ -265,6 +269,25 @@ impl Database for SqlDatabase {
         &self.name
     }
 
+    fn capabilities(&self) -> Capabilities<'_> {
+        Capabilities {
+            kind: self.dialect.name(),
+            has_entities: false,
+            is_sharded: false,
+            can_limit_size: self.dialect == Dialect::Sqlite,
+            new_rows: NewRows::Poll {
+                min: MIN_POLL_DELAY,
+                max: MAX_POLL_DELAY,
+            },
+            copy_triggers: Some(self),
+            wording: Wording {
+                check_connection: "`toa-outbox config` shows which URL is used",
+                valid_outbox: "columns, indexes and rows are valid",
+                fix_malformed: |_| "and fix or delete them".to_owned(),
+            },
+        }
+    }
+
     async fn naming(&self) -> Result<Naming> {
         if self.dialect == Dialect::Postgres && self.current_schema().is_none() {
             self.now().await?;
@@ -289,14 +312,7 @@ impl Database for SqlDatabase {
         Arc::new(Table::new(self, name, options))
     }
 
-    async fn outbox_names(&self) -> Result<Vec<String>> {
-        let mut names = self.table_names().await?;
-        names.retain(|name| name == DEFAULT_OUTBOX || name.ends_with("_outbox"));
-        names.retain(|name| TableName::parse(name).is_ok_and(|it| it.schema.is_none()));
-        Ok(names)
-    }
-
-    async fn former_names(&self, _: &RegistrySnapshot) -> Result<Vec<(String, String)>> {
+    async fn former_names(&self, _: &HashMap<&str, &str>) -> Result<Vec<(String, String)>> {
         self.renamed_tables().await
     }
 
@@ -333,25 +349,6 @@ impl Database for SqlDatabase {
         self.pool.retire_all();
         self.take_over(file).await?;
         Ok(Some(guard))
-    }
-
-    fn new_rows(&self) -> NewRows {
-        NewRows::Poll {
-            min: MIN_POLL_DELAY,
-            max: MAX_POLL_DELAY,
-        }
-    }
-
-    fn can_limit_size(&self) -> bool {
-        self.dialect == Dialect::Sqlite
-    }
-
-    fn copy_triggers(&self) -> Option<&dyn CopyTriggers> {
-        Some(self)
-    }
-
-    fn kind(&self) -> &'static str {
-        self.dialect.name()
     }
 
     async fn probe(&self) -> Result<()> {
@@ -448,13 +445,5 @@ impl Database for SqlDatabase {
             skew,
             old_snapshots,
         })
-    }
-
-    fn wording(&self) -> Wording {
-        Wording {
-            check_connection: "`toa-outbox config` shows which URL is used",
-            valid_outbox: "columns, indexes and rows are valid",
-            fix_malformed: |_| "and fix or delete them".to_owned(),
-        }
     }
 }

@@ -503,17 +503,10 @@ impl Schema for Table {
             .await
     }
 
-    async fn ensure_schema(&self, settings: &Settings, role: RelayRole) -> Result<()> {
-        let may_create = settings.auto_migrate && role != RelayRole::Discovering;
+    async fn ensure_schema(&self, auto_migrate: bool, role: RelayRole) -> Result<()> {
+        let may_create = auto_migrate && role != RelayRole::Discovering;
         self.database
             .ensure(Section::Outbox, &self.name, may_create)
-            .await
-    }
-
-    /// A missing table fails even with `auto_migrate`, because the user may be unable to create it.
-    async fn check_schema(&self) -> Result<()> {
-        self.database
-            .ensure(Section::Outbox, &self.name, false)
             .await
     }
 
@@ -526,20 +519,15 @@ impl Schema for Table {
             .await
     }
 
-    async fn migrate(&self, migrations: &[crate::store::migration::Migration]) -> Result<()> {
+    async fn init(&self, options: InitOptions) -> Result<Option<String>> {
         let (database, name) = (&self.database, self.name.as_str());
-        for migration in migrations.chunks(1) {
+        for migration in options.migrations.chunks(1) {
             database.migrate(Section::Meta, META, migration).await?;
             database.migrate(Section::Outbox, name, migration).await?;
             if database.presence(Section::Keys, name).await? != Presence::Missing {
                 database.migrate(Section::Keys, name, migration).await?;
             }
         }
-        Ok(())
-    }
-
-    async fn init(&self, options: InitOptions) -> Result<()> {
-        let (database, name) = (&self.database, self.name.as_str());
         let mut sections = vec![(Section::Meta, META), (Section::Outbox, name)];
         sections.extend(options.ordered.then_some((Section::Keys, name)));
         // Check every name before creating anything.
@@ -565,55 +553,46 @@ impl Schema for Table {
                 .update("setting the size limit", name, &sql, NO_PARAMS)
                 .await?;
         }
-        Ok(())
+        database.definer(name).await
     }
 
     async fn drift(&self, _: Option<Retention>) -> Result<Vec<Drift>> {
         let (database, name) = (&self.database, self.name.as_str());
-        let mut drift = Vec::new();
-        let mut add = |kind, message, remedy| {
-            drift.push(Drift {
-                kind,
-                message,
-                remedy,
-            })
-        };
-        let init = format!("run: toa-outbox init {name}");
         let presence = database.presence(Section::Outbox, name).await?;
         let is_complete = presence == Presence::Complete;
-        match presence {
+        let problem = match presence {
             Presence::Missing if self.has_rows().await? => {
                 let message = format!(
                     "a table that belongs to it, such as {name}_deliveries, does not exist"
                 );
-                add(DriftKind::Broken, message, init);
+                Some((DriftKind::Broken, message))
             }
-            Presence::Missing => add(DriftKind::Missing, "the table does not exist".into(), init),
-            Presence::Broken(problem) => add(DriftKind::Broken, problem, init),
+            Presence::Missing => Some((DriftKind::Missing, "the table does not exist".into())),
+            Presence::Broken(problem) => Some((DriftKind::Broken, problem)),
             Presence::Complete if database.lacks_insert_trigger(name).await? => {
                 let message = "the trigger toa_outbox_check is missing or disabled, so malformed \
                                rows may be accepted";
-                add(DriftKind::Validator, message.into(), init);
+                Some((DriftKind::Validator, message.into()))
             }
-            Presence::Complete => {}
-        }
+            Presence::Complete => None,
+        };
+        let mut drift = Vec::from_iter(problem.map(|(kind, it)| Drift::repairable(kind, it, name)));
         match database.numbering(name).await? {
             Numbering::Absent | Numbering::Working => {}
-            Numbering::Broken(problem) => add(
+            Numbering::Broken(problem) => drift.push(Drift::new(
                 DriftKind::Broken,
                 problem,
                 format!(
                     "as an administrator whose account will be kept, run: toa-outbox init --ordered {name}"
                 ),
-            ),
-            Numbering::Unverified => add(
+            )),
+            Numbering::Unverified => drift.push(Drift::new(
                 DriftKind::Unmanaged,
-                "cannot verify the definer of the triggers, without which every insert fails"
-                    .into(),
+                "cannot verify the definer of the triggers, without which every insert fails",
                 format!(
                     "grant this user `INSERT (name)` on {name}, which is too little to write an event"
                 ),
-            ),
+            )),
         }
         if is_complete {
             drift.extend(self.derived_drift().await?);
@@ -628,9 +607,5 @@ impl Schema for Table {
 
     async fn writers(&self) -> Result<Option<Writers>> {
         self.list_writers().await
-    }
-
-    async fn definer(&self) -> Result<Option<String>> {
-        self.database.definer(&self.name).await
     }
 }

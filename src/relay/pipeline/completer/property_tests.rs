@@ -465,9 +465,7 @@ async fn simulate(
     static SERVER: tokio::sync::OnceCell<ReplicaSet> = tokio::sync::OnceCell::const_new();
     let server = SERVER.get_or_init(|| ReplicaSet::start(1)).await;
     let database = server.client().await.database(&unique("storm"));
-    crate::store::init(&database, COLLECTION, None)
-        .await
-        .unwrap();
+    crate::init(&database, COLLECTION, None).await.unwrap();
     let sim = Arc::new(Simulation {
         database,
         history: Mutex::default(),

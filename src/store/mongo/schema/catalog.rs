@@ -7,8 +7,10 @@ use mongodb::{Database, results::CollectionSpecification};
 use super::create;
 use crate::{
     error::{Error, Result},
-    registry::discovery::{CONCURRENCY, Contents, SkipReason},
-    store::mongo::{OUTBOX_PATTERN, fetch_all, majority_collection, rows::codec::REQUIRED_FIELDS},
+    store::{
+        Contents,
+        mongo::{OUTBOX_PATTERN, fetch_all, majority_collection, rows::codec::REQUIRED_FIELDS},
+    },
 };
 
 /// Documents sampled from each end of a collection, so that one malformed row cannot hide it.
@@ -17,6 +19,8 @@ const SAMPLE_SIZE: i64 = 10;
 const SYSTEM_DATABASES: [&str; 3] = ["admin", "config", "local"];
 
 const MAX_DATABASES: usize = 100;
+
+const CONCURRENCY: usize = 16;
 
 /// Returns other databases with a collection named like an outbox. Best effort: ignores errors, and
 /// checks at most [`MAX_DATABASES`].
@@ -35,12 +39,6 @@ pub(crate) async fn other_databases(database: &Database) -> Vec<String> {
         .filter_map(async |name| name)
         .collect()
         .await
-}
-
-/// Returns the names of all collections that are named like an outbox.
-pub(crate) async fn outbox_names(database: &Database) -> Result<Vec<String>> {
-    let collections = list_collections(database, outbox_filter()).await?;
-    Ok(collections.into_iter().map(|it| it.name).collect())
 }
 
 pub(crate) async fn list_outboxes(database: &Database) -> Result<Vec<(String, bool)>> {
@@ -71,11 +69,12 @@ fn outbox_filter() -> Document {
     doc! { "name": { "$regex": OUTBOX_PATTERN }, "type": "collection" }
 }
 
-pub(super) async fn check_foreign(database: &Database, name: &str) -> Result<Option<SkipReason>> {
+/// Returns why a collection is not an outbox, if it holds other documents.
+pub(super) async fn check_foreign(database: &Database, name: &str) -> Result<Option<String>> {
     let collections = list_collections(database, doc! { "name": name }).await?;
     match sample_contents(database, name).await? {
         Contents::Foreign(missing) if !collections.iter().any(is_initialized) => {
-            Ok(Some(SkipReason::Foreign { missing }))
+            Ok(Some(Contents::describe_foreign(&missing)))
         }
         _ => Ok(None),
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bson::{Document, doc};
 use futures::TryStreamExt;
 use mongodb::{
-    Database, IndexModel,
+    IndexModel,
     error::Error as DriverError,
     options::{CommitQuorum, CreateIndexOptions, IndexOptions},
 };
@@ -17,17 +17,13 @@ use crate::{
     error::{Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
     model::{
         lane::LANES,
-        retention::Retention,
         row::{MAX_KEY_LEN, MAX_NAME_LEN, NOT_IN_NAME},
         transition::SkipCause,
     },
-    registry::{Author, Registry},
     store::{
-        Schema, Store,
+        Store,
         evidence::FINISHED_ELSEWHERE_AT,
-        mongo::{
-            MongoDatabase, MongoStore, connection::server::Hello, rows::codec::REQUIRED_FIELDS,
-        },
+        mongo::{MongoStore, connection::server::Hello, rows::codec::REQUIRED_FIELDS},
     },
 };
 
@@ -44,44 +40,6 @@ pub(crate) const UNROUTABLE_INDEX: &str = "toa_outbox_unroutable";
 pub(crate) const UNCONFIRMED_INDEX: &str = "toa_outbox_unconfirmed";
 pub(crate) const TTL_INDEX: &str = "toa_outbox_ttl";
 pub(crate) const ID_INDEX: &str = "_id_";
-
-/// Creates an outbox collection with its indexes and a validator that rejects malformed rows.
-///
-/// This is idempotent. It needs the `createIndex` and `collMod` privileges, and write access to
-/// `outbox_sinks`, where it stores the outbox's name, retention and format version.
-///
-/// `retention` sets how long published rows are kept. `None` keeps the current retention, or uses
-/// one day for a new outbox; if the outbox has published rows but no known retention, they stay.
-/// Indexes that other software created are never modified: if one of them is a TTL index on
-/// `publishedAt`, it decides the retention.
-///
-/// # Errors
-///
-/// - [`Error::Unsupported`] if the collection holds documents that are not outbox rows, has a
-///   different index under the name of an outbox index, or has the format of a newer release. Also
-///   if it can delete undelivered rows, because it is capped or has a TTL on another field.
-/// - [`Error::Store`] if a MongoDB operation fails, for example for lack of a privilege.
-pub async fn init(
-    database: &Database,
-    collection: &str,
-    retention: Option<Retention>,
-) -> Result<()> {
-    let registry = Registry::new(&MongoDatabase::shared(database));
-    let (snapshot, store) = (
-        registry.load().await?,
-        MongoStore::new(database, collection),
-    );
-    snapshot.check_format(collection)?;
-    store.refuse_hazards(database.name(), collection).await?;
-    store.create().await?;
-    let (name, is_chosen) = (None, true);
-    let author = Author::Init { name, is_chosen };
-    let manifest = registry.write_manifest(&store, &snapshot, author, retention);
-    match manifest.await?.retention() {
-        Some(retention) => store.set_retention(retention).await,
-        None => Ok(()),
-    }
-}
 
 impl MongoStore {
     /// Creates the collection with its validator and all indexes but the TTL index.
@@ -125,7 +83,7 @@ impl MongoStore {
 
     /// Fails if one of our index names is taken by a different index. Passes if the user may not
     /// list indexes.
-    pub(super) async fn check_index_conflicts(&self) -> Result<()> {
+    async fn check_index_conflicts(&self) -> Result<()> {
         let indexes = self.visible_indexes().await;
         let indexes = indexes.map_err(|error| self.error("listing indexes", error))?;
         let is_conflict = |drift: &SchemaDrift| matches!(drift, SchemaDrift::IndexConflict(_));

@@ -1,4 +1,4 @@
-//! Compares an outbox collection with what [`init`](crate::store::mongo::init) creates.
+//! Compares an outbox collection with what [`init`](crate::store::Schema::init) creates.
 
 use std::time::Duration;
 

@@ -50,15 +50,12 @@ impl MongoStore {
             }
             // Without any counter, the writers may have numbered the rows in their own way.
             let any = timed(&counters, OPERATION, counters.find_one(doc! {})).await?;
-            return Ok(Some(Drift {
-                kind: any.map_or(DriftKind::Stale, |_| DriftKind::Broken),
-                message: format!(
-                    "counters in {} are behind the rows of their keys, so new events would repeat \
-                     numbers and overtake older ones",
-                    counters.name()
-                ),
-                remedy: format!("run: toa-outbox init {}", self.collection()),
-            }));
+            let kind = any.map_or(DriftKind::Stale, |_| DriftKind::Broken);
+            return Ok(Some(Drift::counters_behind(
+                kind,
+                counters.name(),
+                self.collection(),
+            )));
         }
         Ok(None)
     }

@@ -24,14 +24,6 @@ impl Table {
     pub(crate) async fn derived_drift(&self) -> Result<Vec<Drift>> {
         let (database, name, deliveries) = (&self.database, &self.name, self.deliveries());
         let mut drift = Vec::new();
-        let mut add = |kind, message, remedy| {
-            drift.push(Drift {
-                kind,
-                message,
-                remedy,
-            })
-        };
-        let init = || format!("run: toa-outbox init {name}");
 
         let (mut rows, mut count, started) = (self.indexed_rows(true), 0, Instant::now());
         while started.elapsed() < SCAN_TIMEOUT
@@ -44,7 +36,7 @@ impl Table {
                 "{deliveries} has missing or wrong entries for {count} rows, so their deliveries \
                  are neither sent nor counted"
             );
-            add(DriftKind::Broken, message, init());
+            drift.push(Drift::repairable(DriftKind::Broken, message, name));
         }
 
         let (mut after, mut count, started) = (Some(i64::MIN), 0, Instant::now());
@@ -57,34 +49,31 @@ impl Table {
             let message = format!(
                 "{deliveries} has entries for {count} rows that are gone, which are ignored"
             );
-            add(DriftKind::Stale, message, init());
+            drift.push(Drift::repairable(DriftKind::Stale, message, name));
         }
 
         if self.has_wrong_usage().await? {
             let message = format!(
                 "{name}_usage differs from the size of the rows, so the size limit is wrong"
             );
-            add(DriftKind::Broken, message, init());
+            drift.push(Drift::repairable(DriftKind::Broken, message, name));
         }
         let behind = database.find_counter_behind(name, Instant::now() + SCAN_TIMEOUT);
         if if_counters(behind.await)?.is_some() {
-            let message = format!(
-                "counters in {name}_keys are behind the rows of their keys, so new events would \
-                 repeat numbers and overtake older ones"
-            );
-            add(DriftKind::Broken, message, init());
+            let counters = format!("{name}_keys");
+            drift.push(Drift::counters_behind(DriftKind::Broken, &counters, name));
         }
         if let Some(column) = self.find_plain_column().await? {
             let message =
                 format!("column {column} is not generated, so new rows are never delivered");
             let remedy = "create a new outbox with `toa-outbox init`, and copy the rows into it";
-            add(DriftKind::Broken, message, remedy.into());
+            drift.push(Drift::new(DriftKind::Broken, message, remedy));
         }
         if database.allows_duplicate_ids(name).await? {
             let message = "the partitioned table accepts several rows with one event_id; all are \
                            delivered, but consumers take them for duplicates";
             let remedy = "leave event_id to its default, or use ids that never repeat";
-            add(DriftKind::Unmanaged, message.into(), remedy.into());
+            drift.push(Drift::new(DriftKind::Unmanaged, message, remedy));
         }
         Ok(drift)
     }

@@ -1,0 +1,51 @@
+//! Creates a MongoDB outbox ahead of its first use.
+
+use mongodb::Database;
+
+use crate::{
+    error::Result,
+    model::retention::Retention,
+    registry::{Author, Registry},
+    store::{
+        Schema,
+        mongo::{MongoDatabase, MongoStore},
+    },
+};
+
+/// Creates an outbox collection with its indexes and a validator that rejects malformed rows.
+///
+/// This is idempotent. It needs the `createIndex` and `collMod` privileges, and write access to
+/// `outbox_sinks`, where it stores the outbox's name, retention and format version.
+///
+/// `retention` sets how long published rows are kept. `None` keeps the current retention, or uses
+/// one day for a new outbox; if the outbox has published rows but no known retention, they stay.
+/// Indexes that other software created are never modified: if one of them is a TTL index on
+/// `publishedAt`, it decides the retention.
+///
+/// # Errors
+///
+/// - [`Error::Unsupported`](crate::Error::Unsupported) if the collection holds documents that are
+///   not outbox rows, has a different index under the name of an outbox index, or has the format of
+///   a newer release. Also if it can delete undelivered rows, because it is capped or has a TTL on
+///   another field.
+/// - [`Error::Store`](crate::Error::Store) if a MongoDB operation fails, for example for lack of a
+///   privilege.
+pub async fn init(
+    database: &Database,
+    collection: &str,
+    retention: Option<Retention>,
+) -> Result<()> {
+    let registry = Registry::new(&MongoDatabase::shared(database));
+    let snapshot = registry.load().await?;
+    snapshot.check_format(collection)?;
+    let store = MongoStore::new(database, collection);
+    registry.refuse_hazards(&store).await?;
+    store.create().await?;
+    let (name, is_chosen) = (None, true);
+    let author = Author::Init { name, is_chosen };
+    let manifest = registry.write_manifest(&store, &snapshot, author, retention);
+    match manifest.await?.retention() {
+        Some(retention) => store.set_retention(retention).await,
+        None => Ok(()),
+    }
+}
