@@ -192,7 +192,7 @@ impl OutboxHandle {
         registry: &RegistrySnapshot,
     ) -> Result<Self> {
         Ok(Self {
-            previews: topology.previews()?,
+            previews: topology.previews(),
             routes: topology.routes(&component, registry)?,
             store: open_store(database, &component),
             component,

@@ -29,11 +29,9 @@ use tokio::sync::watch;
 
 use crate::{
     error::BoxError,
-    model::{
-        row::Row,
-        sink::{AMQP, HealthIssue},
-    },
-    routing::{format::Format, message::Message},
+    model::{row::Row, sink::HealthIssue},
+    routing::{format::Format, message::Message, selector::Selector},
+    settings::Settings,
     util::panic::catch_panic,
 };
 use options::SinkOptions;
@@ -189,7 +187,7 @@ pub struct Limits {
     /// [makes fewer](Sink#concurrency) if the destination cannot keep up.
     pub concurrency: usize,
     /// Timeout for one call. The default, `None`, uses
-    /// [`Settings::sink_timeout`](crate::Settings::sink_timeout).
+    /// [`Settings::sink_timeout`].
     pub timeout: Option<Duration>,
     /// Whether a batch in commit order may span partitions, rather than end at each change of the
     /// partition. Defaults to `false`. The sink must keep the order within such a batch. If the
@@ -365,11 +363,20 @@ fn guard<T>(method: &str, call: impl FnOnce() -> T) -> Result<T, BoxError> {
     catch_panic(|| Ok(call())).map_err(|error| format!("the sink's `{method}` {error}").into())
 }
 
+/// The name of the default sink, which the top-level `amqp` setting adds. The library's builder and
+/// the sidecar's configuration expand it into an ordinary sink.
+pub(crate) const DEFAULT_SINK: &str = "amqp";
+
+/// Returns the events of the default sink, unless it is given patterns.
+pub(crate) fn default_selector(settings: &Settings) -> Selector {
+    Selector::Labels(settings.events.clone().into_iter().collect())
+}
+
 /// Returns why `name` is not a valid sink name. Names appear in rows, routes and CLI arguments.
 pub(crate) fn name_error(name: &str) -> Option<&'static str> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
     match name {
-        AMQP => Some("this name is reserved for the AMQP sink"),
+        DEFAULT_SINK => Some("this name is reserved for the AMQP sink"),
         name if (1..=100).contains(&name.len()) && name.chars().all(is_allowed) => None,
         _ => Some("expected 1 to 100 letters, digits or . _ - @"),
     }

@@ -190,12 +190,11 @@ pub(crate) async fn observe(
         let database = database.to_owned();
         observed.probes.push(Probe::NoOutbox { database });
     }
-    for name in topology.settings.events.keys() {
-        let mut components = collections.iter().map(|outbox| &outbox.component);
-        if components.all(|component| component.events_env_var() != *name) {
-            observed.probes.push(Probe::UnusedVariable(name.clone()));
-        }
-    }
+    let components = collections.iter().map(|outbox| &outbox.component);
+    let unused = topology.fallback.selector.unused_variables(components);
+    observed
+        .probes
+        .extend(unused.into_iter().map(Probe::UnusedVariable));
     observed.configured = configured_sinks(collections, topology, registry);
     observed
 }
@@ -216,7 +215,7 @@ async fn observe_outbox(
     };
     let registered = registry.sinks_for(name).flat_map(|sink| sink.all_routes());
     let registered: Vec<&RouteId> = registered.collect();
-    // Without a configuration, the default routes are only an assumption.
+    // Without a configuration, the routes are only an assumption.
     if !topology.components.is_empty() || !topology.sinks.is_empty() || registered.is_empty() {
         let served = membership.routes(name);
         let routes = outbox.routes.list.iter().map(|route| &route.id);
@@ -253,22 +252,18 @@ fn configured_sinks(
     topology: &Topology<'_>,
     registry: &RegistrySnapshot,
 ) -> Vec<ConfiguredSink> {
-    let mut sinks: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut sinks: BTreeMap<String, Selector> = BTreeMap::new();
     // With declared components, `outboxes` lacks some that a discovering sink may match.
     if topology.components.is_empty() {
         let mut selectors = Vec::from_iter(registry.open_selectors());
         // The selector that was renewed last replaces those of earlier configurations.
         selectors.sort_by_key(|selector| std::cmp::Reverse(selector.age));
-        for selector in selectors {
-            let patterns = match Selector::from_route(&selector.route) {
-                Selector::Patterns(patterns) => patterns,
-                Selector::Broker(_) => Vec::new(),
-            };
-            sinks.insert(selector.route.sink.to_string(), patterns);
+        for route in selectors.iter().map(|selector| &selector.route) {
+            sinks.insert(route.sink.to_string(), Selector::from_route(route));
         }
     }
     for sink in topology.sinks {
-        sinks.insert(sink.name.clone(), sink.patterns.clone().unwrap_or_default());
+        sinks.insert(sink.name.clone(), sink.selector.clone());
     }
     let compare = |sink: &str, text: String| {
         let matches = |outbox: &OutboxHandle| {
@@ -289,10 +284,13 @@ fn configured_sinks(
         }
     };
     let registered = registry.sink_names();
-    let sinks = sinks.into_iter().map(|(name, patterns)| ConfiguredSink {
-        is_registered: registered.contains(&*name),
-        patterns: patterns.into_iter().map(|it| compare(&name, it)).collect(),
-        name,
+    let sinks = sinks.into_iter().map(|(name, selector)| {
+        let patterns = selector.as_patterns().into_iter().flatten();
+        ConfiguredSink {
+            is_registered: registered.contains(&*name),
+            patterns: patterns.map(|it| compare(&name, it.clone())).collect(),
+            name,
+        }
     });
     sinks.collect()
 }

@@ -14,9 +14,9 @@ use crate::{
         probe::{OutboxProbe, Probe},
     },
     lease::group::snapshot::MembershipSnapshot,
-    model::{route::RouteId, row::EventKind, sink::AMQP},
+    model::{route::RouteId, row::EventKind},
     registry::RegistrySnapshot,
-    sink::config::{Check, DEFAULT_KIND, Finding},
+    sink::config::{Check, Finding, NodeStatus},
     store::{
         DatabaseRef,
         check::{Drift, DriftKind},
@@ -75,21 +75,15 @@ pub(crate) async fn inspect(
     }
     for sink in topology.sinks {
         let nodes = sink.target.nodes().await?;
-        let Destinations { names, prefixes } =
-            inspection.destinations(sink, database.capabilities().has_entities);
-        let check = Check {
-            sink: &sink.name,
-            nodes: &nodes,
-            destinations: Vec::from_iter(names),
-            prefixes: Vec::from_iter(prefixes),
-        };
-        let (findings, sink) = (sink.target.check(&check).await?, sink.name.clone());
+        let findings = inspection.check_sink(database, sink, &nodes).await?;
+        let sink = sink.name.clone();
         probes.extend([Probe::Broker { sink, nodes }, Probe::Sink(findings)]);
     }
     let kinds = || topology.sinks.iter().map(|sink| sink.kind);
-    if kinds().all(|kind| kind.name != DEFAULT_KIND.name) {
-        if !inspection.is_broker_unused(topology) {
-            probes.push(Probe::Sink(vec![Finding::no_broker()]));
+    if kinds().all(|kind| kind.name != topology.fallback.kind.name) {
+        if !inspection.is_fallback_unused(topology) {
+            let findings = inspection.check_sink(database, topology.fallback, &[]);
+            probes.push(Probe::Sink(findings.await?));
         } else if !kinds().any(|kind| kind.is_broker()) {
             probes.push(Probe::NoBroker);
             probes.extend(topology.sinks.is_empty().then_some(Probe::NoLocalSink));
@@ -204,6 +198,23 @@ impl Inspection {
         configured.chain(served).chain(registered).collect()
     }
 
+    async fn check_sink(
+        &self,
+        database: &DatabaseRef,
+        sink: &SinkConfig,
+        nodes: &[NodeStatus],
+    ) -> Result<Vec<Finding>> {
+        let Destinations { names, prefixes } =
+            self.destinations(sink, database.capabilities().has_entities);
+        let check = Check {
+            sink: &sink.name,
+            nodes,
+            destinations: Vec::from_iter(names),
+            prefixes: Vec::from_iter(prefixes),
+        };
+        sink.target.check(&check).await
+    }
+
     fn destinations(&self, sink: &SinkConfig, has_entities: bool) -> Destinations {
         let mut destinations = Destinations::default();
         let Some(template) = sink.target.format().destination else {
@@ -225,14 +236,15 @@ impl Inspection {
     }
 
     /// Returns `true` if every outbox has a configured or registered sink and none uses the
-    /// default one.
-    fn is_broker_unused(&self, topology: &Topology<'_>) -> bool {
-        let has_sinks = !topology.sinks.is_empty();
-        let is_brokerless = |outbox: &OutboxHandle| {
+    /// fallback.
+    fn is_fallback_unused(&self, topology: &Topology<'_>) -> bool {
+        let (has_sinks, fallback) = (!topology.sinks.is_empty(), &topology.fallback.name);
+        let uses_others = |outbox: &OutboxHandle| {
             let registered = self.registry.sinks_for(outbox.name());
             let mut registered = registered.filter(|sink| !sink.is_removed()).peekable();
-            (has_sinks || registered.peek().is_some()) && registered.all(|sink| sink.sink != AMQP)
+            (has_sinks || registered.peek().is_some())
+                && registered.all(|sink| sink.sink != *fallback)
         };
-        (has_sinks || !self.outboxes.is_empty()) && self.outboxes.iter().all(is_brokerless)
+        (has_sinks || !self.outboxes.is_empty()) && self.outboxes.iter().all(uses_others)
     }
 }

@@ -32,6 +32,8 @@ pub(crate) struct Config {
     /// The declaration of each entry in `components`.
     pub(crate) sources: Vec<Source>,
     pub(crate) sinks: Vec<SinkConfig>,
+    /// See [`Topology::fallback`].
+    pub(crate) fallback: SinkConfig,
     /// Path of the configuration file, if one was read.
     pub(crate) file: Option<String>,
     /// The merged raw values and their origins.
@@ -69,11 +71,13 @@ impl Config {
         let root = Section::root(&layer);
         let process = ProcessConfig::load(&layer)?;
         let fields = &process.entity_fields;
+        let fallback = sinks::build_fallback(&settings)?;
         let (components, sources) =
-            component::build_all(&tables.component, &root, &settings, fields)?;
+            component::build_all(&tables.component, &root, &fallback.selector, fields)?;
         Ok(Self {
             process,
             sinks: sinks::build_all(tables.sink, &root, &components, &settings)?,
+            fallback,
             settings,
             components,
             sources,
@@ -89,6 +93,7 @@ impl Config {
             components: &self.components,
             entity_fields: &self.process.entity_fields,
             sinks: &self.sinks,
+            fallback: &self.fallback,
         }
     }
 }

@@ -344,8 +344,5 @@ async fn declare(
 /// Returns what `sink` selects in discovered outboxes.
 fn selector(config: &Config, sink: &str) -> Selector {
     let sink = config.sinks.iter().find(|it| it.name == sink);
-    match sink.and_then(|sink| sink.patterns.clone()) {
-        Some(patterns) => Selector::Patterns(patterns),
-        None => Selector::Broker(config.settings.events.clone().into_iter().collect()),
-    }
+    sink.unwrap_or(&config.fallback).selector.clone()
 }

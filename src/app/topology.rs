@@ -1,22 +1,22 @@
 //! The configured outboxes and sinks, as operator commands see them.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, iter, slice, sync::Arc};
 
-use config::{Map, Value as RawValue};
 use serde_json::Value;
 
 use crate::{
     error::Result,
-    model::{entity_fields::EntityFields, sink::AMQP},
+    model::entity_fields::EntityFields,
     registry::RegistrySnapshot,
     routing::{
         component::{Component, Origin},
-        format::{Filter, Renderer},
+        format::Renderer,
         routes::Routes,
+        selector::{Selector, build_routes},
     },
-    settings::{Settings, layer::Layer, section::Section},
+    settings::Settings,
     sink::{
-        config::{Context, DEFAULT_KIND, Kind, Target},
+        config::{Kind, Target},
         options::SinkOptions,
     },
 };
@@ -25,8 +25,7 @@ use crate::{
 pub(crate) struct SinkConfig {
     pub(crate) name: String,
     pub(crate) kind: &'static Kind,
-    /// `None` for the default sink without `events`, which follows the `TOA_EVENTS_*` variables.
-    pub(crate) patterns: Option<Vec<String>>,
+    pub(crate) selector: Selector,
     pub(crate) options: SinkOptions,
     pub(crate) target: Arc<dyn Target>,
     /// The path of the table, such as `sink[0]`, for errors about its keys.
@@ -45,15 +44,15 @@ pub(crate) struct Preview {
 }
 
 impl Preview {
-    fn new(kind: &'static Kind, target: Arc<dyn Target>, filter: Option<Filter>) -> Self {
+    fn new(sink: &SinkConfig) -> Self {
         let renderer = Renderer {
-            format: target.format(),
-            filter,
+            format: sink.target.format(),
+            filter: sink.options.filter.clone(),
             full_event: false,
         };
         Self {
-            kind,
-            target,
+            kind: sink.kind,
+            target: sink.target.clone(),
             renderer,
         }
     }
@@ -67,46 +66,29 @@ pub(crate) struct Topology<'a> {
     /// The entity fields of discovered outboxes.
     pub(crate) entity_fields: &'a EntityFields,
     pub(crate) sinks: &'a [SinkConfig],
+    /// The sink that services are assumed to use, unless `sinks` says otherwise. It has no address.
+    pub(crate) fallback: &'a SinkConfig,
 }
 
 impl Topology<'_> {
-    /// Returns `true` if the default sink gets the labels that `TOA_EVENTS_*` selects. Assumed if
-    /// no sink is configured.
-    pub(crate) fn has_default_routes(&self) -> bool {
-        self.sinks.is_empty() || self.sinks.iter().any(|sink| sink.patterns.is_none())
-    }
-
-    /// Returns the name and the event patterns of each sink that has patterns.
-    pub(crate) fn patterns(&self) -> impl Iterator<Item = (&str, &[String])> {
-        let sinks = self.sinks.iter();
-        sinks.filter_map(|sink| Some((&*sink.name, sink.patterns.as_deref()?)))
-    }
-
-    /// Returns how each configured sink renders its messages. Unless it is configured, the default
-    /// sink is assumed to have the default settings.
-    pub(crate) fn previews(&self) -> Result<HashMap<String, Preview>> {
-        let mut previews = HashMap::new();
-        for sink in self.sinks {
-            let preview = Preview::new(sink.kind, sink.target.clone(), sink.options.filter.clone());
-            previews.insert(sink.name.clone(), preview);
+    /// Returns the configured sinks, or the fallback if there are none.
+    pub(crate) fn routed_sinks(&self) -> &[SinkConfig] {
+        match self.sinks {
+            [] => slice::from_ref(self.fallback),
+            sinks => sinks,
         }
-        if !previews.contains_key(AMQP) {
-            let layer = Layer::default();
-            let context = Context {
-                name: AMQP,
-                section: &Section::root(&layer),
-                settings: &Settings::default(),
-            };
-            let target = (DEFAULT_KIND.load)(Map::<String, RawValue>::new().into(), &context)?;
-            previews.insert(
-                AMQP.into(),
-                Preview::new(&DEFAULT_KIND, target.into(), None),
-            );
-        }
-        Ok(previews)
     }
 
-    /// Returns the routes of `component`: the default sink's, then those of the other sinks.
+    /// Returns how each sink renders its messages. A configured sink replaces the fallback of the
+    /// same name.
+    pub(crate) fn previews(&self) -> HashMap<String, Preview> {
+        let sinks = iter::once(self.fallback).chain(self.sinks);
+        sinks
+            .map(|it| (it.name.clone(), Preview::new(it)))
+            .collect()
+    }
+
+    /// Returns the routes of `component`.
     ///
     /// Patterns also match a discovered component under the names that others declared for it.
     pub(crate) fn routes(
@@ -120,17 +102,12 @@ impl Topology<'_> {
             aliases = registry.aliases(&component.outbox_collection());
             component = component.entity_fields(self.entity_fields.clone());
         }
-        let consumed = if self.has_default_routes() {
-            self.settings.events.get(&component.events_env_var())
-        } else {
-            Some(&Vec::new())
-        };
-        let mut routes = component.broker_routes(consumed.map(Vec::as_slice))?;
-        for (name, patterns) in self.patterns() {
-            let sink_routes = component.aliased_routes(&name.into(), patterns, &aliases);
-            routes.list.extend(sink_routes);
-        }
-        Ok(routes)
+        let sinks = self.routed_sinks().iter();
+        build_routes(
+            &component,
+            &aliases,
+            sinks.map(|it| (&*it.name, &it.selector)),
+        )
     }
 
     /// Returns a sink with commit or audit order that is configured or registered for `component`.

@@ -12,7 +12,7 @@ use crate::{
     lease::Membership,
     model::{
         retry::RetryPolicy,
-        sink::{AMQP, Order, SinkKind},
+        sink::{Order, SinkKind},
     },
     registry::{Registry, RegistrySnapshot},
     relay::{
@@ -20,9 +20,17 @@ use crate::{
         attach::{self, Attacher, registration::Activation},
         pipeline::worker::Workers,
     },
-    routing::{component::Component, message::Message, routes::Routes},
+    routing::{
+        component::Component,
+        message::Message,
+        routes::Routes,
+        selector::{Selector, build_routes},
+    },
     settings::Settings,
-    sink::{Consumer, DynSink, Handler, Sink, name_error, options::SinkOptions},
+    sink::{
+        Consumer, DEFAULT_SINK, DynSink, Handler, Sink, default_selector, name_error,
+        options::SinkOptions,
+    },
     store::{DatabaseRef, RelayRole, StoreRef},
 };
 
@@ -228,7 +236,12 @@ impl<D> Builder<D> {
     pub(super) fn routes(&mut self) -> Result<Routes> {
         self.settings.validate("builder")?;
         self.group_handlers()?;
-        self.build_routes()
+        self.validate()?;
+        let selectors = self.selectors();
+        let sinks = selectors.iter().map(|(name, selector)| (*name, selector));
+        let routes = build_routes(&self.component, &[], sinks)?;
+        routes.check_limit(self.component.id())?;
+        Ok(routes)
     }
 
     /// Combines the handlers that share a name into one sink.
@@ -298,24 +311,17 @@ impl<D> Builder<D> {
         }
     }
 
-    /// Lists the default sink's routes first, then those of the other sinks.
-    fn build_routes(&self) -> Result<Routes> {
-        self.validate()?;
+    /// Returns the name and the events of each sink. The default sink is one of them if it has a
+    /// broker, or if there is no other.
+    fn selectors(&self) -> Vec<(&str, Selector)> {
         let has_broker = !self.settings.amqp.is_empty();
         #[cfg(feature = "amqp")]
         let has_broker = has_broker || self.amqp.is_some() || self.amqp_options.is_some();
-        let consumed = if has_broker || self.sinks.is_empty() {
-            self.settings.events.get(&self.component.events_env_var())
-        } else {
-            Some(&Vec::new())
-        };
-        let mut routes = self.component.broker_routes(consumed.map(Vec::as_slice))?;
-        for sink in &self.sinks {
-            let sink_routes = self.component.sink_routes(&sink.name, &sink.patterns);
-            routes.list.extend(sink_routes);
-        }
-        routes.check_limit(self.component.id())?;
-        Ok(routes)
+        let has_default = has_broker || self.sinks.is_empty();
+        let default = has_default.then(|| (DEFAULT_SINK, default_selector(&self.settings)));
+        let others = self.sinks.iter();
+        let others = others.map(|sink| (&*sink.name, Selector::Patterns(sink.patterns.clone())));
+        default.into_iter().chain(others).collect()
     }
 
     fn validate(&self) -> Result<()> {
@@ -354,7 +360,7 @@ impl<D> Builder<D> {
 
     pub(super) fn build_workers(&mut self, routes: &Routes) -> Result<Workers> {
         let mut workers = Workers::default();
-        if !routes.for_sink(AMQP).is_empty() {
+        if !routes.for_sink(DEFAULT_SINK).is_empty() {
             #[cfg(feature = "amqp")]
             {
                 let amqp = match &self.amqp {
@@ -363,7 +369,7 @@ impl<D> Builder<D> {
                 };
                 let options = self.amqp_options.take();
                 let options = options.unwrap_or_else(|| amqp.default_options());
-                workers.add(AMQP, Arc::new(amqp), options, &self.settings);
+                workers.add(DEFAULT_SINK, Arc::new(amqp), options, &self.settings);
             }
             #[cfg(not(feature = "amqp"))]
             return Err(Error::setting(

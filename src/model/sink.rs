@@ -4,9 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use super::transition::PARKED;
 
-/// The name of the default sink, which the top-level `amqp` setting configures.
-pub(crate) const AMQP: &str = "amqp";
-
 /// Determines when a sink's registration ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -154,7 +154,11 @@ mod tests {
     use crate::{
         model::transition::REGISTRY_MAX_AGE,
         registry::cursors::Start,
-        routing::{component::Component, label::Label},
+        routing::{
+            component::Component,
+            label::Label,
+            selector::{Selector, build_routes},
+        },
         store::{StoreOptions, mongo::MongoDatabase},
     };
     use test_support::{shared_mongo, unique};
@@ -194,9 +198,7 @@ mod tests {
         let client = shared_mongo().await.client().await;
         let database = client.database(&unique("origin"));
         let pots = Component::new("tea", "pots").labels([Label::created()]);
-        let mut routes = pots.broker_routes(Some(&[])).unwrap();
-        let new_routes = pots.sink_routes(&"new".into(), &["*".into()]);
-        routes.list.extend(new_routes);
+        let routes = build_routes(&pots, &[], [("new", &Selector::all())]).unwrap();
         let cursors = cursor(&database);
         let rows = database.collection::<Document>(OUTBOX);
         let delivery = doc! { "sink": "other", "label": "created", "nextAttemptAt": 0_i64 };

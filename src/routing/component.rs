@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use crate::{
     error::{Error, Result},
-    model::{entity_fields::EntityFields, route::NAMED_PREFIX, row::event_name_error, sink::AMQP},
+    model::{entity_fields::EntityFields, route::NAMED_PREFIX, row::event_name_error},
     routing::{
         label::{
             Label,
@@ -13,7 +13,7 @@ use crate::{
         message::MessageType,
         naming,
         redact::Redact,
-        routes::{Route, Routes, short_digest},
+        routes::{Route, short_digest},
     },
 };
 
@@ -210,7 +210,7 @@ impl Component {
             "outbox": self.outbox_collection(),
             "entity_fields": self.fields().to_string(),
             "integrity": self.integrity,
-            "labels": self.labels.iter().map(Label::name).collect::<Vec<_>>(),
+            "labels": self.label_names(),
         })
     }
 
@@ -222,9 +222,8 @@ impl Component {
         &self.entity_fields
     }
 
-    pub(crate) fn events_env_var(&self) -> String {
-        let id = format!("TOA_EVENTS_{}_{}", self.namespace, self.name);
-        id.to_uppercase().replace(['-', '.'], "_")
+    pub(super) fn label_names(&self) -> Vec<&str> {
+        self.labels.iter().map(Label::name).collect()
     }
 
     pub(crate) fn entity_collection(&self) -> String {
@@ -237,32 +236,21 @@ impl Component {
         self.outbox.clone().unwrap_or_else(default)
     }
 
-    /// Validates the component and returns the broker routes of the `consumed` labels, or of all
-    /// labels if it is `None`. Named events are routed unless `consumed` is empty.
-    pub(crate) fn broker_routes(&self, consumed: Option<&[String]>) -> Result<Routes> {
-        self.validate(consumed)?;
-        Ok(Routes {
-            list: self.consumed_routes(consumed),
-            declaration: self.digest(),
-            entity_fields: self.fields().clone(),
-        })
-    }
-
-    /// Returns the routes of [`broker_routes`](Self::broker_routes) without validation.
-    pub(crate) fn consumed_routes(&self, consumed: Option<&[String]>) -> Vec<Route> {
-        let is_selected = |label: &&Label| {
-            consumed.is_none_or(|names| names.iter().any(|name| name == label.name()))
+    /// Returns the routes of the labels in `names`, or of all labels if it is `None`. Named events
+    /// are routed unless `names` is empty.
+    pub(super) fn listed_routes(&self, sink: &Arc<str>, names: Option<&[String]>) -> Vec<Route> {
+        let is_listed = |label: &&Label| {
+            names.is_none_or(|names| names.iter().any(|name| name == label.name()))
         };
-        let is_unconsumed = consumed.is_some_and(<[String]>::is_empty);
-        let sink = AMQP.into();
-        let labels = self.labels.iter().filter(is_selected);
-        let labels = labels.map(|label| self.label_route(&sink, label));
-        let named_route = (!is_unconsumed).then(|| self.named_route(&sink, NAMED_PREFIX));
+        let labels = self.labels.iter().filter(is_listed);
+        let labels = labels.map(|label| self.label_route(sink, label));
+        let has_named = names.is_none_or(|names| !names.is_empty());
+        let named_route = has_named.then(|| self.named_route(sink, NAMED_PREFIX));
         labels.chain(named_route).collect()
     }
 
     /// Returns a short digest of the declaration, or `None` if the component was discovered.
-    fn digest(&self) -> Option<String> {
+    pub(super) fn digest(&self) -> Option<String> {
         let Origin::Declared { expressions } = &self.origin else {
             return None;
         };
@@ -292,7 +280,7 @@ impl Component {
         routes
     }
 
-    /// Returns the routes that match the sink's `patterns`. `TOA_EVENTS_*` does not apply to them.
+    /// Returns the routes that match the sink's `patterns`.
     pub(crate) fn sink_routes(&self, sink: &Arc<str>, patterns: &[String]) -> Vec<Route> {
         let prefix = format!("{}.", self.id());
         let is_selected = |label: &&Label| {
@@ -369,7 +357,7 @@ impl Component {
         }
     }
 
-    fn validate(&self, consumed: Option<&[String]>) -> Result<()> {
+    pub(crate) fn validate(&self) -> Result<()> {
         let invalid = |problem: String| {
             let component = self.id();
             Err(Error::Component { component, problem })
@@ -417,14 +405,7 @@ impl Component {
                 return invalid(format!("label {name:?} is declared twice"));
             }
         }
-        match consumed.and_then(|names| names.iter().find(|name| !seen.contains(name.as_str()))) {
-            Some(unknown) => invalid(format!(
-                "{} lists the unknown label {unknown:?}; expected one of {:?}",
-                self.events_env_var(),
-                self.labels.iter().map(Label::name).collect::<Vec<_>>()
-            )),
-            None => Ok(()),
-        }
+        Ok(())
     }
 }
 
@@ -444,23 +425,36 @@ fn collection_name_error(name: &str) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{model::route::RouteId, routing::routes::matches_name};
+    use crate::{
+        model::route::RouteId,
+        routing::{
+            routes::{Routes, matches_name},
+            selector::{Selector, build_routes},
+        },
+        settings::env::labels_var,
+    };
 
     fn pots() -> Component {
         Component::new("tea", "pots")
     }
 
+    fn label_routes(component: &Component, names: Option<&[String]>) -> Result<Routes> {
+        let list = names.map(|names| (labels_var(&component.id()), names.to_vec()));
+        let selector = Selector::Labels(list.into_iter().collect());
+        build_routes(component, &[], [("amqp", &selector)])
+    }
+
     fn error(component: &Component, consumed: Option<&[String]>) -> String {
-        component.broker_routes(consumed).unwrap_err().to_string()
+        label_routes(component, consumed).unwrap_err().to_string()
     }
 
     #[test]
     fn default_names_derive_from_component() {
-        let routes = pots().broker_routes(None).unwrap();
+        let routes = label_routes(&pots(), None).unwrap();
         assert_eq!(pots().outbox_collection(), "tea_pots_outbox");
         assert_eq!(routes.list[0].id.to_string(), "amqp/created");
         assert_eq!(
-            Component::new("my-tea", "old.pots").events_env_var(),
+            labels_var(&Component::new("my-tea", "old.pots").id()),
             "TOA_EVENTS_MY_TEA_OLD_POTS"
         );
     }
@@ -468,12 +462,12 @@ mod tests {
     #[test]
     fn only_consumed_labels_are_routed() {
         let consumed = ["deleted".to_owned()];
-        let routes = pots().broker_routes(Some(&consumed)).unwrap();
+        let routes = label_routes(&pots(), Some(&consumed)).unwrap();
         assert_eq!(
             routes.ids(routes.select(|_| true)),
             [RouteId::new("amqp", "deleted"), RouteId::new("amqp", "*")]
         );
-        assert!(pots().broker_routes(Some(&[])).unwrap().list.is_empty());
+        assert!(label_routes(&pots(), Some(&[])).unwrap().list.is_empty());
     }
 
     fn route_labels(patterns: &[&str]) -> Vec<String> {
@@ -540,7 +534,7 @@ mod tests {
     #[test]
     fn entity_fields_are_part_of_the_digest() {
         let fields = EntityFields::new("id", "VERSION", "DELETED");
-        let digest = |component: &Component| component.broker_routes(None).unwrap().digest();
+        let digest = |component: &Component| label_routes(component, None).unwrap().digest();
         let discovered = Component::discovered("tea.pots", "tea_pots_outbox").unwrap();
         for default in [pots(), discovered] {
             let renamed = default.clone().entity_fields(fields.clone());
@@ -556,7 +550,7 @@ mod tests {
         assert!(error(&without("state.id"), None).contains("hash it instead"));
         assert!(error(&without("state.DELETED"), None).contains("deletion field"));
         for path in ["state._id", "state._deleted"] {
-            without(path).broker_routes(None).unwrap();
+            label_routes(&without(path), None).unwrap();
         }
     }
 

@@ -1,12 +1,20 @@
-//! Describes the routes of a sink in outboxes that may not exist yet.
+//! The events that a sink receives, and the routes that follow from them.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{model::route::RouteId, routing::component::Component};
+use crate::{
+    error::{Error, Result},
+    model::route::RouteId,
+    routing::{
+        component::Component,
+        routes::{Route, Routes},
+    },
+    settings::env::labels_var,
+};
 
-/// The events that a sink receives from discovered outboxes.
+/// The events that a sink receives, also from outboxes that do not exist yet.
 ///
 /// Discovered components have default settings, so any instance can derive the sink's routes from
 /// its selector and the name of an outbox.
@@ -15,11 +23,38 @@ use crate::{model::route::RouteId, routing::component::Component};
 pub(crate) enum Selector {
     /// The sink's event patterns.
     Patterns(Vec<String>),
-    /// The default sink receives all events, except as these `TOA_EVENTS_*` variables say.
-    Broker(BTreeMap<String, Vec<String>>),
+    /// All events, except that a component with an entry publishes only the labels in it. The key
+    /// is the component's [variable](labels_var). An empty entry also excludes named events.
+    Labels(BTreeMap<String, Vec<String>>),
+}
+
+/// Validates `component`, which is also known as `aliases`, and returns its routes to `sinks`.
+///
+/// Routes from a list of labels come first, and the others in the order of their sinks.
+pub(crate) fn build_routes<'a>(
+    component: &Component,
+    aliases: &[String],
+    sinks: impl IntoIterator<Item = (&'a str, &'a Selector)>,
+) -> Result<Routes> {
+    component.validate()?;
+    let (mut sinks, mut list) = (Vec::from_iter(sinks), Vec::new());
+    sinks.sort_by_key(|(_, selector)| matches!(selector, Selector::Patterns(_)));
+    for (sink, selector) in sinks {
+        selector.check_labels(component)?;
+        list.extend(selector.select(sink, component, aliases));
+    }
+    Ok(Routes {
+        list,
+        declaration: component.digest(),
+        entity_fields: component.fields().clone(),
+    })
 }
 
 impl Selector {
+    pub(crate) fn all() -> Self {
+        Self::Patterns(vec!["*".into()])
+    }
+
     /// Encodes the selector as a route, under which it is registered, renewed and removed.
     pub(crate) fn to_route(&self, sink: &str) -> RouteId {
         RouteId::new(sink, &serde_json::json!(self).to_string())
@@ -27,14 +62,53 @@ impl Selector {
 
     /// Decodes [`to_route`](Self::to_route). An unknown format selects all events.
     pub(crate) fn from_route(route: &RouteId) -> Self {
-        serde_json::from_str(&route.label).unwrap_or_else(|_| Self::Patterns(vec!["*".into()]))
+        serde_json::from_str(&route.label).unwrap_or_else(|_| Self::all())
     }
 
     /// Returns the sink's `events`. A missing setting counts as `*`.
     pub(crate) fn patterns(&self) -> Vec<String> {
         match self {
             Self::Patterns(patterns) => patterns.clone(),
-            Self::Broker(_) => vec!["*".into()],
+            Self::Labels(_) => vec!["*".into()],
+        }
+    }
+
+    /// Returns the patterns as they were written, or `None` for lists of labels.
+    pub(crate) fn as_patterns(&self) -> Option<&[String]> {
+        match self {
+            Self::Patterns(patterns) => Some(patterns),
+            Self::Labels(_) => None,
+        }
+    }
+
+    /// Returns the variables that list labels for none of `components`.
+    pub(crate) fn unused_variables<'a>(
+        &self,
+        components: impl Iterator<Item = &'a Component>,
+    ) -> Vec<String> {
+        let Self::Labels(lists) = self else {
+            return Vec::new();
+        };
+        let used = Vec::from_iter(components.map(|component| labels_var(&component.id())));
+        let unused = lists.keys().filter(|variable| !used.contains(variable));
+        unused.cloned().collect()
+    }
+
+    /// Fails if a label is listed for `component` that it does not have.
+    pub(crate) fn check_labels(&self, component: &Component) -> Result<()> {
+        let Self::Labels(lists) = self else {
+            return Ok(());
+        };
+        let (variable, known) = (labels_var(&component.id()), component.label_names());
+        let mut listed = lists.get(&variable).into_iter().flatten();
+        match listed.find(|name| !known.contains(&name.as_str())) {
+            Some(unknown) => Err(Error::Component {
+                component: component.id(),
+                problem: format!(
+                    "{variable} lists the unknown label {unknown:?}; expected one of {known:?}"
+                ),
+            }),
+            None => Ok(()),
         }
     }
 
@@ -45,13 +119,17 @@ impl Selector {
         component: &Component,
         aliases: &[String],
     ) -> Vec<RouteId> {
-        let routes = match self {
-            Self::Patterns(patterns) => component.aliased_routes(&sink.into(), patterns, aliases),
-            Self::Broker(events) => {
-                let consumed = events.get(&component.events_env_var());
-                component.consumed_routes(consumed.map(Vec::as_slice))
-            }
-        };
+        let routes = self.select(sink, component, aliases);
         routes.into_iter().map(|route| route.id).collect()
+    }
+
+    fn select(&self, sink: &str, component: &Component, aliases: &[String]) -> Vec<Route> {
+        match self {
+            Self::Patterns(patterns) => component.aliased_routes(&sink.into(), patterns, aliases),
+            Self::Labels(lists) => {
+                let names = lists.get(&labels_var(&component.id()));
+                component.listed_routes(&sink.into(), names.map(Vec::as_slice))
+            }
+        }
     }
 }

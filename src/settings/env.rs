@@ -8,6 +8,7 @@ use super::layer::{Layer, unknown_name};
 use crate::error::{Error, Result};
 
 const PREFIX: &str = "TOA_OUTBOX_";
+const EVENTS_PREFIX: &str = "TOA_EVENTS_";
 
 /// Every top-level key. Includes the sidecar's, because a service may share its environment.
 pub(crate) const KEYS: [&str; 27] = [
@@ -44,6 +45,9 @@ pub(crate) const KEYS: [&str; 27] = [
 pub(super) const ALIASES: [(&str, &str); 2] =
     [("mongodb", "store"), ("mongodb_file", "store_file")];
 
+/// The keys whose value can be read from a file, each with the key that names the file.
+pub(super) const FILE_KEYS: [(&str, &str); 2] = [("store", "store_file"), ("amqp", "amqp_file")];
+
 /// Returns every key and alias.
 pub(crate) fn accepted_keys() -> impl Iterator<Item = &'static str> {
     KEYS.into_iter().chain(ALIASES.map(|(alias, _)| alias))
@@ -54,6 +58,12 @@ pub(crate) fn var_name(key: &str) -> String {
         "heartbeat" => "TOA_ATOMICITY_INTERVAL".to_owned(),
         key => format!("{PREFIX}{}", key.to_uppercase()),
     }
+}
+
+/// Returns the variable that lists the labels of the component `id`.
+pub(crate) fn labels_var(id: &str) -> String {
+    let name = id.to_uppercase().replace(['-', '.'], "_");
+    format!("{EVENTS_PREFIX}{name}")
 }
 
 pub(crate) fn key_for_var(name: &str) -> Option<&'static str> {
@@ -77,7 +87,7 @@ pub(crate) fn load(vars: impl Iterator<Item = (OsString, OsString)>) -> Result<L
         } else if name.starts_with(PREFIX) {
             let problem = unknown_name(&name, &Vec::from_iter(accepted_keys().map(var_name)));
             return Err(Error::setting(name, "environment", "…", problem));
-        } else if name.starts_with("TOA_EVENTS_") {
+        } else if name.starts_with(EVENTS_PREFIX) {
             let labels: Vec<_> = value.split_whitespace().map(str::to_owned).collect();
             events.insert(name.into_owned(), labels);
         }

@@ -32,7 +32,7 @@ impl Layer {
         self.origins.insert(key.into(), Origin { name, location });
     }
 
-    /// Rejects empty values, and resolves aliases, `store_file` and `amqp_file`.
+    /// Rejects empty values, and resolves aliases and keys such as `store_file`.
     pub(crate) fn finish(mut self) -> Result<Self> {
         let is_empty = |value: &Value| value.clone().into_string().is_ok_and(|s| s.is_empty());
         if let Some((key, _)) = self.values.iter().find(|(_, value)| is_empty(value)) {
@@ -48,7 +48,7 @@ impl Layer {
                 self.origins.insert(key.into(), origin);
             }
         }
-        for (key, file_key) in [("store", "store_file"), ("amqp", "amqp_file")] {
+        for (key, file_key) in super::env::FILE_KEYS {
             let Some(Origin { name, location }) = self.origins.get(file_key) else {
                 continue;
             };

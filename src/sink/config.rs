@@ -26,11 +26,8 @@ use crate::{
     settings::{Settings, de, section::Section},
 };
 
-/// The kind of the default sink.
-pub(crate) const DEFAULT_KIND: Kind = Kind::of::<amqp::config::AmqpTable>();
-
 pub(crate) const KINDS: &[Kind] = &[
-    DEFAULT_KIND,
+    Kind::of::<amqp::config::AmqpTable>(),
     Kind::of::<http::builder::HttpConfig>(),
     Kind::of::<file::config::FileTable>(),
     Kind::of::<stdout::config::StdoutTable>(),
@@ -253,17 +250,6 @@ impl Finding {
         remedy: impl Into<String>,
     ) -> Self {
         Self::Issue(Issue::new(kind, Severity::Error, subject, cause, remedy))
-    }
-
-    /// Reports that the default sink has no URI.
-    pub(crate) fn no_broker() -> Self {
-        let remedy = "set TOA_OUTBOX_AMQP, or pass --amqp";
-        Self::error(
-            IssueKind::Broker,
-            "broker",
-            "no broker is configured",
-            remedy,
-        )
     }
 }
 

@@ -5,7 +5,7 @@ use humantime::format_duration;
 use serde_json::{Map, Value, json};
 
 use super::{failure::CliResult, options::Options, output::Output};
-use crate::app::config::{Config, mask_uris};
+use crate::app::config::{Config, mask_uris, sinks::broker_summary};
 
 pub(super) fn run(options: &Options) -> CliResult {
     let mut output = Output::new(options.json);
@@ -56,17 +56,12 @@ fn summarize(config: &Config) -> Value {
     let tokens = process.console_tokens.iter();
     let masked = |text: Option<&str>| json!(text.map(mask_uris));
     let duration = |duration| json!(format_duration(duration).to_string());
-    let amqp = settings.amqp.iter().map(|uri| mask_uris(uri));
     let retention = settings.retention.map(|retention| retention.to_string());
     let log_format = if process.json_logs { "json" } else { "text" };
     let values = [
         ("store", masked(settings.store.as_deref())),
         ("database", masked(settings.database.as_deref())),
         ("schema", masked(process.schema.as_deref())),
-        ("amqp", amqp.collect()),
-        ("amqp_ca", json!(settings.amqp_ca)),
-        ("amqp_cert", json!(settings.amqp_cert)),
-        ("amqp_key", json!(settings.amqp_key)),
         ("mandatory", json!(settings.mandatory)),
         ("interval", duration(settings.interval)),
         ("batch", json!(settings.batch)),
@@ -88,7 +83,8 @@ fn summarize(config: &Config) -> Value {
         ("log_level", json!(process.log_level)),
         ("config", json!(config.file)),
     ];
-    let values = values.into_iter().map(|(key, value)| {
+    let values = values.into_iter().chain(broker_summary(settings));
+    let values = values.map(|(key, value)| {
         let origin = match config.layer.origins.get(key) {
             Some(origin) => format!("{}: {}", origin.location, origin.name),
             None => "default".to_owned(),
@@ -108,7 +104,7 @@ fn summarize(config: &Config) -> Value {
         "settings": values.collect::<Map<_, _>>(),
         "sinks": config.sinks.iter().map(|sink| &sink.summary).collect::<Vec<_>>(),
         "components": components.collect::<Vec<_>>(),
-        "consumed": settings.events,
+        "consumed": config.fallback.selector,
     })
 }
 

@@ -2,7 +2,7 @@
 
 use clap::{Command, CommandFactory};
 
-use super::Cli;
+use super::{Cli, options::uses};
 
 /// Returns the command-line definition. Every command accepts all global options, so that one set
 /// of arguments works for all of them, but its help hides those that have no effect on it.
@@ -17,21 +17,4 @@ pub(super) fn command() -> Command {
         // A command's own argument takes the place of the global one with the same id.
         command.args(unused.map(|option| option.clone().hide(true)))
     })
-}
-
-fn uses(command: &str, option: &str) -> bool {
-    match (command, option) {
-        ("completions", _) => false,
-        ("demo", _) => option == "listen",
-        ("run" | "console", "json") => false,
-        ("run" | "config", _) => true,
-        (_, "config" | "store" | "store_file" | "database" | "schema" | "json") => true,
-        ("init" | "check", "retention") => true,
-        ("status" | "check", _) if option.starts_with("amqp") => true,
-        ("check", "listen") => true,
-        ("show" | "replay" | "console", "entity_fields") => true,
-        ("console", "listen" | "max_connections") => true,
-        ("console", _) => option.starts_with("console_") || option.starts_with("log_"),
-        _ => false,
-    }
 }

@@ -19,6 +19,9 @@ const CONNECTION: &str = "Connection options";
 const RELAY: &str = "Relay options";
 const GENERAL: &str = "General options";
 
+pub(super) const BROKER_NOT_CHECKED: &str =
+    "broker: not checked; set --amqp or TOA_OUTBOX_AMQP to check it";
+
 /// Global options. Each also has an environment variable and a configuration file key: --log-level
 /// is TOA_OUTBOX_LOG_LEVEL and log_level.
 #[derive(Args, Serialize)]
@@ -118,6 +121,24 @@ pub(super) struct Options {
     /// default info [TOA_OUTBOX_LOG_LEVEL]
     #[arg(long, global = true, value_name = "FILTER", help_heading = GENERAL)]
     log_level: Option<String>,
+}
+
+/// Returns `true` if the global `option` has an effect on `command`.
+pub(super) fn uses(command: &str, option: &str) -> bool {
+    match (command, option) {
+        ("completions", _) => false,
+        ("demo", _) => option == "listen",
+        ("run" | "console", "json") => false,
+        ("run" | "config", _) => true,
+        (_, "config" | "store" | "store_file" | "database" | "schema" | "json") => true,
+        ("init" | "check", "retention") => true,
+        ("status" | "check", _) if option.starts_with("amqp") => true,
+        ("check", "listen") => true,
+        ("show" | "replay" | "console", "entity_fields") => true,
+        ("console", "listen" | "max_connections") => true,
+        ("console", _) => option.starts_with("console_") || option.starts_with("log_"),
+        _ => false,
+    }
 }
 
 impl Options {

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{
     failure::{CliError, CliResult},
-    options::Options,
+    options::{BROKER_NOT_CHECKED, Options},
     output::{Column, Output, or_dash},
     sinks::format_count,
     target::Target,
@@ -23,10 +23,7 @@ use crate::{
         },
     },
     health::{Report, SinkHealth, UnboundSink, assess, probe::Probe},
-    model::{
-        issue::{Issue, Severity},
-        sink::AMQP,
-    },
+    model::issue::{Issue, Severity},
     sink::config::NodeState,
 };
 
@@ -74,13 +71,18 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
             output.line("the backlog cannot be read; see the errors below")?;
         }
         print_details(&mut output, &collections, &health, &failures, &broker)?;
-        let uses_default_sink = if health.sinks.is_empty() {
-            topology.has_default_routes()
+        let fallback = topology.fallback;
+        let uses_fallback = if health.sinks.is_empty() {
+            let mut sinks = topology.routed_sinks().iter();
+            sinks.any(|sink| sink.selector == fallback.selector)
         } else {
-            health.sinks.iter().any(|it| it.status.sink == AMQP)
+            health
+                .sinks
+                .iter()
+                .any(|it| it.status.sink == fallback.name)
         };
-        if uses_default_sink && broker.iter().all(|node| node.broker != AMQP) {
-            output.line("broker: not checked; set --amqp or TOA_OUTBOX_AMQP to check it")?;
+        if uses_fallback && broker.iter().all(|node| node.broker != fallback.name) {
+            output.line(BROKER_NOT_CHECKED)?;
         }
     }
     for issue in &health.issues {

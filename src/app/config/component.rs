@@ -13,8 +13,9 @@ use crate::{
         cel,
         component::{Component, Origin},
         label::Label,
+        selector::Selector,
     },
-    settings::{Settings, section::Section},
+    settings::section::Section,
 };
 
 /// The declaration of a component, for the `config` command.
@@ -50,11 +51,11 @@ pub(super) struct LabelTable {
     payload: Option<String>,
 }
 
-/// Validates the components, individually and against each other.
+/// Validates the components, individually and against each other and the `labels` listed for them.
 pub(super) fn build_all(
     tables: &[ComponentTable],
     root: &Section<'_>,
-    settings: &Settings,
+    labels: &Selector,
     default_fields: &EntityFields,
 ) -> Result<(Vec<Component>, Vec<Source>)> {
     let (mut ids, mut outboxes) = (HashSet::new(), HashSet::new());
@@ -64,7 +65,6 @@ pub(super) fn build_all(
             table.build(&section, default_fields)?,
             section.location("name"),
         );
-        let consumed = settings.events.get(&component.events_env_var());
         let problem = if !ids.insert(component.id()) {
             Some("declared twice; remove one declaration".to_owned())
         } else if !outboxes.insert(component.outbox_collection()) {
@@ -73,8 +73,11 @@ pub(super) fn build_all(
                 "another component uses {outbox}; give each its own outbox"
             ))
         } else {
-            match component.broker_routes(consumed.map(Vec::as_slice)) {
-                Ok(_) => None,
+            match component
+                .validate()
+                .and_then(|()| labels.check_labels(&component))
+            {
+                Ok(()) => None,
                 Err(Error::Component { problem, .. }) => Some(problem),
                 Err(error) => return Err(error),
             }

@@ -177,7 +177,8 @@ mod tests {
         let (settings, root) = (Settings::load(&layer)?, Section::root(&layer));
         let fields = layer.deserialize::<ProcessConfig>()?.entity_fields;
         let tables: Tables = layer.deserialize()?;
-        let (components, _) = component::build_all(&tables.component, &root, &settings, &fields)?;
+        let labels = sinks::build_fallback(&settings)?.selector;
+        let (components, _) = component::build_all(&tables.component, &root, &labels, &fields)?;
         let built = sinks::build_all(tables.sink, &root, &components, &settings)?;
         sinks::validate_files(&built, &layer)
     }

@@ -1,4 +1,5 @@
-//! The `[[sink]]` tables, and the keys that every kind of sink has.
+//! The `[[sink]]` tables, the keys that every kind of sink has, and the table that the top-level
+//! `amqp` setting stands for.
 
 use std::time::Duration;
 
@@ -13,21 +14,26 @@ use crate::{
     model::{
         rate_limit::{MAX_WINDOW, RateLimit},
         retry::RetryPolicy,
-        sink::{AMQP, Order},
+        sink::Order,
     },
-    routing::{cel::Expression, component::Component},
+    routing::{cel::Expression, component::Component, selector::Selector},
     settings::{
         Settings, de,
         de::variant,
         layer::{Layer, unknown_name},
+        mask_uris,
         section::Section,
     },
     sink::{
-        config::{Context, DEFAULT_KIND, KINDS, Kind, OPTIONAL_KINDS},
-        name_error,
+        DEFAULT_SINK,
+        config::{Context, KINDS, Kind, OPTIONAL_KINDS},
+        default_selector, name_error,
         options::{AfterOutage, SinkOptions},
     },
 };
+
+/// The kind of the default sink.
+const DEFAULT_KIND: &str = "amqp";
 
 const DEFAULT_RATE_WINDOW: Duration = Duration::from_secs(60);
 
@@ -125,7 +131,7 @@ pub(super) fn build_all(
             return Err(section.error("name", "duplicate sink name; names must be unique"));
         }
         // A pattern that matches nothing may be meant for a future outbox, so reject only typos.
-        for pattern in sink.patterns.iter().flatten() {
+        for pattern in sink.selector.as_patterns().into_iter().flatten() {
             let suggest = |component: &Component| component.suggest_prefix(pattern);
             if let Some(suggestion) = components.iter().find_map(suggest) {
                 let problem = format!("{pattern:?} matches no event; did you mean {suggestion}?");
@@ -134,16 +140,39 @@ pub(super) fn build_all(
         }
         sinks.push(sink);
     }
-    if !settings.amqp.is_empty() && sinks.iter().all(|sink| sink.name != AMQP) {
-        let keys = [("name", AMQP), ("kind", DEFAULT_KIND.name)];
-        let table =
-            Map::from_iter(keys.map(|(key, value)| (key.to_owned(), RawValue::from(value))));
-        let mut sink = build(table.into(), root, settings)?;
+    if !settings.amqp.is_empty() && sinks.iter().all(|sink| sink.name != DEFAULT_SINK) {
+        let mut sink = build_default(root, settings)?;
         sink.order_origin = root.location("amqp");
         sink.summary["origin"] = json!(sink.order_origin);
         sinks.insert(0, sink);
     }
     Ok(sinks)
+}
+
+/// Returns the default sink without a broker, as operator commands assume that services have it.
+pub(super) fn build_fallback(settings: &Settings) -> Result<SinkConfig> {
+    Ok(SinkConfig {
+        selector: default_selector(settings),
+        ..build_default(&Section::root(&Layer::default()), &Settings::default())?
+    })
+}
+
+/// Builds the default sink from a table that has only its name and kind.
+fn build_default(root: &Section<'_>, settings: &Settings) -> Result<SinkConfig> {
+    let keys = [("name", DEFAULT_SINK), ("kind", DEFAULT_KIND)];
+    let table = Map::from_iter(keys.map(|(key, value)| (key.to_owned(), RawValue::from(value))));
+    build(table.into(), root, settings)
+}
+
+/// Returns the top-level settings of the default sink, for the `config` command.
+pub(crate) fn broker_summary(settings: &Settings) -> [(&'static str, Value); 4] {
+    let uris = settings.amqp.iter().map(|uri| mask_uris(uri));
+    [
+        ("amqp", uris.collect()),
+        ("amqp_ca", json!(settings.amqp_ca)),
+        ("amqp_cert", json!(settings.amqp_cert)),
+        ("amqp_key", json!(settings.amqp_key)),
+    ]
 }
 
 /// Validates the credential and certificate files, which [`build_all`] does not load.
@@ -211,16 +240,19 @@ impl SinkTable {
         settings: &Settings,
     ) -> Result<SinkConfig> {
         let is_broker = kind.is_broker();
-        let is_default = kind.name == DEFAULT_KIND.name && self.name == AMQP;
+        let is_default = kind.name == DEFAULT_KIND && self.name == DEFAULT_SINK;
         if !is_default && let Some(problem) = name_error(&self.name) {
             return Err(section.error("name", problem));
         }
-        let all_events = (!is_default).then(|| vec!["*".into()]);
-        let patterns = self.events.clone().or(all_events);
-        if patterns.as_ref().is_some_and(Vec::is_empty) {
-            let problem = "expected at least one pattern; omit the key to match all events";
-            return Err(section.error("events", problem));
-        }
+        let selector = match &self.events {
+            Some(patterns) if patterns.is_empty() => {
+                let problem = "expected at least one pattern; omit the key to match all events";
+                return Err(section.error("events", problem));
+            }
+            Some(patterns) => Selector::Patterns(patterns.clone()),
+            None if is_default => default_selector(settings),
+            None => Selector::all(),
+        };
         let context = Context {
             name: &self.name,
             section,
@@ -280,8 +312,8 @@ impl SinkTable {
             .transpose();
         options.filter = filter.map_err(|problem| section.error("filter", problem))?;
         let mut summary = json!({
-            "name": self.name, "kind": self.kind, "events": patterns, "filter": self.filter,
-            "order": order, "start": start, "retry": retry,
+            "name": self.name, "kind": self.kind, "events": selector.as_patterns(),
+            "filter": self.filter, "order": order, "start": start, "retry": retry,
             "max_attempts": options.retry.attempt_limit(), "rate_limit": rate_summary,
             "after_outage": options.after_outage, "encoding": target.format().encoding,
             "origin": section.location("name"),
@@ -292,7 +324,7 @@ impl SinkTable {
         Ok(SinkConfig {
             name: self.name.clone(),
             kind,
-            patterns,
+            selector,
             options,
             target: target.into(),
             table: section.path.clone(),

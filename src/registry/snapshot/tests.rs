@@ -75,7 +75,7 @@ fn former_pattern_is_one_that_the_current_selector_lacks() {
 #[test]
 fn broker_selector_applies_event_variables() {
     let events = [("TOA_EVENTS_TEA_POTS".into(), vec!["deleted".into()])];
-    let route = Selector::Broker(events.into()).to_route("amqp");
+    let route = Selector::Labels(events.into()).to_route("amqp");
     let entry = doc! { "route": route.to_string(), "at": at(10) };
     let documents = [doc! { "_id": { "collection": null, "sink": "amqp" }, "routes": [entry] }];
     assert_eq!(labels(&documents, POTS), ["deleted", "*"]);

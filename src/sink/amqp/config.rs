@@ -17,11 +17,11 @@ use super::{
 };
 use crate::{
     error::{Error, Result},
-    model::{extended_json, sink::AMQP},
+    model::{extended_json, issue::IssueKind},
     routing::{encoding::Encoding, format::Format, message::Message, template::Template},
     settings::{Settings, de, env::key_for_var, layer::read_secret, mask_uris, section::Section},
     sink::{
-        DynSink,
+        DEFAULT_SINK, DynSink,
         common::{content::Headers, limits::Batching, tls::Tls},
         config::{Check, Context, Finding, NodeStatus, Table, Target, template},
     },
@@ -129,7 +129,16 @@ impl Target for Broker {
 
     async fn check(&self, check: &Check<'_>) -> Result<Vec<Finding>> {
         if self.settings.amqp.is_empty() {
-            return Ok(vec![Finding::no_broker()]);
+            let (cause, remedy) = (
+                "no broker is configured",
+                "set TOA_OUTBOX_AMQP, or pass --amqp",
+            );
+            return Ok(vec![Finding::error(
+                IssueKind::Broker,
+                "broker",
+                cause,
+                remedy,
+            )]);
         }
         probe::check_exchanges(&self.settings, self.addressing.exchange_type, check).await
     }
@@ -196,7 +205,7 @@ impl AmqpTable {
     /// credentials are never sent to another.
     fn settings(&self, context: &Context<'_>) -> Result<Settings> {
         let (section, mut settings) = (context.section, context.settings.clone());
-        if context.name != AMQP {
+        if context.name != DEFAULT_SINK {
             settings.amqp.clear();
             (settings.amqp_ca, settings.amqp_cert, settings.amqp_key) = (None, None, None);
         }
@@ -210,7 +219,7 @@ impl AmqpTable {
                     read_secret(path).map_err(|problem| section.error("url_file", problem))?;
                 Some(("url_file", url))
             }
-            (None, None) if context.name == AMQP => None,
+            (None, None) if context.name == DEFAULT_SINK => None,
             (None, None) => return Err(section.error("url", "set this key or `url_file`")),
         };
         if let Some((key, url)) = &url {

@@ -24,7 +24,11 @@ use crate::{
     model::row::RowId,
     registry::{DEFAULT_GRACE, RegistrationId, RegistrationRequest, Registry},
     relay::pipeline::in_flight::Source,
-    routing::{component::Component, label::Label},
+    routing::{
+        component::Component,
+        label::Label,
+        selector::{Selector, build_routes},
+    },
     store::{
         Attempt, DeadDelivery, REGISTRY_MAX_AGE, RemainingRoutes, Store,
         mongo::{
@@ -176,12 +180,8 @@ async fn register(registry: &Registry, sink: &str, routes: Vec<RouteId>) {
 
 fn routes(sinks: &[&str]) -> Routes {
     let pots = Component::new("storm", "pots").labels([Label::created(), Label::sync()]);
-    let mut routes = pots.broker_routes(Some(&[])).unwrap();
-    for sink in sinks {
-        let sink_routes = pots.sink_routes(&(*sink).into(), &["*".into()]);
-        routes.list.extend(sink_routes);
-    }
-    routes
+    let all = Selector::all();
+    build_routes(&pots, &[], sinks.iter().map(|&sink| (sink, &all))).unwrap()
 }
 
 /// Simulates the workers of one instance, feeding a real completer.

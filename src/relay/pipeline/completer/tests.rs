@@ -13,7 +13,11 @@ use crate::{
         pipeline::{completion::Written, in_flight::Source},
         upkeep::cleanup::expire_route,
     },
-    routing::{component::Component, label::Label},
+    routing::{
+        component::Component,
+        label::Label,
+        selector::{Selector, build_routes},
+    },
     store::mongo::{MongoDatabase, MongoStore, rows::update::RowUpdate},
 };
 
@@ -34,9 +38,7 @@ async fn completer(
         .await
         .database(&unique("completer"));
     let pots = Component::new("tea", "pots").labels([Label::created()]);
-    let mut routes = pots.broker_routes(Some(&[])).unwrap();
-    let hook_routes = pots.sink_routes(&"hook".into(), &["*".into()]);
-    routes.list.extend(hook_routes);
+    let routes = build_routes(&pots, &[], [("hook", &Selector::all())]).unwrap();
     let in_flight = InFlight::new(10 * BATCH_SIZE);
     let completer = Completer {
         store: Arc::new(wrap_store(MongoStore::new(&database, "pots_outbox"))),
