@@ -39,8 +39,11 @@ use crate::{
     },
 };
 
-pub(crate) use order_loss::OrderLoss;
+use order_loss::OrderLoss;
 pub(crate) use watermarks::Watermarks;
+
+const PAUSE_REASON: &str = "commit order was lost with the change stream history; resuming \
+                            delivers the outstanding rows in id order, then returns to commit order";
 
 /// The cursor of one sink in one outbox, and the rows that it has to deliver.
 #[derive(Clone)]
@@ -208,14 +211,19 @@ impl SinkCursor {
         Ok(true)
     }
 
-    /// Resets `cursor` to deliver what is outstanding on `routes` in id order, and then stream from
-    /// now. The caller saves it. Returns whether anything is outstanding, or `None` if ownership
-    /// was lost. Call this only after the feed has lost its history, which takes a [`CommitLog`].
-    pub(crate) async fn restart(
+    /// Resets and saves a cursor whose feed has lost its history, so that it delivers what is
+    /// outstanding on `routes` in id order, and then streams from now. If that breaks the order,
+    /// also records the `reason`, and pauses a sink that `pauses_on_loss`.
+    ///
+    /// Returns `None` if ownership was lost.
+    pub(crate) async fn recover(
         &self,
         cursor: &mut Cursor,
         routes: &[RouteId],
-    ) -> Result<Option<bool>> {
+        reason: &str,
+        pauses_on_loss: bool,
+    ) -> Result<Option<Recovery>> {
+        // Only a log has a history.
         let Some(log) = self.log() else {
             return Ok(None);
         };
@@ -227,28 +235,30 @@ impl SinkCursor {
             return Ok(None);
         }
         let has_backlog = log.has_queued(outbox, &self.sink, routes).await?;
-        if needs_snapshot {
-            cursor.reset(Phase::Snapshot, start, None);
+        (cursor.phase, cursor.max_id) = if needs_snapshot {
+            (Phase::Snapshot, None)
         } else if has_backlog {
-            cursor.reset(Phase::Backlog, start, log.max_id(outbox).await?);
+            (Phase::Backlog, log.max_id(outbox).await?)
         } else {
-            cursor.reset(Phase::Stream, start, None);
-        }
-        Ok(Some(has_backlog))
-    }
-
-    /// Saves the cursor and pauses the sink in one transaction, so that a loss pauses it exactly
-    /// once. Returns `false` if ownership was lost. Call this only after [`Self::restart`].
-    ///
-    /// Replaces an existing pause, because resuming that one must not approve the loss.
-    pub(crate) async fn save_and_pause(&self, cursor: &mut Cursor, pause: &Pause) -> Result<bool> {
-        let Some(log) = self.log() else {
-            return Ok(false);
+            (Phase::Stream, None)
         };
+        (cursor.start, cursor.row, cursor.token, cursor.failure) = (start, None, None, None);
+        // The history can expire again before the sink has caught up, for example during the pause.
+        if !has_backlog || cursor.is_out_of_order() {
+            return Ok(self.write(cursor).await?.then_some(Recovery::Restarted));
+        }
+        cursor.order_loss = Some(OrderLoss::new(reason));
+        if !pauses_on_loss {
+            return Ok(self.write(cursor).await?.then_some(Recovery::OutOfOrder));
+        }
+        // One transaction, so that a loss pauses the sink exactly once. It replaces an existing
+        // pause, because resuming that one must not approve the loss.
         cursor.next_version();
         cursor.stored = self.encode(cursor, &cursor.stored);
-        let (id, fields) = (pause_id(&self.sink), encode_pause(pause));
-        log.save_and_pause(&cursor.stored, &id, &fields).await
+        let pause = encode_pause(&Pause::new(None, PAUSE_REASON.into(), None));
+        let id = pause_id(&self.sink);
+        let is_saved = log.save_and_pause(&cursor.stored, &id, &pause).await?;
+        Ok(is_saved.then_some(Recovery::Paused))
     }
 
     /// Needs no deadline, because the version keeps a delayed write from having an effect.
@@ -307,6 +317,15 @@ pub(crate) enum Start {
     At(Timestamp),
 }
 
+/// The result of [`SinkCursor::recover`].
+pub(crate) enum Recovery {
+    /// No row is outstanding, or the order was already lost.
+    Restarted,
+    OutOfOrder,
+    /// Like `OutOfOrder`, but delivery waits for an operator.
+    Paused,
+}
+
 /// The owner's copy of a cursor. Saving it fails once another instance has acquired the cursor.
 #[derive(Clone, Debug)]
 pub(crate) struct Cursor {
@@ -353,12 +372,6 @@ impl Cursor {
     pub(crate) fn is_out_of_order(&self) -> bool {
         let loss = self.order_loss.as_ref();
         loss.is_some_and(|loss| loss.recovered_at.is_none())
-    }
-
-    /// Starts over in `phase`, with a backlog up to `max_id` and a stream from `start`.
-    fn reset(&mut self, phase: Phase, start: Timestamp, max_id: Option<Bson>) {
-        (self.phase, self.start, self.max_id) = (phase, start, max_id);
-        (self.row, self.token, self.failure) = (None, None, None);
     }
 
     /// Prepares the cursor for a write.

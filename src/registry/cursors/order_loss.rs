@@ -18,7 +18,7 @@ pub(crate) struct OrderLoss {
 }
 
 impl OrderLoss {
-    pub(crate) fn new(reason: &str) -> Self {
+    pub(super) fn new(reason: &str) -> Self {
         Self {
             at: DateTime::now(),
             reason: sanitize_error(reason).to_string(),

@@ -3,16 +3,12 @@
 
 use tokio::time::sleep;
 
-use super::{Owner, StopReason, check_saved};
+use super::{Owner, StopReason};
 use crate::{
     error::Result,
-    model::pause::Pause,
-    registry::cursors::{Cursor, OrderLoss},
+    registry::cursors::{Cursor, Recovery},
     util::clock::LEASE_CHECK_INTERVAL,
 };
-
-const PAUSE_REASON: &str = "commit order was lost with the change stream history; resuming \
-                            delivers the outstanding rows in id order, then returns to commit order";
 
 impl Owner<'_> {
     /// Resets the cursor to deliver the outstanding rows in id order, then stream from now. If
@@ -22,42 +18,31 @@ impl Owner<'_> {
         cursor: &mut Cursor,
         reason: &str,
     ) -> Result<(), StopReason> {
-        let (stream, cursors) = (self.stream, &self.stream.cursors);
+        let stream = self.stream;
         let (collection, sink) = (stream.dispatcher.store.name(), stream.driver().name());
         let routes = stream.routes().ids(stream.sink.routes);
-        let has_backlog = cursors.restart(cursor, &routes).await?;
-        let has_backlog = has_backlog.ok_or(StopReason::Superseded)?;
-        // The history can expire again before the sink has caught up, for example during the pause.
-        let is_new_loss = has_backlog && !cursor.is_out_of_order();
-        if !is_new_loss {
-            check_saved(cursors.save(cursor, None, None).await?)?;
-            tracing::info!(
+        let pauses = stream.order.pauses_on_order_loss;
+        let recovery = stream.cursors.recover(cursor, &routes, reason, pauses);
+        match recovery.await?.ok_or(StopReason::Superseded)? {
+            Recovery::Restarted => tracing::info!(
                 collection,
                 sink,
                 reason,
                 "cannot resume the change stream, restarting it"
-            );
-            return Ok(());
-        }
-        cursor.order_loss = Some(OrderLoss::new(reason));
-        if stream.order.pauses_on_order_loss {
-            let pause = Pause::new(None, PAUSE_REASON.into(), None);
-            check_saved(cursors.save_and_pause(cursor, &pause).await?)?;
-            tracing::error!(
+            ),
+            Recovery::OutOfOrder => tracing::error!(
+                collection,
+                sink,
+                reason,
+                "commit order was lost, delivering the outstanding rows in id order"
+            ),
+            Recovery::Paused => tracing::error!(
                 collection,
                 sink,
                 reason,
                 "commit order was lost, sink paused; `toa-outbox status` shows how to resume it in \
                  id order"
-            );
-        } else {
-            check_saved(cursors.save(cursor, None, None).await?)?;
-            tracing::error!(
-                collection,
-                sink,
-                reason,
-                "commit order was lost, delivering the outstanding rows in id order"
-            );
+            ),
         }
         Ok(())
     }
