@@ -26,7 +26,6 @@ mod schema;
 #[cfg(feature = "sql")]
 pub(crate) mod sql;
 pub(crate) mod state;
-mod url_file;
 
 use std::{sync::Arc, time::Duration};
 
@@ -53,12 +52,12 @@ use inspect::Inspector;
 pub(crate) use crate::model::transition::REGISTRY_MAX_AGE;
 pub(crate) use crate::model::transition::{DeadDelivery, PendingDelivery};
 pub(crate) use connect::{
-    ConnectError, ConnectOptions, MONGODB, Purpose, connect, copy_trigger_ddl, ddl, describe_error,
-    has_one_pool, resolve_name, url_kind, validate_url,
+    connect, copy_trigger_ddl, ddl, describe_error, has_one_pool, resolve_name, url_kind,
+    validate_url,
 };
 pub(crate) use database::{
-    Capabilities, Contents, Database, DatabaseRef, NameFilter, NewRows, RelayGuard, RelayRole,
-    StoreOptions, open_store,
+    Capabilities, ConnectError, ConnectOptions, Contents, Database, DatabaseRef, MONGODB,
+    NameFilter, NewRows, Purpose, RelayGuard, RelayRole, StoreOptions, open_store,
 };
 #[cfg(any(feature = "mongodb", feature = "sql"))]
 pub(crate) use fetched::RowBatch;

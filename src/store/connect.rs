@@ -1,6 +1,8 @@
 //! Opens the database that a URL names.
 
-use std::{path::PathBuf, sync::Arc};
+mod url_file;
+
+use std::sync::Arc;
 
 #[cfg(feature = "mongodb")]
 use super::mongo;
@@ -12,63 +14,16 @@ use super::sql::TableName;
 use super::sql::connection::url::Target;
 #[cfg(feature = "sql")]
 use super::sql::connection::url::dialect;
-use super::{DatabaseRef, DdlOptions, copy_trigger::CopyTrigger, url_file};
+use super::{
+    ConnectError, ConnectOptions, DatabaseRef, DdlOptions, MONGODB, copy_trigger::CopyTrigger,
+};
 use crate::error::{Error, Result};
 
 const UNKNOWN_SCHEME: &str = "expected a URL that starts with mongodb://, postgres://, mysql:// or \
     sqlite:, such as postgres://user:password@host/database or sqlite:PATH";
 
-pub(crate) const MONGODB: &str = "mongodb";
-
 #[cfg(not(feature = "mongodb"))]
 const NO_MONGODB: &str = "this binary was built without MongoDB; enable the `mongodb` feature";
-
-#[derive(Clone)]
-pub(crate) struct ConnectOptions {
-    /// The file that the URL comes from. Changes to it take effect.
-    pub(crate) url_file: Option<PathBuf>,
-    /// Overrides the database in the URL.
-    pub(crate) database: Option<String>,
-    /// The schema of the tables. Defaults to the current schema of a new connection.
-    pub(crate) schema: Option<String>,
-    /// Whether to create a database file that does not exist.
-    #[cfg_attr(
-        not(feature = "sqlite"),
-        expect(dead_code, reason = "only SQLite has a file")
-    )]
-    pub(crate) may_create: bool,
-    #[cfg_attr(
-        not(feature = "sql"),
-        expect(dead_code, reason = "MongoDB has `maxPoolSize`")
-    )]
-    pub(crate) max_connections: u32,
-    pub(crate) purpose: Purpose,
-}
-
-/// What a MongoDB client is for, which determines its pool size and timeouts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
-    /// Requests wait long enough to survive a failover.
-    General,
-    /// Requests fail within seconds if no server responds.
-    FailFast,
-    /// Like `General`, for a relay that has sinks with commit or audit order.
-    OrderedRelay,
-}
-
-/// Never quotes the URL, which may contain a password.
-pub(crate) enum ConnectError {
-    InvalidUrl(String),
-    NoDatabase { remedy: &'static str },
-    Failed(Error),
-}
-
-impl ConnectError {
-    pub(super) fn other_database() -> Self {
-        let problem = "it names another database or schema; restart to switch to that";
-        Self::InvalidUrl(problem.into())
-    }
-}
 
 /// Returns `true` if a process must [`connect`] only once, and use that pool for every purpose.
 pub(crate) fn has_one_pool(url: &str) -> bool {

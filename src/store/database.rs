@@ -1,11 +1,11 @@
 //! A database that holds outboxes.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 
 use super::{
-    ConnectError, ConnectOptions, StoreRef,
+    StoreRef,
     change_stream::ChangeSource,
     check::{ServerReport, Wording},
     copy_trigger::CopyTriggers,
@@ -20,6 +20,9 @@ use crate::{
     settings::Settings,
     util::file_lock::FileLock,
 };
+
+/// The [kind](Capabilities::kind) of MongoDB.
+pub(crate) const MONGODB: &str = "mongodb";
 
 pub(crate) type DatabaseRef = Arc<dyn Database>;
 
@@ -186,4 +189,51 @@ pub(crate) enum NewRows {
         min: Duration,
         max: Duration,
     },
+}
+
+#[derive(Clone)]
+pub(crate) struct ConnectOptions {
+    /// The file that the URL comes from. Changes to it take effect.
+    pub(crate) url_file: Option<PathBuf>,
+    /// Overrides the database in the URL.
+    pub(crate) database: Option<String>,
+    /// The schema of the tables. Defaults to the current schema of a new connection.
+    pub(crate) schema: Option<String>,
+    /// Whether to create a database file that does not exist.
+    #[cfg_attr(
+        not(feature = "sqlite"),
+        expect(dead_code, reason = "only SQLite has a file")
+    )]
+    pub(crate) may_create: bool,
+    #[cfg_attr(
+        not(feature = "sql"),
+        expect(dead_code, reason = "MongoDB has `maxPoolSize`")
+    )]
+    pub(crate) max_connections: u32,
+    pub(crate) purpose: Purpose,
+}
+
+/// What a MongoDB client is for, which determines its pool size and timeouts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// Requests wait long enough to survive a failover.
+    General,
+    /// Requests fail within seconds if no server responds.
+    FailFast,
+    /// Like `General`, for a relay that has sinks with commit or audit order.
+    OrderedRelay,
+}
+
+/// Never quotes the URL, which may contain a password.
+pub(crate) enum ConnectError {
+    InvalidUrl(String),
+    NoDatabase { remedy: &'static str },
+    Failed(Error),
+}
+
+impl ConnectError {
+    pub(super) fn other_database() -> Self {
+        let problem = "it names another database or schema; restart to switch to that";
+        Self::InvalidUrl(problem.into())
+    }
 }

@@ -5,6 +5,7 @@ pub(crate) mod catalog;
 pub(crate) mod create;
 pub(crate) mod drift;
 pub(crate) mod hazards;
+mod install;
 pub(crate) mod rebuild;
 pub(crate) mod retention;
 pub(crate) mod sharding;

@@ -1,30 +1,19 @@
-//! Creates an outbox's collection, indexes and validator. Never runs inside a transaction.
+//! The indexes and the validator that an outbox is created with.
 //!
 //! To add an index, extend [`query_indexes`]. Startup, `init` and `check` all use that list.
 
 use std::time::Duration;
 
 use bson::{Document, doc};
-use futures::TryStreamExt;
-use mongodb::{
-    IndexModel,
-    error::Error as DriverError,
-    options::{CommitQuorum, CreateIndexOptions, IndexOptions},
-};
+use mongodb::{IndexModel, options::IndexOptions};
 
-use super::{catalog, drift, drift::SchemaDrift};
 use crate::{
-    error::{Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
     model::{
         lane::LANES,
         row::{MAX_KEY_LEN, MAX_NAME_LEN, NOT_IN_NAME},
         transition::SkipCause,
     },
-    store::{
-        Store,
-        evidence::FINISHED_ELSEWHERE_AT,
-        mongo::{MongoStore, connection::server::Hello, rows::codec::REQUIRED_FIELDS},
-    },
+    store::{evidence::FINISHED_ELSEWHERE_AT, mongo::rows::codec::REQUIRED_FIELDS},
 };
 
 /// A MongoDB error code.
@@ -40,116 +29,6 @@ pub(crate) const UNROUTABLE_INDEX: &str = "toa_outbox_unroutable";
 pub(crate) const UNCONFIRMED_INDEX: &str = "toa_outbox_unconfirmed";
 pub(crate) const TTL_INDEX: &str = "toa_outbox_ttl";
 pub(crate) const ID_INDEX: &str = "_id_";
-
-impl MongoStore {
-    /// Creates the collection with its validator and all indexes but the TTL index.
-    pub(crate) async fn create(&self) -> Result<()> {
-        let collection = self.collection();
-        if let Some(reason) = catalog::check_foreign(&self.database(), collection).await? {
-            let problem = format!("{collection} cannot become an outbox: {reason}");
-            return Err(Error::unsupported(self.handle.name(), problem));
-        }
-        let to_error = |error| self.error("initializing the outbox collection", error);
-        self.check_index_conflicts().await?;
-        self.create_missing_indexes().await.map_err(to_error)?;
-        self.install_validator().await.map_err(to_error)
-    }
-
-    pub(crate) async fn ensure_schema(&self, may_migrate: bool) -> Result<()> {
-        if !may_migrate {
-            return self.check_index_conflicts().await;
-        }
-        let result = self.create_missing_indexes().await;
-        if result.is_err() {
-            self.check_index_conflicts().await?;
-        }
-        match result {
-            Ok(()) => Ok(()),
-            Err(error) if code(&error) == Some(UNAUTHORIZED) => {
-                tracing::warn!(
-                    outbox = self.name(),
-                    %error,
-                    "not authorized to create the outbox or update its indexes; \
-                     ask an administrator to run `toa-outbox init --database {} {}`, \
-                     or set TOA_OUTBOX_AUTO_MIGRATE=0 to skip this step",
-                    self.handle.name(),
-                    self.collection(),
-                );
-                Ok(())
-            }
-            Err(error) => Err(self.error("creating the outbox collection and its indexes", error)),
-        }
-    }
-
-    /// Fails if one of our index names is taken by a different index. Passes if the user may not
-    /// list indexes.
-    async fn check_index_conflicts(&self) -> Result<()> {
-        let indexes = self.visible_indexes().await;
-        let indexes = indexes.map_err(|error| self.error("listing indexes", error))?;
-        let is_conflict = |drift: &SchemaDrift| matches!(drift, SchemaDrift::IndexConflict(_));
-        match drift::index_drift(&indexes).find(is_conflict) {
-            None => Ok(()),
-            Some(drift) => Err(Error::Unsupported {
-                database: self.handle.name().to_owned(),
-                problem: format!("{drift}; {}", drift.remedy(self.collection())),
-            }),
-        }
-    }
-
-    /// Takes a single request if the indexes are up to date.
-    async fn create_missing_indexes(&self) -> Result<(), DriverError> {
-        let indexes = self.indexes().await?;
-        for drift in drift::ttl_drift(&indexes, None) {
-            let remedy = drift.remedy(self.collection());
-            tracing::warn!(outbox = self.name(), "{drift}; {remedy}");
-        }
-        self.create_indexes(drift::missing_indexes(&indexes).collect())
-            .await
-    }
-
-    pub(super) async fn create_indexes(&self, missing: Vec<IndexModel>) -> Result<(), DriverError> {
-        let collection = &self.rows();
-        if missing.is_empty() {
-            return Ok(());
-        }
-        // The default quorum waits for all voting members, even unreachable ones. A standalone
-        // server rejects the option.
-        let hello = Hello::fetch(&self.database()).await;
-        let is_replicated = hello.is_ok_and(|hello| hello.supports_transactions());
-        let quorum = is_replicated.then_some(CommitQuorum::Majority);
-        let options = CreateIndexOptions::builder().commit_quorum(quorum).build();
-        // Creating an index creates its collection.
-        let request = collection.create_indexes(missing).with_options(options);
-        request.await.map(drop)
-    }
-
-    pub(crate) async fn indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
-        match self.rows().list_indexes().await {
-            Ok(indexes) => indexes.try_collect().await,
-            Err(error) if code(&error) == Some(NAMESPACE_NOT_FOUND) => Ok(Vec::new()),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Like [`indexes`](Self::indexes), but returns none if the user may not list them.
-    pub(super) async fn visible_indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
-        match self.indexes().await {
-            Err(error) if code(&error) == Some(UNAUTHORIZED) => Ok(Vec::new()),
-            result => result,
-        }
-    }
-
-    async fn install_validator(&self) -> Result<(), DriverError> {
-        let command = doc! {
-            "collMod": self.collection(),
-            "validator": validator(),
-            // Allow updates of existing invalid rows, or one of them would fail a whole batch.
-            "validationLevel": "moderate",
-            "validationAction": "error",
-        };
-        self.database().run_command(command).await.map(|_| ())
-    }
-}
 
 /// Returns the indexes for polling. They are partial, so they are nearly empty without a backlog.
 pub(super) fn query_indexes() -> [IndexModel; 6] {

@@ -11,8 +11,12 @@ use std::{
 
 use tokio::time::{Instant, sleep};
 
-use super::{ConnectError, ConnectOptions, Database, validate_url};
-use crate::{settings::layer::read_secret, telemetry::log::LogThrottle};
+use super::{url_kind, validate_url};
+use crate::{
+    settings::layer::read_secret,
+    store::{ConnectError, ConnectOptions, Database},
+    telemetry::log::LogThrottle,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -69,7 +73,7 @@ async fn reconnect(
 ) -> Result<(), ConnectError> {
     let mut schema = options.schema.clone();
     validate_url(url, &mut schema)?;
-    if schema != options.schema || super::url_kind(url) != database.capabilities().kind {
+    if schema != options.schema || url_kind(url) != database.capabilities().kind {
         return Err(ConnectError::other_database());
     }
     database.reconnect(url, options).await
