@@ -108,7 +108,7 @@ impl RegistrationRequest {
             Ok(name) if without_cursor.contains(&name) => Order::None,
             _ => Order::Commit,
         };
-        (has_routes && registered.is_ordered() != self.order.is_ordered()).then_some(registered)
+        (has_routes && registered.has_cursor() != self.order.has_cursor()).then_some(registered)
     }
 
     /// Adds or renews the routes in the stored `sink`. If that has no routes, it also gets the

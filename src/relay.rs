@@ -66,7 +66,7 @@ use pipeline::{
     worker::{SinkHandle, Worker, Workers, names_of},
 };
 use source::{
-    commit_order::OrderedStream, key_order::KeyedDelivery, listener::ChangeListener, pump,
+    commit_order::CommitOrderDelivery, key_order::KeyOrderDelivery, listener::ChangeListener, pump,
     pump::Pump,
 };
 use supervisor::{Supervisor, Task};
@@ -343,7 +343,7 @@ impl Relay {
         };
         let (ordered, sinks) = sinks
             .into_iter()
-            .partition(|sink| sink.worker.options.order.is_ordered());
+            .partition(|sink| sink.worker.options.order.has_cursor());
         let attached = self.start_sources(new_dispatcher(sinks), new_dispatcher(ordered));
         self.dispatchers.add(&attached.dispatcher);
         attached.dispatcher.follow(&self.registry.snapshot());
@@ -432,9 +432,9 @@ impl Relay {
         let (operations, stop) = (&self.operations, self.stop.clone());
         let (done, is_done) = oneshot::channel();
         self.spawn_cancellable(Handover::new(dispatcher, sink, operations).run(done));
-        let delivery = if let Some(keyed) = KeyedDelivery::new(dispatcher, sink, operations) {
+        let delivery = if let Some(keyed) = KeyOrderDelivery::new(dispatcher, sink, operations) {
             keyed.run(stop).boxed()
-        } else if let Some(stream) = OrderedStream::new(dispatcher, sink, operations) {
+        } else if let Some(stream) = CommitOrderDelivery::new(dispatcher, sink, operations) {
             stream.run(stop).boxed()
         } else {
             return;

@@ -119,8 +119,8 @@ impl Topology<'_> {
         let routes = self.routes(component, registry)?;
         let records = registry.records(&component.outbox_collection());
         let registered = records.iter();
-        let registered = registered.filter(|it| it.is_ordered() && !it.is_removed());
-        let configured = self.sinks.iter().filter(|it| it.options.order.is_ordered());
+        let registered = registered.filter(|it| it.has_cursor() && !it.is_removed());
+        let configured = self.sinks.iter().filter(|it| it.options.order.has_cursor());
         let configured = configured.map(|sink| &*sink.name);
         let configured = configured.filter(|sink| !routes.for_sink(sink).is_empty());
         let mut sinks = configured.chain(registered.map(|it| &*it.sink));

@@ -344,7 +344,7 @@ impl SinkStatus {
             report.add(self.orphan_issue(remaining));
         }
         if self.declarations > 1 {
-            let effect = if self.order.is_ordered() {
+            let effect = if self.order.has_cursor() {
                 "; only one of them delivers to an ordered sink, so events that it lacks arrive out of order"
             } else {
                 ""

@@ -274,7 +274,7 @@ impl GroupMember {
         let slots: Vec<_> = routes.iter().filter_map(slot).collect();
         SinkLanes::new(
             &slots,
-            order.is_ordered() && owners.prefers(member_id),
+            order.has_cursor() && owners.prefers(member_id),
             deadline,
         )
     }

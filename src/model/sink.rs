@@ -46,7 +46,7 @@ impl Order {
     }
 
     /// Returns `true` if a cursor tracks the sink's progress.
-    pub(crate) fn is_ordered(self) -> bool {
+    pub(crate) fn has_cursor(self) -> bool {
         matches!(self, Self::Commit | Self::Audit)
     }
 
@@ -56,7 +56,7 @@ impl Order {
     /// key. If the sink has neither, they were written under another mode and are due.
     pub(crate) fn is_due(self, next_attempt_at: Option<i64>, now: i64) -> bool {
         match next_attempt_at {
-            None => !self.is_ordered(),
+            None => !self.has_cursor(),
             Some(PARKED) => self != Self::Key,
             Some(time) => time <= now,
         }

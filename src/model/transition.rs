@@ -269,7 +269,7 @@ pub(crate) enum DeliveryUpdate {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct RegisteredRoute {
     pub(crate) route: RouteId,
-    pub(crate) is_ordered: bool,
+    pub(crate) has_cursor: bool,
     /// Set by a row's writer on routes that it does not serve. Other instances may then deliver
     /// immediately instead of waiting until `pending`.
     pub(crate) is_remote: bool,

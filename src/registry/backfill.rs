@@ -126,7 +126,7 @@ impl Registry {
     pub(crate) async fn is_backfilling(&self, outbox: &str) -> Result<bool> {
         let snapshot = self.load_routes(outbox).await?;
         for sink in snapshot.records(outbox).iter() {
-            if sink.is_ordered()
+            if sink.has_cursor()
                 && !sink.is_removed()
                 && self.is_in_snapshot(outbox, &sink.sink).await?
             {

@@ -15,7 +15,7 @@ impl Registry {
     /// Removes those of `routes` that were not renewed within their grace period. Idempotent.
     pub(crate) async fn expire_routes(&self, sink: &SinkRecord, routes: &[RouteId]) -> Result<()> {
         self.remove_routes(sink, routes, false).await?;
-        if sink.is_ordered() {
+        if sink.has_cursor() {
             // Without a cursor, a sink that returns starts over, and so gets the rows it missed.
             let snapshot = self.load_routes(&sink.collection).await?;
             let expired = snapshot.expired_sinks(&sink.collection);

@@ -79,8 +79,8 @@ impl SinkRecord {
         RegistrationId::new(collection, &self.sink)
     }
 
-    pub(crate) fn is_ordered(&self) -> bool {
-        self.order.is_ordered()
+    pub(crate) fn has_cursor(&self) -> bool {
+        self.order.has_cursor()
     }
 }
 
@@ -285,21 +285,21 @@ impl RegistrySnapshot {
         let records = self.records(collection);
         let registered = records.iter().flat_map(|sink| {
             let routes = sink.routes.iter();
-            routes.map(|entry| (&entry.route, sink.is_ordered()))
+            routes.map(|entry| (&entry.route, sink.has_cursor()))
         });
         let local = self.served(collection, routes).iter();
         let local = local.map(|index| {
             (
                 &routes.list[index].id,
-                routes.list[index].order.is_ordered(),
+                routes.list[index].order.has_cursor(),
             )
         });
         let mut routes: Vec<RegisteredRoute> = Vec::new();
-        for (route, is_ordered) in registered.chain(local) {
+        for (route, has_cursor) in registered.chain(local) {
             if routes.iter().all(|existing| existing.route != *route) {
                 routes.push(RegisteredRoute {
                     route: route.clone(),
-                    is_ordered,
+                    has_cursor,
                     is_remote: false,
                 });
             }
@@ -317,7 +317,7 @@ impl RegistrySnapshot {
             let mut routes = BTreeSet::new();
             for sink in snapshot.records(collection).iter() {
                 let ids = sink.routes.iter().map(|entry| entry.route.clone());
-                routes.extend(ids.map(|route| (route, sink.is_declared(), sink.is_ordered())));
+                routes.extend(ids.map(|route| (route, sink.is_declared(), sink.has_cursor())));
             }
             routes
         };
@@ -386,7 +386,7 @@ impl RegistrySnapshot {
         let registered = scopes.find(|sink| !sink.routes.is_empty())?;
         let is_covered = |collection: &str| self.has_sink(collection, &id.sink);
         let is_in_effect = registered.id == *id || id.collection.as_deref().is_some_and(is_covered);
-        let differs = registered.order.is_ordered() != request.order.is_ordered();
+        let differs = registered.order.has_cursor() != request.order.has_cursor();
         (is_in_effect && differs).then_some(registered.order)
     }
 

@@ -286,7 +286,7 @@ impl Attacher {
 
 /// Returns the names of the ordered `sinks` that have one of `routes`.
 fn ordered_sinks<'a>(routes: &Routes, sinks: &'a [Arc<Worker>]) -> Vec<&'a str> {
-    let ordered = sinks.iter().filter(|sink| sink.options.order.is_ordered());
+    let ordered = sinks.iter().filter(|sink| sink.options.order.has_cursor());
     let names = ordered.map(|sink| &*sink.name);
     names
         .filter(|name| !routes.for_sink(name).is_empty())

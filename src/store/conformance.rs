@@ -72,7 +72,7 @@ fn route(sink: &str) -> RouteId {
 fn registry(sinks: &[&str]) -> RegisteredRoutes {
     let routes = sinks.iter().map(|sink| RegisteredRoute {
         route: route(sink),
-        is_ordered: false,
+        has_cursor: false,
         is_remote: false,
     });
     RegisteredRoutes {

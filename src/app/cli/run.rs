@@ -91,8 +91,8 @@ pub(super) async fn start(
 
 /// Waits until a server responds, and creates the connection pools.
 async fn connect(config: &Config, health: &Health) -> Result<Connections, Error> {
-    let is_ordered = config.sinks.iter().any(|it| it.options.order.is_ordered());
-    let purpose = if is_ordered {
+    let has_cursor = config.sinks.iter().any(|it| it.options.order.has_cursor());
+    let purpose = if has_cursor {
         Purpose::OrderedRelay
     } else {
         Purpose::General

@@ -285,7 +285,7 @@ impl RowState {
                 } else {
                     pending
                 };
-                let is_polled = !entry.is_ordered || self.not_before.is_some();
+                let is_polled = !entry.has_cursor || self.not_before.is_some();
                 self.push_delivery(&entry.route, is_polled.then_some(due), 0);
             }
         }

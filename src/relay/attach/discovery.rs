@@ -104,7 +104,7 @@ impl Discovery {
         // Watermarks stand in for the cursors that do not exist yet, so they too must precede the
         // registration.
         let workers = attacher.workers.iter();
-        let ordered = workers.filter(|it| it.options.order.is_ordered());
+        let ordered = workers.filter(|it| it.options.order.has_cursor());
         let ordered: Vec<_> = ordered.map(|sink| sink.name.clone()).collect();
         attacher.watermarks = Watermarks::open(&database, ordered).await?;
         // An unreadable outbox keeps its backlog, even for a sink that starts now.

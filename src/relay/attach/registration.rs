@@ -201,7 +201,7 @@ pub(super) async fn register(
         expire_displaced(cache, store).await?;
     }
     // A removed sink that returns unordered may have left a cursor behind.
-    for sink in cache.snapshot().sinks().filter(|sink| !sink.is_ordered()) {
+    for sink in cache.snapshot().sinks().filter(|sink| !sink.has_cursor()) {
         let id = sink.source();
         if created.contains(&&id) && before.active_at(&id).is_some() {
             registry.delete_cursor(sink).await?;

@@ -167,7 +167,7 @@ impl Driver {
             interval: settings.interval,
             after_outage: options.after_outage,
             mandatory: options.mandatory,
-            is_ordered: options.order.is_ordered(),
+            is_ordered: options.order.has_cursor(),
             readiness: sink.readiness(),
             sink,
             state: Mutex::new(State {

@@ -48,7 +48,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Delivery from one outbox to one ordered sink.
 #[derive(Clone)]
-pub(crate) struct OrderedStream {
+pub(crate) struct CommitOrderDelivery {
     dispatcher: Arc<Dispatcher>,
     sink: Arc<SinkHandle>,
     order: OrderOptions,
@@ -83,7 +83,7 @@ impl From<FeedError> for StopReason {
     }
 }
 
-impl OrderedStream {
+impl CommitOrderDelivery {
     pub(crate) fn new(
         dispatcher: &Arc<Dispatcher>,
         sink: &Arc<SinkHandle>,
@@ -211,7 +211,7 @@ impl OrderedStream {
 
 /// Ownership of an ordered sink for the duration of one lease.
 struct Owner<'a> {
-    stream: &'a OrderedStream,
+    stream: &'a CommitOrderDelivery,
     deadline: LeaseDeadline,
     stop: &'a CancellationToken,
 }

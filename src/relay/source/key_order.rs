@@ -52,7 +52,7 @@ const MIN_BYTES: usize = 512 << 10;
 const SCAN_INTERVALS: u32 = 12;
 
 /// The task that looks up, sends and parks the rows of one [`Sequencer`].
-pub(crate) struct KeyedDelivery {
+pub(crate) struct KeyOrderDelivery {
     sink: Arc<SinkHandle>,
     sequencer: Arc<Sequencer>,
     dispatcher: Arc<Dispatcher>,
@@ -78,7 +78,7 @@ impl PartialEq for LeaseGroup {
     }
 }
 
-impl KeyedDelivery {
+impl KeyOrderDelivery {
     /// Returns `None` unless `sink` has key order.
     pub(crate) fn new(
         dispatcher: &Arc<Dispatcher>,

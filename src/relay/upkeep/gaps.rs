@@ -67,8 +67,8 @@ impl GapKeeper {
             let routes = served.intersection(sink.routes).iter();
             let routes: RouteSet = routes.filter(has_returned).collect();
             // An ordered sink that starts over first takes the retained rows back by itself.
-            let is_ordered = sink.worker.options.order.is_ordered();
-            if routes.is_empty() || is_ordered && snapshot.is_taking_snapshot(collection, name) {
+            let has_cursor = sink.worker.options.order.has_cursor();
+            if routes.is_empty() || has_cursor && snapshot.is_taking_snapshot(collection, name) {
                 continue;
             }
             let first = searches.get(name).filter(|it| it.0 == *gap).map(|it| it.1);

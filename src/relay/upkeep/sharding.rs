@@ -15,7 +15,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Repeats the startup check of an outbox's sharding, which can change while the relay runs.
 pub(crate) async fn monitor(store: StoreRef, sinks: Vec<Arc<SinkHandle>>, operations: Operations) {
-    let ordered = sinks.iter().find(|it| it.worker.options.order.is_ordered());
+    let ordered = sinks.iter().find(|it| it.worker.options.order.has_cursor());
     let ordered = ordered.map(|sink| &*sink.worker.name);
     let scope = IssueScope::Sharding(store.collection().to_owned());
     let name = format!("checking the sharding of {}", store.name());

@@ -95,7 +95,7 @@ async fn snapshot_makes_existing_rows_outstanding_once() {
 async fn feed_follows_commit_order_while_rows_are_routed() {
     let fixture = Fixture::new().await;
     let (store, mut registry) = (fixture.cursor("a"), registry(&["a", "b"]));
-    registry.routes[0].is_ordered = true;
+    registry.routes[0].has_cursor = true;
     let cursor = backlog_cursor(&fixture, "a").await;
     let mut feed = store.feed(cursor, feed_options(&[route("a")], 2));
     // Neither the ids nor the times are in commit order.

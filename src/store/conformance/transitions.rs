@@ -91,7 +91,7 @@ impl Arguments {
             .into_iter()
             .map(|route| RegisteredRoute {
                 route,
-                is_ordered: rng.random_bool(0.25),
+                has_cursor: rng.random_bool(0.25),
                 is_remote: rng.random_bool(0.3),
             });
         let registry = RegisteredRoutes {

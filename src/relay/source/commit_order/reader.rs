@@ -9,7 +9,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{OrderedStream, StopReason, item::Item};
+use super::{CommitOrderDelivery, StopReason, item::Item};
 use crate::{
     error::Result,
     registry::cursors::Cursor,
@@ -29,7 +29,7 @@ const MAX_BYTES: u32 = 8 * 1024 * 1024;
 /// The most that one row counts towards [`MAX_BYTES`], so that the head and a neighbour always fit.
 pub(super) const MAX_ROW_BYTES: u32 = MAX_BYTES / 2;
 
-impl OrderedStream {
+impl CommitOrderDelivery {
     /// Reads the feed until the receiver is dropped.
     pub(super) async fn read(
         self,

@@ -753,7 +753,7 @@ fn new_entry(registered: &RegisteredRoute) -> Document {
     } else {
         pending
     };
-    let due = if registered.is_ordered {
+    let due = if registered.has_cursor {
         // The cursor skips scheduled rows, so the pump must find them.
         doc! { "$cond": [{ "$eq": [{ "$type": "$notBefore" }, "date"] }, due, "$$REMOVE"] }
     } else {

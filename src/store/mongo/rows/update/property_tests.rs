@@ -151,7 +151,7 @@ impl Generator {
         let routes = self.routes(0.8).into_iter();
         let routes = routes.map(|route| RegisteredRoute {
             route,
-            is_ordered: self.chance(0.2),
+            has_cursor: self.chance(0.2),
             is_remote: self.chance(0.3),
         });
         RegisteredRoutes {
