@@ -11,9 +11,14 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use crate::{error::Error, model::sink::IssueScope, telemetry::log::LogThrottle, util::lock::lock};
+use crate::{
+    error::{Error, Result},
+    model::sink::IssueScope,
+    telemetry::log::LogThrottle,
+    util::{backoff::retry_delays, lock::lock},
+};
 
 /// An operation is stalled once its progress is this late. Longer than a MongoDB election.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -198,6 +203,24 @@ impl Operation {
             tracing::warn!(%error, count, "{} failed, retrying", self.0.name);
         });
         state.error = Some(error);
+    }
+
+    /// Repeats `request` with a backoff until it succeeds, and reports its errors meanwhile.
+    pub(crate) async fn retry<T, F>(&self, request: impl Fn() -> F) -> T
+    where
+        F: Future<Output = Result<T>>,
+    {
+        let mut backoff = retry_delays();
+        loop {
+            match request().await {
+                Ok(value) => {
+                    self.set_error(None);
+                    return value;
+                }
+                Err(error) => self.set_error(Some(&error)),
+            }
+            sleep(backoff.next().unwrap_or_default()).await;
+        }
     }
 
     pub(crate) fn is_failing(&self) -> bool {

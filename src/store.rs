@@ -30,9 +30,7 @@ pub(crate) mod state;
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use backon::{BackoffBuilder, ExponentialBuilder};
-use futures::future::BoxFuture;
-use futures::stream::BoxStream;
+use futures::{future::BoxFuture, stream::BoxStream};
 
 use crate::{
     error::Result,
@@ -216,15 +214,4 @@ impl dyn Store + '_ {
         let transition = Transition::Schedule(route);
         self.apply(rows, &transition).await.map(drop)
     }
-}
-
-/// Returns the delays between retries of a database write: an endless exponential backoff from
-/// 100 ms to 5 s, plus jitter.
-pub(crate) fn retry_delays() -> impl Iterator<Item = Duration> {
-    ExponentialBuilder::default()
-        .with_min_delay(Duration::from_millis(100))
-        .with_max_delay(Duration::from_secs(5))
-        .without_max_times()
-        .with_jitter()
-        .build()
 }

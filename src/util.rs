@@ -1,5 +1,6 @@
 //! Small helpers around the standard library and the operating system.
 
+pub(crate) mod backoff;
 pub(crate) mod clock;
 pub(crate) mod file_lock;
 pub(crate) mod lock;

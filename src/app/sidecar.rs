@@ -32,9 +32,9 @@ use crate::{
         pipeline::worker::Workers,
     },
     routing::{component::Component, routes::RouteSet, selector::Selector},
-    store::{DatabaseRef, RelayRole, describe_error, retry_delays},
+    store::{DatabaseRef, RelayRole, describe_error},
     telemetry::{log::LogThrottle, metrics},
-    util::lock::lock,
+    util::{backoff::retry_delays, lock::lock},
 };
 
 const MIN_DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);

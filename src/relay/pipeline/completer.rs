@@ -46,8 +46,8 @@ use crate::{
     operations::Operation,
     registry::cache::RegistryCache,
     routing::routes::{RouteSet, Routes, matches_name},
-    store::{DeliveryUpdate, RegisteredRoutes, StoreRef, retry_delays},
-    util::clock::sleep_until_opt,
+    store::{DeliveryUpdate, RegisteredRoutes, StoreRef},
+    util::{backoff::retry_delays, clock::sleep_until_opt},
 };
 use rejected::{Rejected, RejectedQueue};
 

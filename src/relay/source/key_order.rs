@@ -32,13 +32,10 @@ use crate::{
     relay::pipeline::{
         completion::{Completion, Written},
         dispatcher::Dispatcher,
-        sequencer::{
-            MAX_KEYS, Sendable, Sequencer,
-            keys::{Found, Keys},
-        },
+        sequencer::{MAX_KEYS, Sendable, Sequencer, keys::Keys},
         worker::{Job, SinkHandle},
     },
-    store::{DeliveryUpdate, retry_delays},
+    store::DeliveryUpdate,
     util::{clock::LEASE_CHECK_INTERVAL, lock::lock},
 };
 use lookup::Lookup;
@@ -231,19 +228,12 @@ impl KeyOrderDelivery {
 
     /// Runs the lookup until it succeeds, and returns the limit for the next one.
     async fn load(&self, lookup: Lookup) -> u32 {
-        let mut backoff = retry_delays();
         let worker = &*self.sink.worker;
-        let sink = &*worker.name;
-        let (found, limit): (Vec<Found<Sendable>>, _) = loop {
-            let turn = worker.limit.lock_lookup().await;
-            let result = lookup.run(&self.dispatcher, sink).await;
-            drop(turn);
-            self.lookups.set_error(result.as_ref().err());
-            if let Ok(result) = result {
-                break result;
-            }
-            sleep(backoff.next().unwrap_or_default()).await;
+        let run = || async {
+            let _turn = worker.limit.lock_lookup().await;
+            lookup.run(&self.dispatcher, &worker.name).await
         };
+        let (found, limit) = self.lookups.retry(run).await;
         let keys = &mut *lock(&self.sequencer.keys);
         for (key, found) in lookup.keys.into_iter().zip(found) {
             keys.loaded(key, found);

@@ -24,7 +24,6 @@ use crate::{
     operations::{Operation, Operations},
     relay::pipeline::{dispatcher::Dispatcher, worker::SinkHandle},
     routing::routes::covers,
-    store::retry_delays,
 };
 
 /// The task for one sink and outbox.
@@ -135,12 +134,7 @@ impl Handover {
 
     /// Retries until it succeeds.
     async fn reassign(&self, registered: &Registered) {
-        let mut backoff = retry_delays();
-        while let Err(error) = self.try_reassign(registered).await {
-            self.operation.set_error(Some(&error));
-            sleep(backoff.next().unwrap_or_default()).await;
-        }
-        self.operation.set_error(None);
+        self.operation.retry(|| self.try_reassign(registered)).await;
         self.dispatcher.timer.wake();
     }
 

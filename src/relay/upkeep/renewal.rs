@@ -27,8 +27,7 @@ use crate::{
         worker::Worker,
     },
     settings::Settings,
-    store::retry_delays,
-    util::{clock::ticker, lock::lock},
+    util::{backoff::retry_delays, clock::ticker, lock::lock},
 };
 use expiry::ExpiryTracker;
 

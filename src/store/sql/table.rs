@@ -3,8 +3,11 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use futures::future::BoxFuture;
-use futures::{StreamExt, TryStreamExt, future::ready, stream::BoxStream};
+use futures::{
+    StreamExt, TryStreamExt,
+    future::{BoxFuture, ready},
+    stream::BoxStream,
+};
 use tokio::{sync::Mutex, time::Instant};
 
 use super::{

@@ -15,8 +15,8 @@ use crate::{
     store::{
         Attempt, DeliveryUpdate,
         feed::ordered::{Phase, Unsent},
-        retry_delays,
     },
+    util::backoff::retry_delays,
 };
 
 /// How long a busy stream collects outcomes before it records them.

@@ -23,8 +23,8 @@ use crate::{
             rows::{codec, update::is_one_of},
             timed, timed_with,
         },
-        retry_delays,
     },
+    util::backoff::retry_delays,
 };
 
 /// Rows per snapshot transaction. Kept small because the transaction blocks their completion.

@@ -22,7 +22,6 @@ use crate::{
     store::{
         Store, StoredId,
         id::stored_refs,
-        retry_delays,
         sql::{
             BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, Table,
             connection::{driver::or_null, session::Session},
@@ -30,7 +29,7 @@ use crate::{
             table::is_one_of,
         },
     },
-    util::clock::millis,
+    util::{backoff::retry_delays, clock::millis},
 };
 
 const OPERATION: &str = "updating delivery state";
