@@ -8,12 +8,12 @@
 //!  ordered stream ────────────────────────────┘      outcomes ─► completer ─► row updates
 //! ```
 //!
-//! Each outbox has its own [dispatcher] and [completer]. Each sink has one [worker] and one
-//! [driver] per process.
+//! Each outbox has its own [dispatcher](pipeline::dispatcher) and [completer]. Each sink has one
+//! [worker](pipeline::worker) and one [driver](pipeline::driver) per process.
 //!
-//! Only [in-flight rows](in_flight) and unwritten outcomes live in memory, so a crash needs no
-//! cleanup. Once the crashed instance's [lease] expires, another instance takes over its lanes and
-//! repeats the unrecorded attempts as their rows become due.
+//! Only [in-flight rows](pipeline::in_flight) and unwritten outcomes live in memory, so a crash
+//! needs no cleanup. Once the crashed instance's [lease](crate::lease) expires, another instance
+//! takes over its lanes and repeats the unrecorded attempts as their rows become due.
 //!
 //! Shutdown stops the sources, drains the workers and flushes the completers. Only then does it
 //! release the lanes, so no other instance sends a row that is still in flight here.

@@ -1,8 +1,8 @@
 //! Sinks: named destinations that receive messages and report an outcome for each.
 //!
 //! A sink speaks its protocol and classifies errors. Batching, concurrency, timeouts, retries and
-//! circuit breaking are the job of the relay's [driver](crate::relay::pipeline::driver). Delivery state is
-//! keyed by sink name, so renaming a sink creates a new one.
+//! circuit breaking are the job of the relay's [driver](crate::relay::pipeline::driver).
+//! Delivery state is keyed by sink name, so renaming a sink creates a new one.
 
 #[cfg(feature = "amqp")]
 pub(crate) mod amqp;

@@ -1,6 +1,6 @@
 //! The lease protocol that assigns lanes to instances, as a state machine without I/O.
 //!
-//! The host (`relay::lease`) calls [`Protocol::step`] with its monotonic time and an input. The
+//! The host (`lease::member`) calls [`Protocol::step`] with its monotonic time and an input. The
 //! step returns store requests, revocations and the current assignment.
 //!
 //! - **Safety:** at most one member of a group holds a given lane of a route at any time.
