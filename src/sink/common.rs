@@ -6,7 +6,6 @@
 
 #[cfg(feature = "broker")]
 pub(super) mod broker;
-#[cfg(feature = "amqp")]
 pub(super) mod connect;
 pub(super) mod content;
 pub(super) mod json;

@@ -14,7 +14,7 @@ mod producer;
 mod properties;
 mod round;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc};
 
 use tokio::sync::watch;
 
@@ -70,10 +70,7 @@ pub struct Kafka {
     producer: watch::Receiver<Arc<Producer>>,
     monitor: Arc<Monitor>,
     format: Format,
-    cloud_events: bool,
-    tombstones: bool,
-    limits: Limits,
-    timeout: Duration,
+    config: KafkaConfig,
 }
 
 impl Kafka {
@@ -93,7 +90,7 @@ impl Sink for Kafka {
     }
 
     fn limits(&self) -> Limits {
-        self.limits
+        self.config.limits()
     }
 
     fn format(&self) -> Format {

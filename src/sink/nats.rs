@@ -68,7 +68,6 @@ const ORIGIN: &str = "nats sink";
 pub struct Nats {
     connector: Arc<Connector>,
     envelope: Envelope,
-    limits: Limits,
     _stop_guard: DropGuard,
 }
 
@@ -156,7 +155,7 @@ impl Sink for Nats {
     }
 
     fn limits(&self) -> Limits {
-        self.limits
+        self.connector.config.limits()
     }
 
     fn format(&self) -> Format {

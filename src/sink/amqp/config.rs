@@ -5,8 +5,7 @@ use std::{path::PathBuf, sync::Arc};
 use async_trait::async_trait;
 use bson::Bson;
 use humantime::format_duration;
-use secrecy::{ExposeSecret, SecretString};
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
@@ -30,8 +29,8 @@ use crate::{
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(in crate::sink) struct AmqpTable {
-    #[serde(deserialize_with = "urls")]
-    url: Option<SecretString>,
+    #[serde(deserialize_with = "de::words")]
+    url: Vec<String>,
     url_file: Option<PathBuf>,
     exchange: Option<String>,
     #[serde(deserialize_with = "de::variant")]
@@ -144,11 +143,6 @@ impl Target for Broker {
     }
 }
 
-/// Deserializes `url`, joining a list with spaces.
-fn urls<'de, D: Deserializer<'de>>(input: D) -> Result<Option<SecretString>, D::Error> {
-    Ok(Some(de::words(input)?.join(" ").into()))
-}
-
 impl AmqpTable {
     /// Compiles the templates and validates constant values.
     fn addressing(&self, section: &Section<'_>) -> Result<Addressing> {
@@ -209,18 +203,16 @@ impl AmqpTable {
             settings.amqp.clear();
             (settings.amqp_ca, settings.amqp_cert, settings.amqp_key) = (None, None, None);
         }
-        let url = match (&self.url, &self.url_file) {
-            (Some(_), Some(_)) => {
-                return Err(section.error("url_file", "url is also set; remove one of them"));
-            }
-            (Some(url), None) => Some(("url", url.expose_secret().to_owned())),
-            (None, Some(path)) => {
+        section.check_exclusive("url", "url_file")?;
+        let url = match &self.url_file {
+            Some(path) => {
                 let url =
                     read_secret(path).map_err(|problem| section.error("url_file", problem))?;
                 Some(("url_file", url))
             }
-            (None, None) if context.name == DEFAULT_SINK => None,
-            (None, None) => return Err(section.error("url", "set this key or `url_file`")),
+            None if !self.url.is_empty() => Some(("url", self.url.join(" "))),
+            None if context.name == DEFAULT_SINK => None,
+            None => return Err(section.error("url", "set this key or `url_file`")),
         };
         if let Some((key, url)) = &url {
             if !settings.amqp.is_empty() {

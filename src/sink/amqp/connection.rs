@@ -28,7 +28,7 @@ use crate::{
             Rules,
         },
     },
-    sink::common::connect::connect_any,
+    sink::common::connect::{ConnectFailure, connect_any},
     util::lock::lock,
 };
 
@@ -177,21 +177,6 @@ fn address(uri: &AMQPUri) -> String {
         authority.host.clone()
     };
     format!("{}://{host}:{}/{}", uri.scheme, authority.port, uri.vhost)
-}
-
-/// Why a connection to a broker could not be opened, and what to do.
-#[derive(Clone, Debug, thiserror::Error)]
-#[error("{cause}; {remedy}")]
-pub(crate) struct ConnectFailure {
-    pub(crate) cause: String,
-    pub(crate) remedy: &'static str,
-}
-
-impl ConnectFailure {
-    pub(super) fn new(cause: impl ToString, remedy: &'static str) -> Self {
-        let cause = cause.to_string();
-        Self { cause, remedy }
-    }
 }
 
 fn describe_error(error: &lapin::Error, node: &Node) -> ConnectFailure {

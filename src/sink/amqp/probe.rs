@@ -11,14 +11,17 @@ use lapin::{
 
 use super::{
     ExchangeType,
-    connection::{BrokerConnection, ConnectFailure, Node},
+    connection::{BrokerConnection, Node},
     exchange::{declare, declare_hint},
 };
 use crate::{
     error::Result,
     model::issue::IssueKind,
     settings::Settings,
-    sink::config::{Check, Finding, NodeState, NodeStatus},
+    sink::{
+        common::connect::ConnectFailure,
+        config::{Check, Finding, NodeState, NodeStatus},
+    },
 };
 
 const DECLARE_TIMEOUT: Duration = Duration::from_secs(20);

@@ -7,8 +7,11 @@ use std::{io, sync::Arc};
 
 use rustls::{AlertDescription as Alert, CertificateError, ClientConfig};
 
-use super::connection::ConnectFailure;
-use crate::{error::Result, settings::Settings, sink::common::tls::Tls};
+use crate::{
+    error::Result,
+    settings::Settings,
+    sink::common::{connect::ConnectFailure, tls::Tls},
+};
 
 /// The origin and the prefix of the settings in errors.
 const ORIGIN: &str = "settings";

@@ -1,9 +1,24 @@
-//! Connecting to a host that has several addresses.
+//! Connecting to a broker.
 
 use std::{io, net::SocketAddr, time::Duration};
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep, sleep_until};
+
+/// Why a connection could not be opened, and what to do.
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}; {remedy}")]
+pub(in crate::sink) struct ConnectFailure {
+    pub(in crate::sink) cause: String,
+    pub(in crate::sink) remedy: &'static str,
+}
+
+impl ConnectFailure {
+    pub(in crate::sink) fn new(cause: impl ToString, remedy: &'static str) -> Self {
+        let cause = cause.to_string();
+        Self { cause, remedy }
+    }
+}
 
 /// Returns the first successful connection. Each attempt starts when the previous one fails or uses
 /// up its share of `timeout`. Earlier attempts keep running.

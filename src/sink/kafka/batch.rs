@@ -44,12 +44,15 @@ impl<'a> Record<'a> {
         if !is_topic(topic) {
             return Err(format!("illegal topic name {topic:?}: {EXPECTED_TOPIC}"));
         }
-        let headers = broker::headers(message, kafka.cloud_events.then_some(CLOUD_EVENTS_PREFIX));
+        let headers = broker::headers(
+            message,
+            kafka.config.cloud_events.then_some(CLOUD_EVENTS_PREFIX),
+        );
         let headers = headers.map_err(|error| format!("cannot encode the headers: {error}"))?;
         let sizes = headers.iter().map(|(name, value)| name.len() + value.len());
         let key = message.routing_key().unwrap_or_default();
         Ok(Self {
-            value: (!kafka.tombstones || !is_null(message)).then(|| message.body()),
+            value: (!kafka.config.tombstones || !is_null(message)).then(|| message.body()),
             size: message.body().len() + key.len() + sizes.sum::<usize>(),
             index,
             message,
@@ -95,7 +98,11 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
             rest = Outcome::throttled(LEASE_ENDED, None);
             break;
         }
-        let reports = timeout(kafka.timeout + REPORT_GRACE, producer.produce(round)).await;
+        let reports = timeout(
+            kafka.config.timeout() + REPORT_GRACE,
+            producer.produce(round),
+        )
+        .await;
         let reports = reports.unwrap_or_else(|_| vec![Err(Code::MessageTimedOut)]);
         was_refused = reports.iter().any(|it| it.is_err_and(is_refusal));
         if is_ordered {
@@ -138,7 +145,11 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
 /// Returns the current producer, or waits for its replacement.
 async fn usable_producer(kafka: &Kafka) -> Result<Arc<Producer>, BatchError> {
     let mut current = kafka.producer.clone();
-    let usable = timeout(kafka.timeout, current.wait_for(|it| it.is_usable())).await;
+    let usable = timeout(
+        kafka.config.timeout(),
+        current.wait_for(|it| it.is_usable()),
+    )
+    .await;
     let producer = usable.ok().and_then(Result::ok).map(|it| Arc::clone(&it));
     producer.ok_or_else(|| BatchError::unavailable("the Kafka producer is restarting"))
 }
@@ -199,7 +210,7 @@ fn explain(kafka: &Kafka, topic: &str, code: Code) -> (String, bool) {
         (Code::MessageTimedOut, None) => format!(
             "no acknowledgement from topic {topic} within {:?}; check that its partitions have \
              reachable leaders and enough in-sync replicas",
-            kafka.timeout
+            kafka.config.timeout()
         ),
         _ => format!("cannot write to topic {topic}: {code}"),
     };

@@ -260,16 +260,12 @@ impl KafkaBuilder {
     /// The error never contains a password or the value of a property.
     pub fn build(self) -> Result<Kafka> {
         self.check_settings()?;
-        let Self { config, format } = self;
-        let monitor = Arc::new(Monitor::new(config.brokers.join(",")));
+        let monitor = Arc::new(Monitor::new(self.config.brokers.join(",")));
         Ok(Kafka {
-            format,
-            cloud_events: config.cloud_events,
-            tombstones: config.tombstones,
-            limits: config.limits(),
-            timeout: config.timeout(),
-            producer: producer::start(config, monitor.clone())?,
+            producer: producer::start(self.config.clone(), monitor.clone())?,
             monitor,
+            format: self.format,
+            config: self.config,
         })
     }
 }

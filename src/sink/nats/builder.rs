@@ -203,7 +203,6 @@ impl NatsBuilder {
         self.check_settings()?;
         let Self { config, format } = self;
         config.load()?;
-        let limits = config.limits();
         let envelope = Envelope {
             format,
             is_cloud_events: config.cloud_events,
@@ -214,7 +213,6 @@ impl NatsBuilder {
         Ok(Nats {
             connector,
             envelope,
-            limits,
             _stop_guard: stop.drop_guard(),
         })
     }

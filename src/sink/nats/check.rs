@@ -8,13 +8,16 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::{
-    connection::{CONNECT_TIMEOUT, ConnectFailure, Connection},
+    connection::{CONNECT_TIMEOUT, Connection, diagnose},
     envelope::subject_error,
     servers::Server,
 };
 use crate::{
     model::issue::{Issue, IssueKind, Severity},
-    sink::config::{Check, Finding, NodeState, NodeStatus},
+    sink::{
+        common::connect::ConnectFailure,
+        config::{Check, Finding, NodeState, NodeStatus},
+    },
 };
 
 const API_TIMEOUT: Duration = Duration::from_secs(4);
@@ -24,7 +27,7 @@ type Problem = (Severity, String, &'static str);
 
 async fn open(server: Server) -> Result<Connection, ConnectFailure> {
     let opened = timeout(CONNECT_TIMEOUT * 2, Connection::open(server, API_TIMEOUT));
-    opened.await.map_err(|_| ConnectFailure::new("timed out"))?
+    opened.await.map_err(|_| diagnose("timed out"))?
 }
 
 pub(super) async fn nodes(servers: Vec<Server>) -> Vec<NodeStatus> {

@@ -29,7 +29,7 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::servers::Server;
-use crate::util::lock::lock;
+use crate::{sink::common::connect::ConnectFailure, util::lock::lock};
 
 /// Applies to each IP address of a server.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,23 +74,15 @@ pub(super) enum NoReply {
     Closed(String),
 }
 
-#[derive(thiserror::Error, Debug)]
-#[error("{cause}; {remedy}")]
-pub(super) struct ConnectFailure {
-    pub(super) cause: String,
-    pub(super) remedy: &'static str,
-}
-
-impl ConnectFailure {
-    pub(super) fn new(cause: impl ToString) -> Self {
-        let cause = cause.to_string();
-        let remedy = if cause.contains("Violation for Subscription") {
-            "allow the user to subscribe to `_INBOX.>`, or set `inbox_prefix`"
-        } else {
-            "check the `url`, and that the server is running"
-        };
-        Self { cause, remedy }
-    }
+/// Adds the likely remedy to `cause`.
+pub(super) fn diagnose(cause: impl ToString) -> ConnectFailure {
+    let cause = cause.to_string();
+    let remedy = if cause.contains("Violation for Subscription") {
+        "allow the user to subscribe to `_INBOX.>`, or set `inbox_prefix`"
+    } else {
+        "check the `url`, and that the server is running"
+    };
+    ConnectFailure { cause, remedy }
 }
 
 impl From<ConnectError> for ConnectFailure {
@@ -102,10 +94,9 @@ impl From<ConnectError> for ConnectFailure {
             let remedy = "check the server's certificate and the `ca`, `cert` and `key` settings";
             Self { cause, remedy }
         } else if kind == ConnectErrorKind::AuthorizationViolation {
-            let (cause, remedy) = (kind.to_string(), "check the sink's credentials");
-            Self { cause, remedy }
+            Self::new(kind, "check the sink's credentials")
         } else {
-            Self::new(cause)
+            diagnose(cause)
         }
     }
 }
@@ -125,8 +116,8 @@ impl Connection {
                 runtime.shutdown_background();
             }
         });
-        thread.map_err(ConnectFailure::new)?;
-        let stopped = |_| ConnectFailure::new(shared.close_reason("cannot run the client"));
+        thread.map_err(diagnose)?;
+        let stopped = |_| diagnose(shared.close_reason("cannot run the client"));
         let (client, inbox) = result.await.map_err(stopped)??;
         let connection = Self {
             client,
@@ -143,7 +134,7 @@ impl Connection {
             .request("$JS.API.INFO", probe, |_| Some(()))
             .await;
         if connection.is_closed() {
-            return Err(ConnectFailure::new(connection.closed().await));
+            return Err(diagnose(connection.closed().await));
         }
         Ok(connection)
     }
@@ -284,7 +275,7 @@ impl Shared {
             .await?;
         let inbox = client.new_inbox();
         let replies = client.subscribe(format!("{inbox}.>")).await;
-        Ok((client, inbox, replies.map_err(ConnectFailure::new)?))
+        Ok((client, inbox, replies.map_err(diagnose)?))
     }
 
     /// Passes `reply` to its call, or returns `None` if that has ended.

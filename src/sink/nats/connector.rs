@@ -21,7 +21,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 const CONNECT_GRACE: Duration = Duration::from_secs(2);
 
 pub(super) struct Connector {
-    config: NatsConfig,
+    pub(super) config: NatsConfig,
     state: Mutex<State>,
     /// Is `true` while connected, and signalled whenever the connection changes.
     pub(super) readiness: watch::Sender<bool>,
