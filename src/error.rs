@@ -187,6 +187,11 @@ pub enum Error {
         /// The sink's last error.
         reason: String,
     },
+
+    /// An [operator action](crate::admin) did not reach its goal, for example because its canary
+    /// was not delivered. The message says what was changed.
+    #[error("{0}")]
+    ActionFailed(String),
 }
 
 impl Error {
@@ -226,6 +231,7 @@ impl Error {
             | Self::Unsupported { .. }
             | Self::File { .. }
             | Self::Aborted(_)
+            | Self::ActionFailed(_)
             | Self::TooLarge { .. }
             | Self::Unencodable { .. }
             | Self::IdTaken { .. }

@@ -2,52 +2,54 @@
 
 use std::time::Duration;
 
-use clap::Args;
-
-use crate::{app::parse, error::Error, model::retry::APPROVAL_THRESHOLD};
+use super::invalid_arg;
+use crate::{
+    error::{Error, Result},
+    model::retry::APPROVAL_THRESHOLD,
+};
 
 const MAX_APPROVAL_LEN: usize = 128;
 
-/// Applies unless `--max-time` is set.
+/// Applies unless `max_time` is set.
 const CANARY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often a command polls the database while it waits for deliveries.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-#[derive(Args, Default)]
+#[derive(Default)]
 pub(crate) struct Limits {
-    /// Maximum number of rows to send
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) max_rows: Option<u64>,
-    /// Maximum total size of the rows to send, in bytes
-    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) max_bytes: Option<u64>,
-    /// Time limit, such as 5m
-    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     pub(crate) max_time: Option<Duration>,
-    /// Fail unless a first row is delivered within 60s, or within --max-time
-    #[arg(long)]
     pub(crate) canary: bool,
-    /// Approval to record, such as a ticket id; required for more than 100 rows
-    #[arg(long, value_name = "ID", value_parser = parse_approval)]
     pub(crate) approval: Option<String>,
 }
 
 impl Limits {
-    pub(crate) fn canary_timeout(&self) -> Duration {
+    pub(super) fn canary_timeout(&self) -> Duration {
         self.max_time.unwrap_or(CANARY_TIMEOUT)
     }
 
-    /// Fails if `rows` needs an approval and none was given. The error suggests `preview_command`.
-    pub(crate) fn check_approval(&self, rows: u64, preview_command: &str) -> Result<(), Error> {
-        if rows <= APPROVAL_THRESHOLD || self.approval.is_some() {
+    /// Fails if the approval is invalid, or if `rows` needs one and none was given. The error names
+    /// the `option` that sets it, and suggests `preview_command`.
+    pub(super) fn check_approval(
+        &self,
+        rows: u64,
+        option: &str,
+        preview_command: &str,
+    ) -> Result<()> {
+        if let Some(approval) = &self.approval {
+            let result = parse_approval(approval).map(drop);
+            return result.map_err(|expected| invalid_arg(option, approval, expected));
+        }
+        if rows <= APPROVAL_THRESHOLD {
             return Ok(());
         }
         let expected = format!(
             "sending {rows} rows requires approval (more than {APPROVAL_THRESHOLD}), so nothing was changed; \
              review them with `{preview_command}`, then pass a ticket id or the approver's name"
         );
-        Err(Error::setting("--approval", "not set", "", expected))
+        Err(Error::setting(option, "not set", "", expected))
     }
 }
 
@@ -68,16 +70,20 @@ mod tests {
     #[test]
     fn approval_is_required_above_threshold() {
         let mut limits = Limits::default();
-        assert!(limits.check_approval(APPROVAL_THRESHOLD, "list").is_ok());
+        assert!(
+            limits
+                .check_approval(APPROVAL_THRESHOLD, "approval", "list")
+                .is_ok()
+        );
         let error = limits
-            .check_approval(APPROVAL_THRESHOLD + 1, "list")
+            .check_approval(APPROVAL_THRESHOLD + 1, "approval", "list")
             .unwrap_err()
             .to_string();
         assert!(error.contains("101 rows"), "{error}");
         limits.approval = Some("OPS-1".into());
         assert!(
             limits
-                .check_approval(APPROVAL_THRESHOLD + 1, "list")
+                .check_approval(APPROVAL_THRESHOLD + 1, "approval", "list")
                 .is_ok()
         );
     }

@@ -5,12 +5,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bson::DateTime;
 use serde::Serialize;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
 use super::{
-    AdminError, OutboxHandle,
+    Operator, OutboxHandle, Terms, invalid_arg,
     limits::{Limits, POLL_INTERVAL},
     load_registry,
     overtaken::{Overtaken, Position, Replayed},
@@ -18,19 +20,20 @@ use super::{
     sinks::require_sink,
 };
 use crate::{
-    error::Result,
+    admin::audit_log::{AuditEntry, AuditLog, AuditResult},
+    error::{Error, Result},
     lease::group::snapshot::MembershipSnapshot,
     model::{
         route::RouteId,
         row::RowRef,
         sink::Order,
-        transition::{SkipCause, Transition},
+        transition::{RegisteredRoutes, SkipCause, Transition},
     },
     registry::{Registry, RegistrySnapshot},
     routing::routes::Routes,
     settings::mask_uris,
     store::{
-        DatabaseRef, DeadDelivery, StoreRef, StoredId,
+        DeadDelivery, StoreRef, StoredId,
         inspect::{Filter, RouteState, RowMatch, RowSummary, StateFilter},
     },
 };
@@ -45,6 +48,28 @@ const POLL_SIZE: usize = 1000;
 pub(crate) enum Operation {
     Replay,
     Discard,
+}
+
+impl Operation {
+    /// Refuses a filter that would select deliveries by default alone, and the discarding of
+    /// delivered ones.
+    pub(crate) fn check(self, filter: &Filter, terms: &Terms) -> Result<()> {
+        if filter.ids.is_empty() && filter.state.is_none() && filter.sink.is_none() {
+            let (sink, state, all_dead) = (terms.sink, terms.state, terms.all_dead);
+            let expected =
+                format!("pass row ids, {sink} or {state}; `{all_dead}` selects all dead letters");
+            return Err(invalid_arg(terms.ids, "", expected));
+        }
+        let has_delivered = matches!(
+            filter.state,
+            Some(StateFilter::Delivered | StateFilter::All)
+        );
+        if self == Self::Discard && has_delivered {
+            let expected = "expected dead, outstanding, retrying, scheduled, skipped or unreadable";
+            return Err(invalid_arg(terms.state, "", expected));
+        }
+        Ok(())
+    }
 }
 
 enum Step {
@@ -76,6 +101,28 @@ impl Step {
         }
     }
 
+    /// Returns the update for this step on `route`. `routes` are those of all the row's steps.
+    fn transition<'a>(
+        &'a self,
+        is_replay: bool,
+        route: &'a RouteId,
+        routes: &'a [RouteId],
+        registry: &'a RegisteredRoutes,
+    ) -> Option<Transition<'a>> {
+        match self {
+            Self::Skip(_) | Self::RetrySink => None,
+            Self::Dead(dead) if is_replay => Some(Transition::Replay(dead)),
+            Self::Dead(dead) => Some(Transition::Discard(dead)),
+            Self::Resend | Self::Unskip => Some(Transition::Reopen(route)),
+            Self::Unconfirmed if is_replay => Some(Transition::ReopenUnconfirmed(route)),
+            Self::Unconfirmed => Some(Transition::DiscardUnconfirmed(route)),
+            Self::ClearBackoff => Some(Transition::ClearBackoff(route)),
+            Self::DiscardOutstanding => Some(Transition::DiscardOutstanding { registry, route }),
+            Self::DiscardUnroutable => Some(Transition::DiscardUnroutable(route)),
+            Self::DiscardRow => Some(Transition::DiscardRow(routes)),
+        }
+    }
+
     /// Returns `true` if a replay sends a message that was not outstanding.
     fn sends_again(&self) -> bool {
         matches!(
@@ -96,12 +143,13 @@ pub(crate) enum SkipReason {
     Orphaned,
     #[error("the row is unreadable: {0}")]
     Unreadable(String),
+    /// Has the [term](Terms::sink) for the sink filter, as does the next variant.
     #[error(
-        "scheduled and not due yet; cancel the event, or discard it for all sinks by omitting --sink"
+        "scheduled and not due yet; cancel the event, or discard it for all sinks by omitting {0}"
     )]
-    Scheduled,
-    #[error("the row is unreadable or too large; discard it for all sinks by omitting --sink")]
-    NeedsWholeRow,
+    Scheduled(&'static str),
+    #[error("the row is unreadable or too large; discard it for all sinks by omitting {0}")]
+    NeedsWholeRow(&'static str),
     #[error(
         "the row belongs to Toa; once Toa has published it, unset its `outstanding` field and try again"
     )]
@@ -135,7 +183,22 @@ fn by_delivery<'a>(
     steps.chunk_by(move |(a, _), (b, _)| a.for_event(name) == b.for_event(name))
 }
 
-impl PlanItem<'_> {
+impl<'a> PlanItem<'a> {
+    fn new(store: &'a StoreRef, row: RowMatch, steps: Vec<(RouteId, Step)>) -> Self {
+        Self {
+            store,
+            position: Position::of(&row.row),
+            id: row.row.id,
+            name: row.row.name,
+            key: row.row.key,
+            stored: row.stored,
+            bytes: row.bytes,
+            is_unreadable: row.problem.is_some(),
+            steps,
+            changed: Vec::new(),
+        }
+    }
+
     /// Returns `None` if the row has no key, or is not sent again.
     fn to_replayed(&self) -> Option<Replayed<'_>> {
         let sends = self.steps.iter().filter(|(_, step)| step.sends_again());
@@ -192,8 +255,9 @@ pub(crate) struct Outcomes {
 /// and a replayed row cannot match the query a second time.
 pub(crate) struct Plan<'a> {
     operation: Operation,
-    database: &'a DatabaseRef,
-    outboxes: &'a [OutboxHandle],
+    operator: Operator<'a>,
+    /// The filter as it was given.
+    requested: Filter,
     registry: RegistrySnapshot,
     items: Vec<PlanItem<'a>>,
     /// The sinks whose own backoff a replay ends, such as the delay of a `Retry-After`.
@@ -203,13 +267,15 @@ pub(crate) struct Plan<'a> {
 
 impl<'a> Plan<'a> {
     /// Selects deliveries without changing anything. Without ids or a state, it selects dead
-    /// letters.
+    /// letters. Fails if the filter does not pass [`Operation::check`].
     pub(crate) async fn new(
+        operator: Operator<'a>,
         operation: Operation,
-        database: &'a DatabaseRef,
-        collections: &'a [OutboxHandle],
-        mut filter: Filter,
+        requested: Filter,
     ) -> Result<Self> {
+        let (database, collections, terms) = (operator.database, operator.outboxes, operator.terms);
+        operation.check(&requested, terms)?;
+        let mut filter = requested.clone();
         let selects_backlog = filter.ids.is_empty()
             && matches!(
                 filter.state,
@@ -223,6 +289,9 @@ impl<'a> Plan<'a> {
         // The steps select each delivery by its own state.
         filter.allows_skipped = true;
         let registry = load_registry(database, collections).await?;
+        for outbox in collections {
+            registry.check_format(outbox.name())?;
+        }
         let (mut items, mut summary, mut scanned) = (Vec::new(), Summary::default(), 0);
         let membership = match operation {
             Operation::Replay => Some(MembershipSnapshot::load(database).await?),
@@ -252,7 +321,7 @@ impl<'a> Plan<'a> {
             scanned += 1;
             let mut steps = match operation {
                 Operation::Replay => replay_steps(&filter, &row, &registry),
-                Operation::Discard => discard_steps(&filter, collection, &row, &registry),
+                Operation::Discard => discard_steps(&filter, collection, &row, &registry, terms),
             };
             drop_empty_resends(&mut steps, collection, &row).await?;
             // An id alone resends nothing that was delivered if a skipped delivery can be replayed.
@@ -280,18 +349,7 @@ impl<'a> Plan<'a> {
             }
             summary.remaining += by_delivery(&steps, row.row.name.as_deref()).count() as u64;
             if !steps.is_empty() {
-                items.push(PlanItem {
-                    store: &collection.store,
-                    position: Position::of(&row.row),
-                    id: row.row.id,
-                    name: row.row.name,
-                    key: row.row.key,
-                    stored: row.stored,
-                    bytes: row.bytes,
-                    is_unreadable: row.problem.is_some(),
-                    steps,
-                    changed: Vec::new(),
-                });
+                items.push(PlanItem::new(&collection.store, row, steps));
             }
         }
         // A removed sink can still have dead letters, so its name is checked only if none matched.
@@ -302,8 +360,8 @@ impl<'a> Plan<'a> {
         }
         Ok(Self {
             operation,
-            database,
-            outboxes: collections,
+            operator,
+            requested,
             registry,
             items,
             retried_sinks,
@@ -332,7 +390,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Returns `true` if the plan discards a delivery that is still outstanding.
-    pub(crate) fn discards_outstanding(&self) -> bool {
+    fn discards_outstanding(&self) -> bool {
         let mut steps = self.items.iter().flat_map(|item| &item.steps);
         steps.any(|(_, step)| matches!(step, Step::DiscardOutstanding | Step::DiscardRow))
     }
@@ -350,6 +408,9 @@ impl<'a> Plan<'a> {
     /// Applies the plan until it is complete, a limit is reached or `stop` is cancelled. Calls
     /// `report` with the row id and displayed route of each delivery, and why it was skipped.
     ///
+    /// Discarding an outstanding delivery is recorded in the audit log under the name `actor`, which
+    /// may be `None` only if the caller has made an entry of its own.
+    ///
     /// # Errors
     ///
     /// Fails if an approval is missing, the canary is not delivered or the database fails.
@@ -358,17 +419,67 @@ impl<'a> Plan<'a> {
         &mut self,
         limits: &Limits,
         dry_run: bool,
+        actor: Option<&str>,
         stop: &CancellationToken,
-        mut report: impl FnMut(&str, &RouteId, Option<&SkipReason>),
-    ) -> Result<(), AdminError> {
+        report: impl FnMut(&str, &RouteId, Option<&SkipReason>),
+    ) -> Result<()> {
+        let database = self.operator.database;
         if self.operation == Operation::Replay && !dry_run {
             self.authorize(limits).await?;
             for sink in &self.retried_sinks {
-                Registry::new(self.database).request_retry(sink).await?;
+                Registry::new(database).request_retry(sink).await?;
             }
         }
+        let Some(actor) = actor.filter(|_| !dry_run && self.discards_outstanding()) else {
+            return self.apply(limits, dry_run, stop, report).await;
+        };
+        let audit_log = AuditLog::new(database);
+        let entry = AuditEntry {
+            id: Uuid::now_v7().simple().to_string(),
+            actor: actor.to_owned(),
+            action: "discard".into(),
+            subject: describe_subject(&self.requested),
+            at: DateTime::now(),
+            result: None,
+        };
+        audit_log.begin(&entry).await?;
+        let result = self.apply(limits, dry_run, stop, report).await;
+        let completion = AuditResult {
+            at: DateTime::now(),
+            affected: self.summary.deliveries,
+            outcome: self.describe(dry_run),
+            has_failed: result.is_err(),
+        };
+        audit_log.end(&entry.id, &completion).await?;
+        result
+    }
+
+    /// Returns the [`summary`](Self::summary) as a sentence.
+    pub(crate) fn describe(&self, dry_run: bool) -> String {
+        let verb = match (self.operation, dry_run) {
+            (Operation::Replay, false) => "replayed",
+            (Operation::Replay, true) => "would replay",
+            (Operation::Discard, false) => "discarded",
+            (Operation::Discard, true) => "would discard",
+        };
+        let summary = &self.summary;
+        format!(
+            "{verb} {} rows ({} deliveries, {} bytes); {} deliveries unchanged, {} remaining",
+            summary.rows, summary.deliveries, summary.bytes, summary.skipped, summary.remaining
+        )
+    }
+
+    async fn apply(
+        &mut self,
+        limits: &Limits,
+        dry_run: bool,
+        stop: &CancellationToken,
+        mut report: impl FnMut(&str, &RouteId, Option<&SkipReason>),
+    ) -> Result<()> {
+        let (terms, is_replay) = (self.operator.terms, self.operation == Operation::Replay);
+        let needs_whole_row = SkipReason::NeedsWholeRow(terms.sink);
         let (started, summary) = (Instant::now(), &mut self.summary);
-        let mut needs_canary = limits.canary && !dry_run;
+        let mut needs_canary = limits.canary && is_replay && !dry_run;
         for item in &mut self.items {
             if stop.is_cancelled()
                 || limits.max_time.is_some_and(|max| started.elapsed() >= max)
@@ -380,8 +491,8 @@ impl<'a> Plan<'a> {
                 break;
             }
             // The server refuses to route a row by a stale snapshot.
-            if self.operation == Operation::Discard && !self.registry.is_fresh() {
-                self.registry = Registry::new(self.database).load().await?;
+            if !is_replay && !self.registry.is_fresh() {
+                self.registry = Registry::new(self.operator.database).load().await?;
             }
             let registry = &self
                 .registry
@@ -391,24 +502,7 @@ impl<'a> Plan<'a> {
             for steps in by_delivery(&item.steps, name) {
                 let (mut changed, mut skipped) = (None, None);
                 for (route, step) in steps {
-                    let transition = match step {
-                        Step::Skip(_) | Step::RetrySink => None,
-                        Step::Dead(dead) if self.operation == Operation::Replay => {
-                            Some(Transition::Replay(dead))
-                        }
-                        Step::Dead(dead) => Some(Transition::Discard(dead)),
-                        Step::Resend | Step::Unskip => Some(Transition::Reopen(route)),
-                        Step::Unconfirmed if self.operation == Operation::Replay => {
-                            Some(Transition::ReopenUnconfirmed(route))
-                        }
-                        Step::Unconfirmed => Some(Transition::DiscardUnconfirmed(route)),
-                        Step::ClearBackoff => Some(Transition::ClearBackoff(route)),
-                        Step::DiscardOutstanding => {
-                            Some(Transition::DiscardOutstanding { registry, route })
-                        }
-                        Step::DiscardUnroutable => Some(Transition::DiscardUnroutable(route)),
-                        Step::DiscardRow => Some(Transition::DiscardRow(&routes)),
-                    };
+                    let transition = step.transition(is_replay, route, &routes, registry);
                     let rows = std::slice::from_ref(&item.stored);
                     let is_applied = match transition {
                         Some(_) if dry_run => true,
@@ -427,9 +521,7 @@ impl<'a> Plan<'a> {
                     if !is_applied {
                         skipped = skipped.or(Some(match step {
                             Step::Skip(reason) => reason,
-                            Step::DiscardOutstanding if item.is_unreadable => {
-                                &SkipReason::NeedsWholeRow
-                            }
+                            Step::DiscardOutstanding if item.is_unreadable => &needs_whole_row,
                             _ => &SkipReason::Conflict,
                         }));
                         continue;
@@ -437,8 +529,11 @@ impl<'a> Plan<'a> {
                     changed = Some(route.clone());
                     // The sink's patterns may have changed since the row was routed.
                     let to = &self.registry.carriers(collection, route, name);
-                    let is_replayed = self.operation == Operation::Replay && step.sends_again();
-                    if is_replayed && !dry_run && to.iter().any(|it| it != route) {
+                    if is_replay
+                        && step.sends_again()
+                        && !dry_run
+                        && to.iter().any(|it| it != route)
+                    {
                         let transition = Transition::Reassign { from: route, to };
                         item.store.apply_stored(rows, &transition).await?;
                         changed = to.first().cloned();
@@ -460,7 +555,7 @@ impl<'a> Plan<'a> {
             summary.rows += 1;
             summary.bytes += item.bytes;
             if std::mem::take(&mut needs_canary) {
-                await_canary(item, limits.canary_timeout(), stop).await?;
+                await_canary(item, limits.canary_timeout(), stop, terms).await?;
             }
         }
         Ok(())
@@ -473,11 +568,12 @@ impl<'a> Plan<'a> {
             .iter()
             .filter(|item| item.steps.iter().any(|(_, step)| step.sends_again()));
         let rows = limits.max_rows.unwrap_or(u64::MAX).min(rows.count() as u64);
-        limits.check_approval(rows, "toa-outbox replay --dry-run")?;
+        let terms = self.operator.terms;
+        limits.check_approval(rows, terms.approval, terms.dry_run)?;
         if let Some(approval) = &limits.approval {
             let steps = self.items.iter().flat_map(|item| &item.steps);
             let sinks: BTreeSet<&str> = steps.map(|(route, _)| &*route.sink).collect();
-            let registry = Registry::new(self.database);
+            let registry = Registry::new(self.operator.database);
             for sink in sinks {
                 registry.approve(sink, "replay", approval).await?;
             }
@@ -485,13 +581,16 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    /// Returns an error message for each of the `requested` ids whose row was not changed.
-    pub(crate) fn unchanged(&self, requested: &[String]) -> Vec<String> {
+    /// Returns an error message for each id in the filter whose row was not changed.
+    pub(crate) fn unchanged(&self) -> Vec<String> {
+        let Terms {
+            sink, state, show, ..
+        } = self.operator.terms;
         let mismatch = match self.operation {
-            Operation::Replay => "none of its deliveries matches",
-            Operation::Discard => {
-                "it is not a dead letter that matches the filter; an outstanding delivery needs --sink or --state"
-            }
+            Operation::Replay => "none of its deliveries matches".to_owned(),
+            Operation::Discard => format!(
+                "it is not a dead letter that matches the filter; an outstanding delivery needs {sink} or {state}"
+            ),
         };
         let message = |text: &String| {
             let (candidates, display_id) = (StoredId::candidates(text), mask_uris(text));
@@ -500,13 +599,13 @@ impl<'a> Plan<'a> {
             let items: Vec<_> = self.items.iter().filter(is_named).collect();
             if items.is_empty() {
                 return Some(format!(
-                    "{display_id}: no such row, or {mismatch}; see `toa-outbox show`"
+                    "{display_id}: no such row, or {mismatch}; see `{show}`"
                 ));
             }
             let is_unchanged = items.iter().all(|item| item.changed.is_empty());
             is_unchanged.then(|| format!("{display_id}: nothing was changed"))
         };
-        requested.iter().filter_map(message).collect()
+        self.requested.ids.iter().filter_map(message).collect()
     }
 
     /// Returns a warning for each selected sink that is paused or has no running relay.
@@ -521,7 +620,7 @@ impl<'a> Plan<'a> {
             let (collection, name) = (item.store.collection(), item.name.as_deref());
             routes.extend(steps.map(|(route, _)| (collection, route, name)));
         }
-        let membership = MembershipSnapshot::load(self.database).await?;
+        let membership = MembershipSnapshot::load(self.operator.database).await?;
         let mut warnings = BTreeSet::new();
         for (collection, route, name) in routes {
             let sink = &route.sink;
@@ -548,7 +647,7 @@ impl<'a> Plan<'a> {
             return None;
         }
         let mut overtaken = Overtaken::default();
-        for outbox in self.outboxes {
+        for outbox in self.operator.outboxes {
             let items = self.items.iter();
             let items = items.filter(|item| item.store.collection() == outbox.name());
             let events = Vec::from_iter(items.filter_map(PlanItem::to_replayed));
@@ -616,6 +715,18 @@ impl Outcomes {
     }
 }
 
+/// Describes what a filter selects, for the audit log.
+fn describe_subject(filter: &Filter) -> String {
+    let rows = match filter.ids.join(", ") {
+        ids if ids.is_empty() => format!("{:?} rows", filter.state()).to_lowercase(),
+        ids => format!("rows {ids}"),
+    };
+    match &filter.sink {
+        Some(sink) => format!("{rows} for sink {sink}"),
+        None => rows,
+    }
+}
+
 /// Returns `true` if the filter selects deliveries, rather than only rows.
 fn is_explicit(filter: &Filter) -> bool {
     filter.state.is_some() || filter.sink.is_some() || !filter.labels.is_empty()
@@ -645,6 +756,7 @@ fn discard_steps(
     collection: &OutboxHandle,
     stored: &RowMatch,
     registry: &RegistrySnapshot,
+    terms: &Terms,
 ) -> Vec<(RouteId, Step)> {
     let (row, routes) = (&stored.row, row_routes(stored, registry));
     let is_unreadable =
@@ -679,7 +791,7 @@ fn discard_steps(
         }
         RouteState::Unattempted if is_scheduled => {
             let is_selected = selects(StateFilter::Scheduled) && filter.matches(row, route, None);
-            is_selected.then_some(Step::Skip(SkipReason::Scheduled))
+            is_selected.then_some(Step::Skip(SkipReason::Scheduled(terms.sink)))
         }
         RouteState::Unattempted => {
             let is_selected = selects(StateFilter::Outstanding) && filter.matches(row, route, None);
@@ -836,7 +948,8 @@ async fn await_canary(
     item: &PlanItem<'_>,
     timeout: Duration,
     stop: &CancellationToken,
-) -> Result<(), AdminError> {
+    terms: &Terms,
+) -> Result<()> {
     let started = Instant::now();
     let ids = std::slice::from_ref(&item.stored.id);
     while !stop.is_cancelled() {
@@ -850,10 +963,11 @@ async fn await_canary(
                 continue;
             }
             None => format!(
-                "was not delivered within {timeout:?}; check `toa-outbox status` and the relay's log"
+                "was not delivered within {timeout:?}; check `{}` and the relay's log",
+                terms.status
             ),
         };
-        return Err(AdminError::Failed(format!(
+        return Err(Error::ActionFailed(format!(
             "replay stopped: canary row {} {problem}",
             item.id
         )));

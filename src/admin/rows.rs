@@ -8,12 +8,13 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{
-    Date, OutboxHandle, Outboxes,
+    Date, Operator, OutboxHandle,
     diff::{FieldChange, diff},
     load_registry,
+    sinks::require_sink,
 };
 use crate::{
-    error::Result,
+    error::{Error, Result},
     health::sink::OrphanedRoute,
     lease::group::snapshot::MembershipSnapshot,
     model::{
@@ -28,7 +29,6 @@ use crate::{
         message::Message,
         routes::{Rendering, matches_name},
     },
-    sink::config::default_properties,
     store::{
         Attempt, DeadDelivery, PendingDelivery, StoredId,
         inspect::{
@@ -38,9 +38,33 @@ use crate::{
     },
 };
 
+/// The rows that match a filter, in the order of [`search`].
+pub(crate) struct Listing<'a> {
+    rows: MergedStream<'a, (&'a OutboxHandle, RowMatch)>,
+    /// A removed sink can still have dead letters, so its name is an error only if nothing matches.
+    unknown_sink: Option<Error>,
+}
+
+impl<'a> Listing<'a> {
+    pub(crate) async fn open(operator: Operator<'a>, filter: &'a Filter) -> Result<Self> {
+        let registry = load_registry(operator.database, operator.outboxes).await?;
+        let unknown_sink = (filter.sink.as_deref())
+            .and_then(|sink| require_sink(sink, &registry, operator.database).err());
+        let rows = search(operator.outboxes, &registry, filter).await?;
+        Ok(Self { rows, unknown_sink })
+    }
+
+    pub(crate) async fn next(&mut self) -> Result<Option<RowMatch>> {
+        match (self.rows.next().await?, self.unknown_sink.take()) {
+            (None, Some(error)) => Err(error),
+            (row, _) => Ok(row.map(|(_, row)| row)),
+        }
+    }
+}
+
 /// Streams the rows of `collections` that match `filter`: those of a key in sequence order, and
 /// others in time order.
-pub(crate) async fn search<'a: 'f, 'f>(
+pub(super) async fn search<'a: 'f, 'f>(
     collections: &'a [OutboxHandle],
     registry: &RegistrySnapshot,
     filter: &'f Filter,
@@ -392,12 +416,12 @@ impl RenderedMessage {
 }
 
 /// Loads every row whose id prints as `id`. There can be several, across collections and id types.
-pub(crate) async fn row_details(outboxes: &Outboxes, id: &str) -> Result<Vec<RowDetails>> {
-    let (candidates, database) = (StoredId::candidates(id), &outboxes.database);
-    let registry = load_registry(database, &outboxes.collections).await?;
+pub(crate) async fn row_details(operator: Operator<'_>, id: &str) -> Result<Vec<RowDetails>> {
+    let (candidates, database) = (StoredId::candidates(id), operator.database);
+    let registry = load_registry(database, operator.outboxes).await?;
     let membership = MembershipSnapshot::load(database).await?;
     let mut details = Vec::new();
-    for collection in &outboxes.collections {
+    for collection in operator.outboxes {
         for row in collection.store.inspector().describe(&candidates).await? {
             details.push(describe_row(collection, row, &registry, &membership));
         }
@@ -547,10 +571,10 @@ pub(super) fn render(collection: &OutboxHandle, row: &Arc<Row>, id: &RouteId) ->
     let (preview, default) = (collection.previews.get(&*id.sink), Renderer::default());
     match route.preview(row, preview.map_or(&default, |it| &it.renderer)) {
         Ok(Rendering::Message(message)) => Rendered::Message(Box::new(RenderedMessage {
-            destination_kind: preview.and_then(|it| it.kind.destination),
+            destination_kind: preview.and_then(|it| it.destination_kind),
             properties: match preview {
-                Some(preview) => preview.target.properties(&message),
-                None => default_properties(&message),
+                Some(preview) => (preview.properties)(&message),
+                None => message.properties(),
             },
             message,
         })),

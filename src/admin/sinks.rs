@@ -1,36 +1,25 @@
-//! The pause, resume, forget and remove actions.
+//! The pause, resume and forget actions.
 //!
 //! Actions are stored in the registry. Each instance applies them when it next reloads it.
 
-use std::{collections::HashSet, sync::Arc, time::Instant};
+use std::{sync::Arc, time::Instant};
 
-use bson::DateTime;
-use clap::Args;
-use serde::Serialize;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    AdminError, OutboxHandle, Outboxes, invalid_arg,
+    Operator, OutboxHandle, Terms, invalid_arg,
     limits::{Limits, POLL_INTERVAL},
     load_registry,
     rows::render,
 };
 use crate::{
-    error::Result,
-    health::sink::{MAX_COUNT, SinkCounts, SinkStatus, is_truncated},
-    lease::group::snapshot::MembershipSnapshot,
-    model::{
-        pause::Pause,
-        route::RouteId,
-        row::{EventKind, Row},
-        transition::SkipCause,
-    },
-    registry::{RegistrationId, Registry, RegistrySnapshot, SinkRecord},
-    relay::upkeep::cleanup,
-    routing::routes::matches_name,
+    error::{Error, Result},
+    health::sink::{MAX_COUNT, is_truncated},
+    model::{pause::Pause, row::Row},
+    registry::{Registry, RegistrySnapshot, SinkRecord},
     store::{
-        DatabaseRef, RemainingRoutes, StoreOptions, StoreRef, StoredId,
+        DatabaseRef, StoreOptions, StoreRef, StoredId,
         backlog::{BacklogStats, RowFilter},
         inspect::RouteState,
     },
@@ -40,7 +29,7 @@ use crate::{
 const MAX_REASON_LEN: usize = 256;
 
 /// Counts the rows outstanding for `sink`, including new rows unless the sink was removed.
-async fn sink_backlog(store: &StoreRef, sink: &SinkRecord) -> Result<BacklogStats> {
+pub(crate) async fn sink_backlog(store: &StoreRef, sink: &SinkRecord) -> Result<BacklogStats> {
     let mut outstanding = store
         .backlog()
         .stats(RowFilter::OutstandingFor(&sink.sink), MAX_COUNT)
@@ -51,58 +40,19 @@ async fn sink_backlog(store: &StoreRef, sink: &SinkRecord) -> Result<BacklogStat
     Ok(outstanding)
 }
 
-/// Counts the rows with a delivery on the `removed` routes that none of the `kept` patterns selects.
-/// Returns `None` if no patterns are involved, or if there are too many rows to read.
-async fn count_dropped(
-    store: &StoreRef,
-    removed: &[RouteId],
-    kept: &[RouteId],
-) -> Result<Option<u64>> {
-    let has_pattern = |routes: &[RouteId]| routes.iter().any(|it| it.kind() == EventKind::Named);
-    if !has_pattern(removed) || !has_pattern(kept) {
-        return Ok(None);
-    }
-    let mut dropped = HashSet::new();
-    for route in removed {
-        let is_unaffected = |row: &Row, _: &RemainingRoutes| match row.event.name() {
-            Some(name) => {
-                !matches_name(route, name) || kept.iter().any(|it| matches_name(it, name))
-            }
-            None => route.kind() == EventKind::Named || kept.contains(route),
-        };
-        let (rows, has_more) = store.find_outstanding(route, true, &is_unaffected).await?;
-        if has_more {
-            return Ok(None);
-        }
-        dropped.extend(rows.into_iter().filter(|it| !it.1).map(|it| it.0));
-    }
-    Ok(Some(dropped.len() as u64))
-}
-
-/// Returns a hint that lists the registered sinks, or `None` if `name` is one of them.
-fn unknown_sink_hint(
-    name: &str,
-    snapshot: &RegistrySnapshot,
-    database: &DatabaseRef,
-) -> Option<String> {
-    let names = snapshot.sink_names();
-    if names.contains(name) {
-        return None;
-    }
-    let names: Vec<&str> = names.into_iter().collect();
-    Some(match names.as_slice() {
-        [] => format!("no sink is registered in database {}", database.name()),
-        names => format!("unknown sink; expected one of {}", names.join(", ")),
-    })
-}
-
+/// Fails, listing the registered sinks, unless `name` is one of them.
 pub(crate) fn require_sink(
     name: &str,
     snapshot: &RegistrySnapshot,
     database: &DatabaseRef,
 ) -> Result<()> {
-    let expected = unknown_sink_hint(name, snapshot, database);
-    expected.map_or(Ok(()), |expected| Err(invalid_arg("sink", name, expected)))
+    let names = Vec::from_iter(snapshot.sink_names());
+    let expected = match names.as_slice() {
+        names if names.contains(&name) => return Ok(()),
+        [] => format!("no sink is registered in database {}", database.name()),
+        names => format!("unknown sink; expected one of {}", names.join(", ")),
+    };
+    Err(invalid_arg("sink", name, expected))
 }
 
 /// Pauses a sink on all instances. Returns the pause in effect and whether this call created it;
@@ -111,7 +61,7 @@ pub(crate) async fn pause(
     database: &DatabaseRef,
     name: &str,
     reason: &str,
-) -> Result<(Pause, bool), AdminError> {
+) -> Result<(Pause, bool)> {
     let registry = Registry::new(database);
     require_sink(name, &registry.load().await?, database)?;
     let reason = reason.chars().filter(|c| !c.is_control());
@@ -120,7 +70,7 @@ pub(crate) async fn pause(
     // Read it back, because a concurrent pause may have won.
     let Some(pause) = registry.load().await?.paused.remove(name) else {
         let message = format!("{name}: paused, but immediately resumed by another process");
-        return Err(AdminError::Failed(message));
+        return Err(Error::ActionFailed(message));
     };
     let is_new = pause.circuit == requested.circuit;
     Ok((pause, is_new))
@@ -152,22 +102,25 @@ pub(crate) async fn forget(
 /// With a canary or a time limit, waits for deliveries. Pauses the sink again if the canary fails,
 /// the backlog does not drain in time, or `stop` is cancelled.
 pub(crate) async fn resume(
-    outboxes: &Outboxes,
+    operator: Operator<'_>,
     name: &str,
     circuit: &str,
     limits: &Limits,
     stop: &CancellationToken,
-) -> Result<bool, AdminError> {
-    let database = &outboxes.database;
+) -> Result<bool> {
+    let (database, terms) = (operator.database, operator.terms);
     let registry = Registry::new(database);
-    let mut snapshot = load_registry(database, &outboxes.collections).await?;
+    let mut snapshot = load_registry(database, operator.outboxes).await?;
     let Some(pause) = snapshot.paused.remove(name) else {
         require_sink(name, &snapshot, database)?;
         return Ok(false);
     };
     if pause.circuit != circuit {
-        let expected = "the sink was paused with a different circuit id; run `toa-outbox status` to see the id and the reason";
-        return Err(invalid_arg("circuit", circuit, expected).into());
+        let expected = format!(
+            "the sink was paused with a different circuit id; run `{}` to see the id and the reason",
+            terms.status
+        );
+        return Err(invalid_arg("circuit", circuit, expected));
     }
     let mut sinks = Vec::new();
     for sink in snapshot.sinks_named(name) {
@@ -181,6 +134,7 @@ pub(crate) async fn resume(
         pause,
         name,
         stop,
+        terms,
     };
     let backlog = resumption.backlog().await?;
     resumption.check_limits(limits, &backlog).await?;
@@ -188,7 +142,7 @@ pub(crate) async fn resume(
         resumption.registry.approve(name, circuit, approval).await?;
     }
     let canaries = if limits.canary && backlog.rows > 0 {
-        resumption.canaries(&outboxes.collections).await?
+        resumption.canaries(operator.outboxes).await?
     } else {
         Vec::new()
     };
@@ -204,9 +158,9 @@ pub(crate) async fn resume(
     }
     if let Some(max_time) = limits.max_time {
         let drained = || async { Ok((resumption.backlog().await?.rows == 0).then_some(true)) };
-        let failure = "the backlog did not drain within --max-time";
+        let failure = format!("the backlog did not drain within {}", terms.max_time);
         resumption
-            .wait_or_pause(started + max_time, drained, failure)
+            .wait_or_pause(started + max_time, drained, &failure)
             .await?;
     }
     Ok(true)
@@ -214,7 +168,10 @@ pub(crate) async fn resume(
 
 /// Returns the outbox of `sink`, unless it has no rows. A registration outlives a table that is
 /// renamed or dropped, and other queries fail there.
-async fn store_with_rows(database: &DatabaseRef, sink: &SinkRecord) -> Result<Option<StoreRef>> {
+pub(crate) async fn store_with_rows(
+    database: &DatabaseRef,
+    sink: &SinkRecord,
+) -> Result<Option<StoreRef>> {
     let store = database.store(&sink.collection, StoreOptions::default());
     Ok(store.has_rows().await?.then_some(store))
 }
@@ -225,6 +182,7 @@ struct Resumption<'a> {
     pause: Pause,
     name: &'a str,
     stop: &'a CancellationToken,
+    terms: &'static Terms,
 }
 
 impl Resumption<'_> {
@@ -288,7 +246,7 @@ impl Resumption<'_> {
     }
 
     async fn check_limits(&self, limits: &Limits, backlog: &BacklogStats) -> Result<()> {
-        limits.check_approval(backlog.rows, "toa-outbox status")?;
+        limits.check_approval(backlog.rows, self.terms.approval, self.terms.status)?;
         let truncated = is_truncated(backlog.rows);
         if let Some(max) = limits.max_rows
             && (backlog.rows > max || truncated)
@@ -297,7 +255,7 @@ impl Resumption<'_> {
                 "the sink stays paused because at least {} rows are outstanding",
                 backlog.rows
             );
-            return Err(invalid_arg("--max-rows", &max.to_string(), expected));
+            return Err(invalid_arg(self.terms.max_rows, &max.to_string(), expected));
         }
         if let Some(max) = limits.max_bytes {
             let mut bytes = 0;
@@ -309,7 +267,11 @@ impl Resumption<'_> {
             if bytes > max || truncated {
                 let expected =
                     format!("the sink stays paused because at least {bytes} bytes are outstanding");
-                return Err(invalid_arg("--max-bytes", &max.to_string(), expected));
+                return Err(invalid_arg(
+                    self.terms.max_bytes,
+                    &max.to_string(),
+                    expected,
+                ));
             }
         }
         Ok(())
@@ -321,13 +283,13 @@ impl Resumption<'_> {
         deadline: Instant,
         poll: impl Fn() -> F,
         failure: &str,
-    ) -> Result<(), AdminError> {
+    ) -> Result<()> {
         let name = self.name;
         loop {
             if let Some(pause) = self.registry.load().await?.paused.get(name) {
-                return Err(AdminError::Failed(format!(
-                    "{name}: paused again: {}; see `toa-outbox status`",
-                    pause.reason
+                return Err(Error::ActionFailed(format!(
+                    "{name}: paused again: {}; see `{}`",
+                    pause.reason, self.terms.status
                 )));
             }
             let is_done = poll().await?;
@@ -338,276 +300,15 @@ impl Resumption<'_> {
             if is_stopped || is_done == Some(false) || Instant::now() >= deadline {
                 self.registry.pause(name, &self.pause).await?;
                 if is_stopped {
-                    return Err(AdminError::Failed(format!(
+                    return Err(Error::ActionFailed(format!(
                         "{name}: cancelled, so the sink was paused again with the same circuit id"
                     )));
                 }
-                return Err(AdminError::Failed(format!(
+                return Err(Error::ActionFailed(format!(
                     "{name}: {failure}, so the sink was paused again with the same circuit id; check that a relay serves it, and read the relay's log"
                 )));
             }
             sleep(POLL_INTERVAL).await;
         }
     }
-}
-
-#[derive(Args)]
-pub(crate) struct RemoveArgs {
-    /// The sink name, as printed by `status`
-    pub(crate) name: String,
-    /// Remove the sink only from this outbox, such as tea_pots_outbox
-    #[arg(long = "outbox", value_name = "NAME")]
-    pub(crate) collection: Option<String>,
-    /// Remove only this route, as printed by `status`: an entity label, `*` or `*:PATTERN`
-    #[arg(long = "route", value_name = "ROUTE", conflicts_with = "discard_dead")]
-    pub(crate) label: Option<String>,
-    /// Remove only a discovering sidecar's earlier `events` setting that lists this pattern
-    #[arg(long, value_name = "PATTERN", conflicts_with_all = ["collection", "label", "discard_dead"])]
-    pub(crate) events: Option<String>,
-    /// Print what would be removed, without changing anything
-    #[arg(long)]
-    pub(crate) dry_run: bool,
-    /// Also discard the sink's dead letters
-    #[arg(long)]
-    pub(crate) discard_dead: bool,
-    /// Remove the sink even if a running relay serves it and will re-register it within 5 minutes
-    #[arg(long)]
-    pub(crate) force: bool,
-    /// Confirm that the sink's outstanding deliveries are cancelled
-    #[arg(long)]
-    pub(crate) yes: bool,
-}
-
-/// The result of removing a sink from one collection. Counts are capped as in [`SinkStatus`].
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct RemovalReport {
-    pub(crate) sink: String,
-    #[serde(rename = "outbox")]
-    pub(crate) collection: String,
-    pub(crate) outstanding: u64,
-    pub(crate) outstanding_more: bool,
-    pub(crate) dead: u64,
-    pub(crate) dead_more: bool,
-    pub(crate) done: bool,
-}
-
-/// Removes a sink, or one of its routes, and drops the outstanding deliveries that none of its
-/// remaining patterns selects.
-///
-/// Removing only a declaration hands the outbox to discovering sidecars with the same sink, and
-/// keeps the deliveries that they can send. Instances with a stale registry snapshot may still
-/// record deliveries for a removed route. They drop those within a minute.
-pub(crate) async fn remove(
-    outboxes: &Outboxes,
-    args: &RemoveArgs,
-) -> Result<Vec<RemovalReport>, AdminError> {
-    let (database, collections) = (&outboxes.database, &outboxes.collections);
-    let name = args.name.as_str();
-    let registry = Registry::new(database);
-    let mut snapshot = load_registry(database, collections).await?;
-    if snapshot
-        .sinks_named(name)
-        .all(|sink| args.routes(sink).is_empty())
-    {
-        // Rows may still reference routes that are no longer registered.
-        let is_selected = |outbox: &&OutboxHandle| args.includes(outbox.name());
-        for collection in collections.iter().filter(is_selected) {
-            let routes: Vec<RouteId> = snapshot
-                .sinks_for(collection.name())
-                .flat_map(|sink| sink.all_routes().cloned())
-                .collect();
-            for (route, _) in collection.store.inspector().unknown_routes(&routes).await? {
-                snapshot.add_orphan(collection.name(), route);
-            }
-        }
-    }
-    let gaps = args.gaps(collections, &snapshot);
-    if gaps.is_empty() {
-        require_sink(name, &snapshot, database)?;
-    }
-    let membership = MembershipSnapshot::load(database).await?;
-    let selectors = match (&args.collection, &args.label) {
-        (None, None) => snapshot.selectors(name, args.events.as_deref()),
-        _ => Vec::new(),
-    };
-    let remaining = snapshot.without(&RegistrationId::new(None, name), &selectors);
-    let (mut targets, mut reports) = (Vec::new(), Vec::new());
-    for sink in snapshot.sinks_named(name) {
-        let mut routes = args.routes(sink);
-        if args.events.is_some() {
-            routes.retain(|route| remaining.registration(&sink.collection, route).is_none());
-        }
-        if routes.is_empty() {
-            continue;
-        }
-        let after = remaining.without(&sink.source(), &routes);
-        let mut kept = after.routes_to(&sink.collection, name);
-        // A discovered route is removed by a tombstone, which `after` does not have.
-        kept.retain(|route| sink.is_declared() || !routes.contains(route));
-        let (mut outstanding, mut dead) = (BacklogStats::default(), 0);
-        if let Some(store) = store_with_rows(database, sink).await? {
-            if !routes.iter().all(|route| kept.contains(route)) {
-                outstanding = sink_backlog(&store, sink).await?;
-                let dropped = count_dropped(&store, &routes, &kept).await?;
-                outstanding.rows = dropped.unwrap_or(outstanding.rows);
-            }
-            dead = store.backlog().count_dead(name, None, MAX_COUNT).await?;
-        }
-        reports.push(RemovalReport {
-            sink: name.to_owned(),
-            collection: sink.collection.clone(),
-            outstanding: outstanding.rows,
-            outstanding_more: is_truncated(outstanding.rows),
-            dead,
-            dead_more: is_truncated(dead),
-            done: !args.dry_run,
-        });
-        if !args.dry_run {
-            args.check_orphaned(
-                &routes,
-                &SinkStatus::new(
-                    sink,
-                    &membership,
-                    &snapshot,
-                    SinkCounts {
-                        outstanding,
-                        dead,
-                        ..SinkCounts::default()
-                    },
-                ),
-            )?;
-        }
-        targets.push((sink, routes));
-    }
-    let mut expired = gaps.clone();
-    expired.retain(|store| reports.iter().all(|it| it.collection != store.collection()));
-    for store in &expired {
-        let dead = store.backlog().count_dead(name, None, MAX_COUNT).await?;
-        reports.push(RemovalReport {
-            sink: name.to_owned(),
-            collection: store.collection().to_owned(),
-            outstanding: 0,
-            outstanding_more: false,
-            dead,
-            dead_more: is_truncated(dead),
-            done: !args.dry_run,
-        });
-    }
-    if reports.is_empty() && selectors.is_empty() {
-        let expected = format!("sink {name} has no matching route; see `toa-outbox status`");
-        let (option, value) = match (&args.events, &args.label) {
-            (Some(pattern), _) => ("--events", &**pattern),
-            (None, Some(label)) => ("--route", &**label),
-            (None, None) => ("--outbox", args.collection.as_deref().unwrap_or_default()),
-        };
-        return Err(invalid_arg(option, value, expected).into());
-    }
-    if args.dry_run {
-        return Ok(reports);
-    }
-    // A discovering sidecar joins the sink's group even while it has no outbox to serve.
-    if targets.is_empty()
-        && args.events.is_none()
-        && args.collection.is_none()
-        && !args.force
-        && let Some(group) = membership.groups.get(name).filter(|it| it.live_count() > 0)
-    {
-        let members: Vec<&str> = group.live().map(|member| &*member.id).collect();
-        return Err(still_served(name, &members.join(", ")));
-    }
-    let rows: u64 = reports.iter().map(|report| report.outstanding).sum();
-    if rows > 0 && !args.yes {
-        let expected = format!(
-            "at least {rows} outstanding rows would never be sent to this sink; pass --yes to confirm"
-        );
-        return Err(invalid_arg("sink", name, expected).into());
-    }
-    // Mark all routes as removed before updating rows, so that no instance adds them back.
-    registry.remove_selectors(name, &selectors).await?;
-    for (sink, routes) in &targets {
-        registry.remove(sink, routes).await?;
-    }
-    let current = registry.load().await?;
-    for (sink, routes) in &targets {
-        let Some(store) = &store_with_rows(database, sink).await? else {
-            continue;
-        };
-        let kept = current.routes_to(&sink.collection, name);
-        for route in routes {
-            cleanup::reassign_route(store, route, &kept).await?;
-            while cleanup::release_route(store, route, &registry)
-                .await?
-                .is_some()
-            {}
-        }
-        if args.discard_dead {
-            cleanup::prune_dead(store, name, DateTime::MAX, SkipCause::Discarded).await?;
-        }
-    }
-    for store in &gaps {
-        registry.close_gap(store.collection(), name).await?;
-    }
-    for store in expired.iter().filter(|_| args.discard_dead) {
-        cleanup::prune_dead(store, name, DateTime::MAX, SkipCause::Discarded).await?;
-    }
-    // With `--force`, an instance may still serve the sink and must keep its position.
-    if !args.force {
-        registry.reset_sink(name).await?;
-        if !selectors.is_empty() && args.events.is_none() {
-            registry.delete_watermark(name).await?;
-        }
-    }
-    Ok(reports)
-}
-
-impl RemoveArgs {
-    fn includes(&self, collection: &str) -> bool {
-        let only = self.collection.as_deref();
-        only.is_none_or(|only| only == collection)
-    }
-
-    /// Returns the outboxes in which the sink has expired before, if these arguments remove all of
-    /// it from them.
-    fn gaps<'a>(
-        &self,
-        outboxes: &'a [OutboxHandle],
-        snapshot: &RegistrySnapshot,
-    ) -> Vec<&'a StoreRef> {
-        let is_whole = self.label.is_none() && self.events.is_none();
-        let has_gap = |name: &str| {
-            snapshot.expired_sinks(name).contains(&self.name)
-                || snapshot.gaps(name).any(|(sink, _)| sink == self.name)
-        };
-        let selected = outboxes
-            .iter()
-            .filter(|it| is_whole && self.includes(it.name()) && has_gap(it.name()));
-        selected.map(|outbox| &outbox.store).collect()
-    }
-
-    /// Returns the routes of `sink` that these arguments select.
-    fn routes(&self, sink: &SinkRecord) -> Vec<RouteId> {
-        let label = self.label.as_deref();
-        let is_selected = |route: &&RouteId| {
-            self.includes(&sink.collection) && label.is_none_or(|label| *route.label == *label)
-        };
-        let routes = sink.routes.iter().map(|registration| &registration.route);
-        routes.filter(is_selected).cloned().collect()
-    }
-
-    /// Fails if a live instance serves one of `routes`, because it would register the route again.
-    fn check_orphaned(&self, routes: &[RouteId], sink: &SinkStatus) -> Result<(), AdminError> {
-        let is_served = |route: &RouteId| sink.served_routes.iter().any(|it| **it == *route.label);
-        if self.force || !routes.iter().any(is_served) {
-            return Ok(());
-        }
-        let target = format!("{} from {}", sink.sink, sink.collection);
-        Err(still_served(&target, &sink.served_by.join(", ")))
-    }
-}
-
-fn still_served(target: &str, served_by: &str) -> AdminError {
-    AdminError::Failed(format!(
-        "cannot remove {target}: it is served by {served_by}; stop those instances first, or pass --force"
-    ))
 }

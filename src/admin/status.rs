@@ -1,20 +1,19 @@
 //! The backlog of each collection, the instances that own its lanes, and the observations that are
 //! cheap enough for every health report.
 
-use std::{collections::BTreeMap, slice};
+use std::collections::BTreeMap;
 
-use futures::{StreamExt, future::try_join_all, stream};
+use futures::{StreamExt, stream};
 use serde::Serialize;
 
-use super::{OutboxHandle, Outboxes, Topology, format_secs, load_registry};
+use super::{Operator, OutboxHandle, format_secs, load_registry};
 use crate::{
-    app::topology::SinkConfig,
     error::Result,
     health::{
         Observations, Report,
         outbox::ObservedOutbox,
         probe::{Probe, UnreadableProbe},
-        sink::{ConfiguredSink, MAX_COUNT, OutboxCounts, Pattern, SinkCounts, SinkStatus},
+        sink::{MAX_COUNT, OutboxCounts, SinkCounts, SinkStatus},
     },
     lease::group::{
         Owners,
@@ -22,7 +21,6 @@ use crate::{
     },
     model::{lane::LANES, route::RouteId},
     registry::RegistrySnapshot,
-    routing::selector::Selector,
     store::{
         DatabaseRef,
         backlog::LaneBacklog,
@@ -88,11 +86,10 @@ pub(crate) struct LaneOwner {
 ///
 /// Fails if the registry or the groups cannot be read. An unreadable outbox is an observation.
 pub(crate) async fn load_status(
-    outboxes: &Outboxes,
-    topology: &Topology<'_>,
+    operator: Operator<'_>,
     max_count: Option<u64>,
-) -> Result<(Vec<CollectionStatus>, Observations)> {
-    let (database, collections) = (&outboxes.database, &outboxes.collections);
+) -> Result<(Vec<CollectionStatus>, Observations, RegistrySnapshot)> {
+    let (database, collections) = (operator.database, operator.outboxes);
     let (membership, registry) = tokio::try_join!(
         MembershipSnapshot::load(database),
         load_registry(database, collections)
@@ -103,7 +100,7 @@ pub(crate) async fn load_status(
     let backlogs = stream::iter(backlogs.collect::<Vec<_>>());
     let (backlogs, mut observed) = tokio::join!(
         backlogs.buffered(CONCURRENCY).collect::<Vec<_>>(),
-        observe(outboxes, topology, membership, &registry),
+        observe(collections, membership, &registry),
     );
     let (mut statuses, membership) = (Vec::new(), &observed.membership);
     for ((outbox, backlog), seen) in collections.iter().zip(backlogs).zip(&mut observed.outboxes) {
@@ -121,7 +118,7 @@ pub(crate) async fn load_status(
             Err(error) => seen.error = Some(error.to_string()),
         }
     }
-    Ok((statuses, observed))
+    Ok((statuses, observed, registry))
 }
 
 /// Counts the unpublished rows, and looks for unreadable ones among the first of them.
@@ -157,51 +154,27 @@ pub(crate) fn unreadable_probe(
     }
 }
 
-/// Counts the rows of each outbox and sink, and compares the configuration with the outboxes.
+/// Counts the rows of each outbox and sink.
 pub(crate) async fn observe(
-    outboxes: &Outboxes,
-    topology: &Topology<'_>,
+    outboxes: &[OutboxHandle],
     membership: MembershipSnapshot,
     registry: &RegistrySnapshot,
 ) -> Observations {
-    let (database, collections) = (outboxes.database.name(), &outboxes.collections);
     let mut observed = Observations::default();
-    let queries = collections
+    let queries = outboxes
         .iter()
-        .map(|outbox| observe_outbox(outbox, topology, &membership, registry));
+        .map(|outbox| observe_outbox(outbox, &membership, registry));
     let results = stream::iter(queries.collect::<Vec<_>>()).buffered(CONCURRENCY);
     for (outbox, sinks) in results.collect::<Vec<_>>().await {
         observed.outboxes.push(outbox);
         observed.sinks.extend(sinks);
     }
     observed.membership = membership;
-    for (collection, reason) in &outboxes.skipped {
-        observed.probes.push(Probe::Skipped {
-            name: format!("{database}.{collection}"),
-            reason: reason.clone(),
-        });
-    }
-    // What matches none of the selected outboxes may match another.
-    if outboxes.is_filtered {
-        return observed;
-    }
-    observed.is_new_database = collections.is_empty();
-    if collections.is_empty() && outboxes.skipped.is_empty() {
-        let database = database.to_owned();
-        observed.probes.push(Probe::NoOutbox { database });
-    }
-    let components = collections.iter().map(|outbox| &outbox.component);
-    let unused = topology.fallback.selector.unused_variables(components);
-    observed
-        .probes
-        .extend(unused.into_iter().map(Probe::UnusedVariable));
-    observed.configured = configured_sinks(collections, topology, registry);
     observed
 }
 
 async fn observe_outbox(
     outbox: &OutboxHandle,
-    topology: &Topology<'_>,
     membership: &MembershipSnapshot,
     registry: &RegistrySnapshot,
 ) -> (ObservedOutbox, Vec<SinkStatus>) {
@@ -215,8 +188,7 @@ async fn observe_outbox(
     };
     let registered = registry.sinks_for(name).flat_map(|sink| sink.all_routes());
     let registered: Vec<&RouteId> = registered.collect();
-    // Without a configuration, the routes are only an assumption.
-    if !topology.components.is_empty() || !topology.sinks.is_empty() || registered.is_empty() {
+    if !outbox.has_assumed_routes || registered.is_empty() {
         let served = membership.routes(name);
         let routes = outbox.routes.list.iter().map(|route| &route.id);
         let routes = routes.filter(|id| !registered.contains(id) && !served.contains(*id));
@@ -244,66 +216,6 @@ async fn observe_outbox(
     let sinks = records.into_iter().zip(counts);
     let sinks = sinks.map(|(sink, counts)| SinkStatus::new(sink, membership, registry, counts));
     (observed, sinks.collect())
-}
-
-/// Returns the sinks of the local configuration, and those of discovering sidecars.
-fn configured_sinks(
-    outboxes: &[OutboxHandle],
-    topology: &Topology<'_>,
-    registry: &RegistrySnapshot,
-) -> Vec<ConfiguredSink> {
-    let mut sinks: BTreeMap<String, Selector> = BTreeMap::new();
-    // With declared components, `outboxes` lacks some that a discovering sink may match.
-    if topology.components.is_empty() {
-        let mut selectors = Vec::from_iter(registry.open_selectors());
-        // The selector that was renewed last replaces those of earlier configurations.
-        selectors.sort_by_key(|selector| std::cmp::Reverse(selector.age));
-        for route in selectors.iter().map(|selector| &selector.route) {
-            sinks.insert(route.sink.to_string(), Selector::from_route(route));
-        }
-    }
-    for sink in topology.sinks {
-        sinks.insert(sink.name.clone(), sink.selector.clone());
-    }
-    let compare = |sink: &str, text: String| {
-        let matches = |outbox: &OutboxHandle| {
-            let (patterns, aliases) = (slice::from_ref(&text), registry.aliases(outbox.name()));
-            let routes = outbox
-                .component
-                .aliased_routes(&sink.into(), patterns, &aliases);
-            !routes.is_empty()
-        };
-        let suggestion = outboxes.iter().find_map(|outbox| {
-            let suggestion = outbox.component.suggest_prefix(&text);
-            suggestion.or_else(|| outbox.component.suggest_label(&text))
-        });
-        Pattern {
-            has_match: outboxes.iter().any(matches),
-            suggestion,
-            text,
-        }
-    };
-    let registered = registry.sink_names();
-    let sinks = sinks.into_iter().map(|(name, selector)| {
-        let patterns = selector.as_patterns().into_iter().flatten();
-        ConfiguredSink {
-            is_registered: registered.contains(&*name),
-            patterns: patterns.map(|it| compare(&name, it.clone())).collect(),
-            name,
-        }
-    });
-    sinks.collect()
-}
-
-/// Connects to each node of each sink.
-pub(crate) async fn observe_brokers(topology: &Topology<'_>) -> Result<Vec<Probe>> {
-    let observe = async |sink: &SinkConfig| {
-        Ok(Probe::Broker {
-            sink: sink.name.clone(),
-            nodes: sink.target.nodes().await?,
-        })
-    };
-    try_join_all(topology.sinks.iter().map(observe)).await
 }
 
 impl CollectionStatus {

@@ -2,10 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use super::topology::SinkConfig;
+use super::{
+    outboxes::Outboxes,
+    topology::{SinkConfig, Topology},
+};
 use crate::{
     admin::{
-        OutboxHandle, Outboxes, Topology, load_registry,
+        OutboxHandle, load_registry,
         status::{observe, unreadable_probe},
     },
     error::{Error, Result},
@@ -115,7 +118,8 @@ impl Inspection {
         match load_registry(database, &outboxes.collections).await {
             Ok(registry) => {
                 if let Ok(membership) = membership {
-                    self.observed = observe(&outboxes, topology, membership, &registry).await;
+                    self.observed = observe(&outboxes.collections, membership, &registry).await;
+                    outboxes.compare(topology, &registry, &mut self.observed);
                 }
                 self.registry = registry;
             }

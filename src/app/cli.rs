@@ -121,7 +121,7 @@ enum Command {
         #[command(flatten)]
         args: replay::ReplayArgs,
         #[command(flatten)]
-        limits: Limits,
+        limits: replay::LimitArgs,
     },
     /// Discard deliveries, marking them as skipped.
     ///
@@ -199,7 +199,9 @@ impl Cli {
             Command::Status(target) => status::run(&target, options).await,
             Command::List(selector) => rows::list(&selector, options).await,
             Command::Show { id, target } => rows::show(&id, &target, options).await,
-            Command::Replay { args, limits } => args.run(Operation::Replay, &limits, options).await,
+            Command::Replay { args, limits } => {
+                args.run(Operation::Replay, &limits.into(), options).await
+            }
             Command::Discard(args) => {
                 args.run(Operation::Discard, &Limits::default(), options)
                     .await

@@ -27,13 +27,12 @@ use axum::{
 
 use crate::{
     admin::{
-        Outboxes,
         audit_log::AuditLog,
         failures::{FailureSummary, failure_groups},
         stats::LastHour,
-        status::{Status, load_status},
+        status::Status,
     },
-    app::{config::Config, privacy::Privacy},
+    app::{config::Config, outboxes::Outboxes, privacy::Privacy},
     error::Result,
     health::{assess, sink::MAX_COUNT},
     store::DatabaseRef,
@@ -117,8 +116,7 @@ impl Console {
         let load = async {
             let outboxes = self.outboxes().await?;
             let topology = self.config.topology();
-            let (collections, observed) =
-                load_status(&outboxes, &topology, Some(MAX_COUNT)).await?;
+            let (collections, observed) = outboxes.status(&topology, Some(MAX_COUNT)).await?;
             let health = assess(self.privacy.apply(observed));
             Ok(Status {
                 collections,

@@ -12,12 +12,13 @@ use serde_json::Value;
 use super::tail::CommittedRow;
 use crate::{
     admin::{
-        AdminError, OutboxHandle,
+        OutboxHandle,
         audit_log::AuditEntry,
         failures::failure_groups,
         replay::SelectedDeadLetter,
         rows::{Page, Rendered, RowDetails},
     },
+    error::Result,
     health::{Observations, probe::Probe},
     store::inspect::{Filter, StateFilter, cause},
 };
@@ -86,7 +87,7 @@ impl Privacy {
         self,
         outboxes: &[OutboxHandle],
         filter: &Filter,
-    ) -> Result<Filter, AdminError> {
+    ) -> Result<Filter> {
         let mut resolved = filter.clone();
         if self.show_payloads {
             return Ok(resolved);

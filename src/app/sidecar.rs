@@ -12,8 +12,7 @@ use std::{
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    admin::locate_all,
-    app::{config::Config, health::Health, preflight::locate_error},
+    app::{config::Config, health::Health, outboxes::locate_all, preflight::locate_error},
     error::{Error, Result},
     lease::Membership,
     model::sink::IssueScope,

@@ -4,7 +4,8 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::{
-    admin::{Date, Outboxes},
+    admin::Date,
+    app::outboxes::Outboxes,
     error::Result,
     model::extended_json,
     registry::Registry,

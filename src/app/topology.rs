@@ -5,6 +5,7 @@ use std::{collections::HashMap, iter, slice, sync::Arc};
 use serde_json::Value;
 
 use crate::{
+    admin::Preview,
     error::Result,
     model::entity_fields::EntityFields,
     registry::RegistrySnapshot,
@@ -36,24 +37,17 @@ pub(crate) struct SinkConfig {
     pub(crate) summary: Value,
 }
 
-/// Shows the messages of a sink without starting it.
-pub(crate) struct Preview {
-    pub(crate) kind: &'static Kind,
-    pub(crate) target: Arc<dyn Target>,
-    pub(crate) renderer: Renderer,
-}
-
-impl Preview {
-    fn new(sink: &SinkConfig) -> Self {
-        let renderer = Renderer {
-            format: sink.target.format(),
-            filter: sink.options.filter.clone(),
-            full_event: false,
-        };
-        Self {
-            kind: sink.kind,
-            target: sink.target.clone(),
-            renderer,
+impl SinkConfig {
+    fn preview(&self) -> Preview {
+        let target = self.target.clone();
+        Preview {
+            renderer: Renderer {
+                format: target.format(),
+                filter: self.options.filter.clone(),
+                full_event: false,
+            },
+            destination_kind: self.kind.destination,
+            properties: Box::new(move |message| target.properties(message)),
         }
     }
 }
@@ -83,9 +77,7 @@ impl Topology<'_> {
     /// same name.
     pub(crate) fn previews(&self) -> HashMap<String, Preview> {
         let sinks = iter::once(self.fallback).chain(self.sinks);
-        sinks
-            .map(|it| (it.name.clone(), Preview::new(it)))
-            .collect()
+        sinks.map(|it| (it.name.clone(), it.preview())).collect()
     }
 
     /// Returns the routes of `component`.

@@ -14,6 +14,7 @@ use crate::{
     error::BoxError,
     model::{
         entity_fields::EntityFields,
+        extended_json,
         payload::Payload,
         row::{Change, Date, Row},
         sink::ConsumerState,
@@ -62,6 +63,15 @@ pub(crate) struct Entity {
 }
 
 impl Message {
+    /// Returns what an operator is shown besides the body, unless the sink has its own form.
+    pub(crate) fn properties(&self) -> serde_json::Value {
+        serde_json::json!({
+            "content_type": self.content_type(),
+            "key": self.routing_key().or(self.key()),
+            "headers": extended_json::relaxed(Bson::Document(self.headers().clone())),
+        })
+    }
+
     /// Returns the id of the outbox row.
     pub fn row_id(&self) -> &str {
         &self.row_id

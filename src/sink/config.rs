@@ -6,10 +6,9 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use bson::Bson;
 use config::{Map, Value as RawValue};
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{
     DynSink, amqp,
@@ -18,10 +17,7 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::{
-        extended_json,
-        issue::{Issue, IssueKind, Severity},
-    },
+    model::issue::{Issue, IssueKind, Severity},
     routing::{format::Format, message::Message, template::Template},
     settings::{Settings, de, section::Section},
 };
@@ -180,7 +176,7 @@ pub(crate) trait Target: Send + Sync {
 
     /// Returns what is sent with the body of `message`, for `show` and the console.
     fn properties(&self, message: &Message) -> Value {
-        default_properties(message)
+        message.properties()
     }
 
     /// Connects once to each server. `status` and `check` call this, so it must end within seconds.
@@ -192,14 +188,6 @@ pub(crate) trait Target: Send + Sync {
     async fn check(&self, _: &Check<'_>) -> Result<Vec<Finding>> {
         Ok(Vec::new())
     }
-}
-
-pub(crate) fn default_properties(message: &Message) -> Value {
-    json!({
-        "content_type": message.content_type(),
-        "key": message.routing_key().or(message.key()),
-        "headers": extended_json::relaxed(Bson::Document(message.headers().clone())),
-    })
 }
 
 pub(crate) struct NodeStatus {

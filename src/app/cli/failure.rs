@@ -5,7 +5,7 @@ use std::{
     process::ExitCode,
 };
 
-use crate::{admin::AdminError, error::Error, store::describe_error, telemetry::log::Escaped};
+use crate::{error::Error, store::describe_error, telemetry::log::Escaped};
 
 pub(super) type CliResult = Result<(), CliError>;
 
@@ -20,15 +20,6 @@ pub(super) enum CliError {
     /// The error was already printed or logged, so only the exit code remains.
     #[error("error already reported")]
     Reported(ExitCode),
-}
-
-impl From<AdminError> for CliError {
-    fn from(error: AdminError) -> Self {
-        match error {
-            AdminError::Outbox(error) => Self::Outbox(error),
-            AdminError::Failed(reason) => Self::Failed(reason),
-        }
-    }
 }
 
 impl CliError {

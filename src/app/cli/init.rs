@@ -13,8 +13,11 @@ use super::{
     target::Target,
 };
 use crate::{
-    admin::{Outboxes, invalid_arg, locate_all},
-    app::config::Config,
+    admin::invalid_arg,
+    app::{
+        config::Config,
+        outboxes::{Outboxes, locate_all},
+    },
     error::Error,
     model::retention::Retention,
     registry::{Author, Registry, RegistrySnapshot, renamed::RenamedOutbox},
@@ -22,13 +25,11 @@ use crate::{
         component::{Component, Origin},
         naming::{DEFAULT_OUTBOX, is_valid_name},
     },
-    store,
     store::{
-        DatabaseRef, DdlOptions, InitOptions, StoreOptions,
+        self, DatabaseRef, DdlOptions, InitOptions, StoreOptions,
         check::DriftKind,
         copy_trigger::{CopyTrigger, CopyTriggers},
-        migration,
-        migration::{LATEST, MIGRATIONS, Migration},
+        migration::{self, LATEST, MIGRATIONS, Migration},
     },
 };
 

@@ -1,12 +1,10 @@
 //! The `replay` and `discard` commands.
 
-use std::process::ExitCode;
+use std::{process::ExitCode, time::Duration};
 
-use bson::DateTime;
 use clap::Args;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
 
 use super::{
     failure::{CliError, CliResult, print_stderr},
@@ -16,17 +14,47 @@ use super::{
 };
 use crate::{
     admin::{
-        audit_log::{AuditEntry, AuditLog, AuditResult},
-        invalid_arg,
-        limits::Limits,
+        limits::{Limits, parse_approval},
         replay::{Operation, Plan, SkipReason},
     },
+    app::{outboxes::CLI_TERMS, parse},
     error::Error,
     model::route::RouteId,
-    store::inspect::{Filter, StateFilter},
+    store::inspect::Filter,
 };
 
 const BLOCKED_KEY_HINT: &str = "without --state, --key selects only dead letters; to unblock a key, find its first row with `toa-outbox list --key KEY`, then pass that row's id and --sink";
+
+#[derive(Args)]
+pub(super) struct LimitArgs {
+    /// Maximum number of rows to send
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    max_rows: Option<u64>,
+    /// Maximum total size of the rows to send, in bytes
+    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
+    max_bytes: Option<u64>,
+    /// Time limit, such as 5m
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
+    max_time: Option<Duration>,
+    /// Fail unless a first row is delivered within 60s, or within --max-time
+    #[arg(long)]
+    canary: bool,
+    /// Approval to record, such as a ticket id; required for more than 100 rows
+    #[arg(long, value_name = "ID", value_parser = parse_approval)]
+    approval: Option<String>,
+}
+
+impl From<LimitArgs> for Limits {
+    fn from(args: LimitArgs) -> Self {
+        Self {
+            max_rows: args.max_rows,
+            max_bytes: args.max_bytes,
+            max_time: args.max_time,
+            canary: args.canary,
+            approval: args.approval,
+        }
+    }
+}
 
 /// The arguments that `replay` and `discard` share.
 #[derive(Args)]
@@ -48,39 +76,20 @@ impl ReplayArgs {
         let Selector { filter, target } = self.selector;
         let filter = Filter::from(filter);
         let is_by_key = filter.key.is_some() && filter.ids.is_empty() && filter.state.is_none();
-        if filter.ids.is_empty() && filter.state.is_none() && filter.sink.is_none() {
+        // The plan checks this too, but a usage error must not need a database.
+        if let Err(error) = operation.check(&filter, &CLI_TERMS) {
             if is_by_key {
                 print_stderr(BLOCKED_KEY_HINT);
             }
-            let expected =
-                "pass row ids, --sink or --state; `--state dead` selects all dead letters";
-            return Err(invalid_arg("ID", "", expected).into());
+            return Err(error.into());
         }
-        if operation == Operation::Discard
-            && matches!(
-                filter.state,
-                Some(StateFilter::Delivered | StateFilter::All)
-            )
-        {
-            let expected = "expected dead, outstanding, retrying, scheduled, skipped or unreadable";
-            return Err(invalid_arg("--state", "", expected).into());
-        }
-        let verb = match (operation, self.dry_run) {
-            (Operation::Replay, false) => "replayed",
-            (Operation::Replay, true) => "would replay",
-            (Operation::Discard, false) => "discarded",
-            (Operation::Discard, true) => "would discard",
-        };
         let (_, outboxes) = target.open(options).await?;
         // Ignoring such an outbox would look as if none of its rows matched.
         if let Some((name, reason)) = outboxes.skipped.iter().find(|(_, it)| it.is_error()) {
             let problem = format!("cannot use {name}: {reason}, or select others with --component");
             return Err(Error::unsupported(outboxes.database.name(), problem).into());
         }
-        let ids = filter.ids.clone();
-        let subject = describe_subject(&filter);
-        let mut plan =
-            Plan::new(operation, &outboxes.database, &outboxes.collections, filter).await?;
+        let mut plan = Plan::new(outboxes.operator(), operation, filter).await?;
         if is_by_key && plan.summary.remaining == 0 {
             print_stderr(BLOCKED_KEY_HINT);
         }
@@ -94,19 +103,8 @@ impl ReplayArgs {
             print_stderr(&warning);
         }
 
-        let audit_log = AuditLog::new(&outboxes.database);
-        let entry = (plan.discards_outstanding() && !self.dry_run).then(|| AuditEntry {
-            id: Uuid::now_v7().simple().to_string(),
-            actor: std::env::var("USER").map_or("CLI".into(), |user| format!("{user} (CLI)")),
-            action: "discard".into(),
-            subject,
-            at: DateTime::now(),
-            result: None,
-        });
-        if let Some(entry) = &entry {
-            audit_log.begin(entry).await?;
-        }
-
+        let actor = std::env::var("USER").map_or("CLI".into(), |user| format!("{user} (CLI)"));
+        let stop = CancellationToken::new();
         let bar = progress_bar(plan.summary.remaining, "deliveries");
         let mut output = Output::best_effort(options.json);
         let report = |id: &str, route: &RouteId, skipped: Option<&SkipReason>| {
@@ -122,27 +120,14 @@ impl ReplayArgs {
             let _ = bar.suspend(|| output.print(&line, text));
         };
         let result = plan
-            .run(limits, self.dry_run, &CancellationToken::new(), report)
+            .run(limits, self.dry_run, Some(actor.as_str()), &stop, report)
             .await;
         bar.finish_and_clear();
 
         let summary = &plan.summary;
-        let text = format!(
-            "{verb} {} rows ({} deliveries, {} bytes); {} deliveries unchanged, {} remaining",
-            summary.rows, summary.deliveries, summary.bytes, summary.skipped, summary.remaining
-        );
-        if let Some(entry) = &entry {
-            let result = AuditResult {
-                at: DateTime::now(),
-                affected: summary.deliveries,
-                outcome: text.clone(),
-                has_failed: result.is_err(),
-            };
-            audit_log.end(&entry.id, &result).await?;
-        }
         let mut document = json!(summary);
         document["dryRun"] = json!(self.dry_run);
-        output.print(&document, text)?;
+        output.print(&document, plan.describe(self.dry_run))?;
         result?;
         if plan.unblocks_key() && !self.dry_run && summary.deliveries > 0 {
             print_stderr(
@@ -161,23 +146,11 @@ impl ReplayArgs {
                 "more rows match than were selected; raise --limit, or continue with a narrower filter",
             );
         }
-        let unchanged = plan.unchanged(&ids);
+        let unchanged = plan.unchanged();
         if unchanged.is_empty() {
             return Ok(());
         }
         unchanged.iter().for_each(|line| print_stderr(line));
         Err(CliError::Reported(ExitCode::FAILURE))
-    }
-}
-
-/// Describes what a filter selects, for the audit log.
-fn describe_subject(filter: &Filter) -> String {
-    let rows = match filter.ids.join(", ") {
-        ids if ids.is_empty() => format!("{:?} rows", filter.state()).to_lowercase(),
-        ids => format!("rows {ids}"),
-    };
-    match &filter.sink {
-        Some(sink) => format!("{rows} for sink {sink}"),
-        None => rows,
     }
 }

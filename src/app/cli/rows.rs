@@ -11,14 +11,14 @@ use super::{
 };
 use crate::{
     admin::{
-        Date, Outboxes, format_millis, format_secs, load_registry,
-        rows::{Delivery, Rendered, RowDetails, WAITING_FOR_KEY, body_json, row_details, search},
-        sinks::require_sink,
+        Date, format_secs,
+        rows::{Delivery, Listing, Rendered, RowDetails, WAITING_FOR_KEY, body_json, row_details},
     },
-    app::config::mask_uris,
+    app::{config::mask_uris, outboxes::Outboxes},
     error::Error,
     model::{row::now_millis, transition::PARKED},
     store::inspect::{Filter, FinalState, RowMatch, RowSummary},
+    util::clock::format_millis,
 };
 
 /// The row selection that `list`, `replay` and `discard` share.
@@ -94,18 +94,11 @@ async fn open(target: &Target, options: &Options) -> Result<Outboxes, Error> {
 pub(super) async fn list(Selector { filter, target }: &Selector, options: &Options) -> CliResult {
     let filter = &Filter::from(filter.clone());
     let outboxes = open(target, options).await?;
-    let registry = load_registry(&outboxes.database, &outboxes.collections).await?;
-    let mut rows = search(&outboxes.collections, &registry, filter).await?;
+    let mut rows = Listing::open(outboxes.operator(), filter).await?;
     let mut output = Output::new(options.json);
     output.header(&ROW_COLUMNS, &WIDTHS)?;
-    let mut is_empty = true;
-    while let Some((_, item)) = rows.next().await? {
-        is_empty = false;
+    while let Some(item) = rows.next().await? {
         output.row(&item, &ROW_COLUMNS, &WIDTHS)?;
-    }
-    // A removed sink can still have dead letters, so its name is checked only if nothing matched.
-    if is_empty && let Some(sink) = &filter.sink {
-        require_sink(sink, &registry, &outboxes.database)?;
     }
     Ok(())
 }
@@ -164,7 +157,7 @@ fn format_undelivered(row: &RowSummary) -> String {
 
 pub(super) async fn show(id: &str, target: &Target, options: &Options) -> CliResult {
     let outboxes = open(target, options).await?;
-    let rows = row_details(&outboxes, id).await?;
+    let rows = row_details(outboxes.operator(), id).await?;
     if rows.is_empty() {
         return Err(CliError::Failed(format!(
             "no row {} in database {}; delivered rows are deleted after the retention period",

@@ -1,15 +1,15 @@
 //! The `sinks pause`, `sinks resume`, `sinks forget` and `sinks remove` commands.
 
+mod remove;
+
 use clap::Subcommand;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::{failure::CliResult, options::Options, output::Output, target::Target};
-use crate::admin::{
-    Outboxes,
-    limits::Limits,
-    sinks::{self, RemovalReport, RemoveArgs},
+use super::{
+    failure::CliResult, options::Options, output::Output, replay::LimitArgs, target::Target,
 };
+use crate::admin::{limits::Limits, sinks};
 
 /// Pause, resume or remove a sink, or forget its consumers.
 ///
@@ -49,7 +49,7 @@ pub(super) enum SinksCommand {
         #[arg(long, value_name = "ID")]
         circuit: String,
         #[command(flatten)]
-        limits: Limits,
+        limits: LimitArgs,
     },
     /// Declare that the consumers of an exchange are gone for good.
     ///
@@ -71,7 +71,7 @@ pub(super) enum SinksCommand {
     /// relay that is still configured with the sink registers it again.
     #[command(after_help = "Example:
   toa-outbox sinks remove billing --dry-run")]
-    Remove(RemoveArgs),
+    Remove(remove::RemoveArgs),
 }
 
 impl SinksCommand {
@@ -82,9 +82,9 @@ impl SinksCommand {
                 name,
                 circuit,
                 limits,
-            } => resume(&name, &circuit, &limits, options).await,
+            } => resume(&name, &circuit, &limits.into(), options).await,
             Self::Forget { name, partitions } => forget(&name, &partitions, options).await,
-            Self::Remove(args) => remove(&args, options).await,
+            Self::Remove(args) => remove::run(&args, options).await,
         }
     }
 }
@@ -113,7 +113,7 @@ async fn pause(name: &str, reason: &str, options: &Options) -> CliResult {
 async fn resume(name: &str, circuit: &str, limits: &Limits, options: &Options) -> CliResult {
     let (_, outboxes) = Target::default().open(options).await?;
     let stop = CancellationToken::new();
-    let is_resumed = sinks::resume(&outboxes, name, circuit, limits, &stop).await?;
+    let is_resumed = sinks::resume(outboxes.operator(), name, circuit, limits, &stop).await?;
     let status = if is_resumed {
         "resumed, delivery restarts within TOA_OUTBOX_INTERVAL"
     } else {
@@ -132,46 +132,4 @@ async fn forget(name: &str, partitions: &[String], options: &Options) -> CliResu
         partitions.join(", ")
     );
     Ok(Output::best_effort(options.json).print(&document, text)?)
-}
-
-async fn remove(args: &RemoveArgs, options: &Options) -> CliResult {
-    // A discovering sink is registered even if the database has no outbox.
-    let config = options.load_config()?;
-    let outboxes = Outboxes::find(&config.connect().await?, &config.topology(), &[]).await?;
-    let mut output = Output::best_effort(options.json);
-    let reports = sinks::remove(&outboxes, args).await?;
-    for report in &reports {
-        output.print(report, format_removal(report, args))?;
-    }
-    if reports.is_empty() {
-        let (name, would) = (&args.name, if args.dry_run { "would be " } else { "" });
-        let text = format!("{name}: {would}removed, no outbox is affected");
-        output.print(&json!({ "sink": name, "done": !args.dry_run }), text)?;
-    }
-    Ok(())
-}
-
-fn format_removal(report: &RemovalReport, args: &RemoveArgs) -> String {
-    let outstanding = format_count(report.outstanding, report.outstanding_more);
-    let dead = format_count(report.dead, report.dead_more);
-    // The count covers all of the sink's routes.
-    let qualifier = if args.label.is_some() || args.events.is_some() {
-        "at most "
-    } else {
-        ""
-    };
-    let would = if report.done { "" } else { "would be " };
-    // A relay cancels the deliveries once the removal has taken effect everywhere.
-    let will = if report.done { "will be " } else { would };
-    let part = args.label.as_ref().or(args.events.as_ref());
-    let part = part.map(|part| format!("`{part}` ")).unwrap_or_default();
-    let action = if args.discard_dead {
-        "discarded"
-    } else {
-        "kept"
-    };
-    format!(
-        "{} of {}: {part}{would}removed, deliveries of {qualifier}{outstanding} outstanding rows {will}dropped, {dead} dead letters {would}{action}",
-        report.sink, report.collection
-    )
 }

@@ -17,14 +17,13 @@ use super::{
 use crate::{
     admin::{
         failures::{FailureSummary, LikelyCause, failure_groups},
-        format_millis,
-        status::{
-            CollectionStatus, InstanceStatus, instance_statuses, load_status, observe_brokers,
-        },
+        status::{CollectionStatus, InstanceStatus, instance_statuses},
     },
+    app::outboxes::observe_brokers,
     health::{Report, SinkHealth, UnboundSink, assess, probe::Probe},
     model::issue::{Issue, Severity},
     sink::config::NodeState,
+    util::clock::format_millis,
 };
 
 #[derive(Serialize)]
@@ -39,7 +38,7 @@ struct BrokerNode {
 pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let (config, mut outboxes) = target.open(options).await?;
     let topology = config.topology();
-    let status = load_status(&outboxes, &topology, None);
+    let status = outboxes.status(&topology, None);
     let ((collections, mut observed), probes) = try_join!(status, observe_brokers(&topology))?;
     let broker = broker_nodes(&probes);
     observed.probes.extend(probes);

@@ -10,9 +10,10 @@ use super::{
     target::Target,
 };
 use crate::{
-    admin::{OutboxHandle, Outboxes},
+    admin::OutboxHandle,
     app::{
         config::Config,
+        outboxes::Outboxes,
         tail::{CommittedRow, RowTail},
     },
     error::Error,

@@ -3,7 +3,11 @@
 use clap::Args;
 
 use super::options::Options;
-use crate::{admin::Outboxes, app::config::Config, error::Error, registry::Registry};
+use crate::{
+    app::{config::Config, outboxes::Outboxes},
+    error::Error,
+    registry::Registry,
+};
 
 /// The components that a command applies to. Defaults to all declared or discovered ones.
 #[derive(Args, Default)]

@@ -33,13 +33,15 @@ use super::{
 };
 use crate::{
     admin::{
-        AdminError, Date,
+        Date, Operator,
         audit_log::{AuditEntry, AuditResult},
         invalid_arg,
         limits::{Limits, parse_approval},
         replay::{Operation, Plan, SelectedDeadLetter, SkipReason},
         sinks::{pause, resume},
     },
+    app::outboxes::Outboxes,
+    error::{Error, Result},
     health::sink::MAX_COUNT,
     model::{retry::APPROVAL_THRESHOLD, route::RouteId},
     registry::Registry,
@@ -103,7 +105,7 @@ impl ActionKind {
         }
     }
 
-    fn from_fields(fields: &Fields) -> Result<Self, AdminError> {
+    fn from_fields(fields: &Fields) -> Result<Self> {
         let kind = fields.parse_field("action", |text| match text {
             "replay" => Ok(Self::Replay),
             "discard" => Ok(Self::Discard),
@@ -112,20 +114,16 @@ impl ActionKind {
             "retry" => Ok(Self::Retry),
             _ => Err("expected replay, discard, pause, resume or retry".into()),
         });
-        kind?.ok_or_else(|| invalid_arg("action", "", "this parameter is required").into())
+        kind?.ok_or_else(|| invalid_arg("action", "", "this parameter is required"))
     }
 }
 
 /// Parses the rows that an action applies to. Matching all rows in a state requires `all`.
-fn parse_search(
-    console: &Console,
-    kind: ActionKind,
-    fields: &Fields,
-) -> Result<Search, AdminError> {
+fn parse_search(console: &Console, kind: ActionKind, fields: &Fields) -> Result<Search> {
     // Ignoring a misspelled filter or an unsupported limit would widen the action.
     if let Some((name, _)) = fields.iter().find(|(name, _)| !kind.accepts(name)) {
         let problem = "this action has no such parameter; see docs/operations/console.md";
-        return Err(invalid_arg(name, "", problem).into());
+        return Err(invalid_arg(name, "", problem));
     }
     let states: &[&str] = match kind {
         ActionKind::Replay => &["dead", "skipped", "delivered"],
@@ -139,15 +137,15 @@ fn parse_search(
     }
     if let Some(state) = fields.get("state").filter(|state| !states.contains(state)) {
         let expected = format!("expected {} for this action", states.join(" or "));
-        return Err(invalid_arg("state", state, expected).into());
+        return Err(invalid_arg("state", state, expected));
     }
     if fields.get("selection").is_some() && fields.get("dead_letter").is_none() {
         let problem = "No rows are selected. Go back and select at least one.";
-        return Err(AdminError::Failed(problem.into()));
+        return Err(Error::ActionFailed(problem.into()));
     }
     if !search.is_specific() && fields.get("all").is_none() {
         let problem = "A filter is required. Specify row ids, a sink, an event, a reason, a key or an outbox, or pass all=1 to match all rows in the state.";
-        return Err(AdminError::Failed(problem.into()));
+        return Err(Error::ActionFailed(problem.into()));
     }
     Ok(search)
 }
@@ -164,7 +162,7 @@ fn deliveries_name(search: &Search) -> &'static str {
     }
 }
 
-fn parse_limits(fields: &Fields) -> Result<Limits, AdminError> {
+fn parse_limits(fields: &Fields) -> Result<Limits> {
     let parse_count = |text: &str| {
         let number = text.parse().ok().filter(|&number: &u64| number > 0);
         number.ok_or_else(|| "expected a positive integer".to_owned())
@@ -220,7 +218,7 @@ fn stop(console: &Console, user: &str, fields: &Fields) -> Result<String, HttpEr
 }
 
 /// Records the action in the audit log, then spawns it. Returns its id.
-async fn start(console: &Arc<Console>, user: &str, fields: Fields) -> Result<String, AdminError> {
+async fn start(console: &Arc<Console>, user: &str, fields: Fields) -> Result<String> {
     let kind = ActionKind::from_fields(&fields)?;
     let search = parse_search(console, kind, &fields)?;
     let action = AuditEntry {
@@ -285,6 +283,26 @@ async fn execute(
     console.invalidate_caches().await;
 }
 
+/// Plans an action on up to `limit` rows.
+async fn select<'a>(
+    console: &Console,
+    outboxes: &'a Outboxes,
+    kind: ActionKind,
+    search: &Search,
+    limit: u32,
+) -> Result<Plan<'a>> {
+    let operator = Operator {
+        outboxes: search.outboxes(outboxes),
+        ..outboxes.operator()
+    };
+    let filter = Filter {
+        limit,
+        ..search.filter().clone()
+    };
+    let filter = console.privacy.resolve(operator.outboxes, &filter).await?;
+    Plan::new(operator, kind.operation(), filter).await
+}
+
 /// Runs a replay, discard or retry and describes its result.
 async fn apply(
     console: &Console,
@@ -292,16 +310,10 @@ async fn apply(
     search: &Search,
     fields: &Fields,
     progress: &Progress,
-) -> Result<String, AdminError> {
+) -> Result<String> {
     let outboxes = console.outboxes().await?;
-    let filter = Filter {
-        limit: MAX_ROWS,
-        ..search.filter().clone()
-    };
     let limits = parse_limits(fields)?;
-    let collections = search.outboxes(&outboxes);
-    let filter = console.privacy.resolve(collections, &filter).await?;
-    let mut plan = Plan::new(kind.operation(), &console.database, collections, filter).await?;
+    let mut plan = select(console, &outboxes, kind, search, MAX_ROWS).await?;
     let order_warning = plan.order_warning().await;
     let total = plan.summary.remaining;
     progress.total.store(total, Ordering::Relaxed);
@@ -312,7 +324,8 @@ async fn apply(
             *skipped.entry(format!("unchanged: {reason}")).or_default() += 1;
         }
     };
-    let result = plan.run(&limits, false, &progress.stop, report).await;
+    // `start` has recorded the action, so the plan needs no actor.
+    let result = plan.run(&limits, false, None, &progress.stop, report).await;
     let summary = &plan.summary;
     progress.done.store(summary.deliveries, Ordering::Relaxed);
     result?;
@@ -359,7 +372,7 @@ async fn apply(
     Ok(parts.join("; "))
 }
 
-async fn pause_sink(console: &Console, fields: &Fields) -> Result<String, AdminError> {
+async fn pause_sink(console: &Console, fields: &Fields) -> Result<String> {
     let sink = fields.get("sink").unwrap_or_default();
     let reason = fields.get("reason").unwrap_or("paused by an operator");
     let (pause, is_new) = pause(&console.database, sink, reason).await?;
@@ -370,15 +383,11 @@ async fn pause_sink(console: &Console, fields: &Fields) -> Result<String, AdminE
     })
 }
 
-async fn resume_sink(
-    console: &Console,
-    fields: &Fields,
-    progress: &Progress,
-) -> Result<String, AdminError> {
+async fn resume_sink(console: &Console, fields: &Fields, progress: &Progress) -> Result<String> {
     let field = |name| fields.get(name).unwrap_or_default();
     let (sink, circuit, limits) = (field("sink"), field("circuit"), parse_limits(fields)?);
     let outboxes = console.outboxes().await?;
-    let is_resumed = resume(&outboxes, sink, circuit, &limits, &progress.stop).await?;
+    let is_resumed = resume(outboxes.operator(), sink, circuit, &limits, &progress.stop).await?;
     Ok(if is_resumed {
         "sink resumed; instances start delivering within a few seconds".into()
     } else {
@@ -400,7 +409,7 @@ pub(super) struct Review {
 impl View for Review {
     const PAGE: &str = "/actions";
 
-    async fn load(console: &Console, fields: &Fields) -> Result<Self, AdminError> {
+    async fn load(console: &Console, fields: &Fields) -> Result<Self> {
         let kind = ActionKind::from_fields(fields)?;
         let mut search = parse_search(console, kind, fields)?;
         // An unreadable row may have no valid time.
@@ -429,15 +438,8 @@ impl View for Review {
             return Ok(review);
         }
         let outboxes = console.outboxes().await?;
-        let collections = review.search.outboxes(&outboxes);
         let limit = u32::try_from(MAX_COUNT).unwrap_or(u32::MAX);
-        let filter = Filter {
-            limit,
-            ..review.search.filter().clone()
-        };
-        let filter = console.privacy.resolve(collections, &filter).await?;
-        let operation = review.kind.operation();
-        let plan = Plan::new(operation, &console.database, collections, filter).await?;
+        let plan = select(console, &outboxes, kind, &review.search, limit).await?;
         (review.count, review.truncated) = (plan.summary.remaining, plan.summary.truncated);
         review.examples = plan.dead_letters().take(MAX_EXAMPLES).collect();
         review.examples = console.privacy.apply(review.examples);
@@ -580,7 +582,7 @@ pub(super) struct Actions(Vec<(AuditEntry, Option<Arc<Progress>>)>);
 impl View for Actions {
     const PAGE: &str = "/actions";
 
-    async fn load(console: &Console, fields: &Fields) -> Result<Self, AdminError> {
+    async fn load(console: &Console, fields: &Fields) -> Result<Self> {
         let actions = console.audit_log.list(fields.get("id")).await?;
         let actions = console.privacy.apply(actions);
         let running = lock(&console.running);

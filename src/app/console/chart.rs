@@ -13,12 +13,10 @@ use super::{
     view::{empty_state, format_count},
 };
 use crate::{
-    admin::{
-        format_millis,
-        stats::{LastHour, SinkStats},
-    },
+    admin::stats::{LastHour, SinkStats},
     error::Result,
     model::stats::{Counts, MINUTE_MS, WINDOW_MINUTES},
+    util::clock::format_millis,
 };
 
 /// The width of one minute and the height of the plot, in SVG user units.

@@ -11,9 +11,9 @@ use super::{
     form::{Fields, url},
     view::{View, badge, empty_state, format_count, relative_time, table},
 };
-use crate::admin::{
-    AdminError,
-    failures::{FailureSummary, LikelyCause},
+use crate::{
+    admin::failures::{FailureSummary, LikelyCause},
+    error::Result,
 };
 
 pub(super) struct Failures(Arc<Vec<FailureSummary>>);
@@ -21,7 +21,7 @@ pub(super) struct Failures(Arc<Vec<FailureSummary>>);
 impl View for Failures {
     const PAGE: &str = "/failures";
 
-    async fn load(console: &Console, _: &Fields) -> Result<Self, AdminError> {
+    async fn load(console: &Console, _: &Fields) -> Result<Self> {
         Ok(Self(console.failures().await?))
     }
 

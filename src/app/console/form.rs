@@ -6,7 +6,7 @@ use axum::{
 };
 use form_urlencoded::Serializer;
 
-use crate::admin::{AdminError, invalid_arg};
+use crate::{admin::invalid_arg, error::Result};
 
 /// Ordered name-value pairs. Names may repeat, and blank values are dropped.
 #[derive(Clone, Debug, Default)]
@@ -33,7 +33,7 @@ impl Fields {
         &self,
         name: &str,
         parse: impl FnOnce(&str) -> Result<T, String>,
-    ) -> Result<Option<T>, AdminError> {
+    ) -> Result<Option<T>> {
         let parse = |input| parse(input).map_err(|expected| invalid_arg(name, input, expected));
         Ok(self.get(name).map(parse).transpose()?)
     }

@@ -26,7 +26,6 @@ use super::{
     view::{View, format_count},
 };
 use crate::{
-    admin::AdminError,
     app::tail::{CommittedRow, RowTail},
     error::Result,
     util::lock::lock,
@@ -46,7 +45,7 @@ pub(super) struct Live;
 impl View for Live {
     const PAGE: &str = "/live";
 
-    async fn load(_: &Console, _: &Fields) -> Result<Self, AdminError> {
+    async fn load(_: &Console, _: &Fields) -> Result<Self> {
         Ok(Self)
     }
 

@@ -15,9 +15,10 @@ use super::{
 };
 use crate::{
     admin::{
-        AdminError, format_secs,
+        format_secs,
         status::{CollectionStatus, InstanceStatus, Status, instance_statuses},
     },
+    error::Result,
     health::Report,
     model::issue::{Issue, IssueKind, Severity, SinkState},
 };
@@ -30,7 +31,7 @@ pub(super) struct Overview {
 impl View for Overview {
     const PAGE: &str = "/";
 
-    async fn load(console: &Console, _: &Fields) -> Result<Self, AdminError> {
+    async fn load(console: &Console, _: &Fields) -> Result<Self> {
         let status = console.status().await?;
         let charts = Charts::load(console).await;
         Ok(Self { status, charts })

@@ -13,13 +13,13 @@ use super::{
 };
 use crate::{
     admin::{
-        AdminError,
         diff::FieldChange,
         format_secs, invalid_arg,
         rows::{
             Delivery, DeliveryState, Rendered, RowDetails, WAITING_FOR_KEY, body_json, row_details,
         },
     },
+    error::Result,
     model::transition::SkipCause,
 };
 
@@ -33,11 +33,13 @@ pub(super) struct Row {
 impl View for Row {
     const PAGE: &str = "/rows";
 
-    async fn load(console: &Console, fields: &Fields) -> Result<Self, AdminError> {
+    async fn load(console: &Console, fields: &Fields) -> Result<Self> {
         let id = fields.get_owned("id");
         let id = id.ok_or_else(|| invalid_arg("id", "", "expected a row id"))?;
         let outboxes = console.outboxes().await?;
-        let rows = console.privacy.apply(row_details(&outboxes, &id).await?);
+        let rows = console
+            .privacy
+            .apply(row_details(outboxes.operator(), &id).await?);
         let show_payloads = console.config.process.console_payloads;
         Ok(Self {
             rows,

@@ -15,9 +15,11 @@ use super::{
 };
 use crate::{
     admin::{
-        AdminError, Outboxes, load_registry,
+        load_registry,
         rows::{MAX_PAGES, Page, WAITING_FOR_KEY, load_page},
     },
+    app::outboxes::Outboxes,
+    error::Result,
     store::{
         DeadDelivery, MONGODB,
         inspect::{Filter, FinalState, RowMatch, RowSummary, SCAN_WINDOW, StateFilter},
@@ -51,7 +53,7 @@ const DEAD_COLUMNS: [&str; 7] = [
 impl View for Rows {
     const PAGE: &str = "/rows";
 
-    async fn load(console: &Console, fields: &Fields) -> Result<Self, AdminError> {
+    async fn load(console: &Console, fields: &Fields) -> Result<Self> {
         let outboxes = console.outboxes().await?;
         let registry = load_registry(&console.database, &outboxes.collections).await?;
         let show_payloads = console.config.process.console_payloads;
@@ -94,7 +96,7 @@ impl View for Rows {
 
 /// Returns the zero-based page index. A page beyond [`MAX_PAGES`] is an error, because API clients
 /// would mistake an empty page for the end of the results.
-fn parse_page(fields: &Fields) -> Result<usize, AdminError> {
+fn parse_page(fields: &Fields) -> Result<usize> {
     let parse = |text: &str| {
         let number = text.parse().ok();
         let number = number.filter(|number| (1..=MAX_PAGES).contains(number));

@@ -12,8 +12,9 @@ use super::{
     view::HttpError,
 };
 use crate::{
-    admin::{AdminError, Date, OutboxHandle, Outboxes, invalid_arg},
-    app::parse,
+    admin::{Date, OutboxHandle, invalid_arg},
+    app::{outboxes::Outboxes, parse},
+    error::Result,
     model::route::RouteId,
     store::{
         StoredId,
@@ -69,16 +70,12 @@ impl Search {
     /// # Errors
     ///
     /// Fails if a parameter is invalid or not allowed. Ignoring it would widen an action.
-    pub(super) fn parse(
-        fields: &Fields,
-        default_state: &str,
-        show_payloads: bool,
-    ) -> Result<Self, AdminError> {
+    pub(super) fn parse(fields: &Fields, default_state: &str, show_payloads: bool) -> Result<Self> {
         let mut payload_params = PAYLOAD_PARAMS.into_iter();
         if !show_payloads && let Some(name) = payload_params.find(|name| fields.get(name).is_some())
         {
             let problem = "keys and event fields cannot be searched because console_payloads is disabled; use `toa-outbox list`";
-            return Err(invalid_arg(name, "", problem).into());
+            return Err(invalid_arg(name, "", problem));
         }
         let state = fields.get("state").unwrap_or(default_state);
         let mut params = fields.only(&PARAMS).with("state", state);
@@ -91,12 +88,12 @@ impl Search {
     }
 
     /// Narrows the search to the rows that reached their state before `time`.
-    pub(super) fn before(self, time: DateTime) -> Result<Self, AdminError> {
+    pub(super) fn before(self, time: DateTime) -> Result<Self> {
         let until = self.filter.until.map_or(time, |until| until.min(time));
         Self::from_params(self.params.with("until", &Date::from(until).to_string()))
     }
 
-    fn from_params(params: Fields) -> Result<Self, AdminError> {
+    fn from_params(params: Fields) -> Result<Self> {
         let state = params.parse_field("state", |text| {
             let entry = STATES.iter().find(|(name, ..)| *name == text);
             let names = STATES.map(|(name, ..)| name).join(", ");
@@ -110,7 +107,7 @@ impl Search {
             (None, None) => None,
             (name, _) => {
                 let problem = "an event field and its value must be given together";
-                return Err(invalid_arg("field", name.unwrap_or_default(), problem).into());
+                return Err(invalid_arg("field", name.unwrap_or_default(), problem));
             }
         };
         let dead_letters = Vec::from_iter(params.get_all("dead_letter").map(parse_dead_letter));
@@ -217,7 +214,7 @@ pub(super) async fn find_row_or_key(
     }))
 }
 
-async fn has_row(console: &Console, id: &str) -> Result<bool, AdminError> {
+async fn has_row(console: &Console, id: &str) -> Result<bool> {
     let (outboxes, ids) = (console.outboxes().await?, StoredId::candidates(id));
     for outbox in &outboxes.collections {
         if !outbox.store.inspector().summaries(&ids).await?.is_empty() {

@@ -16,12 +16,14 @@ use super::{
     view::{View, badge, empty_state, format_count, relative_time, table},
 };
 use crate::{
-    admin::{AdminError, format_millis, status::Status},
+    admin::status::Status,
+    error::Result,
     health::{Report, SinkHealth, UnboundSink},
     model::{
         issue::{Issue, SinkState},
         pause::Pause,
     },
+    util::clock::format_millis,
 };
 
 pub(super) struct Sinks(Arc<Status>);
@@ -29,7 +31,7 @@ pub(super) struct Sinks(Arc<Status>);
 impl View for Sinks {
     const PAGE: &str = "/sinks";
 
-    async fn load(console: &Console, _: &Fields) -> Result<Self, AdminError> {
+    async fn load(console: &Console, _: &Fields) -> Result<Self> {
         Ok(Self(console.status().await?))
     }
 

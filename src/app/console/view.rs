@@ -20,9 +20,10 @@ use serde_json::{Value, json};
 
 use super::{Console, auth::Session, form::Fields};
 use crate::{
-    admin::{AdminError, Date, format_millis},
-    error::Error,
+    admin::Date,
+    error::{Error, Result},
     model::row::now_millis,
+    util::clock::format_millis,
 };
 
 /// Allows same-origin resources only, and forbids framing and inline scripts or styles.
@@ -44,10 +45,7 @@ pub(super) trait View: Sized + Send {
     /// The path of the navigation entry to highlight.
     const PAGE: &str;
 
-    fn load(
-        console: &Console,
-        fields: &Fields,
-    ) -> impl Future<Output = Result<Self, AdminError>> + Send;
+    fn load(console: &Console, fields: &Fields) -> impl Future<Output = Result<Self>> + Send;
 
     fn title(&self) -> String {
         let page = PAGES.iter().find(|(path, _)| *path == Self::PAGE);
@@ -188,12 +186,12 @@ impl HttpError {
     }
 }
 
-impl From<AdminError> for HttpError {
-    fn from(error: AdminError) -> Self {
+impl From<Error> for HttpError {
+    fn from(error: Error) -> Self {
         let status = match &error {
-            AdminError::Outbox(Error::Setting { .. }) => StatusCode::BAD_REQUEST,
-            AdminError::Outbox(_) => StatusCode::BAD_GATEWAY,
-            AdminError::Failed(_) => StatusCode::CONFLICT,
+            Error::Setting { .. } => StatusCode::BAD_REQUEST,
+            Error::ActionFailed(_) => StatusCode::CONFLICT,
+            _ => StatusCode::BAD_GATEWAY,
         };
         Self::new(status, error.to_string())
     }

@@ -12,11 +12,10 @@ use super::{
 };
 use crate::{
     admin::{
-        Outboxes,
         limits::{Limits, POLL_INTERVAL},
         replay::{Operation, Plan},
     },
-    app::config::Config,
+    app::{config::Config, outboxes::Outboxes},
     store::inspect::{Filter, StateFilter},
 };
 
@@ -129,14 +128,14 @@ Waiting for you. Press Ctrl-C to stop.\n"
             approval: Some("demo".into()),
             ..Limits::default()
         };
-        let (database, outboxes) = (&self.outboxes.database, &self.outboxes.collections);
+        let (operator, stop) = (self.outboxes.operator(), CancellationToken::new());
         for state in [StateFilter::Dead, StateFilter::Retrying] {
             let filter = Filter {
                 state: Some(state),
                 ..Filter::default()
             };
-            let mut plan = Plan::new(Operation::Replay, database, outboxes, filter).await?;
-            plan.run(&limits, false, &CancellationToken::new(), |_, _, _| {})
+            let mut plan = Plan::new(operator, Operation::Replay, filter).await?;
+            plan.run(&limits, false, Some("demo"), &stop, |_, _, _| {})
                 .await?;
         }
         wait_for_zero(async || Ok(self.warehouse.borrow().missing())).await?;

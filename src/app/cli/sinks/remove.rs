@@ -1,0 +1,385 @@
+//! The `sinks remove` command.
+
+use std::collections::HashSet;
+
+use bson::DateTime;
+use clap::Args;
+use serde::Serialize;
+use serde_json::json;
+
+use super::format_count;
+use crate::{
+    admin::{
+        OutboxHandle, invalid_arg, load_registry,
+        sinks::{require_sink, sink_backlog, store_with_rows},
+    },
+    app::{
+        cli::{failure::CliResult, options::Options, output::Output},
+        outboxes::Outboxes,
+    },
+    error::{Error, Result},
+    health::sink::{MAX_COUNT, SinkCounts, SinkStatus, is_truncated},
+    lease::group::snapshot::MembershipSnapshot,
+    model::{
+        route::RouteId,
+        row::{EventKind, Row},
+        transition::SkipCause,
+    },
+    registry::{RegistrationId, Registry, RegistrySnapshot, SinkRecord},
+    relay::upkeep::cleanup,
+    routing::routes::matches_name,
+    store::{DatabaseRef, RemainingRoutes, StoreRef, backlog::BacklogStats},
+};
+
+#[derive(Args)]
+pub(in crate::app::cli) struct RemoveArgs {
+    /// The sink name, as printed by `status`
+    name: String,
+    /// Remove the sink only from this outbox, such as tea_pots_outbox
+    #[arg(long = "outbox", value_name = "NAME")]
+    collection: Option<String>,
+    /// Remove only this route, as printed by `status`: an entity label, `*` or `*:PATTERN`
+    #[arg(long = "route", value_name = "ROUTE", conflicts_with = "discard_dead")]
+    label: Option<String>,
+    /// Remove only a discovering sidecar's earlier `events` setting that lists this pattern
+    #[arg(long, value_name = "PATTERN", conflicts_with_all = ["collection", "label", "discard_dead"])]
+    events: Option<String>,
+    /// Print what would be removed, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Also discard the sink's dead letters
+    #[arg(long)]
+    discard_dead: bool,
+    /// Remove the sink even if a running relay serves it and will re-register it within 5 minutes
+    #[arg(long)]
+    force: bool,
+    /// Confirm that the sink's outstanding deliveries are cancelled
+    #[arg(long)]
+    yes: bool,
+}
+
+/// The result of removing a sink from one collection. Counts are capped as in [`SinkStatus`].
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct RemovalReport {
+    sink: String,
+    #[serde(rename = "outbox")]
+    collection: String,
+    outstanding: u64,
+    outstanding_more: bool,
+    dead: u64,
+    dead_more: bool,
+    done: bool,
+}
+
+impl RemovalReport {
+    fn new(args: &RemoveArgs, outbox: &str, outstanding: u64, dead: u64) -> Self {
+        Self {
+            sink: args.name.clone(),
+            collection: outbox.to_owned(),
+            outstanding,
+            outstanding_more: is_truncated(outstanding),
+            dead,
+            dead_more: is_truncated(dead),
+            done: !args.dry_run,
+        }
+    }
+}
+
+pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
+    // A discovering sink is registered even if the database has no outbox.
+    let config = options.load_config()?;
+    let outboxes = Outboxes::find(&config.connect().await?, &config.topology(), &[]).await?;
+    let mut output = Output::best_effort(options.json);
+    let reports = remove(&outboxes, args).await?;
+    for report in &reports {
+        output.print(report, format_removal(report, args))?;
+    }
+    if reports.is_empty() {
+        let (name, would) = (&args.name, if args.dry_run { "would be " } else { "" });
+        let text = format!("{name}: {would}removed, no outbox is affected");
+        output.print(&json!({ "sink": name, "done": !args.dry_run }), text)?;
+    }
+    Ok(())
+}
+
+fn format_removal(report: &RemovalReport, args: &RemoveArgs) -> String {
+    let outstanding = format_count(report.outstanding, report.outstanding_more);
+    let dead = format_count(report.dead, report.dead_more);
+    // The count covers all of the sink's routes.
+    let qualifier = if args.label.is_some() || args.events.is_some() {
+        "at most "
+    } else {
+        ""
+    };
+    let would = if report.done { "" } else { "would be " };
+    // A relay cancels the deliveries once the removal has taken effect everywhere.
+    let will = if report.done { "will be " } else { would };
+    let part = args.label.as_ref().or(args.events.as_ref());
+    let part = part.map(|part| format!("`{part}` ")).unwrap_or_default();
+    let action = if args.discard_dead {
+        "discarded"
+    } else {
+        "kept"
+    };
+    format!(
+        "{} of {}: {part}{would}removed, deliveries of {qualifier}{outstanding} outstanding rows {will}dropped, {dead} dead letters {would}{action}",
+        report.sink, report.collection
+    )
+}
+
+/// Removes a sink, or one of its routes, and drops the outstanding deliveries that none of its
+/// remaining patterns selects.
+///
+/// Removing only a declaration hands the outbox to discovering sidecars with the same sink, and
+/// keeps the deliveries that they can send. Instances with a stale registry snapshot may still
+/// record deliveries for a removed route. They drop those within a minute.
+async fn remove(outboxes: &Outboxes, args: &RemoveArgs) -> Result<Vec<RemovalReport>> {
+    let (database, collections) = (&outboxes.database, &outboxes.collections);
+    let name = args.name.as_str();
+    let snapshot = load_with_orphans(outboxes, args).await?;
+    let gaps = args.gaps(collections, &snapshot);
+    if gaps.is_empty() {
+        require_sink(name, &snapshot, database)?;
+    }
+    let membership = MembershipSnapshot::load(database).await?;
+    let selectors = match (&args.collection, &args.label) {
+        (None, None) => snapshot.selectors(name, args.events.as_deref()),
+        _ => Vec::new(),
+    };
+    let remaining = snapshot.without(&RegistrationId::new(None, name), &selectors);
+    let (mut targets, mut reports) = (Vec::new(), Vec::new());
+    for sink in snapshot.sinks_named(name) {
+        let mut routes = args.routes(sink);
+        if args.events.is_some() {
+            routes.retain(|route| remaining.registration(&sink.collection, route).is_none());
+        }
+        if routes.is_empty() {
+            continue;
+        }
+        let after = remaining.without(&sink.source(), &routes);
+        let mut kept = after.routes_to(&sink.collection, name);
+        // A discovered route is removed by a tombstone, which `after` does not have.
+        kept.retain(|route| sink.is_declared() || !routes.contains(route));
+        let (mut outstanding, mut dead) = (BacklogStats::default(), 0);
+        if let Some(store) = store_with_rows(database, sink).await? {
+            if !routes.iter().all(|route| kept.contains(route)) {
+                outstanding = sink_backlog(&store, sink).await?;
+                let dropped = count_dropped(&store, &routes, &kept).await?;
+                outstanding.rows = dropped.unwrap_or(outstanding.rows);
+            }
+            dead = store.backlog().count_dead(name, None, MAX_COUNT).await?;
+        }
+        let report = RemovalReport::new(args, &sink.collection, outstanding.rows, dead);
+        reports.push(report);
+        if !args.dry_run {
+            let counts = SinkCounts {
+                outstanding,
+                dead,
+                ..SinkCounts::default()
+            };
+            args.check_orphaned(
+                &routes,
+                &SinkStatus::new(sink, &membership, &snapshot, counts),
+            )?;
+        }
+        targets.push((sink, routes));
+    }
+    let mut expired = gaps.clone();
+    expired.retain(|store| reports.iter().all(|it| it.collection != store.collection()));
+    for store in &expired {
+        let dead = store.backlog().count_dead(name, None, MAX_COUNT).await?;
+        reports.push(RemovalReport::new(args, store.collection(), 0, dead));
+    }
+    if reports.is_empty() && selectors.is_empty() {
+        return Err(args.no_match());
+    }
+    if args.dry_run {
+        return Ok(reports);
+    }
+    // A discovering sidecar joins the sink's group even while it has no outbox to serve.
+    if targets.is_empty()
+        && args.events.is_none()
+        && args.collection.is_none()
+        && !args.force
+        && let Some(group) = membership.groups.get(name).filter(|it| it.live_count() > 0)
+    {
+        let members: Vec<&str> = group.live().map(|member| &*member.id).collect();
+        return Err(still_served(name, &members.join(", ")));
+    }
+    args.check_confirmed(&reports)?;
+    let registry = Registry::new(database);
+    // Mark all routes as removed before updating rows, so that no instance adds them back.
+    registry.remove_selectors(name, &selectors).await?;
+    for (sink, routes) in &targets {
+        registry.remove(sink, routes).await?;
+    }
+    release(database, &targets, args).await?;
+    for store in &gaps {
+        registry.close_gap(store.collection(), name).await?;
+    }
+    for store in expired.iter().filter(|_| args.discard_dead) {
+        cleanup::prune_dead(store, name, DateTime::MAX, SkipCause::Discarded).await?;
+    }
+    // With `--force`, an instance may still serve the sink and must keep its position.
+    if !args.force {
+        registry.reset_sink(name).await?;
+        if !selectors.is_empty() && args.events.is_none() {
+            registry.delete_watermark(name).await?;
+        }
+    }
+    Ok(reports)
+}
+
+/// Reads the registry. If `args` select no registered route, adds those that only rows reference.
+async fn load_with_orphans(outboxes: &Outboxes, args: &RemoveArgs) -> Result<RegistrySnapshot> {
+    let (collections, name) = (&outboxes.collections, args.name.as_str());
+    let mut snapshot = load_registry(&outboxes.database, collections).await?;
+    if snapshot
+        .sinks_named(name)
+        .all(|sink| args.routes(sink).is_empty())
+    {
+        let is_selected = |outbox: &&OutboxHandle| args.includes(outbox.name());
+        for collection in collections.iter().filter(is_selected) {
+            let routes: Vec<RouteId> = snapshot
+                .sinks_for(collection.name())
+                .flat_map(|sink| sink.all_routes().cloned())
+                .collect();
+            for (route, _) in collection.store.inspector().unknown_routes(&routes).await? {
+                snapshot.add_orphan(collection.name(), route);
+            }
+        }
+    }
+    Ok(snapshot)
+}
+
+/// Hands the deliveries of removed routes to the sink's remaining patterns, and drops the rest.
+async fn release(
+    database: &DatabaseRef,
+    targets: &[(&SinkRecord, Vec<RouteId>)],
+    args: &RemoveArgs,
+) -> Result<()> {
+    let (registry, name) = (Registry::new(database), args.name.as_str());
+    let current = registry.load().await?;
+    for (sink, routes) in targets {
+        let Some(store) = &store_with_rows(database, sink).await? else {
+            continue;
+        };
+        let kept = current.routes_to(&sink.collection, name);
+        for route in routes {
+            cleanup::reassign_route(store, route, &kept).await?;
+            while cleanup::release_route(store, route, &registry)
+                .await?
+                .is_some()
+            {}
+        }
+        if args.discard_dead {
+            cleanup::prune_dead(store, name, DateTime::MAX, SkipCause::Discarded).await?;
+        }
+    }
+    Ok(())
+}
+
+impl RemoveArgs {
+    fn includes(&self, collection: &str) -> bool {
+        let only = self.collection.as_deref();
+        only.is_none_or(|only| only == collection)
+    }
+
+    /// Returns the outboxes in which the sink has expired before, if these arguments remove all of
+    /// it from them.
+    fn gaps<'a>(
+        &self,
+        outboxes: &'a [OutboxHandle],
+        snapshot: &RegistrySnapshot,
+    ) -> Vec<&'a StoreRef> {
+        let is_whole = self.label.is_none() && self.events.is_none();
+        let has_gap = |name: &str| {
+            snapshot.expired_sinks(name).contains(&self.name)
+                || snapshot.gaps(name).any(|(sink, _)| sink == self.name)
+        };
+        let selected = outboxes
+            .iter()
+            .filter(|it| is_whole && self.includes(it.name()) && has_gap(it.name()));
+        selected.map(|outbox| &outbox.store).collect()
+    }
+
+    /// Returns the routes of `sink` that these arguments select.
+    fn routes(&self, sink: &SinkRecord) -> Vec<RouteId> {
+        let label = self.label.as_deref();
+        let is_selected = |route: &&RouteId| {
+            self.includes(&sink.collection) && label.is_none_or(|label| *route.label == *label)
+        };
+        let routes = sink.routes.iter().map(|registration| &registration.route);
+        routes.filter(is_selected).cloned().collect()
+    }
+
+    /// Fails if outstanding deliveries would be dropped without `--yes`.
+    fn check_confirmed(&self, reports: &[RemovalReport]) -> Result<()> {
+        let rows: u64 = reports.iter().map(|report| report.outstanding).sum();
+        if rows > 0 && !self.yes {
+            let expected = format!(
+                "at least {rows} outstanding rows would never be sent to this sink; pass --yes to confirm"
+            );
+            return Err(invalid_arg("sink", &self.name, expected));
+        }
+        Ok(())
+    }
+
+    fn no_match(&self) -> Error {
+        let expected = format!(
+            "sink {} has no matching route; see `toa-outbox status`",
+            self.name
+        );
+        let (option, value) = match (&self.events, &self.label) {
+            (Some(pattern), _) => ("--events", &**pattern),
+            (None, Some(label)) => ("--route", &**label),
+            (None, None) => ("--outbox", self.collection.as_deref().unwrap_or_default()),
+        };
+        invalid_arg(option, value, expected)
+    }
+
+    /// Fails if a live instance serves one of `routes`, because it would register the route again.
+    fn check_orphaned(&self, routes: &[RouteId], sink: &SinkStatus) -> Result<()> {
+        let is_served = |route: &RouteId| sink.served_routes.iter().any(|it| **it == *route.label);
+        if self.force || !routes.iter().any(is_served) {
+            return Ok(());
+        }
+        let target = format!("{} from {}", sink.sink, sink.collection);
+        Err(still_served(&target, &sink.served_by.join(", ")))
+    }
+}
+
+fn still_served(target: &str, served_by: &str) -> Error {
+    Error::ActionFailed(format!(
+        "cannot remove {target}: it is served by {served_by}; stop those instances first, or pass --force"
+    ))
+}
+
+/// Counts the rows with a delivery on the `removed` routes that none of the `kept` patterns selects.
+/// Returns `None` if no patterns are involved, or if there are too many rows to read.
+async fn count_dropped(
+    store: &StoreRef,
+    removed: &[RouteId],
+    kept: &[RouteId],
+) -> Result<Option<u64>> {
+    let has_pattern = |routes: &[RouteId]| routes.iter().any(|it| it.kind() == EventKind::Named);
+    if !has_pattern(removed) || !has_pattern(kept) {
+        return Ok(None);
+    }
+    let mut dropped = HashSet::new();
+    for route in removed {
+        let is_unaffected = |row: &Row, _: &RemainingRoutes| match row.event.name() {
+            Some(name) => {
+                !matches_name(route, name) || kept.iter().any(|it| matches_name(it, name))
+            }
+            None => route.kind() == EventKind::Named || kept.contains(route),
+        };
+        let (rows, has_more) = store.find_outstanding(route, true, &is_unaffected).await?;
+        if has_more {
+            return Ok(None);
+        }
+        dropped.extend(rows.into_iter().filter(|it| !it.1).map(|it| it.0));
+    }
+    Ok(Some(dropped.len() as u64))
+}

@@ -1,0 +1,295 @@
+//! Finds the outboxes of a configuration, and compares them with it.
+
+use std::{collections::BTreeMap, mem, slice, sync::Arc};
+
+use futures::future::try_join_all;
+
+use super::topology::{SinkConfig, Topology};
+use crate::{
+    admin::{
+        Operator, OutboxHandle, Terms, invalid_arg,
+        status::{CollectionStatus, load_status},
+    },
+    error::{Error, Result},
+    health::{
+        Observations,
+        probe::Probe,
+        sink::{ConfiguredSink, Pattern},
+    },
+    registry::{
+        Registry, RegistrySnapshot,
+        discovery::{SkipReason, discover, undeclared_outboxes},
+        renamed::RenamedOutbox,
+    },
+    routing::{component::Component, selector::Selector},
+    store::{DatabaseRef, open_store},
+};
+
+/// The console uses them too.
+pub(crate) const CLI_TERMS: Terms = Terms {
+    ids: "ID",
+    sink: "--sink",
+    state: "--state",
+    all_dead: "--state dead",
+    approval: "--approval",
+    max_rows: "--max-rows",
+    max_bytes: "--max-bytes",
+    max_time: "--max-time",
+    dry_run: "toa-outbox replay --dry-run",
+    show: "toa-outbox show",
+    status: "toa-outbox status",
+};
+
+/// The outboxes that an operator command applies to.
+pub(crate) struct Outboxes {
+    pub(crate) database: DatabaseRef,
+    pub(crate) collections: Vec<OutboxHandle>,
+    /// Outbox-like collections that the sidecar skips. Empty outboxes and those that a service
+    /// relays itself also appear in `collections`.
+    pub(crate) skipped: Vec<(String, SkipReason)>,
+    /// Whether the command named some components, so that there may be other outboxes.
+    pub(crate) is_filtered: bool,
+}
+
+impl Outboxes {
+    /// Opens the outboxes of the declared components, or discovers them if none are declared. A
+    /// non-empty `only` filters them by component id or collection name.
+    pub(crate) async fn find(
+        database: &DatabaseRef,
+        topology: &Topology<'_>,
+        only: &[String],
+    ) -> Result<Self> {
+        let registry = Registry::new(database).load_optional().await?;
+        let mut components = locate_all(database, topology.components, &registry).await?;
+        let mut skipped = Vec::new();
+        if components.is_empty() {
+            for outbox in discover(database, |_| false).await? {
+                if let Some(reason) = outbox.sidecar_skip_reason {
+                    skipped.push((outbox.component.outbox_collection(), reason));
+                }
+                if outbox.skip_reason.is_none() {
+                    components.push(outbox.component);
+                }
+            }
+        } else {
+            for collection in undeclared_outboxes(database, &components).await? {
+                skipped.push((collection, SkipReason::Undeclared));
+            }
+            components.retain(|component| {
+                let collection = component.outbox_collection();
+                let Some(cause) = registry.newer_format(&collection) else {
+                    return true;
+                };
+                skipped.push((collection, SkipReason::NewerFormat { cause }));
+                false
+            });
+        }
+        // These need not be named like an outbox.
+        for renamed in RenamedOutbox::find_all(database, &registry).await? {
+            let collection = renamed.collection.clone();
+            if components
+                .iter()
+                .any(|it| it.outbox_collection() == collection)
+            {
+                continue;
+            }
+            skipped.retain(|(other, _)| *other != collection);
+            if renamed.has_unfinished_rows(database).await {
+                skipped.push((collection, SkipReason::Renamed(renamed)));
+            } else if registry.component(&collection).is_some() {
+                let former = renamed.former;
+                skipped.push((collection, SkipReason::Archived { former }));
+            }
+        }
+        if !only.is_empty() {
+            retain_named(&mut components, &mut skipped, only, database, &registry)?;
+        }
+        let open = |component: Component| -> Result<OutboxHandle> {
+            Ok(OutboxHandle {
+                previews: topology.previews(),
+                routes: Arc::new(topology.routes(&component, &registry)?),
+                has_assumed_routes: topology.components.is_empty() && topology.sinks.is_empty(),
+                store: open_store(database, &component),
+                component,
+            })
+        };
+        let collections: Result<_> = components.into_iter().map(open).collect();
+        Ok(Self {
+            database: database.clone(),
+            collections: collections?,
+            skipped,
+            is_filtered: !only.is_empty(),
+        })
+    }
+
+    pub(crate) fn operator(&self) -> Operator<'_> {
+        Operator {
+            database: &self.database,
+            outboxes: &self.collections,
+            terms: &CLI_TERMS,
+        }
+    }
+
+    /// Returns what [`load_status`] does, [compared](Self::compare) with the configuration.
+    pub(crate) async fn status(
+        &self,
+        topology: &Topology<'_>,
+        max_count: Option<u64>,
+    ) -> Result<(Vec<CollectionStatus>, Observations)> {
+        let (statuses, mut observed, registry) = load_status(self.operator(), max_count).await?;
+        // Issues with the configuration are reported before those with rows.
+        let unreadable = mem::take(&mut observed.probes);
+        self.compare(topology, &registry, &mut observed);
+        observed.probes.extend(unreadable);
+        Ok((statuses, observed))
+    }
+
+    /// Adds the skipped outboxes to `observed`, and the settings that match no outbox.
+    pub(crate) fn compare(
+        &self,
+        topology: &Topology<'_>,
+        registry: &RegistrySnapshot,
+        observed: &mut Observations,
+    ) {
+        let (database, collections) = (self.database.name(), &self.collections);
+        for (collection, reason) in &self.skipped {
+            observed.probes.push(Probe::Skipped {
+                name: format!("{database}.{collection}"),
+                reason: reason.clone(),
+            });
+        }
+        // What matches none of the selected outboxes may match another.
+        if self.is_filtered {
+            return;
+        }
+        observed.is_new_database = collections.is_empty();
+        if collections.is_empty() && self.skipped.is_empty() {
+            let database = database.to_owned();
+            observed.probes.push(Probe::NoOutbox { database });
+        }
+        let components = collections.iter().map(|outbox| &outbox.component);
+        let unused = topology.fallback.selector.unused_variables(components);
+        observed
+            .probes
+            .extend(unused.into_iter().map(Probe::UnusedVariable));
+        observed.configured = configured_sinks(collections, topology, registry);
+    }
+}
+
+/// Points each of the `declared` components at [its outbox](Registry::locate).
+pub(crate) async fn locate_all(
+    database: &DatabaseRef,
+    declared: &[Component],
+    snapshot: &RegistrySnapshot,
+) -> Result<Vec<Component>> {
+    let (registry, mut located) = (Registry::new(database), Vec::<Component>::new());
+    for component in declared {
+        let component = registry.locate(component.clone(), snapshot).await?;
+        let outbox = component.outbox_collection();
+        if let Some(other) = located.iter().find(|it| it.outbox_collection() == outbox) {
+            return Err(Error::Component {
+                component: component.id(),
+                problem: format!(
+                    "{} also uses {outbox}; give each its own `outbox`",
+                    other.id()
+                ),
+            });
+        }
+        located.push(component);
+    }
+    Ok(located)
+}
+
+/// Keeps only the components named in `only`. Fails on an unknown name.
+fn retain_named(
+    components: &mut Vec<Component>,
+    skipped: &mut Vec<(String, SkipReason)>,
+    only: &[String],
+    database: &DatabaseRef,
+    registry: &RegistrySnapshot,
+) -> Result<()> {
+    let has_name = |component: &Component, name: &String| {
+        component.id() == *name || component.outbox_collection() == *name
+    };
+    let is_unknown = |name: &&String| !components.iter().any(|component| has_name(component, name));
+    if let Some(unknown) = only.iter().find(is_unknown) {
+        let skip = skipped.iter().find(|(collection, _)| {
+            let component = registry.component(collection);
+            collection == unknown || component.is_some_and(|it| it.id() == *unknown)
+        });
+        let ids: Vec<String> = components.iter().map(Component::id).collect();
+        let expected = match (skip, ids.as_slice()) {
+            (Some((_, reason)), _) => format!("the outbox is skipped: {reason}"),
+            (None, []) => format!("database {} has no outbox", database.name()),
+            (None, ids) => format!("unknown component; expected one of {}", ids.join(", ")),
+        };
+        return Err(invalid_arg("--component", unknown, expected));
+    }
+    components.retain(|component| only.iter().any(|name| has_name(component, name)));
+    let retained: Vec<_> = components
+        .iter()
+        .map(Component::outbox_collection)
+        .collect();
+    skipped.retain(|(collection, _)| retained.contains(collection));
+    Ok(())
+}
+
+/// Returns the sinks of the local configuration, and those of discovering sidecars.
+fn configured_sinks(
+    outboxes: &[OutboxHandle],
+    topology: &Topology<'_>,
+    registry: &RegistrySnapshot,
+) -> Vec<ConfiguredSink> {
+    let mut sinks: BTreeMap<String, Selector> = BTreeMap::new();
+    // With declared components, `outboxes` lacks some that a discovering sink may match.
+    if topology.components.is_empty() {
+        let mut selectors = Vec::from_iter(registry.open_selectors());
+        // The selector that was renewed last replaces those of earlier configurations.
+        selectors.sort_by_key(|selector| std::cmp::Reverse(selector.age));
+        for route in selectors.iter().map(|selector| &selector.route) {
+            sinks.insert(route.sink.to_string(), Selector::from_route(route));
+        }
+    }
+    for sink in topology.sinks {
+        sinks.insert(sink.name.clone(), sink.selector.clone());
+    }
+    let compare = |sink: &str, text: String| {
+        let matches = |outbox: &OutboxHandle| {
+            let (patterns, aliases) = (slice::from_ref(&text), registry.aliases(outbox.name()));
+            let routes = outbox
+                .component
+                .aliased_routes(&sink.into(), patterns, &aliases);
+            !routes.is_empty()
+        };
+        let suggestion = outboxes.iter().find_map(|outbox| {
+            let suggestion = outbox.component.suggest_prefix(&text);
+            suggestion.or_else(|| outbox.component.suggest_label(&text))
+        });
+        Pattern {
+            has_match: outboxes.iter().any(matches),
+            suggestion,
+            text,
+        }
+    };
+    let registered = registry.sink_names();
+    let sinks = sinks.into_iter().map(|(name, selector)| {
+        let patterns = selector.as_patterns().into_iter().flatten();
+        ConfiguredSink {
+            is_registered: registered.contains(&*name),
+            patterns: patterns.map(|it| compare(&name, it.clone())).collect(),
+            name,
+        }
+    });
+    sinks.collect()
+}
+
+/// Connects to each node of each sink.
+pub(crate) async fn observe_brokers(topology: &Topology<'_>) -> Result<Vec<Probe>> {
+    let observe = async |sink: &SinkConfig| {
+        Ok(Probe::Broker {
+            sink: sink.name.clone(),
+            nodes: sink.target.nodes().await?,
+        })
+    };
+    try_join_all(topology.sinks.iter().map(observe)).await
+}
