@@ -1,11 +1,43 @@
-//! Operator queries and actions. They return data, which the CLI and the console render.
+//! The operator API: inspect rows, replay or discard deliveries, and pause sinks.
+//!
+//! Get an [`Admin`] from `Outbox::admin` or `SqlOutbox::admin`. The `toa-outbox` commands and the
+//! console run the same code, with the same safety rules:
+//!
+//! - A replay or discard needs row ids, a sink or a state, and by default selects at most 100 rows.
+//! - Replaying or resuming more than 100 rows needs an [approval](Limits::approval).
+//! - An unknown sink is an error, not an empty result.
+//! - Discarding an outstanding delivery is recorded in the audit log.
+//!
+//! ```no_run
+//! use toa_outbox::admin::{Admin, Filter, Limits, StateFilter};
+//!
+//! async fn repair(admin: Admin) -> toa_outbox::Result<()> {
+//!     let dead = Filter::new().state(StateFilter::Dead).sink("billing");
+//!     for row in admin.list(dead.clone()).await?.rows {
+//!         for delivery in &row.undelivered {
+//!             println!("{} to {}: {:?}", row.id, delivery.sink(), delivery.error());
+//!         }
+//!     }
+//!
+//!     // Sends one row first, and the rest only if that is delivered.
+//!     let summary = admin.replay(dead).limits(Limits::new().canary(true)).await?;
+//!     println!("replayed {} deliveries", summary.deliveries);
+//!
+//!     let pause = admin.pause("billing", "the ledger is being migrated").await?;
+//!     admin.resume("billing", &pause.circuit, Limits::new()).await?;
+//!     Ok(())
+//! }
+//! ```
 
 pub(crate) mod audit_log;
 pub(crate) mod diff;
 pub(crate) mod failures;
+mod filter;
+mod handle;
 pub(crate) mod limits;
 mod overtaken;
 pub(crate) mod replay;
+mod reports;
 pub(crate) mod rows;
 pub(crate) mod sinks;
 pub(crate) mod stats;
@@ -22,6 +54,19 @@ use crate::{
     routing::{component::Component, format::Renderer, message::Message, routes::Routes},
     settings::mask_uris,
     store::{DEFAULT_RETENTION, DatabaseRef, FinishedRows, StoreRef},
+};
+
+pub use self::{
+    filter::Filter,
+    handle::{Action, Admin},
+    limits::Limits,
+    replay::Summary,
+    reports::{ListedRow, OutboxStatus, RowList, SinkSummary},
+    rows::{Delivery, DeliveryState, RowDetails},
+};
+pub use crate::{
+    model::{issue::SinkState, pause::Pause},
+    store::inspect::StateFilter,
 };
 
 pub(crate) use crate::{model::row::Date, util::clock::format_secs};

@@ -64,6 +64,7 @@
 //!   with [`SinkOptions`], [`RetryPolicy`] and [`RateLimit`].
 //! - **Consume** in process with [`Builder::consume`], or watch commits with [`Outbox::subscribe`].
 //! - **Monitor** the relay with [`Outbox::health`].
+//! - **Operate** it with [`Outbox::admin`]: list, replay or discard dead letters, and pause sinks.
 //! - **Configure** the relay with [`Settings`], in code or from the environment.
 
 #![forbid(unsafe_code)]
@@ -79,8 +80,7 @@
 // Users copy imports from examples, and doctests allow unused ones by default.
 #![doc(test(attr(allow(unused), deny(unused_imports))))]
 
-#[cfg(feature = "sidecar")]
-mod admin;
+pub mod admin;
 #[cfg(feature = "sidecar")]
 #[doc(hidden)]
 pub mod app;

@@ -16,8 +16,11 @@ const CANARY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a command polls the database while it waits for deliveries.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-#[derive(Default)]
-pub(crate) struct Limits {
+/// Safeguards for a [replay](super::Action::limits) or a [resume](super::Admin::resume). None is
+/// set by default.
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct Limits {
     pub(crate) max_rows: Option<u64>,
     pub(crate) max_bytes: Option<u64>,
     pub(crate) max_time: Option<Duration>,
@@ -26,6 +29,46 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
+    /// Creates limits of which none is set.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Stops a replay after this many rows, and refuses a resume with a larger backlog. A backlog
+    /// of 10,000 rows or more always counts as larger.
+    pub fn max_rows(mut self, rows: u64) -> Self {
+        self.max_rows = Some(rows);
+        self
+    }
+
+    /// Like [`max_rows`](Self::max_rows), for the total stored size of the rows in bytes.
+    pub fn max_bytes(mut self, bytes: u64) -> Self {
+        self.max_bytes = Some(bytes);
+        self
+    }
+
+    /// Stops a replay after this time. A resume waits this long for the backlog to drain, and
+    /// otherwise pauses the sink again.
+    pub fn max_time(mut self, time: Duration) -> Self {
+        // Keeps a deadline from overflowing.
+        self.max_time = Some(time.min(Duration::from_secs(u32::MAX.into())));
+        self
+    }
+
+    /// Fails unless a first row is delivered within [`max_time`](Self::max_time), or else 60
+    /// seconds. A replay changes no other row before that, and a resume restores the pause.
+    pub fn canary(mut self, canary: bool) -> Self {
+        self.canary = canary;
+        self
+    }
+
+    /// Records an approval, such as a ticket id, which is required to send more than 100 rows. It
+    /// must be 1 to 128 ASCII letters, digits or punctuation marks.
+    pub fn approval(mut self, id: impl Into<String>) -> Self {
+        self.approval = Some(id.into());
+        self
+    }
+
     pub(super) fn canary_timeout(&self) -> Duration {
         self.max_time.unwrap_or(CANARY_TIMEOUT)
     }

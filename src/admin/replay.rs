@@ -39,12 +39,12 @@ use crate::{
 };
 
 /// The maximum number of rows in a [`Plan`], which is held in memory.
-const MAX_ROWS: u32 = 100_000;
+pub(super) const MAX_ROWS: u32 = 100_000;
 
 /// The number of rows polled per query.
 const POLL_SIZE: usize = 1000;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
     Replay,
     Discard,
@@ -221,19 +221,27 @@ pub(crate) struct SelectedDeadLetter {
     pub(crate) dead: DeadDelivery,
 }
 
-/// The progress of a [`Plan`].
-#[derive(Default, Serialize)]
-pub(crate) struct Summary {
-    /// Rows that were changed, with their changed deliveries and their size.
-    pub(crate) rows: u64,
-    pub(crate) deliveries: u64,
-    pub(crate) bytes: u64,
-    /// Deliveries that were skipped for a [`SkipReason`].
-    pub(crate) skipped: u64,
-    /// Deliveries that were not reached because of a limit or a cancellation.
-    pub(crate) remaining: u64,
+/// What a replay or a discard has changed or, in a dry run, would change.
+#[derive(Clone, Debug, Default, Serialize)]
+#[non_exhaustive]
+pub struct Summary {
+    /// The rows that were changed.
+    pub rows: u64,
+    /// The deliveries that were changed.
+    pub deliveries: u64,
+    /// The stored size of the changed rows, in bytes.
+    pub bytes: u64,
+    /// The selected deliveries that could not be changed.
+    pub skipped: u64,
+    /// The selected deliveries that were not reached because of the [`Limits`].
+    pub remaining: u64,
     /// Whether more rows match than the filter's limit allowed.
-    pub(crate) truncated: bool,
+    pub truncated: bool,
+    /// Sentences for a person: which sinks are paused or not running, whether events will arrive
+    /// out of order, and why deliveries or requested rows were left unchanged.
+    // The binary reports these as they arise, and leaves this empty.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The number of replayed deliveries in each state.

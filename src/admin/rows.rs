@@ -1,6 +1,11 @@
 //! Row search, pagination, and the per-route delivery state of a row.
 
-use std::{cmp::Ordering, collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    cmp::Ordering,
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -218,10 +223,10 @@ pub(super) async fn is_scan_limited(
     Ok(false)
 }
 
-/// The state of one row on one route.
+/// The state of one event on one sink.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Delivery {
+pub struct Delivery {
     /// For a named event, the label is its name.
     #[serde(flatten)]
     pub(crate) route: RouteId,
@@ -257,13 +262,20 @@ pub(crate) struct Delivery {
     pub(crate) issue: Option<String>,
 }
 
+/// How far a [`Delivery`] has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum DeliveryState {
+#[non_exhaustive]
+pub enum DeliveryState {
+    /// The sink has acknowledged it.
     Delivered,
+    /// It is [scheduled](crate::Event::not_before) for later.
     Scheduled,
+    /// It waits for its first attempt, or for a retry.
     Outstanding,
+    /// It failed, and is kept but no longer retried.
     Dead,
+    /// It ended without reaching the sink, for a [reason](Delivery::skip_reason).
     Skipped,
 }
 
@@ -286,6 +298,67 @@ const FILTER_UNMET: &str = "the sink's filter does not match";
 pub(crate) const WAITING_FOR_KEY: &str = "waiting for an earlier row of its key";
 
 impl Delivery {
+    /// Returns the name of the sink or handler.
+    pub fn sink(&self) -> &str {
+        &self.route.sink
+    }
+
+    /// Returns the event's name, or the label of an entity change.
+    pub fn event(&self) -> &str {
+        &self.route.label
+    }
+
+    /// Returns how far the delivery has come.
+    pub fn state(&self) -> DeliveryState {
+        self.state
+    }
+
+    /// Returns the failed attempts since the last replay, or 0 once it is delivered or skipped.
+    pub fn attempts(&self) -> u32 {
+        self.attempt.attempts
+    }
+
+    /// Returns the last error or, for a skipped delivery, an explanation.
+    pub fn error(&self) -> Option<&str> {
+        self.error.as_deref()
+    }
+
+    /// Returns why it was skipped, as a stable word such as `discarded`, `expired` or `unroutable`.
+    pub fn skip_reason(&self) -> Option<&str> {
+        self.skip_reason
+    }
+
+    /// Returns when the next attempt is due, unless it has ended or waits for an earlier row.
+    pub fn next_attempt_at(&self) -> Option<SystemTime> {
+        self.next_attempt_at.map(Into::into)
+    }
+
+    /// Returns when it was dead-lettered or skipped. If it was delivered, returns when the row
+    /// finished on its last sink.
+    pub fn ended_at(&self) -> Option<SystemTime> {
+        self.ended().map(Into::into)
+    }
+
+    pub(crate) fn ended(&self) -> Option<Date> {
+        self.dead_at.or(self.skipped_at).or(self.finished_at)
+    }
+
+    /// Returns the deliveries that `row` lists. A named event is listed under each pattern of a
+    /// sink that selects it, of which this keeps the first.
+    pub(super) fn undelivered(row: &RowSummary) -> Vec<Self> {
+        let outstanding = row.outstanding.iter().flatten().map(Self::from_pending);
+        let dead = row.dead.iter().map(Self::from_dead);
+        let skipped = row.skipped.iter().map(Self::from_skipped);
+        let mut deliveries = Vec::<Self>::new();
+        for mut delivery in outstanding.chain(dead).chain(skipped) {
+            delivery.route = row.display_route(&delivery.route);
+            if deliveries.iter().all(|it| it.route != delivery.route) {
+                deliveries.push(delivery);
+            }
+        }
+        deliveries
+    }
+
     fn new(route: &RouteId, state: DeliveryState, attempt: Attempt, error: Option<&str>) -> Self {
         Self {
             route: route.clone(),
@@ -358,7 +431,9 @@ impl Delivery {
     }
 }
 
-pub(crate) struct RowDetails {
+/// A row with its payload and all of its deliveries.
+#[derive(Debug)]
+pub struct RowDetails {
     pub(crate) component: String,
     /// `<database>.<collection>`.
     pub(crate) namespace: String,
@@ -379,6 +454,7 @@ pub(crate) struct RowDetails {
 }
 
 /// The result of rendering a row for one label.
+#[derive(Debug)]
 pub(crate) enum Rendered {
     Message(Box<RenderedMessage>),
     /// The label's condition is false.
@@ -399,6 +475,7 @@ impl Rendered {
     }
 }
 
+#[derive(Debug)]
 pub(crate) struct RenderedMessage {
     pub(crate) message: Message,
     /// The sink's word for its destinations, if it is a broker.
@@ -617,6 +694,22 @@ fn delivery_status(row: &RowSummary, route: &RouteId, rendered: &Rendered) -> De
 }
 
 impl RowDetails {
+    /// Returns the stored fields as relaxed Extended JSON. On every store, they have the shape of a
+    /// MongoDB row, with the event under `event`.
+    pub fn fields(&self) -> &Value {
+        &self.row
+    }
+
+    /// Returns why the row is unreadable, if it is.
+    pub fn problem(&self) -> Option<&str> {
+        self.problem.as_deref()
+    }
+
+    /// Returns one delivery for each sink that selects the event, or for each of its labels.
+    pub fn deliveries(&self) -> impl Iterator<Item = &Delivery> {
+        self.routes.iter().map(|(delivery, _)| delivery)
+    }
+
     /// Returns the changed fields, or `None` if the event is not an entity change.
     pub(crate) fn changes(&self) -> Option<Vec<FieldChange>> {
         let event = self.row.get("event")?;

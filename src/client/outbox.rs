@@ -22,6 +22,7 @@ use super::{
     subscription::{self, Subscription, SubscriptionHub},
 };
 use crate::{
+    admin::Admin,
     error::{BoxError, Error, Result},
     health::instance::Instance,
     model::{
@@ -93,6 +94,7 @@ struct Inner {
     /// `None` if the backlog is unlimited.
     limiter: Option<BacklogLimiter>,
     subscriptions: SubscriptionHub,
+    admin: Admin,
 }
 
 enum Mode {
@@ -311,6 +313,13 @@ impl Outbox {
                 ..Instance::default()
             },
         })
+    }
+
+    /// Returns a handle to list, replay and discard this outbox's deliveries, and to pause sinks.
+    ///
+    /// A standalone server stores no rows and registers no sinks, so it finds none there.
+    pub fn admin(&self) -> Admin {
+        self.inner.admin.clone()
     }
 
     /// Stops the relay gracefully and reports what it left unfinished.

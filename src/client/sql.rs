@@ -17,6 +17,7 @@ use super::{
     value::Value,
 };
 use crate::{
+    admin::Admin,
     error::{BoxError, Error, Result},
     health::instance::Instance,
     model::row::{EventData, RowId},
@@ -26,8 +27,8 @@ use crate::{
     routing::{component::Component, redact::Redact},
     settings::Settings,
     store::{
-        DatabaseRef, StoreOptions, sql,
-        sql::{Driver, NewPayload, NewRow, TableName, Writer},
+        DatabaseRef, StoreOptions,
+        sql::{self, Driver, NewPayload, NewRow, TableName, Writer},
     },
     telemetry::trace,
 };
@@ -77,6 +78,7 @@ struct Inner {
     /// Those of the relay, if there is one.
     operations: Operations,
     subscriptions: SubscriptionHub,
+    admin: Admin,
 }
 
 impl<DB> Clone for SqlOutbox<DB> {
@@ -147,7 +149,12 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
             operations = relay.relay.operations.clone();
             started = Some(relay);
         }
+        let (routes, workers) = match &started {
+            Some(it) => (it.routes.clone(), &it.relay.dispatchers.workers[..]),
+            None => (Arc::new(self.routes()?), &[][..]),
+        };
         let inner = Inner {
+            admin: Admin::new(&database, &self.component, routes, workers),
             component: self.component,
             writer: Writer::new(DB::DIALECT, &name),
             limiter: self
@@ -320,6 +327,14 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
                 ..Instance::default()
             },
         })
+    }
+
+    /// Returns a handle to list, replay and discard this outbox's deliveries, and to pause sinks.
+    ///
+    /// It uses the relay's connections. A [writer](Self::writer) opens some on demand, and needs
+    /// the privileges of a relay for it.
+    pub fn admin(&self) -> Admin {
+        self.inner.admin.clone()
     }
 
     /// Stops the relay gracefully, like [`Outbox::shutdown`](crate::Outbox::shutdown).

@@ -130,7 +130,9 @@ pub(crate) enum IssueKind {
 /// The state of a sink in one outbox: the greatest that any of its issues causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum SinkState {
+#[non_exhaustive]
+pub enum SinkState {
+    /// No issue affects it.
     Healthy,
     /// The sink gets the events of no outbox.
     Idle,
@@ -140,6 +142,7 @@ pub(crate) enum SinkState {
     Degraded,
     /// Nothing is delivered.
     Down,
+    /// Nothing is sent until it is resumed.
     Paused,
 }
 

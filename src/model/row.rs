@@ -300,6 +300,12 @@ impl From<DateTime> for Date {
     }
 }
 
+impl From<Date> for std::time::SystemTime {
+    fn from(date: Date) -> Self {
+        DateTime::from_millis(date.0).to_system_time()
+    }
+}
+
 impl From<Date> for Bson {
     fn from(date: Date) -> Self {
         DateTime::from_millis(date.0).into()

@@ -32,7 +32,8 @@ pub(crate) use failures::{FailureStats, group_by_cause, merge_by_cause};
 pub(super) use malformed::{Diagnosis, SAMPLE_ROWS, SCAN_TIMEOUT, state_problem};
 pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, ScanDepth, UnreadableReport};
 pub(crate) use merge::MergedStream;
-pub(crate) use query::{Filter, FinalState, RowMatch, SCAN_WINDOW, StateFilter};
+pub use query::StateFilter;
+pub(crate) use query::{Filter, FinalState, RowMatch, SCAN_WINDOW};
 
 /// The read-only queries that operators run on one outbox.
 #[async_trait]

@@ -1,5 +1,6 @@
 //! Fault injection tests against real MongoDB and RabbitMQ servers.
 
+mod admin;
 mod backlog_limit;
 mod broker;
 mod completion;

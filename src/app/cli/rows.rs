@@ -56,13 +56,7 @@ const DELIVERY_COLUMNS: [Column<Delivery>; 6] = [
     ("STATE", |delivery| delivery.state.as_str().into()),
     ("ATTEMPTS", |delivery| delivery.attempt.attempts.to_string()),
     ("WHEN", |delivery| {
-        match (
-            delivery
-                .dead_at
-                .or(delivery.skipped_at)
-                .or(delivery.finished_at),
-            delivery.next_attempt_at,
-        ) {
+        match (delivery.ended(), delivery.next_attempt_at) {
             (None, Some(Date(due))) if due > now_millis() => {
                 format!("in {}", format_millis(due - now_millis()))
             }
@@ -183,8 +177,7 @@ fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
     if let Some(problem) = &row.problem {
         output.line(format_args!("unreadable: {problem}"))?;
     }
-    let deliveries = row.routes.iter().map(|(delivery, _)| delivery);
-    output.table(&DELIVERY_COLUMNS, deliveries)?;
+    output.table(&DELIVERY_COLUMNS, row.deliveries())?;
     for (delivery, rendered) in &row.routes {
         let text = match rendered {
             Rendered::Unmatched | Rendered::Filtered => continue,

@@ -178,7 +178,7 @@ fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
             @if delivery.attempt.attempts > 0 { " after " (format_attempts(delivery.attempt.attempts)) }
         },
         html! {
-            @match (delivery.dead_at.or(delivery.skipped_at).or(delivery.finished_at), delivery.next_attempt_at) {
+            @match (delivery.ended(), delivery.next_attempt_at) {
                 (Some(at), _) => (relative_time(at)),
                 (None, Some(due)) => { "due " (relative_time(due)) },
                 (None, None) => {

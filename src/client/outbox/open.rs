@@ -11,6 +11,7 @@ use tokio::sync::{OnceCell, watch};
 
 use super::{Inner, Mode, Outbox, Transaction, commit::transient_label};
 use crate::{
+    admin::Admin,
     client::{
         backlog::BacklogLimiter, builder::Builder, inbox::Inbox, subscription::SubscriptionHub,
     },
@@ -146,12 +147,17 @@ impl Builder<Database> {
             let (routes, mode) = self.start_inline(&database, routes)?;
             (routes, mode, Activation::default())
         };
-        let operations = match &mode {
-            Mode::Relayed(relay, _) => &relay.operations,
-            Mode::Inline { operations, .. } => operations,
+        let (operations, workers) = match &mode {
+            Mode::Relayed(relay, _) => (&relay.operations, &relay.dispatchers.workers[..]),
+            Mode::Inline {
+                operations,
+                workers,
+                ..
+            } => (operations, &workers[..]),
         };
         let limit = self.settings.backlog_limit;
         let inner = Arc::new(Inner {
+            admin: Admin::new(&database, &self.component, routes.clone(), workers),
             limiter: limit.map(|limit| BacklogLimiter::new(limit, shared, operations)),
             entities: self
                 .database

@@ -19,9 +19,10 @@ use crate::{
 /// The number of rows that a [bounded](Filter::is_bounded) query examines per index.
 pub(crate) const SCAN_WINDOW: usize = 10_000;
 
-/// The delivery state that a [`Filter`] selects.
+/// The delivery state that a [`Filter`](crate::admin::Filter) selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StateFilter {
+#[non_exhaustive]
+pub enum StateFilter {
     /// Not delivered yet, and not scheduled for later.
     Outstanding,
     /// Scheduled for later.

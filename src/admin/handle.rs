@@ -1,0 +1,332 @@
+//! [`Admin`], through which a service operates its own outbox.
+
+use std::{collections::BTreeSet, fmt, slice, sync::Arc};
+
+use futures::future::BoxFuture;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    Filter, Limits, ListedRow, Operator, OutboxHandle, OutboxStatus, Pause, Preview, RowDetails,
+    RowList, Summary, Terms,
+    replay::{Operation, Plan, SkipReason},
+    rows::{Listing, row_details},
+    sinks,
+    status::load_status,
+};
+use crate::{
+    error::{Error, Result},
+    health::{assess, sink::MAX_COUNT},
+    model::route::RouteId,
+    relay::pipeline::worker::Worker,
+    routing::{component::Component, message::Message, routes::Routes},
+    store::{DatabaseRef, open_store},
+};
+
+const TERMS: Terms = Terms {
+    ids: "Filter::id",
+    sink: "Filter::sink",
+    state: "Filter::state",
+    all_dead: "Filter::new().state(StateFilter::Dead)",
+    approval: "Limits::approval",
+    max_rows: "Limits::max_rows",
+    max_bytes: "Limits::max_bytes",
+    max_time: "Limits::max_time",
+    dry_run: "Action::dry_run",
+    show: "Admin::show",
+    status: "Admin::status",
+};
+
+/// Inspects and repairs the deliveries of one outbox. See the [module](super) for an example.
+///
+/// It only reads and changes what is stored, and running relays do the sending. It therefore covers
+/// the sinks and handlers of every instance, also on an outbox that has none of its own.
+///
+/// Cheap to clone. It does not keep the relay running, and still works after a shutdown.
+///
+/// Every method returns [`Error::Store`] if the database fails or the user lacks a privilege.
+#[derive(Clone)]
+pub struct Admin {
+    database: DatabaseRef,
+    outbox: Arc<OutboxHandle>,
+    actor: Arc<str>,
+}
+
+impl Admin {
+    /// `workers` are those of this process. Sends no request.
+    pub(crate) fn new(
+        database: &DatabaseRef,
+        component: &Component,
+        routes: Arc<Routes>,
+        workers: &[Arc<Worker>],
+    ) -> Self {
+        let previews = workers.iter().map(|worker| {
+            let preview = Preview {
+                renderer: worker.renderer.clone(),
+                destination_kind: None,
+                properties: Box::new(Message::properties),
+            };
+            (worker.name.to_string(), preview)
+        });
+        let outbox = OutboxHandle {
+            component: component.clone(),
+            store: open_store(database, component),
+            routes,
+            has_assumed_routes: workers.is_empty(),
+            previews: previews.collect(),
+        };
+        Self {
+            database: database.clone(),
+            outbox: Arc::new(outbox),
+            actor: format!("{} (library)", component.id()).into(),
+        }
+    }
+
+    /// Sets the name under which the audit log records actions, such as that of a signed-in user.
+    /// Defaults to `<namespace>.<name> (library)`.
+    #[must_use]
+    pub fn with_actor(mut self, name: &str) -> Self {
+        self.actor = name.into();
+        self
+    }
+
+    /// Returns the rows that match `filter`. Without ids or a state, it lists outstanding rows.
+    ///
+    /// A filter that few rows match can scan every row in its state. This method is cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Setting`] if the limit is out of range, or if no row matches and the
+    /// filter names an unknown sink.
+    pub async fn list(&self, filter: Filter) -> Result<RowList> {
+        self.list_from(filter, 0).await
+    }
+
+    /// Like [`list`](Self::list), but skips the first `offset` matching rows.
+    ///
+    /// The skipped rows are read again, and pages shift when rows change their state. To work
+    /// through many rows, narrow the filter with [`Filter::since`] instead.
+    ///
+    /// # Errors
+    ///
+    /// See [`list`](Self::list).
+    pub async fn list_from(&self, filter: Filter, offset: u32) -> Result<RowList> {
+        let mut filter = filter.validate()?;
+        let end = filter.max_rows().map(|max| offset.saturating_add(max));
+        // One extra row shows whether another page follows.
+        filter.limit = end.map_or(0, |end| end.saturating_add(1));
+        let mut listing = Listing::open(self.operator(), &filter).await?;
+        let (mut rows, mut index, mut next_offset) = (Vec::new(), 0, None);
+        while let Some(row) = listing.next().await? {
+            if Some(index) == end {
+                next_offset = end;
+            } else if index >= offset {
+                rows.push(ListedRow::new(row));
+            }
+            index += 1;
+        }
+        Ok(RowList { rows, next_offset })
+    }
+
+    /// Returns a row with the state of each of its deliveries, or `None` if it does not exist or
+    /// its retention has passed. This method is cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Only [`Error::Store`].
+    pub async fn show(&self, id: &str) -> Result<Option<RowDetails>> {
+        Ok(row_details(self.operator(), id).await?.into_iter().next())
+    }
+
+    /// Makes the selected deliveries outstanding again. It does not wait for them to be sent.
+    ///
+    /// - A filter with a sink, but without ids or a state, selects that sink's dead letters.
+    /// - An id alone selects the row's unfinished deliveries, or else its skipped ones, or else all
+    ///   of them. **Repeating such a replay can therefore send duplicates.** Add
+    ///   [`StateFilter::Dead`](super::StateFilter::Dead) to make it idempotent.
+    /// - An outstanding delivery only has its backoff cleared, and so has its sink.
+    ///
+    /// A replayed event can arrive after later events of its key, even on an ordered sink.
+    /// [`Summary::warnings`] says so. See [`Action`] for errors and cancel safety.
+    pub fn replay(&self, filter: Filter) -> Action {
+        self.action(Operation::Replay, filter)
+    }
+
+    /// Marks the selected deliveries as skipped. They can be replayed until their rows expire.
+    ///
+    /// Without a state, it selects dead letters. An id also selects a row that is unreadable,
+    /// scheduled or unroutable and, with a sink, its outstanding deliveries to that sink.
+    /// Discarding an outstanding delivery is recorded in the audit log, which the console shows.
+    ///
+    /// See [`Action`] for errors and cancel safety.
+    pub fn discard(&self, filter: Filter) -> Action {
+        self.action(Operation::Discard, filter)
+    }
+
+    /// Pauses a sink or handler, and returns the pause in effect. An existing one is kept.
+    ///
+    /// The pause applies to **every outbox of the database** that has a sink of this name, and lasts
+    /// across restarts. Instances stop sending within a few seconds, and keep the outstanding rows.
+    /// `reason` is cut to 256 characters. If this method is cancelled, the sink may be paused.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Setting`] for an unknown sink, and [`Error::ActionFailed`] if someone else
+    /// resumed it at once.
+    pub async fn pause(&self, sink: &str, reason: &str) -> Result<Pause> {
+        let (pause, _) = sinks::pause(&self.database, sink, reason).await?;
+        Ok(pause)
+    }
+
+    /// Resumes a sink in every outbox of the database. Returns `false` if it was not paused.
+    ///
+    /// `circuit` is the [id of the pause](Pause::circuit), so that a later pause is not lifted by
+    /// accident. With [`Limits::canary`] or [`Limits::max_time`], this waits for deliveries.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Setting`] for an unknown sink, another circuit id, or a backlog that exceeds
+    ///   `limits` or needs an [approval](Limits::approval). The sink stays paused.
+    /// - [`Error::ActionFailed`] if the wait fails. The sink is then paused again.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future while it waits leaves the sink resumed.
+    pub async fn resume(&self, sink: &str, circuit: &str, limits: Limits) -> Result<bool> {
+        let stop = CancellationToken::new();
+        sinks::resume(self.operator(), sink, circuit, &limits, &stop).await
+    }
+
+    /// Counts the backlog and the dead letters, and assesses each sink.
+    ///
+    /// It takes several queries per sink, so prefer `health` for a frequent probe. This method is
+    /// cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Only [`Error::Store`].
+    pub async fn status(&self) -> Result<OutboxStatus> {
+        let (backlogs, observed, _) = load_status(self.operator(), Some(MAX_COUNT)).await?;
+        // An outbox that cannot be read would otherwise appear to be empty.
+        let problem = observed.outboxes.iter().find_map(|it| it.error.clone());
+        match (backlogs.first(), problem) {
+            (Some(backlog), None) => Ok(OutboxStatus::new(backlog, assess(observed))),
+            (_, problem) => {
+                let (name, problem) = (self.outbox.store.name(), problem.unwrap_or_default());
+                Err(Error::store("reading the status", name, problem))
+            }
+        }
+    }
+
+    fn operator(&self) -> Operator<'_> {
+        Operator {
+            database: &self.database,
+            outboxes: slice::from_ref(&*self.outbox),
+            terms: &TERMS,
+        }
+    }
+
+    fn action(&self, operation: Operation, filter: Filter) -> Action {
+        Action {
+            admin: self.clone(),
+            operation,
+            filter,
+            limits: Limits::default(),
+            dry_run: false,
+        }
+    }
+}
+
+impl fmt::Debug for Admin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut admin = f.debug_struct("Admin");
+        admin.field("outbox", &self.outbox.name());
+        admin.field("actor", &self.actor).finish_non_exhaustive()
+    }
+}
+
+/// A [replay](Admin::replay) or a [discard](Admin::discard). Await it to get its [`Summary`].
+///
+/// All rows are selected before any is changed. A delivery whose state changes in between is left
+/// as it is.
+///
+/// # Errors
+///
+/// - [`Error::Setting`], and nothing is changed, if the filter has no id, sink or state, if it names
+///   an unknown sink, if a discard selects delivered rows, or if a replay needs an
+///   [approval](Limits::approval).
+/// - [`Error::Unsupported`] if a newer release has upgraded the outbox's format.
+/// - [`Error::ActionFailed`] if the [canary](Limits::canary) is not delivered.
+/// - [`Error::Store`] if the database fails. Some deliveries may have been changed.
+///
+/// # Cancel safety
+///
+/// Deliveries are changed one by one. Dropping the future leaves the rest as they are, and an entry
+/// in the audit log without its result.
+#[derive(Debug)]
+#[must_use = "an action does nothing unless it is awaited"]
+pub struct Action {
+    admin: Admin,
+    operation: Operation,
+    filter: Filter,
+    limits: Limits,
+    dry_run: bool,
+}
+
+impl Action {
+    /// Only reports what would change, which needs no approval. Defaults to `false`.
+    pub fn dry_run(mut self, dry_run: bool) -> Self {
+        self.dry_run = dry_run;
+        self
+    }
+
+    /// Sets the limits. A discard needs no approval and has no canary, so it ignores those two.
+    pub fn limits(mut self, limits: Limits) -> Self {
+        self.limits = limits;
+        self
+    }
+
+    async fn run(self) -> Result<Summary> {
+        let (admin, filter) = (&self.admin, self.filter.validate()?);
+        let mut plan = Plan::new(admin.operator(), self.operation, filter).await?;
+        let mut warnings = plan.warnings().await?;
+        warnings.extend(plan.order_warning().await);
+        let mut reasons = BTreeSet::new();
+        let report = |_: &str, route: &RouteId, skipped: Option<&SkipReason>| {
+            reasons.extend(skipped.map(|reason| format!("{route}: unchanged: {reason}")));
+        };
+        let (actor, stop) = (Some(&*admin.actor), CancellationToken::new());
+        plan.run(&self.limits, self.dry_run, actor, &stop, report)
+            .await?;
+        warnings.extend(reasons.into_iter().chain(plan.unchanged()));
+        Ok(Summary {
+            warnings,
+            ..plan.summary
+        })
+    }
+}
+
+impl IntoFuture for Action {
+    type Output = Result<Summary>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn assert_spawnable<T: Send + 'static>(_: impl Fn(Admin) -> T) {}
+
+    #[test]
+    fn all_futures_are_send() {
+        assert_spawnable(|admin| async move { admin.list(Filter::new()).await });
+        assert_spawnable(|admin| async move { admin.show("id").await });
+        assert_spawnable(|admin| async move { admin.replay(Filter::new()).await });
+        assert_spawnable(|admin| async move { admin.pause("sink", "reason").await });
+        assert_spawnable(|admin| async move { admin.resume("sink", "id", Limits::new()).await });
+        assert_spawnable(|admin| async move { admin.status().await });
+    }
+}

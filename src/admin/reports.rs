@@ -1,0 +1,122 @@
+//! What the library reports about rows and sinks, without the details that only the binary shows.
+
+use std::time::{Duration, SystemTime};
+
+use super::{Delivery, Pause, SinkState, status::CollectionStatus};
+use crate::{
+    health::{Report, SinkHealth},
+    model::issue::Issue,
+    store::inspect::RowMatch,
+};
+
+/// The result of [`Admin::list`](super::Admin::list).
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RowList {
+    /// The matching rows, up to the filter's limit.
+    pub rows: Vec<ListedRow>,
+    /// The offset to [continue from](super::Admin::list_from), if more rows match.
+    pub next_offset: Option<u32>,
+}
+
+/// A row without its payload.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ListedRow {
+    /// The row id, as in [`Message::row_id`](crate::Message::row_id).
+    pub id: String,
+    /// The name of a named event, or `None` for an entity change.
+    pub name: Option<String>,
+    /// The ordering key, or else the key of a named event or the id of the changed entity.
+    pub key: Option<String>,
+    /// When the row first became or becomes due.
+    pub due_at: Option<SystemTime>,
+    /// When the row finished on its last sink. `None` while a delivery is outstanding or dead.
+    pub finished_at: Option<SystemTime>,
+    /// Why the row is unreadable. Checked only when listing ids, outstanding or unreadable rows.
+    pub problem: Option<String>,
+    /// The outstanding, dead and skipped deliveries that the row records, to any sink. Empty if no
+    /// relay has handled the row yet, in which case it is outstanding on every sink.
+    pub undelivered: Vec<Delivery>,
+}
+
+impl ListedRow {
+    pub(super) fn new(RowMatch { row, problem, .. }: RowMatch) -> Self {
+        Self {
+            undelivered: Delivery::undelivered(&row),
+            due_at: row.pending.map(Into::into),
+            finished_at: row.published_at.map(Into::into),
+            id: row.id,
+            name: row.name,
+            key: row.key,
+            problem,
+        }
+    }
+}
+
+/// The result of [`Admin::status`](super::Admin::status). It covers all instances.
+///
+/// Counting stops after 10,000 rows, so a count from there on is a lower bound.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct OutboxStatus {
+    /// The rows with an outstanding delivery, except for the `scheduled` ones.
+    pub outstanding: u64,
+    /// The rows that are [scheduled](crate::Event::not_before) for later.
+    pub scheduled: u64,
+    /// How long the oldest outstanding row has been due, in whole seconds. `None` if none is due.
+    pub lag: Option<Duration>,
+    /// The sinks that are registered for the outbox.
+    pub sinks: Vec<SinkSummary>,
+    /// The issues, most severe first. Their remedies are those of `toa-outbox status`.
+    pub issues: Vec<Issue>,
+}
+
+impl OutboxStatus {
+    pub(super) fn new(backlog: &CollectionStatus, health: Report) -> Self {
+        let lag = backlog.oldest_seconds.and_then(|it| u64::try_from(it).ok());
+        Self {
+            outstanding: backlog.unpublished,
+            scheduled: backlog.scheduled,
+            lag: lag.map(Duration::from_secs),
+            sinks: health.sinks.into_iter().map(SinkSummary::new).collect(),
+            issues: health.issues,
+        }
+    }
+
+    /// Returns the sink or handler with this name.
+    pub fn sink(&self, name: &str) -> Option<&SinkSummary> {
+        self.sinks.iter().find(|sink| sink.name == name)
+    }
+}
+
+/// One sink or handler in an [`OutboxStatus`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct SinkSummary {
+    /// The name that it was added with.
+    pub name: String,
+    /// The worst state that any of its issues causes.
+    pub state: SinkState,
+    /// The rows that it has yet to receive, including all that no relay has handled yet.
+    pub outstanding: u64,
+    /// Those of them that have failed before.
+    pub retrying: u64,
+    /// The rows with a dead letter for it.
+    pub dead: u64,
+    /// The pause in effect, if any.
+    pub pause: Option<Pause>,
+}
+
+impl SinkSummary {
+    fn new(SinkHealth { status, state, .. }: SinkHealth) -> Self {
+        Self {
+            name: status.sink,
+            state,
+            outstanding: status.outstanding,
+            retrying: status.retrying,
+            dead: status.dead,
+            pause: status.paused,
+        }
+    }
+}

@@ -1,0 +1,330 @@
+//! The operator API, on a handler that only the library serves.
+
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use bson::doc;
+use sqlx::{MySql, Pool, Postgres, Sqlite};
+use test_support::{
+    eventually, shared_mongo,
+    sql::{Engine, SqlServer, TestDatabase},
+    store_test, unique,
+};
+use toa_outbox::{
+    Builder, Component, Error, Event, Outbox, Result, RetryPolicy, RowId, Settings, SinkOptions,
+    SqlOutbox,
+    admin::{Admin, DeliveryState, Filter, Limits, SinkState, StateFilter},
+};
+
+use crate::library::fixture::TIMEOUT;
+
+const SINK: &str = "billing";
+const FAILURE: &str = "the ledger is locked";
+
+#[derive(Default)]
+struct Handler {
+    is_failing: AtomicBool,
+    /// The ids of the rows that it accepted.
+    handled: Mutex<Vec<String>>,
+}
+
+impl Handler {
+    fn handled(&self) -> Vec<String> {
+        self.handled.lock().unwrap().clone()
+    }
+
+    /// Adds the handler. Its first failure is a dead letter.
+    fn add_to<D>(self: Arc<Self>, builder: Builder<D>) -> Builder<D> {
+        let options = SinkOptions::new().retry(RetryPolicy::backoff().max_attempts(1));
+        let builder = builder.consume(SINK, "*", move |message| {
+            let handler = self.clone();
+            async move {
+                if handler.is_failing.load(Relaxed) {
+                    return Err(FAILURE.into());
+                }
+                let id = message.row_id().to_owned();
+                handler.handled.lock().unwrap().push(id);
+                Ok(())
+            }
+        });
+        builder.handler_options(SINK, options)
+    }
+}
+
+enum Database {
+    Mongo(::mongodb::Database),
+    Sql(TestDatabase),
+}
+
+impl Database {
+    async fn new() -> Self {
+        let Some(engine) = Engine::current() else {
+            let uri = shared_mongo().await.uri();
+            let client = ::mongodb::Client::with_uri_str(uri).await.unwrap();
+            return Self::Mongo(client.database(&unique("tea")));
+        };
+        Self::Sql(SqlServer::shared(engine).await.fresh_database().await)
+    }
+
+    /// Opens the outbox with `handler` as its only sink, or without any.
+    async fn open(&self, handler: Option<&Arc<Handler>>) -> Service {
+        let component = Component::new("tea", "pots");
+        let settings = Settings {
+            interval: Duration::from_millis(100),
+            heartbeat: Duration::from_millis(500),
+            events: [("TOA_EVENTS_TEA_POTS".to_owned(), Vec::new())].into(),
+            ..Settings::default()
+        };
+        macro_rules! open {
+            ($outbox:ident, $database:expr) => {{
+                let mut builder = $outbox::builder($database, component, settings);
+                if let Some(handler) = handler {
+                    builder = handler.clone().add_to(builder);
+                }
+                builder.open().await.unwrap()
+            }};
+        }
+        macro_rules! open_sql {
+            ($driver:ident, $url:expr) => {{
+                let pool = Pool::<$driver>::connect_lazy($url).unwrap();
+                Service::$driver(open!(SqlOutbox, &pool), pool)
+            }};
+        }
+        match self {
+            Self::Mongo(database) => Service::Mongo(open!(Outbox, database)),
+            Self::Sql(database) => match database.engine {
+                Engine::Postgres => open_sql!(Postgres, &database.url),
+                Engine::MySql | Engine::MariaDb => open_sql!(MySql, &database.url),
+                Engine::Sqlite => open_sql!(Sqlite, &database.url),
+            },
+        }
+    }
+}
+
+enum Service {
+    Mongo(Outbox),
+    Postgres(SqlOutbox<Postgres>, Pool<Postgres>),
+    MySql(SqlOutbox<MySql>, Pool<MySql>),
+    Sqlite(SqlOutbox<Sqlite>, Pool<Sqlite>),
+}
+
+macro_rules! with_outbox {
+    ($service:expr, $outbox:ident => $body:expr) => {
+        match $service {
+            Service::Mongo($outbox) => $body,
+            Service::Postgres($outbox, _) => $body,
+            Service::MySql($outbox, _) => $body,
+            Service::Sqlite($outbox, _) => $body,
+        }
+    };
+}
+
+impl Service {
+    fn admin(&self) -> Admin {
+        with_outbox!(self, outbox => outbox.admin())
+    }
+
+    async fn shutdown(self) {
+        with_outbox!(&self, outbox => outbox.shutdown().await);
+    }
+
+    /// Commits one event for each of `ids`, in one transaction.
+    async fn emit(&self, ids: &[impl ToString]) {
+        let event = |id| Event::named("boiled", doc! {}).id(RowId::Text(id));
+        let events = Vec::from_iter(ids.iter().map(ToString::to_string).map(event));
+        macro_rules! emit_sql {
+            ($outbox:expr, $pool:expr) => {{
+                let mut tx = $pool.begin().await.unwrap();
+                for event in events {
+                    $outbox.emit(&mut tx, event).await.unwrap();
+                }
+                tx.commit().await.unwrap();
+            }};
+        }
+        match self {
+            Self::Mongo(outbox) => {
+                let write = outbox.transaction(async move |tx| {
+                    for event in events.clone() {
+                        tx.emit(event).await?;
+                    }
+                    Ok::<_, Error>(())
+                });
+                write.await.unwrap();
+            }
+            Self::Postgres(outbox, pool) => emit_sql!(outbox, pool),
+            Self::MySql(outbox, pool) => emit_sql!(outbox, pool),
+            Self::Sqlite(outbox, pool) => emit_sql!(outbox, pool),
+        }
+    }
+}
+
+fn dead() -> Filter {
+    Filter::new().state(StateFilter::Dead)
+}
+
+async fn wait_listed(admin: &Admin, filter: Filter, count: usize) {
+    eventually(TIMEOUT, "every row is listed", async || {
+        admin.list(filter.clone()).await.unwrap().rows.len() == count
+    })
+    .await;
+}
+
+/// Returns the state of the row's only delivery.
+async fn state(admin: &Admin, id: &str) -> DeliveryState {
+    let row = admin.show(id).await.unwrap().unwrap();
+    let deliveries = Vec::from_iter(row.deliveries());
+    assert_eq!(deliveries.len(), 1, "{deliveries:?}");
+    deliveries[0].state()
+}
+
+async fn wait_delivered(admin: &Admin, id: &str) {
+    eventually(TIMEOUT, "the row is delivered", async || {
+        state(admin, id).await == DeliveryState::Delivered
+    })
+    .await;
+}
+
+#[track_caller]
+fn assert_refused<T>(result: Result<T>, expected: &str) {
+    let error = result.map(drop).unwrap_err();
+    assert!(matches!(error, Error::Setting { .. }), "{error}");
+    let text = error.to_string();
+    assert!(text.contains(expected), "{text}");
+    assert!(
+        !text.contains("--") && !text.contains("toa-outbox"),
+        "{text}"
+    );
+}
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn dead_letters_are_listed_replayed_and_discarded() {
+    let (database, handler) = (Database::new().await, Arc::new(Handler::default()));
+    let service = database.open(Some(&handler)).await;
+    let admin = service.admin();
+    handler.is_failing.store(true, Relaxed);
+    service.emit(&["a", "b"]).await;
+    wait_listed(&admin, dead(), 2).await;
+    handler.is_failing.store(false, Relaxed);
+
+    let first = admin.list(dead().limit(1)).await.unwrap();
+    assert_eq!((first.rows.len(), first.next_offset), (1, Some(1)));
+    let second = admin.list_from(dead().limit(1), 1).await.unwrap();
+    assert_eq!((second.rows.len(), second.next_offset), (1, None));
+    let listed = admin.list(dead().id("a")).await.unwrap().rows.remove(0);
+    assert_eq!(listed.name.as_deref(), Some("boiled"));
+    let shown = admin.show("a").await.unwrap().unwrap();
+    for delivery in [&listed.undelivered[0], shown.deliveries().next().unwrap()] {
+        assert_eq!((delivery.sink(), delivery.event()), (SINK, "boiled"));
+        assert_eq!(delivery.state(), DeliveryState::Dead);
+        assert_eq!(delivery.attempts(), 1);
+        assert!(delivery.error().unwrap().contains(FAILURE), "{delivery:?}");
+    }
+    assert!(admin.show("unknown").await.unwrap().is_none());
+    assert_eq!(admin.status().await.unwrap().sink(SINK).unwrap().dead, 2);
+
+    for action in [admin.replay(dead()), admin.discard(dead())] {
+        assert_eq!(action.dry_run(true).await.unwrap().deliveries, 2);
+    }
+    assert_eq!(admin.list(dead()).await.unwrap().rows.len(), 2);
+
+    let replayed = admin.replay(dead().id("a")).await.unwrap();
+    assert_eq!((replayed.rows, replayed.deliveries), (1, 1));
+    wait_delivered(&admin, "a").await;
+    let repeated = admin.replay(dead().id("a")).await.unwrap();
+    assert_eq!((repeated.deliveries, repeated.warnings.len()), (0, 1));
+
+    let discarded = admin.discard(Filter::new().sink(SINK)).await.unwrap();
+    assert_eq!(discarded.deliveries, 1);
+    let shown = admin.show("b").await.unwrap().unwrap();
+    let reasons = Vec::from_iter(shown.deliveries().map(|it| it.skip_reason()));
+    assert_eq!(reasons, [Some("discarded")]);
+    let status = admin.status().await.unwrap();
+    assert_eq!(
+        (status.outstanding, status.sink(SINK).unwrap().dead),
+        (0, 0)
+    );
+    assert_eq!(handler.handled(), ["a"]);
+    service.shutdown().await;
+}
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn outbox_without_sinks_pauses_and_resumes_a_handler() {
+    let (database, handler) = (Database::new().await, Arc::new(Handler::default()));
+    database.open(Some(&handler)).await.shutdown().await;
+    let writer = database.open(None).await;
+    let admin = writer.admin().with_actor("anna");
+    let pause = admin.pause(SINK, "migrating").await.unwrap();
+    assert_eq!(admin.pause(SINK, "again").await.unwrap(), pause);
+
+    // An instance that starts now cannot have missed the pause.
+    let service = database.open(Some(&handler)).await;
+    writer.emit(&["a", "b"]).await;
+    with_outbox!(&service, outbox => outbox.run_once().await).unwrap();
+    let status = admin.status().await.unwrap();
+    let sink = status.sink(SINK).unwrap();
+    assert_eq!((status.outstanding, sink.outstanding), (2, 2));
+    assert_eq!(sink.state, SinkState::Paused);
+    assert_eq!(sink.pause.as_ref().unwrap().reason, "migrating");
+    assert_eq!(state(&admin, "a").await, DeliveryState::Outstanding);
+    assert!(handler.handled().is_empty());
+
+    let stale = admin.resume(SINK, "stale", Limits::new()).await;
+    assert_refused(stale, "different circuit id");
+    let limited = admin.resume(SINK, &pause.circuit, Limits::new().max_rows(1));
+    assert_refused(limited.await, "Limits::max_rows");
+    let discarded = admin.discard(Filter::new().id("b").sink(SINK)).await;
+    assert_eq!(discarded.unwrap().deliveries, 1);
+    if let Database::Mongo(database) = &database {
+        let audit_log = database.collection::<bson::Document>("outbox_actions");
+        let entry = doc! { "actor": "anna", "action": "discard", "result.affected": 1 };
+        assert_eq!(audit_log.count_documents(entry).await.unwrap(), 1);
+    }
+
+    for was_paused in [true, false] {
+        let resumed = admin.resume(SINK, &pause.circuit, Limits::new()).await;
+        assert_eq!(resumed.unwrap(), was_paused);
+    }
+    wait_delivered(&admin, "a").await;
+    assert_eq!(handler.handled(), ["a"]);
+    service.shutdown().await;
+    writer.shutdown().await;
+}
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn unsafe_actions_are_refused() {
+    let (database, handler) = (Database::new().await, Arc::new(Handler::default()));
+    let service = database.open(Some(&handler)).await;
+    let admin = service.admin();
+    let ids = Vec::from_iter((0..101).map(|number| format!("row{number}")));
+    service.emit(&ids).await;
+    let delivered = || Filter::new().state(StateFilter::Delivered);
+    wait_listed(&admin, delivered().limit(1000), ids.len()).await;
+    service.shutdown().await;
+
+    assert_refused(admin.discard(Filter::new()).await, "pass row ids");
+    assert_refused(admin.replay(Filter::new().key("7")).await, "pass row ids");
+    assert_refused(admin.discard(delivered()).await, "Filter::state");
+    assert_refused(admin.discard(dead().limit(0)).await, "Filter::limit");
+    let unknown = "unknown sink; expected one of billing";
+    assert_refused(admin.list(dead().sink("biling")).await, unknown);
+    assert_refused(admin.discard(dead().sink("biling")).await, unknown);
+    assert_refused(admin.pause("biling", "typo").await, unknown);
+    assert_refused(admin.resume("biling", "id", Limits::new()).await, unknown);
+    let replay_all = || admin.replay(delivered().limit(1000));
+    assert_refused(replay_all().await, "101 rows requires approval");
+    let invalid = Limits::new().approval("two words");
+    assert_refused(replay_all().limits(invalid).await, "Limits::approval");
+
+    let preview = admin.replay(delivered()).dry_run(true).await.unwrap();
+    assert_eq!((preview.rows, preview.truncated), (100, true));
+    let approved = replay_all().limits(Limits::new().approval("OPS-17"));
+    assert_eq!(approved.await.unwrap().rows, 101);
+}
