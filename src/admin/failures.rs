@@ -60,15 +60,11 @@ pub(crate) async fn failure_groups(
 ) -> Result<Vec<FailureSummary>> {
     let mut groups = Vec::new();
     for collection in collections {
-        let mut reasons = collection
-            .store
-            .inspector()
-            .failure_stats(MAX_COUNT)
-            .await?;
+        let mut reasons = collection.store.failure_stats(MAX_COUNT).await?;
         let last_delivered = if reasons.is_empty() {
             None
         } else {
-            collection.store.inspector().last_published_at().await?
+            collection.store.last_published_at().await?
         };
         let failure = |reason: FailureStats, truncated, is_blocked| FailureSummary {
             likely_cause: likely_cause(&reason, last_delivered, now_millis()),

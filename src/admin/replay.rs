@@ -685,7 +685,7 @@ impl<'a> Plan<'a> {
                 .count();
             let batch: Vec<_> = pending.drain(..size).collect();
             let ids: Vec<_> = batch.iter().map(|item| item.stored.id.clone()).collect();
-            let rows = store.inspector().summaries(&ids).await?;
+            let rows = store.summaries(&ids).await?;
             for item in batch {
                 let row = rows.iter().find(|row| row.id == item.id);
                 if Outcomes::default().add(item, row).outstanding > 0 {
@@ -943,7 +943,7 @@ async fn drop_empty_resends(
         return Ok(());
     }
     let (store, id) = (&collection.store, std::slice::from_ref(&stored.stored.id));
-    let stored = store.inspector().describe(id).await?.pop();
+    let stored = store.describe(id).await?.pop();
     if let Some(Ok((row, _))) = stored.map(|it| it.fetched) {
         let is_empty = |route: &RouteId| render(collection, &row, route).is_empty();
         steps.retain(|(route, step)| !(is_resend(step) && is_empty(route)));
@@ -961,7 +961,7 @@ async fn await_canary(
     let started = Instant::now();
     let ids = std::slice::from_ref(&item.stored.id);
     while !stop.is_cancelled() {
-        let rows = item.store.inspector().summaries(ids).await?;
+        let rows = item.store.summaries(ids).await?;
         let outcomes = Outcomes::default().add(item, rows.first());
         let problem = match outcomes.problem {
             Some(problem) => problem,

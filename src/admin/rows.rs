@@ -130,7 +130,7 @@ pub(crate) async fn scan<'a: 'f, 'f>(
     for collection in collections {
         let routes = known_routes(collection, registry, filter);
         let (store, component) = (&collection.store, collection.component.id());
-        for stream in store.inspector().query(&component, filter, &routes).await? {
+        for stream in store.query(&component, filter, &routes).await? {
             streams.push(stream.map_ok(move |row| (collection, row)).boxed());
         }
     }
@@ -211,12 +211,7 @@ pub(super) async fn is_scan_limited(
 ) -> Result<bool> {
     for collection in collections {
         let routes = known_routes(collection, registry, filter);
-        if collection
-            .store
-            .inspector()
-            .exceeds_window(filter, &routes)
-            .await?
-        {
+        if collection.store.exceeds_window(filter, &routes).await? {
             return Ok(true);
         }
     }
@@ -499,7 +494,7 @@ pub(crate) async fn row_details(operator: Operator<'_>, id: &str) -> Result<Vec<
     let membership = MembershipSnapshot::load(database).await?;
     let mut details = Vec::new();
     for collection in operator.outboxes {
-        for row in collection.store.inspector().describe(&candidates).await? {
+        for row in collection.store.describe(&candidates).await? {
             details.push(describe_row(collection, row, &registry, &membership));
         }
     }

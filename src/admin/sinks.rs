@@ -31,11 +31,10 @@ const MAX_REASON_LEN: usize = 256;
 /// Counts the rows outstanding for `sink`, including new rows unless the sink was removed.
 pub(crate) async fn sink_backlog(store: &StoreRef, sink: &SinkRecord) -> Result<BacklogStats> {
     let mut outstanding = store
-        .backlog()
         .stats(RowFilter::OutstandingFor(&sink.sink), MAX_COUNT)
         .await?;
     if !sink.is_removed() {
-        outstanding.merge(store.backlog().stats(RowFilter::New, MAX_COUNT).await?);
+        outstanding.merge(store.stats(RowFilter::New, MAX_COUNT).await?);
     }
     Ok(outstanding)
 }
@@ -192,10 +191,9 @@ impl Resumption<'_> {
         let mut by_outbox = Vec::new();
         for (store, sink) in &self.sinks {
             let mut rows = store
-                .inspector()
                 .first_by_lane(RowFilter::OutstandingFor(&sink.sink))
                 .await?;
-            rows.extend(store.inspector().first_by_lane(RowFilter::New).await?);
+            rows.extend(store.first_by_lane(RowFilter::New).await?);
             let outbox = collections
                 .iter()
                 .find(|outbox| outbox.name() == sink.collection);
@@ -206,7 +204,7 @@ impl Resumption<'_> {
                     rendered.any(|rendered| !rendered.is_empty())
                 })
             };
-            let rows = store.inspector().describe(&rows).await?;
+            let rows = store.describe(&rows).await?;
             let rows = rows.into_iter().filter_map(|it| it.fetched.ok());
             let canaries = rows.filter(|(row, _)| has_message(row));
             let canaries = canaries.map(|(row, _)| row.id.clone().into()).collect();
@@ -220,7 +218,7 @@ impl Resumption<'_> {
     async fn canary_result(&self, canaries: &[Vec<StoredId>]) -> Result<Option<bool>> {
         let mut has_dead = false;
         for ((store, sink), rows) in self.sinks.iter().zip(canaries) {
-            for row in store.inspector().summaries(rows).await? {
+            for row in store.summaries(rows).await? {
                 if row.is_published && !row.was_relayed() {
                     continue;
                 }
@@ -261,7 +259,7 @@ impl Resumption<'_> {
             let mut bytes = 0;
             for (store, sink) in &self.sinks {
                 for filter in [RowFilter::New, RowFilter::OutstandingFor(&sink.sink)] {
-                    bytes += store.inspector().count_bytes(filter, MAX_COUNT).await?;
+                    bytes += store.count_bytes(filter, MAX_COUNT).await?;
                 }
             }
             if bytes > max || truncated {

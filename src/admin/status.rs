@@ -126,16 +126,10 @@ async fn load_backlog(
     outbox: &OutboxHandle,
     max_count: Option<u64>,
 ) -> Result<(LaneBacklog, UnreadableReport)> {
-    let backlog = outbox.store.inspector().lane_backlog(max_count).await?;
+    let backlog = outbox.store.lane_backlog(max_count).await?;
     let unreadable = match backlog.unpublished {
         0 => UnreadableReport::default(),
-        _ => {
-            outbox
-                .store
-                .inspector()
-                .scan_unreadable(ScanDepth::Sample)
-                .await?
-        }
+        _ => outbox.store.scan_unreadable(ScanDepth::Sample).await?,
     };
     Ok((backlog, unreadable))
 }

@@ -177,16 +177,12 @@ impl Inspection {
             }
             let has_validator = !has_drift(DriftKind::Validator);
             probe.writers = store.schema().writers().await?;
-            probe.postdated = store.inspector().find_postdated().await?;
             let report = store
-                .inspector()
                 .scan_unreadable(ScanDepth::Full { has_validator })
                 .await?;
+            probe.postdated = report.postdated.clone();
             probe.unreadable = Some(unreadable_probe(database, outbox, report));
-            probe.unknown_routes = store
-                .inspector()
-                .unknown_routes(&self.known_routes(outbox))
-                .await?;
+            probe.unknown_routes = store.unknown_routes(&self.known_routes(outbox)).await?;
             Ok(())
         };
         probe.error = scan.await.err();

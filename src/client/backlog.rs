@@ -85,7 +85,7 @@ impl BacklogLimiter {
     async fn recount(&self) {
         let started = Instant::now();
         let written_before = lock(&self.estimate).written;
-        let count = self.store.backlog().size(self.limit);
+        let count = self.store.size(self.limit);
         let backlog = timeout(COUNT_TIMEOUT, count).await.unwrap_or_else(|_| {
             let cause = format!("timed out after {COUNT_TIMEOUT:?}");
             Err(Error::store(

@@ -142,11 +142,11 @@ impl OutboxCounts {
         sinks: &[&SinkRecord],
         max: u64,
     ) -> Result<Self> {
-        let mut total = store.backlog().stats(RowFilter::New, max).await?;
-        let partial = store.backlog().stats(RowFilter::Partial, max).await?;
+        let mut total = store.stats(RowFilter::New, max).await?;
+        let partial = store.stats(RowFilter::Partial, max).await?;
         let routes = sinks.iter().flat_map(|sink| &sink.routes);
         let unconfirmed = match routes.map(|it| Date::from(it.since)).min() {
-            Some(since) => store.backlog().find_unconfirmed(since, MAX_COUNT).await?,
+            Some(since) => store.find_unconfirmed(since, MAX_COUNT).await?,
             None => Vec::new(),
         };
         let mut counts = Vec::new();
@@ -155,22 +155,17 @@ impl OutboxCounts {
                 BacklogStats::default()
             } else {
                 let filter = RowFilter::OutstandingFor(&sink.sink);
-                store.backlog().stats(filter, MAX_COUNT).await?
+                store.stats(filter, MAX_COUNT).await?
             };
             // A row without `deliveries` is outstanding for every registered sink.
             if !sink.is_removed() {
                 outstanding.merge(total.clone());
             }
-            let dead = store
-                .backlog()
-                .count_dead(&sink.sink, None, MAX_COUNT)
-                .await?;
+            let dead = store.count_dead(&sink.sink, None, MAX_COUNT).await?;
             let mut missed = 0;
             if dead > 0 && !sink.is_removed() {
                 let labels = Vec::from_iter(sink.routes.iter().map(|it| &*it.route.label));
-                let count = store
-                    .backlog()
-                    .count_dead(&sink.sink, Some(&labels), MAX_COUNT);
+                let count = store.count_dead(&sink.sink, Some(&labels), MAX_COUNT);
                 missed = count.await?;
             }
             let unroutable = count_unroutable(store, registry, sink).await?;
@@ -217,9 +212,7 @@ async fn count_unroutable(
     let consumed = registry.consumers(&sink.sink).consumed.iter();
     let consumed = Vec::from_iter(consumed.map(|name| sanitize_error(name)));
     let partitions = Vec::from_iter(consumed.iter().map(|name| &**name).chain([""]));
-    let counts = store
-        .backlog()
-        .count_unroutable(&sink.sink, &partitions, MAX_COUNT);
+    let counts = store.count_unroutable(&sink.sink, &partitions, MAX_COUNT);
     Ok(BTreeMap::from_iter(counts.await?))
 }
 

@@ -51,7 +51,7 @@ impl RenamedOutbox {
         }
         let store = database.store(&self.collection, StoreOptions::default());
         for kind in [New, Partial, Dead, Scheduled] {
-            let stats = store.backlog().stats(kind, 1).await;
+            let stats = store.stats(kind, 1).await;
             if !stats.is_ok_and(|it| it.rows == 0) {
                 return true;
             }

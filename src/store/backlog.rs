@@ -5,17 +5,26 @@ use std::{collections::BTreeMap, time::Duration};
 use async_trait::async_trait;
 use serde::{Serialize, Serializer};
 
-use super::evidence::UnconfirmedRow;
+use super::{StoredId, evidence::UnconfirmedRow};
 use crate::{
     error::Result,
     model::{backlog_limit::BacklogLimit, row::Date},
 };
 
-/// The bounded counts of one outbox, for metrics, health and the backlog limit.
+/// The bounded counts of one outbox, for metrics, health, `status` and the backlog limit.
 #[async_trait]
 pub(crate) trait Backlog: Send + Sync {
     /// Summarizes up to `max` rows of one class.
     async fn stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats>;
+
+    /// Returns the id of the row of one class that a poll finds first in each lane.
+    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>>;
+
+    /// Returns the total size of up to `max` rows of one class.
+    async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64>;
+
+    /// Counts unpublished rows by lane, scanning up to `max` rows of each class.
+    async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog>;
 
     /// Counts the dead letters of `sink` in up to `max` rows. With `missed`, counts only those under
     /// these labels that were never attempted, because no instance served them.

@@ -12,11 +12,7 @@ use futures::stream::BoxStream;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
-use super::{
-    Fetched, StoredId,
-    backlog::{LaneBacklog, RowFilter},
-    evidence::Evidence,
-};
+use super::{Fetched, StoredId, evidence::Evidence};
 use crate::{
     error::Result,
     model::{
@@ -38,15 +34,6 @@ pub(crate) use query::{Filter, FinalState, RowMatch, SCAN_WINDOW};
 /// The read-only queries that operators run on one outbox.
 #[async_trait]
 pub(crate) trait Inspector: Send + Sync {
-    /// Returns the id of the row of one class that a poll finds first in each lane.
-    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>>;
-
-    /// Returns the total size of up to `max` rows of one class.
-    async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64>;
-
-    /// Counts unpublished rows by lane, scanning up to `max` rows of each class.
-    async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog>;
-
     /// Reads rows by id, without their payloads.
     async fn summaries(&self, ids: &[StoredId]) -> Result<Vec<RowSummary>>;
 
@@ -61,12 +48,6 @@ pub(crate) trait Inspector: Send + Sync {
 
     /// Counts undeliverable rows and collects examples.
     async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport>;
-
-    /// Returns the id of a row that has no `notBefore`, but is due too late to count as backlog.
-    /// Such rows exist only where writers set `pending`.
-    async fn find_postdated(&self) -> Result<Option<String>> {
-        Ok(None)
-    }
 
     /// Returns up to 20 routes that rows list but that are not in `known`, with their row counts.
     async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>>;

@@ -217,7 +217,7 @@ pub(super) async fn find_row_or_key(
 async fn has_row(console: &Console, id: &str) -> Result<bool> {
     let (outboxes, ids) = (console.outboxes().await?, StoredId::candidates(id));
     for outbox in &outboxes.collections {
-        if !outbox.store.inspector().summaries(&ids).await?.is_empty() {
+        if !outbox.store.summaries(&ids).await?.is_empty() {
             return Ok(true);
         }
     }

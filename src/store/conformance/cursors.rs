@@ -79,10 +79,7 @@ async fn snapshot_makes_existing_rows_outstanding_once() {
         .unwrap();
     store.snapshot(&routes).await.unwrap();
 
-    assert_eq!(
-        fixture.store.inspector().last_published_at().await.unwrap(),
-        None
-    );
+    assert_eq!(fixture.store.last_published_at().await.unwrap(), None);
     assert!(fixture.summaries(&["later"]).await[0].outstanding.is_none());
     let cursor = store.acquire().await.unwrap().unwrap();
     assert_ne!(cursor.phase, Phase::Snapshot);

@@ -271,11 +271,7 @@ impl Fixture {
     }
 
     pub(super) async fn summaries(&self, ids: &[impl AsRef<str>]) -> Vec<RowSummary> {
-        self.store
-            .inspector()
-            .summaries(&to_ids(ids))
-            .await
-            .unwrap()
+        self.store.summaries(&to_ids(ids)).await.unwrap()
     }
 
     /// Returns the sorted ids of the new rows that are due.
@@ -286,13 +282,7 @@ impl Fixture {
     /// Returns the ids that match `filter`, and checks the order of each stream.
     pub(super) async fn query(&self, filter: &Filter) -> Vec<String> {
         let (routes, mut rows) = (["a", "b"].map(|sink| (route(sink), Date(0))), Vec::new());
-        for stream in self
-            .store
-            .inspector()
-            .query("tea.pots", filter, &routes)
-            .await
-            .unwrap()
-        {
+        for stream in self.store.query("tea.pots", filter, &routes).await.unwrap() {
             let matches: Vec<_> = stream.try_collect().await.unwrap();
             assert!(
                 matches.is_sorted_by_key(|it| filter.sort_key(&it.row)),

@@ -177,7 +177,7 @@ async fn query_selects_by_state_and_filter() {
 async fn reports_summarize_the_rows() {
     let (fixture, middle) = populate().await;
     let store = &fixture.store;
-    let backlog = store.inspector().lane_backlog(None).await.unwrap();
+    let backlog = store.lane_backlog(None).await.unwrap();
     assert_eq!(
         (
             backlog.unpublished,
@@ -189,11 +189,10 @@ async fn reports_summarize_the_rows() {
     );
     assert!(!backlog.is_truncated && backlog.oldest >= Some(middle.0 - PAST));
     assert_eq!(Vec::from_iter(backlog.by_lane), [(0, 3), (1, 1)]);
-    let capped = store.inspector().lane_backlog(Some(1)).await.unwrap();
+    let capped = store.lane_backlog(Some(1)).await.unwrap();
     assert!(capped.is_truncated && capped.scheduled_truncated && capped.published.is_none());
 
     let oldest = store
-        .backlog()
         .stats(RowFilter::New, 1)
         .await
         .unwrap()
@@ -201,7 +200,6 @@ async fn reports_summarize_the_rows() {
         .unwrap();
     assert_eq!((&*oldest.row, oldest.since), ("altered", Date(PAST)));
     let retrying = store
-        .backlog()
         .stats(RowFilter::OutstandingFor("a"), 1)
         .await
         .unwrap();
@@ -210,21 +208,19 @@ async fn reports_summarize_the_rows() {
         (Some("503"), true)
     );
     assert_eq!(
-        from_ids(store.inspector().first_by_lane(RowFilter::New).await),
+        from_ids(store.first_by_lane(RowFilter::New).await),
         ["altered", "new"]
     );
     assert_eq!(
-        from_ids(
-            store
-                .inspector()
-                .first_by_lane(RowFilter::OutstandingFor("b"))
-                .await
-        ),
+        from_ids(store.first_by_lane(RowFilter::OutstandingFor("b")).await),
         ["half"]
     );
-    assert_eq!(store.inspector().find_postdated().await.unwrap(), None);
+    let depth = crate::store::inspect::ScanDepth::Full {
+        has_validator: true,
+    };
+    assert_eq!(store.scan_unreadable(depth).await.unwrap().postdated, None);
 
-    let failures = store.inspector().failure_stats(100).await.unwrap();
+    let failures = store.failure_stats(100).await.unwrap();
     let groups = failures
         .iter()
         .map(|it| (&*it.sink, &*it.error, it.is_dead, it.deliveries));
@@ -247,7 +243,6 @@ async fn reports_summarize_the_rows() {
         let report = fixture
             .database
             .store(OUTBOX, options)
-            .inspector()
             .scan_unreadable(crate::store::inspect::ScanDepth::Full {
                 has_validator: true,
             })
@@ -264,11 +259,7 @@ async fn reports_summarize_the_rows() {
     }
 
     assert_eq!(
-        store
-            .inspector()
-            .unknown_routes(&[route("a")])
-            .await
-            .unwrap(),
+        store.unknown_routes(&[route("a")]).await.unwrap(),
         [(route("b"), 1)]
     );
     let routes = &Vec::from_iter((0..25).map(|index| route(&format!("sink{index}"))));
@@ -281,10 +272,7 @@ async fn reports_summarize_the_rows() {
             },
         )
         .await;
-    assert_eq!(
-        store.inspector().unknown_routes(&[]).await.unwrap().len(),
-        20
-    );
+    assert_eq!(store.unknown_routes(&[]).await.unwrap().len(), 20);
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
@@ -306,7 +294,7 @@ async fn failures_are_grouped_and_selected_by_cause() {
         };
         fixture.complete(&[id], "a", update).await;
     }
-    let groups = fixture.store.inspector().failure_stats(100).await.unwrap();
+    let groups = fixture.store.failure_stats(100).await.unwrap();
     assert_eq!(
         Vec::from_iter(groups.iter().map(|it| it.deliveries)),
         [3; 4]
@@ -337,12 +325,7 @@ async fn bounded_query_reports_unexamined_rows() {
             is_bounded,
             ..Filter::default()
         };
-        fixture
-            .store
-            .inspector()
-            .exceeds_window(&filter, &[])
-            .await
-            .unwrap()
+        fixture.store.exceeds_window(&filter, &[]).await.unwrap()
     };
     fixture.fill(SCAN_WINDOW).await;
     assert!(!exceeds(true).await);
@@ -370,10 +353,7 @@ async fn backfill_of_another_pattern_does_not_hide_a_missed_row() {
 async fn list_for(fixture: &Fixture, labels: &[&str], options: &str) -> Vec<(String, FinalState)> {
     let filter = parse_filter(options);
     let routes = Vec::from_iter(labels.iter().map(|it| (RouteId::new("a", it), Date(0))));
-    let query = fixture
-        .store
-        .inspector()
-        .query("tea.pots", &filter, &routes);
+    let query = fixture.store.query("tea.pots", &filter, &routes);
     let mut rows = Vec::new();
     for stream in query.await.unwrap() {
         let matches: Vec<RowMatch> = stream.try_collect().await.unwrap();

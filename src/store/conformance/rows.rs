@@ -127,7 +127,6 @@ async fn similar_ids_and_keys_stay_distinct() {
     );
     for name in names.iter().map(String::as_str) {
         let found = store
-            .inspector()
             .describe(&to_ids(&[name, name, "missing"]))
             .await
             .unwrap();
@@ -176,11 +175,8 @@ async fn scans_page_through_equal_times() {
         ..Filter::default()
     };
     assert_eq!(fixture.query(&filter).await, ids);
-    assert_eq!(store.backlog().count_dead("a", None, 7).await.unwrap(), 7);
-    assert_eq!(
-        store.backlog().size(BacklogLimit::Rows(7)).await.unwrap(),
-        7
-    );
+    assert_eq!(store.count_dead("a", None, 7).await.unwrap(), 7);
+    assert_eq!(store.size(BacklogLimit::Rows(7)).await.unwrap(), 7);
 
     let (route, mut cancelled) = (&route("b"), 0);
     while cancelled < MANY as u64 {
@@ -283,16 +279,10 @@ async fn batches_are_bounded_in_bytes() {
     assert_eq!(sorted(read), ids);
     let total = fixture
         .store
-        .backlog()
         .size(BacklogLimit::Bytes(1 << 30))
         .await
         .unwrap();
-    let capped = fixture
-        .store
-        .inspector()
-        .count_bytes(RowFilter::New, 3)
-        .await
-        .unwrap();
+    let capped = fixture.store.count_bytes(RowFilter::New, 3).await.unwrap();
     assert_eq!([total, capped].map(|bytes| bytes as usize / MIB), [17, 3]);
 }
 
@@ -440,12 +430,7 @@ async fn retention_deletes_only_finished_rows() {
         while store.has_expired(second).await.unwrap()
             && store.delete_expired(second, not_held()).await.unwrap()
         {}
-        store
-            .inspector()
-            .last_published_at()
-            .await
-            .unwrap()
-            .is_none()
+        store.last_published_at().await.unwrap().is_none()
     })
     .await;
     assert!(fixture.summaries(&finished).await.is_empty());

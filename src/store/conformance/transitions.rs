@@ -194,7 +194,7 @@ struct Model(Vec<(Row, RowState)>);
 
 impl Model {
     async fn load(store: &dyn Store, ids: &[String]) -> Self {
-        let rows = store.inspector().describe(&to_ids(ids)).await.unwrap();
+        let rows = store.describe(&to_ids(ids)).await.unwrap();
         let mut rows = Vec::from_iter(rows.into_iter().map(|stored| {
             let ((row, remaining), summary) = (stored.fetched.unwrap(), stored.summary);
             let state = RowState {
@@ -394,18 +394,17 @@ impl Model {
             (RowFilter::Partial, partial),
             (RowFilter::Dead, dead),
         ] {
-            let stats = store.backlog().stats(kind, 100).await.unwrap();
+            let stats = store.stats(kind, 100).await.unwrap();
             assert_eq!(
                 (stats.rows, stats.oldest.is_some()),
                 (expected, expected > 0),
                 "{kind:?}"
             );
         }
-        let size = store.backlog().size(BacklogLimit::Rows(100)).await.unwrap();
+        let size = store.size(BacklogLimit::Rows(100)).await.unwrap();
         assert_eq!(size, new + partial + dead);
 
         let stats = store
-            .backlog()
             .stats(RowFilter::OutstandingFor(sink), 100)
             .await
             .unwrap();
@@ -415,15 +414,10 @@ impl Model {
         assert_eq!(stats.failed, self.count(|it| has_delivery(it, has_failed)));
 
         assert_eq!(
-            store.backlog().count_dead(sink, None, 100).await.unwrap(),
+            store.count_dead(sink, None, 100).await.unwrap(),
             self.count(|it| it.dead.iter().any(|dead| *dead.route.sink == *sink))
         );
-        let last = store
-            .inspector()
-            .last_published_at()
-            .await
-            .unwrap()
-            .map(Date::from);
+        let last = store.last_published_at().await.unwrap().map(Date::from);
         assert_eq!(last, self.states().filter_map(|it| it.published_at).max());
     }
 
@@ -697,15 +691,7 @@ async fn dropped_transition_leaves_rows_unlocked_and_indexed() {
         .await;
         fixture.complete(id, "a", dead("400")).await;
     }
-    assert_eq!(
-        fixture
-            .store
-            .backlog()
-            .count_dead("a", None, 100)
-            .await
-            .unwrap(),
-        12
-    );
+    assert_eq!(fixture.store.count_dead("a", None, 100).await.unwrap(), 12);
     assert_eq!(
         from_ids(
             fixture

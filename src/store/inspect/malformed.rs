@@ -54,6 +54,9 @@ pub(crate) struct UnreadableReport {
     pub(crate) altered: InvalidRows,
     /// Rows that only Toa can deliver.
     pub(crate) toa_managed: InvalidRows,
+    /// The id of a row that has no `notBefore`, but is due too late to count as backlog. Such rows
+    /// exist only where writers set `pending`, and only a [full](ScanDepth::Full) scan finds them.
+    pub(crate) postdated: Option<String>,
     /// `false` if the scan timed out, or reached [`MAX_UNREADABLE`] or the end of its sample.
     pub(crate) is_complete: bool,
 }

@@ -2,7 +2,6 @@
 
 mod failures;
 mod malformed;
-mod published;
 mod query;
 pub(super) mod summary;
 
@@ -11,16 +10,20 @@ use bson::{Bson, DateTime, Document, RawDocumentBuf, doc};
 use futures::stream::BoxStream;
 use mongodb::{
     Cursor,
-    options::{FindOptions, ReadConcern},
+    options::{FindOptions, Hint, ReadConcern},
 };
 
-use super::{MongoStore, fetch_all, rows::opaque, timed, with_hint};
+use super::{
+    BAD_HINT, MongoStore, fetch_all,
+    rows::opaque,
+    schema::create::{INDEX_NOT_FOUND, TTL_INDEX},
+    timed, with_hint,
+};
 use crate::{
     error::Result,
     model::{extended_json, route::RouteId, row::Date},
     store::{
         StoredId,
-        backlog::{LaneBacklog, RowFilter},
         inspect::{
             FailureStats, Filter, Inspector, RowDescription, RowMatch, RowSummary, ScanDepth,
             UnreadableReport,
@@ -71,32 +74,31 @@ impl Inspector for MongoStore {
         Ok(rows.map(describe).collect())
     }
 
-    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>> {
-        Self::first_by_lane(self, kind).await
-    }
-
-    async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
-        Self::count_bytes(self, kind, max).await
-    }
-
-    async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
-        Self::lane_backlog(self, max).await
-    }
-
     async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
         Self::failure_stats(self, max_rows).await
     }
 
+    /// Uses our TTL index, or else another index on that field, and never scans the collection.
     async fn last_published_at(&self) -> Result<Option<DateTime>> {
-        Self::last_published_at(self).await
+        let collection = &self.rows();
+        let keys = doc! { "publishedAt": 1 };
+        for hint in [Hint::Name(TTL_INDEX.into()), Hint::Keys(keys.clone())] {
+            let query = collection
+                .find_one(doc! { "published": true, "publishedAt": { "$exists": true } })
+                .sort(doc! { "publishedAt": -1 })
+                .projection(keys.clone())
+                .hint(hint);
+            match timed(collection, "finding the last published row", query).await {
+                // The hint matches no index, or several.
+                Err(error) if error.has_code(BAD_HINT) || error.has_code(INDEX_NOT_FOUND) => {}
+                result => return Ok(result?.and_then(|row| row.get_datetime("publishedAt").ok())),
+            }
+        }
+        Ok(None)
     }
 
     async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
         Self::scan_unreadable(self, depth).await
-    }
-
-    async fn find_postdated(&self) -> Result<Option<String>> {
-        Self::find_postdated(self).await
     }
 
     async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>> {

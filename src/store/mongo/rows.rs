@@ -44,10 +44,9 @@ use crate::{
     },
     store::{
         BATCH_SIZE, Fetched, RoutedRows, RowBatch, RowClass, RowCursor, Schema, Store, StoredId,
-        backlog::{Backlog, RowFilter},
+        backlog::RowFilter,
         feed::{InsertFeed, Position, ordered::OrderedRows},
         id::stored_refs,
-        inspect::Inspector,
     },
     util::lock::lock,
 };
@@ -69,14 +68,6 @@ impl Store for MongoStore {
     }
 
     fn schema(&self) -> &dyn Schema {
-        self
-    }
-
-    fn backlog(&self) -> &dyn Backlog {
-        self
-    }
-
-    fn inspector(&self) -> &dyn Inspector {
         self
     }
 

@@ -3,11 +3,7 @@
 
 pub(super) mod summary;
 
-use std::{
-    collections::{BTreeSet, HashSet},
-    sync::Arc,
-    time::Instant,
-};
+use std::{collections::HashSet, sync::Arc, time::Instant};
 
 use async_trait::async_trait;
 use bson::DateTime;
@@ -20,7 +16,6 @@ use futures::{
 use super::{
     NO_PARAMS, Record, Table,
     rows::{
-        codec,
         codec::{DEAD, FINISHED, NEW, PARTIAL, Projection, column},
         scan::Scan,
     },
@@ -33,7 +28,6 @@ use crate::{
     },
     store::{
         StoredId, any_rows,
-        backlog::{LaneBacklog, RowFilter},
         inspect::{
             FailureStats, Filter, Inspector, MAX_UNREADABLE, RowDescription, RowMatch, RowSummary,
             SAMPLE_ROWS, ScanDepth, StateFilter, UnreadableReport, cause, group_by_cause,
@@ -43,9 +37,6 @@ use crate::{
 use summary::summarize;
 
 const MAX_UNKNOWN_ROUTES: usize = 20;
-
-/// Finished rows are not counted beyond this.
-const MAX_PUBLISHED: u64 = 1_000_000;
 
 impl Table {
     async fn outstanding_routes(&self) -> Result<Vec<RouteId>> {
@@ -100,16 +91,6 @@ impl Table {
 
 #[async_trait]
 impl Inspector for Table {
-    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>> {
-        // Polls read by time, so they reach a lane that is missing here only much later.
-        let rows = self.read(self.scans(kind).await?, Projection::Summary);
-        let rows = rows.first(|it| codec::read_lane(&it).zip(codec::stored_id(&it)));
-        let (rows, mut lanes) = (rows.await?.into_iter(), BTreeSet::new());
-        Ok(rows
-            .filter_map(|(lane, id)| lanes.insert(lane).then_some(id))
-            .collect())
-    }
-
     async fn summaries(&self, ids: &[StoredId]) -> Result<Vec<RowSummary>> {
         let records = self.read_by_ids(ids, Projection::Summary).await?;
         Ok(records.iter().map(summarize).collect())
@@ -118,47 +99,6 @@ impl Inspector for Table {
     async fn describe(&self, ids: &[StoredId]) -> Result<Vec<RowDescription>> {
         let records = self.read_by_ids(ids, Projection::Full).await?.into_iter();
         Ok(records.map(|record| self.to_description(record)).collect())
-    }
-
-    async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
-        let max = max.unwrap_or(u64::MAX);
-        let mut backlog = LaneBacklog::default();
-        for scan in [
-            self.scans(RowFilter::New).await?,
-            self.scans(RowFilter::Partial).await?,
-        ]
-        .concat()
-        {
-            let sql = format!(
-                "SELECT lane, count(*), min(pending), {} FROM ({}) entries GROUP BY lane",
-                self.dialect().now(),
-                scan.select("lane, pending", max),
-            );
-            let before = backlog.unpublished;
-            for lane in self
-                .fetch("counting unpublished rows", &sql, NO_PARAMS)
-                .await?
-            {
-                backlog.unpublished += lane.count(1);
-                backlog.oldest = backlog
-                    .oldest
-                    .max(Some(lane.int(3).saturating_sub(lane.int(2))));
-                *backlog.by_lane.entry(lane.int(0) as u8).or_default() += lane.count(1);
-            }
-            backlog.is_truncated |= backlog.unpublished - before >= max;
-        }
-        backlog.due = backlog.unpublished;
-        backlog.scheduled = self
-            .measure(&self.scans(RowFilter::Scheduled).await?, max)
-            .await?
-            .0;
-        backlog.scheduled_truncated = backlog.scheduled >= max;
-        let (published, max) = (
-            [DEAD, FINISHED].map(|state| self.scan_state(state)),
-            max.min(MAX_PUBLISHED),
-        );
-        backlog.published = Some(self.measure(&published, max).await?.0).filter(|rows| *rows < max);
-        Ok(backlog)
     }
 
     async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
@@ -288,10 +228,6 @@ impl Inspector for Table {
             }
         }
         Ok(false)
-    }
-
-    async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
-        Ok(self.measure(&self.scans(kind).await?, max).await?.1)
     }
 
     async fn last_published_at(&self) -> Result<Option<DateTime>> {

@@ -34,10 +34,8 @@ use crate::{
     store::{
         Fetched, FinishedRows, Hazard, InitOptions, RelayRole, RowClass, RowCursor, Schema, Store,
         StoredId,
-        backlog::Backlog,
         check::{Drift, DriftKind, Writers},
         feed::{InsertFeed, Position, ordered::OrderedRows},
-        inspect::Inspector,
     },
     util::lock::lock,
 };
@@ -241,14 +239,6 @@ impl Store for Table {
     }
 
     fn schema(&self) -> &dyn Schema {
-        self
-    }
-
-    fn backlog(&self) -> &dyn Backlog {
-        self
-    }
-
-    fn inspector(&self) -> &dyn Inspector {
         self
     }
 

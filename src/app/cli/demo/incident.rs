@@ -55,7 +55,7 @@ impl<'a> Incident<'a> {
         wait_for_zero(async || {
             let mut stored = 0;
             for outbox in &incident.outboxes.collections {
-                let groups = outbox.store.inspector().failure_stats(u64::MAX).await?;
+                let groups = outbox.store.failure_stats(u64::MAX).await?;
                 stored += groups
                     .iter()
                     .map(|it| it.deliveries as usize)

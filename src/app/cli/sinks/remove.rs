@@ -168,7 +168,7 @@ async fn remove(outboxes: &Outboxes, args: &RemoveArgs) -> Result<Vec<RemovalRep
                 let dropped = count_dropped(&store, &routes, &kept).await?;
                 outstanding.rows = dropped.unwrap_or(outstanding.rows);
             }
-            dead = store.backlog().count_dead(name, None, MAX_COUNT).await?;
+            dead = store.count_dead(name, None, MAX_COUNT).await?;
         }
         let report = RemovalReport::new(args, &sink.collection, outstanding.rows, dead);
         reports.push(report);
@@ -188,7 +188,7 @@ async fn remove(outboxes: &Outboxes, args: &RemoveArgs) -> Result<Vec<RemovalRep
     let mut expired = gaps.clone();
     expired.retain(|store| reports.iter().all(|it| it.collection != store.collection()));
     for store in &expired {
-        let dead = store.backlog().count_dead(name, None, MAX_COUNT).await?;
+        let dead = store.count_dead(name, None, MAX_COUNT).await?;
         reports.push(RemovalReport::new(args, store.collection(), 0, dead));
     }
     if reports.is_empty() && selectors.is_empty() {
@@ -245,7 +245,7 @@ async fn load_with_orphans(outboxes: &Outboxes, args: &RemoveArgs) -> Result<Reg
                 .sinks_for(collection.name())
                 .flat_map(|sink| sink.all_routes().cloned())
                 .collect();
-            for (route, _) in collection.store.inspector().unknown_routes(&routes).await? {
+            for (route, _) in collection.store.unknown_routes(&routes).await? {
                 snapshot.add_orphan(collection.name(), route);
             }
         }

@@ -69,8 +69,11 @@ impl MongoStore {
 
     /// A validator avoids a collection scan, because it rejects a non-boolean `published`.
     pub(crate) async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
-        let started = Instant::now();
         let mut report = UnreadableReport::default();
+        if depth != ScanDepth::Sample {
+            report.postdated = self.find_postdated().await?;
+        }
+        let started = Instant::now();
         let (filters, limit) = match depth {
             ScanDepth::Sample => (unpublished_filters().to_vec(), Some(SAMPLE_ROWS.into())),
             ScanDepth::Full { has_validator } => (Self::suspect_filters(!has_validator), None),
@@ -106,7 +109,7 @@ impl MongoStore {
     }
 
     /// Returns the id of a row that has no `notBefore`, but is due too late to count as backlog.
-    pub(crate) async fn find_postdated(&self) -> Result<Option<String>> {
+    async fn find_postdated(&self) -> Result<Option<String>> {
         let stages = [
             doc! { "$match": { "notBefore": null } },
             doc! { "$limit": 1 },

@@ -110,6 +110,74 @@ impl Backlog for MongoStore {
         timed(&self.rows(), "reading backlog statistics", query).await
     }
 
+    /// Returns the id of each lane's first row in index order.
+    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>> {
+        let collection = &self.rows();
+        let operation = "reading the first row of each lane";
+        let filter = &timed(collection, operation, self.current_filter(kind)).await?;
+        let find_first = |lane: u8| {
+            with_hint(Some(kind.index()), move |hint| {
+                let mut filter = filter.clone();
+                filter.insert("lane", i32::from(lane));
+                let options = FindOneOptions::builder().hint(hint);
+                let options = options.projection(doc! { "_id": 1 }).build();
+                collection.find_one(filter).with_options(options)
+            })
+        };
+        let lanes = stream::iter(0..LANES).map(find_first);
+        let query = lanes.buffered(LANE_CONCURRENCY).try_collect();
+        let rows: Vec<Option<RawDocumentBuf>> = timed(collection, operation, query).await?;
+        let rows = rows.iter().flatten();
+        Ok(rows.filter_map(|row| codec::stored_id(row)).collect())
+    }
+
+    async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
+        let query = self.aggregate_totals(kind, max, size_group(), None);
+        let totals = timed(&self.rows(), "measuring the backlog size", query).await?;
+        Ok(get_u64(&totals, "bytes"))
+    }
+
+    async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
+        let by_lane = doc! { "$group": {
+            "_id": "$lane",
+            "rows": { "$sum": 1_i64 },
+            "due": { "$sum": { "$cond": [{ "$lte": [pending_expr(), server_now()] }, 1_i64, 0_i64] } },
+            "pending": { "$min": pending_expr() },
+            "now": { "$first": server_now() },
+        } };
+        let stages: Vec<Document> = max.map(limit_stage).into_iter().chain([by_lane]).collect();
+        let query = async {
+            let (mut backlog, mut is_complete, mut server_time) = (LaneBacklog::default(), true, 0);
+            for kind in [RowFilter::New, RowFilter::Partial] {
+                let before = backlog.unpublished;
+                let lanes = self.run_pipeline(kind, &stages, None).await?;
+                for lane in &lanes {
+                    backlog.add(lane);
+                    server_time = get_i64(lane, "now");
+                }
+                is_complete &= max.is_none_or(|max| backlog.unpublished - before < max);
+            }
+            let max = max.unwrap_or(u64::MAX);
+            let group = doc! { "_id": null, "rows": { "$sum": 1_i64 } };
+            let scheduled = self.aggregate_totals(RowFilter::Scheduled, max, group, None);
+            backlog.scheduled = get_u64(&scheduled.await?, "rows");
+            backlog.scheduled_truncated = backlog.scheduled >= max;
+            backlog.is_truncated = !is_complete;
+            if is_complete && !backlog.scheduled_truncated {
+                let total = self.rows().estimated_document_count().await?;
+                let unpublished = backlog.unpublished + backlog.scheduled;
+                backlog.published = Some(total.saturating_sub(unpublished));
+            }
+            if !is_complete && let Some(oldest) = self.find_oldest(server_time).await? {
+                backlog.oldest = backlog.oldest.max(Some(oldest.age));
+            }
+            Ok(backlog)
+        };
+        // No timeout: an exact count of a large backlog can take arbitrarily long.
+        let result: Result<_, DriverError> = query.await;
+        result.map_err(|error| self.error("counting unpublished rows", error))
+    }
+
     async fn count_dead(&self, sink: &str, missed: Option<&[&str]>, max: u64) -> Result<u64> {
         let mut conditions = vec![doc! { "$eq": ["$$this.sink", { "$literal": sink }] }];
         if let Some(labels) = missed {
@@ -240,33 +308,6 @@ impl MongoStore {
         }
     }
 
-    /// Returns the id of each lane's first row in index order.
-    pub(crate) async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>> {
-        let collection = &self.rows();
-        let operation = "reading the first row of each lane";
-        let filter = &timed(collection, operation, self.current_filter(kind)).await?;
-        let find_first = |lane: u8| {
-            with_hint(Some(kind.index()), move |hint| {
-                let mut filter = filter.clone();
-                filter.insert("lane", i32::from(lane));
-                let options = FindOneOptions::builder().hint(hint);
-                let options = options.projection(doc! { "_id": 1 }).build();
-                collection.find_one(filter).with_options(options)
-            })
-        };
-        let lanes = stream::iter(0..LANES).map(find_first);
-        let query = lanes
-            .buffered(LANE_CONCURRENCY)
-            .try_filter_map(async |row| Ok(row.as_deref().and_then(codec::stored_id)));
-        timed(collection, operation, query.try_collect()).await
-    }
-
-    pub(crate) async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
-        let query = self.aggregate_totals(kind, max, size_group(), None);
-        let totals = timed(&self.rows(), "measuring the backlog size", query).await?;
-        Ok(get_u64(&totals, "bytes"))
-    }
-
     /// Exact for up to [`SAMPLE_SIZE`] rows, and extrapolated from their average size beyond that.
     async fn estimate_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64, DriverError> {
         let query = self.aggregate_totals(kind, SAMPLE_SIZE, size_group(), Some(COUNT_TIMEOUT));
@@ -296,47 +337,6 @@ impl MongoStore {
         let stages = [limit_stage(max), doc! { "$group": group }];
         let groups = self.run_pipeline(kind, &stages, timeout).await?;
         Ok(groups.into_iter().next().unwrap_or_default())
-    }
-
-    pub(crate) async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
-        let by_lane = doc! { "$group": {
-            "_id": "$lane",
-            "rows": { "$sum": 1_i64 },
-            "due": { "$sum": { "$cond": [{ "$lte": [pending_expr(), server_now()] }, 1_i64, 0_i64] } },
-            "pending": { "$min": pending_expr() },
-            "now": { "$first": server_now() },
-        } };
-        let stages: Vec<Document> = max.map(limit_stage).into_iter().chain([by_lane]).collect();
-        let query = async {
-            let (mut backlog, mut is_complete, mut server_time) = (LaneBacklog::default(), true, 0);
-            for kind in [RowFilter::New, RowFilter::Partial] {
-                let before = backlog.unpublished;
-                let lanes = self.run_pipeline(kind, &stages, None).await?;
-                for lane in &lanes {
-                    backlog.add(lane);
-                    server_time = get_i64(lane, "now");
-                }
-                is_complete &= max.is_none_or(|max| backlog.unpublished - before < max);
-            }
-            let max = max.unwrap_or(u64::MAX);
-            let group = doc! { "_id": null, "rows": { "$sum": 1_i64 } };
-            let scheduled = self.aggregate_totals(RowFilter::Scheduled, max, group, None);
-            backlog.scheduled = get_u64(&scheduled.await?, "rows");
-            backlog.scheduled_truncated = backlog.scheduled >= max;
-            backlog.is_truncated = !is_complete;
-            if is_complete && !backlog.scheduled_truncated {
-                let total = self.rows().estimated_document_count().await?;
-                let unpublished = backlog.unpublished + backlog.scheduled;
-                backlog.published = Some(total.saturating_sub(unpublished));
-            }
-            if !is_complete && let Some(oldest) = self.find_oldest(server_time).await? {
-                backlog.oldest = backlog.oldest.max(Some(oldest.age));
-            }
-            Ok(backlog)
-        };
-        // No timeout: an exact count of a large backlog can take arbitrarily long.
-        let result: Result<_, DriverError> = query.await;
-        result.map_err(|error| self.error("counting unpublished rows", error))
     }
 
     pub(crate) async fn run_pipeline(

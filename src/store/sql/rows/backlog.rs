@@ -6,20 +6,24 @@ use async_trait::async_trait;
 
 use super::{
     codec,
-    codec::{DEAD, NEW, PARTIAL, Projection, column},
+    codec::{DEAD, FINISHED, NEW, PARTIAL, Projection, column},
     scan::Scan,
 };
 use crate::{
     error::Result,
     model::{backlog_limit::BacklogLimit, row::Date, transition::ORPHANED},
     store::{
-        backlog::{Backlog, BacklogStats, OldestRow, RowFilter},
+        BATCH_SIZE, StoredId,
+        backlog::{Backlog, BacklogStats, LaneBacklog, OldestRow, RowFilter},
         evidence::UnconfirmedRow,
         sql::{NO_PARAMS, Params, Record, Table, text},
     },
 };
 
 const OPERATION: &str = "reading backlog statistics";
+
+/// Finished rows are not counted beyond this.
+const MAX_PUBLISHED: u64 = 1_000_000;
 
 impl Table {
     /// Returns the scans that cover a class of rows. Those of deliveries can repeat a row.
@@ -175,6 +179,69 @@ impl Backlog for Table {
             });
         }
         Ok(stats)
+    }
+
+    async fn first_by_lane(&self, kind: RowFilter<'_>) -> Result<Vec<StoredId>> {
+        // Polls read by time, so they reach a lane that is missing here only much later.
+        let mut rows = self.read(self.scans(kind).await?, Projection::Summary);
+        let mut found = Vec::new();
+        while found.len() < BATCH_SIZE as usize
+            && let Some(batch) = rows.next().await?
+        {
+            found.extend(
+                batch
+                    .iter()
+                    .filter_map(|it| codec::read_lane(it).zip(codec::stored_id(it))),
+            );
+        }
+        let mut lanes = HashSet::new();
+        found.retain(|(lane, _)| lanes.insert(*lane));
+        Ok(found.into_iter().map(|(_, id)| id).collect())
+    }
+
+    async fn count_bytes(&self, kind: RowFilter<'_>, max: u64) -> Result<u64> {
+        Ok(self.measure(&self.scans(kind).await?, max).await?.1)
+    }
+
+    async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
+        let max = max.unwrap_or(u64::MAX);
+        let mut backlog = LaneBacklog::default();
+        for scan in [
+            self.scans(RowFilter::New).await?,
+            self.scans(RowFilter::Partial).await?,
+        ]
+        .concat()
+        {
+            let sql = format!(
+                "SELECT lane, count(*), min(pending), {} FROM ({}) entries GROUP BY lane",
+                self.dialect().now(),
+                scan.select("lane, pending", max),
+            );
+            let before = backlog.unpublished;
+            for lane in self
+                .fetch("counting unpublished rows", &sql, NO_PARAMS)
+                .await?
+            {
+                backlog.unpublished += lane.count(1);
+                backlog.oldest = backlog
+                    .oldest
+                    .max(Some(lane.int(3).saturating_sub(lane.int(2))));
+                *backlog.by_lane.entry(lane.int(0) as u8).or_default() += lane.count(1);
+            }
+            backlog.is_truncated |= backlog.unpublished - before >= max;
+        }
+        backlog.due = backlog.unpublished;
+        backlog.scheduled = self
+            .measure(&self.scans(RowFilter::Scheduled).await?, max)
+            .await?
+            .0;
+        backlog.scheduled_truncated = backlog.scheduled >= max;
+        let (published, max) = (
+            [DEAD, FINISHED].map(|state| self.scan_state(state)),
+            max.min(MAX_PUBLISHED),
+        );
+        backlog.published = Some(self.measure(&published, max).await?.0).filter(|rows| *rows < max);
+        Ok(backlog)
     }
 
     async fn count_unroutable(

@@ -98,7 +98,7 @@ impl Scan {
 }
 
 impl Table {
-    fn scan(&self, index: &str, condition: &str, time: &'static str) -> Scan {
+    fn scan_index(&self, index: &str, condition: &str, time: &'static str) -> Scan {
         Scan {
             source: format!(
                 "{} WHERE {condition}",
@@ -115,14 +115,14 @@ impl Table {
     /// Scans the rows in one state: finished rows by `done_at`, and the others by `pending`.
     pub(crate) fn scan_state(&self, state: i64) -> Scan {
         if state == FINISHED {
-            self.scan(
+            self.scan_index(
                 "done",
                 &format!("state = {FINISHED} AND done_at IS NOT NULL"),
                 "done_at",
             )
         } else {
             // SQLite uses a partial index only if the query repeats its condition.
-            self.scan(
+            self.scan_index(
                 "due",
                 &format!("state < {FINISHED} AND state = {state}"),
                 "pending",
@@ -133,8 +133,8 @@ impl Table {
     /// Scans the rows that someone else has finished, by `done_at`.
     pub(super) fn scan_unconfirmed(&self) -> Scan {
         match self.dialect().unconfirmed() {
-            Some(condition) => self.scan("unconfirmed", condition, "done_at"),
-            None => self.scan("unconfirmed", "TRUE", "unconfirmed_at"),
+            Some(condition) => self.scan_index("unconfirmed", condition, "done_at"),
+            None => self.scan_index("unconfirmed", "TRUE", "unconfirmed_at"),
         }
     }
 
@@ -156,7 +156,7 @@ impl Table {
 
     /// Scans the new rows by `not_before`.
     pub(crate) fn scan_new(&self) -> Scan {
-        self.scan("new", &format!("state = {NEW}"), "not_before")
+        self.scan_index("new", &format!("state = {NEW}"), "not_before")
     }
 
     /// Scans the new rows that are not scheduled, by id.
@@ -401,20 +401,6 @@ impl Rows {
             }
         }
         Ok(())
-    }
-
-    /// Applies `extract` to the first [`BATCH_SIZE`] or so rows.
-    pub(crate) async fn first<T>(
-        mut self,
-        extract: impl Fn(Record) -> Option<T>,
-    ) -> Result<Vec<T>> {
-        let mut items = Vec::new();
-        while items.len() < BATCH_SIZE as usize
-            && let Some(rows) = self.next().await?
-        {
-            items.extend(rows.into_iter().filter_map(&extract));
-        }
-        Ok(items)
     }
 
     pub(crate) fn into_stream(self) -> BoxStream<'static, Result<Record>> {
