@@ -53,9 +53,11 @@ pub(crate) use connect::{
     connect, copy_trigger_ddl, ddl, describe_error, has_one_pool, resolve_name, url_kind,
     validate_url,
 };
+#[cfg(any(feature = "mongodb", feature = "sql"))]
+use database::{Capabilities, NameFilter};
 pub(crate) use database::{
-    Capabilities, ConnectError, ConnectOptions, Contents, Database, DatabaseRef, MONGODB,
-    NameFilter, NewRows, Purpose, RelayGuard, RelayRole, StoreOptions, open_store,
+    ConnectError, ConnectOptions, Contents, Database, DatabaseRef, MONGODB, NewRows, Purpose,
+    RelayGuard, RelayRole, StoreOptions, open_store,
 };
 #[cfg(any(feature = "mongodb", feature = "sql"))]
 pub(crate) use fetched::RowBatch;

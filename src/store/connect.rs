@@ -91,7 +91,7 @@ pub(crate) fn validate_url(url: &str, schema: &mut Option<String>) -> Result<(),
     Err(ConnectError::InvalidUrl(NO_MONGODB.into()))
 }
 
-/// Returns the [kind](super::Capabilities::kind) of the database that a valid URL names.
+/// Returns the [kind](super::database::Capabilities::kind) of the database that a valid URL names.
 #[cfg_attr(
     not(feature = "sql"),
     expect(unused_variables, reason = "only SQL needs it")

@@ -19,7 +19,7 @@ pub(crate) trait Schema: Send + Sync {
 
     /// Fails if the outbox is sharded in a way that the relay does not support. `ordered_sink` is
     /// one of its sinks with commit or audit order. Call this only if the database
-    /// [is sharded](super::Capabilities::is_sharded).
+    /// [is sharded](super::database::Capabilities::is_sharded).
     async fn check_sharding(&self, _ordered_sink: Option<&str>) -> Result<()> {
         Ok(())
     }
@@ -116,11 +116,10 @@ pub(crate) struct DdlOptions<'a> {
 #[derive(Clone, Copy)]
 pub(crate) struct InitOptions {
     /// What to apply first to an existing outbox.
-    #[cfg_attr(not(feature = "sql"), expect(dead_code, reason = "only SQL has DDL"))]
     pub(crate) migrations: &'static [migration::Migration],
     /// Whether to create the key counters too.
     pub(crate) ordered: bool,
     /// The limit on the size of the unfinished rows, if the database
-    /// [enforces one](super::Capabilities::can_limit_size). `u64::MAX` removes it, and `None` keeps it.
+    /// [enforces one](super::database::Capabilities::can_limit_size). `u64::MAX` removes it, and `None` keeps it.
     pub(crate) max_size: Option<u64>,
 }
