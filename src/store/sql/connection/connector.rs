@@ -14,7 +14,6 @@ use tokio::{runtime::Handle, time::timeout};
 use super::{
     driver::{Connection, Host},
     file::{DatabaseFile, OpenFiles},
-    session::REQUEST_TIMEOUT,
     settings,
     settings::PostgresDefaults,
 };
@@ -26,6 +25,9 @@ use crate::{
 
 /// The time allowed for each host.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time allowed for getting a connection, and again for each request.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A commit that has waited for longer is stalled. Less than [`REQUEST_TIMEOUT`], so that every
 /// commit that we have given up on counts.

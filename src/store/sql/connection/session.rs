@@ -4,11 +4,12 @@
 //! [settings](super::settings), then the statement with its values as literals. That is one
 //! transaction and one round trip, and it leaves nothing behind in the session of a pooler.
 
-use std::{io, panic::resume_unwind, time::Duration};
+use std::{io, panic::resume_unwind};
 
 use tokio::time::timeout;
 
 use super::{
+    connector::REQUEST_TIMEOUT,
     driver::{Output, Statement},
     pool::Checkout,
     settings::postgres_prelude,
@@ -17,9 +18,6 @@ use crate::{
     error::{BoxError, Error, Result, SqlFailure},
     store::sql::{Dialect, NO_PARAMS, Params, Record, SqlDatabase},
 };
-
-/// The time allowed for getting a connection, and again for each request.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A connection whose requests time out. Dropping it rolls back its transaction.
 pub(crate) struct Session {
