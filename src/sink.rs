@@ -10,6 +10,7 @@ mod common;
 #[cfg(feature = "sidecar")]
 pub(crate) mod config;
 pub(crate) mod file;
+pub(crate) mod findings;
 #[cfg(test)]
 pub(crate) mod fixtures;
 mod handler;

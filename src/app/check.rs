@@ -19,7 +19,10 @@ use crate::{
     lease::group::snapshot::MembershipSnapshot,
     model::{route::RouteId, row::EventKind},
     registry::RegistrySnapshot,
-    sink::config::{Check, Finding, NodeStatus},
+    sink::{
+        config::Check,
+        findings::{Finding, NodeStatus},
+    },
     store::{
         DatabaseRef,
         check::{Drift, DriftKind},

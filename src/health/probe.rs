@@ -8,7 +8,7 @@ use crate::{
         route::RouteId,
     },
     registry::discovery::SkipReason,
-    sink::config::{Finding, NodeState, NodeStatus},
+    sink::findings::{Finding, NodeState, NodeStatus},
     store::{
         check::{Drift, DriftKind, ServerReport, Wording, Writers},
         inspect::{InvalidRows, MAX_UNREADABLE, UnreadableReport},

@@ -13,11 +13,12 @@ use serde_json::Value;
 use super::{
     DynSink, amqp,
     common::{content::Content, limits::Batching, secret::Login, tls::Tls},
-    file, http, stdout,
+    file,
+    findings::{Finding, NodeStatus},
+    http, stdout,
 };
 use crate::{
     error::Result,
-    model::issue::{Issue, IssueKind, Severity},
     routing::{format::Format, message::Message, template::Template},
     settings::{Settings, de, section::Section},
 };
@@ -190,27 +191,6 @@ pub(crate) trait Target: Send + Sync {
     }
 }
 
-pub(crate) struct NodeStatus {
-    pub(crate) address: String,
-    pub(crate) state: NodeState,
-}
-
-pub(crate) enum NodeState {
-    Up,
-    /// The node is blocking publishers.
-    Blocked,
-    Unreachable {
-        cause: String,
-        remedy: &'static str,
-    },
-}
-
-impl NodeStatus {
-    pub(crate) fn is_reachable(&self) -> bool {
-        !matches!(self.state, NodeState::Unreachable { .. })
-    }
-}
-
 /// The input of [`Target::check`].
 pub(crate) struct Check<'a> {
     /// The sink's name.
@@ -222,23 +202,6 @@ pub(crate) struct Check<'a> {
     /// What the other destinations start with.
     #[cfg_attr(not(feature = "broker"), expect(dead_code))]
     pub(crate) prefixes: Vec<String>,
-}
-
-/// A result of [`Target::check`].
-pub(crate) enum Finding {
-    Passed { subject: String, message: String },
-    Issue(Issue),
-}
-
-impl Finding {
-    pub(crate) fn error(
-        kind: IssueKind,
-        subject: impl Into<String>,
-        cause: impl Into<String>,
-        remedy: impl Into<String>,
-    ) -> Self {
-        Self::Issue(Issue::new(kind, Severity::Error, subject, cause, remedy))
-    }
 }
 
 /// Parses the template that `key` is set to, if any.

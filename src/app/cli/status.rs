@@ -22,7 +22,7 @@ use crate::{
     app::outboxes::observe_brokers,
     health::{Report, SinkHealth, UnboundSink, assess, probe::Probe},
     model::issue::{Issue, Severity},
-    sink::config::NodeState,
+    sink::findings::NodeState,
     util::clock::format_millis,
 };
 

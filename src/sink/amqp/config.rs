@@ -22,7 +22,8 @@ use crate::{
     sink::{
         DEFAULT_SINK, DynSink,
         common::{content::Headers, limits::Batching, tls::Tls},
-        config::{Check, Context, Finding, NodeStatus, Table, Target, template},
+        config::{Check, Context, Table, Target, template},
+        findings::{Finding, NodeStatus},
     },
 };
 

@@ -20,7 +20,8 @@ use crate::{
     settings::Settings,
     sink::{
         common::connect::ConnectFailure,
-        config::{Check, Finding, NodeState, NodeStatus},
+        config::Check,
+        findings::{Finding, NodeState, NodeStatus},
     },
 };
 

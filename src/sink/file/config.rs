@@ -20,7 +20,8 @@ use crate::{
     sink::{
         DynSink,
         common::content::Content,
-        config::{Check, Context, Finding, Table, Target},
+        config::{Check, Context, Table, Target},
+        findings::Finding,
     },
 };
 

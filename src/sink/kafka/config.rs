@@ -23,7 +23,8 @@ use crate::{
     sink::{
         DynSink,
         common::broker,
-        config::{Check, Context, Finding, NodeStatus, Table, Target, template},
+        config::{Check, Context, Table, Target, template},
+        findings::{Finding, NodeStatus},
     },
 };
 

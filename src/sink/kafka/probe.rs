@@ -19,7 +19,7 @@ use super::{
 use crate::{
     error::Result,
     model::issue::{Issue, IssueKind, Severity},
-    sink::config::{Finding, NodeState, NodeStatus},
+    sink::findings::{Finding, NodeState, NodeStatus},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -16,7 +16,8 @@ use crate::{
     model::issue::{Issue, IssueKind, Severity},
     sink::{
         common::connect::ConnectFailure,
-        config::{Check, Finding, NodeState, NodeStatus},
+        config::Check,
+        findings::{Finding, NodeState, NodeStatus},
     },
 };
 

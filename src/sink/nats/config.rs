@@ -17,7 +17,8 @@ use crate::{
     routing::format::Format,
     sink::{
         DynSink,
-        config::{Check, Context, Finding, NodeStatus, Table, Target, check_pairs, template},
+        config::{Check, Context, Table, Target, check_pairs, template},
+        findings::{Finding, NodeStatus},
     },
 };
 

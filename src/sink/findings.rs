@@ -1,0 +1,41 @@
+//! What the probes of a sink find out about its destination, for the health report.
+
+use crate::model::issue::{Issue, IssueKind, Severity};
+
+pub(crate) struct NodeStatus {
+    pub(crate) address: String,
+    pub(crate) state: NodeState,
+}
+
+pub(crate) enum NodeState {
+    Up,
+    /// The node is blocking publishers.
+    Blocked,
+    Unreachable {
+        cause: String,
+        remedy: &'static str,
+    },
+}
+
+impl NodeStatus {
+    pub(crate) fn is_reachable(&self) -> bool {
+        !matches!(self.state, NodeState::Unreachable { .. })
+    }
+}
+
+/// A result of checking a configured sink.
+pub(crate) enum Finding {
+    Passed { subject: String, message: String },
+    Issue(Issue),
+}
+
+impl Finding {
+    pub(crate) fn error(
+        kind: IssueKind,
+        subject: impl Into<String>,
+        cause: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
+        Self::Issue(Issue::new(kind, Severity::Error, subject, cause, remedy))
+    }
+}
