@@ -342,9 +342,9 @@ fn get_datetime(document: &Document, field: &str) -> Option<DateTime> {
     document.get_datetime(field).ok().copied()
 }
 
-fn parse_retry_request(document: &Document) -> Option<(String, DateTime)> {
+fn parse_retry_request(document: &Document) -> Option<(String, Date)> {
     let sink = document.get_document("_id").ok()?.get_str("sink").ok()?;
-    Some((sink.to_owned(), get_datetime(document, "retryAt")?))
+    Some((sink.to_owned(), get_date(document, "retryAt")?))
 }
 
 fn parse_pause(document: &Document) -> Option<(String, Pause)> {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use bson::DateTime;
 use serde::Serialize;
 
 use super::OutboxHandle;
@@ -12,7 +11,10 @@ use crate::{
         SinkHealth,
         sink::{MAX_COUNT, SinkStatus, is_truncated},
     },
-    model::{row::now_millis, sink::IssueScope},
+    model::{
+        row::{Date, now_millis},
+        sink::IssueScope,
+    },
     store::inspect::{FailureStats, cause, merge_by_cause},
 };
 
@@ -143,11 +145,10 @@ fn blocking_reasons(sink: &SinkStatus, is_masked: bool) -> Vec<(LikelyCause, Fai
     paused.chain(issues).collect()
 }
 
-fn likely_cause(reason: &FailureStats, last_delivered: Option<DateTime>, now: i64) -> LikelyCause {
+fn likely_cause(reason: &FailureStats, last_delivered: Option<Date>, now: i64) -> LikelyCause {
     // Retrying deliveries do not record when they failed, so assume it was just now.
     let last = reason.last.map_or(now, |last| last.0);
-    let is_healthy =
-        last_delivered.is_some_and(|at| at.timestamp_millis() > last - RECENT_WINDOW_MS);
+    let is_healthy = last_delivered.is_some_and(|at| at.0 > last - RECENT_WINDOW_MS);
     if reason.was_attempted && is_healthy {
         LikelyCause::Message
     } else if !reason.was_attempted || reason.deliveries > 1 {
@@ -175,7 +176,6 @@ fn merge_groups(mut groups: Vec<FailureSummary>) -> Vec<FailureSummary> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::row::Date;
 
     const NOW: i64 = 1_000_000;
 
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn message_is_likely_cause_when_others_succeed() {
         let cause = |deliveries, at, last_delivered: i64| {
-            let last_delivered = Some(DateTime::from_millis(last_delivered));
+            let last_delivered = Some(Date(last_delivered));
             likely_cause(&reason(deliveries, at), last_delivered, NOW)
         };
         let late = 10 * RECENT_WINDOW_MS;
@@ -218,7 +218,7 @@ mod tests {
             was_attempted: false,
             ..reason(1, None)
         };
-        let last_delivered = Some(DateTime::from_millis(NOW));
+        let last_delivered = Some(Date(NOW));
         assert_eq!(
             likely_cause(&throttled, last_delivered, NOW),
             LikelyCause::Destination,

@@ -6,8 +6,6 @@ use std::{
     time::Duration,
 };
 
-use bson::DateTime;
-
 use super::{
     Date, OutboxHandle,
     rows::{is_scan_limited, scan},
@@ -157,7 +155,7 @@ impl History {
         let earliest = events.iter().map(|it| it.position.due).min().flatten();
         let filter = Filter {
             state: Some(StateFilter::All),
-            since: earliest.map(|due| DateTime::from_millis(due.0.saturating_sub(CLOCK_SKEW_MS))),
+            since: earliest.map(|due| Date(due.0.saturating_sub(CLOCK_SKEW_MS))),
             // A filter takes only one key.
             key: rows.keys().next().filter(|_| rows.len() == 1).cloned(),
             limit: SCAN_WINDOW as u32,

@@ -147,8 +147,7 @@ fn known_routes(
     let registered = registry
         .sinks_for(collection.name())
         .flat_map(|sink| &sink.routes);
-    let mut routes =
-        Vec::from_iter(registered.map(|entry| (entry.route.clone(), entry.since.into())));
+    let mut routes = Vec::from_iter(registered.map(|entry| (entry.route.clone(), entry.since)));
     // Until a relay registers, the configuration is the only source of labels.
     if routes.is_empty() && filter.sink.is_none() {
         let configured = collection.routes.list.iter();
@@ -523,7 +522,7 @@ fn describe_row(
             let rendered = render(collection, row, &route);
             let registration = registry.registration(name, &route);
             // A route that is only configured has had no row yet.
-            let since = registration.map_or(Date(i64::MIN), |it| it.since.into());
+            let since = registration.map_or(Date(i64::MIN), |it| it.since);
             summary.skip_unless_sent(&route, since);
             let mut delivery = delivery_status(&summary, &route, &rendered);
             delivery.issue = find_issue(&delivery, &rendered, registry, name);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bson::{DateTime, Document};
 
-use crate::model::row::now_millis;
+use crate::model::row::{Date, now_millis};
 
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).ok();
@@ -14,12 +14,13 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses an RFC 3339 time, or a duration that is subtracted from now.
-pub(crate) fn timestamp(text: &str) -> Result<DateTime, String> {
+pub(crate) fn timestamp(text: &str) -> Result<Date, String> {
     if let Ok(age) = duration(text) {
         let millis = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
-        return Ok(DateTime::from_millis(now_millis().saturating_sub(millis)));
+        return Ok(Date(now_millis().saturating_sub(millis)));
     }
-    DateTime::parse_rfc3339_str(text).map_err(|_| {
+    let time = DateTime::parse_rfc3339_str(text);
+    time.map(Date::from).map_err(|_| {
         format!("expected a time such as 2026-01-31T09:00:00Z or an age such as 2h, not {text:?}")
     })
 }
@@ -63,6 +64,7 @@ mod tests {
 
     #[test]
     fn parses_absolute_and_relative_times() {
+        let timestamp = |text| timestamp(text).map(|it| DateTime::from_millis(it.0));
         let time = "2026-01-31T09:00:00Z";
         assert_eq!(
             timestamp(time).unwrap().try_to_rfc3339_string().unwrap(),

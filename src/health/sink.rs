@@ -145,7 +145,7 @@ impl OutboxCounts {
         let mut total = store.stats(RowFilter::New, max).await?;
         let partial = store.stats(RowFilter::Partial, max).await?;
         let routes = sinks.iter().flat_map(|sink| &sink.routes);
-        let unconfirmed = match routes.map(|it| Date::from(it.since)).min() {
+        let unconfirmed = match routes.map(|it| it.since).min() {
             Some(since) => store.find_unconfirmed(since, MAX_COUNT).await?,
             None => Vec::new(),
         };
@@ -188,7 +188,7 @@ impl OutboxCounts {
 fn count_unconfirmed(rows: &[UnconfirmedRow], sink: &SinkRecord) -> u64 {
     let is_missed = |row: &&UnconfirmedRow| {
         sink.routes.iter().any(|Registration { route, since, .. }| {
-            let cause = row.evidence.skip_cause(route, (*since).into());
+            let cause = row.evidence.skip_cause(route, *since);
             cause == Some(SkipCause::Unconfirmed)
                 && match &row.name {
                     Some(name) => matches_name(route, name),
@@ -279,8 +279,8 @@ impl SinkStatus {
             },
             events: labels.clone().map(|it| events_of(it).to_owned()).collect(),
             served_routes: labels.filter(is_served).map(str::to_owned).collect(),
-            since: sink.since.into(),
-            active_at: sink.active_at.into(),
+            since: sink.since,
+            active_at: sink.active_at,
             is_served: orphaned.len() < routes.len(),
             silent: silent.map(str::to_owned).collect(),
             served_by: serving.into_iter().map(str::to_owned).collect(),

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use serde::Serialize;
 use uuid::Uuid;
 
-use crate::model::row::{Date, now_millis};
+use crate::model::row::Date;
 
 const MAX_CIRCUIT_LEN: usize = 128;
 
@@ -48,7 +48,7 @@ impl Pause {
         Self {
             circuit: circuit.unwrap_or_else(|| Uuid::now_v7().simple().to_string()),
             reason,
-            since: Date(now_millis()),
+            since: Date::now(),
             retry_after_seconds: retry_after.map(|retry_after| retry_after.as_secs()),
         }
     }

@@ -1,6 +1,10 @@
 //! Outbox rows and their events, independent of the storage format.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
 use serde::{Serialize, Serializer};
@@ -275,11 +279,25 @@ impl fmt::Display for RowId {
     }
 }
 
-/// Unix milliseconds. Displays as [RFC 3339](Self::to_rfc3339), or as a number if out of range.
+/// A recorded instant, in Unix milliseconds. Displays and serializes as
+/// [RFC 3339](Self::to_rfc3339), or as a number if out of range.
+///
+/// Scheduling arithmetic uses `i64`. [`DateTime`] is only for reading and writing BSON, which
+/// includes the structs that are stored through serde.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Date(pub(crate) i64);
 
 impl Date {
+    pub(crate) fn now() -> Self {
+        Self(now_millis())
+    }
+
+    /// Returns the time since `earlier`, or zero if that is later.
+    pub(crate) fn duration_since(self, earlier: Self) -> Duration {
+        let millis = self.0.saturating_sub(earlier.0);
+        Duration::from_millis(millis.try_into().unwrap_or(0))
+    }
+
     /// Formats as `2026-01-02T03:04:05.000Z`. The width is fixed, so text order is time order.
     ///
     /// Returns `None` outside the years 0 to 9999, which RFC 3339 cannot represent.
@@ -300,7 +318,13 @@ impl From<DateTime> for Date {
     }
 }
 
-impl From<Date> for std::time::SystemTime {
+impl From<SystemTime> for Date {
+    fn from(time: SystemTime) -> Self {
+        DateTime::from_system_time(time).into()
+    }
+}
+
+impl From<Date> for SystemTime {
     fn from(date: Date) -> Self {
         DateTime::from_millis(date.0).to_system_time()
     }

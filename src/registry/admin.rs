@@ -2,13 +2,14 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use bson::{DateTime, doc};
+use bson::doc;
 
 use super::{
     Registration, RegistrationId, Registry, RegistrySnapshot, RouteId, SinkRecord, pause_id,
 };
 use crate::{
     error::Result,
+    model::row::Date,
     routing::{routes::matches_name, selector::Selector},
 };
 
@@ -66,7 +67,7 @@ impl RegistrySnapshot {
         let orphan = Registration {
             age: Duration::MAX,
             grace: Duration::ZERO,
-            since: DateTime::MIN,
+            since: Date(i64::MIN),
             route: route.clone(),
         };
         let sinks = self.resolved.entry(collection.to_owned()).or_default();
@@ -80,8 +81,8 @@ impl RegistrySnapshot {
                 mandatory: None,
                 routes: vec![orphan],
                 removed: Vec::new(),
-                since: DateTime::MIN,
-                active_at: DateTime::MIN,
+                since: Date(i64::MIN),
+                active_at: Date(i64::MIN),
                 selectors: None,
             }),
         }

@@ -22,12 +22,17 @@ mod watermarks;
 
 use std::sync::Arc;
 
-use bson::{Bson, DateTime, Document, Timestamp, doc};
+use bson::{Bson, Document, Timestamp, doc};
 
 use super::{HealthIssue, Registry, encode_pause, get_date, pause_id};
 use crate::{
     error::Result,
-    model::{pause::Pause, route::RouteId, row::RowRef, sink::IssueScope},
+    model::{
+        pause::Pause,
+        route::RouteId,
+        row::{Date, RowRef},
+        sink::IssueScope,
+    },
     store::{
         StoreRef, StoredId,
         documents::{Key, NO_DEADLINE},
@@ -168,8 +173,8 @@ impl SinkCursor {
         let error = sanitize_error(reason);
         let previous = cursor.failure.as_ref();
         let previous = previous.filter(|failure| is_failure_of(failure, row));
-        let since = previous.and_then(|failure| failure.get_datetime("since").copied().ok());
-        let since = since.unwrap_or_else(DateTime::now);
+        let since = previous.and_then(|failure| get_date(failure, "since"));
+        let since = since.unwrap_or_else(Date::now);
         let failure = doc! {
             "row": id::to_bson(&row.id),
             "stamp": row.stamp.map(|it| it.0),
@@ -295,7 +300,7 @@ impl SinkCursor {
             ("token", cursor.token.clone()),
             ("failure", cursor.failure.clone().map(Bson::from)),
             ("orderLoss", order_loss.map(Bson::from)),
-            ("at", Some(DateTime::now().into())),
+            ("at", Some(Date::now().into())),
         ] {
             match value {
                 Some(value) => new.insert(field, value),
@@ -379,7 +384,7 @@ impl Cursor {
         if let Some(loss) = &mut self.order_loss
             && self.phase == Phase::Stream
         {
-            loss.recovered_at.get_or_insert_with(DateTime::now);
+            loss.recovered_at.get_or_insert_with(Date::now);
         }
         self.version += 1;
     }
@@ -424,8 +429,8 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         Some(issue(IssueScope::Sink, reason, since))
     });
     let lost = OrderLoss::parse(document).and_then(|loss| {
-        let reason = loss.describe(collection, *document.get_datetime("now").ok()?)?;
-        Some(issue(IssueScope::Order, reason, Some(loss.at.into())))
+        let reason = loss.describe(collection, get_date(document, "now")?)?;
+        Some(issue(IssueScope::Order, reason, Some(loss.at)))
     });
     Some(blocked.into_iter().chain(lost).collect())
 }

@@ -5,7 +5,7 @@ use bson::{Bson, DateTime, Document, doc};
 use super::{
     DEFAULT_GRACE, Gap, RegistrationId, Registry, RemovedRegistration, SinkRecord, consumers,
     edit::{array, entries_for, get_number, is_listed, remove_entries},
-    get_datetime, millis, pause_id,
+    get_date, get_datetime, millis, pause_id,
 };
 use crate::{error::Result, model::route::RouteId, store::feed::ordered::cursor_id};
 
@@ -115,7 +115,7 @@ impl Registry {
         let id = RegistrationId::new(Some(&sink.collection), &sink.sink);
         self.update(OPERATION, &id.encode(), |stored, _| {
             for entry in entries_for(stored, "removed", &removed.route)? {
-                if get_datetime(entry, "at") == Some(removed.at) {
+                if get_date(entry, "at") == Some(removed.at) {
                     entry.insert("cleaned", true);
                 }
             }

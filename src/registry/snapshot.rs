@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use bson::{DateTime, Document};
+use bson::Document;
 
 use super::{
     ConsumerHistory, HealthIssue, RENEW_INTERVAL, RegistrationRequest, millis,
@@ -22,6 +22,7 @@ use crate::{
     model::{
         pause::Pause,
         route::RouteId,
+        row::Date,
         sink::{Order, SinkKind},
         transition::{REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes},
     },
@@ -51,10 +52,10 @@ pub(crate) struct SinkRecord {
     pub(crate) routes: Vec<Registration>,
     /// Removed routes that rows may still list in `deliveries`.
     pub(crate) removed: Vec<RemovedRegistration>,
-    pub(crate) since: DateTime,
-    pub(crate) active_at: DateTime,
+    pub(crate) since: Date,
+    pub(crate) active_at: Date,
     /// The renewal times of the sink's selectors, or `None` if the routes are declared.
-    pub(super) selectors: Option<Vec<DateTime>>,
+    pub(super) selectors: Option<Vec<Date>>,
 }
 
 impl SinkRecord {
@@ -91,7 +92,7 @@ pub(crate) struct Registration {
     pub(crate) age: Duration,
     /// How long the route stays registered without renewal. Set by the last instance to renew it.
     pub(crate) grace: Duration,
-    pub(crate) since: DateTime,
+    pub(crate) since: Date,
 }
 
 impl Registration {
@@ -113,7 +114,7 @@ impl Registration {
 #[derive(Clone, Debug)]
 pub(crate) struct RemovedRegistration {
     pub(crate) route: RouteId,
-    pub(super) at: DateTime,
+    pub(super) at: Date,
     pub(crate) age: Duration,
     /// If `true`, the route's outstanding deliveries are cancelled rather than dead-lettered.
     pub(crate) by_operator: bool,
@@ -135,7 +136,7 @@ pub(crate) struct RegistrySnapshot {
     pub(super) consumers: BTreeMap<String, ConsumerHistory>,
     pub(crate) paused: BTreeMap<String, Pause>,
     /// When an operator last asked each sink to end its backoff.
-    pub(crate) retry_requests: BTreeMap<String, DateTime>,
+    pub(crate) retry_requests: BTreeMap<String, Date>,
     pub(crate) issues: Vec<HealthIssue>,
     /// The ids of the cursors that are in the `snapshot` phase.
     pub(super) snapshot_cursors: Vec<Document>,
@@ -390,8 +391,8 @@ impl RegistrySnapshot {
         (is_in_effect && differs).then_some(registered.order)
     }
 
-    pub(crate) fn active_at(&self, id: &RegistrationId) -> Option<DateTime> {
-        self.stored.get(id).map(|sink| sink.active_at)
+    pub(crate) fn active_at(&self, id: &RegistrationId) -> Option<Date> {
+        self.stored.get(id).map(|sink| sink.active_at.into())
     }
 
     /// Returns how long a writer in the scope of `id` may go on omitting rows after a registration.
@@ -441,8 +442,8 @@ impl RegistrySnapshot {
             .filter(|removed| routes.iter().all(|entry| entry.route != removed.route))
             .map(|removed| RemovedRegistration {
                 route: removed.route.clone(),
-                at: removed.at,
-                age: self.elapsed(removed.at),
+                at: removed.at.into(),
+                age: Date(self.read_at).duration_since(removed.at.into()),
                 by_operator: removed.by_operator,
             })
             .collect();
@@ -454,9 +455,9 @@ impl RegistrySnapshot {
             mandatory: source.mandatory,
             routes,
             removed,
-            since: source.since,
-            active_at: source.active_at,
-            selectors: discovered.map(|sink| sink.routes.iter().map(|entry| entry.at).collect()),
+            since: source.since.into(),
+            active_at: source.active_at.into(),
+            selectors: discovered.map(|sink| sink.routes.iter().map(|it| it.at.into()).collect()),
         })
     }
 
@@ -499,14 +500,10 @@ impl RegistrySnapshot {
     fn to_registration(&self, route: &RouteId, entry: &StoredRoute) -> Registration {
         Registration {
             route: route.clone(),
-            age: self.elapsed(entry.at),
+            age: Date(self.read_at).duration_since(entry.at.into()),
             grace: duration(entry.grace),
-            since: entry.since,
+            since: entry.since.into(),
         }
-    }
-
-    fn elapsed(&self, at: DateTime) -> Duration {
-        duration(self.read_at.saturating_sub(at.timestamp_millis()))
     }
 }
 

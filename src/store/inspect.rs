@@ -7,7 +7,6 @@ mod merge;
 mod query;
 
 use async_trait::async_trait;
-use bson::DateTime;
 use futures::stream::BoxStream;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
@@ -17,7 +16,7 @@ use crate::{
     error::Result,
     model::{
         route::{NAMED_PREFIX, RouteId},
-        row::{Date, now_millis},
+        row::Date,
         transition::{DeadDelivery, PARKED, PendingDelivery, SkipCause, SkippedDelivery},
     },
 };
@@ -44,7 +43,7 @@ pub(crate) trait Inspector: Send + Sync {
     async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>>;
 
     /// Returns the latest `publishedAt`, or `None` if no index can find it.
-    async fn last_published_at(&self) -> Result<Option<DateTime>>;
+    async fn last_published_at(&self) -> Result<Option<Date>>;
 
     /// Counts undeliverable rows and collects examples.
     async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport>;
@@ -118,7 +117,7 @@ impl RowSummary {
     /// Returns when the row is due if it is scheduled for later, by the local clock.
     pub(crate) fn scheduled_for(&self) -> Option<Date> {
         let is_new = self.outstanding.is_none();
-        self.not_before.filter(|due| is_new && due.0 > now_millis())
+        self.not_before.filter(|due| is_new && *due > Date::now())
     }
 
     /// Returns `true` if a problem with the row matters: it is neither finished nor only dead letters.

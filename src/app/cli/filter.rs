@@ -1,10 +1,11 @@
 //! The arguments that select rows.
 
-use bson::{DateTime, Document};
+use bson::Document;
 use clap::{Args, ValueEnum, builder::PossibleValue};
 
 use crate::{
     app::parse,
+    model::row::Date,
     store::inspect::{Filter, StateFilter},
 };
 
@@ -32,10 +33,10 @@ pub(super) struct FilterArgs {
     /// Only rows that became due, dead or delivered at or after this time (RFC 3339, or an age such
     /// as 2h)
     #[arg(long, value_name = "TIME", value_parser = parse::timestamp)]
-    since: Option<DateTime>,
+    since: Option<Date>,
     /// Only rows that became due, dead or delivered before this time
     #[arg(long, visible_alias = "older-than", value_name = "TIME", value_parser = parse::timestamp)]
-    until: Option<DateTime>,
+    until: Option<Date>,
     /// Only rows in this lane
     #[arg(long, value_parser = clap::value_parser!(u8).range(0..128))]
     lane: Option<u8>,

@@ -417,7 +417,7 @@ impl View for Review {
         if matches!(kind, ActionKind::Replay | ActionKind::Discard) && has_time {
             // Exclude deliveries that are dead-lettered after this preview.
             let now = Registry::new(&console.database).load().await?.now();
-            search = search.before(DateTime::from_millis(now + 1))?;
+            search = search.before(Date(now + 1))?;
         }
         let mut review = Self {
             kind,

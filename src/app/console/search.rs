@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::{extract::State, response::Redirect};
-use bson::{DateTime, doc};
+use bson::doc;
 
 use super::{
     Console,
@@ -82,15 +82,15 @@ impl Search {
         let older_than = fields.parse_field("older_than", parse::timestamp)?;
         let until = fields.parse_field("until", parse::timestamp)?;
         if let Some(until) = older_than.into_iter().chain(until).min() {
-            params = params.with("until", &Date::from(until).to_string());
+            params = params.with("until", &until.to_string());
         }
         Self::from_params(params)
     }
 
     /// Narrows the search to the rows that reached their state before `time`.
-    pub(super) fn before(self, time: DateTime) -> Result<Self> {
+    pub(super) fn before(self, time: Date) -> Result<Self> {
         let until = self.filter.until.map_or(time, |until| until.min(time));
-        Self::from_params(self.params.with("until", &Date::from(until).to_string()))
+        Self::from_params(self.params.with("until", &until.to_string()))
     }
 
     fn from_params(params: Fields) -> Result<Self> {
@@ -249,8 +249,8 @@ mod tests {
 
     #[test]
     fn earliest_time_bound_applies() {
-        let early = DateTime::from_millis(1000);
-        let narrowed = search("older_than=5m&until=1970-01-01T00:00:01Z").before(DateTime::now());
+        let early = Date(1000);
+        let narrowed = search("older_than=5m&until=1970-01-01T00:00:01Z").before(Date::now());
         assert_eq!(narrowed.unwrap().filter.until, Some(early));
         let narrowed = search("older_than=5m").before(early);
         assert_eq!(narrowed.unwrap().filter.until, Some(early));

@@ -2,25 +2,25 @@
 
 use std::time::Duration;
 
-use bson::{DateTime, Document, doc};
+use bson::{Document, doc};
 
-use crate::{model::row::Date, store::sanitize_error};
+use crate::{model::row::Date, registry::get_date, store::sanitize_error};
 
 /// How long a loss is still reported after the sink has returned to commit order.
 const REPORT_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Clone, Debug)]
 pub(crate) struct OrderLoss {
-    pub(crate) at: DateTime,
+    pub(crate) at: Date,
     reason: String,
     /// When the sink returned to commit order.
-    pub(super) recovered_at: Option<DateTime>,
+    pub(super) recovered_at: Option<Date>,
 }
 
 impl OrderLoss {
     pub(super) fn new(reason: &str) -> Self {
         Self {
-            at: DateTime::now(),
+            at: Date::now(),
             reason: sanitize_error(reason).to_string(),
             recovered_at: None,
         }
@@ -29,9 +29,9 @@ impl OrderLoss {
     pub(super) fn parse(cursor: &Document) -> Option<Self> {
         let loss = cursor.get_document("orderLoss").ok()?;
         Some(Self {
-            at: *loss.get_datetime("at").ok()?,
+            at: get_date(loss, "at")?,
             reason: loss.get_str("reason").unwrap_or_default().to_owned(),
-            recovered_at: loss.get_datetime("recoveredAt").ok().copied(),
+            recovered_at: get_date(loss, "recoveredAt"),
         })
     }
 
@@ -40,11 +40,11 @@ impl OrderLoss {
     }
 
     /// Returns the text for operators, or `None` once the loss is no longer reported.
-    pub(super) fn describe(&self, collection: &str, now: DateTime) -> Option<String> {
+    pub(super) fn describe(&self, collection: &str, now: Date) -> Option<String> {
         let state = match self.recovered_at {
             None => "the outstanding rows follow in id order".to_owned(),
-            Some(at) if now.saturating_duration_since(at) < REPORT_PERIOD => {
-                format!("rows were delivered in id order until {}", Date::from(at))
+            Some(at) if now.duration_since(at) < REPORT_PERIOD => {
+                format!("rows were delivered in id order until {at}")
             }
             Some(_) => return None,
         };
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn loss_is_reported_until_one_day_after_recovery() {
-        let hours = |hours: i64| DateTime::from_millis(hours * 3_600_000);
+        let hours = |hours: i64| Date(hours * 3_600_000);
         let mut loss = OrderLoss::new("history lost");
         loss.at = hours(0);
         assert!(loss.describe("pots_outbox", hours(100)).is_some());

@@ -1,4 +1,4 @@
-use bson::{Bson, Document, doc};
+use bson::{Bson, DateTime, Document, doc};
 
 use super::*;
 use crate::routing::component::Component;

@@ -6,7 +6,6 @@
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
-use bson::DateTime;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -116,7 +115,7 @@ impl BacklogSkips {
 
 /// The times at which this instance's sinks become active.
 #[derive(Clone, Default)]
-pub(crate) struct Activation(Vec<(Instant, String, DateTime)>);
+pub(crate) struct Activation(Vec<(Instant, String, Date)>);
 
 impl Activation {
     fn new(requests: &[RegistrationRequest], snapshot: &RegistrySnapshot) -> Self {
@@ -127,7 +126,7 @@ impl Activation {
         }
         let sinks = latest.into_iter().filter_map(|(sink, active_at)| {
             // `read_at` is never ahead of the server's clock, so this does not end early.
-            let remaining = active_at?.timestamp_millis() - snapshot.read_at;
+            let remaining = active_at?.0 - snapshot.read_at;
             let remaining = Duration::from_millis(remaining.try_into().unwrap_or(0));
             Some((Instant::now() + remaining, sink, active_at?))
         });
@@ -140,7 +139,7 @@ impl Activation {
     pub(crate) async fn wait(&self) {
         for (deadline, sink, since) in &self.0 {
             sleep_until(*deadline).await;
-            tracing::info!(sink, since = %Date::from(*since), "sink is active");
+            tracing::info!(sink, %since, "sink is active");
         }
     }
 }
@@ -217,7 +216,7 @@ async fn activate(cache: &RegistryCache, requests: &[RegistrationRequest]) -> Re
     let mut pending = Vec::new();
     for RegistrationRequest { id, .. } in requests {
         let active_at = snapshot.active_at(id);
-        if active_at.is_some_and(|at| at.timestamp_millis() > snapshot.read_at) {
+        if active_at.is_some_and(|at| at.0 > snapshot.read_at) {
             let delay = snapshot.omit_window(id);
             pending.push(cache.registry.activate(id, delay));
         }

@@ -24,7 +24,6 @@ use std::{
     time::Duration,
 };
 
-use bson::DateTime;
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
@@ -36,6 +35,7 @@ use crate::{
     model::{
         pause::{Pause, PauseState},
         rate_limit::SlidingWindow,
+        row::Date,
         sink::HealthIssue,
     },
     registry::ConsumerHistory,
@@ -86,7 +86,7 @@ pub(crate) struct Driver {
     availability: watch::Sender<bool>,
     pause_state: watch::Sender<PauseState>,
     /// When an operator last asked to end the backoff, according to the registry.
-    retry_request: watch::Sender<Option<DateTime>>,
+    retry_request: watch::Sender<Option<Date>>,
     /// Signalled by each abort.
     aborts: watch::Sender<()>,
     /// Signalled by the first delivery to a partition.
@@ -557,7 +557,7 @@ impl Driver {
     }
 
     /// Applies the time of the registry's latest retry request. A new one ends every backoff.
-    pub(crate) fn set_retry_request(&self, requested_at: DateTime) {
+    pub(crate) fn set_retry_request(&self, requested_at: Date) {
         let mut state = lock(&self.state);
         if *self.retry_request.borrow() == Some(requested_at) {
             return;
@@ -570,7 +570,7 @@ impl Driver {
         self.notify();
     }
 
-    pub(crate) fn retry_requests(&self) -> watch::Receiver<Option<DateTime>> {
+    pub(crate) fn retry_requests(&self) -> watch::Receiver<Option<Date>> {
         self.retry_request.subscribe()
     }
 

@@ -2,14 +2,12 @@
 
 use std::collections::HashMap;
 
-use bson::DateTime;
-
 use crate::{
     error::Result,
     model::{
         lane::LANES,
         route::RouteId,
-        row::{EventKind, Row, RowRef},
+        row::{Date, EventKind, Row, RowRef},
         sink::Order,
         transition::{PARKED, SkipCause, Transition},
     },
@@ -192,18 +190,16 @@ pub(crate) async fn release_route(
 pub(crate) async fn prune_dead(
     store: &StoreRef,
     sink: &str,
-    cutoff: DateTime,
+    cutoff: Date,
     cause: SkipCause,
 ) -> Result<()> {
     let transition = Transition::PruneDead {
         sink,
-        before: cutoff.into(),
+        before: cutoff,
         cause,
     };
     loop {
-        let rows = store
-            .first_ids(RowClass::DeadBefore(sink, cutoff.into()))
-            .await?;
+        let rows = store.first_ids(RowClass::DeadBefore(sink, cutoff)).await?;
         if rows.is_empty() || store.apply_stored(&any_rows(rows), &transition).await? == 0 {
             return Ok(());
         }

@@ -9,7 +9,6 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use bson::DateTime;
 use tokio::{sync::oneshot, time::sleep};
 
 use super::cleanup::reassign_route;
@@ -17,7 +16,7 @@ use crate::{
     error::Result,
     model::{
         route::{RouteId, events_of},
-        row::EventKind,
+        row::{Date, EventKind},
         sink::IssueScope,
         transition::REGISTRY_MAX_AGE,
     },
@@ -40,7 +39,7 @@ struct Registered {
     own: BTreeSet<RouteId>,
     others: BTreeSet<RouteId>,
     /// When the latest of its own patterns was registered, if it has any.
-    since: Option<DateTime>,
+    since: Option<Date>,
 }
 
 impl Handover {
@@ -124,8 +123,8 @@ impl Handover {
             return;
         };
         // An update that is based on an earlier registry snapshot can still route a row.
-        let now = DateTime::from_millis(self.dispatcher.registry.now());
-        let delay = REGISTRY_MAX_AGE.saturating_sub(now.saturating_duration_since(since));
+        let now = Date(self.dispatcher.registry.now());
+        let delay = REGISTRY_MAX_AGE.saturating_sub(now.duration_since(since));
         if delay > Duration::ZERO {
             tokio::join!(self.reassign(registered), sleep(delay));
         }

@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use bson::DateTime;
 use futures::future::select_all;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -16,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::cleanup::{expire_if_orphaned, prune_dead, release_route};
 use crate::{
     error::Result,
-    model::{pause::Pause, route::RouteId, sink::IssueScope, transition::SkipCause},
+    model::{pause::Pause, route::RouteId, row::Date, sink::IssueScope, transition::SkipCause},
     operations::{Operation, Operations},
     registry::{
         PROPAGATION_DELAY, Registration, RegistrationRequest, RegistrySnapshot, SinkRecord,
@@ -244,7 +243,7 @@ impl RegistryMaintainer {
         for worker in self.dispatchers.workers.iter() {
             if let Some(request) = worker.driver.requested_pause() {
                 // Start the pause now, so that it postdates the failures that caused it.
-                let since = DateTime::now().into();
+                let since = Date::now();
                 let pause = Pause { since, ..request };
                 self.cache.registry.pause(&worker.name, &pause).await?;
                 worker.driver.set_paused(true);
@@ -328,7 +327,7 @@ impl RegistryMaintainer {
                 continue;
             };
             let retention = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
-            let cutoff = DateTime::from_millis(self.cache.now().saturating_sub(retention));
+            let cutoff = Date(self.cache.now().saturating_sub(retention));
             if !dispatcher.routes.for_sink(&worker.name).is_empty() {
                 prune_dead(&dispatcher.store, &worker.name, cutoff, SkipCause::Expired).await?;
             }

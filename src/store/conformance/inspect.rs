@@ -77,7 +77,7 @@ fn parse_filter(options: &str) -> Filter {
             continue;
         };
         let value = words.next().unwrap();
-        let time = || Some(DateTime::parse_rfc3339_str(value).unwrap());
+        let time = || Some(DateTime::parse_rfc3339_str(value).unwrap().into());
         match option {
             "state" => {
                 let mut states = StateFilter::VALUES.into_iter();

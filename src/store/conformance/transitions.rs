@@ -417,7 +417,7 @@ impl Model {
             store.count_dead(sink, None, 100).await.unwrap(),
             self.count(|it| it.dead.iter().any(|dead| *dead.route.sink == *sink))
         );
-        let last = store.last_published_at().await.unwrap().map(Date::from);
+        let last = store.last_published_at().await.unwrap();
         assert_eq!(last, self.states().filter_map(|it| it.published_at).max());
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bson::{DateTime, Document};
+use bson::Document;
 use serde::Serialize;
 
 use super::{RouteState, RowSummary, cause};
@@ -83,9 +83,9 @@ pub(crate) struct Filter {
     /// Only rows with a message that was unroutable on this exchange.
     pub(crate) partition: Option<String>,
     /// Only rows that became due, dead or delivered at or after this time.
-    pub(crate) since: Option<DateTime>,
+    pub(crate) since: Option<Date>,
     /// Only rows that became due, dead or delivered before this time.
-    pub(crate) until: Option<DateTime>,
+    pub(crate) until: Option<Date>,
     /// Only rows in this lane.
     pub(crate) lane: Option<u8>,
     /// Only rows with this ordering key, event key or entity id, in sequence order.
@@ -212,8 +212,8 @@ impl Filter {
         let matched = matched.with_routes(routes);
         let row = &matched.row;
         let time = row.published_at.or(row.pending);
-        let is_in_range = self.since.is_none_or(|since| time >= Some(since.into()))
-            && self.until.is_none_or(|until| time < Some(until.into()));
+        let is_in_range = self.since.is_none_or(|since| time >= Some(since))
+            && self.until.is_none_or(|until| time < Some(until));
         let mut partitions = row.skipped.iter().map(|it| &it.partition);
         // The time range of dead letters applies to each entry instead.
         let is_selected = (is_in_range || self.state() == StateFilter::Dead)
@@ -294,14 +294,13 @@ impl Filter {
         matched: &'a RowMatch,
     ) -> impl Iterator<Item = &'a DeadDelivery> {
         matched.row.dead.iter().filter(move |dead| {
-            let at = DateTime::from_millis(dead.at.0);
             let is_listed = |(collection, id, route): &(String, String, RouteId)| {
                 (collection, id) == (&matched.collection, &matched.row.id)
                     && *route == matched.row.display_route(&dead.route)
             };
             self.matches(&matched.row, &dead.route, Some(&dead.error))
-                && self.since.is_none_or(|since| at >= since)
-                && self.until.is_none_or(|until| at < until)
+                && self.since.is_none_or(|since| dead.at >= since)
+                && self.until.is_none_or(|until| dead.at < until)
                 && (self.dead_letters.is_empty() || self.dead_letters.iter().any(is_listed))
         })
     }

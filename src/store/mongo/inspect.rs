@@ -6,7 +6,7 @@ mod query;
 pub(super) mod summary;
 
 use async_trait::async_trait;
-use bson::{Bson, DateTime, Document, RawDocumentBuf, doc};
+use bson::{Bson, Document, RawDocumentBuf, doc};
 use futures::stream::BoxStream;
 use mongodb::{
     Cursor,
@@ -79,7 +79,7 @@ impl Inspector for MongoStore {
     }
 
     /// Uses our TTL index, or else another index on that field, and never scans the collection.
-    async fn last_published_at(&self) -> Result<Option<DateTime>> {
+    async fn last_published_at(&self) -> Result<Option<Date>> {
         let collection = &self.rows();
         let keys = doc! { "publishedAt": 1 };
         for hint in [Hint::Name(TTL_INDEX.into()), Hint::Keys(keys.clone())] {
@@ -91,7 +91,10 @@ impl Inspector for MongoStore {
             match timed(collection, "finding the last published row", query).await {
                 // The hint matches no index, or several.
                 Err(error) if error.has_code(BAD_HINT) || error.has_code(INDEX_NOT_FOUND) => {}
-                result => return Ok(result?.and_then(|row| row.get_datetime("publishedAt").ok())),
+                result => {
+                    let time = result?.and_then(|row| row.get_datetime("publishedAt").ok());
+                    return Ok(time.map(Date::from));
+                }
             }
         }
         Ok(None)

@@ -6,7 +6,6 @@ pub(super) mod summary;
 use std::{collections::HashSet, sync::Arc, time::Instant};
 
 use async_trait::async_trait;
-use bson::DateTime;
 use futures::{
     StreamExt, TryStreamExt,
     future::ready,
@@ -79,7 +78,7 @@ impl Table {
         let restrict = |mut scan: Scan| {
             for (operator, time) in [(">=", filter.since), ("<", filter.until)] {
                 if let Some(time) = time {
-                    scan = scan.and_time(operator, time.timestamp_millis());
+                    scan = scan.and_time(operator, time.0);
                 }
             }
             scan.is_descending = filter.newest;
@@ -230,7 +229,7 @@ impl Inspector for Table {
         Ok(false)
     }
 
-    async fn last_published_at(&self) -> Result<Option<DateTime>> {
+    async fn last_published_at(&self) -> Result<Option<Date>> {
         let mut scan = self.scan_state(FINISHED);
         scan.is_descending = true;
         let last = self
@@ -240,7 +239,7 @@ impl Inspector for Table {
                 NO_PARAMS,
             )
             .await?;
-        Ok(last.int_opt(0).map(DateTime::from_millis))
+        Ok(last.int_opt(0).map(Date))
     }
 
     async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>> {

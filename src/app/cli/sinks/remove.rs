@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 
-use bson::DateTime;
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
@@ -22,7 +21,7 @@ use crate::{
     lease::group::snapshot::MembershipSnapshot,
     model::{
         route::RouteId,
-        row::{EventKind, Row},
+        row::{Date, EventKind, Row},
         transition::SkipCause,
     },
     registry::{RegistrationId, Registry, RegistrySnapshot, SinkRecord},
@@ -219,7 +218,7 @@ async fn remove(outboxes: &Outboxes, args: &RemoveArgs) -> Result<Vec<RemovalRep
         registry.close_gap(store.collection(), name).await?;
     }
     for store in expired.iter().filter(|_| args.discard_dead) {
-        cleanup::prune_dead(store, name, DateTime::MAX, SkipCause::Discarded).await?;
+        cleanup::prune_dead(store, name, Date(i64::MAX), SkipCause::Discarded).await?;
     }
     // With `--force`, an instance may still serve the sink and must keep its position.
     if !args.force {
@@ -274,7 +273,7 @@ async fn release(
             {}
         }
         if args.discard_dead {
-            cleanup::prune_dead(store, name, DateTime::MAX, SkipCause::Discarded).await?;
+            cleanup::prune_dead(store, name, Date(i64::MAX), SkipCause::Discarded).await?;
         }
     }
     Ok(())

@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use bson::DateTime;
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
@@ -22,7 +21,7 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::row::{RowRef, now_millis},
+    model::row::{Date, RowRef, now_millis},
     registry::cursors::Cursor,
     relay::pipeline::driver::BatchResult,
     routing::{message::Message, routes::RouteSet},
@@ -45,7 +44,7 @@ pub(super) struct DeliveryLoop<'a> {
     queue: VecDeque<Item>,
     /// `Some` while the head blocks the stream.
     stall: Option<Stall>,
-    retry_requests: watch::Receiver<Option<DateTime>>,
+    retry_requests: watch::Receiver<Option<Date>>,
     /// Until when to wait for a batch to fill.
     linger_until: Instant,
     checkpoint: Checkpoint,

@@ -65,8 +65,7 @@ impl Owner<'_> {
                 sleep(LEASE_CHECK_INTERVAL).await;
             }
         };
-        let lost_at = cursor.order_loss.as_ref().map(|loss| loss.at);
-        let lost_at = lost_at.map(|at| at.timestamp_millis());
+        let lost_at = cursor.order_loss.as_ref().map(|loss| loss.at.0);
         self.wait(lost_at, resumed).await
     }
 }

@@ -65,9 +65,8 @@ impl ExpiryTracker {
 
 #[cfg(test)]
 mod tests {
-    use bson::DateTime;
-
     use super::*;
+    use crate::model::row::Date;
 
     const MINUTE: Duration = Duration::from_secs(60);
 
@@ -76,7 +75,7 @@ mod tests {
             route: RouteId::new("billing", "created"),
             age: MINUTE * minutes_ago,
             grace: MINUTE * 15,
-            since: DateTime::MIN,
+            since: Date(i64::MIN),
         }
     }
 

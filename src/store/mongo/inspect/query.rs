@@ -85,7 +85,7 @@ impl Filter {
         let bounds = [("$gte", self.since), ("$lt", self.until)].into_iter();
         let bounds = bounds.filter_map(|(operator, time)| {
             let time = match field {
-                "pending" => Bson::from(time?.timestamp_millis()),
+                "pending" => Bson::from(time?.0),
                 _ => Bson::from(time?),
             };
             Some((operator.to_owned(), time))

@@ -2,7 +2,6 @@
 
 use std::{sync::Mutex, time::Duration};
 
-use bson::DateTime;
 use tokio::time::sleep;
 
 use super::{
@@ -10,7 +9,11 @@ use super::{
     simulation::{Call, DAY, Response, Setup, Simulation},
     single, throttle, unavailable, until,
 };
-use crate::{model::retry::RetryPolicy, sink::BatchError, util::lock::lock};
+use crate::{
+    model::{retry::RetryPolicy, row::Date},
+    sink::BatchError,
+    util::lock::lock,
+};
 
 /// A receiver with a fixed number of workers. It also finishes the requests that have timed out.
 struct Receiver {
@@ -234,10 +237,10 @@ async fn retry_request_ends_the_backoff_once() {
     outbox.seed(1);
     for _ in 0..2 {
         sleep(secs(60)).await;
-        outbox.driver().set_retry_request(DateTime::from_millis(1));
+        outbox.driver().set_retry_request(Date(1));
     }
     sleep(secs(60)).await;
     assert_eq!(outbox.calls().len(), 2);
-    outbox.driver().set_retry_request(DateTime::from_millis(2));
+    outbox.driver().set_retry_request(Date(2));
     outbox.wait_delivered(1, secs(1)).await;
 }
