@@ -1,318 +1,30 @@
-//! What is observed about a sink, and its issues.
+//! Issues of a sink.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+mod status;
 
-use serde::Serialize;
+use std::{collections::BTreeSet, time::Duration};
 
 use super::{Report, warning};
 use crate::{
-    error::Result,
-    lease::group::{instance_of, snapshot::MembershipSnapshot},
     model::{
         issue::{Issue, IssueKind, Severity, SinkState},
         pause::Pause,
         retry::APPROVAL_THRESHOLD,
-        route::{NAMED_PREFIX, RouteId, events_of},
-        row::{Date, EventKind},
-        sink::{IssueScope, Order},
-        transition::{ORPHANED, SkipCause},
-    },
-    registry::{HealthIssue, Registration, RegistrySnapshot, SinkRecord},
-    routing::routes::matches_name,
-    store::{
-        StoreRef,
-        backlog::{BacklogStats, OldestRow, RowFilter},
-        evidence::UnconfirmedRow,
-        sanitize_error,
+        route::{NAMED_PREFIX, events_of},
+        sink::IssueScope,
+        transition::ORPHANED,
     },
     util::clock::{format_millis, format_secs},
 };
-
-/// Caps every row count, so that status queries stay cheap with a large backlog. A sink lags once
-/// this many rows are outstanding.
-pub(crate) const MAX_COUNT: u64 = 10_000;
+pub(crate) use status::{
+    MAX_COUNT, OrphanedRoute, OutboxCounts, Scope, SinkCounts, SinkStatus, is_truncated,
+};
 
 /// A sink lags once its oldest row has been due for longer. Well above the default gap, for which
 /// a row may wait in normal operation.
 const LAG_AGE: Duration = Duration::from_secs(60);
 
-pub(crate) fn is_truncated(count: u64) -> bool {
-    count >= MAX_COUNT
-}
-
-/// The status of a sink for one outbox. A `*_more` flag means that its count was truncated.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct SinkStatus {
-    pub(crate) sink: String,
-    #[serde(rename = "outbox")]
-    pub(crate) collection: String,
-    pub(crate) kind: &'static str,
-    pub(crate) order: Order,
-    pub(crate) scope: Scope,
-    /// The patterns of event names and the entity labels that the sink receives.
-    pub(crate) events: BTreeSet<String>,
-    /// The labels of the routes that an instance serves.
-    #[serde(skip)]
-    pub(crate) served_routes: Vec<String>,
-    pub(crate) since: Date,
-    pub(crate) active_at: Date,
-    /// Whether at least one of the sink's routes is served.
-    pub(crate) is_served: bool,
-    /// The ids of the live instances that serve the sink.
-    pub(crate) served_by: Vec<String>,
-    /// Those of them that have no current health report.
-    #[serde(skip)]
-    pub(crate) silent: Vec<String>,
-    /// The number of distinct declarations among them. Above 1 during a rolling deploy.
-    pub(crate) declarations: usize,
-    /// Time since the registration was last renewed.
-    pub(crate) last_served_seconds: u64,
-    pub(crate) orphaned: Vec<OrphanedRoute>,
-    /// A pattern from an earlier `events` setting that an orphaned route comes from.
-    #[serde(skip)]
-    pub(crate) former_pattern: Option<String>,
-    pub(crate) paused: Option<Pause>,
-    /// Outstanding rows. New and partially delivered rows are each counted up to [`MAX_COUNT`].
-    pub(crate) outstanding: u64,
-    pub(crate) outstanding_more: bool,
-    pub(crate) oldest: Option<OldestRow>,
-    pub(crate) retrying: u64,
-    pub(crate) retrying_more: bool,
-    /// The error of one of the retrying deliveries.
-    pub(crate) error: Option<String>,
-    /// What the instances and the sink's cursor report.
-    #[serde(skip)]
-    pub(crate) reported: Vec<HealthIssue>,
-    pub(crate) dead: u64,
-    pub(crate) dead_more: bool,
-    /// Those of the dead letters that no instance was running for, and that can be replayed now.
-    pub(crate) missed: u64,
-    /// The rows with a dropped message, for each partition that has had a consumer.
-    pub(crate) unroutable: BTreeMap<String, u64>,
-    /// The rows that someone else finished, although the sink should have had them.
-    pub(crate) unconfirmed: u64,
-}
-
-/// Whether a sink is registered for the outbox by name, or for all discovered outboxes.
-#[derive(Clone, Copy, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Scope {
-    Declared,
-    Discovered,
-}
-
-/// A registered route that no instance serves.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct OrphanedRoute {
-    #[serde(rename = "route")]
-    pub(crate) label: String,
-    pub(crate) last_seen_seconds: u64,
-    /// Time until the route's outstanding deliveries are dead-lettered.
-    pub(crate) dead_in_seconds: u64,
-}
-
-/// The rows of one outbox that concern one sink.
-#[derive(Default)]
-pub(crate) struct SinkCounts {
-    pub(crate) outstanding: BacklogStats,
-    pub(crate) dead: u64,
-    pub(crate) missed: u64,
-    pub(crate) unroutable: BTreeMap<String, u64>,
-    pub(crate) unconfirmed: u64,
-}
-
-/// The rows of one outbox.
-pub(crate) struct OutboxCounts {
-    /// All unpublished rows that are not scheduled for later.
-    pub(crate) total: BacklogStats,
-    /// In the order of the sinks that were counted.
-    pub(crate) sinks: Vec<SinkCounts>,
-}
-
-impl OutboxCounts {
-    /// Counts up to `max` unpublished rows of each class, and up to [`MAX_COUNT`] for each sink.
-    pub(crate) async fn load(
-        store: &StoreRef,
-        registry: &RegistrySnapshot,
-        sinks: &[&SinkRecord],
-        max: u64,
-    ) -> Result<Self> {
-        let mut total = store.stats(RowFilter::New, max).await?;
-        let partial = store.stats(RowFilter::Partial, max).await?;
-        let routes = sinks.iter().flat_map(|sink| &sink.routes);
-        let unconfirmed = match routes.map(|it| it.since).min() {
-            Some(since) => store.find_unconfirmed(since, MAX_COUNT).await?,
-            None => Vec::new(),
-        };
-        let mut counts = Vec::new();
-        for sink in sinks {
-            let mut outstanding = if partial.rows == 0 {
-                BacklogStats::default()
-            } else {
-                let filter = RowFilter::OutstandingFor(&sink.sink);
-                store.stats(filter, MAX_COUNT).await?
-            };
-            // A row without `deliveries` is outstanding for every registered sink.
-            if !sink.is_removed() {
-                outstanding.merge(total.clone());
-            }
-            let dead = store.count_dead(&sink.sink, None, MAX_COUNT).await?;
-            let mut missed = 0;
-            if dead > 0 && !sink.is_removed() {
-                let labels = Vec::from_iter(sink.routes.iter().map(|it| &*it.route.label));
-                let count = store.count_dead(&sink.sink, Some(&labels), MAX_COUNT);
-                missed = count.await?;
-            }
-            let unroutable = count_unroutable(store, registry, sink).await?;
-            counts.push(SinkCounts {
-                outstanding,
-                dead,
-                missed,
-                unroutable,
-                unconfirmed: count_unconfirmed(&unconfirmed, sink),
-            });
-        }
-        total.merge(partial);
-        Ok(Self {
-            total,
-            sinks: counts,
-        })
-    }
-}
-
-fn count_unconfirmed(rows: &[UnconfirmedRow], sink: &SinkRecord) -> u64 {
-    let is_missed = |row: &&UnconfirmedRow| {
-        sink.routes.iter().any(|Registration { route, since, .. }| {
-            let cause = row.evidence.skip_cause(route, *since);
-            cause == Some(SkipCause::Unconfirmed)
-                && match &row.name {
-                    Some(name) => matches_name(route, name),
-                    None => route.kind() == EventKind::Change,
-                }
-        })
-    };
-    rows.iter().filter(is_missed).count() as u64
-}
-
-/// Counts the dropped messages that someone may be missing.
-async fn count_unroutable(
-    store: &StoreRef,
-    registry: &RegistrySnapshot,
-    sink: &SinkRecord,
-) -> Result<BTreeMap<String, u64>> {
-    if sink.mandatory == Some(false) {
-        return Ok(BTreeMap::new());
-    }
-    // Rows store the name in this form. A sink without partitions has no history, so it counts.
-    let consumed = registry.consumers(&sink.sink).consumed.iter();
-    let consumed = Vec::from_iter(consumed.map(|name| sanitize_error(name)));
-    let partitions = Vec::from_iter(consumed.iter().map(|name| &**name).chain([""]));
-    let counts = store.count_unroutable(&sink.sink, &partitions, MAX_COUNT);
-    Ok(BTreeMap::from_iter(counts.await?))
-}
-
 impl SinkStatus {
-    pub(crate) fn new(
-        sink: &SinkRecord,
-        membership: &MembershipSnapshot,
-        snapshot: &RegistrySnapshot,
-        counts: SinkCounts,
-    ) -> Self {
-        let SinkCounts {
-            outstanding,
-            dead,
-            missed,
-            unroutable,
-            unconfirmed,
-        } = counts;
-        let mut routes = sink.routes.clone();
-        // Hide the labels that no row can have, unless the sink would then appear to have no route.
-        let is_named = |registration: &Registration| registration.route.kind() == EventKind::Named;
-        if !snapshot.has_entities && routes.iter().any(is_named) {
-            routes.retain(is_named);
-        }
-        routes.sort_by(|a, b| a.route.cmp(&b.route));
-        let orphaned =
-            |registration| OrphanedRoute::detect(registration, &sink.collection, membership);
-        let mut orphaned: Vec<OrphanedRoute> = routes.iter().filter_map(orphaned).collect();
-        let serving = routes
-            .iter()
-            .flat_map(|registration| membership.served_by(&sink.collection, &registration.route));
-        let mut serving: BTreeSet<&str> = serving.collect();
-        let last_seen = routes.iter().map(|registration| registration.age).min();
-        // A discovering sidecar claims the routes of a new outbox only once it has a row.
-        let record = snapshot.outbox(&sink.collection);
-        let is_unused = outstanding.rows == 0 && record.is_none_or(|it| !it.is_used());
-        let group = membership.groups.get(&sink.sink);
-        if let Some(group) = group.filter(|group| group.live_count() > 0)
-            && is_unused
-            && !sink.is_declared()
-        {
-            serving.extend(group.live().map(|member| &*member.id));
-            orphaned.clear();
-        }
-        let instances = serving.iter().map(|member| instance_of(member));
-        let silent = instances.filter(|instance| !snapshot.has_report(&sink.sink, instance));
-        let labels = routes.iter().map(|it| &*it.route.label);
-        let is_served = |label: &&str| {
-            let route = RouteId::new(&sink.sink, label);
-            let is_replaced = membership.served_by(&sink.collection, &route).is_empty()
-                && membership.is_covered(&sink.collection, &route);
-            !is_replaced && orphaned.iter().all(|it| it.label != *label)
-        };
-        let orphaned_labels = Vec::from_iter(orphaned.iter().map(|it| &*it.label));
-        let former_pattern = snapshot.former_pattern(sink, &orphaned_labels);
-        Self {
-            sink: sink.sink.clone(),
-            collection: sink.collection.clone(),
-            kind: sink.kind.name(),
-            order: sink.order,
-            scope: if sink.is_declared() {
-                Scope::Declared
-            } else {
-                Scope::Discovered
-            },
-            events: labels.clone().map(|it| events_of(it).to_owned()).collect(),
-            served_routes: labels.filter(is_served).map(str::to_owned).collect(),
-            since: sink.since,
-            active_at: sink.active_at,
-            is_served: orphaned.len() < routes.len(),
-            silent: silent.map(str::to_owned).collect(),
-            served_by: serving.into_iter().map(str::to_owned).collect(),
-            declarations: membership.declarations(&sink.collection, &sink.sink),
-            last_served_seconds: last_seen.unwrap_or_default().as_secs(),
-            orphaned,
-            former_pattern,
-            paused: snapshot.paused.get(&sink.sink).cloned(),
-            outstanding: outstanding.rows,
-            outstanding_more: is_truncated(outstanding.rows),
-            oldest: outstanding.oldest,
-            retrying: outstanding.failed,
-            retrying_more: outstanding.failed_truncated,
-            error: outstanding.error,
-            reported: snapshot
-                .issues(&sink.collection, &sink.sink)
-                .cloned()
-                .collect(),
-            dead,
-            dead_more: is_truncated(dead),
-            missed,
-            unroutable,
-            unconfirmed,
-        }
-    }
-
-    /// Returns the time until the first orphaned route expires.
-    pub(crate) fn dead_in_seconds(&self) -> Option<u64> {
-        let orphaned = self.orphaned.iter();
-        orphaned.map(|orphan| orphan.dead_in_seconds).min()
-    }
-
     pub(super) fn assess(&self, report: &mut Report) {
         let name = &self.sink;
         if let Some(pause) = &self.paused {
@@ -515,25 +227,6 @@ impl SinkStatus {
                 "the events that are served need no action; start a relay that serves the rest or, to drop only the rest, run `{commands}`{alternative}"
             ),
         )
-    }
-}
-
-impl OrphanedRoute {
-    /// Returns `None` if a live member serves the route, or a pattern that covers it.
-    pub(crate) fn detect(
-        registration: &Registration,
-        collection: &str,
-        membership: &MembershipSnapshot,
-    ) -> Option<Self> {
-        let is_covered = membership.is_covered(collection, &registration.route);
-        (!is_covered).then(|| Self {
-            label: registration.route.label.to_string(),
-            last_seen_seconds: registration.age.as_secs(),
-            dead_in_seconds: registration
-                .grace
-                .saturating_sub(registration.age)
-                .as_secs(),
-        })
     }
 }
 
