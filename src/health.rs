@@ -3,8 +3,20 @@
 //! `status`, `check`, the console, the metrics and `/readyz` each collect the [`Observations`] that
 //! they can afford, and render the resulting [`Report`].
 //!
-//! To add an issue, add its [`IssueKind`], a field for what was observed, and a rule in the module
-//! of its subject. Unless it is a note, it degrades the sinks that it affects.
+//! To add a rule:
+//!
+//! 1. Add its [`IssueKind`]. Unless the issue is a note, it degrades the sinks that it affects;
+//!    [`Issue::state`] lists the exceptions.
+//! 2. Add a field for the fact that it needs, and fill it in where its subject is observed.
+//! 3. Turn that fact into an issue in the `assess` of its subject's module.
+//!
+//! | Module | Subject | Observed in |
+//! | --- | --- | --- |
+//! | [`sink`] | A sink, in one outbox or in all | [`SinkStatus::new`] |
+//! | [`outbox`] | An outbox | `admin::status`, and `relay::upkeep::gauges` for the metrics |
+//! | [`members`] | The instances of a group | [`MembershipSnapshot`] |
+//! | [`instance`] | This process | `Relay::observe`, and `app::health` for `/readyz` |
+//! | [`probe`] | Whatever is too slow for a relay to observe | `app::check` |
 
 pub(crate) mod instance;
 mod members;
@@ -24,6 +36,11 @@ use crate::{
 };
 use outbox::ObservedOutbox;
 use sink::{ConfiguredSink, SinkStatus};
+
+// The remedies that several rules share.
+const RESUMES: &str = "fix the cause; delivery then resumes automatically";
+const DELIVERY_GOES_ON: &str = "fix the cause in the database; delivery goes on meanwhile";
+const START_RELAY: &str = "start a relay with this configuration";
 
 /// Facts, without any judgement. What was not observed is empty.
 #[derive(Default)]
@@ -50,7 +67,6 @@ pub(crate) struct Report {
 }
 
 /// Something that was examined and is in order.
-#[derive(Serialize)]
 pub(crate) struct Passed {
     pub(crate) subject: String,
     pub(crate) message: String,
@@ -76,7 +92,9 @@ pub(crate) struct UnboundSink {
 /// Turns observations into issues, and derives the state of each sink from those.
 pub(crate) fn assess(observed: Observations) -> Report {
     let mut report = Report::default();
-    probe::assess(&observed.probes, &mut report);
+    for probe in &observed.probes {
+        probe.assess(&mut report);
+    }
     if let Some(instance) = &observed.instance {
         instance.assess(&mut report);
     }
@@ -112,10 +130,31 @@ pub(crate) fn assess(observed: Observations) -> Report {
     report
 }
 
+impl Observations {
+    /// Returns `true` if any instance is alive.
+    fn is_running(&self) -> bool {
+        self.membership.live_members().next().is_some()
+    }
+
+    /// Returns `true` if any live instance serves a route.
+    fn is_serving(&self) -> bool {
+        let mut members = self.membership.live_members();
+        members.any(|it| !it.routes.is_empty())
+    }
+}
+
 impl Report {
     /// Returns `true` if any issue is an error.
     pub(crate) fn has_errors(&self) -> bool {
         self.issues.iter().any(|it| it.severity == Severity::Error)
+    }
+
+    fn has_error_in(&self, outbox: &str) -> bool {
+        let mut errors = self
+            .issues
+            .iter()
+            .filter(|it| it.severity == Severity::Error);
+        errors.any(|it| it.collection.as_deref() == Some(outbox))
     }
 
     fn of_sink(&self, sink: &str, collection: Option<&str>) -> (SinkState, Vec<Issue>) {
@@ -132,6 +171,12 @@ impl Report {
         if !self.issues.contains(&issue) {
             self.issues.push(issue);
         }
+    }
+
+    /// Adds an issue that affects only the sinks of `outbox`.
+    fn add_in(&mut self, outbox: &str, mut issue: Issue) {
+        issue.collection = Some(outbox.to_owned());
+        self.add(issue);
     }
 
     fn pass(&mut self, subject: impl Into<String>, message: impl Into<String>) {

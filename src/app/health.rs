@@ -139,10 +139,10 @@ impl Health {
 
     fn liveness(&self) -> Check {
         match self.0.dead_task.get() {
-            None => Check::new(Status::Ok, "tasks", "running"),
+            None => Check::new(Severity::Note, "tasks", "running"),
             Some(name) => {
                 let message = format!("{name} died; restart this process");
-                Check::new(Status::Failed, "tasks", message)
+                Check::new(Severity::Error, "tasks", &message)
             }
         }
     }
@@ -155,12 +155,11 @@ impl Health {
         instance.has_crashed = self.0.dead_task.get().is_some();
         let sinks = self.0.sinks.iter();
         instance.sinks = sinks.map(|it| observe_sink(it, privacy)).collect();
-        let failures = self.0.operations.get().into_iter();
-        let failures = failures.flat_map(Operations::failures);
-        instance.failures = failures.map(|it| privacy.message(it)).collect();
-        let warnings = self.0.operations.get().into_iter();
-        let warnings = warnings.flat_map(Operations::warnings);
-        instance.warnings = warnings.map(|it| privacy.message(it)).collect();
+        if let Some(operations) = self.0.operations.get() {
+            let mask = |message| privacy.message(message);
+            instance.failures = operations.failures().into_iter().map(mask).collect();
+            instance.warnings = operations.warnings().into_iter().map(mask).collect();
+        }
         assess(Observations {
             instance: Some(instance),
             ..Observations::default()
@@ -179,57 +178,33 @@ fn observe_sink(worker: &Worker, privacy: Privacy) -> LocalSink {
     sink
 }
 
-/// Returns one check per subject, with the status of its most severe issue.
+/// Returns one check per subject, with the severity of its most severe issue.
 fn to_checks(report: &Report) -> Vec<Check> {
     let passed = report.passed.iter();
     let mut checks =
-        Vec::from_iter(passed.map(|it| Check::new(Status::Ok, &it.subject, &it.message)));
+        Vec::from_iter(passed.map(|it| Check::new(Severity::Note, &it.subject, &it.message)));
     for issue in &report.issues {
-        let status = match issue.severity {
-            Severity::Note => Status::Ok,
-            Severity::Warning => Status::Warning,
-            Severity::Error => Status::Failed,
-        };
         match checks.iter_mut().find(|check| check.name == issue.subject) {
             Some(check) => check.message += &format!("; {}", issue.cause),
-            None => checks.push(Check::new(status, &issue.subject, &issue.cause)),
+            None => checks.push(Check::new(issue.severity, &issue.subject, &issue.cause)),
         }
     }
     checks
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Status {
-    Ok,
-    /// Degraded, but other rows are still delivered.
-    Warning,
-    Failed,
-}
-
-impl Status {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Ok => "ok",
-            Self::Warning => "warning",
-            Self::Failed => "failed",
-        }
-    }
-}
-
-#[derive(Clone)]
+/// One line of a response. A check that has passed is a note.
 struct Check {
-    status: Status,
+    severity: Severity,
     name: String,
     message: String,
 }
 
 impl Check {
-    fn new(status: Status, name: &str, message: impl Into<String>) -> Self {
-        let (name, message) = (name.into(), message.into());
+    fn new(severity: Severity, name: &str, message: &str) -> Self {
         Self {
-            status,
-            name,
-            message,
+            severity,
+            name: name.into(),
+            message: message.into(),
         }
     }
 }
@@ -240,10 +215,8 @@ pub(crate) async fn ping_loop(database: &DatabaseRef, health: &Health) {
     loop {
         tick.tick().await;
         let result = timeout(PING_TIMEOUT, database.ping()).await;
-        health.set_database(match result {
-            Ok(result) => result,
-            Err(_) => Err(format!("ping timed out after {} s", PING_TIMEOUT.as_secs())),
-        });
+        let timed_out = |_| Err(format!("ping timed out after {} s", PING_TIMEOUT.as_secs()));
+        health.set_database(result.unwrap_or_else(timed_out));
     }
 }
 
@@ -308,7 +281,7 @@ async fn readyz(State(health): State<Health>, headers: HeaderMap) -> Response {
 
 /// Responds with one line per check, or with JSON if the client accepts it.
 fn respond(checks: &[Check], headers: &HeaderMap, failure_status: StatusCode) -> Response {
-    let is_healthy = checks.iter().all(|check| check.status != Status::Failed);
+    let is_healthy = checks.iter().all(|check| check.severity != Severity::Error);
     let status = if is_healthy {
         StatusCode::OK
     } else {
@@ -317,7 +290,7 @@ fn respond(checks: &[Check], headers: &HeaderMap, failure_status: StatusCode) ->
     let accepts = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
     if accepts.is_some_and(|accept| accept.contains(JSON)) {
         let field = |check: &Check| {
-            let value = json!({ "ok": check.status == Status::Ok, "message": check.message });
+            let value = json!({ "ok": check.severity == Severity::Note, "message": check.message });
             (check.name.clone(), value)
         };
         let fields: Map<String, Value> = checks.iter().map(field).collect();
@@ -325,7 +298,11 @@ fn respond(checks: &[Check], headers: &HeaderMap, failure_status: StatusCode) ->
         return (status, response(JSON, format!("{body}\n"))).into_response();
     }
     let line = |check: &Check| {
-        let status = check.status.as_str();
+        let status = match check.severity {
+            Severity::Note => "ok",
+            Severity::Warning => "warning",
+            Severity::Error => "failed",
+        };
         format!("{}: {status}: {}\n", check.name, Escaped(&check.message))
     };
     let lines: String = checks.iter().map(line).collect();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Report, error, sink::reported, warning};
+use super::{DELIVERY_GOES_ON, RESUMES, Report, error, sink::reported, warning};
 use crate::model::{
     issue::{Issue, IssueKind, Severity},
     lane::LANES,
@@ -10,7 +10,6 @@ use crate::model::{
 };
 
 const WAIT: &str = "wait; if it lasts, read the log";
-const RESUMES: &str = "fix the cause; delivery then resumes automatically";
 
 #[derive(Clone, Default)]
 pub(crate) struct Instance {
@@ -79,8 +78,8 @@ impl Instance {
             report.add(error(IssueKind::OperationFailing, "relay", cause, RESUMES));
         }
         for cause in &self.warnings {
-            let remedy = "fix the cause in the database; delivery goes on meanwhile";
-            report.add(warning(IssueKind::Database, "maintenance", cause, remedy));
+            let kind = IssueKind::Database;
+            report.add(warning(kind, "maintenance", cause, DELIVERY_GOES_ON));
         }
         if self.is_draining {
             let (cause, remedy) = ("shutting down", "other instances take over its lanes");

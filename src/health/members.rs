@@ -16,11 +16,10 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
             "use the same toa-outbox version as the running instances",
         ));
     }
-    let is_running = membership.live_members().next().is_some();
     // A member without routes may be about to serve any outbox.
     let has_idle_member = membership.live_members().any(|it| it.routes.is_empty());
     for outbox in &observed.outboxes {
-        let subject = if is_running {
+        let subject = if observed.is_running() {
             &outbox.collection
         } else {
             "instances"
@@ -52,7 +51,7 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
     // A registered sink without a live member is reported as unserved.
     let groups = membership.groups.iter();
     for (sink, group) in groups.filter(|(_, group)| group.live_count() > 0) {
-        if is_unserved(sink) && membership.live_members().all(|it| it.routes.is_empty()) {
+        if is_unserved(sink) && !observed.is_serving() {
             report.add(error(
                 IssueKind::NoRelay,
                 "instances",

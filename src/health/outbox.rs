@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::{Observations, Report, error, warning};
+use super::{Observations, Report, START_RELAY, error, warning};
 use crate::{
     model::{
         issue::{Issue, IssueKind, Severity},
@@ -32,9 +32,6 @@ pub(crate) struct ObservedOutbox {
 }
 
 pub(super) fn assess(observed: &Observations, report: &mut Report) {
-    let membership = &observed.membership;
-    let is_running = membership.live_members().next().is_some();
-    let is_serving = membership.live_members().any(|it| !it.routes.is_empty());
     let mut names = HashMap::new();
     for outbox in &observed.outboxes {
         let name = &outbox.collection;
@@ -43,10 +40,7 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
             && !report.has_error_in(name)
         {
             let remedy = "fix the cause; until then, the backlog of this outbox is unknown";
-            report.add(Issue {
-                collection: Some(name.clone()),
-                ..error(IssueKind::Unobservable, name, cause, remedy)
-            });
+            report.add_in(name, error(IssueKind::Unobservable, name, cause, remedy));
         }
         for source in &outbox.detached_sources {
             let cause = format!(
@@ -58,16 +52,10 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
                  missed rows with --unsent; if that table is retired, run \
                  `toa-outbox init --from {source} --remove`"
             );
-            report.add(Issue {
-                collection: Some(name.clone()),
-                ..error(IssueKind::SourceDetached, name, cause, remedy)
-            });
+            report.add_in(name, error(IssueKind::SourceDetached, name, cause, remedy));
         }
         for Hazard { cause, remedy } in &outbox.hazards {
-            report.add(Issue {
-                collection: Some(name.clone()),
-                ..error(IssueKind::RowsAtRisk, name, cause, remedy)
-            });
+            report.add_in(name, error(IssueKind::RowsAtRisk, name, cause, remedy));
         }
         if let Some(cause) = &outbox.newer_format {
             report.add(error(IssueKind::Skipped, name, cause, "upgrade toa-outbox"));
@@ -108,15 +96,11 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
             ));
         }
         let has_sink = observed.sinks.iter().any(|it| it.collection == *name);
-        if is_serving && !outbox.unregistered.is_empty() {
+        if observed.is_serving() && !outbox.unregistered.is_empty() {
             let routes = Vec::from_iter(outbox.unregistered.iter().map(RouteId::to_string));
-            report.add(warning(
-                IssueKind::Unregistered,
-                name,
-                format!("no instance serves {}", routes.join(", ")),
-                "start a relay with this configuration",
-            ));
-        } else if is_running && !has_sink {
+            let cause = format!("no instance serves {}", routes.join(", "));
+            report.add(warning(IssueKind::Unregistered, name, cause, START_RELAY));
+        } else if observed.is_running() && !has_sink {
             let severity = match outbox.unpublished {
                 0 => Severity::Note,
                 _ => Severity::Warning,
@@ -129,14 +113,5 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
                 "add a sink, or a pattern to the `events` of one",
             ));
         }
-    }
-}
-
-impl Report {
-    pub(super) fn has_error_in(&self, collection: &str) -> bool {
-        let mut errors = self.issues.iter();
-        errors.any(|it| {
-            it.severity == Severity::Error && it.collection.as_deref() == Some(collection)
-        })
     }
 }

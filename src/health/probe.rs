@@ -16,7 +16,6 @@ use crate::{
 };
 
 const WAITING: &str = "until then, its rows are not delivered from here";
-const RETRY: &str = "fix the cause, such as a missing privilege, then run the check again";
 
 pub(crate) enum Probe {
     /// `kind` is the product's name.
@@ -98,14 +97,8 @@ pub(crate) struct UnreadableProbe {
     pub(crate) report: UnreadableReport,
 }
 
-pub(super) fn assess(probes: &[Probe], report: &mut Report) {
-    for probe in probes {
-        probe.assess(report);
-    }
-}
-
 impl Probe {
-    fn assess(&self, report: &mut Report) {
+    pub(super) fn assess(&self, report: &mut Report) {
         match self {
             Self::Server {
                 kind,
@@ -118,16 +111,12 @@ impl Probe {
                     report.add(error(IssueKind::Database, *kind, cause, remedy));
                 }
             },
-            Self::Failed {
-                subject,
-                error: cause,
-            } => report.add(error(
-                IssueKind::Unobservable,
-                subject,
-                cause.to_string(),
-                RETRY,
-            )),
-            Self::Unreadable(probe) => probe.issues().for_each(|issue| report.add(issue)),
+            Self::Failed { subject, error } => report.add(unobservable(subject, error)),
+            Self::Unreadable(probe) => {
+                for issue in probe.issues() {
+                    report.add_in(&probe.collection, issue);
+                }
+            }
             Self::NoOutbox { database } => report.add(warning(
                 IssueKind::NoOutbox,
                 database,
@@ -140,14 +129,8 @@ impl Probe {
                     _ if reason.needs_action() => (Severity::Warning, WAITING),
                     _ => (Severity::Note, "no action is needed if that is intended"),
                 };
-                let cause = format!("skipped: {reason}");
-                report.add(Issue::new(
-                    IssueKind::Skipped,
-                    severity,
-                    name,
-                    cause,
-                    remedy,
-                ));
+                let (kind, cause) = (IssueKind::Skipped, format!("skipped: {reason}"));
+                report.add(Issue::new(kind, severity, name, cause, remedy));
             }
             Self::UnusedVariable(name) => report.add(warning(
                 IssueKind::Unmatched,
@@ -178,6 +161,11 @@ impl Probe {
             }
         }
     }
+}
+
+fn unobservable(subject: &str, cause: &Error) -> Issue {
+    let remedy = "fix the cause, such as a missing privilege, then run the check again";
+    error(IssueKind::Unobservable, subject, cause.to_string(), remedy)
 }
 
 fn assess_server(kind: &str, server: &ServerReport, report: &mut Report) {
@@ -317,22 +305,12 @@ impl OutboxProbe {
                 ),
             ));
         }
-        if let Some(cause) = &self.error {
-            issues.push(error(
-                IssueKind::Unobservable,
-                name,
-                cause.to_string(),
-                RETRY,
-            ));
-        }
+        issues.extend(self.error.iter().map(|cause| unobservable(name, cause)));
         if issues.is_empty() && !self.is_at_risk {
             report.pass(name, self.wording.valid_outbox);
         }
         for issue in issues {
-            report.add(Issue {
-                collection: Some(outbox.clone()),
-                ..issue
-            });
+            report.add_in(outbox, issue);
         }
     }
 }
@@ -374,9 +352,6 @@ impl UnreadableProbe {
                 "; let Toa publish them, or take them over as docs/reference/toa.md describes",
             ),
         ];
-        issues.into_iter().flatten().map(|issue| Issue {
-            collection: Some(self.collection.clone()),
-            ..issue
-        })
+        issues.into_iter().flatten()
     }
 }

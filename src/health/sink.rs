@@ -4,7 +4,7 @@ mod status;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{Report, warning};
+use super::{DELIVERY_GOES_ON, RESUMES, Report, START_RELAY, warning};
 use crate::{
     model::{
         issue::{Issue, IssueKind, Severity, SinkState},
@@ -130,13 +130,9 @@ impl SinkStatus {
     fn unroutable_issue(&self, partition: &str, rows: u64) -> Issue {
         let count = at_least(rows, is_truncated(self.unroutable.values().sum()));
         let partition = Some(partition).filter(|name| !name.is_empty());
-        let (mut filter, mut target) = (
-            format!(
-                "--sink {} --state skipped --reason unroutable --limit 0",
-                self.sink
-            ),
-            String::new(),
-        );
+        let sink = &self.sink;
+        let mut filter = format!("--sink {sink} --state skipped --reason unroutable --limit 0");
+        let mut target = String::new();
         if let Some(name) = partition {
             filter += &format!(" --exchange '{name}'");
             target = format!(" to {name}");
@@ -178,10 +174,8 @@ impl SinkStatus {
     fn orphan_issue(&self, remaining: u64) -> Issue {
         let (name, remaining) = (&self.sink, format_secs(remaining));
         // Limit the command to this outbox. Others may still use a sink with this name.
-        let remove = format!(
-            "toa-outbox sinks remove {name} --outbox {}",
-            self.collection
-        );
+        let outbox = &self.collection;
+        let remove = format!("toa-outbox sinks remove {name} --outbox {outbox}");
         let alternative = match (self.scope, &self.former_pattern) {
             (Scope::Declared, _) if !self.is_served => {
                 "; a discovering sidecar with this sink then takes over its deliveries".into()
@@ -248,14 +242,14 @@ pub(crate) struct Pattern {
 impl ConfiguredSink {
     /// `is_bound` tells whether the sink is registered for any outbox.
     pub(super) fn assess(&self, is_bound: bool, is_new_database: bool, report: &mut Report) {
-        let mut add = |kind, severity, cause: String, remedy: &str| {
+        let mut add = |kind, severity, cause: &str, remedy: &str| {
             report.add(Issue {
                 severity,
-                ..of_sink(&self.name, kind, cause, remedy)
+                ..of_sink(&self.name, kind, cause.to_owned(), remedy)
             });
         };
         if is_new_database {
-            let cause = "there is no outbox to get events from yet".to_owned();
+            let cause = "there is no outbox to get events from yet";
             let remedy = "start your service, or run `toa-outbox init`";
             return add(IssueKind::Unmatched, Severity::Note, cause, remedy);
         }
@@ -273,26 +267,26 @@ impl ConfiguredSink {
                 }
             };
             let cause = format!("pattern {text:?} {cause}");
-            add(IssueKind::Unmatched, severity, cause, remedy);
+            add(IssueKind::Unmatched, severity, &cause, remedy);
         }
         let is_unmatched =
             !self.patterns.is_empty() && self.patterns.iter().all(|it| !it.has_match);
         if is_bound || is_unmatched {
             return;
         }
-        let (kind, cause, remedy) = if self.is_registered {
+        if self.is_registered {
+            let cause = "it gets the events of no outbox";
             let remedy = "compare its `events` with the outboxes that `toa-outbox status` lists";
-            (
-                IssueKind::Unmatched,
-                "it gets the events of no outbox",
-                remedy,
-            )
+            add(IssueKind::Unmatched, Severity::Warning, cause, remedy);
         } else {
             let cause = "it is configured but not registered, so no rows are kept for it";
-            let remedy = "start a relay with this configuration";
-            (IssueKind::Unregistered, cause, remedy)
-        };
-        add(kind, Severity::Warning, cause.to_owned(), remedy);
+            add(
+                IssueKind::Unregistered,
+                Severity::Warning,
+                cause,
+                START_RELAY,
+            );
+        }
     }
 }
 
@@ -320,17 +314,13 @@ fn paused(sink: &str, pause: &Pause) -> Issue {
 
 /// Classifies a problem that an instance or a cursor reports.
 pub(super) fn reported(sink: &str, scope: &IssueScope, reason: &str) -> Issue {
-    const RESUMES: &str = "fix the cause; delivery then resumes automatically";
     const IN_DATABASE: &str = "fix the cause in the database; the relay then recovers by itself";
     let (kind, remedy): (_, &str) = match scope {
         IssueScope::Sink => (IssueKind::SinkFailing, RESUMES),
         IssueScope::Outbox(_) => (IssueKind::PollFailing, IN_DATABASE),
         IssueScope::Results(_) => (IssueKind::RecordingFailing, IN_DATABASE),
         IssueScope::Coordination | IssueScope::Maintenance(_) => (IssueKind::Database, IN_DATABASE),
-        IssueScope::Auxiliary => (
-            IssueKind::Database,
-            "fix the cause in the database; delivery goes on meanwhile",
-        ),
+        IssueScope::Auxiliary => (IssueKind::Database, DELIVERY_GOES_ON),
         IssueScope::Unattached(_) => (IssueKind::Unattached, RESUMES),
         IssueScope::Partition(_) => (IssueKind::PartitionFailing, RESUMES),
         IssueScope::Sharding(_) => (IssueKind::Sharding, "see docs/stores/sharding.md"),

@@ -212,13 +212,7 @@ impl SinkStatus {
         snapshot: &RegistrySnapshot,
         counts: SinkCounts,
     ) -> Self {
-        let SinkCounts {
-            outstanding,
-            dead,
-            missed,
-            unroutable,
-            unconfirmed,
-        } = counts;
+        let outstanding = counts.outstanding;
         let mut routes = sink.routes.clone();
         // Hide the labels that no row can have, unless the sink would then appear to have no route.
         let is_named = |registration: &Registration| registration.route.kind() == EventKind::Named;
@@ -288,11 +282,11 @@ impl SinkStatus {
                 .issues(&sink.collection, &sink.sink)
                 .cloned()
                 .collect(),
-            dead,
-            dead_more: is_truncated(dead),
-            missed,
-            unroutable,
-            unconfirmed,
+            dead: counts.dead,
+            dead_more: is_truncated(counts.dead),
+            missed: counts.missed,
+            unroutable: counts.unroutable,
+            unconfirmed: counts.unconfirmed,
         }
     }
 
