@@ -105,6 +105,10 @@ impl Console {
             .with_state(Arc::new(self))
     }
 
+    async fn last_hour(&self) -> Result<Arc<LastHour>> {
+        self.last_hour.get(LastHour::load(&self.database)).await
+    }
+
     async fn outboxes(&self) -> Result<Arc<Outboxes>> {
         let topology = self.config.topology();
         let load = Outboxes::find(&self.database, &topology, &[]);

@@ -48,7 +48,7 @@ const HTTP_STATUS_PREFIX: &str = "the destination returned HTTP ";
 /// Whether event data may be served.
 #[derive(Clone, Copy)]
 pub(crate) struct Privacy {
-    show_payloads: bool,
+    pub(crate) show_payloads: bool,
 }
 
 impl Privacy {

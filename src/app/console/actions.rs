@@ -81,14 +81,6 @@ enum ActionKind {
 }
 
 impl ActionKind {
-    fn operation(self) -> Operation {
-        if self == Self::Discard {
-            Operation::Discard
-        } else {
-            Operation::Replay
-        }
-    }
-
     fn targets_rows(self) -> bool {
         matches!(self, Self::Replay | Self::Discard | Self::Retry)
     }
@@ -131,7 +123,7 @@ fn parse_search(console: &Console, kind: ActionKind, fields: &Fields) -> Result<
         ActionKind::Discard => &["dead", "outstanding", "retrying", "skipped", "unreadable"],
         ActionKind::Pause | ActionKind::Resume => &["dead"],
     };
-    let search = Search::parse(fields, states[0], console.config.process.console_payloads)?;
+    let search = Search::parse(fields, states[0], console.privacy.show_payloads)?;
     if !kind.targets_rows() {
         return Ok(search);
     }
@@ -194,7 +186,7 @@ pub(super) async fn handle_action(
 ) -> Response {
     let result = match session.authorize_write(&headers, &fields) {
         Ok(user) if fields.get("stop").is_some() => stop(&console, user, &fields),
-        Ok(user) => start(&console, user, fields).await.map_err(HttpError::from),
+        Ok(user) => start(console, user, fields).await.map_err(HttpError::from),
         Err(error) => Err(error),
     };
     let is_json = uri.path().starts_with("/api/");
@@ -218,9 +210,9 @@ fn stop(console: &Console, user: &str, fields: &Fields) -> Result<String, HttpEr
 }
 
 /// Records the action in the audit log, then spawns it. Returns its id.
-async fn start(console: &Arc<Console>, user: &str, fields: Fields) -> Result<String> {
+async fn start(console: Arc<Console>, user: &str, fields: Fields) -> Result<String> {
     let kind = ActionKind::from_fields(&fields)?;
-    let search = parse_search(console, kind, &fields)?;
+    let search = parse_search(&console, kind, &fields)?;
     let action = AuditEntry {
         id: Uuid::now_v7().simple().to_string(),
         actor: user.to_owned(),
@@ -232,14 +224,7 @@ async fn start(console: &Arc<Console>, user: &str, fields: Fields) -> Result<Str
     console.audit_log.begin(&action).await?;
     let (id, progress) = (action.id.clone(), Arc::new(Progress::default()));
     lock(&console.running).insert(id.clone(), progress.clone());
-    let task = tokio::spawn(execute(
-        console.clone(),
-        action,
-        kind,
-        search,
-        fields,
-        progress,
-    ));
+    let task = tokio::spawn(execute(console, action, kind, search, fields, progress));
     // The task keeps running after the timeout.
     let _ = timeout(RESPONSE_TIMEOUT, task).await;
     Ok(id)
@@ -300,7 +285,11 @@ async fn select<'a>(
         ..search.filter().clone()
     };
     let filter = console.privacy.resolve(operator.outboxes, &filter).await?;
-    Plan::new(operator, kind.operation(), filter).await
+    let operation = match kind {
+        ActionKind::Discard => Operation::Discard,
+        _ => Operation::Replay,
+    };
+    Plan::new(operator, operation, filter).await
 }
 
 /// Runs a replay, discard or retry and describes its result.
@@ -441,8 +430,8 @@ impl View for Review {
         let limit = u32::try_from(MAX_COUNT).unwrap_or(u32::MAX);
         let plan = select(console, &outboxes, kind, &review.search, limit).await?;
         (review.count, review.truncated) = (plan.summary.remaining, plan.summary.truncated);
-        review.examples = plan.dead_letters().take(MAX_EXAMPLES).collect();
-        review.examples = console.privacy.apply(review.examples);
+        let examples = plan.dead_letters().take(MAX_EXAMPLES);
+        review.examples = examples.map(|it| console.privacy.apply(it)).collect();
         let warnings = plan.warnings().await?.into_iter();
         review.warnings = warnings.map(|it| console.privacy.message(it)).collect();
         review.warnings.extend(plan.order_warning().await);
@@ -450,16 +439,7 @@ impl View for Review {
     }
 
     fn title(&self) -> String {
-        match self.kind {
-            ActionKind::Replay => {
-                return format!("{} {}?", self.replay_verb(), deliveries_name(&self.search));
-            }
-            ActionKind::Discard => return format!("Discard {}?", deliveries_name(&self.search)),
-            ActionKind::Pause => "Pause sink?",
-            ActionKind::Resume => "Resume sink?",
-            ActionKind::Retry => "Retry now?",
-        }
-        .into()
+        self.wording().title
     }
 
     fn to_json(&self) -> Value {
@@ -467,45 +447,20 @@ impl View for Review {
     }
 
     fn render(&self, session: &Session) -> Markup {
-        let number = format_count(self.count, self.truncated);
-        let subject = describe_subject(&self.search);
-        let deliveries = deliveries_name(&self.search);
-        let summary = match self.kind {
-            ActionKind::Replay if self.is_resend() => {
-                format!("The sink will receive a duplicate of each matching message ({subject}).")
-            }
-            ActionKind::Replay => {
-                format!("{number} {deliveries} will be replayed ({subject}).")
-            }
-            ActionKind::Discard => {
-                format!(
-                    "{number} {deliveries} will be discarded ({subject}). They can be replayed only until their rows expire."
-                )
-            }
-            ActionKind::Pause => format!(
-                "Delivery will stop, and {number} outstanding rows will be retained ({subject})."
-            ),
-            ActionKind::Resume => {
-                format!("Delivery of {number} outstanding rows will resume ({subject}).")
-            }
-            ActionKind::Retry => {
-                format!("{number} {deliveries} will skip their backoff and retry now ({subject}).")
-            }
-        };
+        let (wording, deliveries) = (self.wording(), deliveries_name(&self.search));
         let options = self.params.iter();
         let options = options.filter(|(name, _)| *name != "selection" && !Search::is_param(name));
         let params = options.chain(self.search.params().iter());
         html! {
-            p.lead { (summary) }
+            p.lead { (wording.summary) }
             @for warning in &self.warnings { p.error { (warning) } }
             @if self.count == 0 && self.kind.targets_rows() {
                 (empty_state(&format!("No matching {deliveries}.")))
             } @else if session.can_write {
                 form.card method="post" action="/actions" {
-                    (session.csrf_input())
-                    (hidden_inputs(params))
+                    (session.action_inputs(params))
                     @if matches!(self.kind, ActionKind::Replay | ActionKind::Resume) { (self.limit_inputs()) }
-                    button.primary.danger[self.kind == ActionKind::Discard] { (self.submit_label()) }
+                    button.primary.danger[self.kind == ActionKind::Discard] { (wording.button) }
                     " " a.button href=(session.referer.as_deref().unwrap_or("/failures")) { "Cancel" }
                 }
             } @else {
@@ -519,23 +474,60 @@ impl View for Review {
     }
 }
 
+/// The texts of a [`Review`].
+struct Wording {
+    title: String,
+    summary: String,
+    button: String,
+}
+
 impl Review {
-    fn is_resend(&self) -> bool {
-        self.search.filter().state() == StateFilter::Delivered
-    }
-
-    fn replay_verb(&self) -> &'static str {
-        if self.is_resend() { "Resend" } else { "Replay" }
-    }
-
-    fn submit_label(&self) -> String {
+    fn wording(&self) -> Wording {
         let number = format_count(self.count, self.truncated);
+        let (deliveries, subject) = (
+            deliveries_name(&self.search),
+            describe_subject(&self.search),
+        );
+        let is_resend = self.search.filter().state() == StateFilter::Delivered;
         match self.kind {
-            ActionKind::Replay => format!("{} {number}", self.replay_verb()),
-            ActionKind::Discard => format!("Discard {number}"),
-            ActionKind::Pause => "Pause".into(),
-            ActionKind::Resume => "Resume".into(),
-            ActionKind::Retry => "Retry now".into(),
+            ActionKind::Replay if is_resend => Wording {
+                title: format!("Resend {deliveries}?"),
+                summary: format!(
+                    "The sink will receive a duplicate of each matching message ({subject})."
+                ),
+                button: format!("Resend {number}"),
+            },
+            ActionKind::Replay => Wording {
+                title: format!("Replay {deliveries}?"),
+                summary: format!("{number} {deliveries} will be replayed ({subject})."),
+                button: format!("Replay {number}"),
+            },
+            ActionKind::Discard => Wording {
+                title: format!("Discard {deliveries}?"),
+                summary: format!(
+                    "{number} {deliveries} will be discarded ({subject}). They can be replayed only until their rows expire."
+                ),
+                button: format!("Discard {number}"),
+            },
+            ActionKind::Pause => Wording {
+                title: "Pause sink?".into(),
+                summary: format!(
+                    "Delivery will stop, and {number} outstanding rows will be retained ({subject})."
+                ),
+                button: "Pause".into(),
+            },
+            ActionKind::Resume => Wording {
+                title: "Resume sink?".into(),
+                summary: format!("Delivery of {number} outstanding rows will resume ({subject})."),
+                button: "Resume".into(),
+            },
+            ActionKind::Retry => Wording {
+                title: "Retry now?".into(),
+                summary: format!(
+                    "{number} {deliveries} will skip their backoff and retry now ({subject})."
+                ),
+                button: "Retry now".into(),
+            },
         }
     }
 
@@ -568,12 +560,6 @@ fn example_cells(example: &SelectedDeadLetter) -> Vec<Markup> {
         relative_time(dead.at),
         html! { (dead.error) },
     ]
-}
-
-pub(super) fn hidden_inputs<'a>(fields: impl IntoIterator<Item = (&'a str, &'a str)>) -> Markup {
-    html! {
-        @for (name, value) in fields { input type="hidden" name=(name) value=(value); }
-    }
 }
 
 /// The audit log, newest first, or the single entry selected by `id`.
@@ -656,8 +642,7 @@ fn render_progress(action: &AuditEntry, progress: &Progress, session: &Session) 
         } @else { "Running…" }
         @if session.can_write {
             form.inline-form method="post" action="/actions" {
-                (session.csrf_input())
-                (hidden_inputs([("stop", action.id.as_str())]))
+                (session.action_inputs([("stop", action.id.as_str())]))
                 button { "Stop" }
             }
         }

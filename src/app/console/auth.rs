@@ -31,7 +31,7 @@ use maud::{Markup, html};
 
 use super::{
     Console,
-    form::{Fields, url},
+    form::{Fields, hidden_inputs, url},
     view::{HttpError, layout},
 };
 use crate::{app::config::Token, util::lock::lock};
@@ -122,9 +122,13 @@ impl Session {
         }
     }
 
-    pub(super) fn csrf_input(&self) -> Markup {
+    /// Renders the hidden inputs of a form that starts an action: the CSRF token and `fields`.
+    pub(super) fn action_inputs<'a>(
+        &self,
+        fields: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Markup {
         let token = self.login.as_ref().map(|login| login.csrf_token.expose());
-        html! { input type="hidden" name="csrf_token" value=[token]; }
+        html! { input type="hidden" name="csrf_token" value=[token]; (hidden_inputs(fields)) }
     }
 
     /// Checks write access, the CSRF token and the origin. Returns the user's name.

@@ -6,12 +6,8 @@
 use std::sync::Arc;
 
 use maud::{Markup, html};
-use serde_json::{Value, json};
 
-use super::{
-    Console,
-    view::{empty_state, format_count},
-};
+use super::view::{empty_state, format_count};
 use crate::{
     admin::stats::{LastHour, SinkStats},
     error::Result,
@@ -26,36 +22,27 @@ const HEIGHT: f64 = 100.0;
 /// Keeps small nonzero values visible.
 const MIN_BAR_HEIGHT: f64 = 2.0;
 
-/// The charts of all sinks. An error replaces only the charts, not the page.
-pub(super) struct Charts(Result<Arc<LastHour>>);
-
-impl Charts {
-    pub(super) async fn load(console: &Console) -> Self {
-        let load = LastHour::load(&console.database);
-        Self(console.last_hour.get(load).await)
-    }
-
-    pub(super) fn to_json(&self) -> Value {
-        match &self.0 {
-            Ok(hour) => json!(**hour),
-            Err(error) => json!({ "error": error.to_string() }),
-        }
-    }
-
-    pub(super) fn render(&self) -> Markup {
-        html! {
-            h2 { "Last hour" }
-            @match &self.0 {
-                Ok(hour) => {
-                    @if hour.sinks.is_empty() {
-                        (empty_state("No instance has reported a delivery in the last hour."))
+/// Renders the charts of all sinks. An error replaces only the charts, not the page.
+pub(super) fn render_charts(hour: &Result<Arc<LastHour>>) -> Markup {
+    html! {
+        h2 { "Last hour" }
+        @match hour {
+            Ok(hour) => {
+                @if hour.sinks.is_empty() {
+                    (empty_state("No instance has reported a delivery in the last hour."))
+                }
+                @for (sink, stats) in &hour.sinks {
+                    section.charts data-sink=(sink) {
+                        h3 { (sink) }
+                        @for series in [Series::Delivered, Series::Failed, Series::Lag] {
+                            (chart(sink, stats, series))
+                        }
                     }
-                    @for (sink, stats) in &hour.sinks { (sink_charts(sink, stats)) }
-                },
-                Err(error) => {
-                    p.error { "The charts are unavailable: " (error) }
-                },
-            }
+                }
+            },
+            Err(error) => {
+                p.error { "The charts are unavailable: " (error) }
+            },
         }
     }
 }
@@ -133,17 +120,6 @@ impl Axis {
     fn bar_height(&self, value: i64) -> f64 {
         let top = 2.0 * self.step as f64 * self.unit as f64;
         (value as f64 / top * HEIGHT).max(MIN_BAR_HEIGHT)
-    }
-}
-
-fn sink_charts(sink: &str, stats: &SinkStats) -> Markup {
-    html! {
-        section.charts data-sink=(sink) {
-            h3 { (sink) }
-            @for series in [Series::Delivered, Series::Failed, Series::Lag] {
-                (chart(sink, stats, series))
-            }
-        }
     }
 }
 

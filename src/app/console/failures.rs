@@ -48,6 +48,13 @@ impl View for Failures {
 fn cells(group: &FailureSummary, session: &Session) -> Vec<Markup> {
     let join = |names: &BTreeSet<String>| names.iter().cloned().collect::<Vec<_>>().join(", ");
     let stats = &group.reason;
+    let (cause, evidence) = match group.likely_cause {
+        LikelyCause::Paused => ("Paused", "waiting to be resumed"),
+        LikelyCause::Database => ("Database", "failing the relay's requests"),
+        LikelyCause::Destination => ("Destination", "not accepting messages"),
+        LikelyCause::Message => ("Message", "other messages are delivered"),
+        LikelyCause::Unknown => ("Unknown", "not enough recent deliveries"),
+    };
     vec![
         html! {
             a.count href=(group_url("/rows", group, None)) { (format_count(stats.deliveries, group.truncated)) } " "
@@ -55,22 +62,9 @@ fn cells(group: &FailureSummary, session: &Session) -> Vec<Markup> {
         },
         html! { (stats.sink) br; small { (join(&group.components)) } },
         html! { strong { (stats.error) } },
-        match group.likely_cause {
-            LikelyCause::Paused => {
-                html! { strong { "Paused" } br; small { "waiting to be resumed" } }
-            }
-            LikelyCause::Database => {
-                html! { strong { "Database" } br; small { "failing the relay's requests" } }
-            }
-            LikelyCause::Destination => {
-                html! { strong { "Destination" } br; small { "not accepting messages" } }
-            }
-            LikelyCause::Message => {
-                html! { strong { "Message" } br; small { "other messages are delivered" } }
-            }
-            LikelyCause::Unknown => {
-                html! { "Unknown" br; small { "not enough recent deliveries" } }
-            }
+        html! {
+            @if matches!(group.likely_cause, LikelyCause::Unknown) { (cause) } @else { strong { (cause) } }
+            br; small { (evidence) }
         },
         html! { (join(&stats.labels)) },
         html! { @match stats.since { Some(since) => (relative_time(since)), None => "-" } },

@@ -5,6 +5,7 @@ use axum::{
     http::Method,
 };
 use form_urlencoded::Serializer;
+use maud::{Markup, html};
 
 use crate::{admin::invalid_arg, error::Result};
 
@@ -35,7 +36,7 @@ impl Fields {
         parse: impl FnOnce(&str) -> Result<T, String>,
     ) -> Result<Option<T>> {
         let parse = |input| parse(input).map_err(|expected| invalid_arg(name, input, expected));
-        Ok(self.get(name).map(parse).transpose()?)
+        self.get(name).map(parse).transpose()
     }
 
     pub(super) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
@@ -75,6 +76,12 @@ pub(super) fn url<'a>(path: &str, fields: impl IntoIterator<Item = (&'a str, &'a
         path.to_owned()
     } else {
         format!("{path}?{query}")
+    }
+}
+
+pub(super) fn hidden_inputs<'a>(fields: impl IntoIterator<Item = (&'a str, &'a str)>) -> Markup {
+    html! {
+        @for (name, value) in fields { input type="hidden" name=(name) value=(value); }
     }
 }
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{
     Console,
     auth::Session,
-    chart::Charts,
+    chart::render_charts,
     form::{Fields, url},
     sinks,
     view::{View, badge, empty_state, format_count, table},
@@ -16,6 +16,7 @@ use super::{
 use crate::{
     admin::{
         format_secs,
+        stats::LastHour,
         status::{CollectionStatus, InstanceStatus, Status, instance_statuses},
     },
     error::Result,
@@ -25,7 +26,7 @@ use crate::{
 
 pub(super) struct Overview {
     status: Arc<Status>,
-    charts: Charts,
+    last_hour: Result<Arc<LastHour>>,
 }
 
 impl View for Overview {
@@ -33,8 +34,8 @@ impl View for Overview {
 
     async fn load(console: &Console, _: &Fields) -> Result<Self> {
         let status = console.status().await?;
-        let charts = Charts::load(console).await;
-        Ok(Self { status, charts })
+        let last_hour = console.last_hour().await;
+        Ok(Self { status, last_hour })
     }
 
     fn refresh_secs(&self) -> Option<u32> {
@@ -42,12 +43,16 @@ impl View for Overview {
     }
 
     fn to_json(&self) -> Value {
+        let last_hour = match &self.last_hour {
+            Ok(hour) => json!(**hour),
+            Err(error) => json!({ "error": error.to_string() }),
+        };
         json!({
             "issues": self.status.health.issues,
             "outboxes": self.status.collections,
             "sinks": self.status.health.sinks,
             "unboundSinks": self.status.health.unbound,
-            "lastHour": self.charts.to_json(),
+            "lastHour": last_hour,
         })
     }
 
@@ -58,11 +63,11 @@ impl View for Overview {
             (stat_tiles(&self.status))
             h2 { "Sinks" }
             @if health.sinks.is_empty() && health.unbound.is_empty() {
-                (empty_state("No sinks are registered. Each instance registers its sinks at startup."))
+                (empty_state(sinks::NO_SINKS))
             } @else {
                 (table(&sinks::COLUMNS, health.sinks.iter().map(sinks::cells).chain(health.unbound.iter().map(sinks::unbound_cells))))
             }
-            (self.charts.render())
+            (render_charts(&self.last_hour))
             h2 { "Outboxes" }
             @if collections.is_empty() {
                 (empty_state("No outboxes yet. One appears when a service writes its first row."))
@@ -88,25 +93,21 @@ fn issue_action(issue: &Issue, session: &Session) -> Option<(String, &'static st
     let scope = scope
         .into_iter()
         .filter_map(|(name, value)| Some((name, value.as_deref()?)));
-    match issue.kind {
-        IssueKind::Unroutable | IssueKind::Unconfirmed if session.can_write => {
-            let reason = match issue.kind {
-                IssueKind::Unroutable => "unroutable",
-                _ => "unconfirmed",
-            };
-            let replay = [
-                ("action", "replay"),
-                ("state", "skipped"),
-                ("reason", reason),
-            ];
-            Some((url("/review", scope.chain(replay)), "Replay …"))
+    let reason = match issue.kind {
+        IssueKind::Unroutable if session.can_write => "unroutable",
+        IssueKind::Unconfirmed if session.can_write => "unconfirmed",
+        IssueKind::UnreadableRows => {
+            let href = url("/rows", scope.chain([("state", "unreadable")]));
+            return Some((href, "View rows"));
         }
-        IssueKind::UnreadableRows => Some((
-            url("/rows", scope.chain([("state", "unreadable")])),
-            "View rows",
-        )),
-        _ => None,
-    }
+        _ => return None,
+    };
+    let replay = [
+        ("action", "replay"),
+        ("state", "skipped"),
+        ("reason", reason),
+    ];
+    Some((url("/review", scope.chain(replay)), "Replay …"))
 }
 
 fn render_issues(health: &Report, session: &Session) -> Markup {

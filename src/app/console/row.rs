@@ -5,7 +5,6 @@ use serde_json::Value;
 
 use super::{
     Console,
-    actions::hidden_inputs,
     auth::Session,
     form::{Fields, url},
     rows::row_key,
@@ -37,14 +36,11 @@ impl View for Row {
         let id = fields.get_owned("id");
         let id = id.ok_or_else(|| invalid_arg("id", "", "expected a row id"))?;
         let outboxes = console.outboxes().await?;
-        let rows = console
-            .privacy
-            .apply(row_details(outboxes.operator(), &id).await?);
-        let show_payloads = console.config.process.console_payloads;
+        let rows = row_details(outboxes.operator(), &id).await?;
         Ok(Self {
-            rows,
             id,
-            show_payloads,
+            rows: console.privacy.apply(rows),
+            show_payloads: console.privacy.show_payloads,
         })
     }
 
@@ -103,8 +99,7 @@ impl Row {
                     (review("Replay", "replay", state))
                 } @else {
                     form method="post" action="/actions" {
-                        (session.csrf_input())
-                        (hidden_inputs(fields("replay", state)))
+                        (session.action_inputs(fields("replay", state)))
                         button { "Replay" }
                     }
                 }
@@ -159,22 +154,17 @@ fn render_summary(row: &RowDetails) -> Markup {
 }
 
 fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
-    let state = match delivery.state {
-        DeliveryState::Delivered => badge("good", "delivered"),
-        DeliveryState::Scheduled => badge("plain", "scheduled"),
-        DeliveryState::Outstanding => badge("warn", "outstanding"),
-        DeliveryState::Dead => badge("bad", "dead"),
-        DeliveryState::Skipped => badge("plain", "skipped"),
+    let kind = match delivery.state {
+        DeliveryState::Delivered => "good",
+        DeliveryState::Scheduled | DeliveryState::Skipped => "plain",
+        DeliveryState::Outstanding => "warn",
+        DeliveryState::Dead => "bad",
     };
-    let orphan_note = delivery.dead_in_seconds.map(|remaining| {
-        let remaining = format_secs(remaining);
-        format!("No instance serves this route. The delivery will be dead-lettered in {remaining}.")
-    });
     vec![
         html! { (delivery.route.sink) },
         html! { (delivery.route.label) },
         html! {
-            (state)
+            (badge(kind, delivery.state.as_str()))
             @if delivery.attempt.attempts > 0 { " after " (format_attempts(delivery.attempt.attempts)) }
         },
         html! {
@@ -188,7 +178,9 @@ fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
         },
         html! {
             @for reason in delivery.reasons() { p { (reason) } }
-            @if let Some(orphan_note) = orphan_note { p { (orphan_note) } }
+            @if let Some(remaining) = delivery.dead_in_seconds {
+                p { "No instance serves this route. The delivery will be dead-lettered in " (format_secs(remaining)) "." }
+            }
         },
         actions,
     ]

@@ -7,10 +7,9 @@ use serde_json::{Value, json};
 
 use super::{
     Console,
-    actions::hidden_inputs,
     auth::Session,
-    form::{Fields, url},
-    search::{STATES, Search},
+    form::{Fields, hidden_inputs, url},
+    search::Search,
     view::{View, badge, empty_state, format_attempts, format_count, relative_time, table},
 };
 use crate::{
@@ -56,9 +55,9 @@ impl View for Rows {
     async fn load(console: &Console, fields: &Fields) -> Result<Self> {
         let outboxes = console.outboxes().await?;
         let registry = load_registry(&console.database, &outboxes.collections).await?;
-        let show_payloads = console.config.process.console_payloads;
+        let show_payloads = console.privacy.show_payloads;
         let page_index = parse_page(fields)?;
-        let search = Search::parse(fields, STATES[0].0, show_payloads)?;
+        let search = Search::parse(fields, "outstanding", show_payloads)?;
         let (collections, filter) = (search.outboxes(&outboxes), list_filter(&search, fields));
         let query = console.privacy.resolve(collections, &filter).await?;
         let page = load_page(collections, &registry, &query, page_index).await?;
@@ -136,7 +135,9 @@ impl Rows {
         let collections = self.outboxes.collections.iter();
         let collections = collections.map(|outbox| (outbox.name(), outbox.name()));
         let sinks = self.sinks.iter().map(|name| (&**name, &**name));
-        let states = STATES.iter().map(|(name, text, _)| (*name, *text));
+        let states = StateFilter::VALUES.map(StateFilter::as_str);
+        let states = states.map(|name| (name, name[..1].to_uppercase() + &name[1..]));
+        let states = states.iter().map(|(name, title)| (*name, title.as_str()));
         html! {
             form.search action="/rows" {
                 label { "State" (self.dropdown("state", None, states)) }
@@ -182,10 +183,6 @@ impl Rows {
         }
     }
 
-    fn has_any_param(&self, names: &[&str]) -> bool {
-        names.iter().any(|name| self.params.get(name).is_some())
-    }
-
     fn bulk_link(&self) -> Markup {
         let (action, text) = match self.state() {
             StateFilter::Skipped => ("replay", "Replay all matching …"),
@@ -206,7 +203,7 @@ impl Rows {
                     a href=(self.params.with("scan", "all").with("page", "1").url("/rows")) { "Search all rows" }
                 }
             }
-            @if is_delivered && self.has_any_param(&["sink", "reason"]) {
+            @if is_delivered && self.params.get("sink").or(self.params.get("reason")).is_some() {
                 p.lead { "The sink and reason filters are ignored for delivered rows." }
             }
             @if self.page.rows.is_empty() {

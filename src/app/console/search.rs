@@ -23,18 +23,6 @@ use crate::{
     },
 };
 
-/// The `state` parameter value, display name and filter of each state. The first is the default.
-pub(super) const STATES: [(&str, &str, StateFilter); 8] = [
-    ("outstanding", "Outstanding", StateFilter::Outstanding),
-    ("scheduled", "Scheduled", StateFilter::Scheduled),
-    ("retrying", "Retrying", StateFilter::Retrying),
-    ("dead", "Dead", StateFilter::Dead),
-    ("delivered", "Delivered", StateFilter::Delivered),
-    ("skipped", "Skipped", StateFilter::Skipped),
-    ("unreadable", "Unreadable", StateFilter::Unreadable),
-    ("all", "All", StateFilter::All),
-];
-
 /// The parameters of a search. `older_than` is an input only, and is resolved into `until`.
 const PARAMS: [&str; 13] = [
     "id",
@@ -95,9 +83,10 @@ impl Search {
 
     fn from_params(params: Fields) -> Result<Self> {
         let state = params.parse_field("state", |text| {
-            let entry = STATES.iter().find(|(name, ..)| *name == text);
-            let names = STATES.map(|(name, ..)| name).join(", ");
-            let state = entry.map(|(.., state)| *state);
+            let state = StateFilter::VALUES
+                .into_iter()
+                .find(|it| it.as_str() == text);
+            let names = StateFilter::VALUES.map(StateFilter::as_str).join(", ");
             state.ok_or_else(|| format!("expected {names}"))
         })?;
         let condition = match (params.get("field"), params.get("value")) {
@@ -113,17 +102,13 @@ impl Search {
         let dead_letters = Vec::from_iter(params.get_all("dead_letter").map(parse_dead_letter));
         let selected = dead_letters.iter().map(|(_, row, _)| row.clone());
         let ids = params.get_all("id").map(str::to_owned).chain(selected);
-        let ids = Vec::from_iter(ids);
+        let labels = params.get_all("event").chain(params.get_all("label"));
         let filter = Filter {
-            ids,
+            ids: ids.collect(),
             dead_letters,
             state,
             sink: params.get_owned("sink"),
-            labels: params
-                .get_all("event")
-                .chain(params.get_all("label"))
-                .map(str::to_owned)
-                .collect(),
+            labels: labels.map(str::to_owned).collect(),
             reason: params.get_owned("reason"),
             partition: params.get_owned("partition"),
             key: params.get_owned("key"),
@@ -206,7 +191,7 @@ pub(super) async fn find_row_or_key(
     fields: Fields,
 ) -> Result<Redirect, HttpError> {
     let text = fields.get("q").unwrap_or_default();
-    let is_key = console.config.process.console_payloads && !has_row(&console, text).await?;
+    let is_key = console.privacy.show_payloads && !has_row(&console, text).await?;
     Ok(Redirect::to(&if is_key {
         url("/rows", [("state", "all"), ("key", text)])
     } else {

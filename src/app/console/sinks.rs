@@ -10,9 +10,8 @@ use serde_json::{Value, json};
 
 use super::{
     Console,
-    actions::hidden_inputs,
     auth::Session,
-    form::{Fields, url},
+    form::{Fields, hidden_inputs, url},
     view::{View, badge, empty_state, format_count, relative_time, table},
 };
 use crate::{
@@ -25,6 +24,9 @@ use crate::{
     },
     util::clock::format_millis,
 };
+
+pub(super) const NO_SINKS: &str =
+    "No sinks are registered. Each instance registers its sinks at startup.";
 
 pub(super) struct Sinks(Arc<Status>);
 
@@ -51,7 +53,7 @@ impl View for Sinks {
         }
         html! {
             @if by_name.is_empty() && health.unbound.is_empty() {
-                (empty_state("No sinks are registered. Each instance registers its sinks at startup."))
+                (empty_state(NO_SINKS))
             }
             @for (name, sinks) in by_name {
                 section.card id={ "sink-" (name) } {
@@ -67,7 +69,7 @@ impl View for Sinks {
             @for sink in &health.unbound {
                 section.card id={ "sink-" (sink.sink) } {
                     h2 { (sink.sink) }
-                    (table(&COLUMNS, [sink].into_iter().map(unbound_cells)))
+                    (table(&COLUMNS, [unbound_cells(sink)]))
                     (render_issues(&sink.issues))
                 }
             }
@@ -94,14 +96,12 @@ fn running_forms(name: &str, session: &Session) -> Markup {
     html! {
         @if session.can_write {
             form.inline-form method="post" action="/actions" {
-                (session.csrf_input())
-                (hidden_inputs([("action", "pause"), ("sink", name)]))
+                (session.action_inputs([("action", "pause"), ("sink", name)]))
                 label { "Pause reason" input name="reason" placeholder="planned maintenance" size="30" required; }
                 button { "Pause" }
             }
             form.inline-form method="post" action="/actions" {
-                (session.csrf_input())
-                (hidden_inputs([("action", "retry"), ("sink", name)]))
+                (session.action_inputs([("action", "retry"), ("sink", name)]))
                 button { "Retry now" }
             }
         }
