@@ -30,12 +30,14 @@
 //! ```
 
 pub(crate) mod audit_log;
+pub(crate) mod delivery;
+pub(crate) mod details;
 pub(crate) mod diff;
 pub(crate) mod failures;
 mod filter;
 mod handle;
 pub(crate) mod limits;
-mod overtaken;
+pub(crate) mod preview;
 pub(crate) mod replay;
 mod reports;
 pub(crate) mod rows;
@@ -45,24 +47,24 @@ pub(crate) mod status;
 
 use std::{collections::HashMap, sync::Arc};
 
-use serde_json::Value;
-
+use self::preview::Preview;
 use crate::{
     error::{Error, Result},
     model::retention::Retention,
     registry::{Registry, RegistrySnapshot},
-    routing::{component::Component, format::Renderer, message::Message, routes::Routes},
+    routing::{component::Component, routes::Routes},
     settings::mask_uris,
     store::{DEFAULT_RETENTION, DatabaseRef, FinishedRows, StoreRef},
 };
 
 pub use self::{
+    delivery::{Delivery, DeliveryState},
+    details::RowDetails,
     filter::Filter,
     handle::{Action, Admin},
     limits::Limits,
     replay::Summary,
     reports::{ListedRow, OutboxStatus, RowList, SinkSummary},
-    rows::{Delivery, DeliveryState, RowDetails},
 };
 pub use crate::{
     model::{issue::SinkState, pause::Pause},
@@ -114,15 +116,6 @@ pub(crate) struct OutboxHandle {
     pub(crate) has_assumed_routes: bool,
     /// By sink name.
     pub(crate) previews: HashMap<String, Preview>,
-}
-
-/// Shows the messages of a sink without starting it.
-pub(crate) struct Preview {
-    pub(crate) renderer: Renderer,
-    /// The sink's word for its destinations, if it is a broker.
-    pub(crate) destination_kind: Option<&'static str>,
-    /// Returns what is sent with the body of a message.
-    pub(crate) properties: Box<dyn Fn(&Message) -> Value + Send + Sync>,
 }
 
 impl OutboxHandle {

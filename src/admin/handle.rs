@@ -6,10 +6,12 @@ use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Filter, Limits, ListedRow, Operator, OutboxHandle, OutboxStatus, Pause, Preview, RowDetails,
-    RowList, Summary, Terms,
+    Filter, Limits, ListedRow, Operator, OutboxHandle, OutboxStatus, Pause, RowDetails, RowList,
+    Summary, Terms,
+    details::row_details,
+    preview::Preview,
     replay::{Operation, Plan, SkipReason},
-    rows::{Listing, row_details},
+    rows::Listing,
     sinks,
     status::load_status,
 };

@@ -11,7 +11,7 @@ use super::{
     Operator, OutboxHandle, Terms, invalid_arg,
     limits::{Limits, POLL_INTERVAL},
     load_registry,
-    rows::render,
+    preview::render,
 };
 use crate::{
     error::{Error, Result},

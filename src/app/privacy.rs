@@ -12,11 +12,8 @@ use serde_json::Value;
 use super::tail::CommittedRow;
 use crate::{
     admin::{
-        OutboxHandle,
-        audit_log::AuditEntry,
-        failures::failure_groups,
-        replay::SelectedDeadLetter,
-        rows::{Page, Rendered, RowDetails},
+        OutboxHandle, audit_log::AuditEntry, details::RowDetails, failures::failure_groups,
+        preview::Rendered, replay::SelectedDeadLetter, rows::Page,
     },
     error::Result,
     health::{Observations, probe::Probe},

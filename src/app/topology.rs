@@ -5,7 +5,7 @@ use std::{collections::HashMap, iter, slice, sync::Arc};
 use serde_json::Value;
 
 use crate::{
-    admin::Preview,
+    admin::preview::Preview,
     error::Result,
     model::entity_fields::EntityFields,
     registry::RegistrySnapshot,

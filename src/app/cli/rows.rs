@@ -11,8 +11,12 @@ use super::{
 };
 use crate::{
     admin::{
-        Date, format_secs,
-        rows::{Delivery, Listing, Rendered, RowDetails, WAITING_FOR_KEY, body_json, row_details},
+        Date,
+        delivery::{Delivery, WAITING_FOR_KEY},
+        details::{RowDetails, row_details},
+        format_secs,
+        preview::{Rendered, body_json},
+        rows::Listing,
     },
     app::{config::mask_uris, outboxes::Outboxes},
     error::Error,

@@ -12,11 +12,11 @@ use super::{
 };
 use crate::{
     admin::{
+        delivery::{Delivery, DeliveryState, WAITING_FOR_KEY},
+        details::{RowDetails, row_details},
         diff::FieldChange,
         format_secs, invalid_arg,
-        rows::{
-            Delivery, DeliveryState, Rendered, RowDetails, WAITING_FOR_KEY, body_json, row_details,
-        },
+        preview::{Rendered, body_json},
     },
     error::Result,
     model::transition::SkipCause,

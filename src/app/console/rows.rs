@@ -14,8 +14,9 @@ use super::{
 };
 use crate::{
     admin::{
+        delivery::WAITING_FOR_KEY,
         load_registry,
-        rows::{MAX_PAGES, Page, WAITING_FOR_KEY, load_page},
+        rows::{MAX_PAGES, Page, load_page},
     },
     app::outboxes::Outboxes,
     error::Result,

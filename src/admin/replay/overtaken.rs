@@ -6,11 +6,11 @@ use std::{
     time::Duration,
 };
 
-use super::{
-    Date, OutboxHandle,
-    rows::{is_scan_limited, scan},
-};
 use crate::{
+    admin::{
+        Date, OutboxHandle,
+        rows::{is_scan_limited, scan},
+    },
     error::Result,
     model::{retention::Retention, route::RouteId},
     registry::RegistrySnapshot,
@@ -45,10 +45,10 @@ impl Position {
 
 /// A keyed event that is about to be sent again.
 pub(super) struct Replayed<'a> {
-    pub(crate) id: &'a str,
-    pub(crate) key: &'a str,
+    pub(super) id: &'a str,
+    pub(super) key: &'a str,
     pub(super) position: Position,
-    pub(crate) sinks: Vec<&'a str>,
+    pub(super) sinks: Vec<&'a str>,
 }
 
 /// The number of replayed events that arrive after later events of their keys.

@@ -1,0 +1,257 @@
+//! The state of one event on one sink, as operators see it.
+
+use std::time::SystemTime;
+
+use serde::Serialize;
+
+use super::{Date, preview::Rendered};
+use crate::{
+    model::{
+        route::RouteId,
+        transition::{PARKED, SkipCause, SkippedDelivery},
+    },
+    store::{
+        Attempt, DeadDelivery, PendingDelivery,
+        inspect::{RouteState, RowSummary},
+    },
+};
+
+/// The state of one event on one sink.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Delivery {
+    /// For a named event, the label is its name.
+    #[serde(flatten)]
+    pub(crate) route: RouteId,
+    /// The stored label of a named event's route: `*` or `*:<pattern>`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) route_label: Option<String>,
+    pub(crate) state: DeliveryState,
+    #[serde(flatten)]
+    pub(crate) attempt: Attempt,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) next_attempt_at: Option<Date>,
+    /// Whether the delivery waits for an earlier row of its key, and so has no next attempt.
+    #[serde(skip)]
+    pub(crate) is_parked: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) dead_at: Option<Date>,
+    /// If it is delivered, when the row finished on its last sink. No time per sink is stored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) finished_at: Option<Date>,
+    /// A [`SkipCause`], or `filtered` if the route does not apply to the row.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) skip_reason: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) skipped_at: Option<Date>,
+    /// The last error, or the reason why the delivery was skipped.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) error: Option<String>,
+    /// Time until the delivery is dead-lettered, if no instance serves its label.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) dead_in_seconds: Option<u64>,
+    /// A health issue of the partition or, while the delivery is outstanding, of the sink.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) issue: Option<String>,
+}
+
+/// How far a [`Delivery`] has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum DeliveryState {
+    /// The sink has acknowledged it.
+    Delivered,
+    /// It is [scheduled](crate::Event::not_before) for later.
+    Scheduled,
+    /// It waits for its first attempt, or for a retry.
+    Outstanding,
+    /// It failed, and is kept but no longer retried.
+    Dead,
+    /// It ended without reaching the sink, for a [reason](Delivery::skip_reason).
+    Skipped,
+}
+
+impl DeliveryState {
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Delivered => "delivered",
+            Self::Scheduled => "scheduled",
+            Self::Outstanding => "outstanding",
+            Self::Dead => "dead",
+            Self::Skipped => "skipped",
+        }
+    }
+}
+
+pub(super) const CONDITION_UNMET: &str = "the label's condition does not match";
+pub(super) const FILTER_UNMET: &str = "the sink's filter does not match";
+
+/// Describes a parked delivery.
+pub(crate) const WAITING_FOR_KEY: &str = "waiting for an earlier row of its key";
+
+impl Delivery {
+    /// Returns the name of the sink or handler.
+    pub fn sink(&self) -> &str {
+        &self.route.sink
+    }
+
+    /// Returns the event's name, or the label of an entity change.
+    pub fn event(&self) -> &str {
+        &self.route.label
+    }
+
+    /// Returns how far the delivery has come.
+    pub fn state(&self) -> DeliveryState {
+        self.state
+    }
+
+    /// Returns the failed attempts since the last replay, or 0 once it is delivered or skipped.
+    pub fn attempts(&self) -> u32 {
+        self.attempt.attempts
+    }
+
+    /// Returns the last error or, for a skipped delivery, an explanation.
+    pub fn error(&self) -> Option<&str> {
+        self.error.as_deref()
+    }
+
+    /// Returns why it was skipped, as a stable word such as `discarded`, `expired` or `unroutable`.
+    pub fn skip_reason(&self) -> Option<&str> {
+        self.skip_reason
+    }
+
+    /// Returns when the next attempt is due, unless it has ended or waits for an earlier row.
+    pub fn next_attempt_at(&self) -> Option<SystemTime> {
+        self.next_attempt_at.map(Into::into)
+    }
+
+    /// Returns when it was dead-lettered or skipped. If it was delivered, returns when the row
+    /// finished on its last sink.
+    pub fn ended_at(&self) -> Option<SystemTime> {
+        self.ended().map(Into::into)
+    }
+
+    pub(crate) fn ended(&self) -> Option<Date> {
+        self.dead_at.or(self.skipped_at).or(self.finished_at)
+    }
+
+    /// Returns the deliveries that `row` lists. A named event is listed under each pattern of a
+    /// sink that selects it, of which this keeps the first.
+    pub(super) fn undelivered(row: &RowSummary) -> Vec<Self> {
+        let outstanding = row.outstanding.iter().flatten().map(Self::from_pending);
+        let dead = row.dead.iter().map(Self::from_dead);
+        let skipped = row.skipped.iter().map(Self::from_skipped);
+        let mut deliveries = Vec::<Self>::new();
+        for mut delivery in outstanding.chain(dead).chain(skipped) {
+            delivery.route = row.display_route(&delivery.route);
+            if deliveries.iter().all(|it| it.route != delivery.route) {
+                deliveries.push(delivery);
+            }
+        }
+        deliveries
+    }
+
+    fn new(route: &RouteId, state: DeliveryState, attempt: Attempt, error: Option<&str>) -> Self {
+        Self {
+            route: route.clone(),
+            route_label: None,
+            state,
+            attempt,
+            next_attempt_at: None,
+            is_parked: false,
+            dead_at: None,
+            finished_at: None,
+            skip_reason: None,
+            skipped_at: None,
+            error: error.map(str::to_owned),
+            dead_in_seconds: None,
+            issue: None,
+        }
+    }
+
+    fn from_pending(pending: &PendingDelivery) -> Self {
+        let (state, error) = (DeliveryState::Outstanding, pending.error.as_deref());
+        let next_attempt_at = pending.next_attempt_at;
+        Self {
+            next_attempt_at: next_attempt_at.filter(|&at| at != PARKED).map(Date),
+            is_parked: next_attempt_at == Some(PARKED),
+            ..Self::new(&pending.route, state, pending.attempt, error)
+        }
+    }
+
+    fn from_dead(dead: &DeadDelivery) -> Self {
+        let error = Some(dead.error.as_str());
+        Self {
+            dead_at: Some(dead.at),
+            ..Self::new(&dead.route, DeliveryState::Dead, dead.attempt, error)
+        }
+    }
+
+    fn from_skipped(skipped: &SkippedDelivery) -> Self {
+        let details = match skipped.cause {
+            SkipCause::Discarded => "an operator discarded it",
+            SkipCause::Expired => "the dead letter outlived its retention",
+            SkipCause::Cancelled => "an operator removed the sink or route",
+            SkipCause::Unroutable => "no queue was bound, so the broker dropped the message",
+            SkipCause::BeforeStart => "the row predates the sink or its current `events`",
+            SkipCause::Filtered => FILTER_UNMET,
+            SkipCause::Unconfirmed => "another pump or a person marked the row as finished",
+        };
+        let reason = skipped.cause.as_str();
+        let attempt = Attempt {
+            replays: skipped.replays,
+            attempts: 0,
+        };
+        let error = format!("{reason}: {details}");
+        Self {
+            skip_reason: Some(reason),
+            skipped_at: Some(skipped.at),
+            ..Self::new(
+                &skipped.route,
+                DeliveryState::Skipped,
+                attempt,
+                Some(&error),
+            )
+        }
+    }
+
+    /// Returns the last error, followed by the health issue if it differs.
+    pub(crate) fn reasons(&self) -> impl Iterator<Item = &String> {
+        let issue = self.issue.iter();
+        let issue = issue.filter(|&issue| Some(issue) != self.error.as_ref());
+        self.error.iter().chain(issue)
+    }
+}
+
+pub(super) fn delivery_status(row: &RowSummary, route: &RouteId, rendered: &Rendered) -> Delivery {
+    let unattempted = |state, reason| Delivery::new(route, state, Attempt::default(), reason);
+    match row.state(route) {
+        RouteState::Dead(dead) => Delivery::from_dead(dead),
+        _ if matches!(rendered, Rendered::Unmatched) => Delivery {
+            skip_reason: Some("filtered"),
+            ..unattempted(DeliveryState::Skipped, Some(CONDITION_UNMET))
+        },
+        RouteState::Outstanding(pending) => Delivery::from_pending(pending),
+        RouteState::Unattempted if row.scheduled_for().is_some() => Delivery {
+            next_attempt_at: row.pending,
+            ..unattempted(DeliveryState::Scheduled, None)
+        },
+        RouteState::Unattempted => Delivery {
+            next_attempt_at: row.pending,
+            ..unattempted(DeliveryState::Outstanding, None)
+        },
+        RouteState::Skipped(skipped) => Delivery::from_skipped(skipped),
+        RouteState::Delivered => {
+            let replays = row.replays(route).unwrap_or(0);
+            let attempt = Attempt {
+                replays,
+                attempts: 0,
+            };
+            Delivery {
+                finished_at: row.published_at,
+                ..Delivery::new(route, DeliveryState::Delivered, attempt, None)
+            }
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! One row with its payload, its deliveries and their messages.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use super::{
+    Date, Operator, OutboxHandle,
+    delivery::{CONDITION_UNMET, Delivery, DeliveryState, FILTER_UNMET, delivery_status},
+    diff::{FieldChange, diff},
+    load_registry,
+    preview::{Rendered, body_json, render},
+};
+use crate::{
+    error::Result,
+    health::sink::OrphanedRoute,
+    lease::group::snapshot::MembershipSnapshot,
+    model::{route::RouteId, sink::IssueScope, transition::SkipCause},
+    registry::RegistrySnapshot,
+    routing::routes::matches_name,
+    store::{
+        StoredId,
+        inspect::{RouteState, RowDescription, RowSummary},
+    },
+};
+
+/// A row with its payload and all of its deliveries.
+#[derive(Debug)]
+pub struct RowDetails {
+    pub(crate) component: String,
+    /// `<database>.<collection>`.
+    pub(crate) namespace: String,
+    pub(crate) collection: String,
+    /// The timestamp embedded in the row id.
+    pub(crate) written_at: Option<Date>,
+    pub(crate) not_before: Option<Date>,
+    pub(crate) finished_at: Option<Date>,
+    /// `None` for an entity change.
+    pub(crate) name: Option<String>,
+    /// Whether the row is numbered, or is a named event with a key.
+    pub(crate) is_keyed: bool,
+    /// The stored document, as relaxed Extended JSON.
+    pub(crate) row: Value,
+    /// Why the row is unreadable, if it is.
+    pub(crate) problem: Option<String>,
+    pub(crate) routes: Vec<(Delivery, Rendered)>,
+}
+
+impl RowDetails {
+    /// Returns the stored fields as relaxed Extended JSON. On every store, they have the shape of a
+    /// MongoDB row, with the event under `event`.
+    pub fn fields(&self) -> &Value {
+        &self.row
+    }
+
+    /// Returns why the row is unreadable, if it is.
+    pub fn problem(&self) -> Option<&str> {
+        self.problem.as_deref()
+    }
+
+    /// Returns one delivery for each sink that selects the event, or for each of its labels.
+    pub fn deliveries(&self) -> impl Iterator<Item = &Delivery> {
+        self.routes.iter().map(|(delivery, _)| delivery)
+    }
+
+    /// Returns the changed fields, or `None` if the event is not an entity change.
+    pub(crate) fn changes(&self) -> Option<Vec<FieldChange>> {
+        let event = self.row.get("event")?;
+        let before = event.get("origin").unwrap_or(&Value::Null);
+        let after = event.get("state").filter(|state| state.is_object())?;
+        Some(diff(before, after))
+    }
+
+    /// Returns the trace id from the W3C `traceparent` header.
+    pub(crate) fn trace_id(&self) -> Option<&str> {
+        let parent = self.row.get("headers")?.get("traceparent")?.as_str()?;
+        parent.split('-').nth(1)
+    }
+
+    pub(crate) fn to_json(&self) -> Value {
+        let message = |(delivery, rendered): &(Delivery, Rendered)| {
+            let mut value = json!({
+                "route": delivery.route.to_string(),
+                "delivery": delivery,
+            });
+            if delivery.is_parked {
+                value["delivery"]["nextAttemptAt"] = Value::Null;
+            }
+            match rendered {
+                Rendered::Message(rendered) => {
+                    let message = &rendered.message;
+                    let destination = Some(message.destination()).filter(|it| !it.is_empty());
+                    value["destination"] = json!(destination);
+                    value["properties"] = rendered.properties.clone();
+                    value["body"] = body_json(message);
+                }
+                Rendered::Unmatched => value["skipped"] = json!(CONDITION_UNMET),
+                Rendered::Filtered => value["skipped"] = json!(FILTER_UNMET),
+                Rendered::Failed(problem) => value["problem"] = json!(problem),
+                Rendered::Unknown | Rendered::Hidden => {}
+            }
+            value
+        };
+        let messages = self.routes.iter().map(message);
+        json!({
+            "component": self.component,
+            "outbox": self.collection,
+            "row": self.row,
+            "problem": self.problem,
+            "messages": messages.collect::<Vec<_>>(),
+        })
+    }
+}
+
+/// Loads every row whose id prints as `id`. There can be several, across collections and id types.
+pub(crate) async fn row_details(operator: Operator<'_>, id: &str) -> Result<Vec<RowDetails>> {
+    let (candidates, database) = (StoredId::candidates(id), operator.database);
+    let registry = load_registry(database, operator.outboxes).await?;
+    let membership = MembershipSnapshot::load(database).await?;
+    let mut details = Vec::new();
+    for collection in operator.outboxes {
+        for row in collection.store.describe(&candidates).await? {
+            details.push(describe_row(collection, row, &registry, &membership));
+        }
+    }
+    Ok(details)
+}
+
+fn describe_row(
+    collection: &OutboxHandle,
+    stored: RowDescription,
+    registry: &RegistrySnapshot,
+    membership: &MembershipSnapshot,
+) -> RowDetails {
+    let name = collection.name();
+    let (decoded, mut summary) = (stored.fetched.ok().map(|(row, _)| row), stored.summary);
+    let mut deliveries = Vec::new();
+    if let Some(row) = &decoded {
+        let mut routes = candidate_routes(collection, &summary, registry);
+        routes.retain(|route| match row.event.name() {
+            // Routes are displayed by the event's name, so leave out the patterns that miss it.
+            Some(name) => {
+                matches_name(route, name) || matches!(summary.state(route), RouteState::Dead(_))
+            }
+            None => route.kind() == row.event.kind(),
+        });
+        for route in routes {
+            let rendered = render(collection, row, &route);
+            let registration = registry.registration(name, &route);
+            // A route that is only configured has had no row yet.
+            let since = registration.map_or(Date(i64::MIN), |it| it.since);
+            summary.skip_unless_sent(&route, since);
+            let mut delivery = delivery_status(&summary, &route, &rendered);
+            delivery.issue = find_issue(&delivery, &rendered, registry, name);
+            if delivery.state == DeliveryState::Outstanding
+                && let Some(registration) = registration
+            {
+                let orphan = OrphanedRoute::detect(registration, name, membership);
+                delivery.dead_in_seconds = orphan.map(|orphan| orphan.dead_in_seconds);
+            }
+            delivery.route = summary.display_route(&route);
+            delivery.route_label = (delivery.route != route).then(|| route.label.to_string());
+            add_delivery(&mut deliveries, (delivery, rendered));
+        }
+    }
+    RowDetails {
+        component: collection.component.id(),
+        namespace: collection.store.name(),
+        collection: name.to_owned(),
+        written_at: decoded.and_then(|row| row.id.timestamp_millis().map(Date)),
+        not_before: summary.not_before,
+        finished_at: summary.published_at,
+        is_keyed: summary.seq.is_some() || summary.name.is_some() && summary.key.is_some(),
+        name: summary.name,
+        row: stored.fields,
+        problem: stored.problem,
+        routes: deliveries,
+    }
+}
+
+/// Adds a delivery. Of the entries for a named event under several patterns of a sink, keeps the one
+/// that says most about it.
+fn add_delivery(deliveries: &mut Vec<(Delivery, Rendered)>, new: (Delivery, Rendered)) {
+    let rank = |(delivery, rendered): &(Delivery, Rendered)| {
+        let state = match delivery.state {
+            DeliveryState::Scheduled | DeliveryState::Outstanding => 0,
+            DeliveryState::Dead => 1,
+            _ if delivery.skip_reason == Some(SkipCause::BeforeStart.as_str()) => 4,
+            DeliveryState::Skipped => 2,
+            DeliveryState::Delivered => 3,
+        };
+        let is_unknown = matches!(rendered, Rendered::Unknown);
+        (state, delivery.dead_in_seconds.is_some(), is_unknown)
+    };
+    match deliveries.iter_mut().find(|it| it.0.route == new.0.route) {
+        Some(known) if rank(&new) < rank(known) => *known = new,
+        Some(_) => {}
+        None => deliveries.push(new),
+    }
+}
+
+/// Returns the pause or health issue that affects a delivery's sink or partition.
+fn find_issue(
+    delivery: &Delivery,
+    rendered: &Rendered,
+    registry: &RegistrySnapshot,
+    collection: &str,
+) -> Option<String> {
+    let is_outstanding = delivery.state == DeliveryState::Outstanding;
+    if is_outstanding && let Some(pause) = registry.paused.get(&*delivery.route.sink) {
+        return Some(format!("sink is paused: {}", pause.reason));
+    }
+    let partition = match rendered {
+        Rendered::Message(rendered) => Some(rendered.message.destination()),
+        _ => None,
+    };
+    let mut issues = registry.issues(collection, &delivery.route.sink);
+    let issue = issues.find(|issue| match &issue.scope {
+        IssueScope::Sink
+        | IssueScope::Outbox(_)
+        | IssueScope::Results(_)
+        | IssueScope::Coordination => is_outstanding,
+        IssueScope::Maintenance(_) | IssueScope::Auxiliary | IssueScope::Unattached(_) => false,
+        IssueScope::Sharding(_) | IssueScope::Order | IssueScope::Key | IssueScope::Unnumbered => {
+            false
+        }
+        IssueScope::Partition(name) | IssueScope::Dropping(name) => Some(&**name) == partition,
+    })?;
+    Some(issue.reason.clone())
+}
+
+/// Returns every route that may apply to `row`, with configured routes first, in declared order.
+fn candidate_routes(
+    collection: &OutboxHandle,
+    row: &RowSummary,
+    registry: &RegistrySnapshot,
+) -> Vec<RouteId> {
+    let registered: BTreeSet<&RouteId> = registry
+        .sinks_for(collection.name())
+        .flat_map(|sink| &sink.routes)
+        .map(|registration| &registration.route)
+        .collect();
+    let configured = collection.routes.list.iter().map(|route| &route.id);
+    // The registry takes precedence over the local configuration.
+    let configured = configured.filter(|route| registered.is_empty() || registered.contains(route));
+    let configured: Vec<&RouteId> = configured.collect();
+    let mut others = registered;
+    others.extend(row.unfinished().map(|(_, route, _)| route));
+    others.extend(row.skipped.iter().map(|skipped| &skipped.route));
+    others.retain(|route| !configured.contains(route));
+    configured.into_iter().chain(others).cloned().collect()
+}

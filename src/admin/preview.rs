@@ -1,0 +1,101 @@
+//! Renders the messages of a row without sending them.
+
+use std::sync::Arc;
+
+use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
+use serde_json::Value;
+
+use super::OutboxHandle;
+use crate::{
+    model::{route::RouteId, row::Row},
+    routing::{
+        format::Renderer,
+        message::Message,
+        routes::{Rendering, matches_name},
+    },
+};
+
+/// Shows the messages of a sink without starting it.
+pub(crate) struct Preview {
+    pub(crate) renderer: Renderer,
+    /// The sink's word for its destinations, if it is a broker.
+    pub(crate) destination_kind: Option<&'static str>,
+    /// Returns what is sent with the body of a message.
+    pub(crate) properties: Box<dyn Fn(&Message) -> Value + Send + Sync>,
+}
+
+/// The result of rendering a row for one label.
+#[derive(Debug)]
+pub(crate) enum Rendered {
+    Message(Box<RenderedMessage>),
+    /// The label's condition is false.
+    Unmatched,
+    /// The sink's filter is false in the local configuration.
+    Filtered,
+    Failed(String),
+    /// The label is not in the local configuration.
+    Unknown,
+    /// Withheld because `console_payloads` is disabled.
+    Hidden,
+}
+
+impl Rendered {
+    /// Returns `true` if the row is known to produce no message.
+    pub(crate) fn is_empty(&self) -> bool {
+        matches!(self, Self::Unmatched | Self::Filtered)
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct RenderedMessage {
+    pub(crate) message: Message,
+    /// The sink's word for its destinations, if it is a broker.
+    destination_kind: Option<&'static str>,
+    /// What is sent with the body, under the names of the sink's protocol.
+    pub(crate) properties: Value,
+}
+
+impl RenderedMessage {
+    /// Returns a phrase such as `exchange shop.orders.placed`, if the sink is a broker.
+    pub(crate) fn destination(&self) -> Option<String> {
+        let kind = self.destination_kind?;
+        Some(format!("{kind} {}", self.message.destination()))
+    }
+}
+
+/// Renders `row` for a route. Falls back to another pattern of the sink or the same label on another
+/// sink, and to the default format for a sink that is not configured here.
+pub(super) fn render(collection: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Rendered {
+    let routes = &collection.routes;
+    let by_label = || routes.list.iter().find(|route| route.id.label == id.label);
+    let exact = routes.list.iter().find(|route| route.id == *id);
+    let by_name = || {
+        let name = row.event.name().filter(|name| matches_name(id, name))?;
+        let mut routes = routes.list.iter();
+        routes.find(|route| route.id.sink == id.sink && matches_name(&route.id, name))
+    };
+    let Some(route) = exact.or_else(by_name).or_else(by_label) else {
+        return Rendered::Unknown;
+    };
+    let (preview, default) = (collection.previews.get(&*id.sink), Renderer::default());
+    match route.preview(row, preview.map_or(&default, |it| &it.renderer)) {
+        Ok(Rendering::Message(message)) => Rendered::Message(Box::new(RenderedMessage {
+            destination_kind: preview.and_then(|it| it.destination_kind),
+            properties: match preview {
+                Some(preview) => (preview.properties)(&message),
+                None => message.properties(),
+            },
+            message,
+        })),
+        Ok(Rendering::Unmatched) => Rendered::Unmatched,
+        Ok(Rendering::Filtered) => Rendered::Filtered,
+        Err(error) => Rendered::Failed(error.to_string()),
+    }
+}
+
+/// Returns the body as JSON, or as a base64 string if it is binary or not valid JSON.
+pub(crate) fn body_json(message: &Message) -> Value {
+    let json = (!message.is_binary()).then(|| serde_json::from_slice(&message.body).ok());
+    json.flatten()
+        .unwrap_or_else(|| BASE64.encode(&message.body).into())
+}

@@ -1,0 +1,121 @@
+//! Waits for what becomes of replayed deliveries.
+
+use std::time::{Duration, Instant};
+
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::{Plan, PlanItem};
+use crate::{
+    admin::{Terms, limits::POLL_INTERVAL},
+    error::{Error, Result},
+    store::inspect::{RouteState, RowSummary},
+};
+
+/// The number of rows polled per query.
+const POLL_SIZE: usize = 1000;
+
+/// The number of replayed deliveries in each state.
+#[derive(Default)]
+pub(crate) struct Outcomes {
+    pub(crate) delivered: u64,
+    pub(crate) retrying: u64,
+    pub(crate) dead: u64,
+    pub(crate) skipped: u64,
+    /// Not attempted yet.
+    pub(crate) outstanding: u64,
+    /// What happened to a delivery that is dead or skipped.
+    problem: Option<String>,
+}
+
+impl Plan<'_> {
+    /// Waits until every replayed delivery was attempted, `stop` is cancelled, or none was
+    /// attempted for `idle_timeout`.
+    pub(crate) async fn outcomes(
+        &self,
+        idle_timeout: Duration,
+        stop: &CancellationToken,
+    ) -> Result<Outcomes> {
+        let changed = self.items.iter().filter(|item| !item.changed.is_empty());
+        let mut pending: Vec<_> = changed.collect();
+        pending.sort_by_key(|item| item.store.collection());
+        let (mut total, mut last_progress) = (Outcomes::default(), Instant::now());
+        while !pending.is_empty() && !stop.is_cancelled() && last_progress.elapsed() < idle_timeout
+        {
+            sleep(POLL_INTERVAL).await;
+            let store = pending[0].store;
+            let batch = pending.iter().take(POLL_SIZE);
+            let size = batch
+                .take_while(|item| item.store.collection() == store.collection())
+                .count();
+            let batch: Vec<_> = pending.drain(..size).collect();
+            let ids: Vec<_> = batch.iter().map(|item| item.stored.id.clone()).collect();
+            let rows = store.summaries(&ids).await?;
+            for item in batch {
+                let row = rows.iter().find(|row| row.id == item.id);
+                if Outcomes::default().add(item, row).outstanding > 0 {
+                    pending.push(item);
+                } else {
+                    total = total.add(item, row);
+                    last_progress = Instant::now();
+                }
+            }
+        }
+        total.outstanding = pending.iter().map(|item| item.changed.len() as u64).sum();
+        Ok(total)
+    }
+}
+
+impl Outcomes {
+    /// Counts the changed deliveries of `item`. A missing row was delivered and has expired.
+    fn add(mut self, item: &PlanItem<'_>, row: Option<&RowSummary>) -> Self {
+        for route in &item.changed {
+            match row.map_or(RouteState::Delivered, |row| row.state(route)) {
+                RouteState::Delivered => self.delivered += 1,
+                RouteState::Dead(dead) => {
+                    self.dead += 1;
+                    self.problem = Some(format!("was dead-lettered again: {}", dead.error));
+                }
+                RouteState::Skipped(skipped) => {
+                    self.skipped += 1;
+                    self.problem = Some(format!("was skipped: {}", skipped.cause.as_str()));
+                }
+                RouteState::Outstanding(entry) if entry.attempt.attempts > 0 => self.retrying += 1,
+                RouteState::Unattempted | RouteState::Outstanding(_) => self.outstanding += 1,
+            }
+        }
+        self
+    }
+}
+
+/// Waits until the replayed deliveries of `item` are delivered, or `stop` is cancelled.
+pub(super) async fn await_canary(
+    item: &PlanItem<'_>,
+    timeout: Duration,
+    stop: &CancellationToken,
+    terms: &Terms,
+) -> Result<()> {
+    let started = Instant::now();
+    let ids = std::slice::from_ref(&item.stored.id);
+    while !stop.is_cancelled() {
+        let rows = item.store.summaries(ids).await?;
+        let outcomes = Outcomes::default().add(item, rows.first());
+        let problem = match outcomes.problem {
+            Some(problem) => problem,
+            None if outcomes.retrying + outcomes.outstanding == 0 => break,
+            None if started.elapsed() < timeout => {
+                sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            None => format!(
+                "was not delivered within {timeout:?}; check `{}` and the relay's log",
+                terms.status
+            ),
+        };
+        return Err(Error::ActionFailed(format!(
+            "replay stopped: canary row {} {problem}",
+            item.id
+        )));
+    }
+    Ok(())
+}

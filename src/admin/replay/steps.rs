@@ -1,0 +1,303 @@
+//! Decides what a replay or a discard does to each delivery of a row.
+
+use std::collections::BTreeSet;
+
+use crate::{
+    admin::{OutboxHandle, Terms, preview::render},
+    error::Result,
+    model::{route::RouteId, transition::SkipCause},
+    registry::RegistrySnapshot,
+    store::{
+        DeadDelivery,
+        inspect::{Filter, RouteState, RowMatch, StateFilter},
+    },
+};
+
+pub(super) enum Step {
+    /// Replay or discard a dead letter.
+    Dead(DeadDelivery),
+    /// Make a delivered delivery outstanding again.
+    Resend,
+    /// Make a skipped delivery outstanding again.
+    Unskip,
+    /// Replay or discard a delivery whose row someone else has finished.
+    Unconfirmed,
+    /// Retry an outstanding delivery now.
+    ClearBackoff,
+    /// Leave a due delivery unchanged. It can only be waiting for the backoff of its sink.
+    RetrySink,
+    DiscardOutstanding,
+    DiscardUnroutable,
+    /// Discard all unfinished deliveries in one update. Every step of the row is of this kind.
+    DiscardRow,
+    Skip(SkipReason),
+}
+
+impl Step {
+    fn unconfirmed(row: &RowMatch) -> Self {
+        if row.is_toa_managed {
+            Self::Skip(SkipReason::ToaManaged)
+        } else {
+            Self::Unconfirmed
+        }
+    }
+
+    /// Returns `true` if a replay sends a message that was not outstanding.
+    pub(super) fn sends_again(&self) -> bool {
+        matches!(
+            self,
+            Self::Dead(_) | Self::Resend | Self::Unskip | Self::Unconfirmed
+        )
+    }
+}
+
+/// Why a selected delivery is left unchanged.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SkipReason {
+    #[error("already outstanding; it is not due yet, or its sink is paused or has no relay")]
+    Outstanding,
+    #[error(
+        "the sink no longer has this route; start a relay whose `events` select the event, and replay again"
+    )]
+    Orphaned,
+    #[error("the row is unreadable: {0}")]
+    Unreadable(String),
+    /// Has the [term](Terms::sink) for the sink filter, as does the next variant.
+    #[error(
+        "scheduled and not due yet; cancel the event, or discard it for all sinks by omitting {0}"
+    )]
+    Scheduled(&'static str),
+    #[error("the row is unreadable or too large; discard it for all sinks by omitting {0}")]
+    NeedsWholeRow(&'static str),
+    #[error(
+        "the row belongs to Toa; once Toa has published it, unset its `outstanding` field and try again"
+    )]
+    ToaManaged,
+    #[error("its state changed concurrently")]
+    Conflict,
+}
+
+/// Splits the `steps` of a row by delivery. An event with a `name` has a step for each pattern of
+/// a sink that it is listed under.
+pub(super) fn by_delivery<'a>(
+    steps: &'a [(RouteId, Step)],
+    name: Option<&'a str>,
+) -> impl Iterator<Item = &'a [(RouteId, Step)]> {
+    steps.chunk_by(move |(a, _), (b, _)| a.for_event(name) == b.for_event(name))
+}
+
+/// Returns `true` if the filter selects deliveries, rather than only rows.
+pub(super) fn is_explicit(filter: &Filter) -> bool {
+    filter.state.is_some() || filter.sink.is_some() || !filter.labels.is_empty()
+}
+
+/// Returns the routes that the row lists, and the registered ones that carry its event.
+fn row_routes<'a>(stored: &'a RowMatch, registry: &'a RegistrySnapshot) -> BTreeSet<&'a RouteId> {
+    registered_routes(stored, registry)
+        .chain(stored.row.skipped.iter().map(|skipped| &skipped.route))
+        .filter(|route| stored.is_carried_by(route))
+        .chain(stored.row.unfinished().map(|(_, route, _)| route))
+        .collect()
+}
+
+fn registered_routes<'a>(
+    stored: &'a RowMatch,
+    registry: &'a RegistrySnapshot,
+) -> impl Iterator<Item = &'a RouteId> {
+    let registrations = registry
+        .sinks_for(&stored.collection)
+        .flat_map(|sink| &sink.routes);
+    registrations.map(|registration| &registration.route)
+}
+
+pub(super) fn discard_steps(
+    filter: &Filter,
+    collection: &OutboxHandle,
+    stored: &RowMatch,
+    registry: &RegistrySnapshot,
+    terms: &Terms,
+) -> Vec<(RouteId, Step)> {
+    let (row, routes) = (&stored.row, row_routes(stored, registry));
+    let is_unreadable =
+        stored.problem.is_some() && !(row.is_published && row.published_at.is_some());
+    let is_scheduled = row.scheduled_for().is_some();
+    let selects = |candidate| match (filter.state, candidate) {
+        (Some(StateFilter::Unreadable), _) => candidate != StateFilter::Skipped,
+        (Some(state), _) => state == candidate || state == StateFilter::All,
+        // An id alone never takes a message from a sink that may still deliver it.
+        (None, StateFilter::Outstanding) => filter.sink.is_some() || is_unreadable,
+        // Nor does it discard more when the command is repeated.
+        (None, StateFilter::Skipped) => {
+            let has_discarded = row
+                .skipped
+                .iter()
+                .any(|it| it.cause == SkipCause::Discarded);
+            row.unfinished().next().is_none() && !has_discarded
+        }
+        (None, _) => true,
+    };
+    let step = |route: &RouteId| match row.state(route) {
+        RouteState::Dead(dead) => {
+            let is_selected = selects(StateFilter::Dead)
+                && filter.dead_deliveries(stored).any(|other| other == dead);
+            is_selected.then(|| Step::Dead(dead.clone()))
+        }
+        RouteState::Outstanding(entry) => {
+            let is_retrying = filter.state == Some(StateFilter::Retrying) && entry.error.is_some();
+            let is_selected = (selects(StateFilter::Outstanding) || is_retrying)
+                && filter.matches(row, route, entry.error.as_deref());
+            is_selected.then_some(Step::DiscardOutstanding)
+        }
+        RouteState::Unattempted if is_scheduled => {
+            let is_selected = selects(StateFilter::Scheduled) && filter.matches(row, route, None);
+            is_selected.then_some(Step::Skip(SkipReason::Scheduled(terms.sink)))
+        }
+        RouteState::Unattempted => {
+            let is_selected = selects(StateFilter::Outstanding) && filter.matches(row, route, None);
+            is_selected.then_some(Step::DiscardOutstanding)
+        }
+        RouteState::Skipped(skipped) => {
+            let step = match skipped.cause {
+                SkipCause::Unroutable => Step::DiscardUnroutable,
+                SkipCause::Unconfirmed => Step::unconfirmed(stored),
+                _ => return None,
+            };
+            (selects(StateFilter::Skipped) && filter.matches_skipped(row, skipped)).then_some(step)
+        }
+        RouteState::Delivered => None,
+    };
+    let steps = routes
+        .iter()
+        .filter_map(|&route| Some((route.clone(), step(route)?)));
+    let mut steps: Vec<_> = steps.collect();
+    if let Some(problem) = stored.problem.as_ref().filter(|_| stored.is_toa_managed) {
+        let unreadable = || Step::Skip(SkipReason::Unreadable(problem.clone()));
+        steps.iter_mut().for_each(|(_, step)| *step = unreadable());
+        return steps;
+    }
+    if !(is_unreadable || is_scheduled && filter.sink.is_none()) {
+        return steps;
+    }
+    // Such a row may accept no update of a single route, so finish it at once if nothing is left.
+    let is_unfinished = |route: &&RouteId| {
+        !matches!(
+            row.state(route),
+            RouteState::Delivered | RouteState::Skipped(_)
+        )
+    };
+    let mut unfinished = Vec::from_iter(routes.iter().copied().filter(is_unfinished));
+    let is_selected = if unfinished.is_empty() {
+        // The row does not tell which routes it is outstanding on, or none is registered yet.
+        unfinished.extend(registered_routes(stored, registry));
+        if unfinished.is_empty() {
+            unfinished.extend(collection.routes.list.iter().map(|route| &route.id));
+        }
+        selects(StateFilter::Outstanding)
+            && unfinished.iter().all(|it| filter.matches(row, it, None))
+    } else {
+        unfinished
+            .iter()
+            .all(|route| steps.iter().any(|(it, _)| it == *route))
+    };
+    if is_selected {
+        steps = Vec::from_iter(
+            unfinished
+                .into_iter()
+                .map(|it| (it.clone(), Step::DiscardRow)),
+        );
+    }
+    steps
+}
+
+pub(super) fn replay_steps(
+    filter: &Filter,
+    stored: &RowMatch,
+    registry: &RegistrySnapshot,
+) -> Vec<(RouteId, Step)> {
+    let (row, state) = (&stored.row, filter.state());
+    let selects =
+        |candidate| [candidate, StateFilter::All, StateFilter::Unreadable].contains(&state);
+    // An id alone replays only unfinished deliveries, so other sinks get no duplicates.
+    let may_reopen = is_explicit(filter) || row.unfinished().next().is_none();
+    let is_carried = |route: &RouteId| {
+        let carriers = registry.carriers(&stored.collection, route, row.name.as_deref());
+        !carriers.is_empty()
+    };
+    let step = |route: &RouteId| match row.state(route) {
+        RouteState::Dead(dead) => {
+            let is_selected = selects(StateFilter::Dead)
+                && filter.dead_deliveries(stored).any(|other| other == dead);
+            let is_orphaned =
+                !is_carried(route) && registry.sinks_named(&route.sink).next().is_some();
+            let step = if is_orphaned {
+                Step::Skip(SkipReason::Orphaned)
+            } else {
+                Step::Dead(dead.clone())
+            };
+            is_selected.then_some(step)
+        }
+        RouteState::Outstanding(entry) => {
+            let has_failed = entry.error.is_some();
+            let is_selected =
+                selects(StateFilter::Outstanding) || state == StateFilter::Retrying && has_failed;
+            let is_backing_off =
+                has_failed && entry.next_attempt_at.is_some_and(|at| at > registry.now());
+            let step = if is_backing_off {
+                Step::ClearBackoff
+            } else {
+                Step::Skip(SkipReason::Outstanding)
+            };
+            (is_selected && filter.matches(row, route, entry.error.as_deref())).then_some(step)
+        }
+        RouteState::Unattempted => {
+            let is_selected = selects(StateFilter::Outstanding) || state == StateFilter::Scheduled;
+            (is_selected && filter.matches(row, route, None))
+                .then_some(Step::Skip(SkipReason::Outstanding))
+        }
+        RouteState::Skipped(skipped) => {
+            let is_selected = selects(StateFilter::Skipped) && may_reopen;
+            let step = match skipped.cause {
+                _ if !is_carried(route) => Step::Skip(SkipReason::Orphaned),
+                SkipCause::Unconfirmed => Step::unconfirmed(stored),
+                _ => Step::Unskip,
+            };
+            (is_selected && filter.matches_skipped(row, skipped)).then_some(step)
+        }
+        RouteState::Delivered => {
+            let is_selected = selects(StateFilter::Delivered) && may_reopen;
+            (is_selected && filter.matches(row, route, None)).then_some(Step::Resend)
+        }
+    };
+    let plan_route = |route: &RouteId| {
+        let mut step = step(route)?;
+        if let Some(problem) = &stored.problem {
+            step = Step::Skip(SkipReason::Unreadable(problem.clone()));
+        }
+        Some((route.clone(), step))
+    };
+    row_routes(stored, registry)
+        .into_iter()
+        .filter_map(plan_route)
+        .collect()
+}
+
+/// Removes the resends whose label condition the event does not meet. The relay would complete
+/// them without sending anything, which would also pass for a successful canary. An unconfirmed
+/// delivery is kept, because it would otherwise remain an issue.
+pub(super) async fn drop_empty_resends(
+    steps: &mut Vec<(RouteId, Step)>,
+    collection: &OutboxHandle,
+    stored: &RowMatch,
+) -> Result<()> {
+    let is_resend = |step: &Step| matches!(step, Step::Resend | Step::Unskip);
+    if !steps.iter().any(|(_, step)| is_resend(step)) {
+        return Ok(());
+    }
+    let (store, id) = (&collection.store, std::slice::from_ref(&stored.stored.id));
+    let stored = store.describe(id).await?.pop();
+    if let Some(Ok((row, _))) = stored.map(|it| it.fetched) {
+        let is_empty = |route: &RouteId| render(collection, &row, route).is_empty();
+        steps.retain(|(route, step)| !(is_resend(step) && is_empty(route)));
+    }
+    Ok(())
+}
