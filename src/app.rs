@@ -7,11 +7,9 @@ mod console;
 mod health;
 mod outboxes;
 mod parse;
-mod preflight;
 mod privacy;
 mod server;
 mod sidecar;
 mod tail;
-mod topology;
 
 pub use cli::main;

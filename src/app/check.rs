@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{
+    config::{Config, sinks::SinkConfig},
     outboxes::Outboxes,
-    topology::{SinkConfig, Topology},
 };
 use crate::{
     admin::{
@@ -14,11 +14,12 @@ use crate::{
     error::{Error, Result},
     health::{
         Observations,
-        probe::{OutboxProbe, Probe},
+        probe::{OutboxProbe, Probe, StartupFailure},
     },
     lease::group::snapshot::MembershipSnapshot,
     model::{route::RouteId, row::EventKind},
     registry::RegistrySnapshot,
+    relay::attach::check::{CheckedOutbox, DryRun},
     sink::{
         config::Check,
         findings::{Finding, NodeStatus},
@@ -30,15 +31,6 @@ use crate::{
         inspect::ScanDepth,
     },
 };
-
-/// What the configuration reveals of a sink's destinations.
-#[derive(Default)]
-struct Destinations {
-    /// See [`Check::destinations`].
-    names: BTreeSet<String>,
-    /// See [`Check::prefixes`].
-    prefixes: BTreeSet<String>,
-}
 
 /// The result of [`inspect`]. Parts that could not be loaded are empty.
 #[derive(Default)]
@@ -57,7 +49,7 @@ pub(crate) struct Inspection {
 /// [`Error::Setting`] for an invalid setting or component name. Other failures are observations.
 pub(crate) async fn inspect(
     database: &DatabaseRef,
-    topology: &Topology<'_>,
+    config: &Config,
     only: &[String],
 ) -> Result<Inspection> {
     let result = database.check_server().await;
@@ -71,30 +63,20 @@ pub(crate) async fn inspect(
         result,
     }];
     if inspection.is_reachable {
-        inspection
-            .load(database, topology, only, &mut probes)
-            .await?;
+        inspection.load(database, config, only, &mut probes).await?;
     }
     for outbox in &inspection.outboxes {
-        let probe = inspection.probe_outbox(database, topology, outbox).await;
+        let probe = inspection.probe_outbox(database, config, outbox).await;
         probes.push(Probe::Outbox(Box::new(probe)));
     }
-    for sink in topology.sinks {
+    for sink in &config.sinks {
         let nodes = sink.target.nodes().await?;
         let findings = inspection.check_sink(database, sink, &nodes).await?;
         let sink = sink.name.clone();
         probes.extend([Probe::Broker { sink, nodes }, Probe::Sink(findings)]);
     }
-    let kinds = || topology.sinks.iter().map(|sink| sink.kind);
-    if kinds().all(|kind| kind.name != topology.fallback.kind.name) {
-        if !inspection.is_fallback_unused(topology) {
-            let findings = inspection.check_sink(database, topology.fallback, &[]);
-            probes.push(Probe::Sink(findings.await?));
-        } else if !kinds().any(|kind| kind.is_broker()) {
-            probes.push(Probe::NoBroker);
-            probes.extend(topology.sinks.is_empty().then_some(Probe::NoLocalSink));
-        }
-    }
+    let missing = config.probe_missing_broker(&inspection.outboxes, &inspection.registry);
+    probes.extend(missing.await?);
     inspection.observed.probes.append(&mut probes);
     Ok(inspection)
 }
@@ -103,12 +85,12 @@ impl Inspection {
     async fn load(
         &mut self,
         database: &DatabaseRef,
-        topology: &Topology<'_>,
+        config: &Config,
         only: &[String],
         probes: &mut Vec<Probe>,
     ) -> Result<()> {
         let mut fail = |subject: String, error| probes.push(Probe::Failed { subject, error });
-        let outboxes = match Outboxes::find(database, topology, only).await {
+        let outboxes = match Outboxes::find(database, config, only).await {
             Ok(outboxes) => outboxes,
             Err(error @ Error::Setting { .. }) => return Err(error),
             Err(error) => {
@@ -122,7 +104,7 @@ impl Inspection {
             Ok(registry) => {
                 if let Ok(membership) = membership {
                     self.observed = observe(&outboxes.collections, membership, &registry).await;
-                    outboxes.compare(topology, &registry, &mut self.observed);
+                    outboxes.compare(config, &registry, &mut self.observed);
                 }
                 self.registry = registry;
             }
@@ -135,7 +117,7 @@ impl Inspection {
     async fn probe_outbox(
         &self,
         database: &DatabaseRef,
-        topology: &Topology<'_>,
+        config: &Config,
         outbox: &OutboxHandle,
     ) -> OutboxProbe {
         let store = &outbox.store;
@@ -156,10 +138,10 @@ impl Inspection {
         let scan = async {
             if database.capabilities().is_sharded {
                 probe.ordered_across_shards =
-                    topology.ordered_sink(&outbox.component, &self.registry)?;
+                    config.ordered_sink(&outbox.component, &self.registry)?;
             }
             let stored = outbox.retention(&self.registry).await;
-            let expected = stored.map(|stored| topology.settings.retention.unwrap_or(stored));
+            let expected = stored.map(|stored| config.settings.retention.unwrap_or(stored));
             probe.drift = store.schema().drift(expected).await?;
             // Where the relay applies the retention, only the manifest can differ from the setting.
             if let (Some(actual), Some(expected)) = (stored, expected)
@@ -201,14 +183,29 @@ impl Inspection {
         configured.chain(served).chain(registered).collect()
     }
 
+    /// Checks a sink, with what the configuration reveals of its destinations.
     async fn check_sink(
         &self,
         database: &DatabaseRef,
         sink: &SinkConfig,
         nodes: &[NodeStatus],
     ) -> Result<Vec<Finding>> {
-        let Destinations { names, prefixes } =
-            self.destinations(sink, database.capabilities().has_entities);
+        let (mut names, mut prefixes) = (BTreeSet::new(), BTreeSet::new());
+        let template = sink.target.format().destination;
+        let routes = self.outboxes.iter().flat_map(|it| it.routes.list.iter());
+        for route in routes.filter(|route| *route.id.sink == sink.name) {
+            let has_label = route.id.kind() == EventKind::Change;
+            if let Some(template) = &template
+                && (database.capabilities().has_entities || !has_label)
+            {
+                let prefix = template.prefix(&route.message_type, has_label);
+                if prefix.is_whole {
+                    names.insert(prefix.text);
+                } else {
+                    prefixes.insert(prefix.text);
+                }
+            }
+        }
         let check = Check {
             sink: &sink.name,
             nodes,
@@ -218,36 +215,41 @@ impl Inspection {
         sink.target.check(&check).await
     }
 
-    fn destinations(&self, sink: &SinkConfig, has_entities: bool) -> Destinations {
-        let mut destinations = Destinations::default();
-        let Some(template) = sink.target.format().destination else {
-            return destinations;
-        };
-        let routes = self.outboxes.iter().flat_map(|it| it.routes.list.iter());
-        for route in routes.filter(|route| *route.id.sink == sink.name) {
-            let has_label = route.id.kind() == EventKind::Change;
-            if has_entities || !has_label {
-                let prefix = template.prefix(&route.message_type, has_label);
-                if prefix.is_whole {
-                    destinations.names.insert(prefix.text);
-                } else {
-                    destinations.prefixes.insert(prefix.text);
-                }
+    /// Runs those [startup checks](crate::relay::attach::check) that depend on the database.
+    pub(super) async fn startup_failures(
+        &self,
+        config: &Config,
+        database: &DatabaseRef,
+    ) -> Vec<StartupFailure> {
+        let (outboxes, snapshot) = (&self.outboxes, &self.registry);
+        let is_embedded = |name| snapshot.outbox(name).is_some_and(|it| it.embedded);
+        let checked = outboxes.iter().map(|outbox| {
+            let ordered_sink = config.ordered_sink(&outbox.component, snapshot);
+            CheckedOutbox {
+                component: &outbox.component,
+                store: &outbox.store,
+                routes: &outbox.routes,
+                ordered_sink: ordered_sink.ok().flatten(),
             }
-        }
-        destinations
-    }
-
-    /// Returns `true` if every outbox has a configured or registered sink and none uses the
-    /// fallback.
-    fn is_fallback_unused(&self, topology: &Topology<'_>) -> bool {
-        let (has_sinks, fallback) = (!topology.sinks.is_empty(), &topology.fallback.name);
-        let uses_others = |outbox: &OutboxHandle| {
-            let registered = self.registry.sinks_for(outbox.name());
-            let mut registered = registered.filter(|sink| !sink.is_removed()).peekable();
-            (has_sinks || registered.peek().is_some())
-                && registered.all(|sink| sink.sink != *fallback)
+        });
+        let dry_run = DryRun {
+            database,
+            settings: &config.settings,
+            snapshot,
+            role: config.role(),
+            // Without a file, a sidecar would have nothing to relay.
+            is_service: config.file.is_none()
+                && !outboxes.is_empty()
+                && outboxes.iter().all(|it| is_embedded(it.name())),
+            sinks: Vec::from_iter(config.sinks.iter().map(|it| (&*it.name, &it.options))),
+            outboxes: checked.collect(),
         };
-        (has_sinks || !self.outboxes.is_empty()) && self.outboxes.iter().all(uses_others)
+        let failures = dry_run.failures().await.into_iter();
+        let failures = failures.map(|(collection, kind, error)| StartupFailure {
+            kind,
+            collection,
+            cause: config.locate_error(error).to_string(),
+        });
+        failures.collect()
     }
 }

@@ -4,6 +4,7 @@
 //! if it is overridden.
 
 mod component;
+mod default_sink;
 mod file;
 mod process;
 pub(crate) mod sinks;
@@ -11,14 +12,20 @@ pub(crate) mod sinks;
 use serde::Deserialize;
 use tokio::sync::OnceCell;
 
-use super::topology::{SinkConfig, Topology};
 use crate::{
-    error::Result,
-    routing::component::Component,
+    error::{Error, Result},
+    registry::RegistrySnapshot,
+    routing::{
+        component::{Component, Origin},
+        routes::Routes,
+        selector::{Selector, build_routes},
+    },
     settings::{Settings, env, layer::Layer, section::Section},
-    store::DatabaseRef,
+    sink::default_selector,
+    store::{DatabaseRef, RelayRole},
 };
 use component::{ComponentTable, Source};
+use sinks::SinkConfig;
 
 pub(crate) use crate::settings::mask_uris;
 pub(crate) use process::{ProcessConfig, Token};
@@ -32,8 +39,8 @@ pub(crate) struct Config {
     /// The declaration of each entry in `components`.
     pub(crate) sources: Vec<Source>,
     pub(crate) sinks: Vec<SinkConfig>,
-    /// See [`Topology::fallback`].
-    pub(crate) fallback: SinkConfig,
+    /// The labels that the environment lists for each component.
+    pub(crate) labels: Selector,
     /// Path of the configuration file, if one was read.
     pub(crate) file: Option<String>,
     /// The merged raw values and their origins.
@@ -71,13 +78,13 @@ impl Config {
         let root = Section::root(&layer);
         let process = ProcessConfig::load(&layer)?;
         let fields = &process.entity_fields;
-        let fallback = sinks::build_fallback(&settings)?;
+        let labels = default_selector(&settings);
         let (components, sources) =
-            component::build_all(&tables.component, &root, &fallback.selector, fields)?;
+            component::build_all(&tables.component, &root, &labels, fields)?;
         Ok(Self {
             process,
             sinks: sinks::build_all(tables.sink, &root, &components, &settings)?,
-            fallback,
+            labels,
             settings,
             components,
             sources,
@@ -87,13 +94,65 @@ impl Config {
         })
     }
 
-    pub(crate) fn topology(&self) -> Topology<'_> {
-        Topology {
-            settings: &self.settings,
-            components: &self.components,
-            entity_fields: &self.process.entity_fields,
-            sinks: &self.sinks,
-            fallback: &self.fallback,
+    pub(crate) fn role(&self) -> RelayRole {
+        if self.components.is_empty() {
+            RelayRole::Discovering
+        } else {
+            RelayRole::Declaring
         }
+    }
+
+    /// Points a registration error at the sink's `order` key in the configuration file.
+    pub(crate) fn locate_error(&self, error: Error) -> Error {
+        let (value, expected) = match &error {
+            Error::Setting {
+                name,
+                value,
+                expected,
+                ..
+            } if name == "sink" => (value, expected),
+            _ => return error,
+        };
+        match self.sinks.iter().find(|sink| sink.name == *value) {
+            Some(sink) => {
+                let (name, origin) = (format!("sink {value}, order"), sink.order_origin.clone());
+                Error::setting(name, origin, value, expected)
+            }
+            None => error,
+        }
+    }
+
+    /// Returns the routes of `component`.
+    ///
+    /// Patterns also match a discovered component under the names that others declared for it.
+    pub(crate) fn routes(
+        &self,
+        component: &Component,
+        registry: &RegistrySnapshot,
+    ) -> Result<Routes> {
+        let mut component = component.clone();
+        let mut aliases = Vec::new();
+        if matches!(component.origin, Origin::Discovered) {
+            aliases = registry.aliases(&component.outbox_collection());
+            component = component.entity_fields(self.process.entity_fields.clone());
+        }
+        build_routes(&component, &aliases, self.selectors())
+    }
+
+    /// Returns a sink with commit or audit order that is configured or registered for `component`.
+    pub(crate) fn ordered_sink(
+        &self,
+        component: &Component,
+        registry: &RegistrySnapshot,
+    ) -> Result<Option<String>> {
+        let routes = self.routes(component, registry)?;
+        let records = registry.records(&component.outbox_collection());
+        let registered = records.iter();
+        let registered = registered.filter(|it| it.has_cursor() && !it.is_removed());
+        let configured = self.sinks.iter().filter(|it| it.options.order.has_cursor());
+        let configured = configured.map(|sink| &*sink.name);
+        let configured = configured.filter(|sink| !routes.for_sink(sink).is_empty());
+        let mut sinks = configured.chain(registered.map(|it| &*it.sink));
+        Ok(sinks.next().map(str::to_owned))
     }
 }

@@ -110,8 +110,7 @@ impl Console {
     }
 
     async fn outboxes(&self) -> Result<Arc<Outboxes>> {
-        let topology = self.config.topology();
-        let load = Outboxes::find(&self.database, &topology, &[]);
+        let load = Outboxes::find(&self.database, &self.config, &[]);
         self.outboxes.get(load).await
     }
 
@@ -119,8 +118,7 @@ impl Console {
     async fn status(&self) -> Result<Arc<Status>> {
         let load = async {
             let outboxes = self.outboxes().await?;
-            let topology = self.config.topology();
-            let (collections, observed) = outboxes.status(&topology, Some(MAX_COUNT)).await?;
+            let (collections, observed) = outboxes.status(&self.config, Some(MAX_COUNT)).await?;
             let health = assess(self.privacy.apply(observed));
             Ok(Status {
                 collections,

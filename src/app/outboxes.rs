@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, mem, slice, sync::Arc};
 
 use futures::future::try_join_all;
 
-use super::topology::{SinkConfig, Topology};
+use super::config::{Config, sinks::SinkConfig};
 use crate::{
     admin::{
         Operator, OutboxHandle, Terms, invalid_arg,
@@ -56,11 +56,11 @@ impl Outboxes {
     /// non-empty `only` filters them by component id or collection name.
     pub(crate) async fn find(
         database: &DatabaseRef,
-        topology: &Topology<'_>,
+        config: &Config,
         only: &[String],
     ) -> Result<Self> {
         let registry = Registry::new(database).load_optional().await?;
-        let mut components = locate_all(database, topology.components, &registry).await?;
+        let mut components = locate_all(database, &config.components, &registry).await?;
         let mut skipped = Vec::new();
         if components.is_empty() {
             for outbox in discover(database, |_| false).await? {
@@ -106,9 +106,9 @@ impl Outboxes {
         }
         let open = |component: Component| -> Result<OutboxHandle> {
             Ok(OutboxHandle {
-                previews: topology.previews(),
-                routes: Arc::new(topology.routes(&component, &registry)?),
-                has_assumed_routes: topology.components.is_empty() && topology.sinks.is_empty(),
+                previews: config.previews()?,
+                routes: Arc::new(config.routes(&component, &registry)?),
+                has_assumed_routes: config.components.is_empty() && config.sinks.is_empty(),
                 store: open_store(database, &component),
                 component,
             })
@@ -133,13 +133,13 @@ impl Outboxes {
     /// Returns what [`load_status`] does, [compared](Self::compare) with the configuration.
     pub(crate) async fn status(
         &self,
-        topology: &Topology<'_>,
+        config: &Config,
         max_count: Option<u64>,
     ) -> Result<(Vec<CollectionStatus>, Observations)> {
         let (statuses, mut observed, registry) = load_status(self.operator(), max_count).await?;
         // Issues with the configuration are reported before those with rows.
         let unreadable = mem::take(&mut observed.probes);
-        self.compare(topology, &registry, &mut observed);
+        self.compare(config, &registry, &mut observed);
         observed.probes.extend(unreadable);
         Ok((statuses, observed))
     }
@@ -147,7 +147,7 @@ impl Outboxes {
     /// Adds the skipped outboxes to `observed`, and the settings that match no outbox.
     pub(crate) fn compare(
         &self,
-        topology: &Topology<'_>,
+        config: &Config,
         registry: &RegistrySnapshot,
         observed: &mut Observations,
     ) {
@@ -168,11 +168,11 @@ impl Outboxes {
             observed.probes.push(Probe::NoOutbox { database });
         }
         let components = collections.iter().map(|outbox| &outbox.component);
-        let unused = topology.fallback.selector.unused_variables(components);
+        let unused = config.labels.unused_variables(components);
         observed
             .probes
             .extend(unused.into_iter().map(Probe::UnusedVariable));
-        observed.configured = configured_sinks(collections, topology, registry);
+        observed.configured = configured_sinks(collections, config, registry);
     }
 }
 
@@ -237,12 +237,12 @@ fn retain_named(
 /// Returns the sinks of the local configuration, and those of discovering sidecars.
 fn configured_sinks(
     outboxes: &[OutboxHandle],
-    topology: &Topology<'_>,
+    config: &Config,
     registry: &RegistrySnapshot,
 ) -> Vec<ConfiguredSink> {
     let mut sinks: BTreeMap<String, Selector> = BTreeMap::new();
     // With declared components, `outboxes` lacks some that a discovering sink may match.
-    if topology.components.is_empty() {
+    if config.components.is_empty() {
         let mut selectors = Vec::from_iter(registry.open_selectors());
         // The selector that was renewed last replaces those of earlier configurations.
         selectors.sort_by_key(|selector| std::cmp::Reverse(selector.age));
@@ -250,7 +250,7 @@ fn configured_sinks(
             sinks.insert(route.sink.to_string(), Selector::from_route(route));
         }
     }
-    for sink in topology.sinks {
+    for sink in &config.sinks {
         sinks.insert(sink.name.clone(), sink.selector.clone());
     }
     let compare = |sink: &str, text: String| {
@@ -284,12 +284,12 @@ fn configured_sinks(
 }
 
 /// Connects to each node of each sink.
-pub(crate) async fn observe_brokers(topology: &Topology<'_>) -> Result<Vec<Probe>> {
+pub(crate) async fn observe_brokers(config: &Config) -> Result<Vec<Probe>> {
     let observe = async |sink: &SinkConfig| {
         Ok(Probe::Broker {
             sink: sink.name.clone(),
             nodes: sink.target.nodes().await?,
         })
     };
-    try_join_all(topology.sinks.iter().map(observe)).await
+    try_join_all(config.sinks.iter().map(observe)).await
 }

@@ -12,7 +12,7 @@ use std::{
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    app::{config::Config, health::Health, outboxes::locate_all, preflight::locate_error},
+    app::{config::Config, health::Health, outboxes::locate_all},
     error::{Error, Result},
     lease::Membership,
     model::sink::IssueScope,
@@ -110,7 +110,10 @@ impl Sidecar {
         let register = async || {
             let snapshot = cache.refresh().await?;
             if role == RelayRole::Discovering {
-                let selector = |sink: &str| selector(&config, sink);
+                let selector = |name: &str| {
+                    let sink = config.sinks.iter().find(|it| it.name == name);
+                    sink.map_or_else(Selector::all, |it| it.selector.clone())
+                };
                 let (activation, found) = discovery.register(&mut attacher, selector).await?;
                 return Ok((activation, Initial::Discovered(found)));
             }
@@ -120,7 +123,7 @@ impl Sidecar {
             Ok((activation, Initial::Declared(components, declared)))
         };
         let registered = outlast_outage(report, register).await;
-        let (activation, initial) = registered.map_err(|error| locate_error(&config, error))?;
+        let (activation, initial) = registered.map_err(|error| config.locate_error(error))?;
         let mut sidecar = Self {
             relay: Relay::start(&attacher, membership, workers, guard, has_metrics),
             attacher,
@@ -238,7 +241,7 @@ impl Sidecar {
             sleep(self.config.settings.interval.max(MIN_DISCOVERY_INTERVAL)).await;
             let snapshot = self.relay.registry.snapshot();
             let result = declare(&self.attacher, &self.config, &deferred, &snapshot).await;
-            match result.map_err(|error| locate_error(&self.config, error)) {
+            match result.map_err(|error| self.config.locate_error(error)) {
                 Ok(declared) => {
                     deferred = self.attach_declared(declared.outboxes, declared.deferred);
                     declared.activation.wait().await;
@@ -274,8 +277,7 @@ impl Sidecar {
 
     /// Attaches what it can of `found`, and reports and returns the failures.
     async fn attach_discovered(&self, found: Found) -> Vec<AttachFailure> {
-        let topology = self.config.topology();
-        let routes = |it: &Component, snapshot: &RegistrySnapshot| topology.routes(it, snapshot);
+        let routes = |it: &Component, snapshot: &RegistrySnapshot| self.config.routes(it, snapshot);
         let (outboxes, failures) = self.discovery.prepare(&self.attacher, found, routes).await;
         self.attach(outboxes);
         self.report(&failures);
@@ -334,14 +336,8 @@ async fn declare(
 ) -> Result<Declared> {
     let mut planned = Vec::new();
     for component in components {
-        let routes = config.topology().routes(component, snapshot)?;
+        let routes = config.routes(component, snapshot)?;
         planned.extend(attacher.plan_if_routed(component, routes)?);
     }
     attacher.declare(planned).await
-}
-
-/// Returns what `sink` selects in discovered outboxes.
-fn selector(config: &Config, sink: &str) -> Selector {
-    let sink = config.sinks.iter().find(|it| it.name == sink);
-    sink.unwrap_or(&config.fallback).selector.clone()
 }

@@ -14,7 +14,7 @@ use super::{
     target::Target,
 };
 use crate::{
-    app::{check::inspect, config::Config, health::is_served_at, preflight},
+    app::{check::inspect, config::Config, health::is_served_at},
     health::{
         Passed, assess,
         probe::{Probe, StartupFailure},
@@ -25,10 +25,10 @@ use crate::{
 pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let config = options.load_relay_config()?;
     let database = config.connect_fail_fast().await?;
-    let mut inspection = inspect(&database, &config.topology(), &target.names).await?;
+    let mut inspection = inspect(&database, &config, &target.names).await?;
     let mut failures = Vec::from_iter(check_listener(&config).await);
     if inspection.is_reachable {
-        failures.extend(preflight::startup_failures(&config, &database, &inspection).await);
+        failures.extend(inspection.startup_failures(&config, &database).await);
     }
     inspection.observed.probes.push(Probe::Startup {
         outboxes: inspection.outboxes.len(),

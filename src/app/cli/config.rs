@@ -5,7 +5,7 @@ use humantime::format_duration;
 use serde_json::{Map, Value, json};
 
 use super::{failure::CliResult, options::Options, output::Output};
-use crate::app::config::{Config, mask_uris, sinks::broker_summary};
+use crate::app::config::{Config, mask_uris};
 
 pub(super) fn run(options: &Options) -> CliResult {
     let mut output = Output::new(options.json);
@@ -83,7 +83,7 @@ fn summarize(config: &Config) -> Value {
         ("log_level", json!(process.log_level)),
         ("config", json!(config.file)),
     ];
-    let values = values.into_iter().chain(broker_summary(settings));
+    let values = values.into_iter().chain(config.broker_summary());
     let values = values.map(|(key, value)| {
         let origin = match config.layer.origins.get(key) {
             Some(origin) => format!("{}: {}", origin.location, origin.name),
@@ -104,7 +104,7 @@ fn summarize(config: &Config) -> Value {
         "settings": values.collect::<Map<_, _>>(),
         "sinks": config.sinks.iter().map(|sink| &sink.summary).collect::<Vec<_>>(),
         "components": components.collect::<Vec<_>>(),
-        "consumed": config.fallback.selector,
+        "consumed": config.labels,
     })
 }
 

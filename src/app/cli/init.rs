@@ -293,7 +293,7 @@ impl Init {
             });
         }
         if names.is_empty() || is_filtered {
-            let outboxes = Outboxes::find(database, &config.topology(), &self.target.names).await?;
+            let outboxes = Outboxes::find(database, config, &self.target.names).await?;
             for (collection, _) in &outboxes.skipped {
                 snapshot.check_format(collection)?;
             }
@@ -365,7 +365,7 @@ impl Init {
         }
         if self.shard {
             let snapshot = registry.load().await?;
-            let ordered_sink = config.topology().ordered_sink(component, &snapshot)?;
+            let ordered_sink = config.ordered_sink(component, &snapshot)?;
             store
                 .schema()
                 .shard(ordered_sink.as_deref(), ordered)

@@ -11,16 +11,12 @@ use crate::{
     app::config::{Config, sinks::validate_files},
     error::Error,
     settings::{env::accepted_keys, layer::Layer},
-    store,
-    store::{ConnectError, ConnectOptions, DatabaseRef, Purpose},
+    store::{self, ConnectError, ConnectOptions, DatabaseRef, Purpose},
 };
 
 const CONNECTION: &str = "Connection options";
 const RELAY: &str = "Relay options";
 const GENERAL: &str = "General options";
-
-pub(super) const BROKER_NOT_CHECKED: &str =
-    "broker: not checked; set --amqp or TOA_OUTBOX_AMQP to check it";
 
 /// Global options. Each also has an environment variable and a configuration file key: --log-level
 /// is TOA_OUTBOX_LOG_LEVEL and log_level.

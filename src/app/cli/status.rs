@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{
     failure::{CliError, CliResult},
-    options::{BROKER_NOT_CHECKED, Options},
+    options::Options,
     output::{Column, Output, or_dash},
     sinks::format_count,
     target::Target,
@@ -37,9 +37,8 @@ struct BrokerNode {
 /// Fails after printing the rest if an outbox cannot be read. Other issues do not fail it.
 pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let (config, mut outboxes) = target.open(options).await?;
-    let topology = config.topology();
-    let status = outboxes.status(&topology, None);
-    let ((collections, mut observed), probes) = try_join!(status, observe_brokers(&topology))?;
+    let status = outboxes.status(&config, None);
+    let ((collections, mut observed), probes) = try_join!(status, observe_brokers(&config))?;
     let broker = broker_nodes(&probes);
     observed.probes.extend(probes);
     let mut readable = observed.outboxes.iter().map(|it| it.error.is_none());
@@ -70,18 +69,9 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
             output.line("the backlog cannot be read; see the errors below")?;
         }
         print_details(&mut output, &collections, &health, &failures, &broker)?;
-        let fallback = topology.fallback;
-        let uses_fallback = if health.sinks.is_empty() {
-            let mut sinks = topology.routed_sinks().iter();
-            sinks.any(|sink| sink.selector == fallback.selector)
-        } else {
-            health
-                .sinks
-                .iter()
-                .any(|it| it.status.sink == fallback.name)
-        };
-        if uses_fallback && broker.iter().all(|node| node.broker != fallback.name) {
-            output.line(BROKER_NOT_CHECKED)?;
+        let checked = broker.iter().map(|node| &*node.broker);
+        if let Some(note) = config.unchecked_broker_note(&health.sinks, checked) {
+            output.line(note)?;
         }
     }
     for issue in &health.issues {

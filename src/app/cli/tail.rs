@@ -51,7 +51,7 @@ impl Tail {
         database: &DatabaseRef,
         mut output: Output,
     ) -> CliResult {
-        let outboxes = Outboxes::find(database, &config.topology(), &self.target.names).await?;
+        let outboxes = Outboxes::find(database, config, &self.target.names).await?;
         let watch_all = config.components.is_empty() && !self.target.is_filtered();
         let names = outboxes.collections.iter().map(OutboxHandle::name);
         let names: Vec<&str> = names.collect();

@@ -23,7 +23,7 @@ impl Target {
     pub(super) async fn open(&self, options: &Options) -> Result<(Config, Outboxes), Error> {
         let config = options.load_config()?;
         let database = &config.connect().await?;
-        let outboxes = Outboxes::find(database, &config.topology(), &self.names).await?;
+        let outboxes = Outboxes::find(database, &config, &self.names).await?;
         let has_outbox = !outboxes.collections.is_empty() || !outboxes.skipped.is_empty();
         if has_outbox
             || !Registry::new(database)

@@ -147,7 +147,7 @@ mod tests {
     use crate::{
         app::config::{ProcessConfig, Tables, component, sinks},
         settings::{Settings, de, section::Section},
-        sink::config::KINDS,
+        sink::{config::KINDS, default_selector},
     };
 
     /// The documents that contain configuration snippets.
@@ -177,7 +177,7 @@ mod tests {
         let (settings, root) = (Settings::load(&layer)?, Section::root(&layer));
         let fields = layer.deserialize::<ProcessConfig>()?.entity_fields;
         let tables: Tables = layer.deserialize()?;
-        let labels = sinks::build_fallback(&settings)?.selector;
+        let labels = default_selector(&settings);
         let (components, _) = component::build_all(&tables.component, &root, &labels, &fields)?;
         let built = sinks::build_all(tables.sink, &root, &components, &settings)?;
         sinks::validate_files(&built, &layer)

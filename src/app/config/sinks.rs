@@ -1,7 +1,7 @@
 //! The `[[sink]]` tables, the keys that every kind of sink has, and the table that the top-level
 //! `amqp` setting stands for.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use config::{Map, Value as RawValue};
 use humantime::format_duration;
@@ -9,24 +9,23 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
-    app::topology::SinkConfig,
+    admin::preview::Preview,
     error::Result,
     model::{
         rate_limit::{MAX_WINDOW, RateLimit},
         retry::RetryPolicy,
         sink::Order,
     },
-    routing::{cel::Expression, component::Component, selector::Selector},
+    routing::{cel::Expression, component::Component, format::Renderer, selector::Selector},
     settings::{
-        Settings, de,
-        de::variant,
+        Settings,
+        de::{self, variant},
         layer::{Layer, unknown_name},
-        mask_uris,
         section::Section,
     },
     sink::{
         DEFAULT_SINK,
-        config::{Context, KINDS, Kind, OPTIONAL_KINDS},
+        config::{Context, KINDS, Kind, OPTIONAL_KINDS, Target},
         default_selector, name_error,
         options::{AfterOutage, SinkOptions},
     },
@@ -41,6 +40,36 @@ const ORDER_REQUIRED: &str = "this kind of sink requires `order`, because sharin
     does not order events; set \"key\" for the order of each key (needs an ordered outbox), \
     \"commit\" for the order of the whole outbox (one instance sends), \"audit\" for that without \
     dead letters, or \"none\" if consumers accept any order (the fastest)";
+
+/// A validated `[[sink]]` table.
+pub(crate) struct SinkConfig {
+    pub(crate) name: String,
+    pub(crate) kind: &'static Kind,
+    pub(crate) selector: Selector,
+    pub(crate) options: SinkOptions,
+    pub(crate) target: Arc<dyn Target>,
+    /// The path of the table, such as `sink[0]`, for errors about its keys.
+    pub(crate) table: String,
+    /// Location of the `order` key, for errors about a conflicting registration.
+    pub(crate) order_origin: String,
+    /// What the `config` command prints. Contains no secrets.
+    pub(crate) summary: Value,
+}
+
+impl SinkConfig {
+    pub(super) fn preview(&self) -> Preview {
+        let target = self.target.clone();
+        Preview {
+            renderer: Renderer {
+                format: target.format(),
+                filter: self.options.filter.clone(),
+                full_event: false,
+            },
+            destination_kind: self.kind.destination,
+            properties: Box::new(move |message| target.properties(message)),
+        }
+    }
+}
 
 #[derive(Default, Deserialize)]
 #[serde(default, expecting = "a [[sink]] table")]
@@ -149,30 +178,11 @@ pub(super) fn build_all(
     Ok(sinks)
 }
 
-/// Returns the default sink without a broker, as operator commands assume that services have it.
-pub(super) fn build_fallback(settings: &Settings) -> Result<SinkConfig> {
-    Ok(SinkConfig {
-        selector: default_selector(settings),
-        ..build_default(&Section::root(&Layer::default()), &Settings::default())?
-    })
-}
-
 /// Builds the default sink from a table that has only its name and kind.
-fn build_default(root: &Section<'_>, settings: &Settings) -> Result<SinkConfig> {
+pub(super) fn build_default(root: &Section<'_>, settings: &Settings) -> Result<SinkConfig> {
     let keys = [("name", DEFAULT_SINK), ("kind", DEFAULT_KIND)];
     let table = Map::from_iter(keys.map(|(key, value)| (key.to_owned(), RawValue::from(value))));
     build(table.into(), root, settings)
-}
-
-/// Returns the top-level settings of the default sink, for the `config` command.
-pub(crate) fn broker_summary(settings: &Settings) -> [(&'static str, Value); 4] {
-    let uris = settings.amqp.iter().map(|uri| mask_uris(uri));
-    [
-        ("amqp", uris.collect()),
-        ("amqp_ca", json!(settings.amqp_ca)),
-        ("amqp_cert", json!(settings.amqp_cert)),
-        ("amqp_key", json!(settings.amqp_key)),
-    ]
 }
 
 /// Validates the credential and certificate files, which [`build_all`] does not load.
@@ -239,7 +249,6 @@ impl SinkTable {
         section: &Section<'_>,
         settings: &Settings,
     ) -> Result<SinkConfig> {
-        let is_broker = kind.is_broker();
         let is_default = kind.name == DEFAULT_KIND && self.name == DEFAULT_SINK;
         if !is_default && let Some(problem) = name_error(&self.name) {
             return Err(section.error("name", problem));
@@ -263,6 +272,48 @@ impl SinkTable {
             return Err(section.error("order", ORDER_REQUIRED));
         }
         let order = self.order.unwrap_or(Order::None);
+        let (mut options, start, retry) = self.options(kind, order, section)?;
+        let rate_limit = self.rate_limit.as_ref().map(|table| table.build(section));
+        let (rate_limit, rate_summary) = rate_limit.transpose()?.unzip();
+        options.rate_limit = rate_limit;
+        options.after_outage = self.after_outage.unwrap_or_default();
+        options.mandatory = target.mandatory();
+        let filter = self
+            .filter
+            .as_deref()
+            .map(Expression::parse_filter)
+            .transpose();
+        options.filter = filter.map_err(|problem| section.error("filter", problem))?;
+        let mut summary = json!({
+            "name": self.name, "kind": self.kind, "events": selector.as_patterns(),
+            "filter": self.filter, "order": order, "start": start, "retry": retry,
+            "max_attempts": options.retry.attempt_limit(), "rate_limit": rate_summary,
+            "after_outage": options.after_outage, "encoding": target.format().encoding,
+            "origin": section.location("name"),
+        });
+        for (key, value) in target.summary().as_object().into_iter().flatten() {
+            summary[key] = value.clone();
+        }
+        Ok(SinkConfig {
+            name: self.name.clone(),
+            kind,
+            selector,
+            options,
+            target: target.into(),
+            table: section.path.clone(),
+            order_origin: section.location("order"),
+            summary,
+        })
+    }
+
+    /// Applies `start`, `retry` and `max_attempts` to the defaults for `kind` and `order`.
+    fn options(
+        &self,
+        kind: &Kind,
+        order: Order,
+        section: &Section<'_>,
+    ) -> Result<(SinkOptions, Start, Retry)> {
+        let is_broker = kind.is_broker();
         let (mut options, default_start, default_retry) = match order {
             Order::None if is_broker => (SinkOptions::new(), Start::Backlog, Retry::Forever),
             Order::None => (SinkOptions::new(), Start::Backlog, Retry::Backoff),
@@ -300,36 +351,6 @@ impl SinkTable {
             }
             options.retry = options.retry.max_attempts(attempts);
         }
-        let rate_limit = self.rate_limit.as_ref().map(|table| table.build(section));
-        let (rate_limit, rate_summary) = rate_limit.transpose()?.unzip();
-        options.rate_limit = rate_limit;
-        options.after_outage = self.after_outage.unwrap_or_default();
-        options.mandatory = target.mandatory();
-        let filter = self
-            .filter
-            .as_deref()
-            .map(Expression::parse_filter)
-            .transpose();
-        options.filter = filter.map_err(|problem| section.error("filter", problem))?;
-        let mut summary = json!({
-            "name": self.name, "kind": self.kind, "events": selector.as_patterns(),
-            "filter": self.filter, "order": order, "start": start, "retry": retry,
-            "max_attempts": options.retry.attempt_limit(), "rate_limit": rate_summary,
-            "after_outage": options.after_outage, "encoding": target.format().encoding,
-            "origin": section.location("name"),
-        });
-        for (key, value) in target.summary().as_object().into_iter().flatten() {
-            summary[key] = value.clone();
-        }
-        Ok(SinkConfig {
-            name: self.name.clone(),
-            kind,
-            selector,
-            options,
-            target: target.into(),
-            table: section.path.clone(),
-            order_origin: section.location("order"),
-            summary,
-        })
+        Ok((options, start, retry))
     }
 }

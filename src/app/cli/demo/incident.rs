@@ -45,7 +45,7 @@ impl<'a> Incident<'a> {
         let orders = events.chunk_by(|a, b| a.order == b.order);
         let waiting = orders.flat_map(|it| it.iter().skip_while(|it| !is_retried(it)).skip(1));
         let incident = Self {
-            outboxes: Outboxes::find(&config.connect().await?, &config.topology(), &[]).await?,
+            outboxes: Outboxes::find(&config.connect().await?, config, &[]).await?,
             warehouse,
             events: events.len(),
             dead: failed - retrying,

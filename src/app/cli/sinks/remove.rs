@@ -88,7 +88,7 @@ impl RemovalReport {
 pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
     // A discovering sink is registered even if the database has no outbox.
     let config = options.load_config()?;
-    let outboxes = Outboxes::find(&config.connect().await?, &config.topology(), &[]).await?;
+    let outboxes = Outboxes::find(&config.connect().await?, &config, &[]).await?;
     let mut output = Output::best_effort(options.json);
     let reports = remove(&outboxes, args).await?;
     for report in &reports {

@@ -1,0 +1,109 @@
+//! What operator commands assume and report about the default sink.
+//!
+//! A service may use it although this configuration has no broker, or no sink at all.
+
+use std::{collections::HashMap, iter};
+
+use serde_json::{Value, json};
+
+use super::{
+    Config, mask_uris,
+    sinks::{SinkConfig, build_default},
+};
+use crate::{
+    admin::{OutboxHandle, preview::Preview},
+    error::Result,
+    health::{SinkHealth, probe::Probe},
+    registry::RegistrySnapshot,
+    routing::selector::Selector,
+    settings::{Settings, layer::Layer, section::Section},
+    sink::{DEFAULT_SINK, config::Check},
+};
+
+/// Builds the default sink with default settings, and therefore without a broker.
+fn assumed_sink() -> Result<SinkConfig> {
+    build_default(&Section::root(&Layer::default()), &Settings::default())
+}
+
+impl Config {
+    /// Returns the name and the events of each sink, or of the default sink if there is none.
+    pub(super) fn selectors(&self) -> impl Iterator<Item = (&str, &Selector)> {
+        let assumed = self
+            .sinks
+            .is_empty()
+            .then_some((DEFAULT_SINK, &self.labels));
+        let sinks = self.sinks.iter().map(|it| (&*it.name, &it.selector));
+        sinks.chain(assumed)
+    }
+
+    /// Returns how each sink renders its messages. A configured sink replaces the assumed one.
+    pub(crate) fn previews(&self) -> Result<HashMap<String, Preview>> {
+        let assumed = assumed_sink()?;
+        let sinks = iter::once(&assumed).chain(&self.sinks);
+        Ok(sinks.map(|it| (it.name.clone(), it.preview())).collect())
+    }
+
+    /// Returns the top-level settings of the default sink, for the `config` command.
+    pub(crate) fn broker_summary(&self) -> [(&'static str, Value); 4] {
+        let settings = &self.settings;
+        let uris = settings.amqp.iter().map(|uri| mask_uris(uri));
+        [
+            ("amqp", uris.collect()),
+            ("amqp_ca", json!(settings.amqp_ca)),
+            ("amqp_cert", json!(settings.amqp_cert)),
+            ("amqp_key", json!(settings.amqp_key)),
+        ]
+    }
+
+    /// Returns a note for `status` if the default sink is in use, but not among the sinks whose
+    /// brokers were `checked`.
+    pub(crate) fn unchecked_broker_note<'a>(
+        &self,
+        registered: &[SinkHealth],
+        mut checked: impl Iterator<Item = &'a str>,
+    ) -> Option<&'static str> {
+        let is_used = if registered.is_empty() {
+            self.selectors().any(|(_, it)| *it == self.labels)
+        } else {
+            registered.iter().any(|it| it.status.sink == DEFAULT_SINK)
+        };
+        let note = "broker: not checked; set --amqp or TOA_OUTBOX_AMQP to check it";
+        (is_used && checked.all(|sink| sink != DEFAULT_SINK)).then_some(note)
+    }
+
+    /// Returns what `check` reports if no sink of the default kind is configured. That is an error
+    /// unless each of the `outboxes` has other sinks, and only those.
+    pub(crate) async fn probe_missing_broker(
+        &self,
+        outboxes: &[OutboxHandle],
+        registry: &RegistrySnapshot,
+    ) -> Result<Vec<Probe>> {
+        let (assumed, has_sinks) = (assumed_sink()?, !self.sinks.is_empty());
+        let kinds = || self.sinks.iter().map(|sink| sink.kind);
+        if kinds().any(|kind| kind.name == assumed.kind.name) {
+            return Ok(Vec::new());
+        }
+        let uses_others = |outbox: &OutboxHandle| {
+            let registered = registry.sinks_for(outbox.name());
+            let mut registered = registered.filter(|sink| !sink.is_removed()).peekable();
+            (has_sinks || registered.peek().is_some())
+                && registered.all(|sink| sink.sink != DEFAULT_SINK)
+        };
+        let is_unused = (has_sinks || !outboxes.is_empty()) && outboxes.iter().all(uses_others);
+        Ok(if !is_unused {
+            let check = Check {
+                sink: DEFAULT_SINK,
+                nodes: &[],
+                destinations: Vec::new(),
+                prefixes: Vec::new(),
+            };
+            vec![Probe::Sink(assumed.target.check(&check).await?)]
+        } else if !has_sinks {
+            vec![Probe::NoBroker, Probe::NoLocalSink]
+        } else if kinds().any(|kind| kind.is_broker()) {
+            Vec::new()
+        } else {
+            vec![Probe::NoBroker]
+        })
+    }
+}
