@@ -41,7 +41,7 @@ pub(crate) enum Rendered {
 
 impl Rendered {
     /// Returns `true` if the row is known to produce no message.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         matches!(self, Self::Unmatched | Self::Filtered)
     }
 }

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use self::{
     overtaken::{Overtaken, Position, Replayed},
-    steps::{Step, by_delivery, discard_steps, drop_empty_resends, is_explicit, replay_steps},
+    steps::{Step, by_delivery, select_steps},
 };
 use super::{Operator, Terms, invalid_arg, load_registry, rows::search, sinks::require_sink};
 use crate::{
@@ -206,23 +206,12 @@ impl<'a> Plan<'a> {
                 break;
             }
             scanned += 1;
-            let mut steps = match operation {
-                Operation::Replay => replay_steps(&filter, &row, &registry),
-                Operation::Discard => discard_steps(&filter, collection, &row, &registry, terms),
-            };
-            drop_empty_resends(&mut steps, collection, &row).await?;
-            // An id alone resends nothing that was delivered if a skipped delivery can be replayed.
-            let is_skipped = |step: &Step| matches!(step, Step::Unskip | Step::Unconfirmed);
-            if !is_explicit(&filter) && steps.iter().any(|(_, step)| is_skipped(step)) {
-                steps.retain(|(_, step)| !matches!(step, Step::Resend));
-            }
+            let mut steps =
+                select_steps(operation, &filter, collection, &row, &registry, terms).await?;
             for (route, step) in &mut steps {
                 let carriers = registry.carriers(&row.collection, route, row.row.name.as_deref());
-                if !carriers
-                    .iter()
-                    .chain([&*route])
-                    .any(|it| is_running(&row.collection, it))
-                {
+                let mut routes = carriers.iter().chain([&*route]);
+                if !routes.any(|it| is_running(&row.collection, it)) {
                     continue;
                 }
                 if matches!(step, Step::Skip(SkipReason::Outstanding))
@@ -259,36 +248,30 @@ impl<'a> Plan<'a> {
     pub(crate) fn dead_letters(&self) -> impl Iterator<Item = SelectedDeadLetter> {
         self.items.iter().flat_map(|item| {
             by_delivery(&item.steps, item.name.as_deref()).filter_map(move |steps| {
-                match &steps[0].1 {
-                    Step::Dead(dead) => {
-                        let mut dead = dead.clone();
-                        dead.route = dead.route.for_event(item.name.as_deref());
-                        Some(SelectedDeadLetter {
-                            id: item.id.clone(),
-                            name: item.name.clone(),
-                            key: item.key.clone(),
-                            dead,
-                        })
-                    }
-                    _ => None,
-                }
+                let Step::Dead(dead) = &steps[0].1 else {
+                    return None;
+                };
+                let mut dead = dead.clone();
+                dead.route = dead.route.for_event(item.name.as_deref());
+                Some(SelectedDeadLetter {
+                    id: item.id.clone(),
+                    name: item.name.clone(),
+                    key: item.key.clone(),
+                    dead,
+                })
             })
         })
     }
 
-    /// Returns `true` if the plan discards a delivery that is still outstanding.
-    fn discards_outstanding(&self) -> bool {
-        let mut steps = self.items.iter().flat_map(|item| &item.steps);
-        steps.any(|(_, step)| matches!(step, Step::DiscardOutstanding | Step::DiscardRow))
+    fn steps(&self) -> impl Iterator<Item = &(RouteId, Step)> {
+        self.items.iter().flat_map(|item| &item.steps)
     }
 
     /// Returns `true` if the plan discards an outstanding delivery to a key-ordered sink.
     pub(crate) fn unblocks_key(&self) -> bool {
-        let mut steps = self.items.iter().flat_map(|item| &item.steps);
-        steps.any(|(route, step)| {
+        self.steps().any(|(route, step)| {
             let mut sinks = self.registry.sinks_named(&route.sink);
-            matches!(step, Step::DiscardOutstanding | Step::DiscardRow)
-                && sinks.any(|sink| sink.order == Order::Key)
+            step.discards_outstanding() && sinks.any(|sink| sink.order == Order::Key)
         })
     }
 

@@ -79,19 +79,15 @@ pub(super) async fn search<'a: 'f, 'f>(
 
 /// Each outbox numbers a key on its own. Rows without a number follow, in the order they were due.
 fn compare_in_key(a: &RowMatch, b: &RowMatch) -> Ordering {
-    let [a, b] = [a, b].map(
-        |RowMatch {
-             row, collection, ..
-         }| {
-            let number = row.seq.map(|seq| (collection, seq));
-            (number.is_none(), number, row.pending, &row.id)
-        },
-    );
+    let [a, b] = [a, b].map(|it| {
+        let number = it.row.seq.map(|seq| (&it.collection, seq));
+        (number.is_none(), number, it.row.pending, &it.row.id)
+    });
     a.cmp(&b)
 }
 
 /// Streams the rows of `collections` that match `filter`, in time order.
-pub(crate) async fn scan<'a: 'f, 'f>(
+pub(super) async fn scan<'a: 'f, 'f>(
     collections: &'a [OutboxHandle],
     registry: &RegistrySnapshot,
     filter: &'f Filter,

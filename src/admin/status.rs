@@ -106,14 +106,10 @@ pub(crate) async fn load_status(
     for ((outbox, backlog), seen) in collections.iter().zip(backlogs).zip(&mut observed.outboxes) {
         match backlog {
             Ok((backlog, report)) => {
-                statuses.push(CollectionStatus::new(
-                    outbox, &backlog, membership, &registry,
-                ));
-                observed
-                    .probes
-                    .push(Probe::Unreadable(Box::new(unreadable_probe(
-                        database, outbox, report,
-                    ))));
+                let status = CollectionStatus::new(outbox, &backlog, membership, &registry);
+                statuses.push(status);
+                let probe = unreadable_probe(database, outbox, report);
+                observed.probes.push(Probe::Unreadable(Box::new(probe)));
             }
             Err(error) => seen.error = Some(error.to_string()),
         }

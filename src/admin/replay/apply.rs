@@ -52,7 +52,8 @@ impl Plan<'_> {
                 Registry::new(database).request_retry(sink).await?;
             }
         }
-        let Some(actor) = actor.filter(|_| !dry_run && self.discards_outstanding()) else {
+        let is_audited = !dry_run && self.steps().any(|(_, step)| step.discards_outstanding());
+        let Some(actor) = actor.filter(|_| is_audited) else {
             return self.apply(limits, dry_run, stop, report).await;
         };
         let audit_log = AuditLog::new(database);
@@ -136,11 +137,8 @@ impl Plan<'_> {
                     changed = Some(route.clone());
                     // The sink's patterns may have changed since the row was routed.
                     let to = &self.registry.carriers(collection, route, name);
-                    if is_replay
-                        && step.sends_again()
-                        && !dry_run
-                        && to.iter().any(|it| it != route)
-                    {
+                    let is_replayed = is_replay && step.sends_again();
+                    if is_replayed && !dry_run && to.iter().any(|it| it != route) {
                         let transition = Transition::Reassign { from: route, to };
                         item.store.apply_stored(rows, &transition).await?;
                         changed = to.first().cloned();
@@ -178,8 +176,7 @@ impl Plan<'_> {
         let terms = self.operator.terms;
         limits.check_approval(rows, terms.approval, terms.dry_run)?;
         if let Some(approval) = &limits.approval {
-            let steps = self.items.iter().flat_map(|item| &item.steps);
-            let sinks: BTreeSet<&str> = steps.map(|(route, _)| &*route.sink).collect();
+            let sinks: BTreeSet<&str> = self.steps().map(|(route, _)| &*route.sink).collect();
             let registry = Registry::new(self.operator.database);
             for sink in sinks {
                 registry.approve(sink, "replay", approval).await?;

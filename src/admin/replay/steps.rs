@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::Operation;
 use crate::{
     admin::{OutboxHandle, Terms, preview::render},
     error::Result,
@@ -40,6 +41,10 @@ impl Step {
         } else {
             Self::Unconfirmed
         }
+    }
+
+    pub(super) fn discards_outstanding(&self) -> bool {
+        matches!(self, Self::DiscardOutstanding | Self::DiscardRow)
     }
 
     /// Returns `true` if a replay sends a message that was not outstanding.
@@ -86,8 +91,30 @@ pub(super) fn by_delivery<'a>(
     steps.chunk_by(move |(a, _), (b, _)| a.for_event(name) == b.for_event(name))
 }
 
+/// Returns a step for each delivery of `row` that `filter` selects.
+pub(super) async fn select_steps(
+    operation: Operation,
+    filter: &Filter,
+    outbox: &OutboxHandle,
+    row: &RowMatch,
+    registry: &RegistrySnapshot,
+    terms: &Terms,
+) -> Result<Vec<(RouteId, Step)>> {
+    if operation == Operation::Discard {
+        return Ok(discard_steps(filter, outbox, row, registry, terms));
+    }
+    let mut steps = replay_steps(filter, row, registry);
+    drop_empty_resends(&mut steps, outbox, row).await?;
+    // An id alone resends nothing that was delivered if a skipped delivery can be replayed.
+    let is_skipped = |step: &Step| matches!(step, Step::Unskip | Step::Unconfirmed);
+    if !is_explicit(filter) && steps.iter().any(|(_, step)| is_skipped(step)) {
+        steps.retain(|(_, step)| !matches!(step, Step::Resend));
+    }
+    Ok(steps)
+}
+
 /// Returns `true` if the filter selects deliveries, rather than only rows.
-pub(super) fn is_explicit(filter: &Filter) -> bool {
+fn is_explicit(filter: &Filter) -> bool {
     filter.state.is_some() || filter.sink.is_some() || !filter.labels.is_empty()
 }
 
@@ -110,7 +137,7 @@ fn registered_routes<'a>(
     registrations.map(|registration| &registration.route)
 }
 
-pub(super) fn discard_steps(
+fn discard_steps(
     filter: &Filter,
     collection: &OutboxHandle,
     stored: &RowMatch,
@@ -209,7 +236,7 @@ pub(super) fn discard_steps(
     steps
 }
 
-pub(super) fn replay_steps(
+fn replay_steps(
     filter: &Filter,
     stored: &RowMatch,
     registry: &RegistrySnapshot,
@@ -284,7 +311,7 @@ pub(super) fn replay_steps(
 /// Removes the resends whose label condition the event does not meet. The relay would complete
 /// them without sending anything, which would also pass for a successful canary. An unconfirmed
 /// delivery is kept, because it would otherwise remain an issue.
-pub(super) async fn drop_empty_resends(
+async fn drop_empty_resends(
     steps: &mut Vec<(RouteId, Step)>,
     collection: &OutboxHandle,
     stored: &RowMatch,
