@@ -197,7 +197,7 @@ impl Cli {
             Command::Init(init) => init.run(options).await,
             Command::Check(target) => check::run(&target, options).await,
             Command::Status(target) => status::run(&target, options).await,
-            Command::List(selector) => rows::list(&selector, options).await,
+            Command::List(selector) => rows::list(selector, options).await,
             Command::Show { id, target } => rows::show(&id, &target, options).await,
             Command::Replay { args, limits } => {
                 args.run(Operation::Replay, &limits.into(), options).await

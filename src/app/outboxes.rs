@@ -2,9 +2,7 @@
 
 use std::{collections::BTreeMap, mem, slice, sync::Arc};
 
-use futures::future::try_join_all;
-
-use super::config::{Config, sinks::SinkConfig};
+use super::config::Config;
 use crate::{
     admin::{
         Operator, OutboxHandle, Terms, invalid_arg,
@@ -281,15 +279,4 @@ fn configured_sinks(
         }
     });
     sinks.collect()
-}
-
-/// Connects to each node of each sink.
-pub(crate) async fn observe_brokers(config: &Config) -> Result<Vec<Probe>> {
-    let observe = async |sink: &SinkConfig| {
-        Ok(Probe::Broker {
-            sink: sink.name.clone(),
-            nodes: sink.target.nodes().await?,
-        })
-    };
-    try_join_all(config.sinks.iter().map(observe)).await
 }

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Selects rows, and deliveries within them.
-#[derive(Args, Clone)]
+#[derive(Args)]
 pub(super) struct FilterArgs {
     /// Row ids, as printed by `list`
     #[arg(value_name = "ID")]

@@ -26,7 +26,7 @@ use crate::{
         naming::{DEFAULT_OUTBOX, is_valid_name},
     },
     store::{
-        self, DatabaseRef, DdlOptions, InitOptions, StoreOptions,
+        self, DatabaseRef, DdlOptions, InitOptions, StoreOptions, StoreRef,
         check::DriftKind,
         copy_trigger::{CopyTrigger, CopyTriggers},
         migration::{self, LATEST, MIGRATIONS, Migration},
@@ -122,15 +122,9 @@ impl Init {
         }
         config.process.may_create = trigger.is_none();
         let database = config.connect().await?;
-        let copy = match &trigger {
-            Some(it) => Some((
-                database
-                    .capabilities()
-                    .copy_triggers
-                    .ok_or_else(|| no_triggers(it))?,
-                it,
-            )),
-            None => None,
+        let copy = match (database.capabilities().copy_triggers, &trigger) {
+            (None, Some(trigger)) => return Err(no_triggers(trigger)),
+            (triggers, trigger) => triggers.zip(trigger.as_ref()),
         };
         if let Some((triggers, trigger)) = copy {
             if self.from.remove {
@@ -342,11 +336,7 @@ impl Init {
             store.schema().set_retention(retention).await?;
         }
         let name = manifest.name.unwrap_or_else(|| component.id());
-        let kept = match retention {
-            Some(Retention::For(time)) => format!("for {}", humantime::format_duration(time)),
-            Some(Retention::Forever) => "forever".to_owned(),
-            None => format!("until you run `toa-outbox init {collection} --retention DURATION`"),
-        };
+        let kept = format_retention(retention, collection);
         let mut lines = vec![format!("{collection}: ready")];
         let mut report = |text: String| lines.push(format!("{collection}: {text}"));
         for applied in pending {
@@ -392,21 +382,7 @@ impl Init {
                 it.trigger, trigger.source
             ));
         }
-        // The outbox is ready even if this user may not list collections.
-        let drift = store.schema().drift(retention).await;
-        let mut warnings: Vec<_> = drift
-            .iter()
-            .flatten()
-            .filter(|drift| matches!(drift.kind, DriftKind::Unmanaged | DriftKind::Broken))
-            .map(|drift| format!("{}; {}", drift.message, drift.remedy))
-            .collect();
-        if ordered && copy.is_some() {
-            warnings.push(
-                "with key counters, transactions that write the same keys in a different order can \
-                 deadlock; unless the application retries those, use order = \"commit\" instead"
-                    .into(),
-            );
-        }
+        let warnings = self.warnings(&store, retention).await;
         let mut json = json!({
             "outbox": collection,
             "name": name,
@@ -427,6 +403,33 @@ impl Init {
         }
         lines.extend(warnings.iter().map(|text| format!("warning: {text}")));
         Ok((json, lines))
+    }
+
+    async fn warnings(&self, store: &StoreRef, retention: Option<Retention>) -> Vec<String> {
+        // The outbox is ready even if this user may not list collections.
+        let drift = store.schema().drift(retention).await;
+        let mut warnings: Vec<_> = drift
+            .iter()
+            .flatten()
+            .filter(|drift| matches!(drift.kind, DriftKind::Unmanaged | DriftKind::Broken))
+            .map(|drift| format!("{}; {}", drift.message, drift.remedy))
+            .collect();
+        if self.ordered && self.from.source.is_some() {
+            warnings.push(
+                "with key counters, transactions that write the same keys in a different order can \
+                 deadlock; unless the application retries those, use order = \"commit\" instead"
+                    .into(),
+            );
+        }
+        warnings
+    }
+}
+
+fn format_retention(retention: Option<Retention>, outbox: &str) -> String {
+    match retention {
+        Some(Retention::For(time)) => format!("for {}", humantime::format_duration(time)),
+        Some(Retention::Forever) => "forever".to_owned(),
+        None => format!("until you run `toa-outbox init {outbox} --retention DURATION`"),
     }
 }
 

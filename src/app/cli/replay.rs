@@ -94,12 +94,8 @@ impl ReplayArgs {
             print_stderr(BLOCKED_KEY_HINT);
         }
         // Warn first, so that the operator does not wait for a canary that cannot be delivered.
-        for warning in plan
-            .warnings()
-            .await?
-            .into_iter()
-            .chain(plan.order_warning().await)
-        {
+        let warnings = plan.warnings().await?.into_iter();
+        for warning in warnings.chain(plan.order_warning().await) {
             print_stderr(&warning);
         }
 

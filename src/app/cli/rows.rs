@@ -89,9 +89,9 @@ async fn open(target: &Target, options: &Options) -> Result<Outboxes, Error> {
     Ok(outboxes)
 }
 
-pub(super) async fn list(Selector { filter, target }: &Selector, options: &Options) -> CliResult {
-    let filter = &Filter::from(filter.clone());
-    let outboxes = open(target, options).await?;
+pub(super) async fn list(Selector { filter, target }: Selector, options: &Options) -> CliResult {
+    let filter = &Filter::from(filter);
+    let outboxes = open(&target, options).await?;
     let mut rows = Listing::open(outboxes.operator(), filter).await?;
     let mut output = Output::new(options.json);
     output.header(&ROW_COLUMNS, &WIDTHS)?;

@@ -27,8 +27,7 @@ use crate::{
     app::{
         config::Config,
         console::Console,
-        health,
-        health::{Health, ping_loop},
+        health::{self, Health, ping_loop},
         privacy::Privacy,
         sidecar::{Connections, Sidecar, outlast_outage},
     },

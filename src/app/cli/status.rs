@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, process::ExitCode};
 
 use clap::builder::styling::AnsiColor;
-use futures::try_join;
+use futures::{future::try_join_all, try_join};
 use serde::Serialize;
 use serde_json::json;
 
@@ -19,10 +19,9 @@ use crate::{
         failures::{FailureSummary, LikelyCause, failure_groups},
         status::{CollectionStatus, InstanceStatus, instance_statuses},
     },
-    app::outboxes::observe_brokers,
     health::{Report, SinkHealth, UnboundSink, assess, probe::Probe},
     model::issue::{Issue, Severity},
-    sink::findings::NodeState,
+    sink::findings::{NodeState, NodeStatus},
     util::clock::format_millis,
 };
 
@@ -34,13 +33,31 @@ struct BrokerNode {
     state: &'static str,
 }
 
+impl BrokerNode {
+    fn new(sink: &str, node: &NodeStatus) -> Self {
+        Self {
+            broker: sink.to_owned(),
+            address: node.address.clone(),
+            state: match node.state {
+                NodeState::Up => "up",
+                NodeState::Blocked => "blocked",
+                NodeState::Unreachable { .. } => "unreachable",
+            },
+        }
+    }
+}
+
 /// Fails after printing the rest if an outbox cannot be read. Other issues do not fail it.
 pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let (config, mut outboxes) = target.open(options).await?;
     let status = outboxes.status(&config, None);
-    let ((collections, mut observed), probes) = try_join!(status, observe_brokers(&config))?;
-    let broker = broker_nodes(&probes);
-    observed.probes.extend(probes);
+    let nodes = try_join_all(config.sinks.iter().map(|sink| sink.target.nodes()));
+    let ((collections, mut observed), nodes) = try_join!(status, nodes)?;
+    let mut broker = Vec::new();
+    for (sink, nodes) in config.sinks.iter().map(|it| it.name.clone()).zip(nodes) {
+        broker.extend(nodes.iter().map(|node| BrokerNode::new(&sink, node)));
+        observed.probes.push(Probe::Broker { sink, nodes });
+    }
     let mut readable = observed.outboxes.iter().map(|it| it.error.is_none());
     outboxes
         .collections
@@ -90,25 +107,6 @@ pub(super) fn severity_label(issue: &Issue) -> (AnsiColor, Severity) {
         Severity::Error => AnsiColor::Red,
     };
     (color, issue.severity)
-}
-
-fn broker_nodes(probes: &[Probe]) -> Vec<BrokerNode> {
-    let mut list = Vec::new();
-    for probe in probes {
-        let Probe::Broker { sink, nodes } = probe else {
-            continue;
-        };
-        list.extend(nodes.iter().map(|node| BrokerNode {
-            broker: sink.clone(),
-            address: node.address.clone(),
-            state: match node.state {
-                NodeState::Up => "up",
-                NodeState::Blocked => "blocked",
-                NodeState::Unreachable { .. } => "unreachable",
-            },
-        }));
-    }
-    list
 }
 
 const SINK_COLUMNS: [Column<SinkHealth>; 10] = [

@@ -25,13 +25,8 @@ impl Target {
         let database = &config.connect().await?;
         let outboxes = Outboxes::find(database, &config, &self.names).await?;
         let has_outbox = !outboxes.collections.is_empty() || !outboxes.skipped.is_empty();
-        if has_outbox
-            || !Registry::new(database)
-                .load_optional()
-                .await?
-                .sink_names()
-                .is_empty()
-        {
+        let registry = Registry::new(database);
+        if has_outbox || !registry.load_optional().await?.sink_names().is_empty() {
             return Ok((config, outboxes));
         }
         let databases = database.other_databases().await;
