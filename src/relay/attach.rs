@@ -18,7 +18,6 @@ use std::sync::{Arc, Mutex};
 use crate::{
     error::{Error, Result},
     lease::Membership,
-    model::issue::IssueKind,
     operations::Operations,
     registry::{
         Author, RegistrationRequest, Registry, RegistrySnapshot,
@@ -42,10 +41,7 @@ pub(crate) async fn claim(
     settings: &Settings,
     role: RelayRole,
 ) -> Result<(RelayGuard, Arc<RegistryCache>)> {
-    let failures = database.check_relay(settings, role).await;
-    if let Some((_, error)) = failures.into_iter().next() {
-        return Err(error);
-    }
+    check::require(database.check_relay(settings, role).await)?;
     let guard = database.claim(settings).await?;
     Ok((guard, RegistryCache::open(Registry::new(database)).await?))
 }
@@ -149,19 +145,8 @@ impl Attacher {
     /// Fails if an outbox is misconfigured, or if all of them would have to be deferred.
     pub(crate) async fn declare(&self, planned: Vec<PlannedOutbox>) -> Result<Declared> {
         let snapshot = self.cache.snapshot();
-        let (mut components, mut requests) = (Vec::new(), Vec::new());
-        for outbox in &planned {
-            components.push(outbox.component.clone());
-            for worker in &self.workers {
-                requests.extend(registration::declared_request(
-                    &worker.name,
-                    &worker.options,
-                    outbox.store.collection(),
-                    &outbox.routes,
-                    &self.settings,
-                ));
-            }
-        }
+        let components = Vec::from_iter(planned.iter().map(|it| it.component.clone()));
+        let mut requests = self.requests_for(&planned);
         check::orders(&requests, &snapshot)?;
         let skips = BacklogSkips::find(self.database(), &components, &requests, &snapshot).await?;
         // Register only what is prepared. A registration makes writers store rows, which need the
@@ -190,6 +175,17 @@ impl Attacher {
         })
     }
 
+    fn requests_for(&self, planned: &[PlannedOutbox]) -> Vec<RegistrationRequest> {
+        let outboxes = planned
+            .iter()
+            .map(|it| (it.store.collection(), &*it.routes));
+        let outboxes = Vec::from_iter(outboxes);
+        let requests = self.workers.iter().flat_map(|sink| {
+            registration::declared_requests(&sink.name, &sink.options, &outboxes, &self.settings)
+        });
+        requests.collect()
+    }
+
     /// Checks an outbox, and then creates what it lacks of its schema, manifest and cursors.
     async fn prepare(
         &self,
@@ -200,12 +196,10 @@ impl Attacher {
         let (store, routes) = (&outbox.store, &outbox.routes);
         let (registry, name) = (&self.cache.registry, store.collection());
         let has_routes = !routes.list.is_empty();
-        let ordered = ordered_sinks(routes, &self.workers).first().copied();
-        for (kind, error) in check::outbox(self.database(), store, self.role, ordered).await {
-            // A writer without sinks does not depend on the shard key.
-            if has_routes || kind != IssueKind::Sharding {
-                return Err(error);
-            }
+        // Only a writer has no routes. It needs no shard key then, and has checked its access.
+        if has_routes {
+            let ordered = ordered_sinks(routes, &self.workers).first().copied();
+            check::require(check::outbox(self.database(), store, self.role, ordered).await)?;
         }
         self.migrate(outbox, snapshot).await?;
         let mut workers = self.workers.clone();

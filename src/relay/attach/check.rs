@@ -15,6 +15,23 @@ use crate::{
     store::{DatabaseRef, RelayRole, StoreRef},
 };
 
+/// Fails with the first of `failures`.
+pub(super) fn require(failures: Vec<(IssueKind, Error)>) -> Result<()> {
+    failures.into_iter().try_for_each(|(_, error)| Err(error))
+}
+
+/// Fails if there are outboxes, and only a newer release can use them. Registering the sinks of a
+/// discovering relay would then only make rows wait for them.
+///
+/// A [`DryRun`] need not repeat this, because `check` lists each such outbox as an error.
+pub(super) async fn formats(database: &DatabaseRef, snapshot: &RegistrySnapshot) -> Result<()> {
+    let names = database.outbox_names().await?;
+    if names.iter().any(|it| snapshot.newer_format(it).is_none()) {
+        return Ok(());
+    }
+    names.iter().try_for_each(|it| snapshot.check_format(it))
+}
+
 /// Fails if a sink is registered with a conflicting order.
 pub(super) fn orders(requests: &[RegistrationRequest], snapshot: &RegistrySnapshot) -> Result<()> {
     requests.iter().try_for_each(|request| {
@@ -96,15 +113,15 @@ impl DryRun<'_> {
 
     fn requests(&self) -> Vec<RegistrationRequest> {
         let (settings, mut requests) = (self.settings, Vec::new());
+        let outboxes = self.outboxes.iter();
+        let outboxes = Vec::from_iter(outboxes.map(|it| (it.store.collection(), it.routes)));
         for &(sink, options) in &self.sinks {
             if self.role == RelayRole::Discovering {
                 let request = registration::request(sink, options, None, Vec::new(), settings);
                 requests.push(request);
             } else {
-                requests.extend(self.outboxes.iter().filter_map(|it| {
-                    let outbox = it.store.collection();
-                    registration::declared_request(sink, options, outbox, it.routes, settings)
-                }));
+                let declared = registration::declared_requests(sink, options, &outboxes, settings);
+                requests.extend(declared);
             }
         }
         requests

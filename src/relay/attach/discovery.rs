@@ -89,12 +89,7 @@ impl Discovery {
         selector: impl Fn(&str) -> Selector,
     ) -> Result<(Activation, Found)> {
         let (database, snapshot) = (attacher.database().clone(), attacher.cache.snapshot());
-        let formats = database.outbox_names().await?;
-        let formats: Vec<_> = formats.iter().map(|it| snapshot.check_format(it)).collect();
-        // With nothing to serve, registering the sinks would only make rows wait for them.
-        if formats.iter().all(Result::is_err) {
-            formats.into_iter().collect::<Result<()>>()?;
-        }
+        check::formats(&database, &snapshot).await?;
         let request = |Worker { name, options, .. }: &Worker| {
             let routes = vec![selector(name).to_route(name)];
             registration::request(name, options, None, routes, &attacher.settings)

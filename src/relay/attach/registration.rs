@@ -60,16 +60,18 @@ pub(super) fn request(
     }
 }
 
-/// Returns the registration of a sink for a declared outbox, unless it has none of its `routes`.
-pub(super) fn declared_request(
+/// Returns the registrations of a sink for those declared `outboxes` that have a route to it.
+pub(super) fn declared_requests(
     sink: &str,
     options: &SinkOptions,
-    outbox: &str,
-    routes: &Routes,
+    outboxes: &[(&str, &Routes)],
     settings: &Settings,
-) -> Option<RegistrationRequest> {
-    let ids = routes.ids(routes.for_sink(sink));
-    (!ids.is_empty()).then(|| request(sink, options, Some(outbox), ids, settings))
+) -> Vec<RegistrationRequest> {
+    let requests = outboxes.iter().map(|&(outbox, routes)| {
+        let ids = routes.ids(routes.for_sink(sink));
+        request(sink, options, Some(outbox), ids, settings)
+    });
+    requests.filter(|it| !it.routes.is_empty()).collect()
 }
 
 /// For each outbox, the sinks that skip its backlog if this instance is the first to register them.
