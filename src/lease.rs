@@ -1,7 +1,7 @@
 //! Lane ownership for this instance.
 //!
 //! Each sink has one group per database, shared by sidecars and services. [`member`] runs the
-//! protocol of [`crate::lease::protocol`] in each group that this instance joins. The groups are
+//! protocol of [`protocol`] in each group that this instance joins. The groups are
 //! independent, so a rebalance pauses only its own sink.
 //!
 //! An outbox subscribes through [`Leases`] and reads its current [`Lanes`] from an [`Ownership`].
@@ -21,13 +21,13 @@ use rand::seq::IndexedRandom;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::operations::Operations;
 use crate::{
     model::{
         lane::{LANES, Slot},
         route::RouteId,
         sink::Order,
     },
+    operations::Operations,
     routing::routes::{RouteSet, Routes},
     settings::Settings,
     util::{clock::LeaseDeadline, lock::lock},

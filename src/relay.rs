@@ -57,8 +57,7 @@ use crate::{
 };
 use attach::{Attacher, PlannedOutbox};
 use pipeline::{
-    completer,
-    completer::{Completer, Rejections},
+    completer::{self, Completer, Rejections},
     dispatcher::{Dispatcher, Dispatchers, routes_to},
     in_flight::InFlight,
     pump_timer::{PollRange, PumpTimer},
@@ -66,13 +65,22 @@ use pipeline::{
     worker::{SinkHandle, Worker, Workers, names_of},
 };
 use source::{
-    commit_order::CommitOrderDelivery, key_order::KeyOrderDelivery, listener::ChangeListener, pump,
-    pump::Pump,
+    commit_order::CommitOrderDelivery,
+    key_order::KeyOrderDelivery,
+    listener::ChangeListener,
+    pump::{self, Pump},
 };
 use supervisor::{Supervisor, Task};
 use upkeep::{
-    gaps::GapKeeper, gauges::Gauges, handover::Handover, rebalance::Rebalance, renamed, renewal,
-    renewal::RegistryMaintainer, repair, reporter::Reporter, retention, sharding, watchdog,
+    gaps::GapKeeper,
+    gauges::Gauges,
+    handover::Handover,
+    rebalance::Rebalance,
+    renamed,
+    renewal::{self, RegistryMaintainer},
+    repair,
+    reporter::Reporter,
+    retention, sharding, watchdog,
 };
 
 pub use supervisor::ShutdownReport;
@@ -395,20 +403,8 @@ impl Relay {
         ordered: Arc<Dispatcher>,
     ) -> AttachedOutbox {
         let new_pump = |dispatcher: &Arc<Dispatcher>, sink: Option<&Arc<SinkHandle>>| {
-            let store = &dispatcher.store;
-            Arc::new(tokio::sync::Mutex::new(Pump {
-                operation: self.operations.add_for(
-                    format!("polling {}", store.name()),
-                    names_of(sink.map_or(&dispatcher.sinks[..], std::slice::from_ref)),
-                    IssueScope::Outbox(store.collection().to_owned()),
-                ),
-                dispatcher: dispatcher.clone(),
-                sink: sink.map(|sink| sink.worker.name.clone()),
-                batch_size: self.settings.batch,
-                start_lane: 0,
-                is_interrupted: false,
-                routing: Default::default(),
-            }))
+            let pump = Pump::new(dispatcher, sink, &self.operations, self.settings.batch);
+            Arc::new(tokio::sync::Mutex::new(pump))
         };
         let shared_pump = (!dispatcher.sinks.is_empty()).then(|| new_pump(&dispatcher, None));
         let sink_pumps = [&dispatcher, &ordered].into_iter();

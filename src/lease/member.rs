@@ -14,10 +14,9 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    LaneSubscriber, Revocation, SinkLanes, Subscriptions, UnhealthySinks, group,
-    group::{GroupStoreRef, Owners, declaration_name, route_name},
-    protocol,
-    protocol::{Epoch, Input, Output, Ownership, Protocol, Route, Routes, Timing},
+    LaneSubscriber, Revocation, SinkLanes, Subscriptions, UnhealthySinks,
+    group::{self, GroupStoreRef, Owners, declaration_name, route_name},
+    protocol::{self, Epoch, Input, Output, Ownership, Protocol, Route, Routes, Timing},
 };
 use crate::{
     model::sink::IssueScope,

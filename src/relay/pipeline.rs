@@ -1,13 +1,13 @@
 //! Takes a row from a source to its sinks, and records the outcomes.
 
-pub(crate) mod completer;
-pub(crate) mod completion;
+pub(super) mod completer;
+pub(super) mod completion;
 pub(crate) mod dispatcher;
 pub(crate) mod driver;
 pub(crate) mod in_flight;
-pub(crate) mod limit;
-pub(crate) mod pump_timer;
-pub(crate) mod sequencer;
+pub(super) mod limit;
+pub(super) mod pump_timer;
+pub(super) mod sequencer;
 pub(crate) mod stats;
-pub(crate) mod stream_progress;
+pub(super) mod stream_progress;
 pub(crate) mod worker;

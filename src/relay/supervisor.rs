@@ -17,7 +17,7 @@ use crate::util::clock::sleep_until_opt;
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A background task, classified by the shutdown phase in which it ends.
-pub(crate) enum Task {
+pub(super) enum Task {
     /// Reads or sends rows. Ends first.
     Delivery(BoxFuture<'static, ()>),
     /// Ends after all delivery tasks, so that it can record their outcomes.
@@ -36,25 +36,25 @@ pub struct ShutdownReport {
     pub unwritten: usize,
 }
 
-pub(crate) struct Supervisor {
+pub(super) struct Supervisor {
     /// Tasks that read and send rows. They drain and exit after `stop`.
-    pub(crate) delivery_tasks: JoinSet<()>,
+    pub(super) delivery_tasks: JoinSet<()>,
     /// Tasks that record outcomes. They exit after `drained`.
-    pub(crate) completion_tasks: JoinSet<()>,
-    pub(crate) task_rx: mpsc::UnboundedReceiver<Task>,
+    pub(super) completion_tasks: JoinSet<()>,
+    pub(super) task_rx: mpsc::UnboundedReceiver<Task>,
     /// The membership, rebalance and statistics tasks. They exit after `leave`.
-    pub(crate) membership: JoinSet<()>,
-    pub(crate) stop: CancellationToken,
-    pub(crate) drained: CancellationToken,
-    pub(crate) crashed: CancellationToken,
+    pub(super) membership: JoinSet<()>,
+    pub(super) stop: CancellationToken,
+    pub(super) drained: CancellationToken,
+    pub(super) crashed: CancellationToken,
     /// Cancelled once all outcomes are written or the shutdown has timed out.
-    pub(crate) leave: CancellationToken,
-    pub(crate) dispatchers: Dispatchers,
-    pub(crate) shutdown_timeout: Duration,
+    pub(super) leave: CancellationToken,
+    pub(super) dispatchers: Dispatchers,
+    pub(super) shutdown_timeout: Duration,
 }
 
 impl Supervisor {
-    pub(crate) async fn run(mut self) -> ShutdownReport {
+    pub(super) async fn run(mut self) -> ShutdownReport {
         let mut deadline = None;
         let is_drained = self.supervise(&mut deadline).await;
         // Count before aborting the tasks, which releases their in-flight rows.

@@ -16,6 +16,7 @@ use crate::{
         route::RouteId,
         row::{Date, RowRef},
         sink::IssueScope,
+        transition::Transition,
     },
     operations::Operations,
     registry::{
@@ -24,7 +25,7 @@ use crate::{
     },
     relay::{
         pipeline::completer::BATCH_SIZE,
-        upkeep::cleanup::{expire_if_orphaned, reassign_route, skip_backlog},
+        upkeep::cleanup::{expire_if_orphaned, reassign_route},
     },
     routing::{component::Component, routes::Routes},
     settings::Settings,
@@ -307,7 +308,11 @@ async fn skip(
         // Every snapshot from here on was read after the rows were listed.
         let snapshot = cache.fresh_snapshot().await?;
         let registered = snapshot.registered_routes(collection, &Routes::default());
-        rows += skip_backlog(store, &batch, &routes, &registered).await?;
+        let transition = Transition::SkipBacklog {
+            routes: &routes,
+            registry: &registered,
+        };
+        rows += store.apply(&batch, &transition).await?;
     }
     for record in &records {
         let sink = &record.sink;

@@ -28,8 +28,9 @@ use crate::{
     model::{
         raw_event::RawEvent,
         row::{Row, RowRef, now_millis},
-        sink::Order,
+        sink::{IssueScope, Order},
     },
+    operations::{Operation, Operations},
     registry::{
         RegistrySnapshot,
         cache::{RegistryCache, omit_window},
@@ -70,6 +71,18 @@ pub(crate) fn routes_to<'a>(sinks: impl IntoIterator<Item = &'a Arc<SinkHandle>>
 }
 
 impl Dispatcher {
+    /// Adds an operation by which `sink` reads the outbox. The outbox's name follows `action`.
+    pub(crate) fn add_read(
+        &self,
+        operations: &Operations,
+        sink: &SinkHandle,
+        action: &str,
+    ) -> Operation {
+        let name = format!("{action} {}", self.store.name());
+        let scope = IssueScope::Outbox(self.store.collection().to_owned());
+        operations.add_for_sink(name, &sink.worker.name, scope)
+    }
+
     /// Starts delivering a row that this process has just committed, without waiting.
     ///
     /// If a sink cannot accept the row now, the pump picks it up at its `pending` time.

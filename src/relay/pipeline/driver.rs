@@ -460,6 +460,51 @@ impl Driver {
         }
     }
 
+    /// Returns the `result` of a batch of `size` messages as it applies to them.
+    fn attribute(
+        &self,
+        result: Result<Vec<Outcome>, BatchError>,
+        cause: Option<Cause>,
+        size: usize,
+    ) -> Result<Vec<Outcome>, BatchError> {
+        let result = match result {
+            Err(BatchError::Overloaded(reason)) if cause == Some(Cause::Message) => {
+                Err(BatchError::Failed(reason))
+            }
+            result => result,
+        };
+        match result {
+            Err(BatchError::Failed(reason)) if size == 1 => Ok(vec![Outcome::Retry(reason)]),
+            Ok(mut outcomes) if self.mandatory == Some(true) => {
+                let unroutable = outcomes.iter_mut().filter(|it| **it == Outcome::Unroutable);
+                unroutable.for_each(|outcome| *outcome = Outcome::Retry(NO_CONSUMER.into()));
+                Ok(outcomes)
+            }
+            result => result,
+        }
+    }
+
+    /// Logs why a message in a batch of `size` was refused, if one was.
+    fn log_refusal(
+        &self,
+        state: &mut State,
+        result: &Result<Vec<Outcome>, BatchError>,
+        size: usize,
+    ) {
+        let is_throttled = |outcome: &&Outcome| matches!(outcome, Outcome::Throttled { .. });
+        let refusal = match result {
+            Ok(outcomes) => outcomes.iter().find(is_throttled).and_then(Outcome::error),
+            Err(BatchError::Overloaded(reason)) if size == 1 => Some(&**reason),
+            Err(_) => None,
+        };
+        if let Some(reason) = refusal {
+            state.log_throttle.log_similar(reason, |count| {
+                let sink = self.name();
+                tracing::warn!(sink, reason, count, "message refused, retrying later");
+            });
+        }
+    }
+
     fn on_recovered(&self, state: &mut State, name: &str) {
         state.partitions.set_circuit_metric(name, false);
         let (sink, partition) = (self.name(), (name != WHOLE_SINK).then_some(name));
@@ -669,21 +714,7 @@ impl Slot<'_> {
         if partition.has_metrics && partition.concurrency.limit() != limit {
             metrics::set_concurrency_limit(&driver.name, name, partition.concurrency.limit());
         }
-        let result = match result {
-            Err(BatchError::Overloaded(reason)) if cause == Some(Cause::Message) => {
-                Err(BatchError::Failed(reason))
-            }
-            result => result,
-        };
-        let result = match result {
-            Err(BatchError::Failed(reason)) if batch.len() == 1 => Ok(vec![Outcome::Retry(reason)]),
-            Ok(mut outcomes) if driver.mandatory == Some(true) => {
-                let unroutable = outcomes.iter_mut().filter(|it| **it == Outcome::Unroutable);
-                unroutable.for_each(|outcome| *outcome = Outcome::Retry(NO_CONSUMER.into()));
-                Ok(outcomes)
-            }
-            result => result,
-        };
+        let result = driver.attribute(result, cause, batch.len());
         let outcomes = result.as_deref().unwrap_or_default();
         let signal = if is_mixed {
             Signal::None
@@ -729,20 +760,7 @@ impl Slot<'_> {
             }
         }
         match signal {
-            Signal::None => {
-                let is_throttled =
-                    |outcome: &&Outcome| matches!(outcome, Outcome::Throttled { .. });
-                let refusal = match &result {
-                    Err(BatchError::Overloaded(reason)) if batch.len() == 1 => Some(&**reason),
-                    _ => outcomes.iter().find(is_throttled).and_then(Outcome::error),
-                };
-                if let Some(reason) = refusal {
-                    state.log_throttle.log_similar(reason, |count| {
-                        let sink = driver.name();
-                        tracing::warn!(sink, reason, count, "message refused, retrying later");
-                    });
-                }
-            }
+            Signal::None => driver.log_refusal(state, &result, batch.len()),
             Signal::Recovered => driver.on_recovered(state, name),
             Signal::Outage(reason, retry_after) => driver.open(state, name, reason, retry_after),
         }

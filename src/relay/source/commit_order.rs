@@ -102,11 +102,7 @@ impl CommitOrderDelivery {
                 &sink.worker.name,
                 IssueScope::Results(dispatcher.store.collection().to_owned()),
             ),
-            operation: operations.add_for_sink(
-                format!("following {}", dispatcher.store.name()),
-                &sink.worker.name,
-                IssueScope::Outbox(dispatcher.store.collection().to_owned()),
-            ),
+            operation: dispatcher.add_read(operations, sink, "following"),
         })
     }
 

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     error::Result,
     lease::{Lanes, Lease, Ownership},
-    model::{row::RowRef, sink::IssueScope},
+    model::row::RowRef,
     operations::{Operation, Operations},
     relay::pipeline::{
         completion::{Completion, Written},
@@ -84,22 +84,13 @@ impl KeyOrderDelivery {
     ) -> Option<Self> {
         let mut sequencers = dispatcher.sequencers.iter();
         let (_, sequencer) = sequencers.find(|(keyed, _)| Arc::ptr_eq(keyed, sink))?;
-        let operation = |action: &str| {
-            let store = &dispatcher.store;
-            let scope = IssueScope::Outbox(store.collection().to_owned());
-            operations.add_for_sink(
-                format!("{action} in {}", store.name()),
-                &sink.worker.name,
-                scope,
-            )
-        };
         Some(Self {
             lanes: dispatcher.lanes.restrict(sink.routes),
             sink: sink.clone(),
             sequencer: sequencer.clone(),
             dispatcher: dispatcher.clone(),
-            lookups: operation("looking up keys"),
-            scans: operation("scanning for waiting keys"),
+            lookups: dispatcher.add_read(operations, sink, "looking up keys in"),
+            scans: dispatcher.add_read(operations, sink, "scanning for waiting keys in"),
         })
     }
 

@@ -33,7 +33,7 @@ use crate::{
         change_stream::{ChangeSource, InsertEvent, has_passed},
         feed::Collections,
     },
-    telemetry::{metrics, metrics::Counter},
+    telemetry::metrics::{self, Counter},
 };
 
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);

@@ -18,12 +18,12 @@ use tokio::{
 use crate::{
     error::Result,
     lease::{Lanes, leased_routes},
-    model::row::RowRef,
-    operations::Operation,
+    model::{row::RowRef, sink::IssueScope},
+    operations::{Operation, Operations},
     relay::pipeline::{
         dispatcher::{Dispatcher, routes_to},
         in_flight::Source,
-        worker::{SinkHandle, Worker},
+        worker::{SinkHandle, names_of},
     },
     routing::routes::RouteSet,
     store::{RemainingRoutes, RowCursor},
@@ -41,17 +41,17 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const LARGE_BATCH_BYTES: usize = 1 << 20;
 
 pub(crate) struct Pump {
-    pub(crate) dispatcher: Arc<Dispatcher>,
+    dispatcher: Arc<Dispatcher>,
     /// The sink whose partially delivered or failed rows to poll. `None` polls new rows.
-    pub(crate) sink: Option<Arc<str>>,
-    pub(crate) operation: Operation,
-    pub(crate) batch_size: u32,
+    sink: Option<Arc<str>>,
+    operation: Operation,
+    batch_size: u32,
     /// The lane at which the last poll was interrupted. Resuming there prevents starvation.
-    pub(crate) start_lane: u8,
+    start_lane: u8,
     /// Whether the last poll stopped early, failed or was cancelled. The next one must be full.
-    pub(crate) is_interrupted: bool,
+    is_interrupted: bool,
     /// At most one update that routes scheduled rows.
-    pub(crate) routing: Mutex<JoinSet<Result<()>>>,
+    routing: Mutex<JoinSet<Result<()>>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,20 +62,12 @@ enum PollKind {
 
 /// Polls every interval, and earlier when woken, until cancelled. Polls never overlap.
 pub(crate) async fn run(pump: Arc<Mutex<Pump>>) {
-    let (dispatcher, workers, reads_new_rows): (_, Vec<Arc<Worker>>, _) = {
+    let (dispatcher, mut availability, reads_new_rows) = {
         let pump = pump.lock().await;
         pump.operation.expect_within(pump.dispatcher.interval);
-        let workers = pump.sinks().map(|sink| sink.worker.clone());
-        (
-            pump.dispatcher.clone(),
-            workers.collect(),
-            pump.sink.is_none(),
-        )
+        let availability = Vec::from_iter(pump.sinks().map(|it| it.worker.driver.availability()));
+        (pump.dispatcher.clone(), availability, pump.sink.is_none())
     };
-    let mut availability: Vec<_> = workers
-        .iter()
-        .map(|worker| worker.driver.availability())
-        .collect();
     let mut tick = ticker(dispatcher.interval);
     let mut lanes = dispatcher.lanes.clone();
     let mut wakeups = dispatcher.timer.wakeups.subscribe();
@@ -143,6 +135,29 @@ pub(crate) async fn run(pump: Arc<Mutex<Pump>>) {
 }
 
 impl Pump {
+    /// Returns the pump for the retries of `sink`, or else for the new rows of all sinks.
+    pub(crate) fn new(
+        dispatcher: &Arc<Dispatcher>,
+        sink: Option<&Arc<SinkHandle>>,
+        operations: &Operations,
+        batch_size: u32,
+    ) -> Self {
+        let store = &dispatcher.store;
+        Self {
+            operation: operations.add_for(
+                format!("polling {}", store.name()),
+                names_of(sink.map_or(&dispatcher.sinks[..], std::slice::from_ref)),
+                IssueScope::Outbox(store.collection().to_owned()),
+            ),
+            dispatcher: dispatcher.clone(),
+            sink: sink.map(|sink| sink.worker.name.clone()),
+            batch_size,
+            start_lane: 0,
+            is_interrupted: false,
+            routing: Mutex::default(),
+        }
+    }
+
     /// Returns the number of rows, or `None` if the poll failed.
     async fn poll(&mut self, kind: PollKind) -> Option<u64> {
         let started = Instant::now();
@@ -329,16 +344,9 @@ impl Pump {
                 let route_ids = dispatcher.routes.ids(self.routes().intersection(owned));
                 let labels: Vec<&str> = route_ids.iter().map(|route| &*route.label).collect();
                 let order = self.sinks().next().map(|it| it.worker.options.order);
-                store
-                    .find_due_for_sink(
-                        sink,
-                        &labels,
-                        order.unwrap_or_default(),
-                        now,
-                        lanes,
-                        self.batch_size,
-                    )
-                    .await
+                let (order, size) = (order.unwrap_or_default(), self.batch_size);
+                let query = store.find_due_for_sink(sink, &labels, order, now, lanes, size);
+                query.await
             }
         }
     }

@@ -14,7 +14,7 @@ use crate::{
     registry::{Registration, Registry, RegistrySnapshot, cache::RegistryCache},
     relay::pipeline::completer::BATCH_SIZE,
     routing::routes::{Routes, matches_name},
-    store::{DeliveryUpdate, RegisteredRoutes, RemainingRoutes, RowClass, StoreRef, any_rows},
+    store::{DeliveryUpdate, RemainingRoutes, RowClass, StoreRef, any_rows},
 };
 
 /// Like [`expire_route`], but does nothing if a new snapshot shows that the route is served again.
@@ -139,28 +139,6 @@ pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[Route
         }
     }
     Ok(())
-}
-
-/// Marks `routes` as skipped in those of `rows` that name no sink yet, and returns their number.
-pub(crate) async fn skip_backlog(
-    store: &StoreRef,
-    rows: &[RowRef],
-    routes: &[RouteId],
-    registry: &RegisteredRoutes,
-) -> Result<u64> {
-    let transition = Transition::SkipBacklog { routes, registry };
-    store.apply(rows, &transition).await
-}
-
-/// Dead-letters `route` in those of `rows` that were routed without it, and returns their number.
-pub(crate) async fn dead_letter_missed(
-    store: &StoreRef,
-    rows: &[RowRef],
-    route: &RouteId,
-) -> Result<u64> {
-    store
-        .apply(rows, &Transition::DeadLetterMissed(route))
-        .await
 }
 
 /// Deletes a removed route from one batch of rows and returns their number. Returns `None` if no

@@ -7,10 +7,14 @@ use std::{collections::HashMap, sync::Arc};
 
 use tokio::time::Instant;
 
-use super::cleanup::dead_letter_missed;
 use crate::{
     error::Result,
-    model::{lane::LANES, route::RouteId, row::RowRef, transition::missed_fingerprint},
+    model::{
+        lane::LANES,
+        route::RouteId,
+        row::RowRef,
+        transition::{Transition, missed_fingerprint},
+    },
     operations::Operation,
     registry::{Gap, PROPAGATION_DELAY, RegistrySnapshot, cache::RegistryCache},
     relay::pipeline::{
@@ -132,10 +136,8 @@ impl GapKeeper {
             RoutedRows::Dead,
             RoutedRows::FinishedSince(since),
         ] {
-            let mut batches = self
-                .store
-                .scan(RowClass::RoutedWith(fingerprint, class))
-                .await?;
+            let class = RowClass::RoutedWith(fingerprint, class);
+            let mut batches = self.store.scan(class).await?;
             while let Some(mut batch) = batches.next_batch().await? {
                 let mut groups = HashMap::<&RouteId, Vec<RowRef>>::new();
                 for (row, _) in batch.rows().flatten() {
@@ -150,7 +152,8 @@ impl GapKeeper {
                     }
                 }
                 for (route, rows) in groups {
-                    count += dead_letter_missed(&self.store, &rows, route).await?;
+                    let transition = Transition::DeadLetterMissed(route);
+                    count += self.store.apply(&rows, &transition).await?;
                 }
             }
         }

@@ -33,8 +33,7 @@ use crate::{
     },
     telemetry::{
         log::LogThrottle,
-        metrics,
-        metrics::{BacklogMetrics, SinkBacklogMetrics},
+        metrics::{self, BacklogMetrics, SinkBacklogMetrics},
     },
 };
 

@@ -17,7 +17,6 @@ use crate::{
     model::{
         route::{RouteId, events_of},
         row::{Date, EventKind},
-        sink::IssueScope,
         transition::REGISTRY_MAX_AGE,
     },
     operations::{Operation, Operations},
@@ -48,15 +47,10 @@ impl Handover {
         sink: &Arc<SinkHandle>,
         operations: &Operations,
     ) -> Self {
-        let store = &dispatcher.store;
         Self {
             dispatcher: dispatcher.clone(),
             sink: sink.clone(),
-            operation: operations.add_for_sink(
-                format!("taking over deliveries in {}", store.name()),
-                &sink.worker.name,
-                IssueScope::Outbox(store.collection().to_owned()),
-            ),
+            operation: dispatcher.add_read(operations, sink, "taking over deliveries in"),
         }
     }
 

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::cleanup::{expire_if_orphaned, prune_dead, release_route};
 use crate::{
     error::Result,
-    model::{pause::Pause, route::RouteId, row::Date, sink::IssueScope, transition::SkipCause},
+    model::{pause::Pause, row::Date, sink::IssueScope, transition::SkipCause},
     operations::{Operation, Operations},
     registry::{
         PROPAGATION_DELAY, Registration, RegistrationRequest, RegistrySnapshot, SinkRecord,
@@ -96,12 +96,16 @@ impl RegistryMaintainer {
         let mut snapshots = self.cache.subscribe();
         let mut store_consumers_at = Instant::now();
         while !stop.is_cancelled() {
+            let workers = &self.dispatchers.workers;
             let consumers_due = async {
                 sleep_until(store_consumers_at).await;
-                consumer_found(&self.dispatchers.workers).await;
+                let found =
+                    Vec::from_iter(workers.iter().map(|it| it.driver.consumer_found.notified()));
+                first_of(found).await;
             };
             let pause_due = async {
-                pause_requested(&self.dispatchers.workers).await;
+                let pauses = Vec::from_iter(workers.iter().map(|it| it.driver.pause_requested()));
+                first_of(pauses).await;
                 if let Some((_, retry_at)) = self.pause_backoff {
                     sleep_until(retry_at).await;
                 }
@@ -263,23 +267,18 @@ impl RegistryMaintainer {
         let (registry, now) = (&self.cache.registry, Instant::now());
         let (store, routes) = (&dispatcher.store, &*dispatcher.routes);
         let snapshot = self.cache.snapshot();
-        let served = snapshot.served(&sink.collection, &dispatcher.routes);
+        let served = snapshot.served(&sink.collection, routes);
         let is_stale = |registration: &&Registration| {
-            let index = dispatcher.routes.index_of(&registration.route);
+            let index = routes.index_of(&registration.route);
             self.expiry
                 .is_expired(Some(&sink.collection), registration, now)
                 && !index.is_some_and(|index| served.contains(index))
         };
         let stale = sink.routes.iter().filter(is_stale);
-        let stale: Vec<RouteId> = stale
-            .map(|registration| registration.route.clone())
-            .collect();
+        let stale = Vec::from_iter(stale.map(|registration| registration.route.clone()));
         for route in &stale {
-            if !repeat_until(deadline, || {
-                expire_if_orphaned(&self.cache, store, routes, route)
-            })
-            .await?
-            {
+            let expire = || expire_if_orphaned(&self.cache, store, routes, route);
+            if !repeat_until(deadline, expire).await? {
                 return Ok(());
             }
         }
@@ -298,16 +297,14 @@ impl RegistryMaintainer {
             .filter(|removed| removed.age > PROPAGATION_DELAY)
         {
             let release = async || {
-                let released = release_route(&dispatcher.store, &removed.route, registry).await?;
+                let released = release_route(store, &removed.route, registry).await?;
                 Ok(released.is_some())
             };
             let is_done = if removed.by_operator {
                 repeat_until(deadline, release).await
             } else {
-                repeat_until(deadline, || {
-                    expire_if_orphaned(&self.cache, store, routes, &removed.route)
-                })
-                .await
+                let expire = || expire_if_orphaned(&self.cache, store, routes, &removed.route);
+                repeat_until(deadline, expire).await
             };
             if !is_done? {
                 return Ok(());
@@ -361,26 +358,6 @@ pub(crate) fn update_drivers(workers: &[Arc<Worker>], snapshot: &RegistrySnapsho
             .driver
             .set_consumers(snapshot.consumers(&worker.name));
     }
-}
-
-async fn pause_requested(workers: &[Arc<Worker>]) {
-    first_of(
-        workers
-            .iter()
-            .map(|it| it.driver.pause_requested())
-            .collect(),
-    )
-    .await;
-}
-
-async fn consumer_found(workers: &[Arc<Worker>]) {
-    first_of(
-        workers
-            .iter()
-            .map(|it| it.driver.consumer_found.notified())
-            .collect(),
-    )
-    .await;
 }
 
 /// Waits for one of `events`, or forever if there are none.
