@@ -52,7 +52,7 @@ use crate::{
     operations::{Operation, Operations},
     registry::cache::RegistryCache,
     settings::Settings,
-    store::{DatabaseRef, NewRows, RelayGuard, RelayRole, StoreRef},
+    store::{DatabaseRef, MONGODB, NewRows, RelayGuard, RelayRole, StoreRef},
     telemetry::metrics,
 };
 use attach::{Attacher, PlannedOutbox};
@@ -446,22 +446,21 @@ impl Relay {
     /// Starts one change listener for all outboxes, including those attached later. If the database
     /// has no change stream, makes the pumps poll frequently instead.
     fn start_listener(&self) {
-        if self.settings.defer {
+        let capabilities = self.database.capabilities();
+        // A service on MongoDB has its commit hook. But only a lane's owner sends to a key-ordered
+        // sink, so it has to see other instances' rows.
+        let has_commit_hook = self.role == RelayRole::Embedded && capabilities.kind == MONGODB;
+        let dispatchers = self.dispatchers.list();
+        let is_keyed = dispatchers.iter().any(|it| !it.sequencers.is_empty());
+        if self.settings.defer || has_commit_hook && !is_keyed {
             return;
         }
-        let source = match self.database.capabilities().new_rows {
+        let source = match capabilities.new_rows {
             NewRows::Stream(source) => source,
             NewRows::Poll { min, max } => {
                 return self.dispatchers.start_polling(PollRange { min, max });
             }
         };
-        // A service has its commit hook. But only a lane's owner sends to a key-ordered sink, so it
-        // has to see other instances' rows.
-        let dispatchers = self.dispatchers.list();
-        let is_keyed = dispatchers.iter().any(|it| !it.sequencers.is_empty());
-        if self.role == RelayRole::Embedded && !is_keyed {
-            return;
-        }
         let listener = ChangeListener {
             source,
             dispatchers: self.dispatchers.clone(),
