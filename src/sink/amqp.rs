@@ -17,7 +17,6 @@ mod connector;
 mod envelope;
 mod exchange;
 mod isolation;
-mod monitor;
 #[cfg(feature = "sidecar")]
 mod probe;
 mod publish;
@@ -34,7 +33,14 @@ use std::{
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{BatchError, Limits, Outcome, Sink, common::limits::Batching, options::SinkOptions};
+use super::{
+    BatchError, Limits, Outcome, Sink,
+    common::{
+        limits::Batching,
+        monitor::{ConnectionMonitor, ConnectionState},
+    },
+    options::SinkOptions,
+};
 use crate::{
     error::Result,
     model::{retry::RetryPolicy, sink::HealthIssue},
@@ -44,7 +50,6 @@ use crate::{
 use addressing::Addressing;
 use connector::Connector;
 use isolation::Isolation;
-use monitor::{ConnectionMonitor, ConnectionState};
 use session::Session;
 use unrouted::Unrouted;
 

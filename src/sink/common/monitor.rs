@@ -10,7 +10,7 @@ use crate::telemetry::metrics::ConnectionMetrics;
 const CONNECT_GRACE: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum ConnectionState {
+pub(in crate::sink) enum ConnectionState {
     Connected {
         since: Instant,
     },
@@ -26,20 +26,20 @@ pub(super) enum ConnectionState {
 }
 
 impl ConnectionState {
-    pub(super) fn is_connected(&self) -> bool {
+    pub(in crate::sink) fn is_connected(&self) -> bool {
         !matches!(self, Self::Disconnected { .. })
     }
 }
 
-pub(super) struct ConnectionMonitor {
+pub(in crate::sink) struct ConnectionMonitor {
     /// `true` while connected and not blocked.
-    pub(super) readiness: watch::Sender<bool>,
-    pub(super) state: watch::Sender<ConnectionState>,
-    pub(super) metrics: ConnectionMetrics,
+    pub(in crate::sink) readiness: watch::Sender<bool>,
+    pub(in crate::sink) state: watch::Sender<ConnectionState>,
+    pub(in crate::sink) metrics: ConnectionMetrics,
 }
 
 impl ConnectionMonitor {
-    pub(super) fn new() -> Self {
+    pub(in crate::sink) fn new() -> Self {
         let initial = ConnectionState::Disconnected {
             since: Instant::now(),
             reason: "not connected yet".into(),
@@ -55,7 +55,7 @@ impl ConnectionMonitor {
     }
 
     /// Describes why publishing is impossible, ignoring disconnects shorter than the grace period.
-    pub(super) fn health_issue(&self) -> Option<String> {
+    pub(in crate::sink) fn health_issue(&self) -> Option<String> {
         match &*self.state.borrow() {
             ConnectionState::Connected { .. } => None,
             ConnectionState::Blocked { reason } => {
@@ -66,18 +66,18 @@ impl ConnectionMonitor {
         }
     }
 
-    pub(super) fn on_connected(&self) {
+    pub(in crate::sink) fn on_connected(&self) {
         let since = Instant::now();
         self.set_state(ConnectionState::Connected { since });
     }
 
-    pub(super) fn on_blocked(&self, reason: &str) {
+    pub(in crate::sink) fn on_blocked(&self, reason: &str) {
         let reason = reason.to_owned();
         self.set_state(ConnectionState::Blocked { reason });
     }
 
     /// Consecutive calls keep the time of the first disconnect.
-    pub(super) fn on_disconnected(&self, reason: String) {
+    pub(in crate::sink) fn on_disconnected(&self, reason: String) {
         let since = match &*self.state.borrow() {
             ConnectionState::Disconnected { since, .. } => *since,
             ConnectionState::Connected { .. } | ConnectionState::Blocked { .. } => Instant::now(),
@@ -114,7 +114,7 @@ impl ConnectionMonitor {
     }
 
     /// Sleeps until the connection has been usable for `duration` without a break. Cancel safe.
-    pub(super) async fn timeout(&self, duration: Duration) {
+    pub(in crate::sink) async fn timeout(&self, duration: Duration) {
         let (start, mut remaining) = (Instant::now(), duration);
         while !remaining.is_zero() {
             tokio::time::sleep(remaining).await;
