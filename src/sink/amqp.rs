@@ -35,10 +35,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
     BatchError, Limits, Outcome, Sink,
-    common::{
-        limits::Batching,
-        monitor::{ConnectionMonitor, ConnectionState},
-    },
+    common::{limits::Batching, monitor::ConnectionMonitor},
     options::SinkOptions,
 };
 use crate::{
@@ -46,6 +43,7 @@ use crate::{
     model::{retry::RetryPolicy, sink::HealthIssue},
     routing::{encoding::Encoding, format::Format, message::Message, template::Template},
     settings::Settings,
+    telemetry::metrics::ConnectionMetrics,
 };
 use addressing::Addressing;
 use connector::Connector;
@@ -92,15 +90,15 @@ struct Shared {
     confirm_timeout: Duration,
     /// How long a message waits after a nack or a timeout.
     retry_delay: Duration,
-    /// The session that all exchanges share, or `None` while disconnected.
-    session: watch::Sender<Option<Arc<Session>>>,
     /// The exchanges that were declared, on any connection, and not found missing since.
     declared: Mutex<HashSet<String>>,
     /// The exchanges that were found missing, and have delivered no message since.
     lost: Mutex<HashSet<String>>,
     isolation: Isolation,
     unrouted: Unrouted,
-    monitor: ConnectionMonitor,
+    /// Holds the session that all exchanges share.
+    monitor: ConnectionMonitor<Session>,
+    metrics: Arc<ConnectionMetrics>,
     reload: Notify,
 }
 
@@ -115,15 +113,18 @@ impl Amqp {
     /// a URI, certificate or key is invalid.
     pub fn start(settings: &Settings) -> Result<Self> {
         settings.validate("builder")?;
+        let metrics = Arc::new(ConnectionMetrics::new());
+        let gauges = metrics.clone();
+        let adjust_gauges = move |open, blocked| gauges.adjust(open, blocked);
         let shared = Arc::new(Shared {
             confirm_timeout: settings.confirm_timeout,
             retry_delay: settings.interval / 2,
-            session: watch::Sender::new(None),
             declared: Mutex::default(),
             lost: Mutex::default(),
             isolation: Isolation::default(),
             unrouted: Unrouted::default(),
-            monitor: ConnectionMonitor::new(),
+            monitor: ConnectionMonitor::new("RabbitMQ", "not connected yet", adjust_gauges),
+            metrics,
             reload: Notify::new(),
         });
         let stop = CancellationToken::new();
@@ -216,14 +217,12 @@ impl Amqp {
 
     /// Returns `true` if connected, even if the broker is blocking the connection.
     pub fn is_connected(&self) -> bool {
-        self.shared.monitor.state.borrow().is_connected()
+        self.shared.monitor.is_connected()
     }
 
     /// Waits until the sink is connected. Cancel safe.
     pub async fn connected(&self) {
-        let mut state = self.shared.monitor.state.subscribe();
-        // Cannot fail, because `self` owns the sender.
-        let _ = state.wait_for(ConnectionState::is_connected).await;
+        self.shared.monitor.connected().await;
     }
 }
 
@@ -260,14 +259,14 @@ impl Sink for Amqp {
     fn health(&self) -> Vec<HealthIssue> {
         // Exchange issues are stale while the connection is down.
         match self.shared.monitor.health_issue() {
-            Some(issue) => vec![HealthIssue::new(issue)],
+            Some(issue) => vec![issue],
             None => self.shared.unrouted.health_issues(),
         }
     }
 
     fn abort(&self) {
         self.shared.isolation.abort();
-        if let Some(session) = self.shared.session.borrow().as_ref() {
+        if let Some(session) = self.shared.monitor.connection() {
             session.abort();
         }
     }

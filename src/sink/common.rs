@@ -10,7 +10,6 @@ pub(super) mod connect;
 pub(super) mod content;
 pub(super) mod json;
 pub(super) mod limits;
-#[cfg(feature = "amqp")]
 pub(super) mod monitor;
 pub(super) mod secret;
 pub(super) mod tls;

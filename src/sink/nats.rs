@@ -134,7 +134,7 @@ impl Sink for Nats {
             let reason = format!("invalid subject {start:?}: {problem}");
             return Ok(vec![Outcome::Reject(reason); batch.len()]);
         }
-        let connection = self.connector.connection();
+        let connection = self.connector.monitor.connection();
         let connection = connection.ok_or_else(|| BatchError::unavailable("not connected"))?;
         // A stream may refuse one message and store the next, so an order allows no pipelining.
         let window = if batch[0].is_ordered { 1 } else { batch.len() };
@@ -145,8 +145,10 @@ impl Sink for Nats {
                 break;
             }
         }
-        // The relay leaves the rows unchanged only if it knows that the whole sink is down.
-        self.connector.wait_if_closed(&connection).await;
+        if connection.is_closed() {
+            let monitor = &self.connector.monitor;
+            monitor.wait_until_replaced(&connection).await;
+        }
         let mut outcomes = ack::outcomes(subject, replies)?;
         if let Some(reason) = outcomes.last().and_then(Outcome::error) {
             outcomes.resize(batch.len(), Outcome::throttled(reason, None));
@@ -167,15 +169,15 @@ impl Sink for Nats {
     }
 
     fn readiness(&self) -> Option<watch::Receiver<bool>> {
-        Some(self.connector.readiness.subscribe())
+        Some(self.connector.monitor.readiness.subscribe())
     }
 
     fn health(&self) -> Vec<HealthIssue> {
-        Vec::from_iter(self.connector.health_issue())
+        Vec::from_iter(self.connector.monitor.health_issue())
     }
 
     fn abort(&self) {
-        if let Some(connection) = self.connector.connection() {
+        if let Some(connection) = self.connector.monitor.connection() {
             connection.abort();
         }
     }

@@ -56,24 +56,23 @@ impl Connector {
             let session = Arc::new(session);
             let address = session.address();
             tracing::info!(address, "connected to the broker");
-            shared.session.send_replace(Some(session.clone()));
-            shared.monitor.on_connected();
+            shared.monitor.on_opened(session.clone());
             let reconnect_at = Instant::now() + RECONNECT_INTERVAL;
             match self.watch(&session, &stop).await {
                 CloseReason::Stopped => {
-                    self.disconnect("shutting down");
+                    shared.monitor.on_disconnected("shutting down".into());
                     shared.isolation.close_all();
                     session.close().await;
                 }
                 CloseReason::Retired(reason) => {
                     tracing::info!(address, reason, "reconnecting to the broker");
-                    self.disconnect(reason);
+                    shared.monitor.on_disconnected(reason.into());
                     shared.isolation.close_all();
                     session.close().await;
                 }
                 CloseReason::Lost(reason) => {
                     tracing::warn!(address, reason, "lost the connection to the broker");
-                    self.disconnect(&reason);
+                    shared.monitor.on_disconnected(reason);
                     session.abort();
                 }
             }
@@ -167,18 +166,13 @@ impl Connector {
             }
         }
     }
-
-    /// Clears readiness before the session, because failed batches wait for the latter.
-    fn disconnect(&self, reason: &str) {
-        self.shared.monitor.on_disconnected(reason.to_owned());
-        self.shared.session.send_replace(None);
-    }
 }
 
 /// Keeps the sink from appearing ready after the task has panicked or its runtime has stopped.
 impl Drop for Connector {
     fn drop(&mut self) {
-        self.disconnect("the connection task has stopped");
+        let reason = "the connection task has stopped";
+        self.shared.monitor.on_disconnected(reason.into());
     }
 }
 

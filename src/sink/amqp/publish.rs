@@ -2,7 +2,6 @@
 
 use std::{
     pin::Pin,
-    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -76,7 +75,7 @@ impl Shared {
         addressing: &Addressing,
         batch: &[Message],
     ) -> Result<Vec<Outcome>, BatchError> {
-        let session = self.session.borrow().clone();
+        let session = self.monitor.connection();
         let session =
             session.ok_or_else(|| BatchError::unavailable("not connected to the broker"))?;
         let exchange = batch[0].destination();
@@ -157,13 +156,8 @@ impl Shared {
             }
         };
         if isolated.is_none() {
-            // Wait until the sink is no longer ready, so that the rows are left unchanged.
             session.abort();
-            let is_replaced = |current: &Option<Arc<Session>>| {
-                current.as_ref().is_none_or(|it| !Arc::ptr_eq(it, &session))
-            };
-            // Cannot fail, because `self` owns the sender.
-            let _ = self.session.subscribe().wait_for(is_replaced).await;
+            self.monitor.wait_until_replaced(&session).await;
         }
         Err(BatchError::Unavailable(reason))
     }
@@ -234,8 +228,7 @@ impl Shared {
         }
         if responses.iter().all(|(_, response)| response.is_some()) {
             session.put_channel(channel);
-            let latency = &self.monitor.metrics.publish_latency;
-            latency.record(sent_at.elapsed());
+            self.metrics.publish_latency.record(sent_at.elapsed());
         } else if session.is_open() {
             let (address, exchange) = (session.address(), first);
             tracing::warn!(

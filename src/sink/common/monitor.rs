@@ -1,20 +1,20 @@
-//! Tracks connection state for health checks and metrics, and provides timeouts that respect it.
+//! Holds a sink's connection to its broker, and derives readiness, health and timeouts from it.
 
-use std::time::{Duration, Instant};
+use std::{sync::Arc, time::Duration};
 
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
-use crate::telemetry::metrics::ConnectionMetrics;
+use crate::model::sink::HealthIssue;
 
 /// How long the connection may be down before it is reported as a health issue.
-const CONNECT_GRACE: Duration = Duration::from_secs(2);
+pub(in crate::sink) const CONNECT_GRACE: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::sink) enum ConnectionState {
+enum ConnectionState {
     Connected {
         since: Instant,
     },
-    /// The broker sent `connection.blocked`. In-flight messages wait.
+    /// The broker has asked publishers to stop. In-flight messages wait.
     Blocked {
         reason: String,
     },
@@ -26,46 +26,88 @@ pub(in crate::sink) enum ConnectionState {
 }
 
 impl ConnectionState {
-    pub(in crate::sink) fn is_connected(&self) -> bool {
+    fn is_connected(&self) -> bool {
         !matches!(self, Self::Disconnected { .. })
     }
 }
 
-pub(in crate::sink) struct ConnectionMonitor {
+/// One task opens the connections and calls the `on_*` methods.
+pub(in crate::sink) struct ConnectionMonitor<C> {
+    /// The product's name, for health issues.
+    broker: &'static str,
     /// `true` while connected and not blocked.
     pub(in crate::sink) readiness: watch::Sender<bool>,
-    pub(in crate::sink) state: watch::Sender<ConnectionState>,
-    pub(in crate::sink) metrics: ConnectionMetrics,
+    state: watch::Sender<ConnectionState>,
+    current: watch::Sender<Option<Arc<C>>>,
+    adjust_gauges: Box<dyn Fn(i8, i8) + Send + Sync>,
 }
 
-impl ConnectionMonitor {
-    pub(in crate::sink) fn new() -> Self {
-        let initial = ConnectionState::Disconnected {
-            since: Instant::now(),
-            reason: "not connected yet".into(),
-        };
-        let metrics = ConnectionMetrics::new();
+impl<C> ConnectionMonitor<C> {
+    /// Starts disconnected for `reason`. `adjust_gauges` gets each change in the numbers of open
+    /// and blocked connections.
+    pub(in crate::sink) fn new(
+        broker: &'static str,
+        reason: &str,
+        adjust_gauges: impl Fn(i8, i8) + Send + Sync + 'static,
+    ) -> Self {
         // Register the gauges before the first connection.
-        metrics.adjust(0, 0);
+        adjust_gauges(0, 0);
+        let (since, reason) = (Instant::now(), reason.to_owned());
         Self {
+            broker,
             readiness: watch::Sender::new(false),
-            state: watch::Sender::new(initial),
-            metrics,
+            state: watch::Sender::new(ConnectionState::Disconnected { since, reason }),
+            current: watch::Sender::new(None),
+            adjust_gauges: Box::new(adjust_gauges),
         }
+    }
+
+    /// Returns the current connection, even if the broker is blocking it.
+    pub(in crate::sink) fn connection(&self) -> Option<Arc<C>> {
+        self.current.borrow().clone()
+    }
+
+    pub(in crate::sink) fn is_connected(&self) -> bool {
+        self.state.borrow().is_connected()
+    }
+
+    /// Waits until [`is_connected`](Self::is_connected). Cancel safe.
+    pub(in crate::sink) async fn connected(&self) {
+        let mut state = self.state.subscribe();
+        // Cannot fail, because `self` owns the sender.
+        let _ = state.wait_for(ConnectionState::is_connected).await;
+    }
+
+    /// Waits until the sink is no longer ready, or has another connection than `lost`. The relay
+    /// leaves the rows of a failed batch unchanged only if it knows that the whole sink is down.
+    pub(in crate::sink) async fn wait_until_replaced(&self, lost: &Arc<C>) {
+        let is_replaced = |it: &Option<Arc<C>>| it.as_ref().is_none_or(|it| !Arc::ptr_eq(it, lost));
+        // Cannot fail, because `self` owns the sender.
+        let _ = self.current.subscribe().wait_for(is_replaced).await;
     }
 
     /// Describes why publishing is impossible, ignoring disconnects shorter than the grace period.
-    pub(in crate::sink) fn health_issue(&self) -> Option<String> {
-        match &*self.state.borrow() {
-            ConnectionState::Connected { .. } => None,
+    pub(in crate::sink) fn health_issue(&self) -> Option<HealthIssue> {
+        let broker = self.broker;
+        Some(HealthIssue::new(match &*self.state.borrow() {
             ConnectionState::Blocked { reason } => {
-                Some(format!("RabbitMQ is blocking publishers: {reason}"))
+                format!("{broker} is blocking publishers: {reason}")
             }
-            ConnectionState::Disconnected { since, reason } => (since.elapsed() > CONNECT_GRACE)
-                .then(|| format!("not connected to RabbitMQ: {reason}")),
-        }
+            ConnectionState::Disconnected { since, reason } if since.elapsed() > CONNECT_GRACE => {
+                format!("not connected to {broker}: {reason}")
+            }
+            ConnectionState::Connected { .. } | ConnectionState::Disconnected { .. } => {
+                return None;
+            }
+        }))
     }
 
+    pub(in crate::sink) fn on_opened(&self, connection: Arc<C>) {
+        self.current.send_replace(Some(connection));
+        self.on_connected();
+    }
+
+    /// Records that the current connection is usable.
     pub(in crate::sink) fn on_connected(&self) {
         let since = Instant::now();
         self.set_state(ConnectionState::Connected { since });
@@ -83,6 +125,8 @@ impl ConnectionMonitor {
             ConnectionState::Connected { .. } | ConnectionState::Blocked { .. } => Instant::now(),
         };
         self.set_state(ConnectionState::Disconnected { since, reason });
+        // After the readiness, because failed batches wait for this.
+        self.current.send_replace(None);
     }
 
     fn set_state(&self, next: ConnectionState) {
@@ -96,17 +140,14 @@ impl ConnectionMonitor {
         let is_ready = matches!(next, ConnectionState::Connected { .. });
         self.readiness.send_replace(is_ready);
         let (was_up, was_blocked) = counts(&self.state.send_replace(next));
-        self.metrics.adjust(up - was_up, blocked - was_blocked);
+        (self.adjust_gauges)(up - was_up, blocked - was_blocked);
     }
 
     /// Returns the time since `start` or since the connection last became usable, whichever is
     /// shorter. Returns zero while blocked or disconnected.
     fn elapsed(&self, start: Instant) -> Duration {
         match &*self.state.borrow() {
-            ConnectionState::Connected { since } => {
-                let now = tokio::time::Instant::now().into_std();
-                now.saturating_duration_since(start.max(*since))
-            }
+            ConnectionState::Connected { since } => start.max(*since).elapsed(),
             ConnectionState::Blocked { .. } | ConnectionState::Disconnected { .. } => {
                 Duration::ZERO
             }
@@ -129,7 +170,7 @@ mod tests {
 
     #[test]
     fn repeated_disconnect_keeps_first_timestamp() {
-        let monitor = ConnectionMonitor::new();
+        let monitor = ConnectionMonitor::<()>::new("RabbitMQ", "not connected yet", |_, _| {});
         let state = monitor.state.subscribe();
         monitor.on_connected();
         assert!(matches!(*state.borrow(), ConnectionState::Connected { .. }));

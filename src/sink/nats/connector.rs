@@ -1,72 +1,28 @@
 //! Keeps the sink connected to one of its servers.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use tokio::{
-    sync::{Notify, watch},
-    task::spawn_blocking,
-    time::{Instant, sleep},
-};
+use tokio::{sync::Notify, task::spawn_blocking, time::sleep};
 
 use super::{builder::NatsConfig, connection::Connection};
-use crate::{model::sink::HealthIssue, telemetry::log::LogThrottle, util::lock::lock};
+use crate::{sink::common::monitor::ConnectionMonitor, telemetry::log::LogThrottle};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// How long the connection may be down before it is reported as a health issue.
-const CONNECT_GRACE: Duration = Duration::from_secs(2);
-
 pub(super) struct Connector {
     pub(super) config: NatsConfig,
-    state: Mutex<State>,
-    /// Is `true` while connected, and signalled whenever the connection changes.
-    pub(super) readiness: watch::Sender<bool>,
+    pub(super) monitor: ConnectionMonitor<Connection>,
     pub(super) reload: Notify,
-}
-
-enum State {
-    Connected(Arc<Connection>),
-    Disconnected { since: Instant, reason: String },
 }
 
 impl Connector {
     pub(super) fn new(config: NatsConfig) -> Self {
-        let (since, reason) = (Instant::now(), "still connecting".into());
         Self {
             config,
-            state: Mutex::new(State::Disconnected { since, reason }),
-            readiness: watch::Sender::new(false),
+            // The connection gauges count only RabbitMQ's.
+            monitor: ConnectionMonitor::new("NATS", "still connecting", |_, _| {}),
             reload: Notify::new(),
-        }
-    }
-
-    pub(super) fn connection(&self) -> Option<Arc<Connection>> {
-        match &*lock(&self.state) {
-            State::Connected(connection) => Some(connection.clone()),
-            State::Disconnected { .. } => None,
-        }
-    }
-
-    /// If `connection` is closed, waits until the sink is no longer ready, or has another.
-    pub(super) async fn wait_if_closed(&self, connection: &Arc<Connection>) {
-        let mut readiness = self.readiness.subscribe();
-        let is_current = || {
-            self.connection()
-                .is_some_and(|it| Arc::ptr_eq(&it, connection))
-        };
-        while connection.is_closed() && is_current() && readiness.changed().await.is_ok() {}
-    }
-
-    pub(super) fn health_issue(&self) -> Option<HealthIssue> {
-        match &*lock(&self.state) {
-            State::Disconnected { since, reason } if since.elapsed() > CONNECT_GRACE => {
-                Some(HealthIssue::new(format!("not connected to NATS: {reason}")))
-            }
-            _ => None,
         }
     }
 
@@ -85,7 +41,7 @@ impl Connector {
             log_throttle.log(&reason, |count| {
                 tracing::warn!(reason, count, "not connected to NATS, retrying");
             });
-            self.disconnect(reason);
+            self.monitor.on_disconnected(reason);
             sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
             backoff = MAX_BACKOFF.min(backoff * 2);
         }
@@ -95,7 +51,7 @@ impl Connector {
     /// in flight still finish.
     async fn hold(&self, mut connection: Arc<Connection>, next_server: &mut usize) -> String {
         loop {
-            self.update(|_| State::Connected(connection.clone()));
+            self.monitor.on_opened(connection.clone());
             let reloaded = async {
                 self.reload.notified().await;
                 self.connect(next_server).await
@@ -133,24 +89,6 @@ impl Connector {
         }
         Err(failures.join(". "))
     }
-
-    /// Consecutive calls keep the time of the first disconnect.
-    fn disconnect(&self, reason: String) {
-        self.update(|state| match *state {
-            State::Disconnected { since, .. } => State::Disconnected { since, reason },
-            State::Connected(_) => {
-                let since = Instant::now();
-                State::Disconnected { since, reason }
-            }
-        });
-    }
-
-    fn update(&self, next: impl FnOnce(&State) -> State) {
-        let mut state = lock(&self.state);
-        *state = next(&state);
-        let is_connected = matches!(*state, State::Connected(_));
-        self.readiness.send_replace(is_connected);
-    }
 }
 
 /// Keeps the sink from appearing ready after the task has panicked or its runtime has stopped.
@@ -159,7 +97,7 @@ struct DisconnectOnDrop<'a>(&'a Connector);
 impl Drop for DisconnectOnDrop<'_> {
     fn drop(&mut self) {
         let reason = "the connection task has stopped; restart this process";
-        self.0.disconnect(reason.into());
+        self.0.monitor.on_disconnected(reason.into());
     }
 }
 
@@ -168,6 +106,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
+    use crate::sink::common::monitor::CONNECT_GRACE;
 
     #[tokio::test(start_paused = true)]
     async fn stopped_task_is_an_issue() {
@@ -176,11 +115,11 @@ mod tests {
             ..NatsConfig::default()
         };
         let connector = Arc::new(Connector::new(config));
-        connector.readiness.send_replace(true);
+        connector.monitor.readiness.send_replace(true);
         assert!(connector.clone().run().now_or_never().is_none());
-        assert!(!*connector.readiness.borrow());
+        assert!(!*connector.monitor.readiness.borrow());
         tokio::time::advance(CONNECT_GRACE * 2).await;
-        let issue = connector.health_issue().unwrap();
+        let issue = connector.monitor.health_issue().unwrap();
         assert!(issue.reason.contains("task has stopped"), "{issue:?}");
     }
 }
