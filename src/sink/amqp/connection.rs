@@ -35,8 +35,6 @@ use crate::{
 /// Covers DNS, TCP, TLS and the AMQP handshake together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Default heartbeat. A half-open connection is detected within two heartbeats.
 const HEARTBEAT_SECS: u16 = 10;
 
@@ -85,14 +83,14 @@ const RULES: &Rules = &[
 ];
 
 #[derive(Clone)]
-pub(crate) struct Node {
+pub(super) struct Node {
     uri: AMQPUri,
     certificates: Arc<Certificates>,
 }
 
 impl Node {
     /// Validates the configured URIs and certificates without connecting.
-    pub(crate) fn from_settings(settings: &Settings) -> Result<Vec<Self>> {
+    pub(super) fn from_settings(settings: &Settings) -> Result<Vec<Self>> {
         let uris = &settings.amqp;
         if uris.is_empty() {
             let expected =
@@ -126,6 +124,25 @@ impl Node {
     /// The URI without credentials.
     pub(super) fn address(&self) -> String {
         address(&self.uri)
+    }
+
+    pub(super) async fn connect(&self) -> Result<(Connection, Arc<Socket>), ConnectFailure> {
+        // If this future is cancelled, dropping the socket aborts the half-open connection.
+        let socket = Arc::<Socket>::default();
+        let tls = is_secure(&self.uri).then(|| self.certificates.load());
+        // The files were valid at startup but may have changed since.
+        let tls = tls
+            .transpose()
+            .map_err(|error| ConnectFailure::new(error, "restore the file"))?;
+        let connecting = handshake(self.uri.clone(), tls, Arc::downgrade(&socket));
+        match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
+            Ok(Ok(connection)) => Ok((connection, socket)),
+            Ok(Err(error)) => Err(describe_error(&error, self)),
+            Err(_) => Err(ConnectFailure::new(
+                format!("timed out after {}s", CONNECT_TIMEOUT.as_secs()),
+                "check that the port in the broker URI serves AMQP (over TLS, for amqps)",
+            )),
+        }
     }
 }
 
@@ -228,56 +245,12 @@ fn is_disconnect(kind: io::ErrorKind) -> bool {
     )
 }
 
-/// A broker connection that is aborted on drop.
+/// A duplicate of a connection's socket handle. Dropping it aborts the connection.
 ///
 /// lapin can still write a cancelled publish, minutes later on a blocked connection. Shutting down
-/// a duplicate socket handle guarantees that nothing more is sent.
-pub(crate) struct BrokerConnection {
-    connection: Connection,
-    pub(super) socket: Arc<Socket>,
-    /// The URI without credentials.
-    pub(super) address: String,
-}
-
-/// The duplicate socket handle. Dropping it aborts the connection.
+/// the duplicate guarantees that nothing more is sent.
 #[derive(Default)]
 pub(super) struct Socket(Mutex<Option<TcpStream>>);
-
-impl BrokerConnection {
-    pub(super) async fn open(node: &Node) -> Result<Self, ConnectFailure> {
-        // If this future is cancelled, dropping the socket aborts the half-open connection.
-        let socket = Arc::<Socket>::default();
-        let tls = is_secure(&node.uri).then(|| node.certificates.load());
-        // The files were valid at startup but may have changed since.
-        let tls = tls
-            .transpose()
-            .map_err(|error| ConnectFailure::new(error, "restore the file"))?;
-        let connecting = connect(node.uri.clone(), tls, Arc::downgrade(&socket));
-        match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
-            Ok(Ok(connection)) => Ok(Self {
-                connection,
-                socket,
-                address: node.address(),
-            }),
-            Ok(Err(error)) => Err(describe_error(&error, node)),
-            Err(_) => Err(ConnectFailure::new(
-                format!("timed out after {}s", CONNECT_TIMEOUT.as_secs()),
-                "check that the port in the broker URI serves AMQP (over TLS, for amqps)",
-            )),
-        }
-    }
-
-    pub(crate) fn connection(&self) -> &Connection {
-        &self.connection
-    }
-
-    /// Closes the connection gracefully.
-    pub(crate) async fn close(&self) {
-        let close = self.connection.close(200, "bye".into());
-        // On timeout or error, dropping the socket still aborts the connection.
-        let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
-    }
-}
 
 impl Drop for Socket {
     fn drop(&mut self) {
@@ -299,7 +272,7 @@ impl Socket {
     }
 }
 
-async fn connect(
+async fn handshake(
     uri: AMQPUri,
     tls: Option<Arc<ClientConfig>>,
     socket: Weak<Socket>,

@@ -54,7 +54,7 @@ impl Connector {
         let shared = self.shared.clone();
         while let Some(session) = stop.run_until_cancelled(self.connect()).await {
             let session = Arc::new(session);
-            let address = session.address();
+            let address = session.address.as_str();
             tracing::info!(address, "connected to the broker");
             shared.monitor.on_opened(session.clone());
             let reconnect_at = Instant::now() + RECONNECT_INTERVAL;
@@ -127,13 +127,13 @@ impl Connector {
 
     /// Follows the state of the connection until the session has to end.
     async fn watch(&mut self, session: &Session, stop: &CancellationToken) -> CloseReason {
-        let (shared, address) = (self.shared.clone(), session.address());
+        let (shared, address) = (self.shared.clone(), session.address.as_str());
         let on_blocked = |reason: &str| {
             tracing::warn!(address, reason, "broker blocked the connection");
             shared.monitor.on_blocked(reason);
         };
-        let mut events = pin!(session.connection().events_listener());
-        if session.connection().status().blocked() {
+        let mut events = pin!(session.connection.events_listener());
+        if session.connection.status().blocked() {
             on_blocked("already blocked when connecting");
         }
         // lapin does not emit an event for every way a connection can end.

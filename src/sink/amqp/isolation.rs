@@ -12,7 +12,7 @@ use std::{
 };
 
 use super::{connection::Node, session::Session};
-use crate::util::lock::lock;
+use crate::{sink::common::connect::ConnectFailure, util::lock::lock};
 
 /// How long an exchange stays isolated after an error, and an unused connection stays open.
 /// Outlasts the driver's longest deferral, so an exchange that keeps failing stays isolated.
@@ -91,7 +91,7 @@ fn touch<'a>(entries: &'a mut HashMap<String, Entry>, exchange: &str) -> &'a mut
 
 impl IsolatedConnection {
     /// Returns the session, connecting to `node` if needed. Requires [`in_use`](Self::in_use).
-    pub(super) async fn session(&self, node: &Node) -> Result<Arc<Session>, String> {
+    pub(super) async fn session(&self, node: &Node) -> Result<Arc<Session>, ConnectFailure> {
         let current = lock(&self.session).clone();
         if let Some(session) = current.filter(|it| it.is_open() && !it.retired.is_cancelled()) {
             return Ok(session);

@@ -11,8 +11,9 @@ use lapin::{
 
 use super::{
     ExchangeType,
-    connection::{BrokerConnection, Node},
+    connection::Node,
     exchange::{declare, declare_hint},
+    session::Session,
 };
 use crate::{
     error::Result,
@@ -38,14 +39,14 @@ enum ExchangeStatus {
 /// Connects once to each node and returns its address and state. Fails on invalid settings.
 pub(super) async fn check_nodes(settings: &Settings) -> Result<Vec<NodeStatus>> {
     let check = async |node: &Node| {
-        let broker = match BrokerConnection::open(node).await {
-            Ok(broker) => broker,
+        let session = match Session::open(node).await {
+            Ok(session) => session,
             Err(ConnectFailure { cause, remedy }) => {
                 return NodeState::Unreachable { cause, remedy };
             }
         };
-        let is_blocked = broker.connection().status().blocked();
-        broker.close().await;
+        let is_blocked = session.connection.status().blocked();
+        session.close().await;
         if is_blocked {
             NodeState::Blocked
         } else {
@@ -70,11 +71,11 @@ pub(super) async fn check_exchanges(
     let Some(node) = check.nodes.iter().position(NodeStatus::is_reachable) else {
         return Ok(Vec::new());
     };
-    let broker = BrokerConnection::open(&Node::from_settings(settings)?[node]).await;
+    let session = Session::open(&Node::from_settings(settings)?[node]).await;
     let (mut findings, mut valid, mut missing, sink) = (Vec::new(), 0, 0, check.sink);
     for name in &check.destinations {
-        let status = match &broker {
-            Ok(broker) => check_exchange(broker, name, exchange_type).await,
+        let status = match &session {
+            Ok(session) => check_exchange(session, name, exchange_type).await,
             Err(failure) => Err(failure.to_string()),
         };
         let subject = format!("exchange {name}");
@@ -95,8 +96,8 @@ pub(super) async fn check_exchanges(
             }
         }
     }
-    if let Ok(broker) = broker {
-        broker.close().await;
+    if let Ok(session) = session {
+        session.close().await;
     }
     findings.extend((valid + missing > 0).then(|| Finding::Passed {
         subject: "exchanges".into(),
@@ -109,7 +110,7 @@ pub(super) async fn check_exchanges(
 
 /// Checks an exchange without creating it. Fails on a connection error or timeout.
 async fn check_exchange(
-    broker: &BrokerConnection,
+    session: &Session,
     name: &str,
     exchange_type: ExchangeType,
 ) -> Result<ExchangeStatus, String> {
@@ -120,7 +121,7 @@ async fn check_exchange(
     };
     let declared = async {
         // A refused declaration closes the channel, so use one channel per exchange.
-        let channel = broker.connection().create_channel().await?;
+        let channel = session.connection.create_channel().await?;
         // The passive declaration checks existence. The second one compares the properties.
         declare(&channel, name.clone(), exchange_type, true).await?;
         declare(&channel, name, exchange_type, false).await

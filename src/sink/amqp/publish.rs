@@ -230,7 +230,7 @@ impl Shared {
             session.put_channel(channel);
             self.metrics.publish_latency.record(sent_at.elapsed());
         } else if session.is_open() {
-            let (address, exchange) = (session.address(), first);
+            let (address, exchange) = (session.address.as_str(), first);
             tracing::warn!(
                 address,
                 exchange,

@@ -1,7 +1,7 @@
 //! One connection and its pool of confirm channels.
 
 use std::{
-    sync::{Mutex, OnceLock},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -9,18 +9,24 @@ use lapin::{Channel, Connection, options::ConfirmSelectOptions};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 
-use super::connection::{BrokerConnection, Node};
-use crate::util::lock::lock;
+use super::connection::{Node, Socket};
+use crate::{sink::common::connect::ConnectFailure, util::lock::lock};
 
 /// How long a graceful close waits for the batches in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The smallest frame size that the protocol allows.
 const MIN_FRAME_MAX: u32 = 4096;
 
+/// Dropping it aborts the connection.
 pub(super) struct Session {
     pub(super) node: Node,
-    broker: BrokerConnection,
+    /// The URI without credentials.
+    pub(super) address: String,
+    pub(super) connection: Connection,
+    socket: Arc<Socket>,
     /// Channels without unconfirmed messages. The most recently used one is last.
     idle: Mutex<Vec<Channel>>,
     /// One permit for each channel that the connection may open.
@@ -34,14 +40,14 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Connects to a node. The error includes a suggested fix.
-    pub(super) async fn open(node: &Node) -> Result<Self, String> {
-        let broker = BrokerConnection::open(node).await;
-        let broker = broker.map_err(|failure| failure.to_string())?;
-        let channel_max = broker.connection().configuration().channel_max();
+    pub(super) async fn open(node: &Node) -> Result<Self, ConnectFailure> {
+        let (connection, socket) = node.connect().await?;
+        let channel_max = connection.configuration().channel_max();
         Ok(Self {
             node: node.clone(),
-            broker,
+            address: node.address(),
+            connection,
+            socket,
             idle: Mutex::default(),
             permits: Semaphore::new(channel_max.into()),
             channel_max,
@@ -51,22 +57,13 @@ impl Session {
         })
     }
 
-    /// Returns the URI without credentials.
-    pub(super) fn address(&self) -> &str {
-        &self.broker.address
-    }
-
-    pub(super) fn connection(&self) -> &Connection {
-        self.broker.connection()
-    }
-
     pub(super) fn frame_max(&self) -> usize {
-        let negotiated = self.connection().configuration().frame_max();
+        let negotiated = self.connection.configuration().frame_max();
         negotiated.max(MIN_FRAME_MAX) as usize
     }
 
     pub(super) fn is_open(&self) -> bool {
-        self.connection().status().connected() && !self.aborted.is_cancelled()
+        self.connection.status().connected() && !self.aborted.is_cancelled()
     }
 
     /// Waits for the right to use one channel. Returns `None` if the session is aborted first.
@@ -81,7 +78,7 @@ impl Session {
         if let Some(channel) = idle.find(|channel| channel.status().connected()) {
             return Ok(channel);
         }
-        let channel = self.connection().create_channel().await?;
+        let channel = self.connection.create_channel().await?;
         let options = ConfirmSelectOptions::default();
         channel.confirm_select(options).await?;
         Ok(channel)
@@ -95,7 +92,7 @@ impl Session {
     /// Resets the connection. Buffered messages are not sent.
     pub(super) fn abort(&self) {
         self.aborted.cancel();
-        self.broker.socket.abort();
+        self.socket.abort();
     }
 
     /// Aborts the session because `error` has ended its connection.
@@ -116,7 +113,9 @@ impl Session {
     pub(super) async fn close(&self) {
         let all_channels = self.permits.acquire_many(self.channel_max.into());
         let _permits = tokio::time::timeout(DRAIN_TIMEOUT, all_channels).await;
-        self.broker.close().await;
+        let close = self.connection.close(200, "bye".into());
+        // On timeout or error, the abort still ends the connection.
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
         self.abort();
     }
 }
