@@ -39,12 +39,6 @@ use options::SinkOptions;
 
 pub(crate) use handler::{Consumer, Handler};
 
-/// The headers with the key and the sequence number of a numbered row.
-#[cfg(any(feature = "amqp", feature = "broker", feature = "http"))]
-const KEY_HEADER: &str = "toa-key";
-#[cfg(any(feature = "amqp", feature = "broker", feature = "http"))]
-const SEQUENCE_HEADER: &str = "toa-seq";
-
 /// A destination for messages.
 ///
 /// A sink sends a batch and reports what happened. The relay does the rest: it forms batches, runs
@@ -319,7 +313,6 @@ pub(crate) trait DynSink: Send + Sync {
     fn readiness(&self) -> Option<watch::Receiver<bool>>;
     fn health(&self) -> Vec<HealthIssue>;
     fn abort(&self) -> Result<(), BoxError>;
-    #[cfg(feature = "sidecar")]
     fn reload(&self) -> Result<(), BoxError>;
 }
 
@@ -354,7 +347,6 @@ impl<S: Sink> DynSink for S {
         guard("abort", || Sink::abort(self))
     }
 
-    #[cfg(feature = "sidecar")]
     fn reload(&self) -> Result<(), BoxError> {
         guard("reload", || Sink::reload(self))
     }

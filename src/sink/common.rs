@@ -10,6 +10,8 @@ pub(super) mod connect;
 pub(super) mod content;
 pub(super) mod json;
 pub(super) mod limits;
+#[cfg(any(feature = "amqp", feature = "broker", feature = "http"))]
+pub(super) mod metadata;
 pub(super) mod monitor;
 pub(super) mod secret;
 pub(super) mod tls;

@@ -169,7 +169,7 @@ impl Http {
     }
 
     /// Returns the scheme, host and port, which are safe to log.
-    pub(crate) fn address(&self) -> String {
+    fn address(&self) -> String {
         self.url.origin().ascii_serialization()
     }
 

@@ -12,11 +12,8 @@ use crate::{
         message::Message,
         template::Template,
     },
-    sink::{KEY_HEADER, SEQUENCE_HEADER},
+    sink::common::metadata::{KEY_HEADER, SEQUENCE_HEADER},
 };
-
-/// Toa's convention: one exchange per event.
-pub(super) const DEFAULT_EXCHANGE: &str = EVENT_NAME;
 
 /// <https://github.com/knative-extensions/eventing-rabbitmq/blob/main/cloudevents-protocol-spec/spec.md>
 const CLOUD_EVENTS_PREFIX: &str = "ce-";
@@ -42,21 +39,15 @@ pub enum ExchangeType {
     ConsistentHash,
 }
 
-impl ExchangeType {
-    pub(super) fn name(self) -> &'static str {
-        match self {
+impl fmt::Display for ExchangeType {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
             Self::Fanout => "fanout",
             Self::Topic => "topic",
             Self::Direct => "direct",
             Self::Headers => "headers",
             Self::ConsistentHash => "x-consistent-hash",
-        }
-    }
-}
-
-impl fmt::Display for ExchangeType {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+        })
     }
 }
 
@@ -74,7 +65,8 @@ pub(super) struct Addressing {
 impl Default for Addressing {
     fn default() -> Self {
         Self {
-            format: Format::default().destination(Template::built_in(DEFAULT_EXCHANGE)),
+            // Toa's convention: one exchange per event.
+            format: Format::default().destination(Template::built_in(EVENT_NAME)),
             exchange_type: ExchangeType::default(),
             priority: None,
             expiration: None,

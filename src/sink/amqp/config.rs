@@ -10,14 +10,19 @@ use serde_json::{Value, json};
 
 use super::{
     Amqp, ExchangeType,
-    addressing::{Addressing, DEFAULT_EXCHANGE, to_integer},
+    addressing::{Addressing, to_integer},
     connection::Node,
     probe,
 };
 use crate::{
     error::{Error, Result},
     model::{extended_json, issue::IssueKind},
-    routing::{encoding::Encoding, format::Format, message::Message, template::Template},
+    routing::{
+        encoding::Encoding,
+        format::{EVENT_NAME, Format},
+        message::Message,
+        template::Template,
+    },
     settings::{Settings, de, env::key_for_var, layer::read_secret, mask_uris, section::Section},
     sink::{
         DEFAULT_SINK, DynSink,
@@ -79,7 +84,7 @@ impl Target for Broker {
         let (table, uris) = (&self.table, self.settings.amqp.iter());
         json!({
             "to": Vec::from_iter(uris.map(|uri| mask_uris(uri))).join(" "),
-            "exchange": table.exchange.as_deref().unwrap_or(DEFAULT_EXCHANGE),
+            "exchange": table.exchange.as_deref().unwrap_or(EVENT_NAME),
             "exchange_type": self.addressing.exchange_type, "routing_key": table.routing_key,
             "headers": table.headers, "priority": table.priority, "expiration": table.expiration,
             "cloud_events": table.cloud_events, "mandatory": self.mandatory(),
@@ -129,16 +134,10 @@ impl Target for Broker {
 
     async fn check(&self, check: &Check<'_>) -> Result<Vec<Finding>> {
         if self.settings.amqp.is_empty() {
-            let (cause, remedy) = (
-                "no broker is configured",
-                "set TOA_OUTBOX_AMQP, or pass --amqp",
-            );
-            return Ok(vec![Finding::error(
-                IssueKind::Broker,
-                "broker",
-                cause,
-                remedy,
-            )]);
+            let cause = "no broker is configured";
+            let remedy = "set TOA_OUTBOX_AMQP, or pass --amqp";
+            let finding = Finding::error(IssueKind::Broker, "broker", cause, remedy);
+            return Ok(vec![finding]);
         }
         probe::check_exchanges(&self.settings, self.addressing.exchange_type, check).await
     }
@@ -182,11 +181,8 @@ impl AmqpTable {
             to_integer(text.into(), u8::MAX).map_err(|error| section.error("priority", error))?;
         }
         addressing.expiration = parse("expiration", &self.expiration)?;
-        if let Some(text) = addressing
-            .expiration
-            .as_ref()
-            .and_then(Template::as_literal)
-        {
+        let expiration = addressing.expiration.as_ref();
+        if let Some(text) = expiration.and_then(Template::as_literal) {
             let duration = humantime::parse_duration(text).ok();
             let millis = duration.and_then(|duration| u32::try_from(duration.as_millis()).ok());
             let expected = "expected a duration of at most 49 days, such as \"10m\"";

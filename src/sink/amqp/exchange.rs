@@ -38,7 +38,7 @@ pub(super) async fn declare(
     passive: bool,
 ) -> lapin::Result<()> {
     // lapin sends only the name of the kind, so `Custom` covers the built-in types too.
-    let kind = ExchangeKind::Custom(exchange_type.name().into());
+    let kind = ExchangeKind::Custom(exchange_type.to_string());
     let options = ExchangeDeclareOptions {
         durable: true,
         passive,

@@ -2,14 +2,10 @@
 
 use bson::Bson;
 
+use super::metadata;
 use crate::{
     error::BoxError,
-    routing::{
-        cloud_event::{binary_headers, escape},
-        encoding::to_text,
-        message::Message,
-    },
-    sink::{KEY_HEADER, SEQUENCE_HEADER},
+    routing::{cloud_event::binary_headers, encoding::to_text, message::Message},
 };
 
 const CONTENT_TYPE: &str = "content-type";
@@ -31,18 +27,8 @@ pub(in crate::sink) fn headers(
             headers.push((name.clone(), to_text(value)?));
         }
     }
-    let mut add = |name: &str, value: String| headers.push((name.to_owned(), value));
-    add(CONTENT_TYPE, message.content_type().to_owned());
-    add("toa-row", escape(message.row_id()));
-    add("toa-label", escape(message.label()));
-    add("toa-component", escape(message.component()));
-    if let Some(time) = message.rfc3339_time() {
-        add("toa-time", time);
-    }
-    if let Some((key, sequence)) = message.numbering() {
-        add(KEY_HEADER, escape(key));
-        add(SEQUENCE_HEADER, sequence.to_string());
-    }
+    headers.push((CONTENT_TYPE.into(), message.content_type().into()));
+    headers.extend(metadata::headers(message).map(|(name, value)| (name.into(), value)));
     Ok(headers)
 }
 

@@ -1,6 +1,7 @@
 //! TLS configuration shared by the network sinks.
 
 use std::{
+    fmt::Display,
     fs,
     path::{Path, PathBuf},
     sync::Arc,
@@ -22,7 +23,6 @@ use crate::{
     settings::layer::mask_path,
 };
 
-const EXPECTED_CERTS: &str = "expected a PEM file of certificates";
 const EXPECTED_KEY: &str =
     "expected a PEM file of a private key (unencrypted PKCS#8, SEC1 or PKCS#1)";
 
@@ -111,23 +111,22 @@ impl PemFile<'_> {
     fn roots(&self) -> Result<RootCertStore> {
         let mut roots = RootCertStore::empty();
         for certificate in self.certificates()? {
-            let result = roots.add(certificate);
-            result.map_err(|error| self.invalid(format!("{EXPECTED_CERTS}: {error}")))?;
+            roots.add(certificate).map_err(|it| self.not_certs(it))?;
         }
         Ok(roots)
     }
 
     fn certificates(&self) -> Result<Vec<CertificateDer<'static>>> {
-        let text = fs::read(self.path)
-            .map_err(|error| self.invalid(format!("{EXPECTED_CERTS}: {error}")))?;
+        let text = fs::read(self.path).map_err(|it| self.not_certs(it))?;
         let result: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
         match result {
-            Ok(certs) if certs.is_empty() => {
-                Err(self.invalid(format!("{EXPECTED_CERTS}: none found in the file")))
-            }
-            Ok(certs) => Ok(certs),
-            Err(error) => Err(self.invalid(format!("{EXPECTED_CERTS}: {error}"))),
+            Ok(certs) if certs.is_empty() => Err(self.not_certs("none found in the file")),
+            result => result.map_err(|it| self.not_certs(it)),
         }
+    }
+
+    fn not_certs(&self, problem: impl Display) -> Error {
+        self.invalid(format!("expected a PEM file of certificates: {problem}"))
     }
 
     fn key(&self) -> Result<PrivateKeyDer<'static>> {

@@ -76,16 +76,15 @@ impl Target for FileTable {
     }
 
     async fn check(&self, check: &Check<'_>) -> Result<Vec<Finding>> {
-        Ok(Vec::from_iter(probe(self.path.as_ref()).err().map(
-            |error| {
-                Finding::error(
-                    IssueKind::File,
-                    format!("sink {}", check.sink),
-                    format!("cannot open {}: {error}", self.path),
-                    "create the directory and make it writable for the relay's user",
-                )
-            },
-        )))
+        let Err(error) = probe(self.path.as_ref()) else {
+            return Ok(Vec::new());
+        };
+        Ok(vec![Finding::error(
+            IssueKind::File,
+            format!("sink {}", check.sink),
+            format!("cannot open {}: {error}", self.path),
+            "create the directory and make it writable for the relay's user",
+        )])
     }
 }
 

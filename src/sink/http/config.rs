@@ -31,12 +31,15 @@ impl Table for HttpConfig {
         section.check_exclusive("password", "password_file")?;
         check_pairs(section)?;
         let mut http = HttpBuilder::new(self.clone()).login(&self.login);
-        http = self
-            .bearer_token_file
-            .iter()
-            .fold(http, HttpBuilder::bearer_token_file);
-        http = self.secret.iter().fold(http, HttpBuilder::secret);
-        http = self.secret_file.iter().fold(http, HttpBuilder::secret_file);
+        if let Some(path) = &self.bearer_token_file {
+            http = http.bearer_token_file(path);
+        }
+        for secret in &self.secret {
+            http = http.secret(secret);
+        }
+        if let Some(path) = &self.secret_file {
+            http = http.secret_file(path);
+        }
         for (name, path) in &self.header_files {
             http = http.header_file(name, path);
         }

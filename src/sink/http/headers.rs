@@ -9,7 +9,7 @@ use crate::{
         encoding::{Encoding, to_text},
         message::Message,
     },
-    sink::{KEY_HEADER, SEQUENCE_HEADER},
+    sink::common::metadata,
 };
 
 /// The most headers that the sink generates for one request.
@@ -99,16 +99,9 @@ pub(super) fn add_metadata(headers: &mut HeaderMap, message: &Message) -> Result
         }
     }
     let entity = String::from_utf8(Encoding::Json.encode(message.entity_id())?)?;
-    headers.insert("toa-row", escape(message.row_id()).try_into()?);
-    headers.insert("toa-label", escape(message.label()).try_into()?);
-    headers.insert("toa-component", escape(message.component()).try_into()?);
     headers.insert("toa-entity", escape(&entity).try_into()?);
-    if let Some((key, sequence)) = message.numbering() {
-        headers.insert(KEY_HEADER, escape(key).try_into()?);
-        headers.insert(SEQUENCE_HEADER, sequence.into());
-    }
-    if let Some(time) = message.rfc3339_time() {
-        headers.insert("toa-time", time.try_into()?);
+    for (name, value) in metadata::headers(message) {
+        headers.insert(name, value.try_into()?);
     }
     Ok(())
 }

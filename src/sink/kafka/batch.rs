@@ -44,10 +44,8 @@ impl<'a> Record<'a> {
         if !is_topic(topic) {
             return Err(format!("illegal topic name {topic:?}: {EXPECTED_TOPIC}"));
         }
-        let headers = broker::headers(
-            message,
-            kafka.config.cloud_events.then_some(CLOUD_EVENTS_PREFIX),
-        );
+        let prefix = kafka.config.cloud_events.then_some(CLOUD_EVENTS_PREFIX);
+        let headers = broker::headers(message, prefix);
         let headers = headers.map_err(|error| format!("cannot encode the headers: {error}"))?;
         let sizes = headers.iter().map(|(name, value)| name.len() + value.len());
         let key = message.routing_key().unwrap_or_default();
@@ -98,11 +96,8 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
             rest = Outcome::throttled(LEASE_ENDED, None);
             break;
         }
-        let reports = timeout(
-            kafka.config.timeout() + REPORT_GRACE,
-            producer.produce(round),
-        )
-        .await;
+        let max_wait = kafka.config.timeout() + REPORT_GRACE;
+        let reports = timeout(max_wait, producer.produce(round)).await;
         let reports = reports.unwrap_or_else(|_| vec![Err(Code::MessageTimedOut)]);
         was_refused = reports.iter().any(|it| it.is_err_and(is_refusal));
         if is_ordered {
@@ -145,11 +140,8 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
 /// Returns the current producer, or waits for its replacement.
 async fn usable_producer(kafka: &Kafka) -> Result<Arc<Producer>, BatchError> {
     let mut current = kafka.producer.clone();
-    let usable = timeout(
-        kafka.config.timeout(),
-        current.wait_for(|it| it.is_usable()),
-    )
-    .await;
+    let max_wait = kafka.config.timeout();
+    let usable = timeout(max_wait, current.wait_for(|it| it.is_usable())).await;
     let producer = usable.ok().and_then(Result::ok).map(|it| Arc::clone(&it));
     producer.ok_or_else(|| BatchError::unavailable("the Kafka producer is restarting"))
 }
@@ -161,15 +153,15 @@ pub(super) fn is_topic(name: &str) -> bool {
 /// Returns `true` if the record, or another in its request, is at fault.
 pub(super) fn is_refusal(code: Code) -> bool {
     use Code::*;
-    let is_invalid = matches!(
+    matches!(
         code,
-        InvalidRecord | InvalidDifferentRecord | InvalidMessage
-    );
-    is_invalid
-        || matches!(
-            code,
-            MessageSizeTooLarge | MessageBatchTooLarge | InvalidTopic
-        )
+        InvalidRecord
+            | InvalidDifferentRecord
+            | InvalidMessage
+            | MessageSizeTooLarge
+            | MessageBatchTooLarge
+            | InvalidTopic
+    )
 }
 
 fn is_missing_topic(code: Code) -> bool {

@@ -127,13 +127,8 @@ impl Producer {
         if *is_closed {
             return (receivers, Some(Code::PurgeQueue));
         }
-        for Record {
-            message,
-            value,
-            headers,
-            ..
-        } in records
-        {
+        for record in records {
+            let (message, headers) = (record.message, &record.headers);
             let empty = OwnedHeaders::new_with_capacity(headers.len());
             let headers = headers.iter().fold(empty, |headers, (key, value)| {
                 let value = Some(value);
@@ -143,7 +138,7 @@ impl Producer {
             // No timestamp is set, because an old one would shorten the record's retention.
             let record = BaseRecord::<str, _, _> {
                 key: message.routing_key(),
-                payload: *value,
+                payload: record.value,
                 headers: Some(headers),
                 ..BaseRecord::with_opaque_to(message.destination(), Box::new(sender))
             };

@@ -76,8 +76,9 @@ impl KafkaConfig {
     pub(super) fn load(&self) -> Result<Properties> {
         let mut properties = Properties::new();
         let mut set = |name: &str, value: &str| properties.insert(name.into(), value.into());
+        let timeout_ms = self.timeout().as_millis();
         // A request times out early enough to be retried, and on the broker first.
-        let request_ms = (self.timeout().as_millis() / 3).clamp(1000, 300_000);
+        let request_ms = (timeout_ms / 3).clamp(1000, 300_000);
         set("socket.timeout.ms", &request_ms.to_string());
         set("request.timeout.ms", &(request_ms * 9 / 10).to_string());
         let own = self.properties.iter().map(|it| (canonical(&it.0), &*it.1));
@@ -85,14 +86,9 @@ impl KafkaConfig {
             set(name, value);
         }
         set("bootstrap.servers", &self.brokers.join(","));
-        set(
-            "message.timeout.ms",
-            &self.timeout().as_millis().to_string(),
-        );
-        set(
-            "compression.type",
-            &variant_name(self.compression.unwrap_or_default()),
-        );
+        set("message.timeout.ms", &timeout_ms.to_string());
+        let compression = self.compression.unwrap_or_default();
+        set("compression.type", &variant_name(compression));
         let protocol = match (self.sasl_mechanism.is_some(), self.uses_tls()) {
             (false, false) => "plaintext",
             (false, true) => "ssl",

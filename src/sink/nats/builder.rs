@@ -14,7 +14,11 @@ use super::{
 };
 use crate::{
     error::Result,
-    routing::{encoding::Encoding, format::Format, template::Template},
+    routing::{
+        encoding::Encoding,
+        format::{EVENT_NAME, Format},
+        template::Template,
+    },
     settings::de,
     sink::{
         Limits,
@@ -22,7 +26,7 @@ use crate::{
     },
 };
 
-pub(super) const DEFAULT_SUBJECT: &str = "{namespace}.{name}.{label}";
+pub(super) const DEFAULT_SUBJECT: &str = EVENT_NAME;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The `Nats-*` headers that a sink may set. Others could drop or erase messages.

@@ -70,12 +70,8 @@ fn message_id(message: &Message, headers: &[(String, String)], nonce: Option<u64
         hash.update(&(field.len() as u64).to_be_bytes());
         hash.update(field);
     };
-    add(&message
-        .row
-        .to_ref()
-        .stamp
-        .map_or(0, |it| it.0)
-        .to_be_bytes());
+    let stamp = message.row.to_ref().stamp;
+    add(&stamp.map_or(0, |it| it.0).to_be_bytes());
     add(&message.replays().to_be_bytes());
     add(&nonce.unwrap_or_default().to_be_bytes());
     add(message.destination().as_bytes());

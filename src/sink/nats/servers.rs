@@ -41,7 +41,6 @@ impl NatsConfig {
     }
 
     /// Returns the [addresses](Server::address), without reading credentials.
-    #[cfg(feature = "sidecar")]
     pub(super) fn addresses(&self) -> Result<Vec<String>> {
         let urls = self.parse_urls()?;
         let requires_tls = self.requires_tls(&urls);

@@ -1,0 +1,21 @@
+//! The `toa-*` headers that describe a message.
+
+use crate::routing::{cloud_event::escape, message::Message};
+
+/// The headers with the key and the sequence number of a numbered row.
+pub(in crate::sink) const KEY_HEADER: &str = "toa-key";
+pub(in crate::sink) const SEQUENCE_HEADER: &str = "toa-seq";
+
+/// Returns the headers as visible ASCII, for protocols without message properties.
+pub(in crate::sink) fn headers(message: &Message) -> impl Iterator<Item = (&'static str, String)> {
+    let numbering = message.numbering();
+    let headers = [
+        Some(("toa-row", escape(message.row_id()))),
+        Some(("toa-label", escape(message.label()))),
+        Some(("toa-component", escape(message.component()))),
+        message.rfc3339_time().map(|time| ("toa-time", time)),
+        numbering.map(|(key, _)| (KEY_HEADER, escape(key))),
+        numbering.map(|(_, number)| (SEQUENCE_HEADER, number.to_string())),
+    ];
+    headers.into_iter().flatten()
+}
