@@ -144,8 +144,11 @@ impl PemFile<'_> {
     }
 
     fn invalid(&self, expected: impl Into<String>) -> Error {
-        let path = self.path.display().to_string();
-        Error::setting(&self.name, self.origin, path, expected)
+        let path = self.path.to_string_lossy();
+        // A user may have set the contents of a file instead of its path.
+        let is_key = path.contains("PRIVATE KEY");
+        let value = if is_key { "…" } else { &*path };
+        Error::setting(&self.name, self.origin, value, expected)
     }
 }
 
@@ -174,5 +177,21 @@ mod tests {
             error.contains("`key`") && !error.contains("hunter2"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn misplaced_key_is_not_echoed() {
+        let key = || Some(PathBuf::from("-----BEGIN PRIVATE KEY----- hunter2"));
+        for (cert, key) in [(None, key()), (key(), None)] {
+            let tls = Tls {
+                ca: None,
+                cert,
+                key,
+            };
+            let unpaired = tls.load("settings", "").unwrap_err();
+            let unused = tls.forbid("settings", "", "no TLS").unwrap_err();
+            let errors = format!("{unpaired} {unused}");
+            assert!(!errors.contains("hunter2"), "{errors}");
+        }
     }
 }
