@@ -11,7 +11,7 @@ use crate::{
     },
     relay::pipeline::in_flight::{Attempts, InFlight, Source},
     routing::{encoding::Encoding, routes::RouteSet},
-    store::mongo::rows::codec::{decode, encode},
+    store::mongo::codec::{decode, encode},
 };
 
 /// Runs one benchmark iteration per call.

@@ -44,10 +44,8 @@ use crate::{
         Store,
         mongo::{
             MongoStore,
-            rows::{
-                codec::{encode, encode_with_digest},
-                keys::KeyCounters,
-            },
+            codec::{encode, encode_with_digest},
+            rows::writer::KeyCounters,
         },
     },
     telemetry::trace,

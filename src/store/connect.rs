@@ -60,7 +60,7 @@ async fn open(url: &str, options: &ConnectOptions) -> Result<DatabaseRef, Connec
     }
     #[cfg(feature = "mongodb")]
     return Ok(Arc::new(
-        mongo::connection::open::connect(url, options).await?,
+        mongo::connection::connector::connect(url, options).await?,
     ));
     #[cfg(not(feature = "mongodb"))]
     Err(ConnectError::InvalidUrl(NO_MONGODB.into()))
@@ -86,7 +86,7 @@ pub(crate) fn validate_url(url: &str, schema: &mut Option<String>) -> Result<(),
         return Err(ConnectError::InvalidUrl(UNKNOWN_SCHEME.into()));
     }
     #[cfg(feature = "mongodb")]
-    return mongo::connection::open::validate_url(url);
+    return mongo::connection::connector::validate_url(url);
     #[cfg(not(feature = "mongodb"))]
     Err(ConnectError::InvalidUrl(NO_MONGODB.into()))
 }
@@ -176,7 +176,7 @@ fn no_ddl() -> Error {
 /// Formats `error`, adding a remedy for common driver errors.
 pub(crate) fn describe_error(error: &Error) -> String {
     #[cfg(feature = "mongodb")]
-    if let Some(description) = mongo::connection::open::describe_error(error) {
+    if let Some(description) = mongo::connection::connector::describe_error(error) {
         return description;
     }
     error.to_string()

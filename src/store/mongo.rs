@@ -1,5 +1,6 @@
 //! The MongoDB implementation of the storage interface.
 
+pub(crate) mod codec;
 pub(crate) mod connection;
 mod database;
 mod documents;
@@ -34,10 +35,10 @@ use crate::{
     telemetry::log::LogThrottle,
     util::clock::millis,
 };
-use connection::handle::Handle;
+use connection::clients::Handle;
+use rows::backlog;
 #[cfg(test)]
 use rows::update::RowUpdate;
-use rows::{backlog, codec};
 
 pub(crate) use database::MongoDatabase;
 

@@ -1,5 +1,5 @@
 //! Connects to the server, and sends requests.
 
-pub(crate) mod handle;
-pub(crate) mod open;
+pub(crate) mod clients;
+pub(crate) mod connector;
 pub(crate) mod server;

@@ -193,7 +193,7 @@ impl Database for MongoDatabase {
     }
 
     async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError> {
-        let other = super::connection::open::connect(url, options).await?;
+        let other = super::connection::connector::connect(url, options).await?;
         if other.name() != self.name() {
             return Err(ConnectError::other_database());
         }

@@ -13,7 +13,7 @@ use mongodb::{
 
 use super::{
     MongoDatabase, WRITE_TIMEOUT, connection::server::Hello, fetch_all, majority_collection,
-    primary, run_update, schema::create, server_now, timed,
+    primary, run_update, schema::ddl, server_now, timed,
 };
 use crate::{
     error::{Error, Result},
@@ -324,5 +324,5 @@ fn query_time(document: &Document) -> Option<i64> {
 
 fn ttl_index(retention: Duration) -> IndexModel {
     let expiry = IndexOptions::builder().expire_after(retention).build();
-    create::index(doc! { "at": 1 }, expiry)
+    ddl::index(doc! { "at": 1 }, expiry)
 }

@@ -5,4 +5,4 @@ mod commit_log;
 mod ordered;
 mod pacing;
 mod pointers;
-pub(super) mod scans;
+pub(super) mod sink_rows;

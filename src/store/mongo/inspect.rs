@@ -16,7 +16,7 @@ use mongodb::{
 use super::{
     BAD_HINT, MongoStore, fetch_all,
     rows::opaque,
-    schema::create::{INDEX_NOT_FOUND, TTL_INDEX},
+    schema::ddl::{INDEX_NOT_FOUND, TTL_INDEX},
     timed, with_hint,
 };
 use crate::{

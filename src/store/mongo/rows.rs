@@ -2,11 +2,10 @@
 
 pub(crate) mod backlog;
 pub(crate) mod cancel;
-pub(crate) mod codec;
-pub(crate) mod keys;
 pub(crate) mod opaque;
 pub(crate) mod sequenced;
 pub(crate) mod update;
+pub(crate) mod writer;
 
 use std::{
     sync::{
@@ -28,10 +27,10 @@ use mongodb::{
 };
 
 use super::{
-    MongoStore,
-    feed::{change_stream, change_stream::InsertStream, scans::SinkRows},
+    MongoStore, codec,
+    feed::{change_stream, change_stream::InsertStream, sink_rows::SinkRows},
     ref_projection,
-    schema::{create, drift},
+    schema::{ddl, drift},
     server_now, timed, with_hint,
 };
 use crate::{
@@ -99,7 +98,7 @@ impl Store for MongoStore {
             "lane": lane_filter(lanes),
             "$expr": { "$lte": ["$pending", until] },
         };
-        self.find(filter, create::DUE_INDEX, batch_size).await
+        self.find(filter, ddl::DUE_INDEX, batch_size).await
     }
 
     async fn find_due_for_sink(
@@ -123,8 +122,7 @@ impl Store for MongoStore {
             "lane": lane_filter(lanes),
             "deliveries": { "$elemMatch": delivery },
         };
-        self.find(filter, create::DELIVERIES_INDEX, batch_size)
-            .await
+        self.find(filter, ddl::DELIVERIES_INDEX, batch_size).await
     }
 
     async fn scan(&self, class: RowClass<'_>) -> Result<Box<dyn RowCursor>> {
@@ -264,7 +262,7 @@ impl MongoStore {
                 (updatable(filter), None, "querying outstanding rows")
             }
             RowClass::ScheduledFor(route) => {
-                let index = create::DUE_INDEX;
+                let index = ddl::DUE_INDEX;
                 let index = lock(&self.index_names)
                     .get(index)
                     .cloned()
@@ -402,7 +400,7 @@ fn routed_filter(rows: RoutedRows) -> (Document, &'static str) {
         RoutedRows::Dead => (RowFilter::Dead.filter(), RowFilter::Dead.index()),
         RoutedRows::FinishedSince(since) => {
             let filter = doc! { "published": true, "publishedAt": { "$gte": Date(since) } };
-            (filter, create::TTL_INDEX)
+            (filter, ddl::TTL_INDEX)
         }
     }
 }

@@ -2,17 +2,17 @@
 
 pub(crate) mod access;
 pub(crate) mod catalog;
-pub(crate) mod create;
+pub(crate) mod counters;
+pub(crate) mod ddl;
 pub(crate) mod drift;
 pub(crate) mod hazards;
 mod install;
-pub(crate) mod rebuild;
 pub(crate) mod retention;
 pub(crate) mod sharding;
 
 use async_trait::async_trait;
 
-use super::{MongoStore, rows::keys::KeyCounters};
+use super::{MongoStore, rows::writer::KeyCounters};
 use crate::{
     error::Result,
     model::retention::Retention,

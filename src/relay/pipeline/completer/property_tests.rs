@@ -31,10 +31,7 @@ use crate::{
     },
     store::{
         Attempt, DeadDelivery, REGISTRY_MAX_AGE, RemainingRoutes, Store,
-        mongo::{
-            MongoDatabase, MongoStore,
-            rows::{codec, update::RowUpdate},
-        },
+        mongo::{MongoDatabase, MongoStore, codec, rows::update::RowUpdate},
         state,
     },
 };

@@ -16,9 +16,7 @@ use crate::{
         Fetched, Store,
         change_stream::{ChangeSource, ChangeStream, InsertEvent},
         feed::{Collections, Insert, InsertFeed, Position},
-        mongo::{
-            Handle, MongoStore, OUTBOX_PATTERN, connection::server::Hello, primary, rows::codec,
-        },
+        mongo::{Handle, MongoStore, OUTBOX_PATTERN, codec, connection::server::Hello, primary},
     },
 };
 

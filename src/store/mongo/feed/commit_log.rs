@@ -6,14 +6,14 @@ use mongodb::options::ReadConcern;
 
 use super::{
     change_stream,
-    scans::{SinkRows, cursors, retry_transient},
+    sink_rows::{SinkRows, cursors, retry_transient},
 };
 use crate::{
     error::Result,
     model::route::RouteId,
     store::{
         feed::ordered::{CommitLog, Phase, SAVE_OPERATION, Unsent},
-        mongo::{Handle, MongoStore, fetch_all, rows::codec, start_transaction, timed, upsert},
+        mongo::{Handle, MongoStore, codec, fetch_all, start_transaction, timed, upsert},
     },
 };
 

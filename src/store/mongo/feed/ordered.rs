@@ -17,7 +17,7 @@ use super::{
     change_stream,
     change_stream::ChangeEvent,
     pointers::PointerStream,
-    scans::{IdScan, READ_OPERATION, SinkRows, retry_transient},
+    sink_rows::{IdScan, READ_OPERATION, SinkRows, retry_transient},
 };
 use crate::{
     error::Result,
@@ -31,11 +31,8 @@ use crate::{
         },
         id::stored_refs,
         mongo::{
-            fetch_all, ref_projection,
-            rows::{
-                codec,
-                update::{RowUpdate, is_one_of},
-            },
+            codec, fetch_all, ref_projection,
+            rows::update::{RowUpdate, is_one_of},
             start_transaction, timed,
         },
         state,

@@ -20,7 +20,7 @@ use crate::{
         change_stream::ChangeStream,
         feed::ordered::{FeedError, FeedStart},
         id,
-        mongo::{MongoStore, fetch_all, rows::codec},
+        mongo::{MongoStore, codec, fetch_all},
     },
 };
 

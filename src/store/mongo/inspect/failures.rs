@@ -8,11 +8,7 @@ use crate::{
     store::{
         backlog::RowFilter,
         inspect::{FailureStats, MAX_LABELS, cause, group_by_cause},
-        mongo::{
-            MongoStore,
-            rows::{codec, update::distinct_deliveries},
-            timed,
-        },
+        mongo::{MongoStore, codec, rows::update::distinct_deliveries, timed},
     },
 };
 

@@ -15,12 +15,7 @@ use crate::{
             Diagnosis, MAX_UNREADABLE, SAMPLE_ROWS, SCAN_TIMEOUT, ScanDepth, UnreadableReport,
             state_problem,
         },
-        mongo::{
-            MongoStore,
-            rows::{codec, update::MAX_ROW_BYTES},
-            schema::create,
-            timed,
-        },
+        mongo::{MongoStore, codec, rows::update::MAX_ROW_BYTES, schema::ddl, timed},
     },
 };
 
@@ -59,7 +54,7 @@ impl MongoStore {
         // "Not a date" as a negated range, which can use the index, unlike a negated `$type`.
         let undated = doc! { "$not": { "$gte": bson::DateTime::MIN } };
         let incomplete = doc! { "published": true, "publishedAt": undated, "dead": null };
-        let mut filters = vec![(incomplete, Some(create::TTL_INDEX))];
+        let mut filters = vec![(incomplete, Some(ddl::TTL_INDEX))];
         filters.extend(unpublished_filters());
         if full_scan {
             filters.push((doc! { "published": { "$nin": [true, false] } }, None));

@@ -31,7 +31,7 @@ use crate::{
         mongo::{
             MongoStore,
             rows::{opaque, update::has_entry},
-            schema::create::{ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere},
+            schema::ddl::{ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere},
             timed,
         },
         value_candidates,

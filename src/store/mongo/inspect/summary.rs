@@ -7,7 +7,7 @@ use crate::{
     store::{
         RemainingRoutes, Store, StoredId,
         inspect::{RowMatch, RowSummary},
-        mongo::{MongoStore, rows::codec},
+        mongo::{MongoStore, codec},
         state,
     },
 };

@@ -14,7 +14,7 @@ use mongodb::{
     options::{AggregateOptions, FindOneOptions, Hint},
 };
 
-use super::{codec, update::distinct_deliveries};
+use super::update::distinct_deliveries;
 use crate::{
     error::{MAX_TIME_EXPIRED, Result, code},
     model::{
@@ -27,7 +27,9 @@ use crate::{
         StoredId,
         backlog::{Backlog, BacklogStats, LaneBacklog, OldestRow, RowFilter},
         evidence::{FINISHED_ELSEWHERE_AT, UnconfirmedRow},
-        mongo::{BAD_HINT, MongoStore, fetch_all, schema::create, server_now, timed, with_hint},
+        mongo::{
+            BAD_HINT, MongoStore, codec, fetch_all, schema::ddl, server_now, timed, with_hint,
+        },
         state::LISTS,
     },
     util::clock::millis,
@@ -64,9 +66,9 @@ impl RowFilter<'_> {
 
     pub(crate) fn index(self) -> &'static str {
         match self {
-            Self::New | Self::Scheduled => create::DUE_INDEX,
-            Self::Partial | Self::OutstandingFor(_) => create::DELIVERIES_INDEX,
-            Self::Dead | Self::DeadFor(_) | Self::AnyDead => create::DEAD_INDEX,
+            Self::New | Self::Scheduled => ddl::DUE_INDEX,
+            Self::Partial | Self::OutstandingFor(_) => ddl::DELIVERIES_INDEX,
+            Self::Dead | Self::DeadFor(_) | Self::AnyDead => ddl::DEAD_INDEX,
         }
     }
 }
@@ -212,7 +214,7 @@ impl Backlog for MongoStore {
             doc! { "$unwind": "$names" },
             doc! { "$group": { "_id": "$names", "rows": { "$sum": 1_i64 } } },
         ];
-        let query = self.aggregate(&stages, create::UNROUTABLE_INDEX, Default::default());
+        let query = self.aggregate(&stages, ddl::UNROUTABLE_INDEX, Default::default());
         let groups = fetch_all(&self.rows(), "counting unroutable messages", query).await?;
         let count =
             |it: &RawDocumentBuf| Some((it.get_str("_id").ok()?.into(), get_u64(it, "rows")));
@@ -223,7 +225,7 @@ impl Backlog for MongoStore {
         // As a negated range, this also has index bounds for the rows that lack the field.
         let is_recent = doc! { "$not": { "$lt": since } };
         let times = doc! { FINISHED_ELSEWHERE_AT: &is_recent, "publishedAt": &is_recent };
-        let filter = create::finished_elsewhere(&times);
+        let filter = ddl::finished_elsewhere(&times);
         let is_change = doc! { "$eq": [{ "$type": "$event.state" }, "object"] };
         let mut fields = doc! {
             "_id": 0, "published": 1, "publishedAt": 1, "pending": 1, "routed": 1,
@@ -235,7 +237,7 @@ impl Backlog for MongoStore {
             limit_stage(max),
             doc! { "$project": fields },
         ];
-        let query = self.aggregate(&stages, create::UNCONFIRMED_INDEX, Default::default());
+        let query = self.aggregate(&stages, ddl::UNCONFIRMED_INDEX, Default::default());
         let rows = fetch_all(&self.rows(), "finding unconfirmed rows", query).await?;
         let parse = |raw: &RawDocumentBuf| UnconfirmedRow {
             name: raw.get_str("name").ok().map(str::to_owned),

@@ -5,13 +5,12 @@ use std::time::Duration;
 use bson::doc;
 use mongodb::ClientSession;
 
-use super::codec;
 use crate::{
     error::{Result, UNAUTHORIZED},
     model::row::RowId,
     store::{
         id,
-        mongo::{MongoStore, primary, timed},
+        mongo::{MongoStore, codec, primary, timed},
     },
     util::clock::millis,
 };

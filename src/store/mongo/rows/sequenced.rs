@@ -5,13 +5,12 @@ use std::sync::Arc;
 use bson::{Document, RawDocument, doc};
 use mongodb::options::{FindOptions, ReadConcern};
 
-use super::codec;
 use crate::{
     error::Result,
     model::row::Sequence,
     store::{
         RowCursor,
-        mongo::{MongoStore, fetch_all, schema::create::KEYS_INDEX, timed, with_hint},
+        mongo::{MongoStore, codec, fetch_all, schema::ddl::KEYS_INDEX, timed, with_hint},
     },
 };
 

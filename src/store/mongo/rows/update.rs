@@ -11,7 +11,6 @@ use std::{
 use bson::{Bson, DateTime, Document, doc};
 use mongodb::options::UpdateModifications;
 
-use super::codec;
 use crate::{
     model::{
         route::RouteId,
@@ -22,7 +21,11 @@ use crate::{
         },
     },
     store::{
-        StoredId, evidence::FINISHED_ELSEWHERE_AT, id::stored_refs, mongo::server_now, state::LISTS,
+        StoredId,
+        evidence::FINISHED_ELSEWHERE_AT,
+        id::stored_refs,
+        mongo::{codec, server_now},
+        state::LISTS,
     },
     util::clock::millis,
 };

@@ -4,12 +4,12 @@ use bson::{Document, doc};
 use futures::{StreamExt, TryStreamExt, stream};
 use mongodb::{Database, results::CollectionSpecification};
 
-use super::create;
+use super::ddl;
 use crate::{
     error::{Error, Result},
     store::{
         Contents,
-        mongo::{OUTBOX_PATTERN, fetch_all, majority_collection, rows::codec::REQUIRED_FIELDS},
+        mongo::{OUTBOX_PATTERN, codec::REQUIRED_FIELDS, fetch_all, majority_collection},
     },
 };
 
@@ -93,7 +93,7 @@ async fn list_collections(
 
 fn is_initialized(collection: &CollectionSpecification) -> bool {
     let validator = collection.options.validator.as_ref();
-    validator.is_some_and(create::is_outbox_validator)
+    validator.is_some_and(ddl::is_outbox_validator)
 }
 
 pub(crate) async fn sample_contents(database: &Database, name: &str) -> Result<Contents> {

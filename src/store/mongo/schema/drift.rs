@@ -6,7 +6,7 @@ use bson::Bson;
 use futures::TryStreamExt;
 use mongodb::IndexModel;
 
-use super::create;
+use super::ddl;
 use crate::{
     error::Result,
     model::retention::Retention,
@@ -90,7 +90,7 @@ impl MongoStore {
         let mut drift: Vec<_> = index_drift(&indexes)
             .chain(ttl_drift(&indexes, retention))
             .collect();
-        if collection.options.validator != Some(create::validator()) {
+        if collection.options.validator != Some(ddl::validator()) {
             drift.push(SchemaDrift::Validator);
         }
         Ok(drift)
@@ -100,20 +100,20 @@ impl MongoStore {
 /// Returns the query indexes that have no equivalent in `existing`. Names are not compared, because
 /// the server refuses to create an equivalent index under a second name.
 pub(super) fn missing_indexes(existing: &[IndexModel]) -> impl Iterator<Item = IndexModel> {
-    let expected = create::query_indexes().into_iter();
+    let expected = ddl::query_indexes().into_iter();
     expected.filter(move |expected| find_equivalent(existing, expected).is_none())
 }
 
 /// Returns the name of the equivalent of the query index that is called `default` by default.
 pub(crate) fn real_name(existing: &[IndexModel], default: &str) -> Option<String> {
-    let mut expected = create::query_indexes().into_iter();
+    let mut expected = ddl::query_indexes().into_iter();
     let expected = expected.find(|index| name(index) == Some(default))?;
     name(find_equivalent(existing, &expected)?).map(str::to_owned)
 }
 
 /// Reports each query index that is missing, or whose name is taken by a different index.
 pub(super) fn index_drift(existing: &[IndexModel]) -> impl Iterator<Item = SchemaDrift> {
-    create::query_indexes()
+    ddl::query_indexes()
         .into_iter()
         .filter_map(move |expected| {
             let default = name(&expected)?.to_owned();
@@ -165,7 +165,7 @@ pub(super) fn ttl_indexes(indexes: &[IndexModel]) -> impl Iterator<Item = (Strin
 pub(super) fn ttl_drift(indexes: &[IndexModel], retention: Option<Retention>) -> Vec<SchemaDrift> {
     let (mut actual, mut drift) = (Retention::Forever, Vec::new());
     for (name, expiry) in ttl_indexes(indexes) {
-        if name == create::TTL_INDEX {
+        if name == ddl::TTL_INDEX {
             actual = Retention::For(expiry);
         } else {
             drift.push(SchemaDrift::ForeignTtl { name, expiry });
@@ -190,7 +190,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     fn foreign_index(expiry: Option<Duration>) -> IndexModel {
-        let mut index = create::ttl_index(DAY);
+        let mut index = ddl::ttl_index(DAY);
         let options = index.options.as_mut().unwrap();
         options.name = Some("publishedAt_1".into());
         options.partial_filter_expression = None;
@@ -199,7 +199,7 @@ mod tests {
     }
 
     fn initialized_with(index: IndexModel) -> Vec<IndexModel> {
-        create::query_indexes().into_iter().chain([index]).collect()
+        ddl::query_indexes().into_iter().chain([index]).collect()
     }
 
     fn retention_drift(actual: Retention, expected: Retention) -> [SchemaDrift; 1] {
@@ -208,17 +208,17 @@ mod tests {
 
     #[test]
     fn initialized_outbox_has_no_drift() {
-        let indexes = initialized_with(create::ttl_index(HOUR));
+        let indexes = initialized_with(ddl::ttl_index(HOUR));
         assert_eq!(missing_indexes(&indexes).count(), 0);
         assert_eq!(ttl_drift(&indexes, Some(For(HOUR))), []);
-        assert_eq!(ttl_drift(&create::query_indexes(), Some(Forever)), []);
+        assert_eq!(ttl_drift(&ddl::query_indexes(), Some(Forever)), []);
     }
 
     #[test]
     fn unknown_retention_requests_no_change() {
         assert_eq!(ttl_drift(&[], None), []);
-        assert_eq!(ttl_drift(&create::query_indexes(), None), []);
-        assert_eq!(ttl_drift(&[create::ttl_index(HOUR)], None), []);
+        assert_eq!(ttl_drift(&ddl::query_indexes(), None), []);
+        assert_eq!(ttl_drift(&[ddl::ttl_index(HOUR)], None), []);
         assert_eq!(ttl_drift(&initialized_with(foreign_index(None)), None), []);
     }
 
@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn configured_retention_is_compared_with_own_index() {
-        let managed = [create::ttl_index(DAY)];
+        let managed = [ddl::ttl_index(DAY)];
         for expected in [For(HOUR), Forever] {
             assert_eq!(
                 ttl_drift(&managed, Some(expected)),
@@ -250,7 +250,7 @@ mod tests {
     #[test]
     fn index_with_another_filter_counts_as_missing() {
         assert_eq!(missing_indexes(&[]).count(), 6);
-        let mut existing = create::query_indexes();
+        let mut existing = ddl::query_indexes();
         existing[0].options = None;
         let missing: Vec<_> = missing_indexes(&existing).map(|index| index.keys).collect();
         assert_eq!(missing, [existing[0].keys.clone()]);

@@ -8,7 +8,7 @@ use mongodb::{
     options::{CommitQuorum, CreateIndexOptions},
 };
 
-use super::{catalog, create::validator, drift, drift::SchemaDrift};
+use super::{catalog, ddl::validator, drift, drift::SchemaDrift};
 use crate::{
     error::{Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
     store::{

@@ -6,7 +6,7 @@ use bson::doc;
 use mongodb::error::Error as DriverError;
 
 use super::{
-    create::{INDEX_NOT_FOUND, TTL_INDEX, ttl_index},
+    ddl::{INDEX_NOT_FOUND, TTL_INDEX, ttl_index},
     drift,
     drift::SchemaDrift,
 };

@@ -19,9 +19,8 @@ use crate::{
         feed::ordered::{FeedStart, Retained, Unsent},
         id::stored_refs,
         mongo::{
-            Handle, MongoStore, fetch_all, majority_collection, ref_projection,
-            rows::{codec, update::is_one_of},
-            timed, timed_with,
+            Handle, MongoStore, codec, fetch_all, majority_collection, ref_projection,
+            rows::update::is_one_of, timed, timed_with,
         },
     },
     util::backoff::retry_delays,

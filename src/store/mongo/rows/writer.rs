@@ -12,7 +12,6 @@ use mongodb::{
     options::{ReturnDocument, WriteConcern},
 };
 
-use super::codec;
 use crate::{
     error::{Error, Result},
     model::row::{Sequence, random_lane},
@@ -20,7 +19,7 @@ use crate::{
     store::{
         Store,
         mongo::{
-            MongoStore,
+            MongoStore, codec,
             schema::{access, access::WriteKind},
             timed,
         },

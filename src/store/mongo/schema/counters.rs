@@ -9,7 +9,7 @@ use bson::{RawDocumentBuf, doc};
 use futures::{StreamExt, TryStreamExt};
 use mongodb::{Collection, Cursor, options::FindOneOptions};
 
-use super::create::KEYS_INDEX;
+use super::ddl::KEYS_INDEX;
 use crate::{
     error::Result,
     store::{
@@ -17,9 +17,8 @@ use crate::{
         check::{Drift, DriftKind},
         inspect::SCAN_TIMEOUT,
         mongo::{
-            MongoStore, fetch_all, majority_collection,
-            rows::{codec, keys::KeyCounters},
-            timed, upsert, with_hint,
+            MongoStore, codec, fetch_all, majority_collection, rows::writer::KeyCounters, timed,
+            upsert, with_hint,
         },
     },
 };

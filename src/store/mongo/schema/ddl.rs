@@ -13,7 +13,7 @@ use crate::{
         row::{MAX_KEY_LEN, MAX_NAME_LEN, NOT_IN_NAME},
         transition::SkipCause,
     },
-    store::{evidence::FINISHED_ELSEWHERE_AT, mongo::rows::codec::REQUIRED_FIELDS},
+    store::{evidence::FINISHED_ELSEWHERE_AT, mongo::codec::REQUIRED_FIELDS},
 };
 
 /// A MongoDB error code.
