@@ -45,7 +45,7 @@ use crate::{
         mongo::{
             MongoStore,
             codec::{encode, encode_with_digest},
-            rows::writer::KeyCounters,
+            schema::counters::KeyCounters,
         },
     },
     telemetry::trace,

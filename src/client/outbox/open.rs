@@ -23,7 +23,7 @@ use crate::{
     sink::BatchError,
     store::{
         DatabaseRef, StoreOptions, StoreRef,
-        mongo::{MongoDatabase, MongoStore, rows::writer::KeyCounters},
+        mongo::{MongoDatabase, MongoStore, schema::counters::KeyCounters},
     },
 };
 

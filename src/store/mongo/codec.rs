@@ -181,6 +181,11 @@ pub(crate) fn display_field(raw: &RawDocument, field: &str) -> Option<String> {
     Some(read_id(raw, field)?.to_string())
 }
 
+/// Returns the projection of the fields that [`read_ref`] needs.
+pub(crate) fn ref_projection() -> Document {
+    bson::doc! { "_id": 1, "lane": 1, "pending": 1 }
+}
+
 /// Returns `None` if `_id` is missing or has an unsupported type.
 pub(crate) fn read_ref(raw: &RawDocument) -> Option<RowRef> {
     Some(RowRef {

@@ -1,5 +1,6 @@
 //! Connects to the server, and sends requests.
 
-pub(crate) mod clients;
+pub(super) mod clients;
 pub(crate) mod connector;
+pub(super) mod request;
 pub(crate) mod server;

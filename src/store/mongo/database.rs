@@ -4,14 +4,13 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bson::doc;
-use mongodb::results::CreateIndexResult;
-use tokio::sync::OnceCell;
 
 use super::{
-    Handle, MongoStore,
-    connection::server::Hello,
+    collection::MongoStore,
+    connection::{clients::MongoDatabase, server::Hello},
+    documents,
     feed::change_stream::InsertStream,
-    schema::{access, catalog, sharding},
+    schema::{catalog, sharding},
 };
 use crate::{
     error::{Error, Result},
@@ -29,40 +28,9 @@ use crate::{
 /// The time between polls for new rows behind `mongos`.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) struct MongoDatabase {
-    pub(super) handle: Handle,
-    topology: OnceCell<Hello>,
-    /// Set once the TTL index of the statistics exists.
-    pub(super) stats_index: OnceCell<CreateIndexResult>,
-}
-
 impl MongoDatabase {
-    pub(crate) fn new(database: &mongodb::Database) -> Self {
-        Self::open(Handle::new(database))
-    }
-
-    pub(super) fn open(handle: Handle) -> Self {
-        Self {
-            handle,
-            topology: OnceCell::new(),
-            stats_index: OnceCell::new(),
-        }
-    }
-
-    pub(super) fn database(&self) -> mongodb::Database {
-        self.handle.database()
-    }
-
     pub(crate) fn shared(database: &mongodb::Database) -> DatabaseRef {
         Arc::new(Self::new(database))
-    }
-
-    /// Returns the server's topology, which is read once.
-    pub(crate) async fn topology(&self) -> Result<&Hello> {
-        let database = self.database();
-        self.topology
-            .get_or_try_init(|| Hello::fetch(&database))
-            .await
     }
 
     fn is_sharded(&self) -> bool {
@@ -164,7 +132,7 @@ impl Database for MongoDatabase {
                 Error::unsupported(self.name(), problem),
             ));
         }
-        let mut privileges = vec![access::check_shared(&self.database()).await];
+        let mut privileges = vec![documents::check_access(&self.database()).await];
         if role != RelayRole::Embedded && self.is_sharded() {
             privileges.push(sharding::check_access(&self.database()).await);
         } else if role != RelayRole::Embedded && !settings.defer {

@@ -7,13 +7,19 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
 use mongodb::{
-    Collection, IndexModel,
+    Collection, Database, IndexModel,
     options::{CollectionOptions, IndexOptions, ReadConcern, WriteConcern},
 };
 
 use super::{
-    MongoDatabase, WRITE_TIMEOUT, connection::server::Hello, fetch_all, majority_collection,
-    primary, run_update, schema::ddl, server_now, timed,
+    connection::{
+        clients::MongoDatabase,
+        request::{
+            WRITE_TIMEOUT, fetch_all, majority_collection, primary, run_update, server_now, timed,
+        },
+        server::Hello,
+    },
+    schema::{access, access::WriteKind, ddl},
 };
 use crate::{
     error::{Error, Result},
@@ -28,7 +34,7 @@ use crate::{
     },
 };
 
-pub(super) const GROUPS_COLLECTION: &str = "outbox_members";
+const GROUPS_COLLECTION: &str = "outbox_members";
 
 /// Has one document per instance, sink and minute:
 /// `{ _id: { instance, sink, minute }, at, delivered, failed, lagMillis }`.
@@ -325,4 +331,11 @@ fn query_time(document: &Document) -> Option<i64> {
 fn ttl_index(retention: Duration) -> IndexModel {
     let expiry = IndexOptions::builder().expire_after(retention).build();
     ddl::index(doc! { "at": 1 }, expiry)
+}
+
+/// Checks access to the membership collection and the registry, which every relay writes.
+pub(super) async fn check_access(database: &Database) -> Result<()> {
+    access::check(database, GROUPS_COLLECTION, WriteKind::Upsert).await?;
+    access::check(database, REGISTRY_COLLECTION, WriteKind::Upsert).await?;
+    access::check(database, REGISTRY_COLLECTION, WriteKind::Remove).await
 }

@@ -6,18 +6,15 @@ mod query;
 pub(super) mod summary;
 
 use async_trait::async_trait;
-use bson::{Bson, Document, RawDocumentBuf, doc};
+use bson::{Document, RawDocumentBuf, doc};
 use futures::stream::BoxStream;
-use mongodb::{
-    Cursor,
-    options::{FindOptions, Hint, ReadConcern},
-};
+use mongodb::options::{Hint, ReadConcern};
 
 use super::{
-    BAD_HINT, MongoStore, fetch_all,
+    collection::MongoStore,
+    connection::request::{BAD_HINT, fetch_all, timed},
     rows::opaque,
     schema::ddl::{INDEX_NOT_FOUND, TTL_INDEX},
-    timed, with_hint,
 };
 use crate::{
     error::Result,
@@ -30,21 +27,7 @@ use crate::{
         },
     },
 };
-use summary::{EVENT_KEY_PATHS, summarize};
-
-/// Returns an aggregation expression for the key of the event at the field path `event`.
-pub(super) fn event_key_expr(event: &str) -> Bson {
-    let paths = EVENT_KEY_PATHS.iter();
-    paths.rfold(Bson::Null, |fallback, path| {
-        Bson::from(doc! { "$ifNull": [format!("{event}.{path}"), fallback] })
-    })
-}
-
-fn summary_projection() -> Document {
-    let content = ["origin", "state", "trailers", "input", "payload"];
-    let fields = content.map(|field| (format!("event.{field}"), Bson::Int32(0)));
-    fields.into_iter().collect()
-}
+use summary::{summarize, summary_projection};
 
 fn has_id(ids: &[StoredId]) -> Document {
     doc! { "_id": { "$in": Vec::from_iter(ids.iter().map(StoredId::to_bson)) } }
@@ -123,22 +106,6 @@ impl Inspector for MongoStore {
 }
 
 impl MongoStore {
-    async fn open_cursor(
-        &self,
-        filter: Document,
-        index: Option<&str>,
-        options: FindOptions,
-    ) -> Result<Cursor<RawDocumentBuf>> {
-        let collection = &self.rows();
-        let query = with_hint(index, |hint| {
-            let mut options = options.clone();
-            options.hint = hint;
-            options.read_concern = Some(ReadConcern::majority());
-            collection.find(filter.clone()).with_options(options)
-        });
-        timed(collection, "querying rows", query).await
-    }
-
     async fn read_by_ids(&self, ids: &[StoredId]) -> Result<Vec<RawDocumentBuf>> {
         let collection = &self.rows();
         let query = collection.find(has_id(ids));

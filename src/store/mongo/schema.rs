@@ -12,7 +12,7 @@ pub(crate) mod sharding;
 
 use async_trait::async_trait;
 
-use super::{MongoStore, rows::writer::KeyCounters};
+use super::collection::MongoStore;
 use crate::{
     error::Result,
     model::retention::Retention,
@@ -20,6 +20,7 @@ use crate::{
     store::{FinishedRows, Hazard, InitOptions, RelayRole, Schema, Store, check::Drift},
 };
 use access::WriteKind;
+use counters::KeyCounters;
 
 #[async_trait]
 impl Schema for MongoStore {

@@ -5,9 +5,12 @@ use std::sync::{Arc, Mutex};
 use mongodb::{
     Database,
     options::{DatabaseOptions, ReadConcern, WriteConcern},
+    results::CreateIndexResult,
 };
+use tokio::sync::OnceCell;
 
-use crate::{store::mongo::primary, util::lock::lock};
+use super::{request::primary, server::Hello};
+use crate::{error::Result, util::lock::lock};
 
 /// Cheap to clone. Keep this rather than a [`Database`] in anything that outlives a request.
 #[derive(Clone)]
@@ -75,4 +78,37 @@ fn with_own_options(database: &Database) -> Database {
         .write_concern(WriteConcern::majority());
     let client = database.client();
     client.database_with_options(database.name(), options.build())
+}
+
+pub(crate) struct MongoDatabase {
+    pub(crate) handle: Handle,
+    topology: OnceCell<Hello>,
+    /// Set once the TTL index of the statistics exists.
+    pub(crate) stats_index: OnceCell<CreateIndexResult>,
+}
+
+impl MongoDatabase {
+    pub(crate) fn new(database: &Database) -> Self {
+        Self::open(Handle::new(database))
+    }
+
+    pub(super) fn open(handle: Handle) -> Self {
+        Self {
+            handle,
+            topology: OnceCell::new(),
+            stats_index: OnceCell::new(),
+        }
+    }
+
+    pub(crate) fn database(&self) -> Database {
+        self.handle.database()
+    }
+
+    /// Returns the server's topology, which is read once.
+    pub(crate) async fn topology(&self) -> Result<&Hello> {
+        let database = self.database();
+        self.topology
+            .get_or_try_init(|| Hello::fetch(&database))
+            .await
+    }
 }

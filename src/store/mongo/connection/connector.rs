@@ -8,13 +8,11 @@ use mongodb::{
     options::{ClientOptions, ConnectionString},
 };
 
+use super::clients::{Handle, MongoDatabase};
 use crate::{
     error::{Error, Result},
     settings::query::check_delimiters,
-    store::{
-        ConnectError, ConnectOptions, Purpose,
-        mongo::{Handle, MongoDatabase},
-    },
+    store::{ConnectError, ConnectOptions, Purpose},
 };
 
 /// Server selection timeout for the first request to MongoDB.

@@ -16,7 +16,13 @@ use crate::{
         Fetched, Store,
         change_stream::{ChangeSource, ChangeStream, InsertEvent},
         feed::{Collections, Insert, InsertFeed, Position},
-        mongo::{Handle, MongoStore, OUTBOX_PATTERN, codec, connection::server::Hello, primary},
+        mongo::{
+            codec,
+            collection::MongoStore,
+            connection::{clients::Handle, request::primary, server::Hello},
+            inspect::summary::{event_key_expr, summarize},
+            schema::catalog::OUTBOX_PATTERN,
+        },
     },
 };
 
@@ -71,7 +77,7 @@ impl InsertStream {
         let has_event = doc! { "$eq": [{ "$type": "$fullDocument.event" }, "object"] };
         let summary = doc! {
             "name": "$fullDocument.event.name",
-            "key": crate::store::mongo::inspect::event_key_expr("$fullDocument.event"),
+            "key": event_key_expr("$fullDocument.event"),
         };
         let event = doc! { "$cond": [has_event, summary, "$$REMOVE"] };
         let mut pipeline = inserts_into(collections, doc! {});
@@ -196,7 +202,7 @@ impl InsertFeed for InsertStream {
                 row: codec::decode(raw, self.require_digest),
                 position: to_position(event.cluster_time()?),
                 collection: event.collection()?.to_owned(),
-                summary: crate::store::mongo::inspect::summary::summarize(raw),
+                summary: summarize(raw),
                 is_row: codec::is_row(raw),
             })
         }))

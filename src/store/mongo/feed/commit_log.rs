@@ -13,7 +13,14 @@ use crate::{
     model::route::RouteId,
     store::{
         feed::ordered::{CommitLog, Phase, SAVE_OPERATION, Unsent},
-        mongo::{Handle, MongoStore, codec, fetch_all, start_transaction, timed, upsert},
+        mongo::{
+            codec,
+            collection::MongoStore,
+            connection::{
+                clients::Handle,
+                request::{fetch_all, start_transaction, timed, upsert},
+            },
+        },
     },
 };
 

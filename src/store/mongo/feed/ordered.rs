@@ -9,7 +9,7 @@ use std::{collections::HashMap, time::Duration};
 
 use async_trait::async_trait;
 use bson::{RawDocument, RawDocumentBuf, Timestamp, doc};
-use futures::stream::{self, BoxStream};
+use futures::{stream, stream::BoxStream};
 use mongodb::{Cursor as Rows, options::ReadConcern};
 use tokio::time::Instant;
 
@@ -31,9 +31,10 @@ use crate::{
         },
         id::stored_refs,
         mongo::{
-            codec, fetch_all, ref_projection,
+            codec,
+            codec::ref_projection,
+            connection::request::{fetch_all, start_transaction, timed},
             rows::update::{RowUpdate, is_one_of},
-            start_transaction, timed,
         },
         state,
     },

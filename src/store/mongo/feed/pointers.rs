@@ -20,7 +20,7 @@ use crate::{
         change_stream::ChangeStream,
         feed::ordered::{FeedError, FeedStart},
         id,
-        mongo::{MongoStore, codec, fetch_all},
+        mongo::{codec, collection::MongoStore, connection::request::fetch_all},
     },
 };
 

@@ -19,8 +19,14 @@ use crate::{
         feed::ordered::{FeedStart, Retained, Unsent},
         id::stored_refs,
         mongo::{
-            Handle, MongoStore, codec, fetch_all, majority_collection, ref_projection,
-            rows::update::is_one_of, timed, timed_with,
+            codec,
+            codec::ref_projection,
+            collection::MongoStore,
+            connection::{
+                clients::Handle,
+                request::{fetch_all, majority_collection, timed, timed_with},
+            },
+            rows::update::is_one_of,
         },
     },
     util::backoff::retry_delays,

@@ -8,7 +8,10 @@ use crate::{
     store::{
         backlog::RowFilter,
         inspect::{FailureStats, MAX_LABELS, cause, group_by_cause},
-        mongo::{MongoStore, codec, rows::update::distinct_deliveries, timed},
+        mongo::{
+            codec, collection::MongoStore, connection::request::timed,
+            rows::update::distinct_deliveries,
+        },
     },
 };
 

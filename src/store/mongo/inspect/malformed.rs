@@ -2,8 +2,11 @@
 
 use std::time::Instant;
 
-use bson::{Document, RawDocument, doc};
-use mongodb::options::FindOptions;
+use bson::{Document, RawDocument, RawDocumentBuf, doc};
+use mongodb::{
+    Cursor,
+    options::{FindOptions, ReadConcern},
+};
 
 use super::summary::display_id;
 use crate::{
@@ -15,7 +18,13 @@ use crate::{
             Diagnosis, MAX_UNREADABLE, SAMPLE_ROWS, SCAN_TIMEOUT, ScanDepth, UnreadableReport,
             state_problem,
         },
-        mongo::{MongoStore, codec, rows::update::MAX_ROW_BYTES, schema::ddl, timed},
+        mongo::{
+            codec,
+            collection::MongoStore,
+            connection::request::{timed, with_hint},
+            rows::update::MAX_ROW_BYTES,
+            schema::ddl,
+        },
     },
 };
 
@@ -101,6 +110,22 @@ impl MongoStore {
             result => result?,
         };
         Ok(report)
+    }
+
+    async fn open_cursor(
+        &self,
+        filter: Document,
+        index: Option<&str>,
+        options: FindOptions,
+    ) -> Result<Cursor<RawDocumentBuf>> {
+        let collection = &self.rows();
+        let query = with_hint(index, |hint| {
+            let mut options = options.clone();
+            options.hint = hint;
+            options.read_concern = Some(ReadConcern::majority());
+            collection.find(filter.clone()).with_options(options)
+        });
+        timed(collection, "querying rows", query).await
     }
 
     /// Returns the id of a row that has no `notBefore`, but is due too late to count as backlog.

@@ -5,7 +5,7 @@
 
 use std::{collections::HashSet, sync::Arc};
 
-use bson::{Bson, DateTime, Document, RawDocumentBuf, doc};
+use bson::{Bson, DateTime, Document, RawDocument, RawDocumentBuf, doc};
 use futures::{
     StreamExt, TryStreamExt,
     future::try_join_all,
@@ -13,26 +13,27 @@ use futures::{
 };
 use mongodb::{Cursor, options::AggregateOptions};
 
-use super::{EVENT_KEY_PATHS, event_key_expr, summary_projection};
+use super::summary::{EVENT_KEY_PATHS, event_key_expr, summarize, summary_projection};
 use crate::{
     error::Result,
     model::{
         lane::LANES,
         route::{NAMED_PREFIX, RouteId},
-        row::{Date, EventKind, Stamp, now_millis},
+        row::{Date, EventKind, RowRef, Stamp, now_millis},
         transition::SkipCause,
     },
     routing::routes::matches_name,
     store::{
-        StoredId,
+        Store, StoredId,
         backlog::RowFilter,
         evidence::FINISHED_ELSEWHERE_AT,
         inspect::{Filter, RowMatch, StateFilter, cause},
         mongo::{
-            MongoStore,
+            codec,
+            collection::MongoStore,
+            connection::request::timed,
             rows::{opaque, update::has_entry},
             schema::ddl::{ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere},
-            timed,
         },
         value_candidates,
     },
@@ -438,6 +439,35 @@ impl Matches<'_> {
 }
 
 impl MongoStore {
+    /// A query that leaves out the payload must compute the fields `_bytes` and `_hasState` first.
+    fn to_match(&self, component: &str, raw: &RawDocument, needs_validation: bool) -> RowMatch {
+        let row = summarize(raw);
+        let has_state = raw.get_bool("_hasState").unwrap_or_else(|_| {
+            raw.get_document("event")
+                .is_ok_and(|event| event.get_document("state").is_ok())
+        });
+        let diagnosis = needs_validation.then(|| self.diagnose(raw)).flatten();
+        RowMatch {
+            component: component.to_owned(),
+            collection: self.collection().to_owned(),
+            problem: diagnosis.map(|it| it.message),
+            bytes: codec::get_i64(raw, "_bytes")
+                .map_or(raw.as_bytes().len() as u64, i64::unsigned_abs),
+            stored: RowRef {
+                id: codec::read_id(raw, "_id").unwrap_or_else(|| StoredId::from_bson(Bson::Null)),
+                stamp: codec::read_stamp(raw),
+            },
+            is_toa_managed: codec::is_toa_managed(raw),
+            has_sink: false,
+            kind: if row.name.is_some() && !has_state {
+                EventKind::Named
+            } else {
+                EventKind::Change
+            },
+            row,
+        }
+    }
+
     pub(crate) async fn query(
         &self,
         component: &str,

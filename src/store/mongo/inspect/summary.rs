@@ -1,19 +1,28 @@
 //! Reads what operators see of a row, which may be malformed.
 
-use bson::{Bson, RawBsonRef, RawDocument};
+use bson::{Bson, Document, RawBsonRef, RawDocument, doc};
 
 use crate::{
-    model::row::{Date, EventKind, RowRef},
-    store::{
-        RemainingRoutes, Store, StoredId,
-        inspect::{RowMatch, RowSummary},
-        mongo::{MongoStore, codec},
-        state,
-    },
+    model::row::Date,
+    store::{RemainingRoutes, StoredId, inspect::RowSummary, mongo::codec, state},
 };
 
 /// Where an event stores its key, in order of precedence. Toa names the entity id `id`.
 pub(super) const EVENT_KEY_PATHS: [&str; 3] = ["key", "state._id", "state.id"];
+
+/// Returns an aggregation expression for the key of the event at the field path `event`.
+pub(crate) fn event_key_expr(event: &str) -> Bson {
+    let paths = EVENT_KEY_PATHS.iter();
+    paths.rfold(Bson::Null, |fallback, path| {
+        Bson::from(doc! { "$ifNull": [format!("{event}.{path}"), fallback] })
+    })
+}
+
+pub(super) fn summary_projection() -> Document {
+    let content = ["origin", "state", "trailers", "input", "payload"];
+    let fields = content.map(|field| (format!("event.{field}"), Bson::Int32(0)));
+    fields.into_iter().collect()
+}
 
 pub(super) fn display_id(raw: &RawDocument) -> String {
     codec::display_field(raw, "_id").unwrap_or_else(|| "null".into())
@@ -59,40 +68,4 @@ pub(crate) fn summarize(raw: &RawDocument) -> RowSummary {
         seq: number("seq"),
     }
     .with_abandoned()
-}
-
-impl MongoStore {
-    /// A query that leaves out the payload must compute the fields `_bytes` and `_hasState` first.
-    pub(super) fn to_match(
-        &self,
-        component: &str,
-        raw: &RawDocument,
-        needs_validation: bool,
-    ) -> RowMatch {
-        let row = summarize(raw);
-        let has_state = raw.get_bool("_hasState").unwrap_or_else(|_| {
-            raw.get_document("event")
-                .is_ok_and(|event| event.get_document("state").is_ok())
-        });
-        let diagnosis = needs_validation.then(|| self.diagnose(raw)).flatten();
-        RowMatch {
-            component: component.to_owned(),
-            collection: self.collection().to_owned(),
-            problem: diagnosis.map(|it| it.message),
-            bytes: codec::get_i64(raw, "_bytes")
-                .map_or(raw.as_bytes().len() as u64, i64::unsigned_abs),
-            stored: RowRef {
-                id: codec::read_id(raw, "_id").unwrap_or_else(|| StoredId::from_bson(Bson::Null)),
-                stamp: codec::read_stamp(raw),
-            },
-            is_toa_managed: codec::is_toa_managed(raw),
-            has_sink: false,
-            kind: if row.name.is_some() && !has_state {
-                EventKind::Named
-            } else {
-                EventKind::Change
-            },
-            row,
-        }
-    }
 }

@@ -28,7 +28,10 @@ use crate::{
         backlog::{Backlog, BacklogStats, LaneBacklog, OldestRow, RowFilter},
         evidence::{FINISHED_ELSEWHERE_AT, UnconfirmedRow},
         mongo::{
-            BAD_HINT, MongoStore, codec, fetch_all, schema::ddl, server_now, timed, with_hint,
+            codec,
+            collection::MongoStore,
+            connection::request::{BAD_HINT, fetch_all, server_now, timed, with_hint},
+            schema::ddl,
         },
         state::LISTS,
     },
@@ -45,9 +48,6 @@ const OLDEST_TIMEOUT: Duration = Duration::from_secs(1);
 const LANE_CONCURRENCY: usize = 8;
 
 const SAMPLE_SIZE: u64 = 1000;
-
-/// Covers the default gap and some clock skew of writers.
-pub(crate) const MIN_HORIZON: Duration = Duration::from_secs(60);
 
 impl RowFilter<'_> {
     /// Ignores the schedule, so it does not tell `New` from `Scheduled`.

@@ -11,7 +11,10 @@ use crate::{
     error::Result,
     store::{
         StoredId,
-        mongo::{MongoStore, primary, timed},
+        mongo::{
+            collection::MongoStore,
+            connection::request::{primary, timed},
+        },
     },
 };
 
@@ -52,7 +55,7 @@ impl MongoStore {
     }
 
     /// Applies `update` to the row that an [`id_filter`] matches, instead of the ids in its filter.
-    pub(super) async fn update_opaque(
+    pub(crate) async fn update_opaque(
         &self,
         mut id_filter: RawDocumentBuf,
         RowUpdate { mut filter, update }: RowUpdate,

@@ -10,7 +10,12 @@ use crate::{
     model::row::Sequence,
     store::{
         RowCursor,
-        mongo::{MongoStore, codec, fetch_all, schema::ddl::KEYS_INDEX, timed, with_hint},
+        mongo::{
+            codec,
+            collection::MongoStore,
+            connection::request::{fetch_all, timed, with_hint},
+            schema::ddl::KEYS_INDEX,
+        },
     },
 };
 

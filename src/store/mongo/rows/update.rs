@@ -24,7 +24,7 @@ use crate::{
         StoredId,
         evidence::FINISHED_ELSEWHERE_AT,
         id::stored_refs,
-        mongo::{codec, server_now},
+        mongo::{codec, connection::request::server_now},
         state::LISTS,
     },
     util::clock::millis,
@@ -76,7 +76,7 @@ impl RowUpdate {
     }
 
     /// Returns the updates that complete `groups`: one, unless it would be too large.
-    pub(super) fn complete(groups: &[UpdateGroup], registry: &RegisteredRoutes) -> Vec<Self> {
+    pub(crate) fn complete(groups: &[UpdateGroup], registry: &RegisteredRoutes) -> Vec<Self> {
         let (mut updates, mut remaining) = (Vec::new(), groups);
         while let Some(first) = remaining.first() {
             let (mut rows, mut indexes, mut changes) = (Vec::new(), Vec::new(), Vec::new());
@@ -119,7 +119,7 @@ pub(crate) fn exclude_full(mut filter: Document) -> Document {
 
 /// Returns the update of [`Transition::DiscardRow`] for a row that has no room for it. It keeps
 /// only a stub of the event, which the validator accepts and the digest makes undeliverable.
-pub(super) fn discard_full_row(routes: &[RouteId]) -> UpdateModifications {
+pub(crate) fn discard_full_row(routes: &[RouteId]) -> UpdateModifications {
     let stub =
         doc! { "$cond": [is_named(), { "name": "$event.name" }, { "$literal": { "state": {} } }] };
     let mut fields = doc! { "event": stub, codec::DIGEST_FIELD: codec::EVENT_REMOVED };

@@ -1,110 +1,126 @@
-//! The per-key counters that number the rows of an ordered outbox.
-//!
-//! `<outbox>_keys` holds one `{ _id: key, seq, lane }` per key. Transactions that increment the
-//! same counter conflict, so sequence order equals commit order. Counters never expire, because a
-//! restarted sequence would overtake the rows that are still outstanding.
+//! The requests of the application that writes rows, most of them in its own transaction.
 
-use std::sync::Arc;
+use std::time::Duration;
 
 use bson::{RawDocumentBuf, doc};
 use mongodb::{
-    ClientSession, Collection, Database,
-    options::{ReturnDocument, WriteConcern},
+    ClientSession,
+    options::{Hint, ReadConcern},
 };
 
+use super::update;
 use crate::{
-    error::{Error, Result},
-    model::row::{Sequence, random_lane},
-    settings::Settings,
+    error::{Result, UNAUTHORIZED, code},
+    model::row::{RowId, RowRef},
     store::{
-        Store,
+        Fetched,
+        backlog::RowFilter,
+        id,
+        id::stored_refs,
         mongo::{
-            MongoStore, codec,
-            schema::{access, access::WriteKind},
-            timed,
+            codec,
+            collection::MongoStore,
+            connection::request::{primary, timed},
         },
     },
+    util::clock::millis,
 };
 
-const NAMESPACE_EXISTS: i32 = 48;
+/// The milliseconds before each read of a row that may not have reached a majority yet.
+const REPLICATION_DELAYS: [u64; 6] = [0, 5, 20, 75, 200, 700];
 
-pub(crate) struct KeyCounters {
-    database: Database,
-    pub(crate) counters: Collection<RawDocumentBuf>,
-}
+const LIFETIME_PARAMETER: &str = "transactionLifetimeLimitSeconds";
 
-impl KeyCounters {
-    pub(crate) fn new(store: &MongoStore) -> Self {
-        let name = format!("{}_keys", store.collection());
-        Self {
-            database: store.database(),
-            counters: store.database().collection(&name),
-        }
-    }
+const DEFAULT_LIFETIME: Duration = Duration::from_secs(60);
 
-    /// Checks the writer's privileges at startup and, with `auto_migrate`, creates the collection.
-    /// The `insert` privilege, which the counters need anyway, also allows creating it.
-    pub(crate) async fn prepare(&self, settings: &Settings) -> Result<()> {
-        access::check(&self.database, self.counters.name(), WriteKind::Upsert).await?;
-        if settings.auto_migrate {
-            self.create().await?;
-        }
-        Ok(())
-    }
+/// The server looks for expired transactions every half lifetime, and at least this often.
+const MAX_ABORT_INTERVAL: Duration = Duration::from_secs(60);
 
-    /// Creates the collection if it is missing. Transactions that create it conflict at commit.
-    pub(crate) async fn create(&self) -> Result<()> {
-        let create = self.database.create_collection(self.counters.name());
-        // The first commit that uses the collection waits for a majority.
-        let create = create.write_concern(WriteConcern::nodes(1));
-        match timed(&self.counters, "creating the key counters", create).await {
-            Err(error) if error.has_code(NAMESPACE_EXISTS) => Ok(()),
-            result => result,
-        }
-    }
+/// `Unauthorized`, `CommandNotFound`, `InvalidOptions`, `CommandNotSupported`, `AtlasError`.
+const UNAVAILABLE_CODES: [i32; 5] = [UNAUTHORIZED, 59, 72, 115, 8000];
 
-    /// Shards the collection by hashed `_id`, unless it is sharded by `_id` already.
-    pub(crate) async fn shard(&self) -> Result<()> {
-        MongoStore::new(&self.database, self.counters.name())
-            .shard_by_id(None)
-            .await
-    }
-
-    /// Increments the counter of `key` in the transaction, and returns the number and the lane.
-    pub(crate) async fn increment(
+impl MongoStore {
+    pub(crate) async fn insert(
         &self,
         session: &mut ClientSession,
-        key: Arc<str>,
-    ) -> Result<(Sequence, u8)> {
-        let update = doc! {
-            "$inc": { "seq": 1_i64 },
-            "$setOnInsert": { "lane": i32::from(random_lane()) },
+        row: &RawDocumentBuf,
+    ) -> Result<()> {
+        let result = self.rows().insert_one(row).session(session).await;
+        let result = result.map_err(|error| self.error("inserting a row", error));
+        result.map(drop)
+    }
+
+    pub(crate) async fn find_by_id(
+        &self,
+        session: &mut ClientSession,
+        id: &RowId,
+    ) -> Result<Option<Fetched>> {
+        let collection = &self.rows();
+        let query = collection.find_one(doc! { "_id": id::to_bson(id) });
+        let result = query.session(session).await;
+        let row = result.map_err(|error| self.error("reading a row", error))?;
+        Ok(row.map(|row| self.decode(&row)))
+    }
+
+    /// Waits briefly for a new row to be majority-committed. Returns `false` if it is not, or if it
+    /// has been routed already.
+    pub(crate) async fn wait_durable(&self, row: &RowRef) -> Result<bool> {
+        let collection = &self.rows();
+        let mut filter = update::is_one_of(&stored_refs(std::slice::from_ref(row)));
+        filter.extend(RowFilter::New.filter());
+        for delay in REPLICATION_DELAYS {
+            if delay > 0 {
+                tokio::time::sleep(Duration::from_millis(delay)).await;
+            }
+            let query = collection
+                .find_one(filter.clone())
+                .projection(doc! { "_id": 1 });
+            let query = query.hint(Hint::Keys(doc! { "_id": 1 }));
+            let query = query.read_concern(ReadConcern::majority());
+            if timed(collection, "reading a row", query).await?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns how long a transaction can stay open before the server aborts it. Assumes the
+    /// default limit if the server does not reveal its own.
+    pub(crate) async fn max_transaction_duration(&self) -> Result<Duration> {
+        let database = &self.database();
+        let admin = database.client().database("admin");
+        let command = admin.run_command(doc! { "getParameter": 1, LIFETIME_PARAMETER: 1 });
+        let command = command.selection_criteria(primary());
+        let operation = "reading the transaction lifetime limit";
+        let seconds = match timed(&self.rows(), operation, command).await {
+            Ok(reply) => reply.get(LIFETIME_PARAMETER).and_then(|limit| {
+                let seconds = limit.as_i64().or(limit.as_i32().map(i64::from))?;
+                u64::try_from(seconds).ok()
+            }),
+            Err(error) if UNAVAILABLE_CODES.iter().any(|&code| error.has_code(code)) => None,
+            Err(error) => return Err(error),
         };
-        let request = self
-            .counters
-            .find_one_and_update(doc! { "_id": &*key }, update)
-            .upsert(true)
-            .return_document(ReturnDocument::After)
-            .session(session);
-        let to_error = |error| {
-            let collection = self.counters.namespace().to_string();
-            Error::store("incrementing a key counter", collection, error)
+        let lifetime = seconds.map_or(DEFAULT_LIFETIME, Duration::from_secs);
+        Ok(lifetime + (lifetime / 2).min(MAX_ABORT_INTERVAL))
+    }
+
+    /// Deletes the row `id` if it is scheduled for more than `margin` after the server's current
+    /// time. Returns `true` if it did.
+    pub(crate) async fn delete_scheduled(
+        &self,
+        session: &mut ClientSession,
+        id: &RowId,
+        margin: Duration,
+    ) -> Result<bool> {
+        let collection = &self.rows();
+        let filter = doc! {
+            "_id": id::to_bson(id),
+            "notBefore": { "$type": "date" },
+            "$expr": { "$gt": ["$notBefore", { "$add": ["$$NOW", millis(margin)] }] },
         };
-        let counter = request.await.map_err(to_error)?;
-        let fields = counter.and_then(|counter| {
-            let number = codec::get_i64(&counter, "seq").filter(|&number| number > 0)?;
-            Some((number, codec::decode_lane(&counter)?))
-        });
-        let Some((number, lane)) = fields else {
-            return Err(Error::Unsupported {
-                database: self.database.name().to_owned(),
-                problem: format!(
-                    "the counter {key:?} in {} is malformed; restore its positive `seq` and its \
-                     `lane` from the key's latest row",
-                    self.counters.name()
-                ),
-            });
-        };
-        Ok((Sequence { key, number }, lane))
+        let request = collection.delete_one(codec::exclude_toa_managed(filter));
+        let result = request.session(session).await;
+        let result = result.map_err(|error| self.error("cancelling a scheduled row", error))?;
+        Ok(result.deleted_count > 0)
     }
 }

@@ -8,10 +8,7 @@ use mongodb::Database;
 
 use crate::{
     error::{Result, UNAUTHORIZED},
-    store::{
-        documents::REGISTRY_COLLECTION,
-        mongo::{documents::GROUPS_COLLECTION, timed},
-    },
+    store::mongo::connection::request::timed,
 };
 
 #[derive(Clone, Copy)]
@@ -39,13 +36,6 @@ pub(crate) async fn check(database: &Database, collection: &str, write: WriteKin
     let explain = database.run_command(doc! { "explain": command, "verbosity": "queryPlanner" });
     let collection = database.collection::<Document>(collection);
     ensure_authorized(timed(&collection, operation, explain).await)
-}
-
-/// Checks access to the membership collection and the registry, which every relay writes.
-pub(crate) async fn check_shared(database: &Database) -> Result<()> {
-    check(database, GROUPS_COLLECTION, WriteKind::Upsert).await?;
-    check(database, REGISTRY_COLLECTION, WriteKind::Upsert).await?;
-    check(database, REGISTRY_COLLECTION, WriteKind::Remove).await
 }
 
 /// Discards every error but `Unauthorized`. For example, the database may not exist yet.

@@ -9,9 +9,14 @@ use crate::{
     error::{Error, Result},
     store::{
         Contents,
-        mongo::{OUTBOX_PATTERN, codec::REQUIRED_FIELDS, fetch_all, majority_collection},
+        mongo::{
+            codec::REQUIRED_FIELDS,
+            connection::request::{fetch_all, majority_collection},
+        },
     },
 };
+
+pub(crate) const OUTBOX_PATTERN: &str = "._outbox$";
 
 /// Documents sampled from each end of a collection, so that one malformed row cannot hide it.
 const SAMPLE_SIZE: i64 = 10;

@@ -1,5 +1,10 @@
-//! Compares the key counters with the rows for `check`, and raises them for `init`.
+//! The per-key counters that number the rows of an ordered outbox.
 //!
+//! `<outbox>_keys` holds one `{ _id: key, seq, lane }` per key. Transactions that increment the
+//! same counter conflict, so sequence order equals commit order. Counters never expire, because a
+//! restarted sequence would overtake the rows that are still outstanding.
+//!
+//! `check` compares the counters with the rows, and `init` raises them.
 //! A counter that is behind its rows, as after a restore of the outbox alone, would give new events
 //! numbers that put them before older ones. A counter that is ahead only leaves a gap.
 
@@ -7,18 +12,26 @@ use std::{collections::HashMap, sync::Arc, time::Instant};
 
 use bson::{RawDocumentBuf, doc};
 use futures::{StreamExt, TryStreamExt};
-use mongodb::{Collection, Cursor, options::FindOneOptions};
+use mongodb::{
+    ClientSession, Collection, Cursor, Database,
+    options::{FindOneOptions, ReturnDocument, WriteConcern},
+};
 
-use super::ddl::KEYS_INDEX;
+use super::{access, access::WriteKind, ddl::KEYS_INDEX};
 use crate::{
-    error::Result,
+    error::{Error, Result},
+    model::row::{Sequence, random_lane},
+    settings::Settings,
     store::{
         BATCH_SIZE, Store,
         check::{Drift, DriftKind},
         inspect::SCAN_TIMEOUT,
         mongo::{
-            MongoStore, codec, fetch_all, majority_collection, rows::writer::KeyCounters, timed,
-            upsert, with_hint,
+            codec,
+            collection::MongoStore,
+            connection::request::{
+                fetch_all, majority_collection, primary, timed, upsert, with_hint,
+            },
         },
     },
 };
@@ -128,7 +141,7 @@ impl MongoStore {
         // Counters only rise, so reading them after the rows needs no snapshot.
         let keys = Vec::from_iter(behind.keys().map(|key| &**key));
         let query = counters.find(doc! { "_id": { "$in": keys } });
-        let query = query.selection_criteria(crate::store::mongo::primary());
+        let query = query.selection_criteria(primary());
         for counter in fetch_all(&counters, OPERATION, query).await? {
             if let Ok(key) = counter.get_str("_id")
                 && behind.get(key).map(|it| it.0) <= codec::get_i64(&counter, "seq")
@@ -151,4 +164,87 @@ fn latest(rows: &[RawDocumentBuf]) -> Latest {
         }
     }
     latest
+}
+
+const NAMESPACE_EXISTS: i32 = 48;
+
+pub(crate) struct KeyCounters {
+    database: Database,
+    pub(crate) counters: Collection<RawDocumentBuf>,
+}
+
+impl KeyCounters {
+    pub(crate) fn new(store: &MongoStore) -> Self {
+        let name = format!("{}_keys", store.collection());
+        Self {
+            database: store.database(),
+            counters: store.database().collection(&name),
+        }
+    }
+
+    /// Checks the writer's privileges at startup and, with `auto_migrate`, creates the collection.
+    /// The `insert` privilege, which the counters need anyway, also allows creating it.
+    pub(crate) async fn prepare(&self, settings: &Settings) -> Result<()> {
+        access::check(&self.database, self.counters.name(), WriteKind::Upsert).await?;
+        if settings.auto_migrate {
+            self.create().await?;
+        }
+        Ok(())
+    }
+
+    /// Creates the collection if it is missing. Transactions that create it conflict at commit.
+    pub(crate) async fn create(&self) -> Result<()> {
+        let create = self.database.create_collection(self.counters.name());
+        // The first commit that uses the collection waits for a majority.
+        let create = create.write_concern(WriteConcern::nodes(1));
+        match timed(&self.counters, "creating the key counters", create).await {
+            Err(error) if error.has_code(NAMESPACE_EXISTS) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Shards the collection by hashed `_id`, unless it is sharded by `_id` already.
+    pub(crate) async fn shard(&self) -> Result<()> {
+        MongoStore::new(&self.database, self.counters.name())
+            .shard_by_id(None)
+            .await
+    }
+
+    /// Increments the counter of `key` in the transaction, and returns the number and the lane.
+    pub(crate) async fn increment(
+        &self,
+        session: &mut ClientSession,
+        key: Arc<str>,
+    ) -> Result<(Sequence, u8)> {
+        let update = doc! {
+            "$inc": { "seq": 1_i64 },
+            "$setOnInsert": { "lane": i32::from(random_lane()) },
+        };
+        let request = self
+            .counters
+            .find_one_and_update(doc! { "_id": &*key }, update)
+            .upsert(true)
+            .return_document(ReturnDocument::After)
+            .session(session);
+        let to_error = |error| {
+            let collection = self.counters.namespace().to_string();
+            Error::store("incrementing a key counter", collection, error)
+        };
+        let counter = request.await.map_err(to_error)?;
+        let fields = counter.and_then(|counter| {
+            let number = codec::get_i64(&counter, "seq").filter(|&number| number > 0)?;
+            Some((number, codec::decode_lane(&counter)?))
+        });
+        let Some((number, lane)) = fields else {
+            return Err(Error::Unsupported {
+                database: self.database.name().to_owned(),
+                problem: format!(
+                    "the counter {key:?} in {} is malformed; restore its positive `seq` and its \
+                     `lane` from the key's latest row",
+                    self.counters.name()
+                ),
+            });
+        };
+        Ok((Sequence { key, number }, lane))
+    }
 }

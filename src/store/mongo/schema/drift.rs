@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use bson::Bson;
 use futures::TryStreamExt;
-use mongodb::IndexModel;
+use mongodb::{IndexModel, error::Error as DriverError};
 
-use super::ddl;
+use super::{ddl, drift};
 use crate::{
-    error::Result,
+    error::{NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
     model::retention::Retention,
     store::{
         check::{Drift, DriftKind},
-        mongo::MongoStore,
+        mongo::collection::MongoStore,
     },
 };
 
@@ -73,6 +73,22 @@ impl SchemaDrift {
 }
 
 impl MongoStore {
+    pub(crate) async fn indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
+        match self.rows().list_indexes().await {
+            Ok(indexes) => indexes.try_collect().await,
+            Err(error) if code(&error) == Some(NAMESPACE_NOT_FOUND) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Like [`indexes`](Self::indexes), but returns none if the user may not list them.
+    pub(super) async fn visible_indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
+        match self.indexes().await {
+            Err(error) if code(&error) == Some(UNAUTHORIZED) => Ok(Vec::new()),
+            result => result,
+        }
+    }
+
     /// Returns all drift of this outbox. A `retention` of `None` accepts the current one.
     pub(crate) async fn schema_drift(
         &self,

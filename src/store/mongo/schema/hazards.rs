@@ -8,7 +8,7 @@ use crate::{
     error::Result,
     store::{
         Hazard, Store,
-        mongo::{MongoStore, timed},
+        mongo::{collection::MongoStore, connection::request::timed},
     },
 };
 

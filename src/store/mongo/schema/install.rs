@@ -1,7 +1,6 @@
 //! Installs an outbox's indexes and validator. Never runs inside a transaction.
 
 use bson::doc;
-use futures::TryStreamExt;
 use mongodb::{
     IndexModel,
     error::Error as DriverError,
@@ -10,10 +9,10 @@ use mongodb::{
 
 use super::{catalog, ddl::validator, drift, drift::SchemaDrift};
 use crate::{
-    error::{Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
+    error::{Error, Result, UNAUTHORIZED, code},
     store::{
         Store,
-        mongo::{MongoStore, connection::server::Hello},
+        mongo::{collection::MongoStore, connection::server::Hello},
     },
 };
 
@@ -97,22 +96,6 @@ impl MongoStore {
         // Creating an index creates its collection.
         let request = collection.create_indexes(missing).with_options(options);
         request.await.map(drop)
-    }
-
-    pub(crate) async fn indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
-        match self.rows().list_indexes().await {
-            Ok(indexes) => indexes.try_collect().await,
-            Err(error) if code(&error) == Some(NAMESPACE_NOT_FOUND) => Ok(Vec::new()),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Like [`indexes`](Self::indexes), but returns none if the user may not list them.
-    pub(super) async fn visible_indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
-        match self.indexes().await {
-            Err(error) if code(&error) == Some(UNAUTHORIZED) => Ok(Vec::new()),
-            result => result,
-        }
     }
 
     async fn install_validator(&self) -> Result<(), DriverError> {

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     error::{Result, code},
     model::retention::Retention,
-    store::{FinishedRows, Store, mongo::MongoStore},
+    store::{FinishedRows, Store, mongo::collection::MongoStore},
 };
 
 /// A MongoDB error code.

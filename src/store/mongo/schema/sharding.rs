@@ -12,7 +12,13 @@ use crate::{
     error::{Error, Result, UNAUTHORIZED},
     store::{
         Store,
-        mongo::{MongoStore, connection::server::Hello, majority_collection, timed},
+        mongo::{
+            collection::MongoStore,
+            connection::{
+                request::{majority_collection, timed},
+                server::Hello,
+            },
+        },
     },
 };
 

@@ -1,0 +1,122 @@
+//! One outbox collection. The layers above add their requests to [`MongoStore`].
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, atomic::AtomicBool},
+    time::Duration,
+};
+
+use bson::{Document, RawDocument, RawDocumentBuf};
+use mongodb::{
+    Collection, Cursor, Database, error::Error as DriverError, options::AggregateOptions,
+};
+use tokio::sync::OnceCell;
+
+use super::{
+    codec,
+    connection::{clients::Handle, request::with_hint},
+};
+use crate::{
+    error::{Error, Result},
+    store::{Fetched, Store, StoreOptions},
+    telemetry::log::LogThrottle,
+};
+
+#[cfg(test)]
+use super::rows::update::RowUpdate;
+
+/// Covers the default gap and some clock skew of writers.
+const MIN_HORIZON: Duration = Duration::from_secs(60);
+
+#[derive(Clone)]
+pub(crate) struct MongoStore {
+    pub(super) handle: Handle,
+    pub(super) collection: Arc<str>,
+    pub(super) require_digest: bool,
+    /// How far ahead `pending` may be in a row that counts as backlog.
+    pub(super) horizon: Duration,
+    /// Detected before the first row update.
+    pub(super) is_mongos: Arc<OnceCell<bool>>,
+    /// Set for good once the outbox is seen with an unsupported shard key.
+    pub(super) has_ambiguous_ids: Arc<AtomicBool>,
+    /// The real names of the polls' indexes, where they are not the default ones.
+    pub(super) index_names: Arc<Mutex<HashMap<String, String>>>,
+    pub(super) log_throttle: Arc<Mutex<LogThrottle>>,
+    /// Lets tests delay or duplicate updates.
+    #[cfg(test)]
+    pub(super) interceptor: Option<Interceptor>,
+}
+
+#[cfg(test)]
+pub(crate) type Interceptor =
+    Arc<dyn Fn(RowUpdate) -> futures::future::BoxFuture<'static, RowUpdate> + Send + Sync>;
+
+impl MongoStore {
+    pub(crate) fn new(database: &Database, collection: &str) -> Self {
+        Self::open(Handle::new(database), collection)
+    }
+
+    pub(super) fn open(handle: Handle, collection: &str) -> Self {
+        Self {
+            handle,
+            collection: collection.into(),
+            require_digest: false,
+            horizon: MIN_HORIZON,
+            is_mongos: Arc::default(),
+            has_ambiguous_ids: Arc::default(),
+            index_names: Arc::default(),
+            log_throttle: Arc::default(),
+            #[cfg(test)]
+            interceptor: None,
+        }
+    }
+
+    pub(super) fn database(&self) -> Database {
+        self.handle.database()
+    }
+
+    pub(super) fn rows(&self) -> Collection<RawDocumentBuf> {
+        self.database().collection(&self.collection)
+    }
+
+    /// Returns the outbox for change streams, which may use a separate connection pool.
+    pub(super) fn stream_rows(&self) -> Collection<Document> {
+        self.handle.streams().collection(&self.collection)
+    }
+
+    pub(crate) fn with_options(mut self, options: StoreOptions) -> Self {
+        self.require_digest = options.require_digest;
+        self.horizon = MIN_HORIZON.saturating_add(options.gap);
+        self
+    }
+
+    #[cfg(test)]
+    pub(crate) fn with_interceptor(mut self, interceptor: Interceptor) -> Self {
+        self.interceptor = Some(interceptor);
+        self
+    }
+
+    pub(super) fn decode(&self, raw: &RawDocument) -> Fetched {
+        codec::decode(raw, self.require_digest)
+    }
+
+    pub(super) async fn aggregate(
+        &self,
+        stages: &[Document],
+        index: &str,
+        options: AggregateOptions,
+    ) -> Result<Cursor<RawDocumentBuf>, DriverError> {
+        let collection = &self.rows();
+        with_hint(Some(index), |hint| {
+            let mut options = options.clone();
+            options.hint = hint;
+            let rows = collection.aggregate(stages.to_vec()).with_options(options);
+            rows.with_type::<RawDocumentBuf>()
+        })
+        .await
+    }
+
+    pub(super) fn error(&self, operation: &'static str, error: DriverError) -> Error {
+        Error::store(operation, self.name(), error)
+    }
+}

@@ -1,0 +1,206 @@
+//! Reads rows in batches, for the polls and for cleanup.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use async_trait::async_trait;
+use bson::{Document, RawDocument, doc};
+use futures::TryStreamExt;
+use mongodb::{
+    options::{FindOptions, ReadConcern},
+    raw_batch_cursor::{RawBatch, RawBatchCursor},
+};
+
+use super::update;
+use crate::{
+    error::Result,
+    model::{
+        lane::LANES,
+        row::{Date, RowRef},
+    },
+    store::{
+        BATCH_SIZE, Fetched, RoutedRows, RowBatch, RowClass, RowCursor, Store, StoredId,
+        backlog::RowFilter,
+        mongo::{
+            codec,
+            collection::MongoStore,
+            connection::request::{server_now, timed, with_hint},
+            schema::{ddl, drift},
+        },
+    },
+    util::lock::lock,
+};
+
+pub(crate) const MORE_OPERATION: &str = "fetching more due rows";
+
+impl MongoStore {
+    pub(crate) async fn open_scan(
+        &self,
+        class: RowClass<'_>,
+        projection: Option<Document>,
+    ) -> Result<RawBatchCursor> {
+        let unrouted = || doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } };
+        let updatable = |filter| update::exclude_full(codec::exclude_toa_managed(filter));
+        let mut options = FindOptions::builder().projection(projection).build();
+        let (filter, index, operation) = match class {
+            RowClass::Due => {
+                let mut filter = unrouted();
+                filter.insert("$expr", doc! { "$lte": ["$pending", server_now()] });
+                (filter, None, "listing due rows")
+            }
+            RowClass::Unrouted => {
+                let filter = update::exclude_early(unrouted());
+                (updatable(filter), None, "querying outstanding rows")
+            }
+            RowClass::ScheduledFor(route) => {
+                let index = ddl::DUE_INDEX;
+                let index = lock(&self.index_names)
+                    .get(index)
+                    .cloned()
+                    .or(Some(index.into()));
+                (update::is_scheduled_for(route), index, "querying due rows")
+            }
+            RowClass::OutstandingOn(route) => {
+                let filter = doc! { "published": false, "deliveries": update::has_entry(route) };
+                (updatable(filter), None, "querying outstanding rows")
+            }
+            RowClass::DeadBefore(sink, before) => {
+                let entry = doc! { "sink": sink, "at": { "$lt": before } };
+                let filter = doc! { "dead": { "$elemMatch": entry } };
+                (updatable(filter), None, "querying row ids")
+            }
+            RowClass::RoutedWith(fingerprint, rows) => {
+                let (mut filter, index) = routed_filter(rows);
+                filter.insert("routed", fingerprint);
+                (filter, Some(index.into()), "querying routed rows")
+            }
+        };
+        // Every due row is read, so the server may fill each batch.
+        options.batch_size = (!matches!(class, RowClass::Due)).then_some(BATCH_SIZE as u32);
+        // Cleanup ends when no row is left, so it must also see the writes that lack a majority.
+        let is_cleanup = matches!(
+            class,
+            RowClass::Unrouted | RowClass::OutstandingOn(_) | RowClass::DeadBefore(..)
+        );
+        options.read_concern = (!is_cleanup).then(ReadConcern::majority);
+        let collection = &self.rows();
+        // An outbox that keeps its rows forever has no TTL index, which is not worth a warning.
+        let query = with_hint(index.as_deref(), |hint| {
+            let mut options = options.clone();
+            options.hint = hint;
+            collection
+                .find(filter.clone())
+                .with_options(options)
+                .batch()
+        });
+        timed(collection, operation, query).await
+    }
+
+    pub(crate) async fn find(
+        &self,
+        filter: Document,
+        index: &str,
+        batch_size: u32,
+    ) -> Result<Box<dyn RowCursor>> {
+        let collection = &self.rows();
+        let name = lock(&self.index_names).get(index).cloned();
+        let is_unhinted = AtomicBool::new(false);
+        let query = with_hint(name.as_deref().or(Some(index)), |hint| {
+            is_unhinted.store(hint.is_none(), Ordering::Relaxed);
+            let options = FindOptions::builder().hint(hint).build();
+            let rows = collection.find(filter.clone()).with_options(options);
+            let rows = rows.batch_size(batch_size);
+            rows.read_concern(ReadConcern::majority()).batch()
+        });
+        let cursor = timed(collection, "querying due rows", query).await?;
+        if is_unhinted.into_inner() {
+            self.find_index(index).await;
+        }
+        Ok(self.batches(cursor))
+    }
+
+    /// Remembers the name under which the definition of `index` exists, or reports it as missing.
+    async fn find_index(&self, index: &str) {
+        let existing = timed(&self.rows(), "listing indexes", self.indexes()).await;
+        if let Some(name) = drift::real_name(&existing.unwrap_or_default(), index) {
+            lock(&self.index_names).insert(index.to_owned(), name);
+            return;
+        }
+        lock(&self.log_throttle).log(index, |count| {
+            let collection = self.name();
+            tracing::warn!(
+                collection,
+                index,
+                count,
+                "index is missing, polling without it; run `toa-outbox init`"
+            );
+        });
+    }
+
+    pub(crate) fn batches(&self, cursor: RawBatchCursor) -> Box<dyn RowCursor> {
+        let store = self.clone();
+        Box::new(Batches { store, cursor })
+    }
+}
+
+struct Batches {
+    store: MongoStore,
+    cursor: RawBatchCursor,
+}
+
+#[async_trait]
+impl RowCursor for Batches {
+    async fn next_batch(&mut self) -> Result<Option<Box<dyn RowBatch>>> {
+        let raw = timed(&self.store.rows(), MORE_OPERATION, self.cursor.try_next()).await?;
+        let store = self.store.clone();
+        Ok(raw.map(|raw| Box::new(Batch { store, raw }) as _))
+    }
+}
+
+struct Batch {
+    store: MongoStore,
+    raw: RawBatch,
+}
+
+impl RowBatch for Batch {
+    fn rows(&mut self) -> Box<dyn Iterator<Item = Fetched> + Send + '_> {
+        Box::new(documents(&self.raw).map(|raw| self.store.decode(raw)))
+    }
+
+    fn size(&self) -> usize {
+        self.raw.as_raw_document().as_bytes().len()
+    }
+}
+
+fn documents(batch: &RawBatch) -> impl Iterator<Item = &RawDocument> + Send {
+    let slices = batch.doc_slices().into_iter().flatten();
+    slices.filter_map(|raw| raw.ok()?.as_document())
+}
+
+pub(crate) fn read_refs(batch: &RawBatch) -> Vec<RowRef<StoredId>> {
+    let read = |raw: &RawDocument| {
+        let (id, stamp) = (codec::stored_id(raw)?, codec::read_stamp(raw));
+        Some(RowRef { id, stamp })
+    };
+    documents(batch).filter_map(read).collect()
+}
+
+fn routed_filter(rows: RoutedRows) -> (Document, &'static str) {
+    match rows {
+        RoutedRows::Outstanding => (RowFilter::Partial.filter(), RowFilter::Partial.index()),
+        RoutedRows::Dead => (RowFilter::Dead.filter(), RowFilter::Dead.index()),
+        RoutedRows::FinishedSince(since) => {
+            let filter = doc! { "published": true, "publishedAt": { "$gte": Date(since) } };
+            (filter, ddl::TTL_INDEX)
+        }
+    }
+}
+
+/// Matches `lanes`, as one range if it contains all of them. With `$in`, every lane's seek passes
+/// over the index keys of recently published rows, which the server retains for some minutes.
+pub(crate) fn lane_filter(lanes: &[u8]) -> Document {
+    if lanes.len() == usize::from(LANES) {
+        doc! { "$gte": 0, "$lt": i32::from(LANES) }
+    } else {
+        doc! { "$in": lanes.iter().map(|&lane| i32::from(lane)).collect::<Vec<_>>() }
+    }
+}

@@ -1,0 +1,199 @@
+//! The [`Store`] of an outbox collection.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bson::doc;
+use futures::{StreamExt, TryStreamExt, stream, stream::BoxStream};
+
+use super::{
+    codec::ref_projection,
+    collection::MongoStore,
+    connection::request::{run_update, server_now, timed},
+    feed::{change_stream, change_stream::InsertStream, sink_rows::SinkRows},
+    rows::{
+        opaque,
+        scan::{MORE_OPERATION, lane_filter, read_refs},
+        update,
+        update::RowUpdate,
+    },
+    schema::ddl,
+};
+use crate::{
+    error::Result,
+    model::{
+        row::{RowRef, Sequence},
+        sink::Order,
+        transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
+    },
+    store::{
+        RowClass, RowCursor, Schema, Store, StoredId,
+        feed::{InsertFeed, Position, ordered::OrderedRows},
+    },
+};
+
+#[async_trait]
+impl Store for MongoStore {
+    fn name(&self) -> String {
+        format!("{}.{}", self.handle.name(), self.collection)
+    }
+
+    fn collection(&self) -> &str {
+        &self.collection
+    }
+
+    fn schema(&self) -> &dyn Schema {
+        self
+    }
+
+    fn requires_digest(&self) -> bool {
+        self.require_digest
+    }
+
+    async fn has_rows(&self) -> Result<bool> {
+        let collection = &self.rows();
+        let query = collection.find_one(doc! {}).projection(doc! { "_id": 1 });
+        Ok(timed(collection, "reading a row", query).await?.is_some())
+    }
+
+    /// `$$NOW` is fixed for the life of the cursor, so rows that become due while it is read are
+    /// left to the next poll.
+    async fn find_due(
+        &self,
+        lanes: &[u8],
+        until: Option<i64>,
+        batch_size: u32,
+    ) -> Result<Box<dyn RowCursor>> {
+        let until = match until {
+            Some(until) => doc! { "$min": [server_now(), until] },
+            None => server_now(),
+        };
+        let filter = doc! {
+            "published": false,
+            "deliveries": null,
+            "lane": lane_filter(lanes),
+            "$expr": { "$lte": ["$pending", until] },
+        };
+        self.find(filter, ddl::DUE_INDEX, batch_size).await
+    }
+
+    async fn find_due_for_sink(
+        &self,
+        sink: &str,
+        labels: &[&str],
+        order: Order,
+        now: i64,
+        lanes: &[u8],
+        batch_size: u32,
+    ) -> Result<Box<dyn RowCursor>> {
+        let mut delivery = doc! { "sink": sink, "label": { "$in": labels } };
+        // MongoDB 8.0 derives no index bounds from `$not: { $gt: now }` inside `$elemMatch`.
+        let others = [None, Some(PARKED)].into_iter();
+        let others = others.filter(|&time| order.is_due(time, now));
+        let others = others.map(|time| doc! { "nextAttemptAt": time });
+        let due = others.chain([doc! { "nextAttemptAt": { "$lte": now } }]);
+        delivery.insert("$or", due.collect::<Vec<_>>());
+        let filter = doc! {
+            "published": false,
+            "lane": lane_filter(lanes),
+            "deliveries": { "$elemMatch": delivery },
+        };
+        self.find(filter, ddl::DELIVERIES_INDEX, batch_size).await
+    }
+
+    async fn scan(&self, class: RowClass<'_>) -> Result<Box<dyn RowCursor>> {
+        Ok(self.batches(self.open_scan(class, None).await?))
+    }
+
+    async fn scan_refs<'a>(
+        &'a self,
+        class: RowClass<'_>,
+    ) -> Result<BoxStream<'a, Result<RowRef<StoredId>>>> {
+        let cursor = self.open_scan(class, Some(ref_projection())).await?;
+        let batches = stream::try_unfold(cursor, move |mut cursor| async move {
+            let batch = timed(&self.rows(), MORE_OPERATION, cursor.try_next()).await?;
+            Result::<_>::Ok(batch.map(|batch| (stream::iter(read_refs(&batch)).map(Ok), cursor)))
+        });
+        Ok(batches.try_flatten().boxed())
+    }
+
+    async fn apply_stored(
+        &self,
+        rows: &[RowRef<StoredId>],
+        transition: &Transition<'_>,
+    ) -> Result<u64> {
+        self.ensure_unique_ids().await?;
+        let update = RowUpdate::new(rows, transition);
+        if let [row] = rows
+            && let Some(filter) = opaque::id_filter(&row.id)
+            && let matched @ 1.. = self.update_opaque(filter, update.clone()).await?
+        {
+            return Ok(matched);
+        }
+        match (self.update_rows(update).await, transition) {
+            (Err(error), Transition::DiscardRow(routes)) if error.is_too_large() => {
+                let mut update = RowUpdate::new(rows, transition);
+                update.update = update::discard_full_row(routes);
+                self.update_rows(update).await
+            }
+            (result, _) => result,
+        }
+    }
+
+    async fn complete(&self, groups: &[UpdateGroup], registry: &RegisteredRoutes) -> Result<bool> {
+        self.ensure_unique_ids().await?;
+        let mut has_matched = true;
+        for update in RowUpdate::complete(groups, registry) {
+            has_matched &= self.update_rows(update).await? > 0;
+        }
+        Ok(has_matched)
+    }
+
+    async fn watch(&self) -> Result<Box<dyn InsertFeed>> {
+        Ok(Box::new(InsertStream::open_outbox(self).await?))
+    }
+
+    async fn position(&self) -> Result<Position> {
+        let time = change_stream::operation_time(&self.database()).await?;
+        Ok(change_stream::to_position(time))
+    }
+
+    fn ordered_rows(&self, sink: &str) -> Arc<dyn OrderedRows> {
+        Arc::new(SinkRows::new(self, sink))
+    }
+
+    async fn find_sequenced(
+        &self,
+        sink: &str,
+        labels: &[&str],
+        keys: &[Arc<str>],
+        limit: u32,
+    ) -> Result<Box<dyn RowCursor>> {
+        Self::find_sequenced(self, sink, labels, keys, limit).await
+    }
+
+    async fn scan_keys(
+        &self,
+        sink: &str,
+        labels: &[&str],
+        after: &str,
+    ) -> Result<Vec<(Sequence, Option<u8>)>> {
+        Self::scan_keys(self, sink, labels, after).await
+    }
+}
+
+impl MongoStore {
+    async fn update_rows(&self, update: RowUpdate) -> Result<u64> {
+        #[cfg(test)]
+        let update = match &self.interceptor {
+            Some(interceptor) => interceptor(update).await,
+            None => update,
+        };
+        let operation = "updating delivery state";
+        let modifications = bson::serialize_to_bson(&update.update);
+        let modifications = modifications.map_err(|error| self.error(operation, error.into()))?;
+        let statement =
+            doc! { "q": update.filter, "u": modifications, "multi": true, "hint": { "_id": 1 } };
+        run_update(&self.rows(), operation, statement).await
+    }
+}
