@@ -211,7 +211,11 @@ impl Filter {
     pub(crate) fn select(&self, matched: RowMatch, routes: &[(RouteId, Date)]) -> Option<RowMatch> {
         let matched = matched.with_routes(routes);
         let row = &matched.row;
-        let time = row.published_at.or(row.pending);
+        // `publishedAt` may remain after an operator resets `published` by hand.
+        let time = row
+            .published_at
+            .filter(|_| row.is_published)
+            .or(row.pending);
         let is_in_range = self.since.is_none_or(|since| time >= Some(since))
             && self.until.is_none_or(|until| time < Some(until));
         let mut partitions = row.skipped.iter().map(|it| &it.partition);

@@ -24,7 +24,7 @@ use crate::{
     },
     routing::routes::matches_name,
     store::{
-        Store, StoredId,
+        RemainingRoutes, Store, StoredId,
         backlog::RowFilter,
         evidence::FINISHED_ELSEWHERE_AT,
         inspect::{Filter, RowMatch, StateFilter, cause},
@@ -35,7 +35,7 @@ use crate::{
             rows::{opaque, update::has_entry},
             schema::ddl::{ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere},
         },
-        value_candidates,
+        state, value_candidates,
     },
 };
 
@@ -331,6 +331,35 @@ impl Filter {
         window.filter(|_| is_selective || !is_common || !scan.is_sorted)
     }
 
+    /// Returns `true` if the selected state depends on a list of the row that is empty or cannot be
+    /// parsed. [`Filter::select`] would miss such a row although `status` counts it, so the
+    /// server's match stands. That does not hold for a cause, which the server cannot match.
+    fn reads_broken_list(&self, raw: &RawDocument) -> bool {
+        let is_broken = |list: &str, parsed: usize| match raw.get_array(list) {
+            Ok(entries) => parsed == 0 || parsed < entries.into_iter().count(),
+            Err(_) => !matches!(raw.get(list), Ok(None)),
+        };
+        let deliveries = || match state::parse_remaining(raw) {
+            Ok(RemainingRoutes::All) => false,
+            Ok(RemainingRoutes::Only(deliveries)) => deliveries.is_empty(),
+            Err(_) => true,
+        };
+        let dead = || is_broken("dead", state::parse_dead(raw).len());
+        let skipped = || {
+            raw.get_array("skipped").is_ok()
+                && is_broken("skipped", state::parse_skipped(raw).len())
+        };
+        let reason = self.reason.as_deref();
+        reason.and_then(cause::literal_prefix).is_none()
+            && match self.state() {
+                StateFilter::Outstanding | StateFilter::Retrying => deliveries(),
+                StateFilter::Dead => dead(),
+                StateFilter::Skipped => skipped(),
+                StateFilter::All => deliveries() || dead() || skipped(),
+                StateFilter::Scheduled | StateFilter::Delivered | StateFilter::Unreadable => false,
+            }
+    }
+
     /// Returns the stage that selects the index range of `scan`.
     fn index_stage(&self, scan: &Scan) -> Document {
         if scan.is_sorted {
@@ -429,6 +458,9 @@ impl Matches<'_> {
                 self.seen.insert(id);
             } else if self.seen.contains(&id) {
                 continue;
+            }
+            if filter.reads_broken_list(&raw) {
+                return Ok(Some(matched.with_routes(routes)));
             }
             match filter.select(matched, routes) {
                 Some(matched) => return Ok(Some(matched)),
