@@ -16,7 +16,7 @@ pub(crate) type RowPredicate<'a> = dyn Fn(&Row, &RemainingRoutes) -> bool + Sync
 /// The rows that [`Store::scan`] returns. Each class is served by an index.
 ///
 /// Callers scan for `Unrouted`, `OutstandingOn` and `DeadBefore` until no row is left, so these
-/// omit the rows that no update would change.
+/// omit the rows that no update would change, and [`Store::scan_refs`] may end after one batch.
 #[derive(Clone, Copy)]
 pub(crate) enum RowClass<'a> {
     /// Without `deliveries`, and due.

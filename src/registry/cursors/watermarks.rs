@@ -134,7 +134,7 @@ impl Watermark {
             // An unreadable outbox may have rows.
             store.has_rows().await.unwrap_or(true).then_some(name)
         };
-        let names = stream::iter(database.outbox_names().await?).map(keep_non_empty);
+        let names = stream::iter(log.list_names().await?).map(keep_non_empty);
         let names = names.buffered(CONCURRENCY).filter_map(ready);
         Ok(Self {
             start,

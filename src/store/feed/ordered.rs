@@ -51,6 +51,9 @@ pub(crate) trait CommitLog: Send + Sync {
     /// Returns the time from which a feed returns only future commits.
     async fn next_start(&self) -> Result<Timestamp>;
 
+    /// Returns the names of the outboxes that a watermark covers, within the request timeout.
+    async fn list_names(&self) -> Result<Vec<String>>;
+
     /// Returns the highest durable id in `outbox`.
     async fn max_id(&self, outbox: &str) -> Result<Option<Bson>>;
 

@@ -20,6 +20,7 @@ use crate::{
                 clients::Handle,
                 request::{fetch_all, start_transaction, timed, upsert},
             },
+            schema::catalog,
         },
     },
 };
@@ -31,6 +32,14 @@ const MAX_INVALID_IDS: i64 = 100;
 impl CommitLog for Handle {
     async fn next_start(&self) -> Result<Timestamp> {
         change_stream::next_operation_time(&self.database()).await
+    }
+
+    async fn list_names(&self) -> Result<Vec<String>> {
+        let database = self.database();
+        let names = database
+            .list_collection_names()
+            .filter(catalog::outbox_filter());
+        timed(&cursors(self), catalog::LIST_OPERATION, names).await
     }
 
     async fn max_id(&self, outbox: &str) -> Result<Option<Bson>> {

@@ -40,6 +40,7 @@ impl MongoStore {
     ) -> Result<RawBatchCursor> {
         let unrouted = || doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } };
         let updatable = |filter| update::exclude_full(codec::exclude_toa_managed(filter));
+        let is_refs = projection.is_some();
         let mut options = FindOptions::builder().projection(projection).build();
         let (filter, index, operation) = match class {
             RowClass::Due => {
@@ -61,7 +62,12 @@ impl MongoStore {
             }
             RowClass::OutstandingOn(route) => {
                 let filter = doc! { "published": false, "deliveries": update::has_entry(route) };
-                (updatable(filter), None, "querying outstanding rows")
+                let operation = if is_refs {
+                    "querying row ids"
+                } else {
+                    "querying outstanding rows"
+                };
+                (updatable(filter), None, operation)
             }
             RowClass::DeadBefore(sink, before) => {
                 let entry = doc! { "sink": sink, "at": { "$lt": before } };
@@ -81,6 +87,10 @@ impl MongoStore {
             class,
             RowClass::Unrouted | RowClass::OutstandingOn(_) | RowClass::DeadBefore(..)
         );
+        if is_cleanup && is_refs {
+            // With room for one more, the first reply closes the cursor.
+            (options.limit, options.batch_size) = (Some(BATCH_SIZE), Some(BATCH_SIZE as u32 + 1));
+        }
         options.read_concern = (!is_cleanup).then(ReadConcern::majority);
         let collection = &self.rows();
         // An outbox that keeps its rows forever has no TTL index, which is not worth a warning.

@@ -18,6 +18,8 @@ use crate::{
 
 pub(crate) const OUTBOX_PATTERN: &str = "._outbox$";
 
+pub(crate) const LIST_OPERATION: &str = "listing collections (privilege listCollections)";
+
 /// Documents sampled from each end of a collection, so that one malformed row cannot hide it.
 const SAMPLE_SIZE: i64 = 10;
 
@@ -70,7 +72,7 @@ pub(crate) async fn collection_ids(
     Ok(collections.into_iter().filter_map(to_pair).collect())
 }
 
-fn outbox_filter() -> Document {
+pub(crate) fn outbox_filter() -> Document {
     doc! { "name": { "$regex": OUTBOX_PATTERN }, "type": "collection" }
 }
 
@@ -89,8 +91,7 @@ async fn list_collections(
     database: &Database,
     filter: Document,
 ) -> Result<Vec<CollectionSpecification>> {
-    let operation = "listing collections (privilege listCollections)";
-    let to_error = |error| Error::store(operation, database.name(), error);
+    let to_error = |error| Error::store(LIST_OPERATION, database.name(), error);
     let cursor = database.list_collections().filter(filter).await;
     let cursor = cursor.map_err(to_error)?;
     cursor.try_collect().await.map_err(to_error)
