@@ -45,7 +45,6 @@ use crate::{
         mongo::{
             MongoStore,
             codec::{encode, encode_with_digest},
-            schema::counters::KeyCounters,
         },
     },
     telemetry::trace,
@@ -84,7 +83,6 @@ struct Inner {
     /// Set after the first attempt to create the entity collection.
     entities_created: OnceCell<()>,
     store: MongoStore,
-    counters: KeyCounters,
     /// The longest possible transaction. Read from the server at the first cancellation.
     cancel_margin: OnceCell<Duration>,
     routes: Arc<Routes>,
@@ -388,7 +386,7 @@ impl Outbox {
             None => {}
         }
         if let Some(key) = key {
-            let (sequence, lane) = self.inner.counters.increment(session, key).await?;
+            let (sequence, lane) = self.inner.store.next_sequence(session, key).await?;
             row.sequence = Some(sequence);
             row.lane = lane;
             document = self.encode_row(&row)?;

@@ -18,7 +18,7 @@ mod documents;
 mod feed;
 mod inspect;
 pub(crate) mod rows;
-pub(crate) mod schema;
+mod schema;
 mod store;
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use crate::{
     sink::BatchError,
     store::{
         DatabaseRef, StoreOptions, StoreRef,
-        mongo::{MongoDatabase, MongoStore, schema::counters::KeyCounters},
+        mongo::{MongoDatabase, MongoStore},
     },
 };
 
@@ -163,7 +163,6 @@ impl Builder<Database> {
                 .database
                 .collection(&self.component.entity_collection()),
             entities_created: OnceCell::new(),
-            counters: KeyCounters::new(&store),
             cancel_margin: OnceCell::new(),
             store,
             component: self.component,

@@ -14,11 +14,11 @@ use tokio::sync::OnceCell;
 
 use super::{
     codec,
-    connection::{clients::Handle, request::with_hint},
+    connection::{clients::MongoDatabase, request::with_hint},
 };
 use crate::{
     error::{Error, Result},
-    store::{Fetched, Store, StoreOptions},
+    store::{Fetched, StoreOptions},
     telemetry::log::LogThrottle,
 };
 
@@ -30,7 +30,7 @@ const MIN_HORIZON: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub(crate) struct MongoStore {
-    pub(super) handle: Handle,
+    pub(super) db: MongoDatabase,
     pub(super) collection: Arc<str>,
     pub(super) require_digest: bool,
     /// How far ahead `pending` may be in a row that counts as backlog.
@@ -53,12 +53,12 @@ pub(crate) type Interceptor =
 
 impl MongoStore {
     pub(crate) fn new(database: &Database, collection: &str) -> Self {
-        Self::open(Handle::new(database), collection)
+        Self::open(MongoDatabase::new(database), collection)
     }
 
-    pub(super) fn open(handle: Handle, collection: &str) -> Self {
+    pub(super) fn open(db: MongoDatabase, collection: &str) -> Self {
         Self {
-            handle,
+            db,
             collection: collection.into(),
             require_digest: false,
             horizon: MIN_HORIZON,
@@ -72,7 +72,7 @@ impl MongoStore {
     }
 
     pub(super) fn database(&self) -> Database {
-        self.handle.database()
+        self.db.database()
     }
 
     pub(super) fn rows(&self) -> Collection<RawDocumentBuf> {
@@ -81,7 +81,7 @@ impl MongoStore {
 
     /// Returns the outbox for change streams, which may use a separate connection pool.
     pub(super) fn stream_rows(&self) -> Collection<Document> {
-        self.handle.streams().collection(&self.collection)
+        self.db.streams().collection(&self.collection)
     }
 
     pub(crate) fn with_options(mut self, options: StoreOptions) -> Self {
@@ -116,7 +116,16 @@ impl MongoStore {
         .await
     }
 
+    /// Returns `<database>.<collection>`.
+    pub(super) fn namespace(&self) -> String {
+        format!("{}.{}", self.db.name(), self.collection)
+    }
+
+    pub(super) fn unsupported(&self, problem: String) -> Error {
+        Error::unsupported(self.db.name(), problem)
+    }
+
     pub(super) fn error(&self, operation: &'static str, error: DriverError) -> Error {
-        Error::store(operation, self.name(), error)
+        Error::store(operation, self.namespace(), error)
     }
 }

@@ -32,22 +32,12 @@ impl MongoDatabase {
     pub(crate) fn shared(database: &mongodb::Database) -> DatabaseRef {
         Arc::new(Self::new(database))
     }
-
-    fn is_sharded(&self) -> bool {
-        self.topology.get().is_some_and(Hello::is_mongos)
-    }
-
-    /// Opens the change stream that a sidecar listens to, and discards it.
-    async fn try_watch(&self) -> Result<()> {
-        let stream = InsertStream::open(&self.handle, &Collections::All, &[]).await;
-        stream.map(drop)
-    }
 }
 
 #[async_trait]
 impl Database for MongoDatabase {
     fn name(&self) -> &str {
-        self.handle.name()
+        Self::name(self)
     }
 
     fn capabilities(&self) -> Capabilities<'_> {
@@ -59,7 +49,7 @@ impl Database for MongoDatabase {
                 max: POLL_INTERVAL,
             }
         } else {
-            NewRows::Stream(Arc::new(self.handle.clone()))
+            NewRows::Stream(Arc::new(self.clone()))
         };
         Capabilities {
             kind: crate::store::MONGODB,
@@ -90,7 +80,7 @@ impl Database for MongoDatabase {
     }
 
     fn store(&self, name: &str, options: StoreOptions) -> StoreRef {
-        Arc::new(MongoStore::open(self.handle.clone(), name).with_options(options))
+        Arc::new(MongoStore::open(self.clone(), name).with_options(options))
     }
 
     async fn collection_ids(&self, names: &[&str]) -> Result<Vec<(String, String)>> {
@@ -136,7 +126,11 @@ impl Database for MongoDatabase {
         if role != RelayRole::Embedded && self.is_sharded() {
             privileges.push(sharding::check_access(&self.database()).await);
         } else if role != RelayRole::Embedded && !settings.defer {
-            match self.try_watch().await {
+            // Open the change stream that a sidecar listens to.
+            match InsertStream::open(self, &Collections::All, &[])
+                .await
+                .map(drop)
+            {
                 Err(error) if error.is_unauthorized() => {
                     let problem = format!("{error}, or set TOA_OUTBOX_DEFER=1 to rely on polling");
                     privileges.push(Err(Error::unsupported(self.name(), problem)));
@@ -167,7 +161,7 @@ impl Database for MongoDatabase {
         }
         match other.probe().await {
             Err(error) if !error.is_outage() => return Err(ConnectError::Failed(error)),
-            _ => self.handle.adopt(&other.handle),
+            _ => self.adopt(&other),
         }
         Ok(())
     }
@@ -194,12 +188,12 @@ impl Database for MongoDatabase {
                            (one member is enough)";
             return Err(Error::unsupported(self.name(), problem));
         }
-        let stream = InsertStream::open_all(&self.handle, collections, with_payload).await?;
+        let stream = InsertStream::open_all(self, collections, with_payload).await?;
         Ok(Box::new(stream))
     }
 
     fn commit_log(&self) -> Option<&dyn CommitLog> {
-        Some(&self.handle)
+        Some(self)
     }
 
     async fn check_server(&self) -> Result<ServerReport> {

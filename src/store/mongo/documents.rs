@@ -44,14 +44,10 @@ const STATS_COLLECTION: &str = "outbox_stats";
 const CONVERSION_FAILURE: i32 = 241;
 
 impl MongoDatabase {
-    fn registry_collection(&self) -> Collection<Document> {
-        majority_collection(&self.database(), REGISTRY_COLLECTION)
-    }
-
     /// Returns the collection and the `_id` of a document.
     fn locate(&self, key: Key<'_>) -> (Collection<Document>, Bson) {
         match key {
-            Key::Registry(id) => (self.registry_collection(), id.into()),
+            Key::Registry(id) => (self.registry(), id.into()),
             Key::Audit(id) => (
                 majority_collection(&self.database(), AUDIT_COLLECTION),
                 id.into(),
@@ -108,7 +104,7 @@ impl MongoDatabase {
         operation: &'static str,
         filter: Document,
     ) -> Result<(Vec<Document>, i64)> {
-        let sinks = self.registry_collection();
+        let sinks = self.registry();
         let fields = REGISTRY_FIELDS.iter().map(|&it| (it.into(), 1.into()));
         let mut projection = Document::from_iter(fields);
         projection.insert("now", "$$NOW");
@@ -125,10 +121,10 @@ impl MongoDatabase {
     /// Returns the server's time for a query that has no results to carry it.
     async fn fetch_time(&self, operation: &'static str) -> Result<i64> {
         let request = async { Ok(Hello::fetch(&self.database()).await) };
-        let hello = timed(&self.registry_collection(), operation, request).await??;
+        let hello = timed(&self.registry(), operation, request).await??;
         hello.local_time().ok_or_else(|| {
             let problem = "the server did not report its time";
-            Error::store(operation, self.handle.name(), problem)
+            Error::store(operation, self.name(), problem)
         })
     }
 }
@@ -136,7 +132,7 @@ impl MongoDatabase {
 #[async_trait]
 impl Documents for MongoDatabase {
     fn qualified_name(&self, collection: &str) -> String {
-        format!("{}.{collection}", self.handle.name())
+        format!("{}.{collection}", self.name())
     }
 
     async fn list_documents(

@@ -1,6 +1,6 @@
 //! Follows the rows that are inserted.
 
-pub(crate) mod change_stream;
+pub(super) mod change_stream;
 mod commit_log;
 mod ordered;
 mod pacing;

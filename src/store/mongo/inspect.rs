@@ -44,6 +44,14 @@ impl Inspector for MongoStore {
     }
 
     async fn describe(&self, ids: &[StoredId]) -> Result<Vec<RowDescription>> {
+        let collection = &self.rows();
+        let query = collection.find(has_id(ids));
+        let query = query.read_concern(ReadConcern::majority());
+        let mut rows = fetch_all(collection, "reading rows by id", query).await?;
+        for filter in ids.iter().filter_map(opaque::id_filter) {
+            let query = self.aggregate_opaque(filter, &[]);
+            rows.extend(fetch_all(collection, "reading rows by id", query).await?);
+        }
         let describe = |raw: RawDocumentBuf| RowDescription {
             summary: summarize(&raw),
             fetched: self.decode(&raw),
@@ -53,8 +61,7 @@ impl Inspector for MongoStore {
                 Err(error) => format!("unreadable BSON: {error}").into(),
             },
         };
-        let rows = self.read_by_ids(ids).await?.into_iter();
-        Ok(rows.map(describe).collect())
+        Ok(rows.into_iter().map(describe).collect())
     }
 
     async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
@@ -102,19 +109,5 @@ impl Inspector for MongoStore {
 
     async fn exceeds_window(&self, filter: &Filter, routes: &[(RouteId, Date)]) -> Result<bool> {
         Self::exceeds_window(self, filter, routes).await
-    }
-}
-
-impl MongoStore {
-    async fn read_by_ids(&self, ids: &[StoredId]) -> Result<Vec<RawDocumentBuf>> {
-        let collection = &self.rows();
-        let query = collection.find(has_id(ids));
-        let query = query.read_concern(ReadConcern::majority());
-        let mut rows = fetch_all(collection, "reading rows by id", query).await?;
-        for filter in ids.iter().filter_map(opaque::id_filter) {
-            let query = self.aggregate_opaque(filter, &[]);
-            rows.extend(fetch_all(collection, "reading rows by id", query).await?);
-        }
-        Ok(rows)
     }
 }

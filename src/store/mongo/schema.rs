@@ -1,14 +1,14 @@
 //! The entry points for an outbox's indexes, validator, shard key and privileges.
 
-pub(crate) mod access;
-pub(crate) mod catalog;
-pub(crate) mod counters;
-pub(crate) mod ddl;
-pub(crate) mod drift;
-pub(crate) mod hazards;
+pub(super) mod access;
+pub(super) mod catalog;
+mod counters;
+pub(super) mod ddl;
+pub(super) mod drift;
+mod hazards;
 mod install;
-pub(crate) mod retention;
-pub(crate) mod sharding;
+mod retention;
+pub(super) mod sharding;
 
 use async_trait::async_trait;
 
@@ -17,10 +17,9 @@ use crate::{
     error::Result,
     model::retention::Retention,
     settings::Settings,
-    store::{FinishedRows, Hazard, InitOptions, RelayRole, Schema, Store, check::Drift},
+    store::{FinishedRows, Hazard, InitOptions, RelayRole, Schema, check::Drift},
 };
 use access::WriteKind;
-use counters::KeyCounters;
 
 #[async_trait]
 impl Schema for MongoStore {
@@ -29,17 +28,22 @@ impl Schema for MongoStore {
             RelayRole::Embedded => WriteKind::Upsert,
             RelayRole::Declaring | RelayRole::Discovering => WriteKind::Update,
         };
-        access::check(&self.database(), self.collection(), write).await
+        access::check(&self.database(), &self.collection, write).await
     }
 
     async fn ensure_keys(&self, settings: &Settings) -> Result<()> {
-        KeyCounters::new(self).prepare(settings).await
+        access::check(&self.database(), self.counters().name(), WriteKind::Upsert).await?;
+        // The `insert` privilege, which the counters need anyway, also allows creating them.
+        if settings.auto_migrate {
+            self.create_counters().await?;
+        }
+        Ok(())
     }
 
     async fn init(&self, options: InitOptions) -> Result<Option<String>> {
         self.create().await?;
         if options.ordered {
-            KeyCounters::new(self).create().await?;
+            self.create_counters().await?;
         }
         self.raise_counters().await.map(|()| None)
     }
@@ -47,14 +51,15 @@ impl Schema for MongoStore {
     async fn shard(&self, ordered_sink: Option<&str>, with_keys: bool) -> Result<()> {
         self.shard_by_id(ordered_sink).await?;
         if with_keys {
-            KeyCounters::new(self).shard().await?;
+            let counters = Self::open(self.db.clone(), self.counters().name());
+            counters.shard_by_id(None).await?;
         }
         Ok(())
     }
 
     async fn drift(&self, retention: Option<Retention>) -> Result<Vec<Drift>> {
         let drift = self.schema_drift(retention).await?;
-        let drift = drift.iter().map(|it| it.report(self.collection()));
+        let drift = drift.iter().map(|it| it.report(&self.collection));
         Ok(drift.chain(self.counter_drift().await?).collect())
     }
 

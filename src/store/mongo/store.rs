@@ -35,7 +35,7 @@ use crate::{
 #[async_trait]
 impl Store for MongoStore {
     fn name(&self) -> String {
-        format!("{}.{}", self.handle.name(), self.collection)
+        self.namespace()
     }
 
     fn collection(&self) -> &str {
@@ -74,7 +74,7 @@ impl Store for MongoStore {
             "lane": lane_filter(lanes),
             "$expr": { "$lte": ["$pending", until] },
         };
-        self.find(filter, ddl::DUE_INDEX, batch_size).await
+        self.poll(filter, ddl::DUE_INDEX, batch_size).await
     }
 
     async fn find_due_for_sink(
@@ -98,7 +98,7 @@ impl Store for MongoStore {
             "lane": lane_filter(lanes),
             "deliveries": { "$elemMatch": delivery },
         };
-        self.find(filter, ddl::DELIVERIES_INDEX, batch_size).await
+        self.poll(filter, ddl::DELIVERIES_INDEX, batch_size).await
     }
 
     async fn scan(&self, class: RowClass<'_>) -> Result<Box<dyn RowCursor>> {

@@ -2,23 +2,30 @@
 
 use std::sync::{Arc, Mutex};
 
+use bson::Document;
 use mongodb::{
-    Database,
+    Collection, Database,
     options::{DatabaseOptions, ReadConcern, WriteConcern},
     results::CreateIndexResult,
 };
 use tokio::sync::OnceCell;
 
-use super::{request::primary, server::Hello};
-use crate::{error::Result, util::lock::lock};
+use super::{
+    request::{majority_collection, primary},
+    server::Hello,
+};
+use crate::{error::Result, store::documents::REGISTRY_COLLECTION, util::lock::lock};
 
 /// Cheap to clone. Keep this rather than a [`Database`] in anything that outlives a request.
 #[derive(Clone)]
-pub(crate) struct Handle {
+pub(crate) struct MongoDatabase {
     name: Arc<str>,
     clients: Arc<Mutex<Clients>>,
     /// Whether the client, and so its connection pool, belongs to the application.
     pub(crate) is_borrowed: bool,
+    topology: Arc<OnceCell<Hello>>,
+    /// Set once the TTL index of the statistics exists.
+    pub(crate) stats_index: Arc<OnceCell<CreateIndexResult>>,
 }
 
 #[derive(Clone)]
@@ -27,7 +34,7 @@ struct Clients {
     streams: Database,
 }
 
-impl Handle {
+impl MongoDatabase {
     /// Uses the application's client.
     pub(crate) fn new(database: &Database) -> Self {
         Self {
@@ -45,6 +52,8 @@ impl Handle {
                 streams: with_own_options(streams),
             })),
             is_borrowed: false,
+            topology: Arc::default(),
+            stats_index: Arc::default(),
         }
     }
 
@@ -58,6 +67,24 @@ impl Handle {
 
     pub(crate) fn streams(&self) -> Database {
         lock(&self.clients).streams.clone()
+    }
+
+    /// Returns the server's topology, which is read once.
+    pub(crate) async fn topology(&self) -> Result<&Hello> {
+        let database = self.database();
+        self.topology
+            .get_or_try_init(|| Hello::fetch(&database))
+            .await
+    }
+
+    /// Returns `false` until the topology has been read.
+    pub(crate) fn is_sharded(&self) -> bool {
+        self.topology.get().is_some_and(Hello::is_mongos)
+    }
+
+    /// Returns the collection of the registry, which includes the cursors.
+    pub(crate) fn registry(&self) -> Collection<Document> {
+        majority_collection(&self.database(), REGISTRY_COLLECTION)
     }
 
     /// Makes later requests use the clients of `other`.
@@ -78,37 +105,4 @@ fn with_own_options(database: &Database) -> Database {
         .write_concern(WriteConcern::majority());
     let client = database.client();
     client.database_with_options(database.name(), options.build())
-}
-
-pub(crate) struct MongoDatabase {
-    pub(crate) handle: Handle,
-    topology: OnceCell<Hello>,
-    /// Set once the TTL index of the statistics exists.
-    pub(crate) stats_index: OnceCell<CreateIndexResult>,
-}
-
-impl MongoDatabase {
-    pub(crate) fn new(database: &Database) -> Self {
-        Self::open(Handle::new(database))
-    }
-
-    pub(super) fn open(handle: Handle) -> Self {
-        Self {
-            handle,
-            topology: OnceCell::new(),
-            stats_index: OnceCell::new(),
-        }
-    }
-
-    pub(crate) fn database(&self) -> Database {
-        self.handle.database()
-    }
-
-    /// Returns the server's topology, which is read once.
-    pub(crate) async fn topology(&self) -> Result<&Hello> {
-        let database = self.database();
-        self.topology
-            .get_or_try_init(|| Hello::fetch(&database))
-            .await
-    }
 }

@@ -8,7 +8,7 @@ use mongodb::{
     options::{ClientOptions, ConnectionString},
 };
 
-use super::clients::{Handle, MongoDatabase};
+use super::clients::MongoDatabase;
 use crate::{
     error::{Error, Result},
     settings::query::check_delimiters,
@@ -53,9 +53,7 @@ pub(crate) async fn connect(
         client_options.max_pool_size = Some(u32::MAX);
         streams = open(client_options, name)?;
     }
-    Ok(MongoDatabase::open(Handle::with_streams(
-        &database, &streams,
-    )))
+    Ok(MongoDatabase::with_streams(&database, &streams))
 }
 
 fn open(options: ClientOptions, name: Option<&str>) -> Result<mongodb::Database, ConnectError> {

@@ -19,7 +19,7 @@ use crate::{
         mongo::{
             codec,
             collection::MongoStore,
-            connection::{clients::Handle, request::primary, server::Hello},
+            connection::{clients::MongoDatabase, request::primary, server::Hello},
             inspect::summary::{event_key_expr, summarize},
             schema::catalog::OUTBOX_PATTERN,
         },
@@ -56,7 +56,7 @@ impl InsertStream {
     /// Watches unpublished rows inserted into `lanes` from now on. The server applies the filter,
     /// so rows of other instances are not transferred.
     pub(crate) async fn open(
-        handle: &Handle,
+        db: &MongoDatabase,
         collections: &Collections,
         lanes: &[u8],
     ) -> Result<Self> {
@@ -64,12 +64,12 @@ impl InsertStream {
         let filter =
             doc! { "fullDocument.published": false, "fullDocument.lane": { "$in": lanes } };
         let pipeline = inserts_into(collections, filter);
-        Self::open_with(handle, handle.database().watch(), pipeline).await
+        Self::open_with(db, db.database().watch(), pipeline).await
     }
 
     /// Watches all inserts, including malformed rows. Empties `event` unless `with_payload` is set.
     pub(crate) async fn open_all(
-        handle: &Handle,
+        db: &MongoDatabase,
         collections: &Collections,
         with_payload: bool,
     ) -> Result<Self> {
@@ -82,7 +82,7 @@ impl InsertStream {
         let event = doc! { "$cond": [has_event, summary, "$$REMOVE"] };
         let mut pipeline = inserts_into(collections, doc! {});
         pipeline.extend((!with_payload).then(|| doc! { "$set": { "fullDocument.event": event } }));
-        Self::open_with(handle, handle.database().watch(), pipeline).await
+        Self::open_with(db, db.database().watch(), pipeline).await
     }
 
     /// Watches unpublished rows inserted into one outbox. Ends if the collection is dropped.
@@ -91,7 +91,7 @@ impl InsertStream {
         let rows = store.stream_rows();
         Ok(Self {
             require_digest: store.require_digest,
-            ..Self::open_with(&store.handle, rows.watch(), vec![inserts(filter)]).await?
+            ..Self::open_with(&store.db, rows.watch(), vec![inserts(filter)]).await?
         })
     }
 
@@ -113,16 +113,16 @@ impl InsertStream {
             "size": { "$bsonSize": "$fullDocument" },
             "fullDocument": { "_id": 1, "lane": 1, "pending": 1, "notBefore": 1, "deliveries": 1 },
         } };
-        Self::open_with(&store.handle, stream, vec![inserts(filter), pointer]).await
+        Self::open_with(&store.db, stream, vec![inserts(filter), pointer]).await
     }
 
     async fn open_with(
-        handle: &Handle,
+        db: &MongoDatabase,
         stream: Watch<'_>,
         pipeline: Vec<Document>,
     ) -> Result<Self> {
-        let name = handle.name().to_owned();
-        let pacer = handle.is_borrowed.then(Pacer::default);
+        let name = db.name().to_owned();
+        let pacer = db.is_borrowed.then(Pacer::default);
         let request = stream
             .pipeline(pipeline)
             .max_await_time(pacer.as_ref().map_or(MAX_AWAIT, |_| MIN_AWAIT))
@@ -245,7 +245,7 @@ impl InsertEvent for ChangeEvent {
 }
 
 #[async_trait]
-impl ChangeSource for Handle {
+impl ChangeSource for MongoDatabase {
     async fn open(&self, collections: &Collections, lanes: &[u8]) -> Result<Box<dyn ChangeStream>> {
         Ok(Box::new(
             InsertStream::open(self, collections, lanes).await?,
@@ -286,24 +286,13 @@ async fn read_clock(database: &Database) -> Result<(Timestamp, Hello)> {
     Ok((time.ok_or_else(|| to_error(missing_time()))?, hello))
 }
 
-/// Returns the earliest cluster time that is after every write majority-committed so far.
-pub(super) async fn next_operation_time(database: &Database) -> Result<Timestamp> {
-    let mut time = operation_time(database).await?;
-    time.increment += 1;
-    Ok(time)
-}
-
-pub(crate) fn parse_token(token: &Bson) -> Result<ResumeToken, String> {
-    bson::deserialize_from_bson(token.clone()).map_err(|error| error.to_string())
-}
-
 /// Returns the error for a stream that responds but has not advanced for `duration`.
 pub(super) fn stalled_error(store: &MongoStore, duration: Duration) -> Error {
     let seconds = duration.as_secs();
     let message = format!("it has not advanced for {seconds}s; check that every shard is up");
     Error::store(
         READ_OPERATION,
-        store.handle.name(),
+        store.db.name(),
         DriverError::custom(message),
     )
 }

@@ -6,7 +6,7 @@ use mongodb::options::ReadConcern;
 
 use super::{
     change_stream,
-    sink_rows::{SinkRows, cursors, retry_transient},
+    sink_rows::{SinkRows, retry_transient},
 };
 use crate::{
     error::Result,
@@ -17,7 +17,7 @@ use crate::{
             codec,
             collection::MongoStore,
             connection::{
-                clients::Handle,
+                clients::MongoDatabase,
                 request::{fetch_all, start_transaction, timed, upsert},
             },
             schema::catalog,
@@ -29,9 +29,11 @@ use crate::{
 const MAX_INVALID_IDS: i64 = 100;
 
 #[async_trait]
-impl CommitLog for Handle {
+impl CommitLog for MongoDatabase {
     async fn next_start(&self) -> Result<Timestamp> {
-        change_stream::next_operation_time(&self.database()).await
+        let mut time = change_stream::operation_time(&self.database()).await?;
+        time.increment += 1;
+        Ok(time)
     }
 
     async fn list_names(&self) -> Result<Vec<String>> {
@@ -39,7 +41,7 @@ impl CommitLog for Handle {
         let names = database
             .list_collection_names()
             .filter(catalog::outbox_filter());
-        timed(&cursors(self), catalog::LIST_OPERATION, names).await
+        timed(&self.registry(), catalog::LIST_OPERATION, names).await
     }
 
     async fn max_id(&self, outbox: &str) -> Result<Option<Bson>> {
@@ -50,7 +52,7 @@ impl CommitLog for Handle {
             .limit(MAX_INVALID_IDS)
             .projection(doc! { "_id": 1 })
             .read_concern(ReadConcern::majority());
-        let rows = fetch_all(&cursors(self), "reading the highest row id", query).await?;
+        let rows = fetch_all(&self.registry(), "reading the highest row id", query).await?;
         Ok(rows
             .iter()
             .find_map(|row| Some(codec::stored_id(row)?.to_bson())))
@@ -59,7 +61,7 @@ impl CommitLog for Handle {
     async fn has_queued(&self, outbox: &str, sink: &str, routes: &[RouteId]) -> Result<bool> {
         let store = SinkRows::new(&MongoStore::open(self.clone(), outbox), sink);
         let mut scan = store.scan_outstanding(routes, i64::MAX);
-        while let Some(rows) = scan.next_rows().await? {
+        while let Some(rows) = scan.next_batch(codec::read_ref).await? {
             if !store
                 .filter_rows(&rows, Unsent::Queued(routes))
                 .await?
@@ -78,7 +80,7 @@ impl CommitLog for Handle {
         phase: Option<Phase>,
         fields: Document,
     ) -> Result<()> {
-        let (cursors, update) = (&cursors(self), doc! { "$set": fields });
+        let (cursors, update) = (&self.registry(), doc! { "$set": fields });
         let Some(phase) = phase else {
             return upsert(cursors, operation, doc! { "_id": id }, update)
                 .await
@@ -94,7 +96,7 @@ impl CommitLog for Handle {
         pause_id: &Document,
         fields: &Document,
     ) -> Result<bool> {
-        let cursors = &cursors(self);
+        let cursors = &self.registry();
         let [id, epoch, version] = ["_id", "epoch", "version"].map(|it| cursor.get(it).cloned());
         let filter = &doc! { "_id": id, "epoch": epoch, "version": { "$lt": version } };
         let transaction = || async move {

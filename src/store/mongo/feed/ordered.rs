@@ -214,7 +214,7 @@ impl Feed<'_> {
                 let routes = [options.routes.clone(), (options.remote_routes)()].concat();
                 self.store.scan_outstanding(&routes, (options.now)())
             });
-            match scan.next_rows().await {
+            match scan.next_batch(codec::read_ref).await {
                 Ok(Some(rows)) => self.fenced = Some((rows, change_stream::fence(outbox).await?)),
                 result => {
                     if let Err(error) = result {

@@ -8,15 +8,11 @@ use bson::{Bson, RawDocumentBuf, Timestamp, doc};
 use mongodb::options::ReadConcern;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
-use super::{
-    change_stream,
-    change_stream::{ChangeEvent, InsertStream},
-};
+use super::change_stream::{ChangeEvent, InsertStream};
 use crate::{
     error::{Error, Result},
     model::row::{RowId, RowRef, now_millis},
     store::{
-        Store,
         change_stream::ChangeStream,
         feed::ordered::{FeedError, FeedStart},
         id,
@@ -61,8 +57,12 @@ pub(super) struct PointerStream<'a> {
 
 impl<'a> PointerStream<'a> {
     pub(crate) async fn open(outbox: &'a MongoStore, start: &FeedStart) -> Result<Self, FeedError> {
-        let token = start.token.as_ref().map(change_stream::parse_token);
-        let token = token.transpose().map_err(FeedError::HistoryLost)?;
+        let token = start
+            .token
+            .clone()
+            .map(bson::deserialize_from_bson)
+            .transpose();
+        let token = token.map_err(|error| FeedError::HistoryLost(error.to_string()))?;
         // Boxed, so that the future for each row stays small.
         let result = Box::pin(InsertStream::resume_outbox(outbox, start.time, token)).await;
         let stream = result.map_err(|error| classify(error, false))?;
@@ -137,7 +137,7 @@ impl<'a> PointerStream<'a> {
         }
         if missing > 0 {
             tracing::info!(
-                outbox = self.outbox.name(),
+                outbox = self.outbox.namespace(),
                 rows = missing,
                 "skipping inserts whose rows were deleted or replaced, as by a restore"
             );

@@ -15,18 +15,14 @@ use crate::{
     error::{Error, Result},
     model::{route::RouteId, row::RowRef},
     store::{
-        documents::REGISTRY_COLLECTION,
         feed::ordered::{FeedStart, Retained, Unsent},
         id::stored_refs,
         mongo::{
             codec,
             codec::ref_projection,
             collection::MongoStore,
-            connection::{
-                clients::Handle,
-                request::{fetch_all, majority_collection, timed, timed_with},
-            },
-            rows::update::is_one_of,
+            connection::request::{fetch_all, timed, timed_with},
+            rows::update::{has_entry, is_one_of},
         },
     },
     util::backoff::retry_delays,
@@ -39,11 +35,6 @@ const BATCH_SIZE: usize = 1000;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) const READ_OPERATION: &str = "scanning rows for an ordered sink";
-
-/// Returns the collection that holds the cursors.
-pub(super) fn cursors(handle: &Handle) -> Collection<Document> {
-    majority_collection(&handle.database(), REGISTRY_COLLECTION)
-}
 
 /// Repeats a transaction until it no longer conflicts with others.
 pub(super) async fn retry_transient<T, F: Future<Output = Result<T>>>(
@@ -68,7 +59,7 @@ impl SinkRows {
     }
 
     pub(super) fn cursors(&self) -> Collection<Document> {
-        cursors(&self.outbox.handle)
+        self.outbox.db.registry()
     }
 
     fn scan_ids(&self, queries: Vec<(Document, Document)>) -> IdScan<'_> {
@@ -91,7 +82,7 @@ impl SinkRows {
         // Start with the rows closest to expiry. The second scan covers all others, including rows
         // that are published in the meantime.
         let published = (doc! { "published": true }, doc! { "publishedAt": 1 });
-        let has_route = |route: &RouteId| doc! { "deliveries": { "$elemMatch": { "sink": &*route.sink, "label": &*route.label } } };
+        let has_route = |route| doc! { "deliveries": has_entry(route) };
         let conditions: Vec<Document> = routes.iter().map(has_route).collect();
         let mut excluded = vec![doc! { "$and": conditions }];
         if skips_new {
@@ -191,6 +182,7 @@ pub(super) struct IdScan<'a> {
 }
 
 impl IdScan<'_> {
+    /// Omits the rows for which `read` returns `None`.
     pub(super) async fn next_batch<T>(
         &mut self,
         read: fn(&RawDocument) -> Option<T>,
@@ -214,10 +206,5 @@ impl IdScan<'_> {
             let query = query.read_concern(ReadConcern::majority());
             self.cursor = Some(timed(&self.store.cursors(), READ_OPERATION, query).await?);
         }
-    }
-
-    /// Returns the next batch, omitting ids of unsupported types.
-    pub(super) async fn next_rows(&mut self) -> Result<Option<Vec<RowRef>>> {
-        self.next_batch(codec::read_ref).await
     }
 }

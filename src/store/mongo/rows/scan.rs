@@ -18,7 +18,7 @@ use crate::{
         row::{Date, RowRef},
     },
     store::{
-        BATCH_SIZE, Fetched, RoutedRows, RowBatch, RowClass, RowCursor, Store, StoredId,
+        BATCH_SIZE, Fetched, RoutedRows, RowBatch, RowClass, RowCursor, StoredId,
         backlog::RowFilter,
         mongo::{
             codec,
@@ -53,11 +53,7 @@ impl MongoStore {
                 (updatable(filter), None, "querying outstanding rows")
             }
             RowClass::ScheduledFor(route) => {
-                let index = ddl::DUE_INDEX;
-                let index = lock(&self.index_names)
-                    .get(index)
-                    .cloned()
-                    .or(Some(index.into()));
+                let index = Some(self.index_name(ddl::DUE_INDEX));
                 (update::is_scheduled_for(route), index, "querying due rows")
             }
             RowClass::OutstandingOn(route) => {
@@ -105,16 +101,16 @@ impl MongoStore {
         timed(collection, operation, query).await
     }
 
-    pub(crate) async fn find(
+    pub(crate) async fn poll(
         &self,
         filter: Document,
         index: &str,
         batch_size: u32,
     ) -> Result<Box<dyn RowCursor>> {
         let collection = &self.rows();
-        let name = lock(&self.index_names).get(index).cloned();
+        let name = self.index_name(index);
         let is_unhinted = AtomicBool::new(false);
-        let query = with_hint(name.as_deref().or(Some(index)), |hint| {
+        let query = with_hint(Some(name.as_str()), |hint| {
             is_unhinted.store(hint.is_none(), Ordering::Relaxed);
             let options = FindOptions::builder().hint(hint).build();
             let rows = collection.find(filter.clone()).with_options(options);
@@ -123,20 +119,25 @@ impl MongoStore {
         });
         let cursor = timed(collection, "querying due rows", query).await?;
         if is_unhinted.into_inner() {
-            self.find_index(index).await;
+            self.resolve_index(index).await;
         }
         Ok(self.batches(cursor))
     }
 
+    fn index_name(&self, default: &str) -> String {
+        let name = lock(&self.index_names).get(default).cloned();
+        name.unwrap_or_else(|| default.to_owned())
+    }
+
     /// Remembers the name under which the definition of `index` exists, or reports it as missing.
-    async fn find_index(&self, index: &str) {
+    async fn resolve_index(&self, index: &str) {
         let existing = timed(&self.rows(), "listing indexes", self.indexes()).await;
         if let Some(name) = drift::real_name(&existing.unwrap_or_default(), index) {
             lock(&self.index_names).insert(index.to_owned(), name);
             return;
         }
         lock(&self.log_throttle).log(index, |count| {
-            let collection = self.name();
+            let collection = self.namespace();
             tracing::warn!(
                 collection,
                 index,

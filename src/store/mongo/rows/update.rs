@@ -50,11 +50,12 @@ impl RowUpdate {
     pub(crate) fn new(rows: &[RowRef<StoredId>], transition: &Transition<'_>) -> Self {
         let mut filter = is_one_of(rows);
         filter.extend(to_filter(transition));
-        filter = match transition {
-            Transition::DeadLetterScheduled(_) => filter,
-            Transition::DiscardRow(_) => filter,
-            _ => exclude_early(filter),
-        };
+        if !matches!(
+            transition,
+            Transition::DeadLetterScheduled(_) | Transition::DiscardRow(_)
+        ) {
+            filter = exclude_early(filter);
+        }
         // The callers of these do not bisect, so one full row would fail the others every time.
         if let Transition::Complete { updates: [], .. }
         | Transition::DeadLetterOrphans { .. }
@@ -131,12 +132,7 @@ pub(crate) fn discard_full_row(routes: &[RouteId]) -> UpdateModifications {
 
 /// Unlike the other transitions, this relies on no field being valid.
 fn discard_row(routes: &[RouteId]) -> Document {
-    let entries = routes.iter().map(|route| {
-        doc! {
-            "sink": literal(&route.sink), "label": literal(&route.label),
-            "reason": SkipCause::Discarded.as_str(), "at": "$$NOW",
-        }
-    });
+    let entries = routes.iter().map(discarded_entry);
     let others = without("$skipped", &matches_any(routes));
     let others = doc! { "$cond": [{ "$isArray": "$skipped" }, others, []] };
     doc! { "$set": {
@@ -211,6 +207,28 @@ pub(super) fn is_scheduled_for(route: &RouteId) -> Document {
     }
 }
 
+/// Matches the rows that were routed without `route`, and have no entry for it since.
+fn has_missed(route: &RouteId) -> Document {
+    let (sink, label) = (&*route.sink, &*route.label);
+    let (ended, reopened) = match route.kind() {
+        EventKind::Named => (
+            doc! { "$elemMatch": { "sink": sink } },
+            doc! { "$elemMatch": {
+                "sink": sink, "$or": [{ "label": label }, { "replays": { "$gt": 0 } }],
+            } },
+        ),
+        EventKind::Change => (has_entry(route), has_entry(route)),
+    };
+    doc! {
+        "$or": is_routed(),
+        "routed": { "$ne": route.fingerprint() },
+        "deliveries": { "$not": has_entry(route) },
+        "dead": { "$not": &ended },
+        "skipped": { "$not": &ended },
+        "reopened": { "$not": reopened },
+    }
+}
+
 fn to_filter(transition: &Transition<'_>) -> Document {
     match *transition {
         Transition::Publish { registry } => doc! {
@@ -232,26 +250,7 @@ fn to_filter(transition: &Transition<'_>) -> Document {
             }
         }
         Transition::DeadLetterScheduled(route) => is_scheduled_for(route),
-        Transition::DeadLetterMissed(route) => {
-            let (sink, label) = (&*route.sink, &*route.label);
-            let (ended, reopened) = match route.kind() {
-                EventKind::Named => (
-                    doc! { "$elemMatch": { "sink": sink } },
-                    doc! { "$elemMatch": {
-                        "sink": sink, "$or": [{ "label": label }, { "replays": { "$gt": 0 } }],
-                    } },
-                ),
-                EventKind::Change => (has_entry(route), has_entry(route)),
-            };
-            doc! {
-                "$or": is_routed(),
-                "routed": { "$ne": route.fingerprint() },
-                "deliveries": { "$not": has_entry(route) },
-                "dead": { "$not": &ended },
-                "skipped": { "$not": &ended },
-                "reopened": { "$not": reopened },
-            }
-        }
+        Transition::DeadLetterMissed(route) => has_missed(route),
         Transition::SkipBacklog { registry, .. } => {
             doc! { "published": false, "deliveries": null, "$expr": is_fresh(registry.read_at) }
         }
@@ -369,9 +368,9 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             let due = doc! { "nextAttemptAt": server_now() };
             (None, vec![update_deliveries(&matches_route(route), &due)])
         }
-        Transition::Replay(DeadDelivery { route, .. }) | Transition::Reopen(route) => {
-            (None, vec![reopen(route)])
-        }
+        Transition::Replay(DeadDelivery { route, .. })
+        | Transition::Reopen(route)
+        | Transition::ReopenUnconfirmed(route) => (None, vec![reopen(route)]),
         Transition::Discard(dead) => {
             let change = skip("dead", &matches_route(&dead.route), SkipCause::Discarded);
             (None, vec![change])
@@ -380,13 +379,8 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
             let change = skip("skipped", &matches_route(route), SkipCause::Discarded);
             (None, vec![change])
         }
-        Transition::ReopenUnconfirmed(route) => (None, vec![reopen(route)]),
         Transition::DiscardUnconfirmed(route) => {
-            let (is_route, cause) = (matches_route(route), SkipCause::Discarded.as_str());
-            let entry = doc! {
-                "sink": literal(&route.sink), "label": literal(&route.label),
-                "reason": cause, "at": "$$NOW",
-            };
+            let (is_route, entry) = (matches_route(route), discarded_entry(route));
             let change = doc! {
                 "deliveries": without("$deliveries", &is_route),
                 "skipped": { "$concatArrays": [without("$skipped", &is_route), [entry]] },
@@ -490,29 +484,18 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
             }
             DeliveryUpdate::Dead { attempt, error } => {
                 let fields = doc! { "attempts": next(attempt), "error": literal(error) };
-                changes.push(move_entries(
-                    "deliveries",
-                    "dead",
-                    &is_current(attempt),
-                    fields,
-                ));
+                let is_current = is_current(attempt);
+                changes.push(move_entries("deliveries", "dead", &is_current, fields));
             }
             DeliveryUpdate::Filtered { attempt } => {
-                changes.push(skip(
-                    "deliveries",
-                    &is_current(attempt),
-                    SkipCause::Filtered,
-                ));
+                let is_current = is_current(attempt);
+                changes.push(skip("deliveries", &is_current, SkipCause::Filtered));
             }
             DeliveryUpdate::Unroutable { attempt, partition } => {
                 let reason = SkipCause::Unroutable.as_str();
                 let fields = doc! { "reason": reason, "partition": literal(partition) };
-                changes.push(move_entries(
-                    "deliveries",
-                    "skipped",
-                    &is_current(attempt),
-                    fields,
-                ));
+                let is_current = is_current(attempt);
+                changes.push(move_entries("deliveries", "skipped", &is_current, fields));
             }
         }
     }
@@ -717,6 +700,13 @@ fn is_named() -> Document {
         { "$eq": [{ "$type": "$event.name" }, "string"] },
         { "$ne": [{ "$type": "$event.state" }, "object"] },
     ] }
+}
+
+fn discarded_entry(route: &RouteId) -> Document {
+    doc! {
+        "sink": literal(&route.sink), "label": literal(&route.label),
+        "reason": SkipCause::Discarded.as_str(), "at": "$$NOW",
+    }
 }
 
 /// Returns the dead letter of a delivery that was never outstanding.

@@ -1,17 +1,17 @@
 //! The requests of the application that writes rows, most of them in its own transaction.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bson::{RawDocumentBuf, doc};
 use mongodb::{
     ClientSession,
-    options::{Hint, ReadConcern},
+    options::{Hint, ReadConcern, ReturnDocument},
 };
 
 use super::update;
 use crate::{
-    error::{Result, UNAUTHORIZED, code},
-    model::row::{RowId, RowRef},
+    error::{Error, Result, UNAUTHORIZED},
+    model::row::{RowId, RowRef, Sequence, random_lane},
     store::{
         Fetched,
         backlog::RowFilter,
@@ -40,6 +40,41 @@ const MAX_ABORT_INTERVAL: Duration = Duration::from_secs(60);
 const UNAVAILABLE_CODES: [i32; 5] = [UNAUTHORIZED, 59, 72, 115, 8000];
 
 impl MongoStore {
+    /// Increments the counter of `key` in the transaction, and returns the number and the lane.
+    pub(crate) async fn next_sequence(
+        &self,
+        session: &mut ClientSession,
+        key: Arc<str>,
+    ) -> Result<(Sequence, u8)> {
+        let counters = &self.counters();
+        let update = doc! {
+            "$inc": { "seq": 1_i64 },
+            "$setOnInsert": { "lane": i32::from(random_lane()) },
+        };
+        let request = counters
+            .find_one_and_update(doc! { "_id": &*key }, update)
+            .upsert(true)
+            .return_document(ReturnDocument::After)
+            .session(session);
+        let to_error = |error| {
+            let collection = counters.namespace().to_string();
+            Error::store("incrementing a key counter", collection, error)
+        };
+        let counter = request.await.map_err(to_error)?;
+        let fields = counter.and_then(|counter| {
+            let number = codec::get_i64(&counter, "seq").filter(|&number| number > 0)?;
+            Some((number, codec::decode_lane(&counter)?))
+        });
+        let Some((number, lane)) = fields else {
+            return Err(self.unsupported(format!(
+                "the counter {key:?} in {} is malformed; restore its positive `seq` and its \
+                 `lane` from the key's latest row",
+                counters.name()
+            )));
+        };
+        Ok((Sequence { key, number }, lane))
+    }
+
     pub(crate) async fn insert(
         &self,
         session: &mut ClientSession,

@@ -35,13 +35,9 @@ pub(crate) async fn check(database: &Database, collection: &str, write: WriteKin
     command.extend(options);
     let explain = database.run_command(doc! { "explain": command, "verbosity": "queryPlanner" });
     let collection = database.collection::<Document>(collection);
-    ensure_authorized(timed(&collection, operation, explain).await)
-}
-
-/// Discards every error but `Unauthorized`. For example, the database may not exist yet.
-pub(crate) fn ensure_authorized<T>(result: Result<T>) -> Result<()> {
-    match result {
+    match timed(&collection, operation, explain).await {
         Err(error) if error.has_code(UNAUTHORIZED) => Err(error),
+        // For example, the database may not exist yet.
         _ => Ok(()),
     }
 }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bson::Bson;
 use futures::TryStreamExt;
-use mongodb::{IndexModel, error::Error as DriverError};
+use mongodb::{IndexModel, error::Error as DriverError, results::CollectionSpecification};
 
-use super::{ddl, drift};
+use super::ddl;
 use crate::{
     error::{NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
     model::retention::Retention,
@@ -73,6 +73,15 @@ impl SchemaDrift {
 }
 
 impl MongoStore {
+    /// Returns `None` if the collection does not exist.
+    pub(super) async fn specification(
+        &self,
+    ) -> Result<Option<CollectionSpecification>, DriverError> {
+        let name = bson::doc! { "name": &*self.collection };
+        let mut collections = self.database().list_collections().filter(name).await?;
+        collections.try_next().await
+    }
+
     pub(crate) async fn indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
         match self.rows().list_indexes().await {
             Ok(indexes) => indexes.try_collect().await,
@@ -94,11 +103,7 @@ impl MongoStore {
         &self,
         retention: Option<Retention>,
     ) -> Result<Vec<SchemaDrift>> {
-        let query = async {
-            let name = bson::doc! { "name": &*self.collection };
-            let mut collections = self.database().list_collections().filter(name).await?;
-            Ok((collections.try_next().await?, self.indexes().await?))
-        };
+        let query = async { Ok((self.specification().await?, self.indexes().await?)) };
         let to_error = |error| self.error("reading indexes and validator", error);
         let (Some(collection), indexes) = query.await.map_err(to_error)? else {
             return Ok(vec![SchemaDrift::Collection]);

@@ -1,28 +1,20 @@
 //! Finds the indexes and collection options that make the server delete unfinished rows.
 
 use bson::{Document, doc};
-use futures::TryStreamExt;
 use mongodb::{IndexModel, options::CreateCollectionOptions};
 
 use crate::{
     error::Result,
     store::{
-        Hazard, Store,
+        Hazard,
         mongo::{collection::MongoStore, connection::request::timed},
     },
 };
 
 impl MongoStore {
     pub(super) async fn find_hazards(&self) -> Result<Vec<Hazard>> {
-        let (rows, name) = (&self.rows(), self.collection());
-        let collection = async {
-            let database = self.database();
-            let mut found = database
-                .list_collections()
-                .filter(doc! { "name": name })
-                .await?;
-            found.try_next().await
-        };
+        let (rows, name) = (&self.rows(), &*self.collection);
+        let collection = self.specification();
         let collection = if_authorized(timed(rows, "listing collections", collection).await)?;
         let indexes = if_authorized(timed(rows, "listing indexes", self.indexes()).await)?;
         let mut hazards = Vec::from_iter(collection.and_then(|it| of_options(&it.options, name)));

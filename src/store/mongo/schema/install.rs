@@ -9,20 +9,17 @@ use mongodb::{
 
 use super::{catalog, ddl::validator, drift, drift::SchemaDrift};
 use crate::{
-    error::{Error, Result, UNAUTHORIZED, code},
-    store::{
-        Store,
-        mongo::{collection::MongoStore, connection::server::Hello},
-    },
+    error::{Result, UNAUTHORIZED, code},
+    store::mongo::{collection::MongoStore, connection::server::Hello},
 };
 
 impl MongoStore {
     /// Creates the collection with its validator and all indexes but the TTL index.
     pub(crate) async fn create(&self) -> Result<()> {
-        let collection = self.collection();
+        let collection = &*self.collection;
         if let Some(reason) = catalog::check_foreign(&self.database(), collection).await? {
             let problem = format!("{collection} cannot become an outbox: {reason}");
-            return Err(Error::unsupported(self.handle.name(), problem));
+            return Err(self.unsupported(problem));
         }
         let to_error = |error| self.error("initializing the outbox collection", error);
         self.check_index_conflicts().await?;
@@ -42,13 +39,13 @@ impl MongoStore {
             Ok(()) => Ok(()),
             Err(error) if code(&error) == Some(UNAUTHORIZED) => {
                 tracing::warn!(
-                    outbox = self.name(),
+                    outbox = self.namespace(),
                     %error,
                     "not authorized to create the outbox or update its indexes; \
                      ask an administrator to run `toa-outbox init --database {} {}`, \
                      or set TOA_OUTBOX_AUTO_MIGRATE=0 to skip this step",
-                    self.handle.name(),
-                    self.collection(),
+                    self.db.name(),
+                    self.collection,
                 );
                 Ok(())
             }
@@ -64,10 +61,9 @@ impl MongoStore {
         let is_conflict = |drift: &SchemaDrift| matches!(drift, SchemaDrift::IndexConflict(_));
         match drift::index_drift(&indexes).find(is_conflict) {
             None => Ok(()),
-            Some(drift) => Err(Error::Unsupported {
-                database: self.handle.name().to_owned(),
-                problem: format!("{drift}; {}", drift.remedy(self.collection())),
-            }),
+            Some(drift) => {
+                Err(self.unsupported(format!("{drift}; {}", drift.remedy(&self.collection))))
+            }
         }
     }
 
@@ -75,8 +71,8 @@ impl MongoStore {
     async fn create_missing_indexes(&self) -> Result<(), DriverError> {
         let indexes = self.indexes().await?;
         for drift in drift::ttl_drift(&indexes, None) {
-            let remedy = drift.remedy(self.collection());
-            tracing::warn!(outbox = self.name(), "{drift}; {remedy}");
+            let remedy = drift.remedy(&self.collection);
+            tracing::warn!(outbox = self.namespace(), "{drift}; {remedy}");
         }
         self.create_indexes(drift::missing_indexes(&indexes).collect())
             .await
@@ -100,7 +96,7 @@ impl MongoStore {
 
     async fn install_validator(&self) -> Result<(), DriverError> {
         let command = doc! {
-            "collMod": self.collection(),
+            "collMod": &*self.collection,
             "validator": validator(),
             // Allow updates of existing invalid rows, or one of them would fail a whole batch.
             "validationLevel": "moderate",

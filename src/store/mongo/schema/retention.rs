@@ -13,7 +13,7 @@ use super::{
 use crate::{
     error::{Result, code},
     model::retention::Retention,
-    store::{FinishedRows, Store, mongo::collection::MongoStore},
+    store::{FinishedRows, mongo::collection::MongoStore},
 };
 
 /// A MongoDB error code.
@@ -74,7 +74,7 @@ impl MongoStore {
                 (Retention::For(_), Retention::For(expiry)) => {
                     let seconds = i64::try_from(expiry.as_secs()).unwrap_or(i64::MAX);
                     let index = doc! { "name": TTL_INDEX, "expireAfterSeconds": seconds };
-                    let command = doc! { "collMod": self.collection(), "index": index };
+                    let command = doc! { "collMod": &*self.collection, "index": index };
                     self.database().run_command(command).await?;
                 }
             }

@@ -10,14 +10,11 @@ use mongodb::Database;
 
 use crate::{
     error::{Error, Result, UNAUTHORIZED},
-    store::{
-        Store,
-        mongo::{
-            collection::MongoStore,
-            connection::{
-                request::{majority_collection, timed},
-                server::Hello,
-            },
+    store::mongo::{
+        collection::MongoStore,
+        connection::{
+            request::{majority_collection, timed},
+            server::Hello,
         },
     },
 };
@@ -62,7 +59,7 @@ impl MongoStore {
     /// as for [`check_sharding`](Self::check_sharding).
     pub(crate) async fn shard_by_id(&self, ordered_sink: Option<&str>) -> Result<()> {
         let database = &self.database();
-        if shard_key(database, &self.name()).await?.is_some() {
+        if shard_key(database, &self.namespace()).await?.is_some() {
             return self.check_sharding(ordered_sink).await;
         }
         if let Some(sink) = ordered_sink {
@@ -74,7 +71,7 @@ impl MongoStore {
         let result = self.rows().create_index(index).await;
         result.map_err(|error| self.error("creating the shard key index", error))?;
         let admin = database.client().database("admin");
-        let command = doc! { "shardCollection": self.name(), "key": key };
+        let command = doc! { "shardCollection": self.namespace(), "key": key };
         let result = admin.run_command(command).await;
         let operation = "sharding the collection (privilege enableSharding)";
         result.map(drop).map_err(|it| self.error(operation, it))
@@ -100,7 +97,7 @@ impl MongoStore {
     /// The failure is permanent for this store and its clones. Once the outbox is repaired, an id
     /// that was read earlier may identify a different row, which was never delivered.
     async fn supported_key(&self) -> Result<Option<Document>> {
-        let key = shard_key(&self.database(), &self.name()).await?;
+        let key = shard_key(&self.database(), &self.namespace()).await?;
         if key.as_ref().is_some_and(|key| key.keys().ne(["_id"])) {
             self.has_ambiguous_ids.store(true, Relaxed);
         }
@@ -110,7 +107,7 @@ impl MongoStore {
         Err(self.unsupported(format!(
             "found a shard key other than _id on {}, so two rows can share an _id and one would be \
              lost; stop the relays, give such rows new ids, reshard by _id, then restart",
-            self.collection(),
+            self.collection,
         )))
     }
 
@@ -118,12 +115,7 @@ impl MongoStore {
         self.unsupported(format!(
             "{} {state}: sink {sink} needs commit order, which shards do not keep for the events \
              of one transaction; use an unsharded outbox, or a sink with key order",
-            self.collection(),
+            self.collection,
         ))
-    }
-
-    fn unsupported(&self, problem: String) -> Error {
-        let database = self.handle.name().to_owned();
-        Error::Unsupported { database, problem }
     }
 }
