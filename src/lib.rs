@@ -70,12 +70,16 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 #![cfg_attr(
-    not(all(feature = "mongodb", feature = "sidecar")),
+    not(all(feature = "mongodb", feature = "sidecar", feature = "sqlite")),
     expect(
         dead_code,
-        reason = "only MongoDB uses the commit hook and change streams, and only the binary uses \
-                  `init`, `check` and discovery. The default features check for dead code."
+        reason = "shared modules have code that only one database, one sink or the binary uses. \
+                  The default features check for dead code."
     )
+)]
+#![cfg_attr(
+    not(any(feature = "mongodb", feature = "sql")),
+    expect(unused_imports, reason = "`store` re-exports items for its backends")
 )]
 // Users copy imports from examples, and doctests allow unused ones by default.
 #![doc(test(attr(allow(unused), deny(unused_imports))))]

@@ -3,7 +3,6 @@
 pub(crate) mod de;
 pub(crate) mod env;
 pub(crate) mod layer;
-#[cfg(feature = "amqp")]
 pub(crate) mod query;
 pub(crate) mod section;
 mod uri;

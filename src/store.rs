@@ -9,9 +9,9 @@ pub(crate) mod change_stream;
 pub(crate) mod check;
 #[cfg(all(test, feature = "mongodb", feature = "sql"))]
 mod conformance;
-mod connect;
+pub(crate) mod connect;
 pub(crate) mod copy_trigger;
-mod database;
+pub(crate) mod database;
 pub(crate) mod documents;
 pub(crate) mod evidence;
 pub(crate) mod feed;
@@ -49,20 +49,13 @@ use inspect::Inspector;
 #[cfg(test)]
 pub(crate) use crate::model::transition::REGISTRY_MAX_AGE;
 pub(crate) use crate::model::transition::{DeadDelivery, PendingDelivery};
-pub(crate) use connect::{
-    connect, copy_trigger_ddl, ddl, describe_error, has_one_pool, resolve_name, url_kind,
-    validate_url,
-};
-#[cfg(any(feature = "mongodb", feature = "sql"))]
 use database::{Capabilities, NameFilter};
 pub(crate) use database::{
-    ConnectError, ConnectOptions, Contents, Database, DatabaseRef, MONGODB, NewRows, Purpose,
-    RelayGuard, RelayRole, StoreOptions, open_store,
+    ConnectError, ConnectOptions, Contents, Database, DatabaseRef, MONGODB, NewRows, RelayGuard,
+    RelayRole, StoreOptions, open_store,
 };
-#[cfg(any(feature = "mongodb", feature = "sql"))]
-pub(crate) use fetched::RowBatch;
-pub(crate) use fetched::{Defect, Fetched, Malformed, RowCursor, fetched_ref};
-pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref, value_candidates};
+pub(crate) use fetched::{Defect, Fetched, Malformed, RowBatch, RowCursor, fetched_ref};
+pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref};
 pub(crate) use scan::{RoutedRows, RowClass};
 pub(crate) use schema::{DdlOptions, FinishedRows, Hazard, InitOptions, Schema};
 pub(crate) use state::{

@@ -45,7 +45,7 @@ pub(crate) struct Config {
     pub(crate) file: Option<String>,
     /// The merged raw values and their origins.
     pub(crate) layer: Layer,
-    /// The connection pool, if the process [has only one](crate::store::has_one_pool).
+    /// The connection pool, if the process [has only one](crate::store::connect::has_one_pool).
     pub(super) database: OnceCell<DatabaseRef>,
 }
 

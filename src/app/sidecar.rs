@@ -31,7 +31,7 @@ use crate::{
         pipeline::worker::Workers,
     },
     routing::{component::Component, routes::RouteSet, selector::Selector},
-    store::{DatabaseRef, RelayRole, describe_error},
+    store::{DatabaseRef, RelayRole, connect::describe_error},
     telemetry::{log::LogThrottle, metrics},
     util::{backoff::retry_delays, lock::lock},
 };

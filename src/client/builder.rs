@@ -49,7 +49,6 @@ pub struct Builder<D> {
     amqp: Option<Amqp>,
     #[cfg(feature = "amqp")]
     amqp_options: Option<SinkOptions>,
-    #[cfg(feature = "sql")]
     pub(super) needs_inbox: bool,
     sinks: Vec<SinkSpec>,
     handlers: Vec<HandlerSpec>,
@@ -92,7 +91,6 @@ impl<D> Builder<D> {
             amqp: None,
             #[cfg(feature = "amqp")]
             amqp_options: None,
-            #[cfg(feature = "sql")]
             needs_inbox: false,
             sinks: Vec::new(),
             handlers: Vec::new(),

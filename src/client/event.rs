@@ -6,13 +6,11 @@ use bson::{Binary, Bson, DateTime, Document, spec::BinarySubtype};
 use serde::Serialize;
 
 use super::value::Value;
-#[cfg(feature = "mongodb")]
-use crate::{error::BoxError, model::row::now_millis};
 use crate::{
-    error::Result,
+    error::{BoxError, Result},
     model::{
         payload::check_content_type,
-        row::{Change, EventData, NamedEvent, RowId, event_name_error},
+        row::{Change, EventData, NamedEvent, RowId, event_name_error, now_millis},
     },
 };
 
@@ -61,7 +59,6 @@ pub(super) struct Content {
     pub(super) payload: Option<Value>,
 }
 
-#[cfg(feature = "mongodb")]
 impl Content {
     pub(super) fn into_bson(mut self) -> Result<EventData, BoxError> {
         if let (EventData::Named(named), Some(payload)) = (&mut self.data, self.payload) {
@@ -240,7 +237,6 @@ impl Event {
     }
 
     /// Returns `true` if the event is scheduled for the future.
-    #[cfg(feature = "mongodb")]
     pub(super) fn is_delayed(&self) -> bool {
         self.not_before.is_some_and(|time| time > now_millis())
     }
@@ -274,7 +270,7 @@ fn to_document(subject: &str, value: impl Serialize) -> Result<Document, String>
     }
 }
 
-#[cfg(all(test, feature = "mongodb"))]
+#[cfg(test)]
 mod tests {
     use std::time::Duration;
 

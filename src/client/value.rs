@@ -11,9 +11,11 @@ use std::borrow::Cow;
 use bson::{Bson, Document, RawBson};
 use serde::Serialize;
 
-#[cfg(feature = "sql")]
-use crate::routing::redact::Redact;
-use crate::{error::BoxError, model::json, routing::encoding::Encoding};
+use crate::{
+    error::BoxError,
+    model::json,
+    routing::{encoding::Encoding, redact::Redact},
+};
 use serializer::ValueSerializer;
 
 /// What a [`Serialize`] type wrote, without loss.
@@ -98,7 +100,6 @@ impl Value {
     }
 
     /// Applies the rules for `payload` as they apply to BSON, and leaves other values as they are.
-    #[cfg(feature = "sql")]
     pub(super) fn redact(&mut self, rules: &[Redact]) -> Result<(), BoxError> {
         for rule in rules {
             // Null marks an absent payload, so it is not hashed.
@@ -111,7 +112,6 @@ impl Value {
         Ok(())
     }
 
-    #[cfg(feature = "sql")]
     fn redact_path(&mut self, rule: &Redact, path: &[&str]) -> Result<(), BoxError> {
         match (&mut *self, path) {
             (_, []) => {

@@ -23,7 +23,6 @@ pub(crate) enum Payload {
 
 impl Payload {
     /// Validates and minifies `text` in its own buffer. The error describes the problem.
-    #[cfg_attr(not(any(test, feature = "sql")), expect(dead_code))]
     pub(crate) fn json(text: String) -> Result<Self, String> {
         json::validate(&text).map_err(|error| format!("payload is unsupported JSON: {error}"))?;
         let mut bytes = text.into_bytes();
@@ -32,7 +31,6 @@ impl Payload {
     }
 
     /// Returns a JSON payload if `text` is valid as one, and otherwise a binary payload.
-    #[cfg(feature = "sql")]
     pub(crate) fn json_or_text(mut text: Vec<u8>) -> Self {
         if str::from_utf8(&text).is_ok_and(|text| json::validate(text).is_ok()) {
             json::minify(&mut text);

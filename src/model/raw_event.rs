@@ -118,7 +118,6 @@ impl RawEvent {
     }
 
     /// Validates a named event whose headers are JSON. The error describes the problem.
-    #[cfg_attr(not(any(test, feature = "sql")), expect(dead_code))]
     pub(crate) fn named(
         name: &str,
         key: Option<&str>,

@@ -64,7 +64,6 @@ pub(crate) struct NamedEvent {
 pub(crate) const MAX_NAME_LEN: usize = 128;
 
 /// The characters that [`event_name_error`] refuses, for the databases to refuse them too.
-#[cfg(any(test, feature = "mongodb", feature = "sql"))]
 pub(crate) const NOT_IN_NAME: &str = "*/ \t\n\u{b}\u{c}\r\u{85}\u{a0}\u{1680}\u{2000}\u{2001}\
     \u{2002}\u{2003}\u{2004}\u{2005}\u{2006}\u{2007}\u{2008}\u{2009}\u{200a}\u{2028}\u{2029}\
     \u{202f}\u{205f}\u{3000}";

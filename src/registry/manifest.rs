@@ -263,7 +263,6 @@ impl RegistrySnapshot {
     }
 
     /// Maps the id of a collection to the outbox that it is or was.
-    #[cfg(feature = "mongodb")]
     pub(crate) fn outboxes_by_id(&self) -> std::collections::HashMap<&str, &str> {
         let outboxes = self.outboxes.iter();
         let ids = outboxes.flat_map(|(name, it)| it.ids.iter().map(move |id| (&**id, &**name)));

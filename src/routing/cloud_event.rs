@@ -2,9 +2,7 @@
 
 use std::{borrow::Cow, collections::BTreeMap};
 
-use bson::Bson;
-#[cfg(any(feature = "amqp", feature = "broker"))]
-use bson::Document;
+use bson::{Bson, Document};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::Value;
 
@@ -65,7 +63,6 @@ pub(crate) fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Va
 /// Returns the message's headers with its attributes added under `prefix`, for binary content mode.
 ///
 /// An event cannot set attributes directly, but the sink's own headers can add some.
-#[cfg(any(feature = "amqp", feature = "broker"))]
 pub(crate) fn binary_headers(message: &Message, prefix: &str) -> Result<Document, BoxError> {
     // The SDKs ignore the case of header names.
     let is_forged = |name: &str| {
@@ -111,7 +108,6 @@ pub(crate) fn escape(text: &str) -> String {
 }
 
 /// Like [`escape`], but keeps spaces and `%`, for header values that are already encoded.
-#[cfg(feature = "http")]
 pub(crate) fn escape_controls(text: &str) -> String {
     utf8_percent_encode(text, CONTROLS).to_string()
 }

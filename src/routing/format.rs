@@ -121,7 +121,6 @@ pub(crate) struct Address {
 pub(super) struct Headers {
     pub(super) merged: Document,
     /// The names that the sink has set.
-    #[cfg_attr(not(any(feature = "amqp", feature = "broker")), expect(dead_code))]
     own: Vec<String>,
     /// In bytes.
     size: usize,
@@ -134,7 +133,6 @@ impl Address {
         self.destination.len() + key + self.headers.as_ref().map_or(0, |it| it.size)
     }
 
-    #[cfg(any(feature = "amqp", feature = "broker"))]
     pub(super) fn sets_header(&self, name: &str) -> bool {
         let own = self.headers.iter().flat_map(|headers| &headers.own);
         own.into_iter().any(|own| own == name)

@@ -181,7 +181,6 @@ impl Redact {
     }
 
     /// Returns the hash of `value`, or null for a removal.
-    #[cfg(feature = "sql")]
     pub(crate) fn replacement(&self, value: &Bson) -> Result<Bson> {
         self.method.replacement(value)
     }

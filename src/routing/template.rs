@@ -95,13 +95,11 @@ impl Template {
     }
 
     /// Returns a template that is part of this crate's source.
-    #[cfg(any(feature = "amqp", feature = "broker"))]
     pub(crate) fn built_in(source: &'static str) -> Self {
         Self::parse(source).expect("built-in templates are valid")
     }
 
     /// Makes errors start with the name of `setting`.
-    #[cfg(any(feature = "amqp", feature = "broker", feature = "http"))]
     pub(crate) fn named(mut self, setting: &'static str) -> Self {
         self.setting = Some(setting);
         self

@@ -1,5 +1,10 @@
 //! Opens the database that a URL names.
 
+#![cfg_attr(
+    not(feature = "sql"),
+    expect(unused_variables, reason = "only SQL needs some arguments")
+)]
+
 mod url_file;
 
 use std::sync::Arc;
@@ -7,13 +12,10 @@ use std::sync::Arc;
 #[cfg(feature = "mongodb")]
 use super::mongo;
 #[cfg(feature = "sql")]
-use super::sql;
-#[cfg(feature = "sql")]
-use super::sql::TableName;
-#[cfg(feature = "sql")]
-use super::sql::connection::url::Target;
-#[cfg(feature = "sql")]
-use super::sql::connection::url::dialect;
+use super::sql::{
+    self, TableName,
+    connection::url::{Target, dialect},
+};
 use super::{
     ConnectError, ConnectOptions, DatabaseRef, DdlOptions, MONGODB, copy_trigger::CopyTrigger,
 };
@@ -67,10 +69,6 @@ async fn open(url: &str, options: &ConnectOptions) -> Result<DatabaseRef, Connec
 }
 
 /// Checks `url` without connecting. A schema in the URL sets `schema`.
-#[cfg_attr(
-    not(feature = "sql"),
-    expect(unused_variables, reason = "only SQL needs it")
-)]
 pub(crate) fn validate_url(url: &str, schema: &mut Option<String>) -> Result<(), ConnectError> {
     #[cfg(feature = "sql")]
     if dialect(url).is_some() {
@@ -92,10 +90,6 @@ pub(crate) fn validate_url(url: &str, schema: &mut Option<String>) -> Result<(),
 }
 
 /// Returns the [kind](super::database::Capabilities::kind) of the database that a valid URL names.
-#[cfg_attr(
-    not(feature = "sql"),
-    expect(unused_variables, reason = "only SQL needs it")
-)]
 pub(crate) fn url_kind(url: &str) -> &'static str {
     #[cfg(feature = "sql")]
     if let Some(dialect) = dialect(url) {
@@ -106,10 +100,6 @@ pub(crate) fn url_kind(url: &str) -> &'static str {
 
 /// Validates the name of an outbox, and returns it as the registry knows it. A qualified table
 /// name sets `schema`.
-#[cfg_attr(
-    not(feature = "sql"),
-    expect(unused_variables, reason = "only SQL needs it")
-)]
 pub(crate) fn resolve_name(url: &str, name: &str, schema: &mut Option<String>) -> Result<String> {
     #[cfg(feature = "sql")]
     if dialect(url).is_some() {
@@ -127,10 +117,6 @@ pub(crate) fn resolve_name(url: &str, name: &str, schema: &mut Option<String>) -
 }
 
 /// Returns the statements that create the outboxes `names`, without connecting.
-#[cfg_attr(
-    not(feature = "sql"),
-    expect(unused_variables, reason = "only SQL needs it")
-)]
 pub(crate) fn ddl(
     url: &str,
     schema: Option<&str>,
@@ -145,10 +131,6 @@ pub(crate) fn ddl(
 }
 
 /// Returns the statements that make `trigger` copy to `outbox`, or remove it if that is `None`.
-#[cfg_attr(
-    not(feature = "sql"),
-    expect(unused_variables, reason = "only SQL needs it")
-)]
 pub(crate) fn copy_trigger_ddl(
     url: &str,
     schema: Option<&str>,

@@ -1,10 +1,6 @@
 //! Triggers that copy the inserts into an application's own outbox table, the *source*, to ours.
 //!
 //! Polling the source cannot work, because many writers delete the row in the same transaction.
-#![cfg_attr(
-    not(feature = "sql"),
-    expect(dead_code, reason = "only SQL has triggers")
-)]
 
 use std::{fmt, str::FromStr};
 

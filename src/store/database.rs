@@ -142,7 +142,6 @@ pub(crate) enum Contents {
     /// Documents that are not rows. Holds the names of the missing fields.
     Foreign(String),
     /// Rows, but without a table that belongs to them, as in a copy. Holds the problem.
-    #[cfg_attr(not(feature = "sql"), expect(dead_code))]
     Incomplete(String),
 }
 
@@ -200,15 +199,7 @@ pub(crate) struct ConnectOptions {
     /// The schema of the tables. Defaults to the current schema of a new connection.
     pub(crate) schema: Option<String>,
     /// Whether to create a database file that does not exist.
-    #[cfg_attr(
-        not(feature = "sqlite"),
-        expect(dead_code, reason = "only SQLite has a file")
-    )]
     pub(crate) may_create: bool,
-    #[cfg_attr(
-        not(feature = "sql"),
-        expect(dead_code, reason = "MongoDB has `maxPoolSize`")
-    )]
     pub(crate) max_connections: u32,
     pub(crate) purpose: Purpose,
 }

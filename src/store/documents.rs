@@ -21,7 +21,6 @@ pub(super) const STATS_RETENTION: Duration = Duration::from_secs(2 * 3600);
 pub(crate) const NO_DEADLINE: i64 = i64::MAX;
 
 /// The registry fields that a snapshot needs. The rest, such as resume tokens, can be large.
-#[cfg(feature = "mongodb")]
 pub(super) const REGISTRY_FIELDS: &[&str] = &[
     "kind",
     "order",

@@ -4,7 +4,7 @@ pub(crate) mod cause;
 mod failures;
 mod malformed;
 mod merge;
-mod query;
+pub(crate) mod query;
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -28,7 +28,7 @@ pub(super) use malformed::{Diagnosis, SAMPLE_ROWS, SCAN_TIMEOUT, state_problem};
 pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, ScanDepth, UnreadableReport};
 pub(crate) use merge::MergedStream;
 pub use query::StateFilter;
-pub(crate) use query::{Filter, FinalState, RowMatch, SCAN_WINDOW};
+pub(crate) use query::{Filter, RowMatch, SCAN_WINDOW};
 
 /// The read-only queries that operators run on one outbox.
 #[async_trait]

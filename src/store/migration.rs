@@ -15,7 +15,6 @@ pub(crate) struct Migration {
     pub(crate) summary: &'static str,
     /// The statements for PostgreSQL, MySQL and SQLite, in titled sections. MongoDB needs none,
     /// because `init` always installs the current indexes and validator.
-    #[cfg(feature = "sql")]
     pub(super) scripts: [&'static str; 3],
 }
 
@@ -24,7 +23,6 @@ pub(crate) const MIGRATIONS: [Migration; 1] = [Migration {
     version: 1,
     min_version: 1,
     summary: "create the outbox and its manifest",
-    #[cfg(feature = "sql")]
     scripts: [
         include_str!("sql/schema/migrations/001/postgres.sql"),
         include_str!("sql/schema/migrations/001/mysql.sql"),
@@ -38,7 +36,6 @@ pub(crate) const FUTURE_MIGRATION: Migration = Migration {
     version: LATEST.version + 1,
     min_version: LATEST.version + 1,
     summary: "add a table",
-    #[cfg(feature = "sql")]
     scripts: ["-- section: outbox\nCREATE TABLE IF NOT EXISTS {schema}{table}_notes (id bigint);";
         3],
 };

@@ -100,7 +100,6 @@ pub(crate) enum FinishedRows {
 }
 
 /// What the DDL for a migration tool includes.
-#[cfg_attr(not(feature = "sql"), expect(dead_code, reason = "only SQL has DDL"))]
 pub(crate) struct DdlOptions<'a> {
     pub(crate) migrations: &'a [migration::Migration],
     pub(crate) ordered: bool,

@@ -203,14 +203,12 @@ impl Drop for Timer {
 }
 
 /// Metrics of the RabbitMQ connections.
-#[cfg(feature = "amqp")]
 pub(crate) struct ConnectionMetrics {
     connected: Gauge,
     blocked: Gauge,
     pub(crate) publish_latency: Histogram,
 }
 
-#[cfg(feature = "amqp")]
 impl ConnectionMetrics {
     pub(crate) fn new() -> Self {
         Self {
@@ -227,12 +225,10 @@ impl ConnectionMetrics {
     }
 }
 
-#[cfg(feature = "amqp")]
 pub(crate) fn adjust_exchange_without_queue(exchange: &str, delta: i8) {
     gauge!(UNBOUND, "exchange" => exchange.to_owned()).increment(delta);
 }
 
-#[cfg(feature = "sidecar")]
 pub(crate) fn set_failed_outboxes(collections: usize) {
     gauge!(FAILED_OUTBOXES).set(collections as f64);
 }

@@ -5,7 +5,7 @@ use std::{
     process::ExitCode,
 };
 
-use crate::{error::Error, store::describe_error, telemetry::log::Escaped};
+use crate::{error::Error, store::connect::describe_error, telemetry::log::Escaped};
 
 pub(super) type CliResult = Result<(), CliError>;
 

@@ -28,6 +28,7 @@ use crate::{
     store::{
         self, DatabaseRef, DdlOptions, InitOptions, StoreOptions, StoreRef,
         check::DriftKind,
+        connect,
         copy_trigger::{CopyTrigger, CopyTriggers},
         migration::{self, LATEST, MIGRATIONS, Migration},
     },
@@ -103,12 +104,12 @@ impl Init {
         let mut config = options.load_config()?;
         let url = config.store_url()?.to_owned();
         for name in &mut self.outboxes {
-            *name = store::resolve_name(&url, name, &mut config.process.schema)?;
+            *name = connect::resolve_name(&url, name, &mut config.process.schema)?;
         }
         let trigger = self.from.trigger()?;
         if let Some(trigger) = trigger
             .as_ref()
-            .filter(|_| store::url_kind(&url) == store::MONGODB)
+            .filter(|_| connect::url_kind(&url) == store::MONGODB)
         {
             return Err(no_triggers(trigger));
         }
@@ -182,13 +183,13 @@ impl Init {
     ) -> Result<Vec<String>, Error> {
         let schema = config.process.schema.as_deref();
         if let Some(trigger) = trigger.filter(|_| self.from.remove) {
-            return store::copy_trigger_ddl(url, schema, trigger, None);
+            return connect::copy_trigger_ddl(url, schema, trigger, None);
         }
         let mut tables = self.outboxes.clone();
         if tables.is_empty() {
             let mut schema = config.process.schema.clone();
             for name in config.components.iter().map(Component::outbox_collection) {
-                tables.push(store::resolve_name(url, &name, &mut schema)?);
+                tables.push(connect::resolve_name(url, &name, &mut schema)?);
             }
         }
         if tables.is_empty() {
@@ -205,10 +206,15 @@ impl Init {
             name: self.name.as_deref(),
             retention: config.settings.retention,
         };
-        let mut statements = store::ddl(url, schema, &tables, &options)?;
+        let mut statements = connect::ddl(url, schema, &tables, &options)?;
         if let Some((trigger, outbox)) = trigger.zip(tables.first()) {
             check_distinct(trigger, outbox, config)?;
-            statements.extend(store::copy_trigger_ddl(url, schema, trigger, Some(outbox))?);
+            statements.extend(connect::copy_trigger_ddl(
+                url,
+                schema,
+                trigger,
+                Some(outbox),
+            )?);
         }
         Ok(statements)
     }

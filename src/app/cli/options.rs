@@ -11,7 +11,7 @@ use crate::{
     app::config::{Config, sinks::validate_files},
     error::Error,
     settings::{env::accepted_keys, layer::Layer},
-    store::{self, ConnectError, ConnectOptions, DatabaseRef, Purpose},
+    store::{ConnectError, ConnectOptions, DatabaseRef, connect, database::Purpose},
 };
 
 const CONNECTION: &str = "Connection options";
@@ -142,12 +142,12 @@ impl Options {
     pub(super) fn load_config(&self) -> Result<Config, Error> {
         let mut config = Config::load(self.layer()?)?;
         if let Some(url) = &config.settings.store {
-            store::validate_url(url, &mut config.process.schema)
+            connect::validate_url(url, &mut config.process.schema)
                 .map_err(|error| config.connect_error(error))?;
             let mut names = HashSet::new();
             // The others are looked up by their names, once there is a connection.
             for component in config.components.iter_mut().filter(|it| it.names_outbox()) {
-                let name = store::resolve_name(
+                let name = connect::resolve_name(
                     url,
                     &component.outbox_collection(),
                     &mut config.process.schema,
@@ -230,8 +230,8 @@ impl Config {
             max_connections: self.settings.max_connections,
             purpose,
         };
-        let connect = || store::connect(url, options);
-        let result = if store::has_one_pool(url) {
+        let connect = || connect::connect(url, options);
+        let result = if connect::has_one_pool(url) {
             self.database.get_or_try_init(connect).await.cloned()
         } else {
             connect().await

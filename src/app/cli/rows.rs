@@ -21,7 +21,7 @@ use crate::{
     app::{config::mask_uris, outboxes::Outboxes},
     error::Error,
     model::{row::now_millis, transition::PARKED},
-    store::inspect::{Filter, FinalState, RowMatch, RowSummary},
+    store::inspect::{Filter, RowMatch, RowSummary, query::FinalState},
     util::clock::format_millis,
 };
 

@@ -33,7 +33,7 @@ use crate::{
     },
     error::Error,
     relay::pipeline::worker::{Worker, Workers},
-    store::{Purpose, url_kind},
+    store::{connect::url_kind, database::Purpose},
     telemetry::metrics::prometheus,
 };
 

@@ -22,7 +22,7 @@ use crate::{
     error::Result,
     store::{
         DeadDelivery, MONGODB,
-        inspect::{Filter, FinalState, RowMatch, RowSummary, SCAN_WINDOW, StateFilter},
+        inspect::{Filter, RowMatch, RowSummary, SCAN_WINDOW, StateFilter, query::FinalState},
     },
 };
 

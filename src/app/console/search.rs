@@ -18,8 +18,8 @@ use crate::{
     model::route::RouteId,
     store::{
         StoredId,
+        id::value_candidates,
         inspect::{Filter, StateFilter},
-        value_candidates,
     },
 };
 

@@ -14,12 +14,10 @@ use std::time::Duration;
 
 use bson::{Bson, Document, doc};
 
-#[cfg(feature = "sql")]
-use crate::lease::protocol::Request;
 use crate::{
     lease::{
         protocol,
-        protocol::{Epoch, Member, PROTOCOL_VERSION, Response, Routes, UniqueId},
+        protocol::{Epoch, Member, PROTOCOL_VERSION, Request, Response, Routes, UniqueId},
     },
     util::clock::millis,
 };
@@ -47,7 +45,6 @@ pub(crate) fn parse_read(group: &Document) -> Result<Response, String> {
 /// Executes `request` on the `stored` document of `group` at server time `now` (Unix milliseconds).
 ///
 /// If this returns a document, the response holds only once that has atomically replaced `stored`.
-#[cfg(feature = "sql")]
 pub(crate) fn apply(
     stored: Option<&Document>,
     group: &str,
@@ -90,7 +87,6 @@ pub(crate) fn apply(
 /// Returns a group with a new epoch and no members, whose first joiner owns its lanes at once.
 ///
 /// Storing it is safe only if no member of any earlier version of the group is still running.
-#[cfg(feature = "sql")]
 pub(crate) fn empty_group(group: &str) -> Document {
     let state = protocol::GroupState {
         epoch: Epoch {

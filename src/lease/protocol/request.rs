@@ -52,7 +52,6 @@ pub enum Response {
     Failed,
 }
 
-#[cfg(any(feature = "sql", feature = "model-check"))]
 impl GroupState {
     /// Applies a write to an existing group. Returns `None`, and changes nothing, if the request's
     /// precondition does not hold.

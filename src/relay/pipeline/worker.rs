@@ -143,7 +143,6 @@ impl Worker {
     }
 
     /// Returns `true` if the worker's task accepts no more jobs.
-    #[cfg(feature = "mongodb")]
     pub(crate) fn has_stopped(&self) -> bool {
         self.jobs.is_closed()
     }

@@ -4,13 +4,12 @@ use bson::Bson;
 use cel::IdedExpr;
 
 use super::{
+    as_bool,
     expression::{FieldRef, Variables, eval_constant, parse},
     payload::eval_payload,
     scope::{self, MESSAGE_FIELDS},
 };
-use crate::routing::message::Message;
-#[cfg(feature = "sidecar")]
-use crate::routing::{cel::as_bool, format::Filter};
+use crate::routing::{format::Filter, message::Message};
 
 pub(crate) struct Expression {
     pub(crate) source: String,
@@ -27,7 +26,6 @@ impl Expression {
     }
 
     /// Parses a condition. A constant one must be a boolean.
-    #[cfg(feature = "sidecar")]
     pub(crate) fn parse_filter(source: &str) -> Result<Filter, String> {
         let expression = Self::parse(source)?;
         if let Some(value) = eval_constant(&expression.parsed)? {

@@ -11,7 +11,9 @@ use test_support::{
 };
 
 use super::*;
-use crate::store::{ConnectOptions, DatabaseRef, Purpose, StoreRef, any_rows, connect};
+use crate::store::{
+    ConnectOptions, DatabaseRef, StoreRef, any_rows, connect::connect, database::Purpose,
+};
 
 #[derive(Clone)]
 pub(super) struct NewRow {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::store::{
-    inspect::{FinalState, RowMatch, SCAN_WINDOW, StateFilter},
+    inspect::{RowMatch, SCAN_WINDOW, StateFilter, query::FinalState},
     state::sanitize_error,
 };
 

@@ -1,7 +1,7 @@
 //! The migration runner, with a migration that exists only in tests.
 
 use super::*;
-use crate::store::{DdlOptions, ddl, migration::FUTURE_MIGRATION};
+use crate::store::{DdlOptions, connect::ddl, migration::FUTURE_MIGRATION};
 
 const COUNT_NOTES: &str = "SELECT count(*) FROM tea_pots_outbox_notes";
 

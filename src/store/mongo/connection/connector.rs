@@ -12,7 +12,7 @@ use super::clients::MongoDatabase;
 use crate::{
     error::{Error, Result},
     settings::query::check_delimiters,
-    store::{ConnectError, ConnectOptions, Purpose},
+    store::{ConnectError, ConnectOptions, database::Purpose},
 };
 
 /// Server selection timeout for the first request to MongoDB.

@@ -27,6 +27,7 @@ use crate::{
         RemainingRoutes, StoredId,
         backlog::RowFilter,
         evidence::FINISHED_ELSEWHERE_AT,
+        id::value_candidates,
         inspect::{Filter, RowMatch, StateFilter, cause},
         mongo::{
             codec,
@@ -35,7 +36,7 @@ use crate::{
             rows::{opaque, update::has_entry},
             schema::ddl::{ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere},
         },
-        state, value_candidates,
+        state,
     },
 };
 
