@@ -12,6 +12,8 @@ use crate::{
         payload::check_content_type,
         row::{Change, EventData, NamedEvent, RowId, event_name_error, now_millis},
     },
+    routing::{component::Component, redact::Redact},
+    telemetry::trace,
 };
 
 /// In bytes, the limit of an AMQP `message_id`.
@@ -240,6 +242,15 @@ impl Event {
     pub(super) fn is_delayed(&self) -> bool {
         self.not_before.is_some_and(|time| time > now_millis())
     }
+}
+
+/// Adds the trace context to the headers, and then applies the redactions, which may cover it.
+pub(super) fn trace_and_redact(
+    component: &Component,
+    mut data: EventData,
+) -> Result<EventData, BoxError> {
+    trace::inject(data.headers_mut());
+    Redact::apply(&component.redactions, data)
 }
 
 fn named_data(

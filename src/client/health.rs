@@ -1,8 +1,12 @@
 //! The health of an outbox's relay, as the application sees it.
 
+use std::sync::Arc;
+
 use crate::{
     health::{Observations, assess, instance::Instance},
     model::issue::{Issue, Severity},
+    operations::Operations,
+    relay::pipeline::worker::Worker,
 };
 
 /// The issues of this instance's relay, by the rules of the sidecar's `/readyz`.
@@ -22,6 +26,18 @@ impl HealthReport {
         Self {
             issues: report.issues,
         }
+    }
+
+    /// Reports on an outbox that has no relay, and so needs no leases. `workers` publish inline.
+    pub(super) fn without_relay(workers: &[Arc<Worker>], operations: &Operations) -> Self {
+        Self::new(Instance {
+            sinks: workers.iter().map(|worker| worker.observe()).collect(),
+            is_active: true,
+            has_leased: true,
+            warnings: operations.warnings(),
+            has_crashed: workers.iter().any(|worker| worker.has_stopped()),
+            ..Instance::default()
+        })
     }
 
     /// Returns `true` if no issue is an [error](Severity::Error).

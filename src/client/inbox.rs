@@ -80,12 +80,11 @@ impl Inbox {
         let store_error = |error| Error::store("opening an inbox", inbox.namespace(), error);
         let sample = inbox.records.find_one(doc! {}).await.map_err(store_error)?;
         if sample.is_some_and(|document| !is_inbox_record(&document)) {
-            return Err(Error::Unsupported {
-                database: database.name().to_owned(),
-                problem: format!(
-                    "collection {collection} contains documents that are not inbox records; choose another with `Inbox::open_in`"
-                ),
-            });
+            let problem = format!(
+                "collection {collection} contains documents that are not inbox records; choose \
+                 another with `Inbox::open_in`"
+            );
+            return Err(Error::unsupported(database.name(), problem));
         }
         let options = IndexOptions::builder().expire_after(RETENTION).build();
         let index = IndexModel::builder()
@@ -170,18 +169,8 @@ impl Inbox {
         run_transaction(&namespace, TRANSACTION_TIMEOUT, &mut session, &mut body).await
     }
 
-    /// Records the message in the session's transaction. Returns `false` for a duplicate.
-    pub(crate) async fn mark_handled(
-        &self,
-        session: &mut ClientSession,
-        consumer: &str,
-        message: &impl InboxMessage,
-    ) -> Result<bool> {
-        self.insert_key(session, &dedup_key(consumer, message)?)
-            .await
-    }
-
-    async fn insert_key(&self, session: &mut ClientSession, key: &str) -> Result<bool> {
+    /// Records the key of a message in the session's transaction. Returns `false` for a duplicate.
+    pub(super) async fn insert_key(&self, session: &mut ClientSession, key: &str) -> Result<bool> {
         let update = doc! { "$setOnInsert": { "at": DateTime::now() } };
         let result = self.records.update_one(doc! { "_id": key }, update);
         let result = result.upsert(true).session(session).await;
@@ -189,7 +178,7 @@ impl Inbox {
         Ok(result.map_err(store_error)?.matched_count == 0)
     }
 
-    pub(crate) async fn is_reachable(&self) -> bool {
+    pub(super) async fn is_reachable(&self) -> bool {
         let database = self.records.client().database(&self.records.namespace().db);
         let result = tokio::time::timeout(PING_TIMEOUT, Hello::fetch(&database)).await;
         result.is_ok_and(|reply| reply.is_ok())

@@ -5,10 +5,7 @@ use std::sync::Arc;
 use bson::{Bson, spec::BinarySubtype};
 use uuid::Uuid;
 
-use crate::model::row::MAX_KEY_LEN;
-
-/// 2^53. Beyond it, a double no longer identifies one integer.
-const MAX_EXACT_DOUBLE: f64 = 9_007_199_254_740_992.0;
+use crate::{model::row::MAX_KEY_LEN, routing::encoding::MAX_SAFE_INTEGER};
 
 /// Returns `None` for null. The error omits the value, which may be sensitive.
 pub(super) fn ordering_key(entity_id: &Bson) -> Result<Option<Arc<str>>, String> {
@@ -22,7 +19,7 @@ pub(super) fn ordering_key(entity_id: &Bson) -> Result<Option<Arc<str>>, String>
         }
         Bson::Int32(number) => Some(number.to_string()),
         Bson::Int64(number) => Some(number.to_string()),
-        Bson::Double(number) if number.fract() == 0.0 && number.abs() <= MAX_EXACT_DOUBLE => {
+        Bson::Double(number) if number.fract() == 0.0 && number.abs() <= MAX_SAFE_INTEGER => {
             Some((*number as i64).to_string())
         }
         _ => None,

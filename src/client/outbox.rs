@@ -1,7 +1,7 @@
 //! [`Outbox`], the entry point for writing events.
 
 mod cancel;
-pub(crate) mod commit;
+pub(super) mod commit;
 mod entity;
 pub(super) mod open;
 mod transaction;
@@ -16,7 +16,7 @@ use tokio_util::sync::DropGuard;
 use super::{
     backlog::BacklogLimiter,
     builder::Builder,
-    event::{Content, Event},
+    event::{Content, Event, trace_and_redact},
     health::HealthReport,
     key::ordering_key,
     subscription::{self, Subscription, SubscriptionHub},
@@ -24,7 +24,6 @@ use super::{
 use crate::{
     admin::Admin,
     error::{BoxError, Error, Result},
-    health::instance::Instance,
     model::{
         canonical,
         raw_event::RawEvent,
@@ -38,7 +37,7 @@ use crate::{
             worker::Worker,
         },
     },
-    routing::{component::Component, redact::Redact, routes::Routes},
+    routing::{component::Component, routes::Routes},
     settings::Settings,
     store::{
         Store,
@@ -47,7 +46,6 @@ use crate::{
             codec::{encode, encode_with_digest},
         },
     },
-    telemetry::trace,
     util::clock::millis,
 };
 
@@ -171,7 +169,7 @@ impl Outbox {
         session: &mut ClientSession,
         event: impl Into<Event>,
     ) -> Result<Option<StagedRow>> {
-        if let Mode::Inline { .. } = self.inner.mode {
+        if self.is_inline() {
             let reason = "has no transactions, so `append` cannot store the event";
             return Err(Error::standalone(&self.inner.database, reason));
         }
@@ -294,21 +292,14 @@ impl Outbox {
     /// # }
     /// ```
     pub fn health(&self) -> HealthReport {
-        HealthReport::new(match &self.inner.mode {
-            Mode::Relayed(relay, _) => relay.observe(),
+        match &self.inner.mode {
+            Mode::Relayed(relay, _) => HealthReport::new(relay.observe()),
             Mode::Inline {
                 workers,
                 operations,
                 ..
-            } => Instance {
-                sinks: workers.iter().map(|worker| worker.observe()).collect(),
-                is_active: true,
-                has_leased: true,
-                warnings: operations.warnings(),
-                has_crashed: workers.iter().any(|worker| worker.has_stopped()),
-                ..Instance::default()
-            },
-        })
+            } => HealthReport::without_relay(workers, operations),
+        }
     }
 
     /// Returns a handle to list, replay and discard this outbox's deliveries, and to pause sinks.
@@ -479,9 +470,7 @@ impl Outbox {
 /// Converts an event to BSON, adds the trace context to its headers and applies redactions.
 fn prepare_content(component: &Component, content: Result<Content, String>) -> Result<EventData> {
     let data = content.map_err(BoxError::from).and_then(Content::into_bson);
-    let mut data = data.map_err(|reason| encode_error(component, "the event", reason))?;
-    trace::inject(data.headers_mut());
-    Redact::apply(&component.redactions, data)
+    data.and_then(|data| trace_and_redact(component, data))
         .map_err(|error| encode_error(component, "the event", error))
 }
 

@@ -10,7 +10,7 @@ use sqlx::{Pool, Transaction};
 use super::{
     backlog::BacklogLimiter,
     builder::{Builder, StartedRelay},
-    event::{Cancellation, Event},
+    event::{Cancellation, Event, trace_and_redact},
     health::HealthReport,
     key::ordering_key,
     subscription::{Subscription, SubscriptionHub, check_pattern},
@@ -19,18 +19,16 @@ use super::{
 use crate::{
     admin::Admin,
     error::{BoxError, Error, Result},
-    health::instance::Instance,
     model::row::{EventData, RowId},
     operations::Operations,
     registry::{Author, Registry},
     relay::ShutdownReport,
-    routing::{component::Component, redact::Redact},
+    routing::component::Component,
     settings::Settings,
     store::{
         DatabaseRef, StoreOptions,
         sql::{self, Driver, NewPayload, NewRow, TableName, Writer},
     },
-    telemetry::trace,
 };
 
 pub use inbox::SqlInbox;
@@ -266,11 +264,8 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
     /// Makes this instance look for new rows in its lanes now, which saves up to 100 ms after a
     /// commit. Delivery does not depend on it. Does nothing with [`Settings::defer`].
     pub fn nudge(&self) {
-        if let Some(started) = self
-            .inner
-            .started
-            .as_ref()
-            .filter(|it| !it.relay.settings.defer)
+        if let Some(started) = &self.inner.started
+            && !started.relay.settings.defer
         {
             started.outbox.dispatcher.timer.new_rows.notify_one();
         }
@@ -318,15 +313,10 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
     /// [`Outbox::health`](crate::Outbox::health). A [writer](Self::writer) reports only that it
     /// cannot enforce its backlog limit.
     pub fn health(&self) -> HealthReport {
-        HealthReport::new(match &self.inner.started {
-            Some(started) => started.relay.observe(),
-            None => Instance {
-                is_active: true,
-                has_leased: true,
-                warnings: self.inner.operations.warnings(),
-                ..Instance::default()
-            },
-        })
+        match &self.inner.started {
+            Some(started) => HealthReport::new(started.relay.observe()),
+            None => HealthReport::without_relay(&[], &self.inner.operations),
+        }
     }
 
     /// Returns a handle to list, replay and discard this outbox's deliveries, and to pause sinks.
@@ -349,11 +339,10 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
 impl Inner {
     fn build_row(&self, event: Event) -> Result<NewRow> {
         let component = &self.component;
-        let mut content = event
+        let content = event
             .content
             .map_err(|reason| encode_error(component, "the event", reason))?;
-        trace::inject(content.data.headers_mut());
-        let data = Redact::apply(&component.redactions, content.data);
+        let data = trace_and_redact(component, content.data);
         let data = data.map_err(|reason| encode_error(component, "the event", reason))?;
         let EventData::Named(named) = data else {
             let problem = "a SQL outbox holds only named events; use `Event::named`";

@@ -67,9 +67,8 @@ impl Encoding {
     }
 
     pub(crate) fn encode_document(self, document: &bson::Document) -> Result<Vec<u8>, BoxError> {
-        self.encode_raw(RawBsonRef::Document(&bson::RawDocumentBuf::try_from(
-            document,
-        )?))
+        let raw = bson::RawDocumentBuf::try_from(document)?;
+        self.encode_raw(RawBsonRef::Document(&raw))
     }
 
     /// Encodes the default payload. Shares its buffer if it needs no conversion.
@@ -135,22 +134,19 @@ impl Encoding {
 ///
 /// JSON has no non-finite numbers, so they become `NaN`, `Infinity` and `-Infinity`.
 pub(crate) fn to_text(value: &Bson) -> Result<String, BoxError> {
-    match value {
-        Bson::String(text) => return Ok(text.clone()),
-        Bson::Double(number) if number.is_nan() => return Ok("NaN".into()),
-        Bson::Double(f64::INFINITY) => return Ok("Infinity".into()),
-        Bson::Double(f64::NEG_INFINITY) => return Ok("-Infinity".into()),
-        _ => {}
-    }
-    Ok(
-        match serde_json::to_value(PlainValue(
-            to_raw(value)?.as_raw_bson_ref(),
-            StoredFormat::Bson,
-        ))? {
-            serde_json::Value::String(text) => text,
-            other => other.to_string(),
-        },
-    )
+    Ok(match value {
+        Bson::String(text) => text.clone(),
+        Bson::Double(number) if number.is_nan() => "NaN".into(),
+        Bson::Double(f64::INFINITY) => "Infinity".into(),
+        Bson::Double(f64::NEG_INFINITY) => "-Infinity".into(),
+        _ => {
+            let raw = to_raw(value)?;
+            match serde_json::to_value(PlainValue(raw.as_raw_bson_ref(), StoredFormat::Bson))? {
+                serde_json::Value::String(text) => text,
+                other => other.to_string(),
+            }
+        }
+    })
 }
 
 /// The format in which a value was written.
@@ -254,7 +250,7 @@ impl Serialize for PlainValue<'_> {
 }
 
 /// 2^53. A double represents every smaller integer exactly.
-const MAX_SAFE_INTEGER: f64 = 9_007_199_254_740_992.0;
+pub(crate) const MAX_SAFE_INTEGER: f64 = 9_007_199_254_740_992.0;
 
 #[cfg(test)]
 mod property_tests;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mongodb::ClientSession;
 
-use super::{Mode, Outbox, commit::require_transaction};
+use super::{Outbox, commit::require_transaction};
 use crate::{
     client::event::Cancellation,
     error::{Error, Result},
@@ -23,7 +23,7 @@ impl Outbox {
     /// has no open transaction, and on a standalone server, which stores no rows.
     pub async fn cancel(&self, session: &mut ClientSession, id: &RowId) -> Result<Cancellation> {
         let (inner, store) = (&self.inner, &self.inner.store);
-        if let Mode::Inline { .. } = inner.mode {
+        if self.is_inline() {
             let reason = "stores no rows, so events cannot be cancelled";
             return Err(Error::standalone(&inner.database, reason));
         }

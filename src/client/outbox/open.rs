@@ -13,7 +13,8 @@ use super::{Inner, Mode, Outbox, Transaction, commit::transient_label};
 use crate::{
     admin::Admin,
     client::{
-        backlog::BacklogLimiter, builder::Builder, inbox::Inbox, subscription::SubscriptionHub,
+        backlog::BacklogLimiter, builder::Builder, dedup::dedup_key, inbox::Inbox,
+        subscription::SubscriptionHub,
     },
     error::{BoxError, Error, Result},
     model::sink::Order,
@@ -29,7 +30,7 @@ use crate::{
 
 /// Passes the opened outbox to `consume_once` handlers. Weak, because the outbox owns them.
 #[derive(Default)]
-pub(crate) struct HandlerContext(watch::Sender<Option<(Weak<Inner>, Inbox)>>);
+pub(in crate::client) struct HandlerContext(watch::Sender<Option<(Weak<Inner>, Inbox)>>);
 
 impl Builder<Database> {
     /// Adds a handler like [`consume`](Self::consume) whose database writes take effect only once.
@@ -82,8 +83,8 @@ impl Builder<Database> {
                 let has_run = Arc::new(AtomicBool::new(false));
                 let (tx_inbox, ran) = (inbox.clone(), has_run.clone());
                 let body = async move |tx: &mut Transaction| -> Result<(), BoxError> {
-                    let is_new = tx_inbox.mark_handled(tx.session(), &consumer, &message);
-                    if !is_new.await? {
+                    let key = dedup_key(&consumer, &message)?;
+                    if !tx_inbox.insert_key(tx.session(), &key).await? {
                         return Ok(());
                     }
                     ran.store(true, Relaxed);

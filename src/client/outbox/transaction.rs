@@ -111,11 +111,8 @@ impl Transaction {
             }
             Mode::Inline { .. } => {
                 let id = event.id.unwrap_or_else(RowId::new);
-                let row = outbox.build_row(
-                    super::prepare_content(&outbox.inner.component, event.content)?,
-                    id,
-                    None,
-                )?;
+                let content = super::prepare_content(&outbox.inner.component, event.content)?;
+                let row = outbox.build_row(content, id, None)?;
                 self.inline_rows.push((outbox.clone(), row));
             }
         }
