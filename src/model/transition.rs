@@ -1,6 +1,6 @@
 //! The changes to a row's delivery state, independent of the storage format.
 //!
-//! Every write to that state is a [`Transition`], which is atomic per row. The `reference` module
+//! Every write to that state is a [`Transition`], which is atomic per row. The [`apply`] module
 //! defines each variant as a pure function, which the SQL store runs. Property tests compare
 //! MongoDB's updates with it.
 //!

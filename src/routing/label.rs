@@ -128,7 +128,7 @@ impl Label {
         catch_panic(|| (self.condition)(event, fields))
     }
 
-    pub(crate) fn render_payload(
+    pub(super) fn render_payload(
         &self,
         event: &RawEvent,
         fields: &EntityFields,

@@ -114,7 +114,7 @@ impl Message {
         }
     }
 
-    pub(crate) fn entity_text(&self) -> Option<&str> {
+    pub(super) fn entity_text(&self) -> Option<&str> {
         self.entity().text.as_deref()
     }
 
@@ -272,7 +272,7 @@ pub(crate) struct MessageType {
 }
 
 impl MessageType {
-    pub(crate) fn with_label(&self, label: &Arc<str>) -> Self {
+    pub(super) fn with_label(&self, label: &Arc<str>) -> Self {
         Self {
             label: label.clone(),
             ..self.clone()

@@ -95,7 +95,7 @@ impl Redact {
     }
 
     /// Returns the path of the first invalid rule, and the reason.
-    pub(crate) fn find_invalid<'a>(
+    pub(super) fn find_invalid<'a>(
         rules: &'a [Self],
         fields: &EntityFields,
     ) -> Option<(&'a str, String)> {
@@ -114,7 +114,7 @@ impl Redact {
     }
 
     /// Returns the path of a rule that removes the field which an ordering key is derived from.
-    pub(crate) fn find_key_removal<'a>(
+    pub(super) fn find_key_removal<'a>(
         rules: &'a [Self],
         fields: &EntityFields,
     ) -> Option<&'a str> {

@@ -94,10 +94,9 @@ impl Transition<'_> {
                     entry.next_attempt_at = Some(now.0);
                 }
             }
-            Self::Replay(DeadDelivery { route, .. }) | Self::Reopen(route) => {
-                row.reopen(route, now)
-            }
-            Self::ReopenUnconfirmed(route) => row.reopen(route, now),
+            Self::Replay(DeadDelivery { route, .. })
+            | Self::Reopen(route)
+            | Self::ReopenUnconfirmed(route) => row.reopen(route, now),
             Self::DiscardUnconfirmed(route) => {
                 row.clear(route);
                 row.skip(route.clone(), 0, SkipCause::Discarded, now);
@@ -134,8 +133,8 @@ impl Transition<'_> {
             | Self::Complete { registry, .. }
             | Self::DeadLetterOrphans { registry, .. }
             | Self::SkipBacklog { registry, .. }
-            | Self::AddRoutes { registry, .. } => Some(registry),
-            Self::DiscardOutstanding { registry, .. } => Some(registry),
+            | Self::AddRoutes { registry, .. }
+            | Self::DiscardOutstanding { registry, .. } => Some(registry),
             _ => None,
         }
     }
@@ -417,19 +416,11 @@ impl RowState {
 
     fn reopen(&mut self, route: &RouteId, now: Date) {
         let deliveries = self.deliveries.iter().flatten();
-        let counts = deliveries
-            .map(|entry| (&entry.route, entry.attempt.replays))
-            .chain(
-                self.dead
-                    .iter()
-                    .map(|dead| (&dead.route, dead.attempt.replays)),
-            )
-            .chain(
-                self.skipped
-                    .iter()
-                    .map(|entry| (&entry.route, entry.replays)),
-            )
-            .chain(self.reopened.iter().map(|(route, count)| (route, *count)));
+        let outstanding = deliveries.map(|it| (&it.route, it.attempt.replays));
+        let dead = self.dead.iter().map(|it| (&it.route, it.attempt.replays));
+        let skipped = self.skipped.iter().map(|it| (&it.route, it.replays));
+        let reopened = self.reopened.iter().map(|(route, count)| (route, *count));
+        let counts = outstanding.chain(dead).chain(skipped).chain(reopened);
         let counts = counts.filter_map(|(other, count)| (other == route).then_some(count));
         let replays = counts.max().unwrap_or(0) + 1;
         self.clear(route);

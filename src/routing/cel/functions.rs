@@ -70,23 +70,15 @@ pub(super) static STDLIB: LazyLock<Arc<Env>> = LazyLock::new(|| {
     });
     add_operator(&mut env, IN, |args| Ok(boolean(is_in(&args)?)));
     add_operator(&mut env, MATCHES, matches);
-    add(&mut env, &replacement(STRING), vec![DYN_TYPE], to_string);
-    add(
-        &mut env,
-        &replacement(TIMESTAMP),
-        vec![DYN_TYPE],
-        to_timestamp,
-    );
+    let (string, timestamp) = (replacement(STRING), replacement(TIMESTAMP));
+    add(&mut env, &string, vec![DYN_TYPE], to_string);
+    add(&mut env, &timestamp, vec![DYN_TYPE], to_timestamp);
     add(&mut env, "double", vec![DECIMAL_TYPE.to_owned()], to_double);
     add(&mut env, "int", vec![DECIMAL_TYPE.to_owned()], to_int);
     add(&mut env, "quote", vec![DYN_TYPE], quote);
     for (name, arity, function) in budget::FUNCTIONS {
-        add(
-            &mut env,
-            name,
-            (0..arity).map(|_| DYN_TYPE).collect(),
-            function,
-        );
+        let args = (0..arity).map(|_| DYN_TYPE).collect();
+        add(&mut env, name, args, function);
     }
     Arc::new(env)
 });
@@ -242,12 +234,9 @@ fn quote<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
         return Ok(CowVal::owned(CelString::from("null".to_owned())));
     }
     let text = args[0].downcast_ref::<CelString>();
+    let text = text.ok_or_else(|| no_overload("quote", &args))?;
     let mut json = String::from('"');
-    for c in text
-        .ok_or_else(|| no_overload("quote", &args))?
-        .inner()
-        .chars()
-    {
+    for c in text.inner().chars() {
         match c {
             '"' | '\\' => json.extend(['\\', c]),
             '\u{8}' => json += r"\b",
