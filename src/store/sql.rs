@@ -17,15 +17,15 @@ pub(crate) mod feed;
 mod inspect;
 pub(crate) mod rows;
 pub(crate) mod schema;
-mod table;
+mod store;
 mod text;
 
 pub(crate) use connection::driver::Driver;
 pub(crate) use database::SqlDatabase;
 pub(crate) use dialect::Dialect;
-pub(crate) use rows::writer::{Inserted, NewPayload, NewRow, Writer};
+pub(crate) use rows::application::{Inserted, NewPayload, NewRow, Writer};
 pub(crate) use schema::TableName;
 
 use super::{BATCH_SIZE, StoreOptions};
 use connection::driver::{NO_PARAMS, Params, Record, list};
-use table::Table;
+use store::Table;

@@ -14,13 +14,13 @@ use tokio::{sync::Mutex, time::Instant};
 use super::{
     Dialect, NO_PARAMS, Params, Record, StoreOptions, Table, TableName,
     connection::{
-        connector::Connector,
         driver,
         driver::{Driver, Host},
         file::DatabaseFile,
         pool::{Pool, Priority},
+        renewal_log::RenewalLog,
+        server::Connector,
     },
-    documents::renewals::RenewalLog,
     schema::{META, Presence, Section},
 };
 use crate::{
@@ -422,7 +422,7 @@ impl Database for SqlDatabase {
                 tables.push(Table::new(self, &name, StoreOptions::default()));
             }
         }
-        super::feed::tail::watch(tables).await
+        super::feed::inserts::watch(tables).await
     }
 
     async fn check_server(&self) -> Result<ServerReport> {

@@ -2,8 +2,6 @@
 //!
 //! Every write is a single compare-and-swap, so a frozen relay holds no lock here.
 
-pub(crate) mod renewals;
-
 use std::{cmp::Reverse, time::Duration};
 
 use async_trait::async_trait;
@@ -11,7 +9,12 @@ use bson::{Bson, Document, doc, oid::ObjectId};
 
 use super::{
     Dialect, NO_PARAMS, Params, SqlDatabase,
-    connection::{driver::or_null, file::DatabaseFile, session::Session},
+    connection::{
+        driver::or_null,
+        file::DatabaseFile,
+        renewal_log::{Renewal, Renewals},
+        session::Session,
+    },
     rows::update::MAX_RETRIES,
     schema::META,
     text,
@@ -28,7 +31,6 @@ use crate::{
     },
     util::clock::millis,
 };
-use renewals::{Renewal, Renewals};
 
 // The values of the `kind` column.
 pub(super) const REGISTRY: &str = "registry";

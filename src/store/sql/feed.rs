@@ -1,4 +1,4 @@
 //! Follows the rows that are inserted.
 
+pub(crate) mod inserts;
 pub(crate) mod ordered;
-pub(crate) mod tail;

@@ -2,17 +2,15 @@
 //!
 //! A relay runs DDL only for what is missing, because even DDL without effect blocks inserts.
 
-mod copies;
+pub(crate) mod access;
 pub(crate) mod copy_trigger;
-pub(crate) mod counters;
 pub(crate) mod ddl;
 pub(crate) mod duplicates;
-pub(crate) mod grants;
 pub(crate) mod hazards;
 pub(crate) mod indexes;
-pub(crate) mod numbering;
+pub(crate) mod key_counters;
+pub(crate) mod key_triggers;
 pub(crate) mod publication;
-pub(crate) mod rebuild;
 pub(crate) mod renamed;
 
 use super::{
@@ -26,7 +24,7 @@ use crate::{
     store::migration::{MIGRATIONS, Migration},
 };
 use indexes::without_indexes;
-use numbering::Numbering;
+use key_triggers::Numbering;
 
 /// Holds the registry, the groups, statistics and the audit log of all outboxes in a schema.
 pub(super) const META: &str = "outbox_meta";

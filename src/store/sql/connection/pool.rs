@@ -17,10 +17,13 @@ use tokio::{
     time::{Instant, sleep, timeout, timeout_at},
 };
 
-use super::connector::{CONNECT_TIMEOUT, Connector, PhysicalConnection, REQUEST_TIMEOUT};
+use super::{
+    idle::IdlePolls,
+    server::{CONNECT_TIMEOUT, Connector, PhysicalConnection, REQUEST_TIMEOUT},
+};
 use crate::{
     error::{BoxError, ConnectionError, SqlFailure},
-    store::sql::{Dialect, rows::idle::IdlePolls},
+    store::sql::Dialect,
     util::lock::lock,
 };
 

@@ -9,9 +9,9 @@ use std::{io, panic::resume_unwind};
 use tokio::time::timeout;
 
 use super::{
-    connector::REQUEST_TIMEOUT,
     driver::{Output, Statement},
     pool::Checkout,
+    server::REQUEST_TIMEOUT,
     settings::postgres_prelude,
 };
 use crate::{

@@ -26,7 +26,7 @@ use crate::{
             BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, Table,
             connection::{driver::or_null, session::Session},
             list,
-            table::is_one_of,
+            store::is_one_of,
         },
     },
     util::{backoff::retry_delays, clock::millis},

@@ -4,9 +4,11 @@
 //! inserts in between can repeat a restored row. The tools of the other databases create a table
 //! together with its keys.
 
+pub(crate) mod merge;
+
 use bson::Bson;
 
-use super::{META, copies::merge_copies};
+use super::META;
 use crate::{
     error::Result,
     store::sql::{
@@ -15,6 +17,7 @@ use crate::{
         documents::{MEMBERS, REGISTRY, parse_document},
     },
 };
+use merge::merge_copies;
 
 /// Makes the `key` columns of a PostgreSQL `table` unique, without losing an event, a registration
 /// or a number. Blocks writes to the table until the transaction of `session` ends.

@@ -221,7 +221,7 @@ impl SqlDatabase {
     }
 
     /// Returns `true` if a partitioned outbox accepts several rows with one `event_id`.
-    pub(super) async fn allows_duplicate_ids(&self, table: &str) -> Result<bool> {
+    pub(crate) async fn allows_duplicate_ids(&self, table: &str) -> Result<bool> {
         let matches = self.find_indexes(Section::Outbox, table).await?;
         Ok(matches.iter().any(|(index, existing)| {
             index.name == EVENT_KEY

@@ -38,7 +38,7 @@ pub(crate) struct Renewals(BTreeMap<String, Renewal>);
 pub(crate) struct Renewal {
     /// The `body` of the row in the table.
     pub(crate) stored: String,
-    pub(super) renewed: String,
+    pub(crate) renewed: String,
 }
 
 impl Renewals {
@@ -49,7 +49,7 @@ impl Renewals {
         renewal.map_or(stored, |it| &it.renewed)
     }
 
-    pub(super) fn into_values(self) -> impl Iterator<Item = Renewal> {
+    pub(crate) fn into_values(self) -> impl Iterator<Item = Renewal> {
         self.0.into_values()
     }
 }
@@ -82,7 +82,7 @@ impl RenewalLog {
     }
 
     /// Returns `true` if the change from `old` to `new` belongs in the log.
-    pub(super) fn accepts(&self, old: &Document, new: &Document) -> bool {
+    pub(crate) fn accepts(&self, old: &Document, new: &Document) -> bool {
         lock(&self.0).is_some() && is_renewal(&old.into(), &new.into())
     }
 

@@ -6,7 +6,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::Section;
 use crate::{
     error::{Result, SqlFailure},
     store::{
@@ -15,6 +14,7 @@ use crate::{
         sql::{
             BATCH_SIZE, Dialect, NO_PARAMS, Table, list,
             rows::{codec::FINISHED, deliveries::OPERATION},
+            schema::Section,
         },
     },
 };

@@ -12,13 +12,13 @@ use tokio::{sync::Mutex, time::Instant};
 
 use super::{
     BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, SqlDatabase, StoreOptions,
-    feed::{ordered::SinkRows, tail, tail::Tail},
+    feed::{inserts, inserts::Tail, ordered::SinkRows},
     list,
     rows::{
         codec,
         codec::{FINISHED, NEW, PARTIAL, Projection, STAMP, UNSCHEDULED},
     },
-    schema::{META, Presence, Section, indexes::Hints, numbering::Numbering},
+    schema::{META, Presence, Section, indexes::Hints, key_triggers::Numbering},
 };
 use crate::{
     error::{Result, SqlFailure},
@@ -283,7 +283,7 @@ impl Store for Table {
         if let Some(tail) = &mut *tail {
             let entries = tail.poll(self).await?;
             self.record_activity(!entries.is_empty());
-            if entries.len() < tail::PAGE_SIZE {
+            if entries.len() < inserts::PAGE_SIZE {
                 let (now, lanes) = (self.dialect().now(), in_lanes(lanes));
                 let rows = self
                     .read_entries(entries, Projection::Full)
@@ -452,7 +452,7 @@ impl Store for Table {
     }
 
     async fn watch(&self) -> Result<Box<dyn InsertFeed>> {
-        tail::watch(vec![self.clone()]).await
+        inserts::watch(vec![self.clone()]).await
     }
 
     async fn position(&self) -> Result<Position> {

@@ -31,7 +31,7 @@ impl SqlDatabase {
     }
 
     /// Raises each counter to the highest number of its key. Safe while writers run.
-    pub(super) async fn raise_counters(&self, session: &mut Session, table: &str) -> Result<()> {
+    pub(crate) async fn raise_counters(&self, session: &mut Session, table: &str) -> Result<()> {
         let conflict = match self.dialect {
             Dialect::MySql => "ON DUPLICATE KEY UPDATE seq = greatest(seq, VALUES(seq))".into(),
             Dialect::Postgres | Dialect::Sqlite => format!(
@@ -57,7 +57,7 @@ impl SqlDatabase {
     }
 
     /// Returns a key whose counter is behind, looking at the newest rows until `deadline`.
-    pub(super) async fn find_counter_behind(
+    pub(crate) async fn find_counter_behind(
         &self,
         table: &str,
         deadline: Instant,
