@@ -54,7 +54,7 @@ pub(crate) async fn connect(
 async fn open(url: &str, options: &ConnectOptions) -> Result<DatabaseRef, ConnectError> {
     #[cfg(feature = "sql")]
     if dialect(url).is_some() {
-        return Ok(Arc::new(sql::connection::url::open(url, options)?));
+        return Ok(Arc::new(sql::connection::open::open(url, options)?));
     }
     if options.schema.is_some() {
         let problem = "MongoDB has no schemas; unset `schema`";

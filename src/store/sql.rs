@@ -8,24 +8,24 @@
 //! depends on a position: a row is delivered because its state says that it is outstanding.
 //!
 //! Queries write `state + 0` where the planner must not choose an index on `state`.
+//!
+//! A module uses only earlier ones: `dialect`, `text` and `names`; `connection`; `schema`; `rows`;
+//! `documents`, `inspect` and `feed`; and last `store`, `maintenance` and `database`. The same goes
+//! for the methods that each adds to [`SqlDatabase`] and [`Table`](rows::table::Table).
 
-pub(crate) mod connection;
+pub(super) mod connection;
 mod database;
 mod dialect;
 mod documents;
-pub(crate) mod feed;
+mod feed;
 mod inspect;
-pub(crate) mod rows;
-pub(crate) mod schema;
+mod maintenance;
+mod names;
+mod rows;
+pub(super) mod schema;
 mod store;
 mod text;
 
-pub(crate) use connection::driver::Driver;
-pub(crate) use database::SqlDatabase;
-pub(crate) use dialect::Dialect;
+pub(crate) use connection::{driver::Driver, handle::SqlDatabase};
+pub(crate) use names::TableName;
 pub(crate) use rows::application::{Inserted, NewPayload, NewRow, Writer};
-pub(crate) use schema::TableName;
-
-use super::{BATCH_SIZE, StoreOptions};
-use connection::driver::{NO_PARAMS, Params, Record, list};
-use store::Table;

@@ -2,10 +2,14 @@
 
 pub(crate) mod driver;
 pub(crate) mod file;
-pub(crate) mod idle;
+pub(crate) mod handle;
+mod idle;
+pub(crate) mod open;
 pub(crate) mod pool;
+mod relay_lock;
 pub(crate) mod renewal_log;
+pub(crate) mod request;
 pub(crate) mod server;
 pub(crate) mod session;
-pub(crate) mod settings;
+mod settings;
 pub(crate) mod url;

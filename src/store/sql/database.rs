@@ -1,45 +1,29 @@
-//! The outboxes of one schema.
+//! Finds, checks and claims the outboxes of one schema.
 
-use std::{
-    collections::HashMap,
-    path::PathBuf,
-    ptr,
-    sync::{self, Arc, Weak},
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use tokio::{sync::Mutex, time::Instant};
 
 use super::{
-    Dialect, NO_PARAMS, Params, Record, StoreOptions, Table, TableName,
-    connection::{
-        driver,
-        driver::{Driver, Host},
-        file::DatabaseFile,
-        pool::{Pool, Priority},
-        renewal_log::RenewalLog,
-        server::Connector,
-    },
-    schema::{META, Presence, Section},
+    connection::{driver::NO_PARAMS, handle::SqlDatabase},
+    dialect::Dialect,
+    feed::{MAX_POLL_DELAY, MIN_POLL_DELAY},
+    names::{META, TableName},
+    rows::table::Table,
+    schema::{columns::OUTBOX_COLUMNS, install::Presence, section::Section},
 };
 use crate::{
-    error::{ConnectionError, Error, Result, SqlFailure},
+    error::{Error, Result},
     model::{issue::IssueKind, row::now_millis},
     routing::naming::{DEFAULT_OUTBOX, Naming},
     settings::Settings,
     store::{
         Capabilities, ConnectError, ConnectOptions, Contents, Database, NameFilter, NewRows,
-        RelayGuard, RelayRole, StoreRef,
+        RelayGuard, RelayRole, StoreOptions, StoreRef,
         check::{ClockSkew, ServerReport, Wording},
         feed::{Collections, InsertFeed},
     },
-    util::lock::lock,
 };
-
-/// The range of the delay between polls for new rows.
-pub(super) const MIN_POLL_DELAY: Duration = Duration::from_millis(10);
-pub(super) const MAX_POLL_DELAY: Duration = Duration::from_millis(100);
 
 /// How long a stopping relay may hold its lock after the shutdown timeout, to leave its groups.
 const LOCK_MARGIN: Duration = Duration::from_secs(2);
@@ -47,169 +31,7 @@ const LOCK_MARGIN: Duration = Duration::from_secs(2);
 /// `check` warns about a PostgreSQL transaction that has been open for longer.
 const OLD_SNAPSHOT_SECONDS: i64 = 60;
 
-#[derive(Clone)]
-pub(crate) struct SqlDatabase {
-    pub(super) dialect: Dialect,
-    pub(super) name: String,
-    /// `None` for the connection's default schema.
-    pub(super) schema: Option<String>,
-    pub(super) pool: Arc<Pool>,
-    pub(super) priority: Priority,
-    pub(super) renewals: Arc<RenewalLog>,
-    /// See [`Table::write_batch`].
-    pub(super) next_batch_at: Arc<Mutex<Instant>>,
-}
-
 impl SqlDatabase {
-    /// Connects with the options of `pool`, but outside of it, so that the application cannot
-    /// starve a heartbeat. All handles beside one pool share the largest `max_connections`.
-    pub(crate) fn beside<DB: Driver>(
-        pool: &sqlx::Pool<DB>,
-        schema: Option<&str>,
-        max_connections: u32,
-    ) -> Result<Self> {
-        /// Keyed by the address of the caller's pool, which the value keeps alive.
-        static POOLS: sync::Mutex<Vec<(usize, Weak<Pool>)>> = sync::Mutex::new(Vec::new());
-
-        let (key, options) = (ptr::from_ref(pool.options()).addr(), pool.connect_options());
-        let (name, path) = DB::locate(&options);
-        let mut pools = lock(&POOLS);
-        pools.retain(|(_, own)| own.strong_count() > 0);
-        let mut matches = pools.iter().filter(|(other, _)| *other == key);
-        let own = matches.find_map(|(_, own)| own.upgrade());
-        let own = own.unwrap_or_else(|| {
-            let pool = pool.clone();
-            let host = driver::host::<DB>(move || Arc::unwrap_or_clone(pool.connect_options()));
-            let own = Self::open_pool(DB::DIALECT, vec![host], path, max_connections);
-            pools.push((key, Arc::downgrade(&own)));
-            own
-        });
-        own.grow(max_connections);
-        Self::new(own, name.as_deref(), schema)
-    }
-
-    pub(super) fn open_pool(
-        dialect: Dialect,
-        hosts: Vec<Host>,
-        path: Option<PathBuf>,
-        max_connections: u32,
-    ) -> Arc<Pool> {
-        let connector = Connector::new(dialect, hosts, path.map(DatabaseFile::new));
-        Pool::new(connector, max_connections)
-    }
-
-    /// Sends no request. `name` is that of the database that `pool` connects to.
-    pub(super) fn new(pool: Arc<Pool>, name: Option<&str>, schema: Option<&str>) -> Result<Self> {
-        let dialect = pool.connector.dialect;
-        schema
-            .map(|name| TableName::check_schema(name, dialect))
-            .transpose()?;
-        // A schema of MySQL is a database.
-        let name = schema.filter(|_| dialect == Dialect::MySql).or(name);
-        let missing = || Error::setting("database", "not set", "", "name it in the URL");
-        Ok(Self {
-            dialect,
-            name: name.ok_or_else(missing)?.to_owned(),
-            schema: schema.map(str::to_owned),
-            pool,
-            priority: Priority::Normal,
-            renewals: Arc::default(),
-            next_batch_at: Arc::new(Mutex::new(Instant::now())),
-        })
-    }
-
-    /// Returns a handle for requests that must not queue behind polls and updates.
-    pub(super) fn prioritized(&self) -> Self {
-        Self {
-            priority: Priority::High,
-            ..self.clone()
-        }
-    }
-
-    /// Returns the schema of PostgreSQL that unqualified names refer to. Valid after a request.
-    pub(super) fn current_schema(&self) -> Option<&str> {
-        let default = self.pool.connector.default_schema.get();
-        self.schema.as_ref().or(default).map(String::as_str)
-    }
-
-    /// Returns the name of `table` for messages. It omits the default schema of PostgreSQL.
-    pub(super) fn qualify(&self, table: &str) -> String {
-        match self.named_schema() {
-            Some(schema) => format!("{}.{schema}.{table}", self.name),
-            None => format!("{}.{table}", self.name),
-        }
-    }
-
-    fn named_schema(&self) -> Option<&str> {
-        let schema = self.current_schema();
-        schema.filter(|name| self.dialect == Dialect::Postgres && *name != "public")
-    }
-
-    /// Returns the options that select the other schemas with outboxes. Best effort.
-    async fn other_schemas(&self) -> Vec<String> {
-        if self.dialect != Dialect::Postgres {
-            return Vec::new();
-        }
-        let sql = format!(
-            "SELECT '--schema ' || schemaname FROM pg_tables WHERE tablename = '{META}' \
-             AND schemaname <> current_schema()"
-        );
-        self.catalog(NO_PARAMS, &sql).await.unwrap_or_default()
-    }
-
-    /// Returns a remedy for a missing table, to be appended to an error, or an empty string.
-    pub(super) async fn suggest_schema(&self) -> String {
-        match self.other_schemas().await.join(" or ") {
-            options if options.is_empty() => options,
-            options => format!("; for the outboxes of another schema, pass {options}"),
-        }
-    }
-
-    pub(super) async fn query(
-        &self,
-        operation: &'static str,
-        table: &str,
-        sql: &str,
-        params: &Params,
-    ) -> Result<Vec<Record>> {
-        let mut session = self.session(operation, table).await?;
-        let result = session.query(sql, params).await;
-        drop(session);
-        self.explain(result).await
-    }
-
-    /// Replaces the error for a missing table if its whole schema is missing.
-    pub(super) async fn explain<T>(&self, result: Result<T>) -> Result<T> {
-        if result.as_ref().is_err_and(Error::is_missing_table) {
-            self.require_schema().await?;
-        }
-        result
-    }
-
-    pub(super) async fn update(
-        &self,
-        operation: &'static str,
-        table: &str,
-        sql: &str,
-        params: &Params,
-    ) -> Result<u64> {
-        let mut session = self.session(operation, table).await?;
-        session.update(sql, params).await
-    }
-
-    /// Returns the server's time in Unix milliseconds.
-    pub(super) async fn now(&self) -> Result<i64> {
-        let sql = format!("SELECT {}", self.dialect.now());
-        let records = self
-            .query("reading the time", META, &sql, NO_PARAMS)
-            .await?;
-        Ok(records.first().map_or(0, |record| record.int(0)))
-    }
-
-    pub(super) fn unsupported(&self, problem: impl Into<String>) -> Error {
-        Error::unsupported(&self.name, problem)
-    }
-
     async fn outbox_names(&self) -> Result<Vec<String>> {
         let mut names = self.table_names().await?;
         names.retain(|name| name == DEFAULT_OUTBOX || name.ends_with("_outbox"));
@@ -233,33 +55,6 @@ impl SqlDatabase {
             }
         }
         Err(error)
-    }
-
-    /// Fails on a replica, and in any other database that is read-only.
-    async fn require_writable(&self) -> Result<()> {
-        let operation = "checking that the database accepts writes";
-        if self.dialect != Dialect::Sqlite {
-            let sql = format!("SELECT {}", self.dialect.is_read_only());
-            let server = self.query(operation, META, &sql, NO_PARAMS).await?;
-            return match server.first() {
-                Some(server) if server.int(0) != 0 => Err(self.read_only_error(operation)),
-                _ => Ok(()),
-            };
-        }
-        // This takes the write lock, but commits nothing.
-        let sql = format!("UPDATE {META} SET body = body WHERE 1 = 0");
-        match self.update(operation, META, &sql, NO_PARAMS).await {
-            Err(error) if !error.is_missing_table() && !error.is_sql(SqlFailure::Conflict) => {
-                Err(error)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Retires all connections, because new ones may reach the new primary.
-    pub(super) fn read_only_error(&self, operation: &'static str) -> Error {
-        self.pool.retire_all();
-        Error::store(operation, &self.name, ConnectionError::ReadOnly)
     }
 }
 
@@ -356,7 +151,7 @@ impl Database for SqlDatabase {
     }
 
     async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError> {
-        let other = super::connection::url::open(url, options)?;
+        let other = super::connection::open::open(url, options)?;
         let path = |database: &Self| database.file().map(|file| file.path.clone());
         if (other.dialect, &other.name, path(&other)) != (self.dialect, &self.name, path(self)) {
             return Err(ConnectError::other_database());
@@ -388,10 +183,7 @@ impl Database for SqlDatabase {
     }
 
     async fn sample_contents(&self, name: &str) -> Result<Contents> {
-        match self
-            .missing_columns(name, super::schema::OUTBOX_COLUMNS)
-            .await?
-        {
+        match self.missing_columns(name, OUTBOX_COLUMNS).await? {
             None => return Ok(Contents::Empty),
             Some(missing) if !missing.is_empty() => return Ok(Contents::Foreign(missing)),
             Some(_) => {}

@@ -27,7 +27,7 @@ impl Dialect {
         }
     }
 
-    /// Quotes an identifier, which must have been [validated](super::TableName).
+    /// Quotes an identifier, which must have been [validated](super::names::TableName).
     pub(super) fn quote(self, name: &str) -> String {
         match self {
             Self::MySql => format!("`{name}`"),
@@ -43,7 +43,7 @@ impl Dialect {
         }
     }
 
-    /// Converts a [binary](super::Params::binary) parameter to text.
+    /// Converts a [binary](super::connection::driver::Params::binary) parameter to text.
     pub(super) fn decode(self, placeholder: &str) -> String {
         match self {
             Self::Postgres => format!("convert_from({placeholder}, 'UTF8')"),
@@ -62,7 +62,7 @@ impl Dialect {
         }
     }
 
-    /// Compares `column` with a [binary](super::Params::binary) parameter.
+    /// Compares `column` with a [binary](super::connection::driver::Params::binary) parameter.
     pub(super) fn equals(self, column: &str, placeholder: &str) -> String {
         match self {
             // A converted value would have a collation, which could conflict with the column's.
@@ -80,8 +80,8 @@ impl Dialect {
         }
     }
 
-    /// Selects a binary column for [`Record::take_bytes`](super::Record::take_bytes). PostgreSQL
-    /// replies with text, and its own format for bytes depends on a setting.
+    /// Selects a binary column for `Record::take_bytes`. PostgreSQL replies with text, and its own
+    /// format for bytes depends on a setting.
     pub(super) fn select_bytes(self, column: &str) -> String {
         match self {
             Self::Postgres => format!("encode({column}, 'hex')"),
@@ -90,10 +90,10 @@ impl Dialect {
     }
 
     /// Returns a reference to `table` that must be read through the index `<table>_<index>`.
-    /// The query must pass through [`resolve_hints`](super::Table::resolve_hints).
+    /// The query must pass through [`resolve_hints`](super::rows::table::Table::resolve_hints).
     ///
-    /// PostgreSQL has no hints. There, the [settings](super::connection::settings) disable sorting, and
-    /// each query asks for an order that only its index provides.
+    /// PostgreSQL has no hints. There, the [settings](super::connection::settings) disable
+    /// sorting, and each query asks for an order that only its index provides.
     pub(super) fn indexed(self, table: &str, index: &str) -> String {
         self.hint(table, &format!("{table}_{index}"))
     }

@@ -2,57 +2,43 @@
 //!
 //! Every write is a single compare-and-swap, so a frozen relay holds no lock here.
 
+mod renewals;
+
 use std::{cmp::Reverse, time::Duration};
 
 use async_trait::async_trait;
 use bson::{Bson, Document, doc, oid::ObjectId};
 
 use super::{
-    Dialect, NO_PARAMS, Params, SqlDatabase,
     connection::{
-        driver::or_null,
-        file::DatabaseFile,
+        driver::{NO_PARAMS, Params, or_null},
+        handle::SqlDatabase,
         renewal_log::{Renewal, Renewals},
+        request::MAX_RETRIES,
         session::Session,
     },
-    rows::update::MAX_RETRIES,
-    schema::META,
-    text,
+    dialect::Dialect,
+    names::{ACTIONS, MEMBERS, META, REGISTRY, STATS, record_name},
+    text::{self, parse_document},
 };
 use crate::{
     error::{Error, Result, SqlFailure},
     lease::{
-        group::{GroupStore, codec, codec::RequestError},
+        group::{
+            GroupStore,
+            codec::{self, RequestError},
+        },
         protocol::{Request, Response},
     },
-    model::{canonical, stats::SinkMinute},
+    model::stats::SinkMinute,
     store::documents::{
         AUDIT_RETENTION, Documents, Key, NO_DEADLINE, Query, STATS_RETENTION, outbox_id,
     },
     util::clock::millis,
 };
 
-// The values of the `kind` column.
-pub(super) const REGISTRY: &str = "registry";
-pub(super) const MEMBERS: &str = "members";
-const STATS: &str = "stats";
-const ACTIONS: &str = "actions";
-
-/// The size of the `name` column on MySQL.
-const MAX_NAME_LEN: usize = 512;
-
 /// The longest random delay after a conflict, in milliseconds.
 const MAX_JITTER_MS: u64 = 20;
-
-/// Returns the `name` of the registry document with this `_id`.
-pub(super) fn record_name(id: &Document) -> String {
-    let name = Bson::from(id).into_relaxed_extjson().to_string();
-    if name.len() <= MAX_NAME_LEN {
-        name
-    } else {
-        hex::encode(canonical::digest(name.as_bytes()))
-    }
-}
 
 /// Returns the `kind` and the `name` of a document.
 fn locate(key: Key<'_>) -> (&'static str, String) {
@@ -86,10 +72,6 @@ fn decides_routes(collection: &str, params: &mut Params) -> String {
     let outbox = params.bind(record_name(&outbox_id(collection)));
     // A name that is a digest may belong to any document.
     format!("AND ({declared} OR {discovered} OR name = {outbox} OR substr(name, 1, 1) <> '{{')")
-}
-
-pub(super) fn parse_document(json: &str) -> Option<Document> {
-    Document::try_from(serde_json::from_str::<serde_json::Map<_, _>>(json).ok()?).ok()
 }
 
 impl SqlDatabase {
@@ -201,8 +183,9 @@ impl SqlDatabase {
             if new == old {
                 return Ok(Some(output));
             }
-            let is_renewal = (old.as_ref().zip(new.as_ref()))
-                .is_some_and(|(old, new)| self.renewals.accepts(old, new));
+            let is_renewal = self.renewals.is_started()
+                && (old.as_ref().zip(new.as_ref()))
+                    .is_some_and(|(old, new)| renewals::is_renewal(&old.into(), &new.into()));
             let body = new.map(|it| text::to_json(&Bson::from(it).into_canonical_extjson()));
             let sql = match (self.file(), stored, body) {
                 (Some(file), Some(stored), Some(renewed)) if is_renewal => {
@@ -273,24 +256,6 @@ impl SqlDatabase {
         self.update(operation, META, &sql, NO_PARAMS)
             .await
             .map(drop)
-    }
-
-    /// Stores the renewals of earlier relays, and forgets their members. The caller must hold the
-    /// file lock.
-    pub(super) async fn take_over(&self, file: &DatabaseFile) -> Result<()> {
-        let mut session = self.session("resetting group membership", META).await?;
-        session.begin().await?;
-        for Renewal { stored, renewed } in self.renewals.load(file)?.into_values() {
-            let mut params = Params::default();
-            let [old, new] = [stored, renewed].map(|body| params.bind(body));
-            let sql = format!("UPDATE {META} SET body = {new} WHERE body = {old}");
-            session.update(&sql, &params).await?;
-        }
-        let sql = format!("DELETE FROM {META} WHERE kind = '{MEMBERS}'");
-        session.script(&sql).await?;
-        session.commit().await?;
-        self.renewals.start();
-        Ok(())
     }
 }
 

@@ -13,11 +13,13 @@ use futures::{
 };
 
 use super::{
-    NO_PARAMS, Record, Table,
+    connection::driver::{NO_PARAMS, Record},
     rows::{
-        codec::{DEAD, FINISHED, NEW, PARTIAL, Projection, column},
+        codec::{Projection, column},
         scan::Scan,
+        table::Table,
     },
+    schema::columns::{DEAD, FINISHED, NEW, PARTIAL},
 };
 use crate::{
     error::{Error, Result},

@@ -1,9 +1,11 @@
 //! Reads and updates the rows of an outbox.
 
 pub(crate) mod application;
-pub(crate) mod backlog;
+mod backlog;
 pub(crate) mod codec;
-pub(crate) mod deliveries;
-pub(crate) mod rebuild;
+mod deliveries;
+mod rebuild;
 pub(crate) mod scan;
-pub(crate) mod update;
+pub(crate) mod table;
+mod transaction;
+mod update;

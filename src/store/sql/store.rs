@@ -1,4 +1,4 @@
-//! One outbox table.
+//! The polls and updates that a relay sends to one outbox.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -8,154 +8,38 @@ use futures::{
     future::{BoxFuture, ready},
     stream::BoxStream,
 };
-use tokio::{sync::Mutex, time::Instant};
 
 use super::{
-    BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, SqlDatabase, StoreOptions,
-    feed::{inserts, inserts::Tail, ordered::SinkRows},
-    list,
-    rows::{
-        codec,
-        codec::{FINISHED, NEW, PARTIAL, Projection, STAMP, UNSCHEDULED},
+    connection::driver::{NO_PARAMS, Params, list},
+    feed::{
+        inserts::{self, Tail},
+        ordered::SinkRows,
     },
-    schema::{META, Presence, Section, indexes::Hints, key_triggers::Numbering},
+    rows::{
+        codec::{self, Projection},
+        table::Table,
+    },
+    schema::columns::{NEW, PARTIAL, UNSCHEDULED},
 };
 use crate::{
     error::{Result, SqlFailure},
     model::{
         lane::LANES,
-        retention::Retention,
         route::{NAMED_PREFIX, RouteId},
-        row::{RowId, RowRef, Sequence},
+        row::{RowRef, Sequence},
         sink::Order,
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
-    settings::Settings,
     store::{
-        Fetched, FinishedRows, Hazard, InitOptions, RelayRole, RowClass, RowCursor, Schema, Store,
-        StoredId,
-        check::{Drift, DriftKind, Writers},
+        RowClass, RowCursor, Schema, Store, StoredId,
         feed::{InsertFeed, Position, ordered::OrderedRows},
     },
-    util::lock::lock,
 };
 
 /// The most entries that one page of a scan for keys returns.
 const KEY_PAGE_SIZE: usize = 100;
 
-#[derive(Clone)]
-pub(crate) struct Table {
-    pub(super) database: SqlDatabase,
-    /// Validated and unqualified.
-    pub(super) name: String,
-    require_digest: bool,
-    /// The position of `find_recent`.
-    tail: Arc<Mutex<Option<Tail>>>,
-    /// `None` until the names of the indexes are looked up.
-    pub(super) hints: Arc<std::sync::Mutex<Option<Hints>>>,
-    /// Since when polls have succeeded without finding a new row.
-    pub(super) quiet_since: Arc<std::sync::Mutex<Option<Instant>>>,
-}
-
 impl Table {
-    pub(super) fn new(database: &SqlDatabase, name: &str, options: StoreOptions) -> Self {
-        Self {
-            database: database.clone(),
-            name: name.to_owned(),
-            require_digest: options.require_digest,
-            tail: Arc::default(),
-            hints: Arc::default(),
-            quiet_since: Arc::default(),
-        }
-    }
-
-    pub(super) fn dialect(&self) -> Dialect {
-        self.database.dialect
-    }
-
-    pub(super) fn quoted(&self) -> String {
-        self.dialect().quote(&self.name)
-    }
-
-    pub(super) fn deliveries(&self) -> String {
-        format!("{}_deliveries", self.name)
-    }
-
-    pub(super) async fn fetch(
-        &self,
-        operation: &'static str,
-        sql: &str,
-        params: &Params,
-    ) -> Result<Vec<Record>> {
-        let sql = self.resolve_hints(sql).await?;
-        let result = self
-            .database
-            .query(operation, &self.name, &sql, params)
-            .await;
-        result.inspect_err(|_| {
-            self.forget_hints();
-            // A locked or unreadable table must not fail the polls of the others.
-            *lock(&self.quiet_since) = None;
-        })
-    }
-
-    /// Returns the only record, or one in which every column is null.
-    pub(super) async fn fetch_one(
-        &self,
-        operation: &'static str,
-        sql: &str,
-        params: &Params,
-    ) -> Result<Record> {
-        Ok(self
-            .fetch(operation, sql, params)
-            .await?
-            .pop()
-            .unwrap_or_default())
-    }
-
-    /// Returns 0 for an empty table.
-    pub(super) async fn max_id(&self) -> Result<i64> {
-        let sql = format!("SELECT id FROM {} ORDER BY id DESC LIMIT 1", self.quoted());
-        Ok(self
-            .fetch_one("reading the highest id", &sql, NO_PARAMS)
-            .await?
-            .int(0))
-    }
-
-    /// Returns a query for `rows`, which uses the index on `event_id`.
-    pub(super) fn select_rows(
-        &self,
-        rows: &[RowRef<StoredId>],
-        projection: Projection,
-    ) -> (String, Params) {
-        let (dialect, mut params) = (self.dialect(), Params::default());
-        let sql = format!(
-            "SELECT {} FROM {} WHERE {}",
-            projection.columns(dialect),
-            dialect.indexed(&self.name, "by_event"),
-            is_one_of(rows, dialect, &mut params),
-        );
-        (sql, params)
-    }
-
-    pub(super) async fn read_rows(
-        &self,
-        rows: &[RowRef<StoredId>],
-        projection: Projection,
-    ) -> Result<Vec<Record>> {
-        let mut records = Vec::new();
-        for rows in rows.chunks(BATCH_SIZE as usize) {
-            let (sql, params) = self.select_rows(rows, projection);
-            records.extend(self.fetch("reading rows by id", &sql, &params).await?);
-        }
-        Ok(records)
-    }
-
-    /// Decodes a record that was read with its payload.
-    pub(super) fn decode(&self, record: Record) -> Fetched {
-        codec::decode(record, self.dialect(), self.require_digest)
-    }
-
     /// Returns a query for `columns` of the numbered deliveries whose key meets `condition`.
     fn select_sequenced(
         &self,
@@ -173,41 +57,6 @@ impl Table {
             params.bind_all(labels),
             self.is_live(),
         )
-    }
-}
-
-/// Returns the condition that matches `rows`, but no other rows with their ids.
-pub(super) fn is_one_of(
-    rows: &[RowRef<StoredId>],
-    dialect: Dialect,
-    params: &mut Params,
-) -> String {
-    let ids = BTreeSet::from_iter(rows.iter().filter_map(|row| as_text(&row.id)));
-    let stamps = rows.iter().filter_map(|row| Some(row.stamp?.0));
-    let unstamped = rows.iter().filter(|row| row.stamp.is_none());
-    let unstamped = BTreeSet::from_iter(unstamped.filter_map(|row| as_text(&row.id)));
-    let opaque = rows.iter().filter_map(|row| match &row.id {
-        StoredId::Opaque(bytes) => Some(bytes),
-        _ => None,
-    });
-    let bound = ids.iter().map(|id| params.bind(*id));
-    let values = bound.chain(opaque.map(|bytes| dialect.invalid_text(bytes)));
-    let has_id = format!("event_id IN ({})", list(values));
-    if unstamped == ids {
-        return has_id;
-    }
-    // Separate lists are as exact as a list of pairs, which not every planner can hash.
-    format!(
-        "{has_id} AND ({STAMP} IN ({}) OR event_id IN ({}))",
-        list(stamps),
-        params.bind_all(unstamped),
-    )
-}
-
-fn as_text(id: &StoredId) -> Option<&str> {
-    match id {
-        StoredId::Valid(RowId::Text(text)) => Some(text),
-        _ => None,
     }
 }
 
@@ -461,144 +310,5 @@ impl Store for Table {
 
     fn ordered_rows(&self, sink: &str) -> Arc<dyn OrderedRows> {
         Arc::new(SinkRows::new(self, sink))
-    }
-}
-
-#[async_trait]
-impl Schema for Table {
-    async fn finished_rows(&self) -> Result<FinishedRows> {
-        let sql = format!(
-            "SELECT id FROM {} WHERE state = {FINISHED} LIMIT 1",
-            self.quoted()
-        );
-        let finished = self.fetch("looking for finished rows", &sql, NO_PARAMS);
-        Ok(if finished.await?.is_empty() {
-            FinishedRows::None
-        } else {
-            FinishedRows::Retained
-        })
-    }
-
-    async fn hazards(&self) -> Result<Vec<Hazard>> {
-        self.find_hazards().await
-    }
-
-    async fn repair_index(&self, pause: Duration) -> Result<usize> {
-        self.reindex(self.indexed_rows(false), pause).await
-    }
-
-    async fn check_access(&self, _: RelayRole) -> Result<()> {
-        self.database
-            .check_writes(&self.name, "state", false)
-            .await?;
-        self.database
-            .check_writes(&self.deliveries(), "due", true)
-            .await
-    }
-
-    async fn ensure_schema(&self, auto_migrate: bool, role: RelayRole) -> Result<()> {
-        let may_create = auto_migrate && role != RelayRole::Discovering;
-        self.database
-            .ensure(Section::Outbox, &self.name, may_create)
-            .await
-    }
-
-    async fn ensure_keys(&self, settings: &Settings) -> Result<()> {
-        self.database
-            .ensure(Section::Outbox, &self.name, settings.auto_migrate)
-            .await?;
-        self.database
-            .ensure(Section::Keys, &self.name, settings.auto_migrate)
-            .await
-    }
-
-    async fn init(&self, options: InitOptions) -> Result<Option<String>> {
-        let (database, name) = (&self.database, self.name.as_str());
-        for migration in options.migrations.chunks(1) {
-            database.migrate(Section::Meta, META, migration).await?;
-            database.migrate(Section::Outbox, name, migration).await?;
-            if database.presence(Section::Keys, name).await? != Presence::Missing {
-                database.migrate(Section::Keys, name, migration).await?;
-            }
-        }
-        let mut sections = vec![(Section::Meta, META), (Section::Outbox, name)];
-        sections.extend(options.ordered.then_some((Section::Keys, name)));
-        // Check every name before creating anything.
-        let mut incomplete = Vec::new();
-        for (section, name) in sections {
-            if database.presence(section, name).await? != Presence::Complete
-                || section == Section::Outbox && database.lacks_insert_trigger(name).await?
-            {
-                incomplete.push((section, name));
-            }
-        }
-        for (section, name) in incomplete {
-            database.create(section, name).await?;
-            database.ensure(section, name, false).await?;
-        }
-        self.rebuild().await?;
-        if let Some(bytes) = options.max_size {
-            let sql = format!(
-                "UPDATE {name}_usage SET max_bytes = {}",
-                super::connection::driver::or_null(i64::try_from(bytes).ok())
-            );
-            database
-                .update("setting the size limit", name, &sql, NO_PARAMS)
-                .await?;
-        }
-        database.definer(name).await
-    }
-
-    async fn drift(&self, _: Option<Retention>) -> Result<Vec<Drift>> {
-        let (database, name) = (&self.database, self.name.as_str());
-        let presence = database.presence(Section::Outbox, name).await?;
-        let is_complete = presence == Presence::Complete;
-        let problem = match presence {
-            Presence::Missing if self.has_rows().await? => {
-                let message = format!(
-                    "a table that belongs to it, such as {name}_deliveries, does not exist"
-                );
-                Some((DriftKind::Broken, message))
-            }
-            Presence::Missing => Some((DriftKind::Missing, "the table does not exist".into())),
-            Presence::Broken(problem) => Some((DriftKind::Broken, problem)),
-            Presence::Complete if database.lacks_insert_trigger(name).await? => {
-                let message = "the trigger toa_outbox_check is missing or disabled, so malformed \
-                               rows may be accepted";
-                Some((DriftKind::Validator, message.into()))
-            }
-            Presence::Complete => None,
-        };
-        let mut drift = Vec::from_iter(problem.map(|(kind, it)| Drift::repairable(kind, it, name)));
-        match database.numbering(name).await? {
-            Numbering::Absent | Numbering::Working => {}
-            Numbering::Broken(problem) => drift.push(Drift::new(
-                DriftKind::Broken,
-                problem,
-                format!(
-                    "as an administrator whose account will be kept, run: toa-outbox init --ordered {name}"
-                ),
-            )),
-            Numbering::Unverified => drift.push(Drift::new(
-                DriftKind::Unmanaged,
-                "cannot verify the definer of the triggers, without which every insert fails",
-                format!(
-                    "grant this user `INSERT (name)` on {name}, which is too little to write an event"
-                ),
-            )),
-        }
-        if is_complete {
-            drift.extend(self.derived_drift().await?);
-            drift.extend(self.publication_drift().await?);
-        }
-        Ok(drift)
-    }
-
-    async fn detached_sources(&self) -> Result<Vec<String>> {
-        self.database.detached_sources(&self.name).await
-    }
-
-    async fn writers(&self) -> Result<Option<Writers>> {
-        self.list_writers().await
     }
 }

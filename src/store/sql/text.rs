@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 
+use bson::Document;
 use serde_json::Value;
 
 /// The size of the `unroutable` column on MySQL.
@@ -46,6 +47,10 @@ pub(super) fn decode(stored: &str) -> String {
 /// Like [`encode`], for an indexed column. Truncates the result, so it is only for comparisons.
 pub(super) fn encode_key(text: &str) -> String {
     encode(text).chars().take(MAX_KEY_LEN).collect()
+}
+
+pub(crate) fn parse_document(json: &str) -> Option<Document> {
+    Document::try_from(serde_json::from_str::<serde_json::Map<_, _>>(json).ok()?).ok()
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use sqlx::{AssertSqlSafe, ConnectOptions, Either, Executor, Row, TypeInfo, Value
 
 use crate::{
     model::row::RowId,
-    store::{StoredId, sql::Dialect},
+    store::{StoredId, sql::dialect::Dialect},
 };
 
 #[derive(Clone, Debug, PartialEq)]

@@ -1,24 +1,16 @@
-//! The file of a SQLite database: the relay's lock on it, and noticing that it was replaced.
+//! The file of a SQLite database, and noticing that it was replaced.
 
 use std::{
-    fs::{self, OpenOptions, TryLockError},
-    io,
+    fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Duration,
 };
 
-use tokio::time::{Instant, sleep};
-
-use crate::{
-    error::{ConnectionError, Error, Result},
-    store::sql::{SqlDatabase, database::MAX_POLL_DELAY},
-    util::file_lock::FileLock,
-};
+use crate::error::{ConnectionError, Result};
 
 /// The device and inode of a file.
 type FileId = (u64, u64);
@@ -94,51 +86,5 @@ impl OpenFiles {
             self.database.is_replaced.store(true, Relaxed);
         }
         self.database.verify()
-    }
-}
-
-impl SqlDatabase {
-    pub(crate) fn file(&self) -> Option<&DatabaseFile> {
-        self.pool.connector.file.as_deref()
-    }
-
-    fn lock_path(&self, file: &DatabaseFile) -> Result<PathBuf> {
-        let not_a_file = |_| self.unsupported("an outbox needs a file, not an in-memory database");
-        file.sibling("-relay.lock").map_err(not_a_file)
-    }
-
-    /// Fails if the lock file exists but cannot be opened.
-    pub(crate) fn check_lock(&self, file: &DatabaseFile) -> Result<()> {
-        let path = self.lock_path(file)?;
-        match OpenOptions::new().write(true).open(&path) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                Err(Error::File { path, source })
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Excludes other relays. Locks a separate file, because closing any descriptor of the database
-    /// would release the locks of SQLite itself.
-    ///
-    /// Waits up to `timeout`, because the previous relay may still be shutting down.
-    pub(crate) async fn lock(&self, file: &DatabaseFile, timeout: Duration) -> Result<FileLock> {
-        let path = self.lock_path(file)?;
-        let (started, mut result) = (Instant::now(), FileLock::try_acquire(&path));
-        if matches!(result, Err(TryLockError::WouldBlock)) {
-            tracing::info!(lock = %path.display(), ?timeout, "waiting for another relay to stop");
-        }
-        while matches!(result, Err(TryLockError::WouldBlock)) && started.elapsed() < timeout {
-            sleep(MAX_POLL_DELAY).await;
-            result = FileLock::try_acquire(&path);
-        }
-        match result {
-            Ok(lock) => Ok(lock),
-            Err(TryLockError::Error(source)) => Err(Error::File { path, source }),
-            Err(TryLockError::WouldBlock) => Err(self.unsupported(format!(
-                "another relay holds {}; a SQLite file has one relay, so stop the other first",
-                path.display()
-            ))),
-        }
     }
 }

@@ -18,12 +18,12 @@ use tokio::{
 };
 
 use super::{
-    idle::IdlePolls,
+    driver::Record,
     server::{CONNECT_TIMEOUT, Connector, PhysicalConnection, REQUEST_TIMEOUT},
 };
 use crate::{
     error::{BoxError, ConnectionError, SqlFailure},
-    store::sql::Dialect,
+    store::sql::dialect::Dialect,
     util::lock::lock,
 };
 
@@ -283,4 +283,13 @@ impl Drop for Checkout {
             self.pool.release(pooled);
         }
     }
+}
+
+/// The polls that wait to be combined, by schema.
+#[derive(Default)]
+pub(crate) struct IdlePolls(pub(super) Mutex<HashMap<Option<String>, Vec<Poll>>>);
+
+pub(crate) struct Poll {
+    pub(crate) sql: String,
+    pub(crate) result: oneshot::Sender<Vec<Record>>,
 }

@@ -16,19 +16,15 @@ use std::{
     sync::Mutex,
 };
 
-use bson::{Bson, Document};
 use serde::{Deserialize, Serialize};
 
+use super::file::DatabaseFile;
 use crate::{
     error::{Error, Result},
-    store::sql::connection::file::DatabaseFile,
     util::lock::lock,
 };
 
 const SUFFIX: &str = "-relay.json";
-
-/// The fields of members, registrations and health reports that a renewal changes.
-const RENEWED_FIELDS: [&str; 3] = ["heartbeat", "heartbeatAt", "at"];
 
 /// The latest renewal of each row, by its kind and name.
 #[derive(Clone, Default, Deserialize, Serialize)]
@@ -81,9 +77,8 @@ impl RenewalLog {
         *lock(&self.0) = Some(Renewals::default());
     }
 
-    /// Returns `true` if the change from `old` to `new` belongs in the log.
-    pub(crate) fn accepts(&self, old: &Document, new: &Document) -> bool {
-        lock(&self.0).is_some() && is_renewal(&old.into(), &new.into())
+    pub(crate) fn is_started(&self) -> bool {
+        lock(&self.0).is_some()
     }
 
     pub(crate) fn write(
@@ -112,45 +107,4 @@ fn replace(path: &Path, database: &Path, renewals: &Renewals) -> io::Result<()> 
     let _ = fchown(&file, Some(metadata.uid()), Some(metadata.gid()));
     file.write_all(&serde_json::to_vec(renewals)?)?;
     fs::rename(draft, path)
-}
-
-fn is_renewal(old: &Bson, new: &Bson) -> bool {
-    match (old, new) {
-        (Bson::Document(old), Bson::Document(new)) => {
-            let is_kept = |(field, old): (&String, &Bson)| {
-                let is_renewed = RENEWED_FIELDS.contains(&&**field);
-                let new = new.get(field);
-                new.is_some_and(|new| is_renewed || is_renewal(old, new))
-            };
-            old.len() == new.len() && old.iter().all(is_kept)
-        }
-        (Bson::Array(old), Bson::Array(new)) => {
-            old.len() == new.len() && old.iter().zip(new).all(|(old, new)| is_renewal(old, new))
-        }
-        _ => old == new,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use bson::bson;
-
-    use super::*;
-
-    #[test]
-    fn only_timestamps_are_renewals() {
-        let old = bson!({ "routes": [{ "route": "a", "at": 1 }] });
-        for (new, expected) in [
-            (bson!({ "routes": [{ "route": "a", "at": 2 }] }), true),
-            (bson!({ "routes": [{ "route": "b", "at": 2 }] }), false),
-            (bson!({ "routes": [{ "route": "a" }] }), false),
-            (bson!({ "routes": [] }), false),
-            (
-                bson!({ "routes": [{ "route": "a", "at": 1 }], "at": 1 }),
-                false,
-            ),
-        ] {
-            assert_eq!(is_renewal(&old, &new), expected, "{new}");
-        }
-    }
 }

@@ -12,14 +12,13 @@ use std::{
 use tokio::{runtime::Handle, time::timeout};
 
 use super::{
-    driver::{Connection, Host},
+    driver::{Connection, Host, Record},
     file::{DatabaseFile, OpenFiles},
-    settings,
-    settings::PostgresDefaults,
+    settings::{self, PostgresDefaults},
 };
 use crate::{
     error::{BoxError, ConnectionError},
-    store::sql::{Dialect, Record},
+    store::sql::dialect::Dialect,
     util::lock::lock,
 };
 

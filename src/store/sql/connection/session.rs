@@ -9,14 +9,15 @@ use std::{io, panic::resume_unwind};
 use tokio::time::timeout;
 
 use super::{
-    driver::{Output, Statement},
+    driver::{NO_PARAMS, Output, Params, Record, Statement},
+    handle::SqlDatabase,
     pool::Checkout,
     server::REQUEST_TIMEOUT,
     settings::postgres_prelude,
 };
 use crate::{
     error::{BoxError, Error, Result, SqlFailure},
-    store::sql::{Dialect, NO_PARAMS, Params, Record, SqlDatabase},
+    store::sql::dialect::Dialect,
 };
 
 /// A connection whose requests time out. Dropping it rolls back its transaction.

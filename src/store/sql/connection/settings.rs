@@ -6,7 +6,7 @@
 //! The server's timeouts are shorter than [ours](super::server::REQUEST_TIMEOUT), because closing
 //! a socket does not end a waiting statement.
 
-use crate::store::sql::Dialect;
+use crate::store::sql::dialect::Dialect;
 
 const STATEMENT_SECONDS: u32 = 25;
 

@@ -1,4 +1,4 @@
-//! Opens a SQL database by URL.
+//! Parses the URL of a SQL database.
 //!
 //! A CA file or `verify-ca` turns on full verification. sqlx trusts the system roots in addition to
 //! that file, so without a check of the host name it would accept any publicly issued certificate.
@@ -12,14 +12,10 @@ mod sqlite;
 
 use std::str::FromStr;
 
-use super::{driver, driver::Options};
 use crate::{
     error::Result,
     settings::query::Query,
-    store::{
-        ConnectError, ConnectOptions,
-        sql::{Dialect, Driver, SqlDatabase},
-    },
+    store::{ConnectError, sql::dialect::Dialect},
 };
 
 const INVALID_URL: &str = "expected a URL such as postgres://user:password@host/database, \
@@ -133,57 +129,6 @@ impl Target {
         }
         None
     }
-}
-
-/// Creates a connection pool. Sends no request.
-pub(crate) fn open(url: &str, options: &ConnectOptions) -> Result<SqlDatabase, ConnectError> {
-    let database = match Target::parse(url)? {
-        #[cfg(feature = "postgres")]
-        Target::Postgres { hosts, .. } => {
-            let hosts = hosts.into_iter().map(|mut host| {
-                if let Some(name) = &options.database {
-                    host = host.database(name);
-                }
-                match host.get_application_name() {
-                    Some(_) => host,
-                    None => host.application_name("toa-outbox"),
-                }
-            });
-            open_hosts::<sqlx::Postgres>(hosts.collect(), options)
-        }
-        #[cfg(feature = "mysql")]
-        Target::MySql(hosts) => {
-            let name = options.schema.as_ref().or(options.database.as_ref());
-            let hosts = hosts.into_iter().map(|host| match name {
-                Some(name) => host.database(name),
-                None => host,
-            });
-            open_hosts::<sqlx::MySql>(hosts.collect(), options)
-        }
-        #[cfg(feature = "sqlite")]
-        Target::Sqlite {
-            options: file,
-            has_mode,
-        } => {
-            let mut file = *file;
-            if !has_mode {
-                file = file.create_if_missing(options.may_create);
-            }
-            open_hosts::<sqlx::Sqlite>(vec![file], options)
-        }
-    };
-    database.map_err(ConnectError::Failed)
-}
-
-fn open_hosts<DB: Driver>(
-    hosts: Vec<Options<DB>>,
-    options: &ConnectOptions,
-) -> Result<SqlDatabase> {
-    let (name, path) = hosts.first().map(DB::locate).unwrap_or_default();
-    let to_host = |host: Options<DB>| driver::host::<DB>(move || host.clone());
-    let hosts = hosts.iter().cloned().map(to_host).collect();
-    let pool = SqlDatabase::open_pool(DB::DIALECT, hosts, path, options.max_connections);
-    SqlDatabase::new(pool, name.as_deref(), options.schema.as_deref())
 }
 
 /// Discards the parser's error, which may quote the password.

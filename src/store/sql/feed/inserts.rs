@@ -11,17 +11,17 @@ use std::{
 use async_trait::async_trait;
 use tokio::time::{Instant, sleep};
 
+use super::MAX_POLL_DELAY;
 use crate::{
     error::Result,
     store::{
         feed::{Insert, InsertFeed, Position},
         sql::{
-            NO_PARAMS, Record, Table,
-            database::MAX_POLL_DELAY,
-            list,
+            connection::driver::{NO_PARAMS, Record, list},
             rows::{
                 codec::{Projection, column},
                 scan::{Entry, Rows},
+                table::Table,
             },
         },
     },

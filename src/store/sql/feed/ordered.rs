@@ -14,6 +14,7 @@ use async_trait::async_trait;
 use futures::stream::{self, BoxStream};
 use tokio::time::{Instant, sleep_until};
 
+use super::{MAX_POLL_DELAY, MIN_POLL_DELAY};
 use crate::{
     error::Result,
     model::{
@@ -22,22 +23,22 @@ use crate::{
         transition::Transition,
     },
     store::{
-        StoredId,
+        BATCH_SIZE, StoredId,
         feed::ordered::{
             FeedEntry, FeedError, FeedOptions, FeedStart, OrderedFeed, OrderedRows, Phase,
             Retained, SNAPSHOT_OPERATION, StoredRow, Unsent, cursor_id,
         },
         id::stored_refs,
         sql::{
-            BATCH_SIZE, NO_PARAMS, Params, Record, Table,
-            database::{MAX_POLL_DELAY, MIN_POLL_DELAY},
-            documents::{REGISTRY, parse_document, record_name},
+            connection::driver::{NO_PARAMS, Params, Record},
+            names::{META, REGISTRY, record_name},
             rows::{
-                codec,
-                codec::{NEW, Projection, STAMP, UNSCHEDULED, column},
+                codec::{self, Projection, STAMP, column},
                 scan::Rows,
+                table::Table,
             },
-            schema::META,
+            schema::columns::{NEW, UNSCHEDULED},
+            text::parse_document,
         },
         state,
     },

@@ -12,8 +12,11 @@ use crate::{
         Fetched,
         inspect::{Diagnosis, RowDescription, RowMatch, RowSummary, state_problem},
         sql::{
-            Record, Table,
-            rows::{codec, codec::column},
+            connection::driver::Record,
+            rows::{
+                codec::{self, column},
+                table::Table,
+            },
         },
     },
 };

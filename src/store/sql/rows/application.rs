@@ -7,14 +7,15 @@ use std::time::Duration;
 use bson::Bson;
 use bytes::Bytes;
 
-use super::{codec, codec::NEW};
+use super::codec;
 use crate::{
     error::{Error, Result, SqlFailure},
     model::{canonical, json},
     store::sql::{
-        Dialect, NO_PARAMS, Params, SqlDatabase, TableName,
-        connection::driver::{Connection, list, or_null},
-        schema::{META, Section},
+        connection::driver::{Connection, NO_PARAMS, Params, list, or_null},
+        dialect::Dialect,
+        names::TableName,
+        schema::columns::NEW,
     },
     util::clock::millis,
 };
@@ -415,19 +416,4 @@ fn is_same_json(a: &str, b: &str) -> bool {
         canonical::encode_value(&value).ok()
     };
     a == b || encode(a).is_some_and(|a| Some(a) == encode(b))
-}
-
-impl SqlDatabase {
-    /// Checks the tables of an outbox, and creates those that are missing.
-    pub(crate) async fn ensure_outbox(&self, table: &str, is_ordered: bool) -> Result<()> {
-        self.ensure(Section::Outbox, table, true).await?;
-        if is_ordered {
-            self.ensure(Section::Keys, table, true).await?;
-        }
-        self.ensure(Section::Meta, META, true).await
-    }
-
-    pub(crate) async fn ensure_inbox(&self, table: &str) -> Result<()> {
-        self.ensure(Section::Inbox, table, true).await
-    }
 }

@@ -5,9 +5,9 @@ use std::collections::{HashMap, HashSet};
 use async_trait::async_trait;
 
 use super::{
-    codec,
-    codec::{DEAD, FINISHED, NEW, PARTIAL, Projection, column},
+    codec::{self, Projection, column},
     scan::Scan,
+    table::Table,
 };
 use crate::{
     error::Result,
@@ -16,7 +16,11 @@ use crate::{
         BATCH_SIZE, StoredId,
         backlog::{Backlog, BacklogStats, LaneBacklog, OldestRow, RowFilter},
         evidence::UnconfirmedRow,
-        sql::{NO_PARAMS, Params, Record, Table, text},
+        sql::{
+            connection::driver::{NO_PARAMS, Params, Record},
+            schema::columns::{DEAD, FINISHED, NEW, PARTIAL},
+            text,
+        },
     },
 };
 

@@ -18,27 +18,18 @@ use crate::{
         Defect, Fetched, Malformed, RemainingRoutes, StoredId,
         evidence::{Evidence, FINISHED_ELSEWHERE_AT},
         fetched::{DIGEST_MISMATCH, DIGEST_MISSING, NOT_UTF8},
-        sql::{Dialect, Record, documents::parse_document, text},
-        state,
-        state::LISTS,
+        sql::{
+            connection::driver::Record,
+            dialect::Dialect,
+            schema::columns::{DEAD, FINISHED, MAYBE_JSON, NEW, PARTIAL},
+            text::{self, parse_document},
+        },
+        state::{self, LISTS},
     },
 };
 
-// The values of the `state` column.
-pub(crate) const NEW: i64 = 0;
-pub(crate) const PARTIAL: i64 = 1;
-pub(crate) const DEAD: i64 = 2;
-pub(crate) const FINISHED: i64 = 3;
-
-/// The `due` of a delivery that an ordered sink's cursor schedules.
-pub(crate) const UNSCHEDULED: i64 = -1;
-
 /// The size limit of a payload with its headers. A larger row is malformed, and is never read.
 pub(super) const MAX_BYTES: usize = 16 << 20;
-
-/// The `content_type` of text that is JSON if we can parse it, and otherwise a binary payload.
-/// The databases disagree with us and each other on what JSON is, so a trigger cannot decide that.
-pub(crate) const MAYBE_JSON: &str = "text/x-maybe-json";
 
 /// An expression for a row's [`Stamp`](crate::model::row::Stamp): 20 bits of `id` and 42 of
 /// `created_at`. The time tells a row from a former one, and the id from one of the same statement.

@@ -14,9 +14,9 @@ use std::{
 };
 
 use super::{
-    codec,
-    codec::{DEAD, FINISHED, PARTIAL, Projection, UNSCHEDULED, column},
-    scan::Rows,
+    codec::{self, Projection, column},
+    scan::{HAS_ENTRIES, Rows},
+    table::Table,
 };
 use crate::{
     error::Result,
@@ -28,10 +28,11 @@ use crate::{
     store::{
         id::stored_refs,
         sql::{
-            NO_PARAMS, Params, Record, Table,
-            connection::{driver::or_null, session::Session},
-            list,
-            schema::DELIVERY_COLUMNS,
+            connection::{
+                driver::{NO_PARAMS, Params, Record, list, or_null},
+                session::Session,
+            },
+            schema::columns::{DEAD, DELIVERY_COLUMNS, FINISHED, PARTIAL, UNSCHEDULED},
             text,
         },
     },
@@ -41,9 +42,6 @@ pub(crate) const OPERATION: &str = "comparing the deliveries with the rows";
 
 /// Entries per `INSERT`, to stay within the limits on the number of parameters.
 const INSERT_SIZE: usize = 1000;
-
-/// The condition that a row has entries. A finished one does only if a message was unroutable.
-const HAS_ENTRIES: &str = "delivery IS NOT NULL AND (state + 0 < 3 OR delivery LIKE '%partition%')";
 
 /// The columns after `row_id`, as they are [stored](text).
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -140,11 +138,6 @@ impl<'a> Entry<'a> {
 }
 
 impl Table {
-    /// Returns the condition that an entry is not stale.
-    pub(crate) fn is_live(&self) -> String {
-        format!("{} IS NOT NULL", self.lookup("state", HAS_ENTRIES))
-    }
-
     /// Replaces the entries of `rows`, which `session` has locked.
     pub(super) async fn write_index(
         &self,

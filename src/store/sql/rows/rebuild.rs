@@ -6,15 +6,20 @@ use std::{
     time::{Duration, Instant},
 };
 
+use super::{deliveries::OPERATION, table::Table};
 use crate::{
     error::{Result, SqlFailure},
     store::{
+        BATCH_SIZE,
         check::{Drift, DriftKind},
         inspect::SCAN_TIMEOUT,
         sql::{
-            BATCH_SIZE, Dialect, NO_PARAMS, Table, list,
-            rows::{codec::FINISHED, deliveries::OPERATION},
-            schema::Section,
+            connection::{
+                driver::{NO_PARAMS, list},
+                request::retry_conflicts,
+            },
+            dialect::Dialect,
+            schema::{columns::FINISHED, section::Section},
         },
     },
 };
@@ -104,7 +109,7 @@ impl Table {
             let mut session = database.session("raising the key counters", name).await?;
             database.raise_counters(&mut session, name).await
         };
-        if_counters(crate::store::sql::rows::update::retry_conflicts(raise).await)
+        if_counters(retry_conflicts(raise).await)
     }
 
     /// Reads the page of entries `after` a row id. Returns the row ids of those that are stale, or

@@ -11,16 +11,24 @@ use futures::{
 };
 
 use super::{
-    codec,
-    codec::{DEAD, FINISHED, NEW, PARTIAL, Projection, column},
+    codec::{self, Projection, column},
+    table::Table,
 };
 use crate::{
     error::Result,
     store::{
-        Fetched, RoutedRows, RowBatch, RowClass, RowCursor,
-        sql::{BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, Table, list},
+        BATCH_SIZE, Fetched, RoutedRows, RowBatch, RowClass, RowCursor,
+        sql::{
+            connection::driver::{NO_PARAMS, Params, Record, list},
+            dialect::Dialect,
+            schema::columns::{DEAD, FINISHED, NEW, PARTIAL},
+        },
     },
 };
+
+/// The condition that a row has entries. A finished one does only if a message was unroutable.
+pub(crate) const HAS_ENTRIES: &str =
+    "delivery IS NOT NULL AND (state + 0 < 3 OR delivery LIKE '%partition%')";
 
 /// The most payload bytes in a batch, unless it has a single row.
 const BATCH_BYTES: i64 = 256 << 10;
@@ -283,6 +291,11 @@ impl Table {
             listed: entries.into_iter().collect(),
             ..self.read([], projection)
         }
+    }
+
+    /// Returns the condition that an entry is not stale.
+    pub(crate) fn is_live(&self) -> String {
+        format!("{} IS NOT NULL", self.lookup("state", HAS_ENTRIES))
     }
 }
 

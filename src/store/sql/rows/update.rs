@@ -5,50 +5,36 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use backon::Retryable;
 use futures::future::BoxFuture;
-use tokio::time::{Instant, sleep_until};
 
 use super::{
-    codec,
-    codec::{FINISHED, NEW, Projection, STAMP, column},
+    codec::{self, STAMP, column},
+    table::{Table, is_one_of},
+    transaction::OPERATION,
 };
 use crate::{
-    error::{Error, IgnoredUpdate, Result, SqlFailure},
+    error::{Error, IgnoredUpdate, Result},
     model::{
         row::{Date, RowRef},
         transition::{REGISTRY_MAX_AGE, RegisteredRoutes, Transition, UpdateGroup},
     },
     store::{
-        Store, StoredId,
+        BATCH_SIZE, Store, StoredId,
         id::stored_refs,
         sql::{
-            BATCH_SIZE, Dialect, NO_PARAMS, Params, Record, Table,
-            connection::{driver::or_null, session::Session},
-            list,
-            store::is_one_of,
+            connection::{
+                driver::{NO_PARAMS, Params, Record, list, or_null},
+                session::Session,
+            },
+            dialect::Dialect,
+            schema::columns::{FINISHED, NEW},
         },
     },
-    util::{backoff::retry_delays, clock::millis},
+    util::clock::millis,
 };
-
-const OPERATION: &str = "updating delivery state";
 
 /// The most delivery state in one `UPDATE`, in bytes. MySQL limits the size of a statement.
 const WRITE_BYTES: usize = 2 << 20;
-
-/// Longer than the interval at which the busy handler of SQLite tries again.
-const MAX_PAUSE: Duration = Duration::from_millis(150);
-
-pub(crate) const MAX_RETRIES: usize = 4;
-
-/// Repeats a request that the database aborted because of a deadlock or a lock timeout.
-pub(crate) async fn retry_conflicts<T, F: Future<Output = Result<T>>>(
-    request: impl FnMut() -> F,
-) -> Result<T> {
-    let retry = request.retry(retry_delays().take(MAX_RETRIES));
-    retry.when(|error| error.is_sql(SqlFailure::Conflict)).await
-}
 
 /// A row's `id` and stamp. A table that is partitioned by time cannot enforce that `id` is unique.
 type Key = (i64, i64);
@@ -89,23 +75,6 @@ fn search(runs: &[(String, String)]) -> String {
 }
 
 impl Table {
-    /// Runs a write to many rows. On SQLite, such writes take turns and pause in between, because
-    /// other writers only poll for the lock and would starve.
-    pub(crate) async fn write_batch<T, F: Future<Output = Result<T>>>(
-        &self,
-        request: impl FnMut() -> F,
-    ) -> Result<T> {
-        if self.dialect() != Dialect::Sqlite {
-            return retry_conflicts(request).await;
-        }
-        let mut next_batch_at = self.database.next_batch_at.lock().await;
-        sleep_until(*next_batch_at).await;
-        let started = Instant::now();
-        let result = retry_conflicts(request).await;
-        *next_batch_at = Instant::now() + started.elapsed().min(MAX_PAUSE);
-        result
-    }
-
     pub(crate) async fn transition(
         &self,
         rows: &[RowRef<StoredId>],
@@ -144,14 +113,6 @@ impl Table {
         Ok(matched)
     }
 
-    pub(crate) async fn begin(&self) -> Result<Session> {
-        // This takes a connection of its own, so do not wait for one in the transaction.
-        self.load_hints().await?;
-        let mut session = self.database.session(OPERATION, &self.name).await?;
-        session.begin().await?;
-        Ok(session)
-    }
-
     /// Returns an assignment without effect. PostgreSQL 18 parses the generated columns again for
     /// each row, unless one is affected.
     fn touch(&self) -> &'static str {
@@ -178,19 +139,6 @@ impl Table {
             .database
             .update(OPERATION, &self.name, &sql, &params)
             .await;
-        result.inspect_err(|_| self.forget_hints())
-    }
-
-    /// Locks `rows` in the open transaction of `session`, and returns their summaries.
-    pub(super) async fn lock_rows(
-        &self,
-        session: &mut Session,
-        rows: &[RowRef<StoredId>],
-    ) -> Result<Vec<Record>> {
-        let (sql, params) = self.select_rows(rows, Projection::Summary);
-        let sql = self.apply_hints(&sql);
-        let sql = format!("{sql} ORDER BY event_id {}", self.dialect().for_update());
-        let result = session.query(&sql, &params).await;
         result.inspect_err(|_| self.forget_hints())
     }
 

@@ -1,11 +1,15 @@
-//! Finds out who can write to an outbox, and so forge or suppress its events.
+//! Finds out whether this user can write, and who else can and so could forge or suppress events.
 
-use super::META;
 use crate::{
-    error::Result,
+    error::{Result, SqlFailure},
     store::{
         check::Writers,
-        sql::{Dialect, NO_PARAMS, Table},
+        sql::{
+            connection::{driver::NO_PARAMS, handle::SqlDatabase},
+            dialect::Dialect,
+            names::META,
+            rows::table::Table,
+        },
     },
 };
 
@@ -62,5 +66,53 @@ impl Table {
             public,
             unlisted: scope,
         }))
+    }
+}
+
+impl SqlDatabase {
+    /// Fails unless the user may update `column` and delete from `table`, and insert into it if
+    /// `inserts` is set. Changes nothing, and passes if the table does not exist.
+    pub(crate) async fn check_writes(
+        &self,
+        table: &str,
+        column: &str,
+        inserts: bool,
+    ) -> Result<()> {
+        let quoted = self.dialect.quote(table);
+        let mut statements = vec![
+            format!("EXPLAIN UPDATE {quoted} SET {column} = {column} WHERE 1 = 0"),
+            format!("EXPLAIN DELETE FROM {quoted} WHERE 1 = 0"),
+        ];
+        statements.extend(
+            inserts.then(|| {
+                format!("EXPLAIN INSERT INTO {quoted} SELECT * FROM {quoted} WHERE 1 = 0")
+            }),
+        );
+        let mut session = self.session("checking privileges", table).await?;
+        match session.script(&statements.join("; ")).await {
+            Err(error) if error.is_unauthorized() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails on a replica, and in any other database that is read-only.
+    pub(crate) async fn require_writable(&self) -> Result<()> {
+        let operation = "checking that the database accepts writes";
+        if self.dialect != Dialect::Sqlite {
+            let sql = format!("SELECT {}", self.dialect.is_read_only());
+            let server = self.query(operation, META, &sql, NO_PARAMS).await?;
+            return match server.first() {
+                Some(server) if server.int(0) != 0 => Err(self.read_only_error(operation)),
+                _ => Ok(()),
+            };
+        }
+        // This takes the write lock, but commits nothing.
+        let sql = format!("UPDATE {META} SET body = body WHERE 1 = 0");
+        match self.update(operation, META, &sql, NO_PARAMS).await {
+            Err(error) if !error.is_missing_table() && !error.is_sql(SqlFailure::Conflict) => {
+                Err(error)
+            }
+            _ => Ok(()),
+        }
     }
 }

@@ -7,16 +7,24 @@ use std::collections::BTreeSet;
 
 use async_trait::async_trait;
 
-use self::script::SOURCE;
-pub(crate) use self::script::Script;
-use super::META;
 use crate::{
     error::{Error, Result, SqlFailure},
     store::{
         copy_trigger::{CopyTrigger, CopyTriggers, Identifier, Installed, SourceTable},
-        sql::{Dialect, NO_PARAMS, Params, SqlDatabase, rows::update::retry_conflicts},
+        sql::{
+            connection::{
+                driver::{NO_PARAMS, Params},
+                handle::SqlDatabase,
+                request::retry_conflicts,
+            },
+            dialect::Dialect,
+            names::META,
+        },
     },
 };
+use script::SOURCE;
+
+pub(crate) use self::script::Script;
 
 #[async_trait]
 impl CopyTriggers for SqlDatabase {

@@ -2,14 +2,17 @@
 
 use serde_json::json;
 
-use super::{META, Section, render};
+use super::section::{Section, render};
 use crate::{
     error::{Error, Result},
     store::{
         DdlOptions,
         documents::outbox_id,
         migration::Migration,
-        sql::{Dialect, TableName, documents::record_name},
+        sql::{
+            dialect::Dialect,
+            names::{META, TableName, record_name},
+        },
     },
 };
 

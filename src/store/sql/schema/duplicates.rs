@@ -4,17 +4,19 @@
 //! inserts in between can repeat a restored row. The tools of the other databases create a table
 //! together with its keys.
 
-pub(crate) mod merge;
+mod merge;
 
 use bson::Bson;
 
-use super::META;
 use crate::{
     error::Result,
     store::sql::{
-        NO_PARAMS, Params,
-        connection::session::Session,
-        documents::{MEMBERS, REGISTRY, parse_document},
+        connection::{
+            driver::{NO_PARAMS, Params},
+            session::Session,
+        },
+        names::{MEMBERS, META, REGISTRY},
+        text::parse_document,
     },
 };
 use merge::merge_copies;

@@ -4,7 +4,11 @@ use crate::{
     error::Result,
     store::{
         Hazard,
-        sql::{Dialect, NO_PARAMS, Record, Table},
+        sql::{
+            connection::driver::{NO_PARAMS, Record},
+            dialect::Dialect,
+            rows::table::Table,
+        },
     },
 };
 

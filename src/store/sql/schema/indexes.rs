@@ -2,10 +2,18 @@
 //!
 //! Names prove nothing: a renamed table keeps those of its indexes, and a copy gets new ones.
 
-use super::{Section, duplicates};
+use super::{duplicates, section::Section};
 use crate::{
     error::Result,
-    store::sql::{Dialect, NO_PARAMS, Params, SqlDatabase, Table, connection::session::Session},
+    store::sql::{
+        connection::{
+            driver::{NO_PARAMS, Params},
+            handle::SqlDatabase,
+            session::Session,
+        },
+        dialect::Dialect,
+        rows::table::Table,
+    },
     util::lock::lock,
 };
 
@@ -315,25 +323,5 @@ impl Table {
         });
         *lock(&self.hints) = Some(hints.filter(|(default, real)| default != real).collect());
         Ok(())
-    }
-
-    /// Replaces the default index names in the hints of `sql` with the real ones.
-    pub(crate) async fn resolve_hints(&self, sql: &str) -> Result<String> {
-        if sql.contains(" INDEX") {
-            self.load_hints().await?;
-        }
-        Ok(self.apply_hints(sql))
-    }
-
-    /// Like [`resolve_hints`](Self::resolve_hints), but sends no request.
-    pub(crate) fn apply_hints(&self, sql: &str) -> String {
-        let hints = lock(&self.hints);
-        let replace = |sql: String, (default, real): &(String, String)| sql.replace(default, real);
-        hints.iter().flatten().fold(sql.to_owned(), replace)
-    }
-
-    /// Makes the next request look the names up again. Call this after one has failed.
-    pub(crate) fn forget_hints(&self) {
-        *lock(&self.hints) = None;
     }
 }

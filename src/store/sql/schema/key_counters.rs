@@ -5,11 +5,16 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
+use super::columns::FINISHED;
 use crate::{
     error::Result,
     store::sql::{
-        Dialect, NO_PARAMS, Params, SqlDatabase, connection::session::Session,
-        rows::codec::FINISHED,
+        connection::{
+            driver::{NO_PARAMS, Params},
+            handle::SqlDatabase,
+            session::Session,
+        },
+        dialect::Dialect,
     },
 };
 

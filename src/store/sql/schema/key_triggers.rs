@@ -3,10 +3,16 @@
 //! On PostgreSQL and MySQL they run with the privileges of their *definer* instead of the writer's,
 //! so the application's inserts depend on an account that it does not control.
 
-use super::Section;
+use super::section::Section;
 use crate::{
     error::{Result, SqlFailure},
-    store::sql::{Dialect, NO_PARAMS, Params, SqlDatabase},
+    store::sql::{
+        connection::{
+            driver::{NO_PARAMS, Params},
+            handle::SqlDatabase,
+        },
+        dialect::Dialect,
+    },
 };
 
 pub(crate) enum Numbering {

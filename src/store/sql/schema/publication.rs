@@ -3,12 +3,11 @@
 //! The rules depend on the replica identity, the publication's columns and row filter, and the
 //! server's version. The server applies them when it plans a statement, so we ask it to plan some.
 
-use super::META;
 use crate::{
     error::{Result, SqlFailure},
     store::{
         check::{Drift, DriftKind},
-        sql::{Dialect, Table},
+        sql::{dialect::Dialect, names::META, rows::table::Table},
     },
 };
 

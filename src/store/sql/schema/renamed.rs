@@ -3,10 +3,13 @@
 //! Triggers and foreign keys follow a table when it is renamed, but the tables that belong to it
 //! keep their names. A new outbox with the old name would then share them with the renamed one.
 
-use super::Section;
+use super::section::Section;
 use crate::{
     error::Result,
-    store::sql::{Dialect, NO_PARAMS, SqlDatabase, connection::session::Session},
+    store::sql::{
+        connection::{driver::NO_PARAMS, handle::SqlDatabase, session::Session},
+        dialect::Dialect,
+    },
 };
 
 /// A trigger or foreign key of ours that connects the tables of different outboxes.

@@ -78,7 +78,7 @@ pub(super) fn parse(url: &str) -> Result<MySqlConnectOptions, String> {
             let problem = "TLS is configured, but not required; write ssl-mode=VERIFY_IDENTITY";
             return Err(problem.into());
         }
-        // See the module `connect`.
+        // See the parent module.
         _ if has("ssl-ca") => MySqlSslMode::VerifyIdentity,
         MySqlSslMode::VerifyCa => MySqlSslMode::VerifyIdentity,
         MySqlSslMode::Preferred if needs_tls => MySqlSslMode::Required,

@@ -159,7 +159,7 @@ pub(super) fn parse(url: &str) -> Result<(PgConnectOptions, Option<String>), Str
         options = options.ssl_root_cert_from_pem(Vec::new());
     }
     let mode = match mode {
-        // See the module `connect`.
+        // See the parent module.
         _ if ca.is_some() => PgSslMode::VerifyFull,
         PgSslMode::VerifyCa => PgSslMode::VerifyFull,
         PgSslMode::Prefer if cert.is_some() => PgSslMode::Require,

@@ -6,10 +6,7 @@ use crate::{
     model::canonical,
     store::{
         copy_trigger::{CopyTrigger, Identifier, SourceTable},
-        sql::{
-            Dialect,
-            schema::{META, ddl::split},
-        },
+        sql::{dialect::Dialect, names::META, schema::ddl::split},
     },
 };
 

@@ -7,7 +7,10 @@ use crate::{
     model::row::{MAX_KEY_LEN, MAX_NAME_LEN},
     store::{
         copy_trigger::{CopyTrigger, Identifier, PayloadFormat},
-        sql::{Dialect, rows::codec::MAYBE_JSON, schema::not_in_name},
+        sql::{
+            dialect::Dialect,
+            schema::{columns::MAYBE_JSON, section::not_in_name},
+        },
     },
 };
 

@@ -1,0 +1,111 @@
+//! Opens a database by URL, or beside the application's pool.
+
+use std::{
+    path::PathBuf,
+    ptr,
+    sync::{self, Arc, Weak},
+};
+
+use super::{
+    driver::{self, Driver, Host, Options},
+    file::DatabaseFile,
+    handle::SqlDatabase,
+    pool::Pool,
+    server::Connector,
+    url::Target,
+};
+use crate::{
+    error::Result,
+    store::{ConnectError, ConnectOptions, sql::dialect::Dialect},
+    util::lock::lock,
+};
+
+/// Creates a connection pool. Sends no request.
+pub(crate) fn open(url: &str, options: &ConnectOptions) -> Result<SqlDatabase, ConnectError> {
+    let database = match Target::parse(url)? {
+        #[cfg(feature = "postgres")]
+        Target::Postgres { hosts, .. } => {
+            let hosts = hosts.into_iter().map(|mut host| {
+                if let Some(name) = &options.database {
+                    host = host.database(name);
+                }
+                match host.get_application_name() {
+                    Some(_) => host,
+                    None => host.application_name("toa-outbox"),
+                }
+            });
+            open_hosts::<sqlx::Postgres>(hosts.collect(), options)
+        }
+        #[cfg(feature = "mysql")]
+        Target::MySql(hosts) => {
+            let name = options.schema.as_ref().or(options.database.as_ref());
+            let hosts = hosts.into_iter().map(|host| match name {
+                Some(name) => host.database(name),
+                None => host,
+            });
+            open_hosts::<sqlx::MySql>(hosts.collect(), options)
+        }
+        #[cfg(feature = "sqlite")]
+        Target::Sqlite {
+            options: file,
+            has_mode,
+        } => {
+            let mut file = *file;
+            if !has_mode {
+                file = file.create_if_missing(options.may_create);
+            }
+            open_hosts::<sqlx::Sqlite>(vec![file], options)
+        }
+    };
+    database.map_err(ConnectError::Failed)
+}
+
+fn open_hosts<DB: Driver>(
+    hosts: Vec<Options<DB>>,
+    options: &ConnectOptions,
+) -> Result<SqlDatabase> {
+    let (name, path) = hosts.first().map(DB::locate).unwrap_or_default();
+    let to_host = |host: Options<DB>| driver::host::<DB>(move || host.clone());
+    let hosts = hosts.iter().cloned().map(to_host).collect();
+    let pool = SqlDatabase::open_pool(DB::DIALECT, hosts, path, options.max_connections);
+    SqlDatabase::new(pool, name.as_deref(), options.schema.as_deref())
+}
+
+impl SqlDatabase {
+    /// Connects with the options of `pool`, but outside of it, so that the application cannot
+    /// starve a heartbeat. All handles beside one pool share the largest `max_connections`.
+    pub(crate) fn beside<DB: Driver>(
+        pool: &sqlx::Pool<DB>,
+        schema: Option<&str>,
+        max_connections: u32,
+    ) -> Result<Self> {
+        /// Keyed by the address of the caller's pool, which the value keeps alive.
+        static POOLS: sync::Mutex<Vec<(usize, Weak<Pool>)>> = sync::Mutex::new(Vec::new());
+
+        let (key, options) = (ptr::from_ref(pool.options()).addr(), pool.connect_options());
+        let (name, path) = DB::locate(&options);
+        let mut pools = lock(&POOLS);
+        pools.retain(|(_, own)| own.strong_count() > 0);
+        let mut matches = pools.iter().filter(|(other, _)| *other == key);
+        let own = matches.find_map(|(_, own)| own.upgrade());
+        let own = own.unwrap_or_else(|| {
+            let pool = pool.clone();
+            let host = driver::host::<DB>(move || Arc::unwrap_or_clone(pool.connect_options()));
+            let own = Self::open_pool(DB::DIALECT, vec![host], path, max_connections);
+            pools.push((key, Arc::downgrade(&own)));
+            own
+        });
+        own.grow(max_connections);
+        Self::new(own, name.as_deref(), schema)
+    }
+
+    pub(crate) fn open_pool(
+        dialect: Dialect,
+        hosts: Vec<Host>,
+        path: Option<PathBuf>,
+        max_connections: u32,
+    ) -> Arc<Pool> {
+        let connector = Connector::new(dialect, hosts, path.map(DatabaseFile::new));
+        Pool::new(connector, max_connections)
+    }
+}

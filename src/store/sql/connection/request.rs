@@ -1,0 +1,81 @@
+//! Single requests, each on a session of its own, and their retries.
+
+use backon::Retryable;
+
+use super::{
+    driver::{NO_PARAMS, Params, Record},
+    handle::SqlDatabase,
+};
+use crate::{
+    error::{Error, Result, SqlFailure},
+    store::sql::{dialect::Dialect, names::META},
+    util::backoff::retry_delays,
+};
+
+pub(crate) const MAX_RETRIES: usize = 4;
+
+/// Repeats a request that the database aborted because of a deadlock or a lock timeout.
+pub(crate) async fn retry_conflicts<T, F: Future<Output = Result<T>>>(
+    request: impl FnMut() -> F,
+) -> Result<T> {
+    let retry = request.retry(retry_delays().take(MAX_RETRIES));
+    retry.when(|error| error.is_sql(SqlFailure::Conflict)).await
+}
+
+impl SqlDatabase {
+    pub(crate) async fn query(
+        &self,
+        operation: &'static str,
+        table: &str,
+        sql: &str,
+        params: &Params,
+    ) -> Result<Vec<Record>> {
+        let mut session = self.session(operation, table).await?;
+        let result = session.query(sql, params).await;
+        drop(session);
+        self.explain(result).await
+    }
+
+    pub(crate) async fn update(
+        &self,
+        operation: &'static str,
+        table: &str,
+        sql: &str,
+        params: &Params,
+    ) -> Result<u64> {
+        let mut session = self.session(operation, table).await?;
+        session.update(sql, params).await
+    }
+
+    /// Replaces the error for a missing table if its whole schema is missing.
+    pub(crate) async fn explain<T>(&self, result: Result<T>) -> Result<T> {
+        if result.as_ref().is_err_and(Error::is_missing_table) {
+            self.require_schema().await?;
+        }
+        result
+    }
+
+    /// Returns the server's time in Unix milliseconds.
+    pub(crate) async fn now(&self) -> Result<i64> {
+        let sql = format!("SELECT {}", self.dialect.now());
+        let records = self
+            .query("reading the time", META, &sql, NO_PARAMS)
+            .await?;
+        Ok(records.first().map_or(0, |record| record.int(0)))
+    }
+
+    /// Fails if the configured schema is unusable, which PostgreSQL reports only as missing tables.
+    pub(crate) async fn require_schema(&self) -> Result<()> {
+        let (Dialect::Postgres, Some(schema)) = (self.dialect, &self.schema) else {
+            return Ok(());
+        };
+        let mut session = self.session("finding the schema", schema).await?;
+        let sql = "SELECT 1::bigint WHERE current_schema() IS NOT NULL";
+        if session.query(sql, NO_PARAMS).await?.is_empty() {
+            return Err(self.unsupported(format!(
+                "schema {schema} does not exist, or this user lacks USAGE on it"
+            )));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,160 @@
+//! What `init`, `check` and a starting relay do with the tables of one outbox.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use super::{
+    connection::driver::{NO_PARAMS, or_null},
+    names::META,
+    rows::table::Table,
+    schema::{columns::FINISHED, install::Presence, key_triggers::Numbering, section::Section},
+};
+use crate::{
+    error::Result,
+    model::retention::Retention,
+    settings::Settings,
+    store::{
+        FinishedRows, Hazard, InitOptions, RelayRole, Schema, Store,
+        check::{Drift, DriftKind, Writers},
+    },
+};
+
+#[async_trait]
+impl Schema for Table {
+    async fn finished_rows(&self) -> Result<FinishedRows> {
+        let sql = format!(
+            "SELECT id FROM {} WHERE state = {FINISHED} LIMIT 1",
+            self.quoted()
+        );
+        let finished = self.fetch("looking for finished rows", &sql, NO_PARAMS);
+        Ok(if finished.await?.is_empty() {
+            FinishedRows::None
+        } else {
+            FinishedRows::Retained
+        })
+    }
+
+    async fn hazards(&self) -> Result<Vec<Hazard>> {
+        self.find_hazards().await
+    }
+
+    async fn repair_index(&self, pause: Duration) -> Result<usize> {
+        self.reindex(self.indexed_rows(false), pause).await
+    }
+
+    async fn check_access(&self, _: RelayRole) -> Result<()> {
+        self.database
+            .check_writes(&self.name, "state", false)
+            .await?;
+        self.database
+            .check_writes(&self.deliveries(), "due", true)
+            .await
+    }
+
+    async fn ensure_schema(&self, auto_migrate: bool, role: RelayRole) -> Result<()> {
+        let may_create = auto_migrate && role != RelayRole::Discovering;
+        self.database
+            .ensure(Section::Outbox, &self.name, may_create)
+            .await
+    }
+
+    async fn ensure_keys(&self, settings: &Settings) -> Result<()> {
+        self.database
+            .ensure(Section::Outbox, &self.name, settings.auto_migrate)
+            .await?;
+        self.database
+            .ensure(Section::Keys, &self.name, settings.auto_migrate)
+            .await
+    }
+
+    async fn init(&self, options: InitOptions) -> Result<Option<String>> {
+        let (database, name) = (&self.database, self.name.as_str());
+        for migration in options.migrations.chunks(1) {
+            database.migrate(Section::Meta, META, migration).await?;
+            database.migrate(Section::Outbox, name, migration).await?;
+            if database.presence(Section::Keys, name).await? != Presence::Missing {
+                database.migrate(Section::Keys, name, migration).await?;
+            }
+        }
+        let mut sections = vec![(Section::Meta, META), (Section::Outbox, name)];
+        sections.extend(options.ordered.then_some((Section::Keys, name)));
+        // Check every name before creating anything.
+        let mut incomplete = Vec::new();
+        for (section, name) in sections {
+            if database.presence(section, name).await? != Presence::Complete
+                || section == Section::Outbox && database.lacks_insert_trigger(name).await?
+            {
+                incomplete.push((section, name));
+            }
+        }
+        for (section, name) in incomplete {
+            database.create(section, name).await?;
+            database.ensure(section, name, false).await?;
+        }
+        self.rebuild().await?;
+        if let Some(bytes) = options.max_size {
+            let sql = format!(
+                "UPDATE {name}_usage SET max_bytes = {}",
+                or_null(i64::try_from(bytes).ok())
+            );
+            database
+                .update("setting the size limit", name, &sql, NO_PARAMS)
+                .await?;
+        }
+        database.definer(name).await
+    }
+
+    async fn drift(&self, _: Option<Retention>) -> Result<Vec<Drift>> {
+        let (database, name) = (&self.database, self.name.as_str());
+        let presence = database.presence(Section::Outbox, name).await?;
+        let is_complete = presence == Presence::Complete;
+        let problem = match presence {
+            Presence::Missing if self.has_rows().await? => {
+                let message = format!(
+                    "a table that belongs to it, such as {name}_deliveries, does not exist"
+                );
+                Some((DriftKind::Broken, message))
+            }
+            Presence::Missing => Some((DriftKind::Missing, "the table does not exist".into())),
+            Presence::Broken(problem) => Some((DriftKind::Broken, problem)),
+            Presence::Complete if database.lacks_insert_trigger(name).await? => {
+                let message = "the trigger toa_outbox_check is missing or disabled, so malformed \
+                               rows may be accepted";
+                Some((DriftKind::Validator, message.into()))
+            }
+            Presence::Complete => None,
+        };
+        let mut drift = Vec::from_iter(problem.map(|(kind, it)| Drift::repairable(kind, it, name)));
+        match database.numbering(name).await? {
+            Numbering::Absent | Numbering::Working => {}
+            Numbering::Broken(problem) => drift.push(Drift::new(
+                DriftKind::Broken,
+                problem,
+                format!(
+                    "as an administrator whose account will be kept, run: toa-outbox init --ordered {name}"
+                ),
+            )),
+            Numbering::Unverified => drift.push(Drift::new(
+                DriftKind::Unmanaged,
+                "cannot verify the definer of the triggers, without which every insert fails",
+                format!(
+                    "grant this user `INSERT (name)` on {name}, which is too little to write an event"
+                ),
+            )),
+        }
+        if is_complete {
+            drift.extend(self.derived_drift().await?);
+            drift.extend(self.publication_drift().await?);
+        }
+        Ok(drift)
+    }
+
+    async fn detached_sources(&self) -> Result<Vec<String>> {
+        self.database.detached_sources(&self.name).await
+    }
+
+    async fn writers(&self) -> Result<Option<Writers>> {
+        self.list_writers().await
+    }
+}

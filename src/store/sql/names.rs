@@ -1,0 +1,83 @@
+//! The names of tables, and of the rows in `outbox_meta`.
+
+use bson::{Bson, Document};
+
+use super::dialect::Dialect;
+use crate::{
+    error::{Error, Result},
+    model::canonical,
+    settings::mask_uris,
+};
+
+/// Holds the registry, the groups, statistics and the audit log of all outboxes in a schema.
+pub(crate) const META: &str = "outbox_meta";
+
+// The values of the `kind` column.
+pub(crate) const REGISTRY: &str = "registry";
+pub(crate) const MEMBERS: &str = "members";
+pub(crate) const STATS: &str = "stats";
+pub(crate) const ACTIONS: &str = "actions";
+
+/// PostgreSQL's limit for identifiers.
+const MAX_NAME_LEN: usize = 63;
+
+/// Leaves room for the suffixes of the related tables and indexes.
+const MAX_TABLE_LEN: usize = 40;
+
+/// The size of the `name` column on MySQL.
+const MAX_RECORD_NAME_LEN: usize = 512;
+
+/// A validated table name. Only lowercase is allowed, because the databases fold case differently
+/// and the registry must know a table under one name.
+#[derive(Clone, Debug)]
+pub(crate) struct TableName {
+    pub(crate) schema: Option<String>,
+    pub(crate) table: String,
+}
+
+impl TableName {
+    pub(crate) fn parse(name: &str) -> Result<Self> {
+        let (schema, table) = name
+            .split_once('.')
+            .map_or((None, name), |it| (Some(it.0), it.1));
+        let is_valid_schema = schema.is_none_or(|it| is_identifier(it, MAX_NAME_LEN));
+        if !is_valid_schema || !is_identifier(table, MAX_TABLE_LEN) || table == META {
+            let expected = format!(
+                "expected TABLE or SCHEMA.TABLE, of a-z, 0-9 and _ and not starting with a digit; \
+                 a table name has at most {MAX_TABLE_LEN} characters and is not {META}"
+            );
+            return Err(Error::setting("table", "name", mask_uris(name), expected));
+        }
+        Ok(Self {
+            schema: schema.map(str::to_owned),
+            table: table.to_owned(),
+        })
+    }
+
+    pub(crate) fn check_schema(name: &str, dialect: Dialect) -> Result<()> {
+        let expected = match dialect {
+            Dialect::Sqlite => "SQLite has no schemas; use an unqualified table name",
+            _ if is_identifier(name, MAX_NAME_LEN) => return Ok(()),
+            _ => "expected up to 63 of a-z, 0-9 and _, not starting with a digit",
+        };
+        Err(Error::setting("schema", "name", mask_uris(name), expected))
+    }
+}
+
+fn is_identifier(name: &str, max_len: usize) -> bool {
+    (1..=max_len).contains(&name.len())
+        && !name.starts_with(|first: char| first.is_ascii_digit())
+        && name
+            .bytes()
+            .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
+}
+
+/// Returns the `name` of the registry document with this `_id`.
+pub(crate) fn record_name(id: &Document) -> String {
+    let name = Bson::from(id).into_relaxed_extjson().to_string();
+    if name.len() <= MAX_RECORD_NAME_LEN {
+        name
+    } else {
+        hex::encode(canonical::digest(name.as_bytes()))
+    }
+}

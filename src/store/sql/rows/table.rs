@@ -1,0 +1,238 @@
+//! A handle to one outbox table, and the ways to send a query to it.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use tokio::{sync::oneshot, time::Instant};
+
+use super::codec::{self, Projection, STAMP};
+use crate::{
+    error::Result,
+    model::row::{RowId, RowRef},
+    store::{
+        BATCH_SIZE, Fetched, StoreOptions, StoredId,
+        sql::{
+            connection::{
+                driver::{NO_PARAMS, Params, Record, list},
+                handle::SqlDatabase,
+                pool::Poll,
+            },
+            dialect::Dialect,
+            feed::inserts::Tail,
+            schema::indexes::Hints,
+        },
+    },
+    util::lock::lock,
+};
+
+/// An outbox is quiet once it has had no new row for this long.
+const QUIET_AFTER: Duration = Duration::from_secs(1);
+
+#[derive(Clone)]
+pub(crate) struct Table {
+    pub(crate) database: SqlDatabase,
+    /// Validated and unqualified.
+    pub(crate) name: String,
+    pub(crate) require_digest: bool,
+    /// The position of `find_recent`.
+    pub(crate) tail: Arc<tokio::sync::Mutex<Option<Tail>>>,
+    /// `None` until the names of the indexes are looked up.
+    pub(crate) hints: Arc<Mutex<Option<Hints>>>,
+    /// Since when polls have succeeded without finding a new row.
+    quiet_since: Arc<Mutex<Option<Instant>>>,
+}
+
+impl Table {
+    pub(crate) fn new(database: &SqlDatabase, name: &str, options: StoreOptions) -> Self {
+        Self {
+            database: database.clone(),
+            name: name.to_owned(),
+            require_digest: options.require_digest,
+            tail: Arc::default(),
+            hints: Arc::default(),
+            quiet_since: Arc::default(),
+        }
+    }
+
+    pub(crate) fn dialect(&self) -> Dialect {
+        self.database.dialect
+    }
+
+    pub(crate) fn quoted(&self) -> String {
+        self.dialect().quote(&self.name)
+    }
+
+    pub(crate) fn deliveries(&self) -> String {
+        format!("{}_deliveries", self.name)
+    }
+
+    pub(crate) async fn fetch(
+        &self,
+        operation: &'static str,
+        sql: &str,
+        params: &Params,
+    ) -> Result<Vec<Record>> {
+        let sql = self.resolve_hints(sql).await?;
+        let result = self
+            .database
+            .query(operation, &self.name, &sql, params)
+            .await;
+        result.inspect_err(|_| {
+            self.forget_hints();
+            // A locked or unreadable table must not fail the polls of the others.
+            *lock(&self.quiet_since) = None;
+        })
+    }
+
+    /// Returns the only record, or one in which every column is null.
+    pub(crate) async fn fetch_one(
+        &self,
+        operation: &'static str,
+        sql: &str,
+        params: &Params,
+    ) -> Result<Record> {
+        Ok(self
+            .fetch(operation, sql, params)
+            .await?
+            .pop()
+            .unwrap_or_default())
+    }
+
+    /// Like [`fetch`](Self::fetch), for a recurring query whose result is small and usually empty.
+    pub(crate) async fn poll(
+        &self,
+        operation: &'static str,
+        sql: &str,
+        params: &Params,
+    ) -> Result<Vec<Record>> {
+        match self.poll_combined(sql, params).await {
+            Some(records) => Ok(records),
+            None => self.fetch(operation, sql, params).await,
+        }
+    }
+
+    /// Returns `true` if the outbox is quiet, and the query has no result.
+    pub(crate) async fn finds_nothing(&self, sql: &str, params: &Params) -> bool {
+        let records = self.poll_combined(sql, params).await;
+        records.is_some_and(|records| records.is_empty())
+    }
+
+    /// Returns `None` if the outbox is not quiet, or if any of the combined polls has failed.
+    async fn poll_combined(&self, sql: &str, params: &Params) -> Option<Vec<Record>> {
+        let is_quiet = lock(&self.quiet_since).is_some_and(|it| it.elapsed() >= QUIET_AFTER);
+        if !is_quiet || self.dialect() == Dialect::Sqlite {
+            return None;
+        }
+        let (result, receiver) = oneshot::channel();
+        let sql = params.inline(&self.apply_hints(sql), self.dialect());
+        self.database.enqueue(Poll { sql, result });
+        receiver.await.ok()
+    }
+
+    /// Records whether a successful poll for new rows has found any.
+    pub(crate) fn record_activity(&self, has_new_rows: bool) {
+        let mut since = lock(&self.quiet_since);
+        *since = (!has_new_rows).then(|| since.unwrap_or_else(Instant::now));
+    }
+
+    /// Replaces the default index names in the hints of `sql` with the real ones.
+    pub(crate) async fn resolve_hints(&self, sql: &str) -> Result<String> {
+        if sql.contains(" INDEX") {
+            self.load_hints().await?;
+        }
+        Ok(self.apply_hints(sql))
+    }
+
+    /// Like [`resolve_hints`](Self::resolve_hints), but sends no request.
+    pub(crate) fn apply_hints(&self, sql: &str) -> String {
+        let hints = lock(&self.hints);
+        let replace = |sql: String, (default, real): &(String, String)| sql.replace(default, real);
+        hints.iter().flatten().fold(sql.to_owned(), replace)
+    }
+
+    /// Makes the next request look the names up again. Call this after one has failed.
+    pub(crate) fn forget_hints(&self) {
+        *lock(&self.hints) = None;
+    }
+
+    /// Returns 0 for an empty table.
+    pub(crate) async fn max_id(&self) -> Result<i64> {
+        let sql = format!("SELECT id FROM {} ORDER BY id DESC LIMIT 1", self.quoted());
+        Ok(self
+            .fetch_one("reading the highest id", &sql, NO_PARAMS)
+            .await?
+            .int(0))
+    }
+
+    /// Returns a query for `rows`, which uses the index on `event_id`.
+    pub(crate) fn select_rows(
+        &self,
+        rows: &[RowRef<StoredId>],
+        projection: Projection,
+    ) -> (String, Params) {
+        let (dialect, mut params) = (self.dialect(), Params::default());
+        let sql = format!(
+            "SELECT {} FROM {} WHERE {}",
+            projection.columns(dialect),
+            dialect.indexed(&self.name, "by_event"),
+            is_one_of(rows, dialect, &mut params),
+        );
+        (sql, params)
+    }
+
+    pub(crate) async fn read_rows(
+        &self,
+        rows: &[RowRef<StoredId>],
+        projection: Projection,
+    ) -> Result<Vec<Record>> {
+        let mut records = Vec::new();
+        for rows in rows.chunks(BATCH_SIZE as usize) {
+            let (sql, params) = self.select_rows(rows, projection);
+            records.extend(self.fetch("reading rows by id", &sql, &params).await?);
+        }
+        Ok(records)
+    }
+
+    /// Decodes a record that was read with its payload.
+    pub(crate) fn decode(&self, record: Record) -> Fetched {
+        codec::decode(record, self.dialect(), self.require_digest)
+    }
+}
+
+/// Returns the condition that matches `rows`, but no other rows with their ids.
+pub(crate) fn is_one_of(
+    rows: &[RowRef<StoredId>],
+    dialect: Dialect,
+    params: &mut Params,
+) -> String {
+    let ids = BTreeSet::from_iter(rows.iter().filter_map(|row| as_text(&row.id)));
+    let stamps = rows.iter().filter_map(|row| Some(row.stamp?.0));
+    let unstamped = rows.iter().filter(|row| row.stamp.is_none());
+    let unstamped = BTreeSet::from_iter(unstamped.filter_map(|row| as_text(&row.id)));
+    let opaque = rows.iter().filter_map(|row| match &row.id {
+        StoredId::Opaque(bytes) => Some(bytes),
+        _ => None,
+    });
+    let bound = ids.iter().map(|id| params.bind(*id));
+    let values = bound.chain(opaque.map(|bytes| dialect.invalid_text(bytes)));
+    let has_id = format!("event_id IN ({})", list(values));
+    if unstamped == ids {
+        return has_id;
+    }
+    // Separate lists are as exact as a list of pairs, which not every planner can hash.
+    format!(
+        "{has_id} AND ({STAMP} IN ({}) OR event_id IN ({}))",
+        list(stamps),
+        params.bind_all(unstamped),
+    )
+}
+
+fn as_text(id: &StoredId) -> Option<&str> {
+    match id {
+        StoredId::Valid(RowId::Text(text)) => Some(text),
+        _ => None,
+    }
+}

@@ -1,0 +1,90 @@
+//! Finds schemas, tables and columns in the database's catalog.
+
+use crate::{
+    error::{Result, SqlFailure},
+    store::sql::{
+        connection::{
+            driver::{NO_PARAMS, Params},
+            handle::SqlDatabase,
+        },
+        dialect::Dialect,
+        names::META,
+    },
+};
+
+impl SqlDatabase {
+    pub(crate) async fn catalog(&self, params: &Params, sql: &str) -> Result<Vec<String>> {
+        let records = self.query("reading the catalog", "*", sql, params).await?;
+        if records.is_empty() {
+            self.require_schema().await?;
+        }
+        Ok(records
+            .iter()
+            .filter_map(|it| Some(it.text(0)?.to_owned()))
+            .collect())
+    }
+
+    pub(crate) async fn table_names(&self) -> Result<Vec<String>> {
+        self.catalog(NO_PARAMS, match self.dialect {
+            Dialect::Postgres => "SELECT tablename::text FROM pg_tables WHERE schemaname = current_schema()",
+            Dialect::MySql => "SELECT table_name FROM information_schema.tables WHERE table_schema = database() AND table_type = 'BASE TABLE'",
+            Dialect::Sqlite => "SELECT name FROM sqlite_master WHERE type = 'table'",
+        }).await
+    }
+
+    /// Returns those of `columns` that `table` lacks, or `None` if there is no such table.
+    pub(crate) async fn missing_columns(
+        &self,
+        table: &str,
+        columns: &str,
+    ) -> Result<Option<String>> {
+        let mut params = Params::default();
+        let name = params.bind(table);
+        let sql = match self.dialect {
+            Dialect::Postgres => format!(
+                "SELECT attname::text FROM pg_attribute WHERE attrelid = to_regclass({name})"
+            ),
+            Dialect::MySql => format!(
+                "SELECT column_name FROM information_schema.columns \
+                 WHERE table_schema = database() AND table_name = {name}"
+            ),
+            Dialect::Sqlite => format!("SELECT name FROM pragma_table_xinfo({name})"),
+        };
+        let existing = self.catalog(&params, &sql).await?;
+        if existing.is_empty() {
+            // MySQL's catalog hides the tables that the user has no privilege on.
+            let sql = format!("SELECT 1 FROM {} WHERE 1 = 0", self.dialect.quote(table));
+            return match self
+                .query("checking the columns", table, &sql, NO_PARAMS)
+                .await
+            {
+                Err(error) if !error.is_sql(SqlFailure::MissingTable) => Err(error),
+                _ => Ok(None),
+            };
+        }
+        let missing = columns
+            .split(", ")
+            .filter(|column| existing.iter().all(|it| it != column));
+        Ok(Some(Vec::from_iter(missing).join(", ")))
+    }
+
+    /// Returns the options that select the other schemas with outboxes. Best effort.
+    pub(crate) async fn other_schemas(&self) -> Vec<String> {
+        if self.dialect != Dialect::Postgres {
+            return Vec::new();
+        }
+        let sql = format!(
+            "SELECT '--schema ' || schemaname FROM pg_tables WHERE tablename = '{META}' \
+             AND schemaname <> current_schema()"
+        );
+        self.catalog(NO_PARAMS, &sql).await.unwrap_or_default()
+    }
+
+    /// Returns a remedy for a missing table, to be appended to an error, or an empty string.
+    pub(crate) async fn suggest_schema(&self) -> String {
+        match self.other_schemas().await.join(" or ") {
+            options if options.is_empty() => options,
+            options => format!("; for the outboxes of another schema, pass {options}"),
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! Verifies the tables of a section, and creates what they lack.
+//!
+//! A relay runs DDL only for what is missing, because even DDL without effect blocks inserts.
+
+use super::{
+    columns::OUTBOX_COLUMNS, indexes::without_indexes, key_triggers::Numbering, section::Section,
+};
+use crate::{
+    error::Result,
+    store::{
+        migration::{MIGRATIONS, Migration},
+        sql::{
+            connection::{
+                driver::{NO_PARAMS, Params},
+                handle::SqlDatabase,
+                request::retry_conflicts,
+                session::Session,
+            },
+            dialect::Dialect,
+            names::META,
+        },
+    },
+};
+
+/// The key of the PostgreSQL advisory lock that serializes DDL.
+const DDL_LOCK: i64 = i64::from_be_bytes(*b"toa-outb");
+
+/// How long to wait for another process that runs the same DDL on MySQL.
+const DDL_LOCK_SECONDS: u32 = 10;
+
+#[derive(PartialEq, Eq)]
+pub(crate) enum Presence {
+    /// One of the section's tables does not exist.
+    Missing,
+    /// An index or a trigger is missing or does not work, as the text describes.
+    Broken(String),
+    Complete,
+}
+
+impl SqlDatabase {
+    /// Fails if the name of one of the section's tables is taken by a table that is not ours.
+    pub(crate) async fn presence(&self, section: Section, table: &str) -> Result<Presence> {
+        let (mut is_missing, mut is_hidden) = (false, false);
+        for (suffix, columns) in section.tables(self.dialect) {
+            let name = format!("{table}{suffix}");
+            match self.missing_columns(&name, columns).await {
+                // Only the triggers need access to the counters.
+                Err(error) if section == Section::Keys && error.is_unauthorized() => {
+                    is_hidden = true
+                }
+                Err(error) => return Err(error),
+                Ok(None) => is_missing = true,
+                Ok(Some(missing)) if missing.is_empty() => {}
+                Ok(Some(missing)) => {
+                    return Err(self.unsupported(format!(
+                        "table {name} does not have the schema of toa-outbox (missing columns: \
+                         {missing}) and was left unchanged; choose another table name or schema"
+                    )));
+                }
+            }
+        }
+        if is_missing {
+            return Ok(Presence::Missing);
+        }
+        if section == Section::Keys {
+            match self.numbering(table).await? {
+                Numbering::Absent => {
+                    return Ok(Presence::Broken("no trigger numbers its keys".into()));
+                }
+                Numbering::Broken(problem) => return Ok(Presence::Broken(problem)),
+                _ if is_hidden => return Ok(Presence::Complete),
+                Numbering::Unverified | Numbering::Working => {}
+            }
+        }
+        // SQLite's triggers may still work, and `check` compares their results with the rows.
+        if self.dialect != Dialect::Sqlite
+            && let Some(stale_link) = self.find_stale_links(section, table).await?.pop()
+        {
+            return Ok(Presence::Broken(stale_link.problem));
+        }
+        Ok(match self.missing_index(section, table).await? {
+            Some(problem) => Presence::Broken(problem),
+            None => Presence::Complete,
+        })
+    }
+
+    /// Creates the section if `may_create` is set. Fails unless it is complete.
+    pub(crate) async fn ensure(
+        &self,
+        section: Section,
+        table: &str,
+        may_create: bool,
+    ) -> Result<()> {
+        let mut presence = self.presence(section, table).await?;
+        // Building an index of an existing outbox blocks its writers, so that is left to `init`.
+        let is_cheap = !matches!(presence, Presence::Broken(_)) || section != Section::Outbox;
+        if presence != Presence::Complete && may_create && is_cheap {
+            self.create(section, table).await?;
+            presence = self.presence(section, table).await?;
+        }
+        let problem = match presence {
+            Presence::Complete => return Ok(()),
+            Presence::Missing if section == Section::Meta => {
+                format!("table {table} does not exist")
+            }
+            Presence::Missing => {
+                format!("table {table}, or one that belongs to it, does not exist")
+            }
+            Presence::Broken(problem) => format!("table {table} is not usable: {problem}"),
+        };
+        let arguments = match section {
+            Section::Keys => format!(" --ordered {table}"),
+            Section::Outbox => format!(" {table}"),
+            Section::Meta | Section::Inbox => String::new(),
+        };
+        let restored = match section {
+            Section::Meta => {
+                " (for a moved outbox, with the `--name` and `--retention` that it had)"
+            }
+            _ => "",
+        };
+        let elsewhere = match section {
+            Section::Meta => self.suggest_schema().await,
+            _ => String::new(),
+        };
+        Err(self.unsupported(format!(
+            "{problem}; run `toa-outbox init{arguments}`{restored}, or add `--print` to see the \
+             DDL{elsewhere}"
+        )))
+    }
+
+    /// Checks the tables of an outbox, and creates those that are missing.
+    pub(crate) async fn ensure_outbox(&self, table: &str, is_ordered: bool) -> Result<()> {
+        self.ensure(Section::Outbox, table, true).await?;
+        if is_ordered {
+            self.ensure(Section::Keys, table, true).await?;
+        }
+        self.ensure(Section::Meta, META, true).await
+    }
+
+    pub(crate) async fn ensure_inbox(&self, table: &str) -> Result<()> {
+        self.ensure(Section::Inbox, table, true).await
+    }
+
+    /// Returns `true` if the outbox is ready for a writer, who may have no access to other tables.
+    pub(crate) async fn accepts_rows(&self, table: &str, is_ordered: bool) -> Result<bool> {
+        let missing = self.missing_columns(table, OUTBOX_COLUMNS).await?;
+        Ok(missing.is_some_and(|missing| missing.is_empty())
+            && (!is_ordered || self.presence(Section::Keys, table).await? == Presence::Complete))
+    }
+
+    /// Returns `true` if a PostgreSQL outbox has lost the trigger that validates inserts.
+    pub(crate) async fn lacks_insert_trigger(&self, table: &str) -> Result<bool> {
+        if self.dialect != Dialect::Postgres {
+            return Ok(false);
+        }
+        let mut params = Params::default();
+        let sql = format!(
+            "SELECT tgname::text FROM pg_trigger WHERE tgrelid = to_regclass({}) \
+             AND tgname = 'toa_outbox_check' AND tgenabled <> 'D'",
+            params.bind(table)
+        );
+        Ok(self.catalog(&params, &sql).await?.is_empty())
+    }
+
+    /// Runs the section's DDL. Idempotent, and safe to run concurrently.
+    pub(crate) async fn create(&self, section: Section, table: &str) -> Result<()> {
+        // Migrations are idempotent, so this also repairs what an earlier one created.
+        self.migrate(section, table, &MIGRATIONS).await
+    }
+
+    /// Runs the statements that `migrations` have for the section, if any.
+    pub(crate) async fn migrate(
+        &self,
+        section: Section,
+        table: &str,
+        migrations: &[Migration],
+    ) -> Result<()> {
+        self.enable_wal().await?;
+        for migration in migrations {
+            if let Some(ddl) = section.ddl(migration, self.dialect, None, table) {
+                let creates = migration.version == 1;
+                retry_conflicts(|| self.run_ddl(section, table, &ddl, creates)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a transaction for DDL.
+    pub(crate) async fn ddl_session(
+        &self,
+        operation: &'static str,
+        table: &str,
+    ) -> Result<Session> {
+        let mut session = self.session(operation, table).await?;
+        if self.dialect == Dialect::MySql {
+            session.mark_altered();
+        }
+        session.begin().await?;
+        // Inserts queue behind DDL that waits for an open transaction, so it must give up soon.
+        match self.dialect {
+            Dialect::Postgres => {
+                let lock = format!(
+                    "SET LOCAL lock_timeout = 0; SELECT pg_advisory_xact_lock({DDL_LOCK}); \
+                     SET LOCAL lock_timeout = '200ms'"
+                );
+                session.script(&lock).await?;
+            }
+            Dialect::MySql => session.script("SET SESSION lock_wait_timeout = 1").await?,
+            Dialect::Sqlite => {}
+        }
+        Ok(session)
+    }
+
+    /// Runs `ddl`, allowing for tables that were restored, copied or renamed. `creates` is `true`
+    /// for the first migration.
+    async fn run_ddl(&self, section: Section, table: &str, ddl: &str, creates: bool) -> Result<()> {
+        // Asked first, because a pooler may have no second connection while the transaction is open.
+        let has_numbers =
+            creates && section == Section::Keys && self.has_numbered_backlog(table).await?;
+        let mut session = self.ddl_session("creating the schema", table).await?;
+        let has_definer = (self.dialect, section) == (Dialect::MySql, Section::Keys);
+        if self.dialect == Dialect::MySql && matches!(section, Section::Outbox | Section::Keys) {
+            // These scripts check and change the schema in separate statements.
+            let name = format!("sha2(concat(database(), '.{table}'), 256)");
+            let lock = format!("DO get_lock({name}, {DDL_LOCK_SECONDS})");
+            session.script(&lock).await?;
+        }
+        if has_definer {
+            // The script replaces the triggers, so of concurrent callers only the first runs it.
+            // Of the other connections, only the reserved one is sure to become free.
+            let catalog = self.prioritized();
+            if creates && catalog.presence(section, table).await? == Presence::Complete {
+                return Ok(());
+            }
+            catalog.require_trigger_names(table).await?;
+            // MariaDB's triggers cannot use their definer's roles, so the script must not either.
+            session.script("/*M! SET ROLE NONE */").await?;
+        }
+        // The counters must continue from the rows before a trigger uses them.
+        if has_numbers && let Some((create_table, _)) = ddl.split_once(";\n") {
+            session.script(create_table).await?;
+            self.raise_counters(&mut session, table).await?;
+        }
+        self.remove_stale_links(&mut session, section, table)
+            .await?;
+        match section {
+            Section::Outbox => session.script(&without_indexes(ddl)).await?,
+            Section::Meta | Section::Keys | Section::Inbox => session.script(ddl).await?,
+        }
+        self.remove_stale_links(&mut session, section, table)
+            .await?;
+        self.create_indexes(&mut session, section, table).await?;
+        session.commit().await?;
+        if has_definer && let Some(definer) = self.definer(table).await? {
+            tracing::info!(
+                table,
+                definer,
+                "created triggers; inserts fail if their definer is dropped"
+            );
+        }
+        Ok(())
+    }
+
+    /// Switches SQLite to its write-ahead log, without which polls would block writers.
+    pub(crate) async fn enable_wal(&self) -> Result<()> {
+        if self.dialect != Dialect::Sqlite {
+            return Ok(());
+        }
+        // This statement ignores the busy timeout.
+        let request = || {
+            self.query(
+                "enabling WAL mode",
+                "*",
+                "PRAGMA journal_mode = WAL",
+                NO_PARAMS,
+            )
+        };
+        retry_conflicts(request).await.map(drop)
+    }
+}

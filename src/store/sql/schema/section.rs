@@ -1,0 +1,101 @@
+//! The parts of a migration, and the tables that each creates.
+
+use super::columns::{DELIVERY_COLUMNS, OUTBOX_COLUMNS};
+use crate::{
+    model::row::NOT_IN_NAME,
+    store::{
+        migration::Migration,
+        sql::{connection::driver::list, dialect::Dialect},
+    },
+};
+
+/// A part of the DDL.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Section {
+    Meta,
+    Outbox,
+    /// The counters and triggers that number the rows of each key.
+    Keys,
+    Inbox,
+}
+
+impl Section {
+    /// Returns `None` if `migration` does not change this section.
+    pub(crate) fn ddl(
+        self,
+        migration: &Migration,
+        dialect: Dialect,
+        schema: Option<&str>,
+        table: &str,
+    ) -> Option<String> {
+        let title = match self {
+            Self::Meta => "meta",
+            Self::Outbox => "outbox",
+            Self::Keys => "keys",
+            Self::Inbox => "inbox",
+        };
+        render(title, migration, dialect, schema, table)
+    }
+
+    /// Returns the suffix and the columns of each table.
+    pub(super) fn tables(self, dialect: Dialect) -> &'static [(&'static str, &'static str)] {
+        const OUTBOX: &[(&str, &str)] = &[
+            ("", OUTBOX_COLUMNS),
+            ("_deliveries", DELIVERY_COLUMNS),
+            ("_usage", "bytes, max_bytes"),
+        ];
+        match self {
+            Self::Meta => &[("", "kind, name, body, expires_at")],
+            Self::Outbox if dialect == Dialect::Sqlite => OUTBOX,
+            Self::Outbox => &OUTBOX[..2],
+            Self::Keys => &[("_keys", "msg_key, seq, lane")],
+            Self::Inbox => &[("", "message_key, handled_at")],
+        }
+    }
+}
+
+/// Returns the section `title` of a migration, if it has one.
+pub(crate) fn render(
+    title: &str,
+    migration: &Migration,
+    dialect: Dialect,
+    schema: Option<&str>,
+    table: &str,
+) -> Option<String> {
+    let [postgres, mysql, sqlite] = migration.scripts;
+    let template = match dialect {
+        Dialect::Postgres => postgres,
+        Dialect::MySql => mysql,
+        Dialect::Sqlite => sqlite,
+    };
+    let mut sections = template.split("-- section: ");
+    let section = sections.find_map(|it| it.strip_prefix(title))?.trim();
+    let prefix = schema.map_or_else(String::new, |it| dialect.quote(it) + ".");
+    let sql = section
+        .replace("{schema}", &prefix)
+        .replace("{not_in_name}", &not_in_name(dialect))
+        .replace("{table}", table);
+    Some(sql.replace("{now}", dialect.now()))
+}
+
+/// Returns an expression for the characters that an event name must not contain: on SQLite a text
+/// of them, and otherwise a regular expression.
+pub(crate) fn not_in_name(dialect: Dialect) -> String {
+    let codes = NOT_IN_NAME.chars().map(u32::from);
+    match dialect {
+        // Its `[:space:]` depends on the locale. `SQL_ASCII` takes each byte for a character.
+        Dialect::Postgres => {
+            let class = |limit| {
+                let codes = codes.clone().filter(|code| *code < limit);
+                String::from_iter(codes.map(|code| format!(r"\\u{code:04x}")))
+            };
+            format!(
+                "(CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN E'[{}]' ELSE E'[{}]' END)",
+                class(0x80),
+                class(u32::MAX)
+            )
+        }
+        Dialect::MySql => "'[[:space:]/*]'".into(),
+        Dialect::Sqlite => format!("char({})", list(codes)),
+    }
+}
