@@ -36,7 +36,7 @@ impl Schema for Table {
     }
 
     async fn hazards(&self) -> Result<Vec<Hazard>> {
-        self.find_hazards().await
+        self.database.find_hazards(&self.name).await
     }
 
     async fn repair_index(&self, pause: Duration) -> Result<usize> {
@@ -145,7 +145,7 @@ impl Schema for Table {
         }
         if is_complete {
             drift.extend(self.derived_drift().await?);
-            drift.extend(self.publication_drift().await?);
+            drift.extend(database.publication_drift(name).await?);
         }
         Ok(drift)
     }
@@ -155,6 +155,6 @@ impl Schema for Table {
     }
 
     async fn writers(&self) -> Result<Option<Writers>> {
-        self.list_writers().await
+        self.database.list_writers(&self.name).await
     }
 }

@@ -7,5 +7,6 @@ mod deliveries;
 mod rebuild;
 pub(crate) mod scan;
 pub(crate) mod table;
+pub(crate) mod tail;
 mod transaction;
 mod update;

@@ -11,13 +11,11 @@ use futures::{
 
 use super::{
     connection::driver::{NO_PARAMS, Params, list},
-    feed::{
-        inserts::{self, Tail},
-        ordered::SinkRows,
-    },
+    feed::{inserts, ordered::SinkRows},
     rows::{
         codec::{self, Projection},
         table::Table,
+        tail,
     },
     schema::columns::{NEW, PARTIAL, UNSCHEDULED},
 };
@@ -110,7 +108,7 @@ impl Store for Table {
     ) -> Result<Box<dyn RowCursor>> {
         let mut tail = self.tail.lock().await;
         if tail.is_none() {
-            *tail = Some(Tail::start(self).await?);
+            *tail = Some(inserts::start(self).await?);
         }
         let due = self.scan_due();
         if self.finds_nothing(&due.select("id", 1), NO_PARAMS).await {
@@ -130,9 +128,9 @@ impl Store for Table {
     async fn find_recent(&self, lanes: &[u8], batch_size: u32) -> Result<Box<dyn RowCursor>> {
         let mut tail = self.tail.lock().await;
         if let Some(tail) = &mut *tail {
-            let entries = tail.poll(self).await?;
+            let entries = inserts::poll(self, tail).await?;
             self.record_activity(!entries.is_empty());
-            if entries.len() < inserts::PAGE_SIZE {
+            if entries.len() < tail::PAGE_SIZE {
                 let (now, lanes) = (self.dialect().now(), in_lanes(lanes));
                 let rows = self
                     .read_entries(entries, Projection::Full)

@@ -5,9 +5,9 @@
 
 use std::{mem::take, time::Duration};
 
-use tokio::time::sleep;
+use tokio::{sync::oneshot, time::sleep};
 
-use super::{handle::SqlDatabase, pool::Poll};
+use super::{driver::Record, handle::SqlDatabase, pool::Poll};
 use crate::util::lock::lock;
 
 /// How long a poll waits for others. Their timers are aligned, so this can be short.
@@ -17,20 +17,21 @@ const LINGER: Duration = Duration::from_millis(1);
 const MAX_POLLS: usize = 100;
 
 impl SqlDatabase {
-    pub(crate) fn enqueue(&self, poll: Poll) {
-        let mut queues = lock(&self.pool.idle_polls.0);
+    /// Queues `sql`, which has no parameters. The channel closes if any of the combined polls fails.
+    pub(crate) fn enqueue_poll(&self, sql: String) -> oneshot::Receiver<Vec<Record>> {
+        let (result, receiver) = oneshot::channel();
+        let mut queues = lock(&self.pool.idle_polls);
         let queue = queues.entry(self.schema.clone()).or_default();
         if queue.is_empty() {
             tokio::spawn(self.clone().run_queued());
         }
-        queue.push(poll);
+        queue.push(Poll { sql, result });
+        receiver
     }
 
     async fn run_queued(self) {
         sleep(LINGER).await;
-        let queue = lock(&self.pool.idle_polls.0)
-            .get_mut(&self.schema)
-            .map(take);
+        let queue = lock(&self.pool.idle_polls).get_mut(&self.schema).map(take);
         let mut queue = queue.unwrap_or_default();
         while !queue.is_empty() {
             let polls = queue.split_off(queue.len().saturating_sub(MAX_POLLS));

@@ -51,12 +51,19 @@ pub(crate) enum Priority {
 
 pub(crate) struct Pool {
     pub(crate) connector: Connector,
-    pub(crate) idle_polls: IdlePolls,
+    /// The polls that wait to be combined, by schema.
+    pub(super) idle_polls: Mutex<HashMap<Option<String>, Vec<Poll>>>,
     shared: Arc<Semaphore>,
     reserved: Arc<Semaphore>,
     /// Every open connection holds a clone.
     open: Arc<()>,
     state: Mutex<State>,
+}
+
+/// A query of a quiet outbox, which is [combined](super::idle) with others.
+pub(super) struct Poll {
+    pub(super) sql: String,
+    pub(super) result: oneshot::Sender<Vec<Record>>,
 }
 
 struct State {
@@ -95,7 +102,7 @@ impl Pool {
     pub(crate) fn new(connector: Connector, max_connections: u32) -> Arc<Self> {
         let pool = Arc::new(Self {
             connector,
-            idle_polls: IdlePolls::default(),
+            idle_polls: Mutex::default(),
             shared: Arc::new(Semaphore::new(max_connections as usize - 1)),
             reserved: Arc::new(Semaphore::new(1)),
             open: Arc::default(),
@@ -283,13 +290,4 @@ impl Drop for Checkout {
             self.pool.release(pooled);
         }
     }
-}
-
-/// The polls that wait to be combined, by schema.
-#[derive(Default)]
-pub(crate) struct IdlePolls(pub(super) Mutex<HashMap<Option<String>, Vec<Poll>>>);
-
-pub(crate) struct Poll {
-    pub(crate) sql: String,
-    pub(crate) result: oneshot::Sender<Vec<Record>>,
 }

@@ -6,9 +6,12 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::oneshot, time::Instant};
+use tokio::time::Instant;
 
-use super::codec::{self, Projection, STAMP};
+use super::{
+    codec::{self, Projection, STAMP},
+    tail::Tail,
+};
 use crate::{
     error::Result,
     model::row::{RowId, RowRef},
@@ -18,10 +21,8 @@ use crate::{
             connection::{
                 driver::{NO_PARAMS, Params, Record, list},
                 handle::SqlDatabase,
-                pool::Poll,
             },
             dialect::Dialect,
-            feed::inserts::Tail,
             schema::indexes::Hints,
         },
     },
@@ -40,7 +41,7 @@ pub(crate) struct Table {
     /// The position of `find_recent`.
     pub(crate) tail: Arc<tokio::sync::Mutex<Option<Tail>>>,
     /// `None` until the names of the indexes are looked up.
-    pub(crate) hints: Arc<Mutex<Option<Hints>>>,
+    hints: Arc<Mutex<Option<Hints>>>,
     /// Since when polls have succeeded without finding a new row.
     quiet_since: Arc<Mutex<Option<Instant>>>,
 }
@@ -126,16 +127,24 @@ impl Table {
         if !is_quiet || self.dialect() == Dialect::Sqlite {
             return None;
         }
-        let (result, receiver) = oneshot::channel();
         let sql = params.inline(&self.apply_hints(sql), self.dialect());
-        self.database.enqueue(Poll { sql, result });
-        receiver.await.ok()
+        self.database.enqueue_poll(sql).await.ok()
     }
 
     /// Records whether a successful poll for new rows has found any.
     pub(crate) fn record_activity(&self, has_new_rows: bool) {
         let mut since = lock(&self.quiet_since);
         *since = (!has_new_rows).then(|| since.unwrap_or_else(Instant::now));
+    }
+
+    /// Looks up the names of the indexes, unless they are known or the database takes no hints.
+    pub(crate) async fn load_hints(&self) -> Result<()> {
+        if self.dialect() == Dialect::Postgres || lock(&self.hints).is_some() {
+            return Ok(());
+        }
+        let hints = self.database.index_hints(&self.name).await?;
+        *lock(&self.hints) = Some(hints);
+        Ok(())
     }
 
     /// Replaces the default index names in the hints of `sql` with the real ones.

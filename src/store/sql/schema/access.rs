@@ -8,7 +8,6 @@ use crate::{
             connection::{driver::NO_PARAMS, handle::SqlDatabase},
             dialect::Dialect,
             names::META,
-            rows::table::Table,
         },
     },
 };
@@ -16,11 +15,11 @@ use crate::{
 /// Roles that stand for anyone on the internet: everyone, and those of Supabase and PostgREST.
 const PUBLIC_ROLES: [&str; 5] = ["PUBLIC", "anon", "authenticated", "anonymous", "web_anon"];
 
-impl Table {
+impl SqlDatabase {
     /// Returns `None` on SQLite, where the permissions of the file decide.
-    pub(crate) async fn list_writers(&self) -> Result<Option<Writers>> {
-        let tables = format!("('{}', '{}', '{META}')", self.name, self.deliveries());
-        let (sql, scope) = match self.dialect() {
+    pub(crate) async fn list_writers(&self, outbox: &str) -> Result<Option<Writers>> {
+        let tables = format!("('{outbox}', '{outbox}_deliveries', '{META}')");
+        let (sql, scope) = match self.dialect {
             // These functions follow role memberships, and accept `public` as a role.
             Dialect::Postgres => (
                 format!(
@@ -57,7 +56,7 @@ impl Table {
             }
             Dialect::Sqlite => return Ok(None),
         };
-        let mut names = self.database.catalog(NO_PARAMS, &sql).await?;
+        let mut names = self.catalog(NO_PARAMS, &sql).await?;
         names.sort();
         let mut public = names.clone();
         public.retain(|name| PUBLIC_ROLES.contains(&&**name) || name.starts_with("''@"));
@@ -67,9 +66,7 @@ impl Table {
             unlisted: scope,
         }))
     }
-}
 
-impl SqlDatabase {
     /// Fails unless the user may update `column` and delete from `table`, and insert into it if
     /// `inserts` is set. Changes nothing, and passes if the table does not exist.
     pub(crate) async fn check_writes(

@@ -5,9 +5,11 @@ use crate::{
     store::{
         Hazard,
         sql::{
-            connection::driver::{NO_PARAMS, Record},
+            connection::{
+                driver::{NO_PARAMS, Record},
+                handle::SqlDatabase,
+            },
             dialect::Dialect,
-            rows::table::Table,
         },
     },
 };
@@ -18,12 +20,11 @@ const ON_INSERT: u8 = 4;
 /// The `pg_rewrite.ev_type` of a rule for inserts.
 const INSERT_RULE: char = '3';
 
-impl Table {
-    pub(crate) async fn find_hazards(&self) -> Result<Vec<Hazard>> {
-        let name = &self.name;
+impl SqlDatabase {
+    pub(crate) async fn find_hazards(&self, name: &str) -> Result<Vec<Hazard>> {
         // Each query returns the kind of a hazard, the name of its object, and the code of a trigger
         // or rule. MySQL's triggers cannot change their own table.
-        let sql = match self.dialect() {
+        let sql = match self.dialect {
             Dialect::Postgres => format!(
                 "SELECT 'unlogged'::text, relname::text, ''::text FROM pg_class \
                  WHERE relpersistence = 'u' \
@@ -55,35 +56,35 @@ impl Table {
                  WHERE type = 'trigger' AND tbl_name = '{name}' COLLATE NOCASE"
             ),
         };
-        let query = self
-            .database
-            .query("reading the catalog", name, &sql, NO_PARAMS);
+        let query = self.query("reading the catalog", name, &sql, NO_PARAMS);
         let records = query.await?;
-        let hazards = records.iter().filter_map(|it| self.describe_hazard(it));
+        let hazards = records
+            .iter()
+            .filter_map(|it| self.describe_hazard(name, it));
         Ok(hazards.collect())
     }
 
-    fn describe_hazard(&self, record: &Record) -> Option<Hazard> {
+    fn describe_hazard(&self, table: &str, record: &Record) -> Option<Hazard> {
         let object = record.text(1)?;
         let (cause, remedy) = match record.text(0)? {
             "unlogged" => (
                 format!("table {object} is unlogged, so a crash or failover deletes its rows"),
-                format!(
-                    "run: ALTER TABLE {} SET LOGGED",
-                    self.dialect().quote(object)
-                ),
+                format!("run: ALTER TABLE {} SET LOGGED", self.dialect.quote(object)),
             ),
             "engine" => (
                 format!("the table has the engine {object}, which can lose committed rows"),
-                format!("run: ALTER TABLE {} ENGINE = InnoDB", self.quoted()),
+                format!(
+                    "run: ALTER TABLE {} ENGINE = InnoDB",
+                    self.dialect.quote(table)
+                ),
             ),
             "instead" => (
                 format!("its rule {object} has DO INSTEAD, which replaces the insert of a row"),
                 "drop that rule, or use DO ALSO".into(),
             ),
             kind @ ("trigger" | "rule") => {
-                let schema = self.database.schema.as_deref().unwrap_or("public");
-                if !may_delete_unfinished(record.text(2)?, schema, &self.name) {
+                let schema = self.schema.as_deref().unwrap_or("public");
+                if !may_delete_unfinished(record.text(2)?, schema, table) {
                     return None;
                 }
                 (

@@ -12,12 +12,13 @@ use crate::{
             session::Session,
         },
         dialect::Dialect,
-        rows::table::Table,
     },
-    util::lock::lock,
 };
 
 const OPERATION: &str = "reading the indexes";
+
+/// Pairs of a [hint](Dialect::indexed) with the default name of an index, and one with its real name.
+pub(crate) type Hints = Vec<(String, String)>;
 
 /// An index as the DDL creates it.
 struct Index {
@@ -239,6 +240,19 @@ impl SqlDatabase {
         }))
     }
 
+    /// Returns the hints for the indexes of `outbox` that do not have their default names.
+    pub(crate) async fn index_hints(&self, outbox: &str) -> Result<Hints> {
+        let matches = self.find_indexes(Section::Outbox, outbox).await?;
+        let hints = matches.into_iter().filter_map(|(index, existing)| {
+            let table = format!("{outbox}{}", index.table);
+            // Other names would need escaping.
+            let existing = existing.filter(|it| !it.name.contains(['"', '`', '$']))?;
+            let default = self.dialect.indexed(&table, index.name);
+            Some((default, self.dialect.hint(&table, &existing.name)))
+        });
+        Ok(hints.filter(|(default, real)| default != real).collect())
+    }
+
     /// Creates the indexes that the section lacks, with a number in their names if those are taken.
     pub(super) async fn create_indexes(
         &self,
@@ -293,35 +307,5 @@ impl SqlDatabase {
             name = format!("{table}_{suffix}_{number}");
         }
         Ok(name)
-    }
-}
-
-/// Pairs of a [hint](Dialect::indexed) with the default name of an index, and one with its real name.
-pub(crate) type Hints = Vec<(String, String)>;
-
-impl Table {
-    /// Looks up the names of the indexes, unless they are known or the database takes no hints.
-    pub(crate) async fn load_hints(&self) -> Result<()> {
-        let dialect = self.dialect();
-        if dialect == Dialect::Postgres || lock(&self.hints).is_some() {
-            return Ok(());
-        }
-        let matches = self
-            .database
-            .find_indexes(Section::Outbox, &self.name)
-            .await?;
-        let hints = matches.into_iter().filter_map(|(index, existing)| {
-            let table = format!("{}{}", self.name, index.table);
-            // Other names would need escaping.
-            let name = existing
-                .filter(|it| !it.name.contains(['"', '`', '$']))?
-                .name;
-            Some((
-                dialect.indexed(&table, index.name),
-                dialect.hint(&table, &name),
-            ))
-        });
-        *lock(&self.hints) = Some(hints.filter(|(default, real)| default != real).collect());
-        Ok(())
     }
 }

@@ -7,32 +7,29 @@ use crate::{
     error::{Result, SqlFailure},
     store::{
         check::{Drift, DriftKind},
-        sql::{dialect::Dialect, names::META, rows::table::Table},
+        sql::{connection::handle::SqlDatabase, dialect::Dialect, names::META},
     },
 };
 
-impl Table {
-    pub(crate) async fn publication_drift(&self) -> Result<Vec<Drift>> {
+impl SqlDatabase {
+    pub(crate) async fn publication_drift(&self, outbox: &str) -> Result<Vec<Drift>> {
         let mut drift = Vec::new();
-        if self.dialect() != Dialect::Postgres {
+        if self.dialect != Dialect::Postgres {
             return Ok(drift);
         }
         let tables = [
-            (self.name.clone(), "state"),
-            (self.deliveries(), "due"),
-            (format!("{}_keys", self.name), "seq"),
+            (outbox.to_owned(), "state"),
+            (format!("{outbox}_deliveries"), "due"),
+            (format!("{outbox}_keys"), "seq"),
             (META.to_owned(), "body"),
         ];
         for (table, column) in tables {
-            let quoted = self.dialect().quote(&table);
+            let quoted = self.dialect.quote(&table);
             // A constant condition would leave out the partitions.
             let sql = format!(
                 "EXPLAIN UPDATE {quoted} SET {column} = {column}; EXPLAIN DELETE FROM {quoted}"
             );
-            let mut session = self
-                .database
-                .session("checking publications", &table)
-                .await?;
+            let mut session = self.session("checking publications", &table).await?;
             // Other checks report missing tables and privileges.
             let result = session.script(&sql).await;
             if result.is_err_and(|error| error.is_sql(SqlFailure::ReplicaIdentity)) {
