@@ -190,10 +190,8 @@ impl SqlDatabase {
             let sql = match (self.file(), stored, body) {
                 (Some(file), Some(stored), Some(renewed)) if is_renewal => {
                     let renewal = Renewal { stored, renewed };
-                    return self
-                        .renewals
-                        .write(file, (kind, name), renewal)
-                        .map(|()| Some(output));
+                    self.renewals.write(file, (kind, name), renewal)?;
+                    return Ok(Some(output));
                 }
                 (_, stored, body) => {
                     let bodies = [stored, body].map(|body| body.map(|it| params.bind(it)));
@@ -324,10 +322,8 @@ impl Documents for SqlDatabase {
             let old = stored
                 .take()
                 .and_then(|it| bson::deserialize_from_document(it).ok());
-            let (old, new) = (
-                old.map_or(entry.counts, |it: SinkMinute| it.counts),
-                entry.counts,
-            );
+            let new = entry.counts;
+            let old = old.map_or(new, |it: SinkMinute| it.counts);
             let counts = doc! {
                 "delivered": old.delivered.max(new.delivered),
                 "failed": old.failed.max(new.failed),

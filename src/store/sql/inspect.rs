@@ -64,10 +64,7 @@ impl Table {
             (StateFilter::Unreadable, _) => states(&[NEW, PARTIAL, DEAD]),
             (StateFilter::Scheduled, _) => vec![self.scan_state(NEW).and_time(">", now_millis())],
             (StateFilter::Retrying, _) => states(&[PARTIAL]),
-            (StateFilter::Dead, None) => vec![self.scan_dead("TRUE")],
-            (StateFilter::Dead, Some(sink)) => {
-                vec![self.scan_dead("TRUE").and_equals("sink", sink)]
-            }
+            (StateFilter::Dead, sink) => vec![self.scan_dead(sink.as_deref())],
             (StateFilter::Delivered, None) => states(&[FINISHED]),
             (StateFilter::Delivered | StateFilter::Skipped, _) => {
                 states(&[PARTIAL, DEAD, FINISHED])
@@ -104,11 +101,10 @@ impl Inspector for Table {
 
     async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
         let routes = self.outstanding_routes().await?.into_iter();
-        let outstanding =
-            routes.map(|route| (false, self.scan_route(&route.sink, &route.label, "TRUE")));
+        let outstanding = routes.map(|route| (false, self.scan_route(&route.sink, &route.label)));
         let [name, id] = ["name", "event_id"].map(|column| self.lookup(column, "TRUE"));
         let (mut failures, mut seen) = (Vec::new(), HashSet::new());
-        for (is_dead, scan) in Vec::from_iter(outstanding.chain([(true, self.scan_dead("TRUE"))])) {
+        for (is_dead, scan) in Vec::from_iter(outstanding.chain([(true, self.scan_dead(None))])) {
             let sql = format!(
                 "SELECT sink, error, attempts, dead_at, {name}, {id} FROM ({}) {} WHERE error IS NOT NULL",
                 scan.select("sink, error, attempts, dead_at, row_id", max_rows),
@@ -234,21 +230,16 @@ impl Inspector for Table {
     async fn last_published_at(&self) -> Result<Option<Date>> {
         let mut scan = self.scan_state(FINISHED);
         scan.is_descending = true;
-        let last = self
-            .fetch_one(
-                "finding the last published row",
-                &scan.select("done_at", 1),
-                NO_PARAMS,
-            )
-            .await?;
-        Ok(last.int_opt(0).map(Date))
+        let sql = scan.select("done_at", 1);
+        let last = self.fetch_one("finding the last published row", &sql, NO_PARAMS);
+        Ok(last.await?.int_opt(0).map(Date))
     }
 
     async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>> {
         let mut unknown = Vec::new();
         for route in self.outstanding_routes().await? {
             if !known.contains(&route) && unknown.len() < MAX_UNKNOWN_ROUTES {
-                let scan = self.scan_route(&route.sink, &route.label, "TRUE");
+                let scan = self.scan_route(&route.sink, &route.label);
                 unknown.push((route, self.measure(&[scan], u64::MAX).await?.0));
             }
         }

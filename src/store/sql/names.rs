@@ -10,13 +10,13 @@ use crate::{
 };
 
 /// Holds the registry, the groups, statistics and the audit log of all outboxes in a schema.
-pub(crate) const META: &str = "outbox_meta";
+pub(super) const META: &str = "outbox_meta";
 
 // The values of the `kind` column.
-pub(crate) const REGISTRY: &str = "registry";
-pub(crate) const MEMBERS: &str = "members";
-pub(crate) const STATS: &str = "stats";
-pub(crate) const ACTIONS: &str = "actions";
+pub(super) const REGISTRY: &str = "registry";
+pub(super) const MEMBERS: &str = "members";
+pub(super) const STATS: &str = "stats";
+pub(super) const ACTIONS: &str = "actions";
 
 /// PostgreSQL's limit for identifiers.
 const MAX_NAME_LEN: usize = 63;
@@ -73,7 +73,7 @@ fn is_identifier(name: &str, max_len: usize) -> bool {
 }
 
 /// Returns the `name` of the registry document with this `_id`.
-pub(crate) fn record_name(id: &Document) -> String {
+pub(super) fn record_name(id: &Document) -> String {
     let name = Bson::from(id).into_relaxed_extjson().to_string();
     if name.len() <= MAX_RECORD_NAME_LEN {
         name

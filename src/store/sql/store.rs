@@ -166,11 +166,9 @@ impl Store for Table {
             let is_route = format!("sink = {sink} AND label = {}", params.bind(label));
             let route = self.scan_outstanding(&in_lanes(lanes)).and(is_route);
             scans.push(route.clone().starting_at(earliest).and_time("<=", now));
-            scans.extend(
-                order
-                    .is_due(Some(PARKED), now)
-                    .then(|| route.starting_at(PARKED)),
-            );
+            if order.is_due(Some(PARKED), now) {
+                scans.push(route.starting_at(PARKED));
+            }
         }
         let rows = self.read(scans, Projection::Full).batch_size(batch_size);
         let rows = rows.side_by_side(params);
@@ -241,29 +239,19 @@ impl Store for Table {
     ) -> Result<Vec<(Sequence, Option<u8>)>> {
         let mut params = Params::default();
         let after = format!("> {}", params.bind(after));
-        let sql = self.select_sequenced(
-            &self.lookup("lane", "TRUE"),
-            sink,
-            labels,
-            &after,
-            &mut params,
-        );
+        let lane = self.lookup("lane", "TRUE");
+        let sql = self.select_sequenced(&lane, sink, labels, &after, &mut params);
+        let sql = format!("{sql} LIMIT {KEY_PAGE_SIZE}");
         let records = self
-            .poll(
-                "scanning for waiting keys",
-                &format!("{sql} LIMIT {KEY_PAGE_SIZE}"),
-                &params,
-            )
+            .poll("scanning for waiting keys", &sql, &params)
             .await?;
         let mut keys = Vec::from_iter(records.iter().filter_map(|it| {
             let sequence = Sequence {
                 key: it.text(0)?.into(),
                 number: it.int(1),
             };
-            Some((
-                sequence,
-                it.int_opt(2).and_then(|lane| u8::try_from(lane).ok()),
-            ))
+            let lane = it.int_opt(2).and_then(|lane| u8::try_from(lane).ok());
+            Some((sequence, lane))
         }));
         keys.dedup_by(|(later, _), (first, _)| later.key == first.key);
         Ok(keys)

@@ -49,7 +49,7 @@ pub(super) fn encode_key(text: &str) -> String {
     encode(text).chars().take(MAX_KEY_LEN).collect()
 }
 
-pub(crate) fn parse_document(json: &str) -> Option<Document> {
+pub(super) fn parse_document(json: &str) -> Option<Document> {
     Document::try_from(serde_json::from_str::<serde_json::Map<_, _>>(json).ok()?).ok()
 }
 

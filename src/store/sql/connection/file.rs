@@ -45,7 +45,7 @@ impl DatabaseFile {
     }
 
     /// Returns the path of a file that belongs to this one. Fails if this one does not exist.
-    pub(crate) fn sibling(&self, suffix: &str) -> io::Result<PathBuf> {
+    pub(super) fn sibling(&self, suffix: &str) -> io::Result<PathBuf> {
         let mut path = self.path.canonicalize()?;
         path.as_mut_os_string().push(suffix);
         Ok(path)

@@ -42,10 +42,8 @@ impl SqlDatabase {
     async fn run_combined(&self, polls: Vec<Poll>) {
         let request = async {
             let queries = Vec::from_iter(polls.iter().map(|poll| &*poll.sql));
-            self.session("polling", "*")
-                .await?
-                .query_all(&queries)
-                .await
+            let mut session = self.session("polling", "*").await?;
+            session.query_all(&queries).await
         };
         match request.await {
             Ok(results) => {

@@ -1,14 +1,12 @@
 //! Opens a database by URL, or beside the application's pool.
 
 use std::{
-    path::PathBuf,
     ptr,
     sync::{self, Arc, Weak},
 };
 
 use super::{
-    driver::{self, Driver, Host, Options},
-    file::DatabaseFile,
+    driver::{self, Driver, Options},
     handle::SqlDatabase,
     pool::Pool,
     server::Connector,
@@ -16,7 +14,7 @@ use super::{
 };
 use crate::{
     error::Result,
-    store::{ConnectError, ConnectOptions, sql::dialect::Dialect},
+    store::{ConnectError, ConnectOptions},
     util::lock::lock,
 };
 
@@ -67,7 +65,8 @@ fn open_hosts<DB: Driver>(
     let (name, path) = hosts.first().map(DB::locate).unwrap_or_default();
     let to_host = |host: Options<DB>| driver::host::<DB>(move || host.clone());
     let hosts = hosts.iter().cloned().map(to_host).collect();
-    let pool = SqlDatabase::open_pool(DB::DIALECT, hosts, path, options.max_connections);
+    let connector = Connector::new(DB::DIALECT, hosts, path);
+    let pool = Pool::new(connector, options.max_connections);
     SqlDatabase::new(pool, name.as_deref(), options.schema.as_deref())
 }
 
@@ -91,21 +90,12 @@ impl SqlDatabase {
         let own = own.unwrap_or_else(|| {
             let pool = pool.clone();
             let host = driver::host::<DB>(move || Arc::unwrap_or_clone(pool.connect_options()));
-            let own = Self::open_pool(DB::DIALECT, vec![host], path, max_connections);
+            let connector = Connector::new(DB::DIALECT, vec![host], path);
+            let own = Pool::new(connector, max_connections);
             pools.push((key, Arc::downgrade(&own)));
             own
         });
         own.grow(max_connections);
         Self::new(own, name.as_deref(), schema)
-    }
-
-    pub(crate) fn open_pool(
-        dialect: Dialect,
-        hosts: Vec<Host>,
-        path: Option<PathBuf>,
-        max_connections: u32,
-    ) -> Arc<Pool> {
-        let connector = Connector::new(dialect, hosts, path.map(DatabaseFile::new));
-        Pool::new(connector, max_connections)
     }
 }

@@ -90,7 +90,7 @@ type Permits = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
 
 /// A connection and its permits. Dropping it returns them.
 pub(super) struct Checkout {
-    pool: Arc<Pool>,
+    pub(super) pool: Arc<Pool>,
     pooled: Option<Pooled>,
     /// If `false`, the connection is closed instead, which rolls back its transaction.
     pub(super) is_reusable: bool,
@@ -120,7 +120,7 @@ impl Pool {
     }
 
     /// Raises the budget to `max_connections`, unless it is higher.
-    pub(crate) fn grow(&self, max_connections: u32) {
+    pub(super) fn grow(&self, max_connections: u32) {
         let mut state = lock(&self.state);
         let added = max_connections.saturating_sub(state.max_connections);
         state.max_connections += added;
@@ -274,10 +274,6 @@ async fn close_idle(pool: Weak<Pool>) {
 }
 
 impl Checkout {
-    pub(crate) fn pool(&self) -> &Pool {
-        &self.pool
-    }
-
     pub(super) fn physical(&mut self) -> &mut PhysicalConnection {
         let pooled = self.pooled.as_mut();
         &mut pooled.expect("taken only on drop").physical

@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    path::PathBuf,
     sync::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
@@ -12,7 +13,7 @@ use std::{
 use tokio::{runtime::Handle, time::timeout};
 
 use super::{
-    driver::{Connection, Host, Record},
+    driver::{Connection, Host},
     file::{DatabaseFile, OpenFiles},
     settings::{self, PostgresDefaults},
 };
@@ -53,10 +54,10 @@ pub(crate) struct PhysicalConnection {
 }
 
 impl Connector {
-    pub(crate) fn new(dialect: Dialect, hosts: Vec<Host>, file: Option<DatabaseFile>) -> Self {
+    pub(crate) fn new(dialect: Dialect, hosts: Vec<Host>, path: Option<PathBuf>) -> Self {
         Self {
             dialect,
-            file: file.map(Arc::new),
+            file: path.map(DatabaseFile::new).map(Arc::new),
             hosts: Mutex::new(hosts),
             primary: AtomicUsize::new(0),
             needs_primary: AtomicBool::new(false),
@@ -119,13 +120,7 @@ impl Connector {
             Dialect::Postgres | Dialect::MySql => CONNECT_TIMEOUT,
         };
         let result = timeout(limit, handshake).await;
-        result.unwrap_or_else(|_| {
-            let error = io::Error::new(
-                io::ErrorKind::TimedOut,
-                format!("timed out after {limit:?}"),
-            );
-            Err(sqlx::Error::Io(error).into())
-        })
+        result.unwrap_or_else(|_| Err(timed_out(format!("timed out after {limit:?}"))))
     }
 
     async fn greet(
@@ -145,23 +140,23 @@ impl Connector {
             return Err(ConnectionError::ReadOnly.into());
         }
         if self.dialect == Dialect::Postgres {
-            physical.defaults = self.read_defaults(&server);
+            if let Some(schema) = server.text(2) {
+                self.default_schema.get_or_init(|| schema.to_owned());
+            }
+            physical.defaults = PostgresDefaults {
+                is_sql_ascii: server.text(3) == Some("SQL_ASCII"),
+                is_asynchronous: server.text(4) == Some("off"),
+            };
         }
         if self.needs_primary() && has_stalled_commits(self.dialect, physical).await {
             return Err(ConnectionError::Stalled.into());
         }
         Ok(())
     }
+}
 
-    fn read_defaults(&self, server: &Record) -> PostgresDefaults {
-        if let Some(schema) = server.text(2) {
-            self.default_schema.get_or_init(|| schema.to_owned());
-        }
-        PostgresDefaults {
-            is_sql_ascii: server.text(3) == Some("SQL_ASCII"),
-            is_asynchronous: server.text(4) == Some("off"),
-        }
-    }
+pub(super) fn timed_out(problem: String) -> BoxError {
+    sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, problem)).into()
 }
 
 /// Returns `true` if a commit of this user is waiting for a replica.

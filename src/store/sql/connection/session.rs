@@ -4,7 +4,7 @@
 //! [settings](super::settings), then the statement with its values as literals. That is one
 //! transaction and one round trip, and it leaves nothing behind in the session of a pooler.
 
-use std::{io, panic::resume_unwind};
+use std::panic::resume_unwind;
 
 use tokio::time::timeout;
 
@@ -12,7 +12,7 @@ use super::{
     driver::{NO_PARAMS, Output, Params, Record, Statement},
     handle::SqlDatabase,
     pool::Checkout,
-    server::REQUEST_TIMEOUT,
+    server::{REQUEST_TIMEOUT, timed_out},
     settings::postgres_prelude,
 };
 use crate::{
@@ -84,7 +84,7 @@ impl Session {
     }
 
     /// Runs `queries`, which have no parameters, in one round trip. Returns the rows of each.
-    pub(crate) async fn query_all(&mut self, queries: &[&str]) -> Result<Vec<Vec<Record>>> {
+    pub(super) async fn query_all(&mut self, queries: &[&str]) -> Result<Vec<Vec<Record>>> {
         let mut results = self.request(&queries.join("; "), NO_PARAMS).await?.results;
         // The others are those of the prelude.
         Ok(results.split_off(results.len().saturating_sub(queries.len())))
@@ -143,7 +143,7 @@ impl Session {
             checkout.is_reusable =
                 is_clean && failure.is_none_or(|it| it.is_some_and(SqlFailure::keeps_connection));
             if let Some(Some(SqlFailure::ReadOnly | SqlFailure::Unreachable)) = failure {
-                checkout.pool().retire_all();
+                checkout.pool.retire_all();
             }
             (checkout, result)
         });
@@ -161,9 +161,6 @@ async fn send(checkout: &mut Checkout, statement: Statement) -> Result<Output, B
     if let Some(files) = &physical.files {
         files.verify()?;
     }
-    let Ok(result) = timeout(REQUEST_TIMEOUT, physical.connection().send(statement)).await else {
-        let problem = format!("no response within {REQUEST_TIMEOUT:?}");
-        return Err(sqlx::Error::Io(io::Error::new(io::ErrorKind::TimedOut, problem)).into());
-    };
-    Ok(result?)
+    let result = timeout(REQUEST_TIMEOUT, physical.connection().send(statement)).await;
+    Ok(result.map_err(|_| timed_out(format!("no response within {REQUEST_TIMEOUT:?}")))??)
 }

@@ -225,12 +225,8 @@ impl Feed<'_> {
         ];
         let [size, stamp] = ["size", STAMP].map(|column| table.lookup(column, "TRUE"));
         let columns = format!("row_id, {size} AS bytes, {stamp} AS stamp");
-        for route in self
-            .options
-            .routes
-            .iter()
-            .filter(|it| it.kind() == EventKind::Named)
-        {
+        let routes = self.options.routes.iter();
+        for route in routes.filter(|it| it.kind() == EventKind::Named) {
             let (sink, label) = (params.bind(&*route.sink), params.bind(&*route.label));
             let scan = table
                 .scan_outstanding("TRUE")
@@ -276,16 +272,11 @@ impl Feed<'_> {
             self.next_scan = Instant::now() + self.options.interval;
             passed.extend(self.returned.values().flatten().cloned());
             let remote = (self.options.remote_routes)().into_iter();
-            let remote = remote.map(|it| {
-                table
-                    .scan_route(&it.sink, &it.label, "TRUE")
-                    .and_time("<=", UNSCHEDULED)
-            });
+            let remote = remote.map(|it| table.scan_route(&it.sink, &it.label));
+            let remote = remote.map(|scan| scan.and_time("<=", UNSCHEDULED));
             let scheduled = table.scan_new().and_time("<=", (self.options.now)());
-            let (rows, routes) = (
-                table.read(remote.chain([scheduled]), Projection::Summary),
-                self.options.routes.clone(),
-            );
+            let rows = table.read(remote.chain([scheduled]), Projection::Summary);
+            let routes = self.options.routes.clone();
             self.bypassing = Some(rows.filter(move |record| !is_queued(record, &routes)));
         }
         if let Some(mut scan) = self.bypassing.take()

@@ -229,17 +229,10 @@ impl Writer {
             text(digest.as_deref()),
         ];
         params.is_cached = row.not_before.is_none() && self.may_cache(connection);
-        let mut columns = vec![
-            "event_id",
-            "name",
-            "payload",
-            "headers",
-            "msg_key",
-            "not_before",
-            "digest",
-        ];
+        let mut columns =
+            "event_id, name, payload, headers, msg_key, not_before, digest".to_owned();
         if let NewPayload::Binary { content_type, data } = &row.payload {
-            columns.extend(["content_type", "payload_bytes"]);
+            columns += ", content_type, payload_bytes";
             values.push(self.dialect.decode(&params.bind(content_type)));
             values.push(params.bind_bytes(data.clone()));
         }
@@ -267,7 +260,7 @@ impl Writer {
         let mut params = Params::binary();
         params.is_cached = self.may_cache(connection);
         let source = format!("VALUES ({})", self.dialect.decode(&params.bind(key)));
-        self.insert(connection, &["message_key"], &source, &params)
+        self.insert(connection, "message_key", &source, &params)
             .await
     }
 
@@ -288,16 +281,12 @@ impl Writer {
     async fn insert(
         &self,
         connection: &mut dyn Connection,
-        columns: &[&str],
+        columns: &str,
         source: &str,
         params: &Params,
     ) -> Result<Inserted> {
         self.require_transaction(connection).await?;
-        let mut sql = format!(
-            "INSERT INTO {} ({}) {source}",
-            self.table,
-            columns.join(", ")
-        );
+        let mut sql = format!("INSERT INTO {} ({columns}) {source}", self.table);
         // On the other databases, a failed statement does not abort the transaction.
         if self.dialect == Dialect::Postgres {
             // Naming the column would require the privilege to read it.

@@ -38,13 +38,11 @@ impl Table {
             RowFilter::Scheduled => self.scan_state(NEW).and(format!("pending > {now}")),
             RowFilter::Partial => self.scan_state(PARTIAL),
             RowFilter::Dead => self.scan_state(DEAD),
-            RowFilter::DeadFor(sink) => self.scan_dead("TRUE").and_equals("sink", sink),
-            RowFilter::AnyDead => self.scan_dead("TRUE"),
+            RowFilter::DeadFor(sink) => self.scan_dead(Some(sink)),
+            RowFilter::AnyDead => self.scan_dead(None),
             RowFilter::OutstandingFor(sink) => {
                 let labels = self.distinct("label", Some(sink)).await?.into_iter();
-                return Ok(labels
-                    .map(|label| self.scan_route(sink, &label, "TRUE"))
-                    .collect());
+                return Ok(labels.map(|label| self.scan_route(sink, &label)).collect());
             }
         }])
     }
@@ -147,11 +145,8 @@ impl Backlog for Table {
                     });
                 }
                 candidates.extend(records.iter().map(|it| (it.int(1), it.int(0))));
-                failed.extend(
-                    records
-                        .iter()
-                        .filter_map(|it| it.text(2).map(|_| it.int(0))),
-                );
+                let failures = records.iter().filter(|it| it.text(2).is_some());
+                failed.extend(failures.map(|it| it.int(0)));
                 let errors = records.iter().filter_map(|it| it.text(2));
                 stats.error = stats.error.max(errors.max().map(text::decode));
             }
@@ -192,11 +187,9 @@ impl Backlog for Table {
         while found.len() < BATCH_SIZE as usize
             && let Some(batch) = rows.next().await?
         {
-            found.extend(
-                batch
-                    .iter()
-                    .filter_map(|it| codec::read_lane(it).zip(codec::stored_id(it))),
-            );
+            for record in &batch {
+                found.extend(codec::read_lane(record).zip(codec::stored_id(record)));
+            }
         }
         let mut lanes = HashSet::new();
         found.retain(|(lane, _)| lanes.insert(*lane));
@@ -210,12 +203,7 @@ impl Backlog for Table {
     async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
         let max = max.unwrap_or(u64::MAX);
         let mut backlog = LaneBacklog::default();
-        for scan in [
-            self.scans(RowFilter::New).await?,
-            self.scans(RowFilter::Partial).await?,
-        ]
-        .concat()
-        {
+        for scan in [self.scan_due(), self.scan_state(PARTIAL)] {
             let sql = format!(
                 "SELECT lane, count(*), min(pending), {} FROM ({}) entries GROUP BY lane",
                 self.dialect().now(),
@@ -227,23 +215,18 @@ impl Backlog for Table {
                 .await?
             {
                 backlog.unpublished += lane.count(1);
-                backlog.oldest = backlog
-                    .oldest
-                    .max(Some(lane.int(3).saturating_sub(lane.int(2))));
+                let age = lane.int(3).saturating_sub(lane.int(2));
+                backlog.oldest = backlog.oldest.max(Some(age));
                 *backlog.by_lane.entry(lane.int(0) as u8).or_default() += lane.count(1);
             }
             backlog.is_truncated |= backlog.unpublished - before >= max;
         }
         backlog.due = backlog.unpublished;
-        backlog.scheduled = self
-            .measure(&self.scans(RowFilter::Scheduled).await?, max)
-            .await?
-            .0;
+        let scheduled = self.scans(RowFilter::Scheduled).await?;
+        backlog.scheduled = self.measure(&scheduled, max).await?.0;
         backlog.scheduled_truncated = backlog.scheduled >= max;
-        let (published, max) = (
-            [DEAD, FINISHED].map(|state| self.scan_state(state)),
-            max.min(MAX_PUBLISHED),
-        );
+        let published = [DEAD, FINISHED].map(|state| self.scan_state(state));
+        let max = max.min(MAX_PUBLISHED);
         backlog.published = Some(self.measure(&published, max).await?.0).filter(|rows| *rows < max);
         Ok(backlog)
     }
@@ -294,7 +277,7 @@ impl Backlog for Table {
     }
 
     async fn count_dead(&self, sink: &str, missed: Option<&[&str]>, max: u64) -> Result<u64> {
-        let mut scan = self.scan_dead("TRUE").and_equals("sink", sink);
+        let mut scan = self.scan_dead(Some(sink));
         let sql = if let Some(labels) = missed {
             let (error, labels) = (scan.params.bind(ORPHANED), scan.params.bind_all(labels));
             // Filter after the limit, which bounds the cost.
@@ -316,10 +299,8 @@ impl Backlog for Table {
     }
 
     async fn size(&self, limit: BacklogLimit) -> Result<u64> {
-        let mut scans = Vec::new();
-        for kind in [RowFilter::New, RowFilter::Partial, RowFilter::Dead] {
-            scans.extend(self.scans(kind).await?);
-        }
+        let mut scans = vec![self.scan_due()];
+        scans.extend([PARTIAL, DEAD].map(|state| self.scan_state(state)));
         let (rows, bytes) = self.measure(&scans, limit.value()).await?;
         Ok(match limit {
             BacklogLimit::Rows(_) => rows,

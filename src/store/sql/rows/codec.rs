@@ -132,7 +132,7 @@ pub(crate) fn read_ref(record: &Record) -> Option<RowRef> {
     })
 }
 
-pub(crate) fn read_lane(record: &Record) -> Option<u8> {
+pub(super) fn read_lane(record: &Record) -> Option<u8> {
     let lane = u8::try_from(record.int(column::LANE)).ok();
     lane.filter(|&lane| lane < LANES)
 }

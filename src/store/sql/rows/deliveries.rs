@@ -179,7 +179,7 @@ impl Table {
     }
 
     /// Returns those of the next rows whose entries are missing or wrong, or `None` at the end.
-    pub(crate) async fn next_unindexed(&self, rows: &mut Rows) -> Result<Option<Vec<RowRef>>> {
+    pub(super) async fn next_unindexed(&self, rows: &mut Rows) -> Result<Option<Vec<RowRef>>> {
         let Some(records) = rows.next().await? else {
             return Ok(None);
         };

@@ -63,8 +63,8 @@ impl Table {
             );
             drift.push(Drift::repairable(DriftKind::Broken, message, name));
         }
-        let behind = database.find_counter_behind(name, Instant::now() + SCAN_TIMEOUT);
-        if if_counters(behind.await)?.is_some() {
+        let behind = database.has_counter_behind(name, Instant::now() + SCAN_TIMEOUT);
+        if if_counters(behind.await)? {
             let counters = format!("{name}_keys");
             drift.push(Drift::counters_behind(DriftKind::Broken, &counters, name));
         }
@@ -141,11 +141,8 @@ impl Table {
             self.name,
             self.quoted(),
         );
-        Ok(self
-            .fetch_one("measuring the rows", &sql, NO_PARAMS)
-            .await?
-            .int(0)
-            != 0)
+        let differs = self.fetch_one("measuring the rows", &sql, NO_PARAMS);
+        Ok(differs.await?.int(0) != 0)
     }
 
     /// Returns a column that has lost its expression, as in a copy by `CREATE TABLE ... AS`.

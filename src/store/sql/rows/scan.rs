@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// The condition that a row has entries. A finished one does only if a message was unroutable.
-pub(crate) const HAS_ENTRIES: &str =
+pub(super) const HAS_ENTRIES: &str =
     "delivery IS NOT NULL AND (state + 0 < 3 OR delivery LIKE '%partition%')";
 
 /// The most payload bytes in a batch, unless it has a single row.
@@ -56,7 +56,7 @@ impl Scan {
         self
     }
 
-    pub(crate) fn and_equals(mut self, column: &str, value: &str) -> Self {
+    fn and_equals(mut self, column: &str, value: &str) -> Self {
         let placeholder = self.params.bind(value);
         self.and(format!("{column} = {placeholder}"))
     }
@@ -98,10 +98,8 @@ impl Scan {
     /// Returns a query for the id, size and time of the first `limit` entries.
     pub(super) fn select_entries(&self, limit: impl TryInto<i64>) -> String {
         let (time, id) = self.order;
-        self.select(
-            &format!("{id}, {} AS bytes, {time} AS sorted_by", self.size),
-            limit,
-        )
+        let columns = format!("{id}, {} AS bytes, {time} AS sorted_by", self.size);
+        self.select(&columns, limit)
     }
 }
 
@@ -123,18 +121,12 @@ impl Table {
     /// Scans the rows in one state: finished rows by `done_at`, and the others by `pending`.
     pub(crate) fn scan_state(&self, state: i64) -> Scan {
         if state == FINISHED {
-            self.scan_index(
-                "done",
-                &format!("state = {FINISHED} AND done_at IS NOT NULL"),
-                "done_at",
-            )
+            let condition = format!("state = {FINISHED} AND done_at IS NOT NULL");
+            self.scan_index("done", &condition, "done_at")
         } else {
             // SQLite uses a partial index only if the query repeats its condition.
-            self.scan_index(
-                "due",
-                &format!("state < {FINISHED} AND state = {state}"),
-                "pending",
-            )
+            let condition = format!("state < {FINISHED} AND state = {state}");
+            self.scan_index("due", &condition, "pending")
         }
     }
 
@@ -191,21 +183,23 @@ impl Table {
 
     /// Scans the outstanding deliveries by `due`. The caller must add a sink and a label.
     pub(crate) fn scan_outstanding(&self, row_condition: &str) -> Scan {
-        self.scan_deliveries(
-            "due",
-            "due",
-            &format!("state + 0 = {PARTIAL} AND {row_condition}"),
-        )
+        let condition = format!("state + 0 = {PARTIAL} AND {row_condition}");
+        self.scan_deliveries("due", "due", &condition)
     }
 
-    pub(crate) fn scan_route(&self, sink: &str, label: &str, row_condition: &str) -> Scan {
-        self.scan_outstanding(row_condition)
+    pub(crate) fn scan_route(&self, sink: &str, label: &str) -> Scan {
+        self.scan_outstanding("TRUE")
             .and_equals("sink", sink)
             .and_equals("label", label)
     }
 
-    pub(crate) fn scan_dead(&self, row_condition: &str) -> Scan {
-        self.scan_deliveries("dead", "dead_at", row_condition)
+    /// Scans the dead letters of one `sink`, or of all.
+    pub(crate) fn scan_dead(&self, sink: Option<&str>) -> Scan {
+        let scan = self.scan_deliveries("dead", "dead_at", "TRUE");
+        match sink {
+            Some(sink) => scan.and_equals("sink", sink),
+            None => scan,
+        }
     }
 
     /// Returns an expression for a `column` of a delivery's row. Unlike a join, it has one plan.
@@ -258,12 +252,9 @@ impl Table {
                     dead.iter().all(|dead| dead.route != route)
                 })
             }
-            RowClass::OutstandingOn(route) => {
-                read(self.scan_route(&route.sink, &route.label, "TRUE"))
-            }
+            RowClass::OutstandingOn(route) => read(self.scan_route(&route.sink, &route.label)),
             RowClass::DeadBefore(sink, before) => {
-                let scan = self.scan_dead("TRUE").and_equals("sink", sink);
-                read(scan.and_time("<", before.0))
+                read(self.scan_dead(Some(sink)).and_time("<", before.0))
             }
             RowClass::RoutedWith(fingerprint, rows) => {
                 let scan = match rows {
@@ -371,17 +362,11 @@ impl Rows {
             list(&ids),
             self.condition,
         );
-        let records = table
-            .fetch("reading rows", &sql, NO_PARAMS)
-            .await?
-            .into_iter();
-        let mut records: HashMap<_, _> = records.map(|it| (it.int(column::ID), it)).collect();
-        Ok(Some(
-            ids.iter()
-                .filter_map(|id| records.remove(id))
-                .filter(&self.predicate)
-                .collect(),
-        ))
+        let records = table.fetch("reading rows", &sql, NO_PARAMS).await?;
+        let by_id = records.into_iter().map(|it| (it.int(column::ID), it));
+        let mut by_id: HashMap<_, _> = by_id.collect();
+        let records = ids.iter().filter_map(|id| by_id.remove(id));
+        Ok(Some(records.filter(&self.predicate).collect()))
     }
 
     /// Lists the next entries. There must be a scan left.

@@ -95,11 +95,8 @@ impl Table {
         sql: &str,
         params: &Params,
     ) -> Result<Record> {
-        Ok(self
-            .fetch(operation, sql, params)
-            .await?
-            .pop()
-            .unwrap_or_default())
+        let mut records = self.fetch(operation, sql, params).await?;
+        Ok(records.pop().unwrap_or_default())
     }
 
     /// Like [`fetch`](Self::fetch), for a recurring query whose result is small and usually empty.
@@ -138,7 +135,7 @@ impl Table {
     }
 
     /// Looks up the names of the indexes, unless they are known or the database takes no hints.
-    pub(crate) async fn load_hints(&self) -> Result<()> {
+    pub(super) async fn load_hints(&self) -> Result<()> {
         if self.dialect() == Dialect::Postgres || lock(&self.hints).is_some() {
             return Ok(());
         }
@@ -156,28 +153,26 @@ impl Table {
     }
 
     /// Like [`resolve_hints`](Self::resolve_hints), but sends no request.
-    pub(crate) fn apply_hints(&self, sql: &str) -> String {
+    pub(super) fn apply_hints(&self, sql: &str) -> String {
         let hints = lock(&self.hints);
         let replace = |sql: String, (default, real): &(String, String)| sql.replace(default, real);
         hints.iter().flatten().fold(sql.to_owned(), replace)
     }
 
     /// Makes the next request look the names up again. Call this after one has failed.
-    pub(crate) fn forget_hints(&self) {
+    pub(super) fn forget_hints(&self) {
         *lock(&self.hints) = None;
     }
 
     /// Returns 0 for an empty table.
     pub(crate) async fn max_id(&self) -> Result<i64> {
         let sql = format!("SELECT id FROM {} ORDER BY id DESC LIMIT 1", self.quoted());
-        Ok(self
-            .fetch_one("reading the highest id", &sql, NO_PARAMS)
-            .await?
-            .int(0))
+        let last = self.fetch_one("reading the highest id", &sql, NO_PARAMS);
+        Ok(last.await?.int(0))
     }
 
     /// Returns a query for `rows`, which uses the index on `event_id`.
-    pub(crate) fn select_rows(
+    pub(super) fn select_rows(
         &self,
         rows: &[RowRef<StoredId>],
         projection: Projection,
@@ -212,7 +207,7 @@ impl Table {
 }
 
 /// Returns the condition that matches `rows`, but no other rows with their ids.
-pub(crate) fn is_one_of(
+pub(super) fn is_one_of(
     rows: &[RowRef<StoredId>],
     dialect: Dialect,
     params: &mut Params,

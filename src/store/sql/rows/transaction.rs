@@ -49,7 +49,7 @@ impl Table {
     }
 
     /// Locks `rows` in the open transaction of `session`, and returns their summaries.
-    pub(crate) async fn lock_rows(
+    pub(super) async fn lock_rows(
         &self,
         session: &mut Session,
         rows: &[RowRef<StoredId>],

@@ -98,12 +98,9 @@ impl Table {
         for group in groups {
             let updates = &group.updates;
             let transition = Transition::Complete { registry, updates };
-            transitions.extend(
-                group
-                    .rows
-                    .iter()
-                    .map(|row| (row.id.to_string(), transition)),
-            );
+            for row in &group.rows {
+                transitions.insert(row.id.to_string(), transition);
+            }
             rows.extend(stored_refs(&group.rows));
         }
         let select = |record: &Record| transitions.get(record.text(column::EVENT_ID)?).copied();
@@ -252,7 +249,6 @@ impl Table {
         let deleted = self
             .write_batch(|| self.database.update(operation, &self.name, &sql, NO_PARAMS))
             .await?;
-
         Ok(deleted == BATCH_SIZE.unsigned_abs())
     }
 }

@@ -108,21 +108,16 @@ impl SqlDatabase {
             }
             Presence::Broken(problem) => format!("table {table} is not usable: {problem}"),
         };
-        let arguments = match section {
-            Section::Keys => format!(" --ordered {table}"),
-            Section::Outbox => format!(" {table}"),
-            Section::Meta | Section::Inbox => String::new(),
-        };
-        let restored = match section {
+        let (mut arguments, mut restored, mut elsewhere) = (String::new(), "", String::new());
+        match section {
+            Section::Keys => arguments = format!(" --ordered {table}"),
+            Section::Outbox => arguments = format!(" {table}"),
             Section::Meta => {
-                " (for a moved outbox, with the `--name` and `--retention` that it had)"
+                restored = " (for a moved outbox, with the `--name` and `--retention` that it had)";
+                elsewhere = self.suggest_schema().await;
             }
-            _ => "",
-        };
-        let elsewhere = match section {
-            Section::Meta => self.suggest_schema().await,
-            _ => String::new(),
-        };
+            Section::Inbox => {}
+        }
         Err(self.unsupported(format!(
             "{problem}; run `toa-outbox init{arguments}`{restored}, or add `--print` to see the \
              DDL{elsewhere}"
@@ -187,7 +182,7 @@ impl SqlDatabase {
     }
 
     /// Starts a transaction for DDL.
-    pub(crate) async fn ddl_session(
+    pub(super) async fn ddl_session(
         &self,
         operation: &'static str,
         table: &str,
@@ -268,14 +263,8 @@ impl SqlDatabase {
             return Ok(());
         }
         // This statement ignores the busy timeout.
-        let request = || {
-            self.query(
-                "enabling WAL mode",
-                "*",
-                "PRAGMA journal_mode = WAL",
-                NO_PARAMS,
-            )
-        };
+        let sql = "PRAGMA journal_mode = WAL";
+        let request = || self.query("enabling WAL mode", "*", sql, NO_PARAMS);
         retry_conflicts(request).await.map(drop)
     }
 }

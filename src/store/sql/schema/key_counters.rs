@@ -61,21 +61,18 @@ impl SqlDatabase {
         Ok(())
     }
 
-    /// Returns a key whose counter is behind, looking at the newest rows until `deadline`.
-    pub(crate) async fn find_counter_behind(
-        &self,
-        table: &str,
-        deadline: Instant,
-    ) -> Result<Option<String>> {
+    /// Returns `true` if a counter is behind, looking at the newest rows until `deadline`.
+    pub(crate) async fn has_counter_behind(&self, table: &str, deadline: Instant) -> Result<bool> {
         let mut session = self.session("checking the key counters", table).await?;
-        let (mut before, mut key) = (Some(i64::MAX), None);
-        while key.is_none()
-            && Instant::now() < deadline
+        let mut before = Some(i64::MAX);
+        while Instant::now() < deadline
             && let Some(behind) = self.next_behind(&mut session, table, &mut before).await?
         {
-            key = behind.into_keys().next();
+            if !behind.is_empty() {
+                return Ok(true);
+            }
         }
-        Ok(key)
+        Ok(false)
     }
 
     /// Reads the page of rows `before` an id. Returns the number and the lane of the latest row of

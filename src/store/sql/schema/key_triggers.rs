@@ -83,15 +83,13 @@ impl SqlDatabase {
         }
         // MySQL's catalog hides triggers from a user without `TRIGGER`, but its errors do not.
         let mut session = self.session("finding the triggers", table).await?;
-        let result = session.script(&format!("SHOW CREATE TRIGGER {name}")).await;
-        let is_hidden = match result {
+        match session.script(&format!("SHOW CREATE TRIGGER {name}")).await {
             // It belongs to another table.
-            Ok(()) => false,
-            Err(error) if error.is_sql(SqlFailure::MissingTable) => false,
-            Err(error) if error.is_unauthorized() => true,
-            Err(error) => return Err(error),
-        };
-        Ok(is_hidden)
+            Ok(()) => Ok(false),
+            Err(error) if error.is_sql(SqlFailure::MissingTable) => Ok(false),
+            Err(error) if error.is_unauthorized() => Ok(true),
+            Err(error) => Err(error),
+        }
     }
 
     /// Runs MySQL's triggers, because only an administrator may look up their definer's account.

@@ -55,7 +55,7 @@ impl Section {
 }
 
 /// Returns the section `title` of a migration, if it has one.
-pub(crate) fn render(
+pub(super) fn render(
     title: &str,
     migration: &Migration,
     dialect: Dialect,
@@ -80,7 +80,7 @@ pub(crate) fn render(
 
 /// Returns an expression for the characters that an event name must not contain: on SQLite a text
 /// of them, and otherwise a regular expression.
-pub(crate) fn not_in_name(dialect: Dialect) -> String {
+pub(super) fn not_in_name(dialect: Dialect) -> String {
     let codes = NOT_IN_NAME.chars().map(u32::from);
     match dialect {
         // Its `[:space:]` depends on the locale. `SQL_ASCII` takes each byte for a character.
