@@ -281,6 +281,12 @@ impl Error {
         false
     }
 
+    /// Only MongoDB leaves it to the caller to repeat a transaction.
+    #[cfg(not(feature = "mongodb"))]
+    pub(crate) fn is_transient(&self) -> bool {
+        false
+    }
+
     pub(crate) fn is_missing_table(&self) -> bool {
         #[cfg(feature = "sql")]
         return self.is_sql(SqlFailure::MissingTable);

@@ -12,6 +12,7 @@
 
 use bson::{Bson, doc};
 use futures::TryStreamExt;
+use tokio::time::sleep;
 
 use super::{Registry, cursors::SinkCursor};
 use crate::{
@@ -23,6 +24,7 @@ use crate::{
         documents::Key,
         feed::ordered::{Phase, Retained, SNAPSHOT_OPERATION, cursor_id},
     },
+    util::backoff::retry_delays,
 };
 
 impl SinkCursor {
@@ -64,7 +66,7 @@ impl SinkCursor {
 
     /// Makes `rows` outstanding for the sink. Returns `false` if the `snapshot` phase has ended.
     async fn add_routes(&self, rows: &[RowRef<StoredId>], routes: &Routes) -> Result<bool> {
-        let outbox = self.store.collection();
+        let (outbox, mut delays) = (self.store.collection(), retry_delays());
         loop {
             let snapshot = self.registry.load_routes(outbox).await?;
             let registry = &snapshot.registered_routes(outbox, routes);
@@ -73,9 +75,14 @@ impl SinkCursor {
                 routes: &registry.routes_to(&self.sink),
                 registry,
             };
-            match self.rows.apply_in_snapshot(rows, &transition).await? {
-                Some(0) if !snapshot.is_fresh() => {}
-                matched => return Ok(matched.is_some()),
+            match self.rows.apply_in_snapshot(rows, &transition).await {
+                // Retry with a new registry snapshot. After a failover, the server's clock may find
+                // this one stale before we do, and the batch would pass for done.
+                Err(error) if error.is_transient() => {
+                    sleep(delays.next().unwrap_or_default()).await
+                }
+                Ok(Some(0)) if !snapshot.is_fresh() => {}
+                result => return Ok(result?.is_some()),
             }
         }
     }
@@ -210,7 +217,7 @@ mod tests {
         let lock = rows.update_one(doc! {}, doc! { "$set": { "held": true } });
         lock.session(&mut session).await.unwrap();
         let release = async {
-            tokio::time::sleep(REGISTRY_MAX_AGE * 2).await;
+            sleep(REGISTRY_MAX_AGE * 2).await;
             session.abort_transaction().await.unwrap();
         };
         let (result, ()) = tokio::join!(cursors.snapshot(&routes), release);

@@ -26,6 +26,7 @@ pub(crate) trait OrderedRows: Send + Sync {
 
     /// Applies `transition` in a transaction during which the sink's cursor stays in the `snapshot`
     /// phase. Returns the number of rows that met its precondition, or `None` in any other phase.
+    /// The caller retries after a transient error.
     async fn apply_in_snapshot(
         &self,
         rows: &[RowRef<StoredId>],

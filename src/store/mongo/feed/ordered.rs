@@ -17,7 +17,7 @@ use super::{
     change_stream,
     change_stream::ChangeEvent,
     pointers::PointerStream,
-    sink_rows::{IdScan, READ_OPERATION, SinkRows, retry_transient},
+    sink_rows::{IdScan, READ_OPERATION, SinkRows},
 };
 use crate::{
     error::Result,
@@ -81,13 +81,13 @@ impl OrderedRows for SinkRows {
     ) -> Result<Option<u64>> {
         let (cursors, collection) = (&self.cursors(), &self.outbox.rows());
         let id = cursor_id(&self.outbox.collection, &self.sink);
-        let cursor = &doc! { "_id": id, "phase": Phase::Snapshot.as_str() };
-        let transaction = || async move {
+        let cursor = doc! { "_id": id, "phase": Phase::Snapshot.as_str() };
+        let transaction = async {
             let mut session = cursors.client().start_session().await?;
             start_transaction(&mut session).await?;
             // Writing to the cursor makes this transaction conflict with a concurrent phase change.
             let update = doc! { "$inc": { "snapshotBatches": 1_i64 } };
-            let lock = cursors.update_one(cursor.clone(), update);
+            let lock = cursors.update_one(cursor, update);
             if lock.session(&mut session).await?.matched_count == 0 {
                 session.abort_transaction().await?;
                 return Ok(None);
@@ -98,7 +98,7 @@ impl OrderedRows for SinkRows {
             session.commit_transaction().await?;
             Ok(Some(count))
         };
-        retry_transient(|| timed(cursors, SNAPSHOT_OPERATION, transaction())).await
+        timed(cursors, SNAPSHOT_OPERATION, transaction).await
     }
 
     async fn filter(&self, rows: &[RowRef], class: Unsent<'_>) -> Result<Vec<RowRef>> {
