@@ -129,7 +129,7 @@ impl OutboxHandle {
         if let Some(manifest) = registry.manifest(self.name()).filter(|it| it.is_settled()) {
             return manifest.retention();
         }
-        match self.store.schema().finished_rows().await {
+        match self.store.finished_rows().await {
             Ok(FinishedRows::Retained) => None,
             Ok(FinishedRows::Expiring(retention)) => Some(retention),
             // Counting the rows fails too, which reports the error.

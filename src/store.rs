@@ -1,8 +1,8 @@
 //! The storage interface. Only this module and its submodules know the stored formats.
 //!
 //! A [`Database`] holds outboxes and the metadata that relays share. A [`Store`] is one outbox: it
-//! reads and updates rows, counts the [`Backlog`], answers operators as an [`Inspector`], and leads
-//! to the [`Schema`].
+//! reads and updates rows, counts the [`Backlog`], answers operators as an [`Inspector`], and manages
+//! its [`Schema`].
 
 pub(crate) mod backlog;
 pub(crate) mod change_stream;
@@ -75,14 +75,12 @@ pub(crate) type StoreRef = Arc<dyn Store>;
 /// Reads return only committed rows, and a write is durable once it returns. Times are Unix
 /// milliseconds by the server's clock. Any future may be dropped before it completes.
 #[async_trait]
-pub(crate) trait Store: Backlog + Inspector {
+pub(crate) trait Store: Backlog + Inspector + Schema {
     /// Returns `<database>.<collection>`, for errors and logs.
     fn name(&self) -> String;
 
     /// Returns the name under which the registry knows the outbox.
     fn collection(&self) -> &str;
-
-    fn schema(&self) -> &dyn Schema;
 
     /// Returns `true` if a row without a digest is malformed.
     fn requires_digest(&self) -> bool;

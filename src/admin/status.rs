@@ -195,11 +195,11 @@ async fn observe_outbox(
             records.iter().map(|_| SinkCounts::default()).collect()
         }
     };
-    match outbox.store.schema().detached_sources().await {
+    match outbox.store.detached_sources().await {
         Ok(sources) => observed.detached_sources = sources,
         Err(error) => observed.error = observed.error.or(Some(error.to_string())),
     }
-    match outbox.store.schema().hazards().await {
+    match outbox.store.hazards().await {
         Ok(hazards) => observed.hazards = hazards,
         Err(error) => observed.error = observed.error.or(Some(error.to_string())),
     }

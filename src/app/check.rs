@@ -142,7 +142,7 @@ impl Inspection {
             }
             let stored = outbox.retention(&self.registry).await;
             let expected = stored.map(|stored| config.settings.retention.unwrap_or(stored));
-            probe.drift = store.schema().drift(expected).await?;
+            probe.drift = store.drift(expected).await?;
             // Where the relay applies the retention, only the manifest can differ from the setting.
             if let (Some(actual), Some(expected)) = (stored, expected)
                 && actual != expected
@@ -161,7 +161,7 @@ impl Inspection {
                 return Ok(());
             }
             let has_validator = !has_drift(DriftKind::Validator);
-            probe.writers = store.schema().writers().await?;
+            probe.writers = store.writers().await?;
             let report = store
                 .scan_unreadable(ScanDepth::Full { has_validator })
                 .await?;

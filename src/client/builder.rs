@@ -402,7 +402,7 @@ impl<D> Builder<D> {
     ) -> Result<StartedRelay> {
         let role = RelayRole::Embedded;
         // Name the outbox rather than the registry if the user may write neither.
-        store.schema().check_access(role).await?;
+        store.check_access(role).await?;
         let (guard, cache) = attach::claim(database, &self.settings, role).await?;
         let workers = self.build_workers(&routes)?;
         let membership = Membership::new(&self.settings, database.clone());

@@ -75,7 +75,7 @@ impl Registry {
 
 impl SinkCursor {
     pub(super) fn log(&self) -> Option<&dyn CommitLog> {
-        self.registry.database.commit_log()
+        self.registry.database.capabilities().commit_log
     }
 
     /// Creates the cursor with epoch and version 0, unless it exists. Fails if the user may not

@@ -170,7 +170,7 @@ impl Candidate {
             return Ok(self);
         }
         let store = database.store(&collection, StoreOptions::default());
-        if store.schema().finished_rows().await? != FinishedRows::None {
+        if store.finished_rows().await? != FinishedRows::None {
             let vacant = vacant.to_vec();
             self.skip_reason = Some(SkipReason::Unnamed { collection, vacant });
             self.sidecar_skip_reason = self.skip_reason.clone();

@@ -458,7 +458,7 @@ impl Registry {
                  adopt it, run `toa-outbox init {collection} --retention DURATION`"
             ),
             Some(retention) if settings.auto_migrate => {
-                match store.schema().set_retention(retention).await {
+                match store.set_retention(retention).await {
                     Err(error) if error.is_unauthorized() => tracing::warn!(
                         outbox = collection,
                         %error,
@@ -484,7 +484,7 @@ impl Registry {
         let collection = store.collection();
         let finished_rows = match snapshot.manifest(collection) {
             Some(manifest) if manifest.is_settled() => None,
-            _ => Some(store.schema().finished_rows().await?),
+            _ => Some(store.finished_rows().await?),
         };
         let update = Update {
             author,

@@ -17,7 +17,7 @@ use crate::{
 impl Registry {
     /// Fails if the database can delete unfinished rows of an outbox that is about to be recorded.
     pub(crate) async fn refuse_hazards(&self, outbox: &dyn Store) -> Result<()> {
-        let hazards = outbox.schema().hazards().await?;
+        let hazards = outbox.hazards().await?;
         if hazards.is_empty() {
             return Ok(());
         }

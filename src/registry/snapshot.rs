@@ -125,7 +125,7 @@ pub(crate) struct RegistrySnapshot {
     pub(super) database: String,
     /// The discovery rule according to the connection alone.
     pub(super) naming: Naming,
-    /// See [`Database::has_entities`](crate::store::Database::has_entities).
+    /// From the [capabilities](crate::store::Database::capabilities) of the database.
     pub(crate) has_entities: bool,
     pub(super) stored: BTreeMap<RegistrationId, StoredSink>,
     /// The registrations with a setting from a newer release, each with its description.

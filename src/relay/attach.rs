@@ -234,7 +234,7 @@ impl Attacher {
         let (registry, settings, store) = (&self.cache.registry, &self.settings, &*outbox.store);
         // Also without sinks, because writing starts as soon as another instance registers one.
         if self.role == RelayRole::Embedded && outbox.component.ordered {
-            store.schema().ensure_keys(settings).await?;
+            store.ensure_keys(settings).await?;
         }
         let (id, is_discovered) = (outbox.component.id(), self.role == RelayRole::Discovering);
         let author = if is_discovered {
@@ -252,7 +252,6 @@ impl Attacher {
             return Ok(());
         }
         store
-            .schema()
             .ensure_schema(settings.auto_migrate, self.role)
             .await?;
         let manifest = registry.attach(store, snapshot, author, settings).await?;

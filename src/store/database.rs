@@ -102,11 +102,6 @@ pub(crate) trait Database: Documents + GroupStore {
         with_payload: bool,
     ) -> Result<Box<dyn InsertFeed>>;
 
-    /// Returns `None` if ids are in commit order.
-    fn commit_log(&self) -> Option<&dyn CommitLog> {
-        None
-    }
-
     /// Describes the server, and measures its clock. Fails if it is unreachable.
     async fn check_server(&self) -> Result<ServerReport>;
 }
@@ -130,6 +125,8 @@ pub(crate) struct Capabilities<'a> {
     /// Whether the database itself can refuse inserts into a full outbox.
     pub(crate) can_limit_size: bool,
     pub(crate) new_rows: NewRows,
+    /// `None` if ids are in commit order.
+    pub(crate) commit_log: Option<&'a dyn CommitLog>,
     /// `None` if the database has no triggers.
     pub(crate) copy_triggers: Option<&'a dyn CopyTriggers>,
     pub(crate) wording: Wording,

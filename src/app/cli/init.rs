@@ -327,7 +327,7 @@ impl Init {
             ordered,
             max_size,
         };
-        let mut definer = store.schema().init(options).await?;
+        let mut definer = store.init(options).await?;
 
         let former_name = before.and_then(|it| it.name.as_ref());
         let first_name = former_name.is_none().then(|| component.id());
@@ -339,7 +339,7 @@ impl Init {
         let manifest = written.await?;
         let retention = manifest.retention();
         if let Some(retention) = retention {
-            store.schema().set_retention(retention).await?;
+            store.set_retention(retention).await?;
         }
         let name = manifest.name.unwrap_or_else(|| component.id());
         let kept = format_retention(retention, collection);
@@ -362,10 +362,7 @@ impl Init {
         if self.shard {
             let snapshot = registry.load().await?;
             let ordered_sink = config.ordered_sink(component, &snapshot)?;
-            store
-                .schema()
-                .shard(ordered_sink.as_deref(), ordered)
-                .await?;
+            store.shard(ordered_sink.as_deref(), ordered).await?;
             let counters = if ordered {
                 ", with its key counters"
             } else {
@@ -413,7 +410,7 @@ impl Init {
 
     async fn warnings(&self, store: &StoreRef, retention: Option<Retention>) -> Vec<String> {
         // The outbox is ready even if this user may not list collections.
-        let drift = store.schema().drift(retention).await;
+        let drift = store.drift(retention).await;
         let mut warnings: Vec<_> = drift
             .iter()
             .flatten()

@@ -52,7 +52,11 @@ impl Watermarks {
     /// Creates the missing watermarks of a discovering sidecar's ordered `sinks`, before they are
     /// registered. Returns `None` if a cursor can order the rows that predate it.
     pub(crate) async fn open(database: &DatabaseRef, sinks: Vec<Arc<str>>) -> Result<Option<Self>> {
-        let Some(log) = database.commit_log().filter(|_| !sinks.is_empty()) else {
+        let Some(log) = database
+            .capabilities()
+            .commit_log
+            .filter(|_| !sinks.is_empty())
+        else {
             return Ok(None);
         };
         let watermark = Watermark::measure(database, log).await?;
@@ -96,7 +100,7 @@ impl Watermarks {
     pub(crate) async fn advance(&self) -> Result<()> {
         let mut next = self.next.lock().await;
         let (watermark, due_at) = &*next;
-        if let Some(log) = self.database.commit_log()
+        if let Some(log) = self.database.capabilities().commit_log
             && *due_at <= Instant::now()
         {
             for sink in &self.sinks {

@@ -59,11 +59,11 @@ pub(super) async fn outbox(
     ordered_sink: Option<&str>,
 ) -> Vec<(IssueKind, Error)> {
     let mut failures = Vec::new();
-    if let Err(error) = store.schema().check_access(role).await {
+    if let Err(error) = store.check_access(role).await {
         failures.push((IssueKind::Privileges, error));
     }
     if database.capabilities().is_sharded
-        && let Err(error) = store.schema().check_sharding(ordered_sink).await
+        && let Err(error) = store.check_sharding(ordered_sink).await
     {
         failures.push((IssueKind::Sharding, error));
     }
@@ -136,7 +136,7 @@ impl DryRun<'_> {
         failures.extend(outbox(self.database, store, self.role, ordered_sink).await);
         // The rest stands in for the steps that write: migrating, and creating a cursor. With an
         // existing cursor, the relay would start without the privilege but deliver nothing.
-        if let Err(error) = store.schema().ensure_schema(false, self.role).await {
+        if let Err(error) = store.ensure_schema(false, self.role).await {
             failures.push((IssueKind::Schema, error));
         }
         if ordered_sink.is_some()

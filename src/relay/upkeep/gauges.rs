@@ -244,8 +244,8 @@ impl Gauges {
             let result = async {
                 let counts = OutboxCounts::load(store, snapshot, &sinks, MAX_ROWS).await?;
                 let seen = ObservedOutbox {
-                    detached_sources: store.schema().detached_sources().await?,
-                    hazards: store.schema().hazards().await?,
+                    detached_sources: store.detached_sources().await?,
+                    hazards: store.hazards().await?,
                     ..ObservedOutbox::default()
                 };
                 Ok::<_, Error>((counts, seen))

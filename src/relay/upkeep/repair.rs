@@ -29,7 +29,7 @@ async fn repair_forever(store: &StoreRef, operation: &Operation) {
         } else {
             PAUSE
         };
-        let result = store.schema().repair_index(pause).await;
+        let result = store.repair_index(pause).await;
         operation.set_error(result.as_ref().err());
         if let Ok(rows @ 1..) = result {
             tracing::warn!(

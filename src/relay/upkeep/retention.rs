@@ -49,7 +49,7 @@ impl Cleaner {
             && self.may_migrate
             && *applied != Some(retention)
         {
-            self.store.schema().set_retention(retention).await?;
+            self.store.set_retention(retention).await?;
             *applied = Some(retention);
         }
         Ok(())

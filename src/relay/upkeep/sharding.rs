@@ -24,7 +24,7 @@ pub(crate) async fn monitor(store: StoreRef, sinks: Vec<Arc<SinkHandle>>, operat
     let mut tick = ticker(CHECK_INTERVAL);
     loop {
         tick.tick().await;
-        match store.schema().check_sharding(ordered).await.err() {
+        match store.check_sharding(ordered).await.err() {
             problem @ (None | Some(Error::Unsupported { .. })) => {
                 verdict.set_error(problem.as_ref());
                 requests.set_error(None);

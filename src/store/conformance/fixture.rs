@@ -115,14 +115,9 @@ impl Fixture {
     /// Creates a database with an ordered outbox.
     pub(super) async fn new() -> Self {
         let fixture = Self::empty().await;
-        fixture.store.schema().init(INIT).await.unwrap();
+        fixture.store.init(INIT).await.unwrap();
         let retention = crate::store::DEFAULT_RETENTION;
-        fixture
-            .store
-            .schema()
-            .set_retention(retention)
-            .await
-            .unwrap();
+        fixture.store.set_retention(retention).await.unwrap();
         fixture
     }
 

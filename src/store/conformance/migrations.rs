@@ -9,7 +9,7 @@ const COUNT_NOTES: &str = "SELECT count(*) FROM tea_pots_outbox_notes";
 #[tokio::test]
 async fn migration_is_repeatable_and_keeps_the_rows() {
     let fixture = Fixture::new().await;
-    let (ids, schema) = (fixture.fill(2).await, fixture.store.schema());
+    let (ids, schema) = (fixture.fill(2).await, &fixture.store);
     for _ in 0..2 {
         let options = InitOptions {
             migrations: &[FUTURE_MIGRATION],

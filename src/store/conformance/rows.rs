@@ -26,7 +26,6 @@ async fn schema_is_created_concurrently_and_discovered() {
     let drift = async |retention| {
         Vec::from_iter(
             store
-                .schema()
                 .drift(retention)
                 .await
                 .unwrap()
@@ -41,19 +40,14 @@ async fn schema_is_created_concurrently_and_discovered() {
     assert!(!store.has_rows().await.unwrap());
     assert!(database.outbox_names().await.unwrap().is_empty());
     assert_eq!(drift(None).await, [DriftKind::Missing]);
-    store
-        .schema()
-        .check_access(RelayRole::Declaring)
-        .await
-        .unwrap();
+    store.check_access(RelayRole::Declaring).await.unwrap();
 
     let failures = database.check_relay(&settings, RelayRole::Declaring).await;
     assert!(failures.is_empty(), "{failures:?}");
     let _guard = database.claim(&settings).await.unwrap();
     join_all((0..4).map(async |_| {
-        store.schema().ensure_keys(&settings).await.unwrap();
+        store.ensure_keys(&settings).await.unwrap();
         store
-            .schema()
             .ensure_schema(settings.auto_migrate, RelayRole::Declaring)
             .await
             .unwrap();
@@ -66,13 +60,10 @@ async fn schema_is_created_concurrently_and_discovered() {
     ));
     fixture.insert(&[row("kept")]).await;
 
-    assert_eq!(
-        store.schema().finished_rows().await.unwrap(),
-        FinishedRows::None
-    );
+    assert_eq!(store.finished_rows().await.unwrap(), FinishedRows::None);
     let hour = Retention::For(Duration::from_secs(3600));
-    store.schema().set_retention(hour).await.unwrap();
-    store.schema().init(INIT).await.unwrap();
+    store.set_retention(hour).await.unwrap();
+    store.init(INIT).await.unwrap();
     assert_eq!(drift(Some(hour)).await, []);
     assert!(store.has_rows().await.unwrap());
     assert!(matches!(
@@ -93,7 +84,6 @@ async fn schema_is_created_concurrently_and_discovered() {
     let failures = database.check_relay(&settings, RelayRole::Declaring).await;
     assert!(failures.is_empty(), "{failures:?}");
     store
-        .schema()
         .ensure_schema(false, RelayRole::Declaring)
         .await
         .unwrap();
@@ -407,25 +397,14 @@ async fn retention_deletes_only_finished_rows() {
     let finished = fixture.fill(MANY).await;
     assert_eq!(fixture.publish(&finished).await, MANY as u64);
 
-    store
-        .schema()
-        .set_retention(Retention::Forever)
-        .await
-        .unwrap();
-    assert_eq!(
-        store.schema().finished_rows().await.unwrap(),
-        FinishedRows::Retained
-    );
+    store.set_retention(Retention::Forever).await.unwrap();
+    assert_eq!(store.finished_rows().await.unwrap(), FinishedRows::Retained);
     let not_held = || futures::FutureExt::boxed(async { Ok(false) });
     let (hour, second) = (Duration::from_secs(3600), Duration::from_secs(1));
     assert!(!store.has_expired(hour).await.unwrap());
     assert!(!store.delete_expired(hour, not_held()).await.unwrap());
     assert_eq!(fixture.summaries(&finished[..5]).await.len(), 5);
-    store
-        .schema()
-        .set_retention(Retention::For(second))
-        .await
-        .unwrap();
+    store.set_retention(Retention::For(second)).await.unwrap();
     eventually(TIMEOUT, "the finished rows are deleted", async || {
         while store.has_expired(second).await.unwrap()
             && store.delete_expired(second, not_held()).await.unwrap()

@@ -9,7 +9,7 @@ use futures::stream::BoxStream;
 use crate::{
     error::{Error, Result},
     model::{route::RouteId, row::RowRef, transition::Transition},
-    store::{Fetched, StoredId},
+    store::{Fetched, StoredId, change_stream::ChangeSource},
 };
 
 pub(crate) const SAVE_OPERATION: &str = "saving the cursor of an ordered sink";
@@ -48,10 +48,7 @@ pub(crate) trait OrderedRows: Send + Sync {
 ///
 /// Without one, a feed returns the lowest outstanding ids, and its cursor holds no position.
 #[async_trait]
-pub(crate) trait CommitLog: Send + Sync {
-    /// Returns the time from which a feed returns only future commits.
-    async fn next_start(&self) -> Result<Timestamp>;
-
+pub(crate) trait CommitLog: ChangeSource {
     /// Returns the names of the outboxes that a watermark covers, within the request timeout.
     async fn list_names(&self) -> Result<Vec<String>>;
 
@@ -79,6 +76,15 @@ pub(crate) trait CommitLog: Send + Sync {
         pause_id: &Document,
         fields: &Document,
     ) -> Result<bool>;
+}
+
+impl dyn CommitLog + '_ {
+    /// Returns the time from which a feed returns only future commits.
+    pub(crate) async fn next_start(&self) -> Result<Timestamp> {
+        let mut time = self.fence().await?;
+        time.increment += 1;
+        Ok(time)
+    }
 }
 
 /// A class of the rows that exist when a new sink starts.

@@ -21,7 +21,7 @@ use crate::{
         Capabilities, ConnectError, ConnectOptions, Contents, Database, DatabaseRef, NameFilter,
         NewRows, RelayRole, StoreOptions, StoreRef,
         check::{ClockSkew, ServerReport, Wording},
-        feed::{Collections, InsertFeed, ordered::CommitLog},
+        feed::{Collections, InsertFeed},
     },
 };
 
@@ -57,6 +57,7 @@ impl Database for MongoDatabase {
             is_sharded: self.is_sharded(),
             can_limit_size: false,
             new_rows,
+            commit_log: Some(self),
             copy_triggers: None,
             wording: Wording {
                 check_connection: "check the connection string: hosts, replicaSet, user and \
@@ -190,10 +191,6 @@ impl Database for MongoDatabase {
         }
         let stream = InsertStream::open_all(self, collections, with_payload).await?;
         Ok(Box::new(stream))
-    }
-
-    fn commit_log(&self) -> Option<&dyn CommitLog> {
-        Some(self)
     }
 
     async fn check_server(&self) -> Result<ServerReport> {

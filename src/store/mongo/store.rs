@@ -27,7 +27,7 @@ use crate::{
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
     store::{
-        RowClass, RowCursor, Schema, Store, StoredId,
+        RowClass, RowCursor, Store, StoredId,
         feed::{InsertFeed, Position, ordered::OrderedRows},
     },
 };
@@ -40,10 +40,6 @@ impl Store for MongoStore {
 
     fn collection(&self) -> &str {
         &self.collection
-    }
-
-    fn schema(&self) -> &dyn Schema {
-        self
     }
 
     fn requires_digest(&self) -> bool {

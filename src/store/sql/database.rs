@@ -74,6 +74,7 @@ impl Database for SqlDatabase {
                 min: MIN_POLL_DELAY,
                 max: MAX_POLL_DELAY,
             },
+            commit_log: None,
             copy_triggers: Some(self),
             wording: Wording {
                 check_connection: "`toa-outbox config` shows which URL is used",

@@ -29,7 +29,7 @@ use crate::{
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
     store::{
-        RowClass, RowCursor, Schema, Store, StoredId,
+        RowClass, RowCursor, Store, StoredId,
         feed::{InsertFeed, Position, ordered::OrderedRows},
     },
 };
@@ -83,10 +83,6 @@ impl Store for Table {
 
     fn collection(&self) -> &str {
         &self.name
-    }
-
-    fn schema(&self) -> &dyn Schema {
-        self
     }
 
     fn requires_digest(&self) -> bool {

@@ -1,13 +1,10 @@
 //! The oplog, as far as the cursors and watermarks of ordered sinks depend on it.
 
 use async_trait::async_trait;
-use bson::{Bson, Document, Timestamp, doc};
+use bson::{Bson, Document, doc};
 use mongodb::options::ReadConcern;
 
-use super::{
-    change_stream,
-    sink_rows::{SinkRows, retry_transient},
-};
+use super::sink_rows::{SinkRows, retry_transient};
 use crate::{
     error::Result,
     model::route::RouteId,
@@ -30,12 +27,6 @@ const MAX_INVALID_IDS: i64 = 100;
 
 #[async_trait]
 impl CommitLog for MongoDatabase {
-    async fn next_start(&self) -> Result<Timestamp> {
-        let mut time = change_stream::operation_time(&self.database()).await?;
-        time.increment += 1;
-        Ok(time)
-    }
-
     async fn list_names(&self) -> Result<Vec<String>> {
         let database = self.database();
         let names = database
