@@ -47,6 +47,7 @@ use crate::{
     store::{
         DatabaseRef,
         documents::{Query, REGISTRY_COLLECTION, outbox_id},
+        feed::ordered::Phase,
     },
     util::clock::{BootInstant, millis},
 };
@@ -170,13 +171,18 @@ impl RegistrySnapshot {
             }
             self.stored.insert(sink.id.clone(), sink);
         } else {
-            self.paused.extend(parse_pause(&document));
-            self.retry_requests.extend(parse_retry_request(&document));
+            if let Some(sink) = id.and_then(|id| id.get_str("sink").ok()) {
+                let (pause, retry_at) = (parse_pause(&document), get_date(&document, "retryAt"));
+                self.paused.extend(pause.map(|it| (sink.to_owned(), it)));
+                self.retry_requests
+                    .extend(retry_at.map(|it| (sink.to_owned(), it)));
+            }
             self.add_report(&document);
             let issues = cursors::parse_issues(&document).unwrap_or_default();
             self.issues.extend(issues);
-            self.snapshot_cursors
-                .extend(cursors::parse_snapshot_id(&document));
+            if Phase::of(&document) == Phase::Snapshot {
+                self.snapshot_cursors.extend(id.cloned());
+            }
         }
         Ok(())
     }
@@ -342,20 +348,13 @@ fn get_datetime(document: &Document, field: &str) -> Option<DateTime> {
     document.get_datetime(field).ok().copied()
 }
 
-fn parse_retry_request(document: &Document) -> Option<(String, Date)> {
-    let sink = document.get_document("_id").ok()?.get_str("sink").ok()?;
-    Some((sink.to_owned(), get_date(document, "retryAt")?))
-}
-
-fn parse_pause(document: &Document) -> Option<(String, Pause)> {
-    let sink = document.get_document("_id").ok()?.get_str("sink").ok()?;
+fn parse_pause(document: &Document) -> Option<Pause> {
     let paused = document.get_document("paused").ok()?;
     let retry_after = paused.get_i64("retryAfter").ok();
-    let pause = Pause {
+    Some(Pause {
         circuit: paused.get_str("circuit").ok()?.to_owned(),
         reason: paused.get_str("reason").unwrap_or_default().to_owned(),
         since: get_date(paused, "since")?,
         retry_after_seconds: retry_after.and_then(|seconds| u64::try_from(seconds).ok()),
-    };
-    Some((sink.to_owned(), pause))
+    })
 }

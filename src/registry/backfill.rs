@@ -96,18 +96,8 @@ impl SinkCursor {
         self.leave_snapshot(max_id).await
     }
 
-    /// Lets the rows of an outbox that is still empty follow the log from the first one.
-    pub(super) async fn skip_snapshot_if_empty(&self) -> Result<()> {
-        if let Some(log) = self.log()
-            && log.max_id(self.store.collection()).await?.is_none()
-        {
-            self.leave_snapshot(None).await?;
-        }
-        Ok(())
-    }
-
     /// Moves on to a backlog that ends at `max_id`, or else to the stream.
-    async fn leave_snapshot(&self, max_id: Option<Bson>) -> Result<()> {
+    pub(super) async fn leave_snapshot(&self, max_id: Option<Bson>) -> Result<()> {
         let fields = match max_id {
             Some(max_id) => doc! { "phase": Phase::Backlog.as_str(), "maxId": max_id },
             None => doc! { "phase": Phase::Stream.as_str() },

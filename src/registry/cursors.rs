@@ -112,8 +112,11 @@ impl SinkCursor {
                 break;
             }
         }
-        if phase == Phase::Snapshot {
-            self.skip_snapshot_if_empty().await?;
+        // The rows of an outbox that is still empty follow the log from the first one.
+        if let Some(log) = self.log().filter(|_| phase == Phase::Snapshot)
+            && log.max_id(self.store.collection()).await?.is_none()
+        {
+            self.leave_snapshot(None).await?;
         }
         Ok(())
     }
@@ -273,14 +276,8 @@ impl SinkCursor {
         old: Option<&Document>,
         new: &Document,
     ) -> Result<bool> {
-        let database = &self.registry.database;
-        let swap = database.swap_document(
-            operation,
-            Key::Registry(&self.id),
-            old,
-            Some(new),
-            NO_DEADLINE,
-        );
+        let (database, key) = (&self.registry.database, Key::Registry(&self.id));
+        let swap = database.swap_document(operation, key, old, Some(new), NO_DEADLINE);
         swap.await
     }
 
@@ -401,12 +398,6 @@ impl Cursor {
 fn is_failure_of(failure: &Document, row: &RowRef) -> bool {
     failure.get("row") == Some(&id::to_bson(&row.id))
         && failure.get_i64("stamp").ok() == row.stamp.map(|it| it.0)
-}
-
-/// Returns the id of a cursor in the `snapshot` phase, and `None` for other registry documents.
-pub(super) fn parse_snapshot_id(document: &Document) -> Option<Document> {
-    let id = document.get_document("_id").ok()?;
-    (Phase::of(document) == Phase::Snapshot).then(|| id.clone())
 }
 
 /// Returns the health issues that a cursor records. Returns `None` for other registry documents.

@@ -3,7 +3,7 @@
 //! It is part of the outbox's [record](super::records). `init`, its printed DDL or the first relay
 //! writes it, and running relays [restore](super::recovery) it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use bson::{Bson, Document};
 use serde::{Deserialize, Deserializer, de};
@@ -263,7 +263,7 @@ impl RegistrySnapshot {
     }
 
     /// Maps the id of a collection to the outbox that it is or was.
-    pub(crate) fn outboxes_by_id(&self) -> std::collections::HashMap<&str, &str> {
+    pub(crate) fn outboxes_by_id(&self) -> HashMap<&str, &str> {
         let outboxes = self.outboxes.iter();
         let ids = outboxes.flat_map(|(name, it)| it.ids.iter().map(move |id| (&**id, &**name)));
         ids.collect()
