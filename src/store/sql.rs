@@ -28,4 +28,4 @@ mod text;
 
 pub(crate) use connection::{driver::Driver, handle::SqlDatabase};
 pub(crate) use names::TableName;
-pub(crate) use rows::application::{Inserted, NewPayload, NewRow, Writer};
+pub(crate) use rows::writer::{Inserted, NewPayload, NewRow, Writer};

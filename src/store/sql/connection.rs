@@ -1,5 +1,6 @@
 //! Connects to the server, and sends requests.
 
+pub(crate) mod connector;
 pub(crate) mod driver;
 pub(crate) mod file;
 pub(crate) mod handle;
@@ -9,7 +10,6 @@ pub(crate) mod pool;
 mod relay_lock;
 pub(crate) mod renewal_log;
 pub(crate) mod request;
-pub(crate) mod server;
 pub(crate) mod session;
 mod settings;
 pub(crate) mod url;

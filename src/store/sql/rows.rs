@@ -1,6 +1,5 @@
 //! Reads and updates the rows of an outbox.
 
-pub(crate) mod application;
 mod backlog;
 pub(crate) mod codec;
 mod deliveries;
@@ -10,3 +9,4 @@ pub(crate) mod table;
 pub(crate) mod tail;
 mod transaction;
 mod update;
+pub(crate) mod writer;

@@ -6,10 +6,11 @@ use std::{
 };
 
 use super::{
-    driver::{self, Driver, Options},
+    connector::Connector,
+    driver,
+    driver::{Driver, Options},
     handle::SqlDatabase,
     pool::Pool,
-    server::Connector,
     url::Target,
 };
 use crate::{

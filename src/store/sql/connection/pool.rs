@@ -18,8 +18,8 @@ use tokio::{
 };
 
 use super::{
+    connector::{CONNECT_TIMEOUT, Connector, PhysicalConnection, REQUEST_TIMEOUT},
     driver::Record,
-    server::{CONNECT_TIMEOUT, Connector, PhysicalConnection, REQUEST_TIMEOUT},
 };
 use crate::{
     error::{BoxError, ConnectionError, SqlFailure},

@@ -9,10 +9,10 @@ use std::panic::resume_unwind;
 use tokio::time::timeout;
 
 use super::{
+    connector::{REQUEST_TIMEOUT, timed_out},
     driver::{NO_PARAMS, Output, Params, Record, Statement},
     handle::SqlDatabase,
     pool::Checkout,
-    server::{REQUEST_TIMEOUT, timed_out},
     settings::postgres_prelude,
 };
 use crate::{
