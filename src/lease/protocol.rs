@@ -102,7 +102,7 @@
 //!
 //! # Counterexamples
 //!
-//! The model finds two owners when one of these rules is removed (`model/mutations.rs`).
+//! The model finds two owners when one of these rules is removed (`model_tests/mutations.rs`).
 //!
 //! - *Renewal after expiry.* A pauses and a backup is taken. B evicts A and owns all lanes. The
 //!   backup is restored, and A wakes to find a stable epoch. Both own until B's next heartbeat.

@@ -2,6 +2,12 @@
 //!
 //! It is part of the outbox's [record](super::records). `init`, its printed DDL or the first relay
 //! writes it, and running relays [restore](super::recovery) it.
+//!
+//! - The name is derived once, or declared, and then stored. Only `init --name` changes it.
+//!   Patterns also match under former and declared names.
+//! - An outbox that has finished rows but no manifest may be someone's history. It is relayed, but
+//!   relays expire nothing in it until it is *adopted*: by `init --retention`, or by a relay that
+//!   declares it and has a `retention`.
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -6,7 +6,7 @@
 //!   deliveries: [{ sink, label, nextAttemptAt, replays, attempts, error }],  // still outstanding
 //!   dead: [{ sink, label, replays, attempts, error, at }],                   // dead letters
 //!   skipped: [{ sink, label, replays, reason, partition, at }],  // ended without being delivered
-//!   reopened: [{ sink, label, replays }],             // ever replayed or backfilled
+//!   reopened: [{ sink, label, replays }],             // ever replayed, backfilled or reassigned
 //!   routed,            // fingerprints of the routes that were registered when it was routed
 //!   finishedElsewhereAt,  // replaces the first `publishedAt` of a row that no relay routed
 //!   publishedAt }      // set once nothing is outstanding or dead; the TTL index uses it

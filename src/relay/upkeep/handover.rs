@@ -5,7 +5,8 @@
 //! therefore polls only its own patterns, and never reads a backlog that it does not select.
 //!
 //! Rows that were routed before a pattern was registered lack its entry. This task adds it, at
-//! startup and whenever the sink's patterns change.
+//! startup and whenever the sink's patterns change. Route cleanup and replay reassign deliveries
+//! in the same way.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
