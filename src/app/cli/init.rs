@@ -361,8 +361,8 @@ impl Init {
         }
         if self.shard {
             let snapshot = registry.load().await?;
-            let ordered_sink = config.ordered_sink(component, &snapshot)?;
-            store.shard(ordered_sink.as_deref(), ordered).await?;
+            let sink = config.ordered_sink(component, &snapshot)?;
+            store.shard(sink.as_deref(), ordered).await?;
             let counters = if ordered {
                 ", with its key counters"
             } else {
