@@ -5,7 +5,6 @@
 //! its [`Schema`].
 
 pub(crate) mod backlog;
-pub(crate) mod change_stream;
 pub(crate) mod check;
 #[cfg(all(test, feature = "mongodb", feature = "sql"))]
 mod conformance;

@@ -6,11 +6,10 @@ use async_trait::async_trait;
 
 use super::{
     StoreRef,
-    change_stream::ChangeSource,
     check::{ServerReport, Wording},
     copy_trigger::CopyTriggers,
     documents::Documents,
-    feed::{Collections, InsertFeed, ordered::CommitLog},
+    feed::{Collections, InsertFeed, change_stream::ChangeSource, ordered::CommitLog},
 };
 use crate::{
     error::{Error, Result},

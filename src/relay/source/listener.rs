@@ -29,11 +29,11 @@ use crate::{
         in_flight::Source,
         stream_progress::LAG_THRESHOLD,
     },
-    store::{
+    store::feed::{
+        Collections,
         change_stream::{ChangeSource, InsertEvent, has_passed},
-        feed::Collections,
     },
-    telemetry::metrics::{self, Counter},
+    telemetry::{metrics, metrics::Counter},
 };
 
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);

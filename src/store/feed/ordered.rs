@@ -6,10 +6,11 @@ use async_trait::async_trait;
 use bson::{Bson, Document, Timestamp, doc};
 use futures::stream::BoxStream;
 
+use super::change_stream::ChangeSource;
 use crate::{
     error::{Error, Result},
     model::{route::RouteId, row::RowRef, transition::Transition},
-    store::{Fetched, StoredId, change_stream::ChangeSource},
+    store::{Fetched, StoredId},
 };
 
 pub(crate) const SAVE_OPERATION: &str = "saving the cursor of an ordered sink";

@@ -14,8 +14,10 @@ use crate::{
     error::{Error, Result},
     store::{
         Fetched, Store,
-        change_stream::{ChangeSource, ChangeStream, InsertEvent},
-        feed::{Collections, Insert, InsertFeed, Position},
+        feed::{
+            Collections, Insert, InsertFeed, Position,
+            change_stream::{ChangeSource, ChangeStream, InsertEvent},
+        },
         mongo::{
             codec,
             collection::MongoStore,

@@ -24,10 +24,12 @@ use crate::{
     model::{route::RouteId, row::RowRef, transition::Transition},
     store::{
         Fetched, StoredId,
-        change_stream::has_passed,
-        feed::ordered::{
-            FeedEntry, FeedError, FeedOptions, FeedStart, OrderedFeed, OrderedRows, Phase,
-            Retained, SNAPSHOT_OPERATION, StoredRow, Unsent, cursor_id,
+        feed::{
+            change_stream::has_passed,
+            ordered::{
+                FeedEntry, FeedError, FeedOptions, FeedStart, OrderedFeed, OrderedRows, Phase,
+                Retained, SNAPSHOT_OPERATION, StoredRow, Unsent, cursor_id,
+            },
         },
         id::stored_refs,
         mongo::{

@@ -13,8 +13,10 @@ use crate::{
     error::{Error, Result},
     model::row::{RowId, RowRef, now_millis},
     store::{
-        change_stream::ChangeStream,
-        feed::ordered::{FeedError, FeedStart},
+        feed::{
+            change_stream::ChangeStream,
+            ordered::{FeedError, FeedStart},
+        },
         id,
         mongo::{codec, collection::MongoStore, connection::request::fetch_all},
     },

@@ -3,8 +3,11 @@
 use async_trait::async_trait;
 use bson::Timestamp;
 
-use super::{Fetched, Store, feed::Collections};
-use crate::error::Result;
+use super::Collections;
+use crate::{
+    error::Result,
+    store::{Fetched, Store},
+};
 
 #[async_trait]
 pub(crate) trait ChangeSource: Send + Sync {
