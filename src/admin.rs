@@ -107,7 +107,7 @@ pub(crate) async fn load_registry(
     Ok(snapshot)
 }
 
-/// A component's outbox collection, with the routes from the local configuration.
+/// A component's outbox, with the routes from the local configuration.
 pub(crate) struct OutboxHandle {
     pub(crate) component: Component,
     pub(crate) store: StoreRef,
@@ -120,7 +120,7 @@ pub(crate) struct OutboxHandle {
 
 impl OutboxHandle {
     pub(crate) fn name(&self) -> &str {
-        self.store.collection()
+        self.store.outbox()
     }
 
     /// Returns the stored retention, or the one that the first relay would store by default.

@@ -58,7 +58,7 @@ pub enum Error {
     Store {
         /// The operation, such as `starting a session`.
         operation: &'static str,
-        /// The collection, as `<database>.<collection>`.
+        /// The table or collection, as `<database>.<name>`.
         collection: String,
         /// The driver error. With MongoDB, it downcasts to `mongodb::error::Error`.
         source: BoxError,
@@ -157,13 +157,13 @@ pub enum Error {
 
     /// The id given to [`Event::id`](crate::Event::id) belongs to a different event.
     #[error(
-        "row {id} already exists in {collection} with a different event; use a unique id for each event"
+        "row {id} already exists in {outbox} with a different event; use a unique id for each event"
     )]
     IdTaken {
         /// The row id.
         id: String,
-        /// The outbox collection, `<database>.<collection>`.
-        collection: String,
+        /// The outbox, as `<database>.<outbox>`.
+        outbox: String,
     },
 
     /// The entity does not exist.

@@ -112,7 +112,7 @@ pub(crate) fn assess(observed: Observations) -> Report {
     let rank = |issue: &Issue| Reverse((issue.severity, issue.state()));
     report.issues.sort_by_key(rank);
     for status in observed.sinks {
-        let (state, issues) = report.of_sink(&status.sink, Some(&status.collection));
+        let (state, issues) = report.of_sink(&status.sink, Some(&status.outbox));
         report.sinks.push(SinkHealth {
             status,
             state,
@@ -154,11 +154,11 @@ impl Report {
             .issues
             .iter()
             .filter(|it| it.severity == Severity::Error);
-        errors.any(|it| it.collection.as_deref() == Some(outbox))
+        errors.any(|it| it.outbox.as_deref() == Some(outbox))
     }
 
-    fn of_sink(&self, sink: &str, collection: Option<&str>) -> (SinkState, Vec<Issue>) {
-        let issues = self.issues.iter().filter(|it| it.affects(sink, collection));
+    fn of_sink(&self, sink: &str, outbox: Option<&str>) -> (SinkState, Vec<Issue>) {
+        let issues = self.issues.iter().filter(|it| it.affects(sink, outbox));
         let state = issues.clone().map(Issue::state).max();
         (
             state.unwrap_or(SinkState::Healthy),
@@ -175,7 +175,7 @@ impl Report {
 
     /// Adds an issue that affects only the sinks of `outbox`.
     fn add_in(&mut self, outbox: &str, mut issue: Issue) {
-        issue.collection = Some(outbox.to_owned());
+        issue.outbox = Some(outbox.to_owned());
         self.add(issue);
     }
 

@@ -74,7 +74,7 @@ struct Subscriptions {
 
 /// The state that a subscribed outbox shares with the membership task.
 struct LaneSubscriber {
-    collection: String,
+    name: String,
     /// In declaration order, as indexed by `RouteSet`.
     routes: Vec<RouteId>,
     /// The ordering mode of each route's sink.
@@ -197,7 +197,7 @@ impl LaneSubscriber {
 impl Leases {
     /// Subscribes an outbox. It owns no lanes until it [serves](Ownership::serve) a route and is
     /// passed to [`join`](Self::join).
-    pub(crate) fn subscribe(&self, collection: &str, routes: &Routes) -> Ownership {
+    pub(crate) fn subscribe(&self, outbox: &str, routes: &Routes) -> Ownership {
         let (lanes, receiver) = watch::channel(LanesBySink::new());
         let component = routes.digest();
         let declarations = routes.list.iter().map(|route| {
@@ -205,7 +205,7 @@ impl Leases {
             digests.reduce(|component, sink| component + &sink)
         });
         let subscriber = LaneSubscriber {
-            collection: collection.to_owned(),
+            name: outbox.to_owned(),
             routes: routes.ids(RouteSet::all()),
             orders: routes.list.iter().map(|route| route.order).collect(),
             declarations: declarations.collect(),
@@ -448,7 +448,7 @@ mod tests {
         let (lanes, receiver) = watch::channel(LanesBySink::new());
         let subscriber = LaneSubscriber {
             declarations: vec![None; 2],
-            collection: "pots_outbox".into(),
+            name: "pots_outbox".into(),
             routes: vec![RouteId::new("a", "created"), RouteId::new("b", "created")],
             orders: vec![Order::None; 2],
             served: Mutex::default(),

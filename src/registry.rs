@@ -1,6 +1,6 @@
 //! The sink registry, which decides which sinks get a row, whether or not an instance serves them.
 //!
-//! The collection holds several kinds of documents, distinguished by `_id`:
+//! The registry holds several kinds of documents, distinguished by `_id`:
 //!
 //! - `{ collection, sink }` and `{ outbox }`: [registrations and outboxes](records), the latter
 //!   with their [manifests](manifest)
@@ -92,7 +92,7 @@ impl RegistrationRequest {
     /// Returns the error for a sink that is already `registered` with a conflicting order.
     pub(crate) fn order_error(&self, registered: Order) -> Error {
         let (requested, registered) = (self.order.name(), registered.name());
-        let scope = self.id.collection.as_deref();
+        let scope = self.id.outbox.as_deref();
         let scope = scope.unwrap_or("discovered outboxes");
         let expected = format!(
             "its order is {requested:?}, but it is registered for {scope} with order \
@@ -263,10 +263,10 @@ impl Registry {
         Ok(snapshot)
     }
 
-    /// Reads only what decides the routes of `collection`. Much cheaper than [`load`](Self::load)
+    /// Reads only what decides the routes of `outbox`. Much cheaper than [`load`](Self::load)
     /// in a database with many outboxes.
-    pub(crate) async fn load_routes(&self, collection: &str) -> Result<RegistrySnapshot> {
-        self.read(Query::Routes(collection)).await
+    pub(crate) async fn load_routes(&self, outbox: &str) -> Result<RegistrySnapshot> {
+        self.read(Query::Routes(outbox)).await
     }
 
     async fn read(&self, query: Query<'_>) -> Result<RegistrySnapshot> {

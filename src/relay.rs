@@ -102,7 +102,7 @@ pub(crate) struct Relay {
     pub(crate) dispatchers: Dispatchers,
     pub(crate) registry: Arc<RegistryCache>,
     pub(crate) operations: Operations,
-    /// Notified when the change stream of a discovering relay sees a row in an unknown collection.
+    /// Notified when the change stream of a discovering relay sees a row in an unknown outbox.
     pub(crate) new_outbox: Arc<Notify>,
     role: RelayRole,
     /// Whether the gauges include the totals of each outbox.
@@ -248,9 +248,7 @@ impl Relay {
         let total = self.dispatchers.list().len() + outboxes.len();
         let (mut attached, mut subscribers) = (Vec::new(), Vec::new());
         for outbox in &outboxes {
-            let ownership = self
-                .leases
-                .subscribe(outbox.store.collection(), &outbox.routes);
+            let ownership = self.leases.subscribe(outbox.store.outbox(), &outbox.routes);
             attached.push(Arc::new(self.start_outbox(outbox, &ownership, total)));
             subscribers.push(ownership);
         }
@@ -304,7 +302,7 @@ impl Relay {
         }
         self.start_upkeep(outbox, &sinks);
         let recording = || {
-            let scope = IssueScope::Results(store.collection().to_owned());
+            let scope = IssueScope::Results(store.outbox().to_owned());
             self.operations.add_for(
                 format!("recording results in {}", store.name()),
                 names_of(&sinks),
@@ -335,7 +333,7 @@ impl Relay {
                 .filter(|it| it.worker.options.order == Order::Key);
             Arc::new(Dispatcher {
                 sequencers: keyed
-                    .map(|sink| (sink.clone(), sink.worker.add_sequencer(store.collection())))
+                    .map(|sink| (sink.clone(), sink.worker.add_sequencer(store.outbox())))
                     .collect(),
                 store: store.clone(),
                 routes: routes.clone(),
@@ -383,14 +381,14 @@ impl Relay {
             operation: self.operations.add_for(
                 format!("updating the missed rows of {}", store.name()),
                 names_of(sinks),
-                IssueScope::Results(store.collection().to_owned()),
+                IssueScope::Results(store.outbox().to_owned()),
             ),
         };
         self.spawn_cancellable(gaps.run());
     }
 
     fn maintenance(&self, store: &StoreRef, action: &str) -> Operation {
-        let scope = IssueScope::Maintenance(Some(store.collection().to_owned()));
+        let scope = IssueScope::Maintenance(Some(store.outbox().to_owned()));
         self.operations
             .add_for_all(format!("{action} in {}", store.name()), scope)
     }

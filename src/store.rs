@@ -75,11 +75,11 @@ pub(crate) type StoreRef = Arc<dyn Store>;
 /// milliseconds by the server's clock. Any future may be dropped before it completes.
 #[async_trait]
 pub(crate) trait Store: Backlog + Inspector + Schema {
-    /// Returns `<database>.<collection>`, for errors and logs.
+    /// Returns `<database>.<outbox>`, for errors and logs.
     fn name(&self) -> String;
 
     /// Returns the name under which the registry knows the outbox.
-    fn collection(&self) -> &str;
+    fn outbox(&self) -> &str;
 
     /// Returns `true` if a row without a digest is malformed.
     fn requires_digest(&self) -> bool;

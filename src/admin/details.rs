@@ -28,9 +28,9 @@ use crate::{
 #[derive(Debug)]
 pub struct RowDetails {
     pub(crate) component: String,
-    /// `<database>.<collection>`.
+    /// `<database>.<outbox>`.
     pub(crate) namespace: String,
-    pub(crate) collection: String,
+    pub(crate) outbox: String,
     /// The timestamp embedded in the row id.
     pub(crate) written_at: Option<Date>,
     pub(crate) not_before: Option<Date>,
@@ -104,7 +104,7 @@ impl RowDetails {
         let messages = self.routes.iter().map(message);
         json!({
             "component": self.component,
-            "outbox": self.collection,
+            "outbox": self.outbox,
             "row": self.row,
             "problem": self.problem,
             "messages": messages.collect::<Vec<_>>(),
@@ -112,31 +112,31 @@ impl RowDetails {
     }
 }
 
-/// Loads every row whose id prints as `id`. There can be several, across collections and id types.
+/// Loads every row whose id prints as `id`. There can be several, across outboxes and id types.
 pub(crate) async fn row_details(operator: Operator<'_>, id: &str) -> Result<Vec<RowDetails>> {
     let (candidates, database) = (StoredId::candidates(id), operator.database);
     let registry = load_registry(database, operator.outboxes).await?;
     let membership = MembershipSnapshot::load(database).await?;
     let mut details = Vec::new();
-    for collection in operator.outboxes {
-        for row in collection.store.describe(&candidates).await? {
-            details.push(describe_row(collection, row, &registry, &membership));
+    for outbox in operator.outboxes {
+        for row in outbox.store.describe(&candidates).await? {
+            details.push(describe_row(outbox, row, &registry, &membership));
         }
     }
     Ok(details)
 }
 
 fn describe_row(
-    collection: &OutboxHandle,
+    outbox: &OutboxHandle,
     stored: RowDescription,
     registry: &RegistrySnapshot,
     membership: &MembershipSnapshot,
 ) -> RowDetails {
-    let name = collection.name();
+    let name = outbox.name();
     let (decoded, mut summary) = (stored.fetched.ok().map(|(row, _)| row), stored.summary);
     let mut deliveries = Vec::new();
     if let Some(row) = &decoded {
-        let mut routes = candidate_routes(collection, &summary, registry);
+        let mut routes = candidate_routes(outbox, &summary, registry);
         routes.retain(|route| match row.event.name() {
             // Routes are displayed by the event's name, so leave out the patterns that miss it.
             Some(name) => {
@@ -145,7 +145,7 @@ fn describe_row(
             None => route.kind() == row.event.kind(),
         });
         for route in routes {
-            let rendered = render(collection, row, &route);
+            let rendered = render(outbox, row, &route);
             let registration = registry.registration(name, &route);
             // A route that is only configured has had no row yet.
             let since = registration.map_or(Date(i64::MIN), |it| it.since);
@@ -164,9 +164,9 @@ fn describe_row(
         }
     }
     RowDetails {
-        component: collection.component.id(),
-        namespace: collection.store.name(),
-        collection: name.to_owned(),
+        component: outbox.component.id(),
+        namespace: outbox.store.name(),
+        outbox: name.to_owned(),
         written_at: decoded.and_then(|row| row.id.timestamp_millis().map(Date)),
         not_before: summary.not_before,
         finished_at: summary.published_at,
@@ -204,7 +204,7 @@ fn find_issue(
     delivery: &Delivery,
     rendered: &Rendered,
     registry: &RegistrySnapshot,
-    collection: &str,
+    outbox: &str,
 ) -> Option<String> {
     let is_outstanding = delivery.state == DeliveryState::Outstanding;
     if is_outstanding && let Some(pause) = registry.paused.get(&*delivery.route.sink) {
@@ -214,7 +214,7 @@ fn find_issue(
         Rendered::Message(rendered) => Some(rendered.message.destination()),
         _ => None,
     };
-    let mut issues = registry.issues(collection, &delivery.route.sink);
+    let mut issues = registry.issues(outbox, &delivery.route.sink);
     let issue = issues.find(|issue| match &issue.scope {
         IssueScope::Sink
         | IssueScope::Outbox(_)
@@ -231,16 +231,16 @@ fn find_issue(
 
 /// Returns every route that may apply to `row`, with configured routes first, in declared order.
 fn candidate_routes(
-    collection: &OutboxHandle,
+    outbox: &OutboxHandle,
     row: &RowSummary,
     registry: &RegistrySnapshot,
 ) -> Vec<RouteId> {
     let registered: BTreeSet<&RouteId> = registry
-        .sinks_for(collection.name())
+        .sinks_for(outbox.name())
         .flat_map(|sink| &sink.routes)
         .map(|registration| &registration.route)
         .collect();
-    let configured = collection.routes.list.iter().map(|route| &route.id);
+    let configured = outbox.routes.list.iter().map(|route| &route.id);
     // The registry takes precedence over the local configuration.
     let configured = configured.filter(|route| registered.is_empty() || registered.contains(route));
     let configured: Vec<&RouteId> = configured.collect();

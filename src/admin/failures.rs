@@ -21,8 +21,8 @@ use crate::{
 /// A destination counts as healthy if a row was published after a failure or this long before it.
 const RECENT_WINDOW_MS: i64 = 60_000;
 
-/// Deliveries with the same sink, cause and state, across all collections. At most [`MAX_COUNT`]
-/// failed rows are counted per collection.
+/// Deliveries with the same sink, cause and state, across all outboxes. At most [`MAX_COUNT`]
+/// failed rows are counted per outbox.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct FailureSummary {
@@ -56,27 +56,27 @@ pub(crate) enum LikelyCause {
 ///
 /// If the errors in `sinks` are masked, `mask` must be the function that did it.
 pub(crate) async fn failure_groups(
-    collections: &[OutboxHandle],
+    outboxes: &[OutboxHandle],
     sinks: &[SinkHealth],
     mask: Option<fn(&str) -> String>,
 ) -> Result<Vec<FailureSummary>> {
     let mut groups = Vec::new();
-    for collection in collections {
-        let mut reasons = collection.store.failure_stats(MAX_COUNT).await?;
+    for outbox in outboxes {
+        let mut reasons = outbox.store.failure_stats(MAX_COUNT).await?;
         let last_delivered = if reasons.is_empty() {
             None
         } else {
-            collection.store.last_published_at().await?
+            outbox.store.last_published_at().await?
         };
         let failure = |reason: FailureStats, truncated, is_blocked| FailureSummary {
             likely_cause: likely_cause(&reason, last_delivered, now_millis()),
-            components: [collection.component.id()].into(),
+            components: [outbox.component.id()].into(),
             reason,
             truncated,
             is_blocked,
         };
         let start = groups.len();
-        let in_outbox = |sink: &&SinkStatus| sink.collection == collection.name();
+        let in_outbox = |sink: &&SinkStatus| sink.outbox == outbox.name();
         for sink in sinks.iter().map(|it| &it.status).filter(in_outbox) {
             let blockers = blocking_reasons(sink, mask.is_some()).into_iter();
             groups.extend(blockers.map(|(likely_cause, reason)| FailureSummary {
@@ -167,7 +167,7 @@ impl FailureSummary {
     }
 }
 
-/// Merges matching groups from different collections and sorts them, largest first.
+/// Merges matching groups from different outboxes and sorts them, largest first.
 fn merge_groups(mut groups: Vec<FailureSummary>) -> Vec<FailureSummary> {
     merge_by_cause(&mut groups, |it| &it.reason, FailureSummary::merge);
     groups

@@ -65,8 +65,8 @@ impl RenderedMessage {
 
 /// Renders `row` for a route. Falls back to another pattern of the sink or the same label on another
 /// sink, and to the default format for a sink that is not configured here.
-pub(super) fn render(collection: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Rendered {
-    let routes = &collection.routes;
+pub(super) fn render(outbox: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Rendered {
+    let routes = &outbox.routes;
     let by_label = || routes.list.iter().find(|route| route.id.label == id.label);
     let exact = routes.list.iter().find(|route| route.id == *id);
     let by_name = || {
@@ -77,7 +77,7 @@ pub(super) fn render(collection: &OutboxHandle, row: &Arc<Row>, id: &RouteId) ->
     let Some(route) = exact.or_else(by_name).or_else(by_label) else {
         return Rendered::Unknown;
     };
-    let (preview, default) = (collection.previews.get(&*id.sink), Renderer::default());
+    let (preview, default) = (outbox.previews.get(&*id.sink), Renderer::default());
     match route.preview(row, preview.map_or(&default, |it| &it.renderer)) {
         Ok(Rendering::Message(message)) => Rendered::Message(Box::new(RenderedMessage {
             destination_kind: preview.and_then(|it| it.destination_kind),

@@ -160,7 +160,7 @@ impl<'a> Plan<'a> {
         operation: Operation,
         requested: Filter,
     ) -> Result<Self> {
-        let (database, collections, terms) = (operator.database, operator.outboxes, operator.terms);
+        let (database, outboxes, terms) = (operator.database, operator.outboxes, operator.terms);
         operation.check(&requested, terms)?;
         let mut filter = requested.clone();
         let selects_backlog = filter.ids.is_empty()
@@ -175,8 +175,8 @@ impl<'a> Plan<'a> {
         filter.limit = max_rows + 1;
         // The steps select each delivery by its own state.
         filter.allows_skipped = true;
-        let registry = load_registry(database, collections).await?;
-        for outbox in collections {
+        let registry = load_registry(database, outboxes).await?;
+        for outbox in outboxes {
             registry.check_format(outbox.name())?;
         }
         let (mut items, mut summary, mut scanned) = (Vec::new(), Summary::default(), 0);
@@ -184,34 +184,34 @@ impl<'a> Plan<'a> {
             Operation::Replay => Some(MembershipSnapshot::load(database).await?),
             Operation::Discard => None,
         };
-        let is_running = |collection: &str, route: &RouteId| {
-            let is_served = |it: &MembershipSnapshot| !it.served_by(collection, route).is_empty();
+        let is_running = |outbox: &str, route: &RouteId| {
+            let is_served = |it: &MembershipSnapshot| !it.served_by(outbox, route).is_empty();
             !registry.paused.contains_key(&*route.sink)
                 && membership.as_ref().is_some_and(is_served)
         };
         let mut retried_sinks = BTreeSet::new();
         // The backoff of a sink leaves no trace in its rows, so the filter may match none of them.
         if selects_backlog {
-            for collection in collections.iter().map(|it| it.store.collection()) {
-                let routes = registry.sinks_for(collection).flat_map(|sink| &sink.routes);
-                let routes = routes.filter(|it| is_running(collection, &it.route));
+            for outbox in outboxes.iter().map(|it| it.store.outbox()) {
+                let routes = registry.sinks_for(outbox).flat_map(|sink| &sink.routes);
+                let routes = routes.filter(|it| is_running(outbox, &it.route));
                 retried_sinks.extend(routes.map(|it| it.route.sink.to_string()));
             }
             retried_sinks.retain(|name| filter.sink.as_ref().is_none_or(|sink| sink == name));
         }
-        let mut rows = search(collections, &registry, &filter).await?;
-        while let Some((collection, row)) = rows.next().await? {
+        let mut rows = search(outboxes, &registry, &filter).await?;
+        while let Some((outbox, row)) = rows.next().await? {
             if scanned == max_rows {
                 summary.truncated = true;
                 break;
             }
             scanned += 1;
             let mut steps =
-                select_steps(operation, &filter, collection, &row, &registry, terms).await?;
+                select_steps(operation, &filter, outbox, &row, &registry, terms).await?;
             for (route, step) in &mut steps {
-                let carriers = registry.carriers(&row.collection, route, row.row.name.as_deref());
+                let carriers = registry.carriers(&row.outbox, route, row.row.name.as_deref());
                 let mut routes = carriers.iter().chain([&*route]);
-                if !routes.any(|it| is_running(&row.collection, it)) {
+                if !routes.any(|it| is_running(&row.outbox, it)) {
                     continue;
                 }
                 if matches!(step, Step::Skip(SkipReason::Outstanding))
@@ -225,7 +225,7 @@ impl<'a> Plan<'a> {
             }
             summary.remaining += by_delivery(&steps, row.row.name.as_deref()).count() as u64;
             if !steps.is_empty() {
-                items.push(PlanItem::new(&collection.store, row, steps));
+                items.push(PlanItem::new(&outbox.store, row, steps));
             }
         }
         // A removed sink can still have dead letters, so its name is checked only if none matched.
@@ -326,24 +326,21 @@ impl<'a> Plan<'a> {
         for item in &self.items {
             let steps = item.steps.iter();
             let steps = steps.filter(|(_, step)| !matches!(step, Step::Skip(SkipReason::Orphaned)));
-            let (collection, name) = (item.store.collection(), item.name.as_deref());
-            routes.extend(steps.map(|(route, _)| (collection, route, name)));
+            let (outbox, name) = (item.store.outbox(), item.name.as_deref());
+            routes.extend(steps.map(|(route, _)| (outbox, route, name)));
         }
         let membership = MembershipSnapshot::load(self.operator.database).await?;
         let mut warnings = BTreeSet::new();
-        for (collection, route, name) in routes {
+        for (outbox, route, name) in routes {
             let sink = &route.sink;
-            let carriers = self.registry.carriers(collection, route, name);
+            let carriers = self.registry.carriers(outbox, route, name);
             if let Some(pause) = self.registry.paused.get(&**sink) {
                 let reason = &pause.reason;
                 warnings.insert(format!(
                     "sink {sink} is paused ({reason}); its deliveries wait until it is resumed"
                 ));
-            } else if !carriers
-                .iter()
-                .any(|it| membership.is_covered(collection, it))
-            {
-                warnings.insert(format!("no relay is running for sink {sink} of {collection}; its deliveries wait until one starts"));
+            } else if !carriers.iter().any(|it| membership.is_covered(outbox, it)) {
+                warnings.insert(format!("no relay is running for sink {sink} of {outbox}; its deliveries wait until one starts"));
             }
         }
         Ok(warnings.into_iter().collect())
@@ -358,7 +355,7 @@ impl<'a> Plan<'a> {
         let mut overtaken = Overtaken::default();
         for outbox in self.operator.outboxes {
             let items = self.items.iter();
-            let items = items.filter(|item| item.store.collection() == outbox.name());
+            let items = items.filter(|item| item.store.outbox() == outbox.name());
             let events = Vec::from_iter(items.filter_map(PlanItem::to_replayed));
             overtaken.add(outbox, &self.registry, &events).await;
         }

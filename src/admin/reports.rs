@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::{Delivery, Pause, SinkState, status::CollectionStatus};
+use super::{Delivery, Pause, SinkState, status::OutboxBacklog};
 use crate::{
     health::{Report, SinkHealth},
     model::issue::Issue,
@@ -73,7 +73,7 @@ pub struct OutboxStatus {
 }
 
 impl OutboxStatus {
-    pub(super) fn new(backlog: &CollectionStatus, health: Report) -> Self {
+    pub(super) fn new(backlog: &OutboxBacklog, health: Report) -> Self {
         let lag = backlog.oldest_seconds.and_then(|it| u64::try_from(it).ok());
         Self {
             outstanding: backlog.unpublished,

@@ -37,15 +37,15 @@ impl<'a> Listing<'a> {
     }
 }
 
-/// Streams the rows of `collections` that match `filter`: those of a key in sequence order, and
+/// Streams the rows of `outboxes` that match `filter`: those of a key in sequence order, and
 /// others in time order.
 pub(super) async fn search<'a: 'f, 'f>(
-    collections: &'a [OutboxHandle],
+    outboxes: &'a [OutboxHandle],
     registry: &RegistrySnapshot,
     filter: &'f Filter,
 ) -> Result<MergedStream<'f, (&'a OutboxHandle, RowMatch)>> {
     if filter.key.is_none() {
-        return scan(collections, registry, filter).await;
+        return scan(outboxes, registry, filter).await;
     }
     // No index has a key's finished rows in sequence order, so read them all and keep the first.
     let is_backlog = matches!(
@@ -66,7 +66,7 @@ pub(super) async fn search<'a: 'f, 'f>(
         });
         rows.truncate(limit);
     };
-    let (mut matches, mut rows) = (scan(collections, registry, &unlimited).await?, Vec::new());
+    let (mut matches, mut rows) = (scan(outboxes, registry, &unlimited).await?, Vec::new());
     while let Some(row) = matches.next().await? {
         rows.push(row);
         if rows.len() / 2 >= limit {
@@ -80,43 +80,43 @@ pub(super) async fn search<'a: 'f, 'f>(
 /// Each outbox numbers a key on its own. Rows without a number follow, in the order they were due.
 fn compare_in_key(a: &RowMatch, b: &RowMatch) -> Ordering {
     let [a, b] = [a, b].map(|it| {
-        let number = it.row.seq.map(|seq| (&it.collection, seq));
+        let number = it.row.seq.map(|seq| (&it.outbox, seq));
         (number.is_none(), number, it.row.pending, &it.row.id)
     });
     a.cmp(&b)
 }
 
-/// Streams the rows of `collections` that match `filter`, in time order.
+/// Streams the rows of `outboxes` that match `filter`, in time order.
 pub(super) async fn scan<'a: 'f, 'f>(
-    collections: &'a [OutboxHandle],
+    outboxes: &'a [OutboxHandle],
     registry: &RegistrySnapshot,
     filter: &'f Filter,
 ) -> Result<MergedStream<'f, (&'a OutboxHandle, RowMatch)>> {
     let mut streams = Vec::new();
-    for collection in collections {
-        let routes = known_routes(collection, registry, filter);
-        let (store, component) = (&collection.store, collection.component.id());
+    for outbox in outboxes {
+        let routes = known_routes(outbox, registry, filter);
+        let (store, component) = (&outbox.store, outbox.component.id());
         for stream in store.query(&component, filter, &routes).await? {
-            streams.push(stream.map_ok(move |row| (collection, row)).boxed());
+            streams.push(stream.map_ok(move |row| (outbox, row)).boxed());
         }
     }
     let limit = filter.max_rows().map_or(u64::MAX, u64::from);
     MergedStream::new(streams, |(_, row)| filter.sort_key(&row.row), limit).await
 }
 
-/// Returns the routes of `collection`, each with the time of its registration.
+/// Returns the routes of `outbox`, each with the time of its registration.
 fn known_routes(
-    collection: &OutboxHandle,
+    outbox: &OutboxHandle,
     registry: &RegistrySnapshot,
     filter: &Filter,
 ) -> Vec<(RouteId, Date)> {
     let registered = registry
-        .sinks_for(collection.name())
+        .sinks_for(outbox.name())
         .flat_map(|sink| &sink.routes);
     let mut routes = Vec::from_iter(registered.map(|entry| (entry.route.clone(), entry.since)));
     // Until a relay registers, the configuration is the only source of labels.
     if routes.is_empty() && filter.sink.is_none() {
-        let configured = collection.routes.list.iter();
+        let configured = outbox.routes.list.iter();
         routes.extend(configured.map(|route| (route.id.clone(), Date(i64::MIN))));
     }
     routes
@@ -140,7 +140,7 @@ pub(crate) struct Page {
 
 /// Returns a page of the rows that match `filter`. `index` is zero-based, below [`MAX_PAGES`].
 pub(crate) async fn load_page(
-    collections: &[OutboxHandle],
+    outboxes: &[OutboxHandle],
     registry: &RegistrySnapshot,
     filter: &Filter,
     index: usize,
@@ -151,7 +151,7 @@ pub(crate) async fn load_page(
         timeout: Some(PAGE_TIMEOUT),
         ..filter.clone()
     };
-    let (mut matches, mut rows) = (search(collections, registry, &filter).await?, Vec::new());
+    let (mut matches, mut rows) = (search(outboxes, registry, &filter).await?, Vec::new());
     while let Some((_, row)) = matches.next().await? {
         rows.push(row);
     }
@@ -160,7 +160,7 @@ pub(crate) async fn load_page(
     rows.truncate(PAGE_SIZE);
     // The rows of a key are sorted after the scan, so any page can lack some.
     let may_lack_rows = !has_more || filter.key.is_some();
-    let scan_limited = may_lack_rows && is_scan_limited(collections, registry, &filter).await?;
+    let scan_limited = may_lack_rows && is_scan_limited(outboxes, registry, &filter).await?;
     Ok(Page {
         rows,
         has_more,
@@ -170,13 +170,13 @@ pub(crate) async fn load_page(
 
 /// Returns `true` if a search leaves rows unexamined because `filter` is bounded.
 pub(super) async fn is_scan_limited(
-    collections: &[OutboxHandle],
+    outboxes: &[OutboxHandle],
     registry: &RegistrySnapshot,
     filter: &Filter,
 ) -> Result<bool> {
-    for collection in collections {
-        let routes = known_routes(collection, registry, filter);
-        if collection.store.exceeds_window(filter, &routes).await? {
+    for outbox in outboxes {
+        let routes = known_routes(outbox, registry, filter);
+        if outbox.store.exceeds_window(filter, &routes).await? {
             return Ok(true);
         }
     }

@@ -171,7 +171,7 @@ pub(crate) async fn store_with_rows(
     database: &DatabaseRef,
     sink: &SinkRecord,
 ) -> Result<Option<StoreRef>> {
-    let store = database.store(&sink.collection, StoreOptions::default());
+    let store = database.store(&sink.outbox, StoreOptions::default());
     Ok(store.has_rows().await?.then_some(store))
 }
 
@@ -185,18 +185,16 @@ struct Resumption<'a> {
 }
 
 impl Resumption<'_> {
-    /// Returns, per collection, the ids of the first rows of each lane that render a message for
+    /// Returns, per outbox, the ids of the first rows of each lane that render a message for
     /// the sink.
-    async fn canaries(&self, collections: &[OutboxHandle]) -> Result<Vec<Vec<StoredId>>> {
+    async fn canaries(&self, outboxes: &[OutboxHandle]) -> Result<Vec<Vec<StoredId>>> {
         let mut by_outbox = Vec::new();
         for (store, sink) in &self.sinks {
             let mut rows = store
                 .first_by_lane(RowFilter::OutstandingFor(&sink.sink))
                 .await?;
             rows.extend(store.first_by_lane(RowFilter::New).await?);
-            let outbox = collections
-                .iter()
-                .find(|outbox| outbox.name() == sink.collection);
+            let outbox = outboxes.iter().find(|outbox| outbox.name() == sink.outbox);
             // If the routes are not configured locally, assume that a message is rendered.
             let has_message = |row: &Arc<Row>| {
                 outbox.is_none_or(|outbox| {

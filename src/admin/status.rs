@@ -1,4 +1,4 @@
-//! The backlog of each collection, the instances that own its lanes, and the observations that are
+//! The backlog of each outbox, the instances that own its lanes, and the observations that are
 //! cheap enough for every health report.
 
 use std::collections::BTreeMap;
@@ -28,21 +28,21 @@ use crate::{
     },
 };
 
-/// The number of collections queried concurrently.
+/// The number of outboxes queried concurrently.
 const CONCURRENCY: usize = 8;
 
 pub(crate) struct Status {
     /// Omits the outboxes that cannot be read, which `health` reports.
-    pub(crate) collections: Vec<CollectionStatus>,
+    pub(crate) outboxes: Vec<OutboxBacklog>,
     pub(crate) health: Report,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct CollectionStatus {
+pub(crate) struct OutboxBacklog {
     pub(crate) component: String,
     #[serde(rename = "outbox")]
-    pub(crate) collection: String,
+    pub(crate) name: String,
     /// Whether the service that writes the outbox relays it, which excludes it from discovery.
     pub(crate) embedded: bool,
     /// Does not include `scheduled`.
@@ -59,7 +59,7 @@ pub(crate) struct CollectionStatus {
     pub(crate) oldest_seconds: Option<i64>,
     /// An estimate. `None` if a count was truncated.
     pub(crate) published: Option<u64>,
-    /// The instances that serve the collection, for any sink.
+    /// The instances that serve the outbox, for any sink.
     pub(crate) instances: usize,
     pub(crate) alive: usize,
     /// Whether no instance is listed and a group has a format that this version cannot parse.
@@ -80,7 +80,7 @@ pub(crate) struct LaneOwner {
     pub(crate) unpublished: u64,
 }
 
-/// Counting scans the unpublished rows, up to `max_count` per collection and row state.
+/// Counting scans the unpublished rows, up to `max_count` per outbox and row state.
 ///
 /// # Errors
 ///
@@ -88,25 +88,25 @@ pub(crate) struct LaneOwner {
 pub(crate) async fn load_status(
     operator: Operator<'_>,
     max_count: Option<u64>,
-) -> Result<(Vec<CollectionStatus>, Observations, RegistrySnapshot)> {
-    let (database, collections) = (operator.database, operator.outboxes);
+) -> Result<(Vec<OutboxBacklog>, Observations, RegistrySnapshot)> {
+    let (database, outboxes) = (operator.database, operator.outboxes);
     let (membership, registry) = tokio::try_join!(
         MembershipSnapshot::load(database),
-        load_registry(database, collections)
+        load_registry(database, outboxes)
     )?;
-    let backlogs = collections
+    let backlogs = outboxes
         .iter()
         .map(|outbox| load_backlog(outbox, max_count));
     let backlogs = stream::iter(backlogs.collect::<Vec<_>>());
     let (backlogs, mut observed) = tokio::join!(
         backlogs.buffered(CONCURRENCY).collect::<Vec<_>>(),
-        observe(collections, membership, &registry),
+        observe(outboxes, membership, &registry),
     );
     let (mut statuses, membership) = (Vec::new(), &observed.membership);
-    for ((outbox, backlog), seen) in collections.iter().zip(backlogs).zip(&mut observed.outboxes) {
+    for ((outbox, backlog), seen) in outboxes.iter().zip(backlogs).zip(&mut observed.outboxes) {
         match backlog {
             Ok((backlog, report)) => {
-                let status = CollectionStatus::new(outbox, &backlog, membership, &registry);
+                let status = OutboxBacklog::new(outbox, &backlog, membership, &registry);
                 statuses.push(status);
                 let probe = unreadable_probe(database, outbox, report);
                 observed.probes.push(Probe::Unreadable(Box::new(probe)));
@@ -137,7 +137,7 @@ pub(crate) fn unreadable_probe(
 ) -> UnreadableProbe {
     UnreadableProbe {
         name: outbox.store.name(),
-        collection: outbox.name().to_owned(),
+        outbox: outbox.name().to_owned(),
         component: outbox.component.id(),
         wording: database.capabilities().wording,
         report,
@@ -170,7 +170,7 @@ async fn observe_outbox(
 ) -> (ObservedOutbox, Vec<SinkStatus>) {
     let name = outbox.name();
     let mut observed = ObservedOutbox {
-        collection: name.to_owned(),
+        name: name.to_owned(),
         component: outbox.component.id(),
         expired: registry.expired_sinks(name),
         is_unadopted: outbox.retention(registry).await.is_none(),
@@ -208,7 +208,7 @@ async fn observe_outbox(
     (observed, sinks.collect())
 }
 
-impl CollectionStatus {
+impl OutboxBacklog {
     pub(crate) fn format_oldest(&self) -> Option<String> {
         self.oldest_seconds.map(|age| match age {
             0.. => format_secs(age),
@@ -217,12 +217,12 @@ impl CollectionStatus {
     }
 
     fn new(
-        collection: &OutboxHandle,
+        outbox: &OutboxHandle,
         backlog: &LaneBacklog,
         membership: &MembershipSnapshot,
         registry: &RegistrySnapshot,
     ) -> Self {
-        let name = collection.name();
+        let name = outbox.name();
         let (alive, instances) = membership.instance_counts(name);
         let groups = membership.groups_for(name).into_iter();
         let owners = groups.flat_map(|(sink, group)| {
@@ -233,11 +233,9 @@ impl CollectionStatus {
             lane_owners(sink, group, name, &assignment, backlog)
         });
         Self {
-            component: collection.component.id(),
-            collection: collection.name().to_owned(),
-            embedded: registry
-                .outbox(collection.name())
-                .is_some_and(|it| it.embedded),
+            component: outbox.component.id(),
+            name: outbox.name().to_owned(),
+            embedded: registry.outbox(outbox.name()).is_some_and(|it| it.embedded),
             unpublished: backlog.unpublished,
             unpublished_more: backlog.is_truncated,
             due: backlog.due,
@@ -253,12 +251,12 @@ impl CollectionStatus {
     }
 }
 
-/// A [`LaneOwner`] summed over all collections.
+/// A [`LaneOwner`] summed over all outboxes.
 pub(crate) struct InstanceStatus {
     pub(crate) sink: String,
     pub(crate) name: Option<String>,
     pub(crate) alive: bool,
-    /// The minimum and maximum lanes per collection, which differ if their configurations do.
+    /// The minimum and maximum lanes per outbox, which differ if their configurations do.
     lanes: (usize, usize),
     pub(crate) unpublished: u64,
 }
@@ -273,10 +271,10 @@ impl InstanceStatus {
 }
 
 /// Returns the lane owners sorted by sink and name, with each sink's unowned lanes last.
-pub(crate) fn instance_statuses(collections: &[CollectionStatus]) -> Vec<InstanceStatus> {
+pub(crate) fn instance_statuses(outboxes: &[OutboxBacklog]) -> Vec<InstanceStatus> {
     let mut instances = BTreeMap::new();
-    for collection in collections {
-        for owner in &collection.owners {
+    for outbox in outboxes {
+        for owner in &outbox.owners {
             let key = (
                 &owner.sink,
                 owner.instance.is_none(),
@@ -300,7 +298,7 @@ pub(crate) fn instance_statuses(collections: &[CollectionStatus]) -> Vec<Instanc
 fn lane_owners(
     sink: &str,
     group: &Group,
-    collection: &str,
+    outbox: &str,
     assignment: &Owners<'_>,
     backlog: &LaneBacklog,
 ) -> Vec<LaneOwner> {
@@ -315,8 +313,8 @@ fn lane_owners(
         }
     };
     let (mut owners, mut unowned) = (Vec::new(), Vec::from_iter(0..LANES));
-    for member in group.serving(collection) {
-        let lanes = group.lanes(member, collection, assignment);
+    for member in group.serving(outbox) {
+        let lanes = group.lanes(member, outbox, assignment);
         unowned.retain(|lane| !lanes.contains(lane));
         owners.push(owner(Some(&member.id), group.is_alive(member), &lanes));
     }

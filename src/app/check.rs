@@ -100,17 +100,17 @@ impl Inspection {
         };
         let membership = MembershipSnapshot::load(database).await;
         let membership = membership.map_err(|error| fail(database.groups_name(), error));
-        match load_registry(database, &outboxes.collections).await {
+        match load_registry(database, &outboxes.handles).await {
             Ok(registry) => {
                 if let Ok(membership) = membership {
-                    self.observed = observe(&outboxes.collections, membership, &registry).await;
+                    self.observed = observe(&outboxes.handles, membership, &registry).await;
                     outboxes.compare(config, &registry, &mut self.observed);
                 }
                 self.registry = registry;
             }
             Err(error) => fail(database.qualified_name(REGISTRY_COLLECTION), error),
         }
-        self.outboxes = outboxes.collections;
+        self.outboxes = outboxes.handles;
         Ok(())
     }
 
@@ -124,11 +124,11 @@ impl Inspection {
         let mut observed = self.observed.outboxes.iter();
         let mut probe = OutboxProbe {
             name: store.name(),
-            collection: outbox.name().to_owned(),
+            outbox: outbox.name().to_owned(),
             wording: database.capabilities().wording,
             ordered_across_shards: None,
             drift: Vec::new(),
-            is_at_risk: observed.any(|it| it.collection == outbox.name() && !it.hazards.is_empty()),
+            is_at_risk: observed.any(|it| it.name == outbox.name() && !it.hazards.is_empty()),
             writers: None,
             postdated: None,
             unreadable: None,
@@ -245,9 +245,9 @@ impl Inspection {
             outboxes: checked.collect(),
         };
         let failures = dry_run.failures().await.into_iter();
-        let failures = failures.map(|(collection, kind, error)| StartupFailure {
+        let failures = failures.map(|(outbox, kind, error)| StartupFailure {
             kind,
-            collection,
+            outbox,
             cause: config.locate_error(error).to_string(),
         });
         failures.collect()

@@ -34,7 +34,7 @@ pub(crate) use process::{ProcessConfig, Token};
 pub(crate) struct Config {
     pub(crate) settings: Settings,
     pub(crate) process: ProcessConfig,
-    /// Declared components. If there are none, the sidecar discovers outbox collections.
+    /// Declared components. If there are none, the sidecar discovers outboxes.
     pub(crate) components: Vec<Component>,
     /// The declaration of each entry in `components`.
     pub(crate) sources: Vec<Source>,
@@ -133,7 +133,7 @@ impl Config {
         let mut component = component.clone();
         let mut aliases = Vec::new();
         if matches!(component.origin, Origin::Discovered) {
-            aliases = registry.aliases(&component.outbox_collection());
+            aliases = registry.aliases(&component.outbox_name());
             component = component.entity_fields(self.process.entity_fields.clone());
         }
         build_routes(&component, &aliases, self.selectors())
@@ -146,7 +146,7 @@ impl Config {
         registry: &RegistrySnapshot,
     ) -> Result<Option<String>> {
         let routes = self.routes(component, registry)?;
-        let records = registry.records(&component.outbox_collection());
+        let records = registry.records(&component.outbox_name());
         let registered = records.iter();
         let registered = registered.filter(|it| it.has_cursor() && !it.is_removed());
         let configured = self.sinks.iter().filter(|it| it.options.order.has_cursor());

@@ -118,10 +118,10 @@ impl Console {
     async fn status(&self) -> Result<Arc<Status>> {
         let load = async {
             let outboxes = self.outboxes().await?;
-            let (collections, observed) = outboxes.status(&self.config, Some(MAX_COUNT)).await?;
+            let (backlogs, observed) = outboxes.status(&self.config, Some(MAX_COUNT)).await?;
             let health = assess(self.privacy.apply(observed));
             Ok(Status {
-                collections,
+                outboxes: backlogs,
                 health,
             })
         };
@@ -132,7 +132,7 @@ impl Console {
         let load = async {
             let (outboxes, status) = (self.outboxes().await?, self.status().await?);
             let mask = self.privacy.error_mask();
-            failure_groups(&outboxes.collections, &status.health.sinks, mask).await
+            failure_groups(&outboxes.handles, &status.health.sinks, mask).await
         };
         self.failures.get(load).await
     }

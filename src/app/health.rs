@@ -117,7 +117,7 @@ impl Health {
     }
 
     /// Records the number of attached outboxes, and why others are not.
-    pub(crate) fn set_collections(&self, attached: usize, problems: &[String]) {
+    pub(crate) fn set_outboxes(&self, attached: usize, problems: &[String]) {
         let mut instance = lock(&self.0.instance);
         (instance.attached, instance.attach_errors) = (attached, problems.to_vec());
     }

@@ -6,7 +6,7 @@ use super::config::Config;
 use crate::{
     admin::{
         Operator, OutboxHandle, Terms, invalid_arg,
-        status::{CollectionStatus, load_status},
+        status::{OutboxBacklog, load_status},
     },
     error::{Error, Result},
     health::{
@@ -41,9 +41,9 @@ pub(crate) const CLI_TERMS: Terms = Terms {
 /// The outboxes that an operator command applies to.
 pub(crate) struct Outboxes {
     pub(crate) database: DatabaseRef,
-    pub(crate) collections: Vec<OutboxHandle>,
-    /// Outbox-like collections that the sidecar skips. Empty outboxes and those that a service
-    /// relays itself also appear in `collections`.
+    pub(crate) handles: Vec<OutboxHandle>,
+    /// Outbox-like tables or collections that the sidecar skips. Empty outboxes and those that a
+    /// service relays itself also appear in `handles`.
     pub(crate) skipped: Vec<(String, SkipReason)>,
     /// Whether the command named some components, so that there may be other outboxes.
     pub(crate) is_filtered: bool,
@@ -51,7 +51,7 @@ pub(crate) struct Outboxes {
 
 impl Outboxes {
     /// Opens the outboxes of the declared components, or discovers them if none are declared. A
-    /// non-empty `only` filters them by component id or collection name.
+    /// non-empty `only` filters them by component id or outbox name.
     pub(crate) async fn find(
         database: &DatabaseRef,
         config: &Config,
@@ -63,40 +63,37 @@ impl Outboxes {
         if components.is_empty() {
             for outbox in discover(database, |_| false).await? {
                 if let Some(reason) = outbox.sidecar_skip_reason {
-                    skipped.push((outbox.component.outbox_collection(), reason));
+                    skipped.push((outbox.component.outbox_name(), reason));
                 }
                 if outbox.skip_reason.is_none() {
                     components.push(outbox.component);
                 }
             }
         } else {
-            for collection in undeclared_outboxes(database, &components).await? {
-                skipped.push((collection, SkipReason::Undeclared));
+            for name in undeclared_outboxes(database, &components).await? {
+                skipped.push((name, SkipReason::Undeclared));
             }
             components.retain(|component| {
-                let collection = component.outbox_collection();
-                let Some(cause) = registry.newer_format(&collection) else {
+                let name = component.outbox_name();
+                let Some(cause) = registry.newer_format(&name) else {
                     return true;
                 };
-                skipped.push((collection, SkipReason::NewerFormat { cause }));
+                skipped.push((name, SkipReason::NewerFormat { cause }));
                 false
             });
         }
         // These need not be named like an outbox.
         for renamed in RenamedOutbox::find_all(database, &registry).await? {
-            let collection = renamed.collection.clone();
-            if components
-                .iter()
-                .any(|it| it.outbox_collection() == collection)
-            {
+            let name = renamed.outbox.clone();
+            if components.iter().any(|it| it.outbox_name() == name) {
                 continue;
             }
-            skipped.retain(|(other, _)| *other != collection);
+            skipped.retain(|(other, _)| *other != name);
             if renamed.has_unfinished_rows(database).await {
-                skipped.push((collection, SkipReason::Renamed(renamed)));
-            } else if registry.component(&collection).is_some() {
+                skipped.push((name, SkipReason::Renamed(renamed)));
+            } else if registry.component(&name).is_some() {
                 let former = renamed.former;
-                skipped.push((collection, SkipReason::Archived { former }));
+                skipped.push((name, SkipReason::Archived { former }));
             }
         }
         if !only.is_empty() {
@@ -111,10 +108,10 @@ impl Outboxes {
                 component,
             })
         };
-        let collections: Result<_> = components.into_iter().map(open).collect();
+        let handles: Result<_> = components.into_iter().map(open).collect();
         Ok(Self {
             database: database.clone(),
-            collections: collections?,
+            handles: handles?,
             skipped,
             is_filtered: !only.is_empty(),
         })
@@ -123,7 +120,7 @@ impl Outboxes {
     pub(crate) fn operator(&self) -> Operator<'_> {
         Operator {
             database: &self.database,
-            outboxes: &self.collections,
+            outboxes: &self.handles,
             terms: &CLI_TERMS,
         }
     }
@@ -133,7 +130,7 @@ impl Outboxes {
         &self,
         config: &Config,
         max_count: Option<u64>,
-    ) -> Result<(Vec<CollectionStatus>, Observations)> {
+    ) -> Result<(Vec<OutboxBacklog>, Observations)> {
         let (statuses, mut observed, registry) = load_status(self.operator(), max_count).await?;
         // Issues with the configuration are reported before those with rows.
         let unreadable = mem::take(&mut observed.probes);
@@ -149,10 +146,10 @@ impl Outboxes {
         registry: &RegistrySnapshot,
         observed: &mut Observations,
     ) {
-        let (database, collections) = (self.database.name(), &self.collections);
-        for (collection, reason) in &self.skipped {
+        let (database, handles) = (self.database.name(), &self.handles);
+        for (name, reason) in &self.skipped {
             observed.probes.push(Probe::Skipped {
-                name: format!("{database}.{collection}"),
+                name: format!("{database}.{name}"),
                 reason: reason.clone(),
             });
         }
@@ -160,17 +157,17 @@ impl Outboxes {
         if self.is_filtered {
             return;
         }
-        observed.is_new_database = collections.is_empty();
-        if collections.is_empty() && self.skipped.is_empty() {
+        observed.is_new_database = handles.is_empty();
+        if handles.is_empty() && self.skipped.is_empty() {
             let database = database.to_owned();
             observed.probes.push(Probe::NoOutbox { database });
         }
-        let components = collections.iter().map(|outbox| &outbox.component);
+        let components = handles.iter().map(|outbox| &outbox.component);
         let unused = config.labels.unused_variables(components);
         observed
             .probes
             .extend(unused.into_iter().map(Probe::UnusedVariable));
-        observed.configured = configured_sinks(collections, config, registry);
+        observed.configured = configured_sinks(handles, config, registry);
     }
 }
 
@@ -183,8 +180,8 @@ pub(crate) async fn locate_all(
     let (registry, mut located) = (Registry::new(database), Vec::<Component>::new());
     for component in declared {
         let component = registry.locate(component.clone(), snapshot).await?;
-        let outbox = component.outbox_collection();
-        if let Some(other) = located.iter().find(|it| it.outbox_collection() == outbox) {
+        let outbox = component.outbox_name();
+        if let Some(other) = located.iter().find(|it| it.outbox_name() == outbox) {
             return Err(Error::Component {
                 component: component.id(),
                 problem: format!(
@@ -207,13 +204,13 @@ fn retain_named(
     registry: &RegistrySnapshot,
 ) -> Result<()> {
     let has_name = |component: &Component, name: &String| {
-        component.id() == *name || component.outbox_collection() == *name
+        component.id() == *name || component.outbox_name() == *name
     };
     let is_unknown = |name: &&String| !components.iter().any(|component| has_name(component, name));
     if let Some(unknown) = only.iter().find(is_unknown) {
-        let skip = skipped.iter().find(|(collection, _)| {
-            let component = registry.component(collection);
-            collection == unknown || component.is_some_and(|it| it.id() == *unknown)
+        let skip = skipped.iter().find(|(outbox, _)| {
+            let component = registry.component(outbox);
+            outbox == unknown || component.is_some_and(|it| it.id() == *unknown)
         });
         let ids: Vec<String> = components.iter().map(Component::id).collect();
         let expected = match (skip, ids.as_slice()) {
@@ -224,11 +221,8 @@ fn retain_named(
         return Err(invalid_arg("--component", unknown, expected));
     }
     components.retain(|component| only.iter().any(|name| has_name(component, name)));
-    let retained: Vec<_> = components
-        .iter()
-        .map(Component::outbox_collection)
-        .collect();
-    skipped.retain(|(collection, _)| retained.contains(collection));
+    let retained: Vec<_> = components.iter().map(Component::outbox_name).collect();
+    skipped.retain(|(outbox, _)| retained.contains(outbox));
     Ok(())
 }
 

@@ -101,7 +101,7 @@ impl Sidecar {
     ) -> Result<Self> {
         let (database, settings, role) = (&connections.rows, &config.settings, config.role());
         settings.validate("settings")?;
-        let report = |error| health.set_collections(0, &[error]);
+        let report = |error| health.set_outboxes(0, &[error]);
         let claim = async || attach::claim(database, settings, role).await;
         let (guard, cache) = outlast_outage(report, claim).await?;
         let membership = Membership::new(settings, connections.membership.clone());
@@ -286,7 +286,7 @@ impl Sidecar {
 
     fn attach(&self, outboxes: Vec<PlannedOutbox>) {
         if !outboxes.is_empty() {
-            let names = Vec::from_iter(outboxes.iter().map(|it| it.store.collection()));
+            let names = Vec::from_iter(outboxes.iter().map(|it| it.store.outbox()));
             let (count, names) = (names.len(), names.join(" "));
             tracing::info!(count, outboxes = %names, "attached outboxes");
             self.warn_duplicates(&outboxes);
@@ -294,7 +294,7 @@ impl Sidecar {
         self.relay.attach(outboxes);
     }
 
-    /// Warns if two collections map to the same component name.
+    /// Warns if two outboxes map to the same component name.
     fn warn_duplicates(&self, outboxes: &[PlannedOutbox]) {
         let dispatchers = self.relay.dispatchers.list();
         let names = dispatchers
@@ -305,7 +305,7 @@ impl Sidecar {
             let component = routes.component();
             if !names.insert(component) {
                 tracing::warn!(
-                    outbox = store.collection(),
+                    outbox = store.outbox(),
                     component,
                     "multiple collections share a component name and its exchanges; rename one \
                      with `toa-outbox init --name`"
@@ -318,7 +318,7 @@ impl Sidecar {
         metrics::set_failed_outboxes(failures.len());
         let attached = self.relay.dispatchers.list().len();
         let causes = Vec::from_iter(failures.iter().map(|it| it.cause.clone()));
-        self.health.set_collections(attached, &causes);
+        self.health.set_outboxes(attached, &causes);
         let report = |AttachFailure { scope, cause }: &AttachFailure| {
             let operations = &self.relay.operations;
             Some(operations.add_failure(cause.clone(), scope.clone()?, None))

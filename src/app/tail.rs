@@ -12,7 +12,7 @@ use crate::{
     routing::component::Component,
     store::{
         DatabaseRef,
-        feed::{Collections, InsertFeed},
+        feed::{InsertFeed, OutboxSet},
     },
 };
 
@@ -49,16 +49,16 @@ impl RowTail {
         watch_all: bool,
         with_state: bool,
     ) -> Result<Self> {
-        let (database, handles) = (&outboxes.database, outboxes.collections.iter());
+        let (database, handles) = (&outboxes.database, outboxes.handles.iter());
         let components: Vec<_> = handles.map(|outbox| outbox.component.clone()).collect();
-        let collections = if watch_all {
-            Collections::All
+        let watched = if watch_all {
+            OutboxSet::All
         } else {
-            let names = components.iter().map(Component::outbox_collection);
-            Collections::Only(names.collect())
+            let names = components.iter().map(Component::outbox_name);
+            OutboxSet::Only(names.collect())
         };
         Ok(Self {
-            stream: database.tail(&collections, with_state).await?,
+            stream: database.tail(&watched, with_state).await?,
             database: database.clone(),
             components,
             with_state,
@@ -70,19 +70,19 @@ impl RowTail {
         let Some(inserted) = self.stream.next().await? else {
             return Ok(None);
         };
-        let (database, collection) = (&self.database, &*inserted.collection);
+        let (database, outbox) = (&self.database, &*inserted.outbox);
         let declared = self
             .components
             .iter()
-            .find(|component| component.outbox_collection() == collection);
+            .find(|component| component.outbox_name() == outbox);
         let component = match declared {
             Some(declared) => declared.id(),
             // The outbox was created after the stream opened.
             None if inserted.is_row => {
                 let registry = Registry::new(database).load().await?;
-                let found = registry.component(collection);
+                let found = registry.component(outbox);
                 self.components.extend(found.clone());
-                found.map_or_else(|| collection.to_owned(), |component| component.id())
+                found.map_or_else(|| outbox.to_owned(), |component| component.id())
             }
             None => return Ok(None),
         };

@@ -105,7 +105,7 @@ impl BacklogLimiter {
         };
         let advice = format!(
             "; the backlog limit is not enforced; run `toa-outbox init {}` if indexes are missing",
-            self.store.collection()
+            self.store.outbox()
         );
         self.operation.fail(&error, &advice);
     }

@@ -389,7 +389,7 @@ impl<D> Builder<D> {
         let registry = Registry::new(database);
         let snapshot = registry.load_optional().await?;
         self.component = registry.locate(self.component.clone(), &snapshot).await?;
-        snapshot.check_format(&self.component.outbox_collection())?;
+        snapshot.check_format(&self.component.outbox_name())?;
         Ok(snapshot)
     }
 

@@ -186,10 +186,10 @@ impl Outbox {
     /// a read has shown that a majority has it. A row that is rolled back is never sent. If
     /// replication takes more than about a second, a later poll delivers the row.
     pub fn publish(&self, staged: StagedRow) {
-        if let Mode::Relayed(relay, collection) = &self.inner.mode
+        if let Mode::Relayed(relay, attached) = &self.inner.mode
             && staged.publish_now
         {
-            let (store, dispatcher) = (self.inner.store.clone(), collection.dispatcher.clone());
+            let (store, dispatcher) = (self.inner.store.clone(), attached.dispatcher.clone());
             relay.spawn_cancellable(async move {
                 match store.wait_durable(&staged.row.to_ref()).await {
                     Ok(true) => staged.send(&dispatcher),
@@ -202,8 +202,8 @@ impl Outbox {
 
     /// Triggers a poll now instead of at the next interval. Concurrent calls are coalesced.
     pub fn wake(&self) {
-        if let Mode::Relayed(_, collection) = &self.inner.mode {
-            collection.dispatcher.timer.wake();
+        if let Mode::Relayed(_, attached) = &self.inner.mode {
+            attached.dispatcher.timer.wake();
         }
     }
 
@@ -232,7 +232,7 @@ impl Outbox {
     /// This method is cancel safe. Deliveries that have started continue in the background.
     pub async fn run_once(&self) -> Result<()> {
         match &self.inner.mode {
-            Mode::Relayed(relay, collection) => relay.run_once(collection).await,
+            Mode::Relayed(relay, attached) => relay.run_once(attached).await,
             Mode::Inline { .. } => Ok(()),
         }
     }
@@ -346,7 +346,7 @@ impl Outbox {
         id: RowId,
         bypass_limit: bool,
     ) -> Result<Option<StagedRow>> {
-        let Mode::Relayed(_, collection) = &self.inner.mode else {
+        let Mode::Relayed(_, attached) = &self.inner.mode else {
             return Ok(None);
         };
         commit::require_transaction(session, self.inner.database.name()).await?;
@@ -383,7 +383,7 @@ impl Outbox {
             document = self.encode_row(&row)?;
         }
         // Hold the row before inserting it, so that a local poll cannot also send it.
-        let guard = collection.dispatcher.in_flight.hold(&row);
+        let guard = attached.dispatcher.in_flight.hold(&row);
         self.inner.store.insert(session, &document).await?;
         Ok(Some(StagedRow {
             // Scheduled rows are left to the pump.
@@ -413,7 +413,7 @@ impl Outbox {
             })),
             _ => Err(Error::IdTaken {
                 id: id.to_string(),
-                collection: store.name(),
+                outbox: store.name(),
             }),
         }
     }
@@ -445,8 +445,8 @@ impl Outbox {
         let (now, gap) = (now_millis(), millis(settings.gap()));
         let (lane, pending) = match (&self.inner.mode, not_before) {
             (_, Some(not_before)) => (random_lane(), not_before.max(now)),
-            (Mode::Relayed(relay, collection), None) => {
-                let dispatcher = &collection.dispatcher;
+            (Mode::Relayed(relay, attached), None) => {
+                let dispatcher = &attached.dispatcher;
                 let publish_now =
                     !settings.defer && dispatcher.can_deliver(&event) && !relay.is_stopping();
                 let delay = if publish_now { gap } else { 0 };

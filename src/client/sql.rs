@@ -104,7 +104,7 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
     async fn open_with(mut self, with_relay: bool) -> Result<SqlOutbox<DB>> {
         let mut schema = None;
         if self.component.names_outbox() {
-            let name = TableName::parse(&self.component.outbox_collection())?;
+            let name = TableName::parse(&self.component.outbox_name())?;
             // The registry is in the table's schema, and knows it by its unqualified name.
             (self.component, schema) = (self.component.outbox(name.table), name.schema);
         }
@@ -114,7 +114,7 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         let tables = sql::SqlDatabase::beside(&self.database, schema.as_deref(), max_connections)?;
         let database: DatabaseRef = Arc::new(tables.clone());
         let snapshot = self.locate(&database).await?;
-        let table = self.component.outbox_collection();
+        let table = self.component.outbox_name();
         let name = TableName { schema, table };
         let routes = self.routes()?;
         let store = database.store(&name.table, StoreOptions::default());
@@ -234,7 +234,7 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
         if !is_stored {
             return Err(Error::IdTaken {
                 id: row.id,
-                collection: writer.name.clone(),
+                outbox: writer.name.clone(),
             });
         }
         Ok(RowId::Text(row.id))

@@ -20,14 +20,14 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
     let has_idle_member = membership.live_members().any(|it| it.routes.is_empty());
     for outbox in &observed.outboxes {
         let subject = if observed.is_running() {
-            &outbox.collection
+            &outbox.name
         } else {
             "instances"
         };
         // A discovering relay counts as serving an empty outbox that it has yet to attach.
         let mut sinks = observed.sinks.iter();
-        let is_served = sinks.any(|it| it.collection == outbox.collection && it.is_served);
-        match membership.instance_counts(&outbox.collection) {
+        let is_served = sinks.any(|it| it.outbox == outbox.name && it.is_served);
+        match membership.instance_counts(&outbox.name) {
             (0, 0) if is_served || has_idle_member || !membership.parse_errors.is_empty() => {}
             (0, 0) => report.add(warning(
                 IssueKind::NoRelay,

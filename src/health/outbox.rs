@@ -13,7 +13,7 @@ use crate::{
 
 #[derive(Default)]
 pub(crate) struct ObservedOutbox {
-    pub(crate) collection: String,
+    pub(crate) name: String,
     pub(crate) component: String,
     /// Why this release has stopped serving it.
     pub(crate) newer_format: Option<String>,
@@ -34,7 +34,7 @@ pub(crate) struct ObservedOutbox {
 pub(super) fn assess(observed: &Observations, report: &mut Report) {
     let mut names = HashMap::new();
     for outbox in &observed.outboxes {
-        let name = &outbox.collection;
+        let name = &outbox.name;
         // A known defect, such as a missing table, explains why the rows cannot be counted.
         if let Some(cause) = &outbox.error
             && !report.has_error_in(name)
@@ -95,7 +95,7 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
                 ),
             ));
         }
-        let has_sink = observed.sinks.iter().any(|it| it.collection == *name);
+        let has_sink = observed.sinks.iter().any(|it| it.outbox == *name);
         if observed.is_serving() && !outbox.unregistered.is_empty() {
             let routes = Vec::from_iter(outbox.unregistered.iter().map(RouteId::to_string));
             let cause = format!("no instance serves {}", routes.join(", "));

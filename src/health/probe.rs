@@ -62,15 +62,15 @@ pub(crate) enum Probe {
 /// A step of the relay's startup that fails.
 pub(crate) struct StartupFailure {
     pub(crate) kind: IssueKind,
-    pub(crate) collection: Option<String>,
+    pub(crate) outbox: Option<String>,
     pub(crate) cause: String,
 }
 
 /// The schema and the rows of one outbox.
 pub(crate) struct OutboxProbe {
-    /// `<database>.<collection>`.
+    /// `<database>.<outbox>`.
     pub(crate) name: String,
-    pub(crate) collection: String,
+    pub(crate) outbox: String,
     pub(crate) wording: Wording,
     /// A sink with commit or audit order, if the database is a sharded cluster.
     pub(crate) ordered_across_shards: Option<String>,
@@ -89,9 +89,9 @@ pub(crate) struct OutboxProbe {
 
 /// The undeliverable rows that a scan of one outbox has found.
 pub(crate) struct UnreadableProbe {
-    /// `<database>.<collection>`.
+    /// `<database>.<outbox>`.
     pub(crate) name: String,
-    pub(crate) collection: String,
+    pub(crate) outbox: String,
     pub(crate) component: String,
     pub(crate) wording: Wording,
     pub(crate) report: UnreadableReport,
@@ -114,7 +114,7 @@ impl Probe {
             Self::Failed { subject, error } => report.add(unobservable(subject, error)),
             Self::Unreadable(probe) => {
                 for issue in probe.issues() {
-                    report.add_in(&probe.collection, issue);
+                    report.add_in(&probe.outbox, issue);
                 }
             }
             Self::NoOutbox { database } => report.add(warning(
@@ -195,9 +195,9 @@ fn assess_server(kind: &str, server: &ServerReport, report: &mut Report) {
 
 fn assess_startup(outboxes: usize, failures: &[StartupFailure], report: &mut Report) {
     for failure in failures {
-        let (kind, collection) = (failure.kind, failure.collection.as_deref());
+        let (kind, outbox) = (failure.kind, failure.outbox.as_deref());
         // The outbox's own probe describes a defect of its schema in more detail.
-        if kind == IssueKind::Schema && collection.is_some_and(|it| report.has_error_in(it)) {
+        if kind == IssueKind::Schema && outbox.is_some_and(|it| report.has_error_in(it)) {
             continue;
         }
         let subject = match kind {
@@ -206,7 +206,7 @@ fn assess_startup(outboxes: usize, failures: &[StartupFailure], report: &mut Rep
         };
         let remedy = "the relay needs this fixed before it starts";
         report.add(Issue {
-            collection: failure.collection.clone(),
+            outbox: failure.outbox.clone(),
             ..error(kind, subject, &failure.cause, remedy)
         });
     }
@@ -244,7 +244,7 @@ fn assess_broker(sink: &str, nodes: &[NodeStatus], report: &mut Report) {
 
 impl OutboxProbe {
     fn assess(&self, report: &mut Report) {
-        let (name, outbox) = (&self.name, &self.collection);
+        let (name, outbox) = (&self.name, &self.outbox);
         let mut issues = Vec::new();
         if let Some(sink) = &self.ordered_across_shards {
             issues.push(warning(
@@ -334,7 +334,7 @@ impl UnreadableProbe {
                 ),
             ))
         };
-        let fix_malformed = (self.wording.fix_malformed)(&self.collection);
+        let fix_malformed = (self.wording.fix_malformed)(&self.outbox);
         let issues = [
             issue(
                 &unreadable.malformed,

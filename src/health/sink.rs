@@ -32,7 +32,7 @@ impl SinkStatus {
         }
         for issue in &self.reported {
             report.add(Issue {
-                collection: issue.collection.clone(),
+                outbox: issue.outbox.clone(),
                 since: issue.since,
                 ..reported(name, &issue.scope, &issue.reason)
             });
@@ -93,7 +93,7 @@ impl SinkStatus {
         let is_old = Duration::from_millis(age.unsigned_abs()) > LAG_AGE;
         // The backlog of a sink that cannot send needs no further explanation.
         if (is_old || self.outstanding_more)
-            && report.of_sink(name, Some(&self.collection)).0 < SinkState::Down
+            && report.of_sink(name, Some(&self.outbox)).0 < SinkState::Down
         {
             let count = at_least(self.outstanding, self.outstanding_more);
             report.add(self.issue(
@@ -107,14 +107,14 @@ impl SinkStatus {
     /// Creates a warning about this sink in this outbox.
     fn issue(&self, kind: IssueKind, cause: String, remedy: impl Into<String>) -> Issue {
         Issue {
-            subject: format!("sink {} of {}", self.sink, self.collection),
-            collection: Some(self.collection.clone()),
+            subject: format!("sink {} of {}", self.sink, self.outbox),
+            outbox: Some(self.outbox.clone()),
             ..of_sink(&self.sink, kind, cause, remedy)
         }
     }
 
     fn missed_issue(&self) -> Issue {
-        let (name, outbox) = (&self.sink, &self.collection);
+        let (name, outbox) = (&self.sink, &self.outbox);
         let count = at_least(self.missed, self.dead_more);
         let approval = approval_option(self.missed);
         self.issue(
@@ -156,7 +156,7 @@ impl SinkStatus {
         let count = at_least(self.unconfirmed, is_truncated(self.unconfirmed));
         let filter = format!(
             "--component {} --sink {} --state skipped --reason unconfirmed --limit 0",
-            self.collection, self.sink
+            self.outbox, self.sink
         );
         let approval = approval_option(self.unconfirmed);
         self.issue(
@@ -174,7 +174,7 @@ impl SinkStatus {
     fn orphan_issue(&self, remaining: u64) -> Issue {
         let (name, remaining) = (&self.sink, format_secs(remaining));
         // Limit the command to this outbox. Others may still use a sink with this name.
-        let outbox = &self.collection;
+        let outbox = &self.outbox;
         let remove = format!("toa-outbox sinks remove {name} --outbox {outbox}");
         let alternative = match (self.scope, &self.former_pattern) {
             (Scope::Declared, _) if !self.is_served => {

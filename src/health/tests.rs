@@ -14,10 +14,10 @@ use crate::{
 };
 
 /// Returns a sink that is served and has nothing to deliver.
-fn idle_sink(collection: &str) -> SinkStatus {
+fn idle_sink(outbox: &str) -> SinkStatus {
     SinkStatus {
         sink: "hook".into(),
-        collection: collection.into(),
+        outbox: outbox.into(),
         kind: "sink",
         order: Order::None,
         scope: Scope::Declared,
@@ -68,7 +68,7 @@ fn orphan(sink: &mut SinkStatus, is_served: bool) {
 fn report(sink: &mut SinkStatus, scope: IssueScope) {
     sink.reported.push(HealthIssue {
         sink: sink.sink.clone(),
-        collection: scope.collection().map(str::to_owned),
+        outbox: scope.outbox().map(str::to_owned),
         scope,
         reason: "denied".into(),
         since: None,
@@ -142,7 +142,7 @@ fn failure_in_one_outbox_leaves_the_other_healthy() {
 fn uncounted_backlog_degrades_its_sinks() {
     let report = assess(Observations {
         outboxes: vec![ObservedOutbox {
-            collection: "pots".into(),
+            name: "pots".into(),
             error: Some("timed out".into()),
             ..ObservedOutbox::default()
         }],

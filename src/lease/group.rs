@@ -42,8 +42,8 @@ pub(crate) trait GroupStore: Send + Sync {
 }
 
 /// Returns the name of an outbox's route in a group document.
-pub(crate) fn route_name(collection: &str, route: impl Display) -> String {
-    format!("{collection}/{route}")
+pub(crate) fn route_name(outbox: &str, route: impl Display) -> String {
+    format!("{outbox}/{route}")
 }
 
 /// Returns `true` if the route with the [name](route_name) `route` carries every event of `other`.
@@ -59,9 +59,9 @@ pub(crate) fn covers_route(route: &str, other: &str) -> bool {
 }
 
 /// Returns the name under which a member lists its declaration of an outbox among its routes. It
-/// cannot be mistaken for a route, because a collection name contains no `$`.
-pub(crate) fn declaration_name(collection: &str, digest: &str) -> String {
-    format!("${collection}/{digest}")
+/// cannot be mistaken for a route, because an outbox name contains no `$`.
+pub(crate) fn declaration_name(outbox: &str, digest: &str) -> String {
+    format!("${outbox}/{digest}")
 }
 
 /// Returns the instance of a member. The member ids of one instance differ only in their suffix.

@@ -145,9 +145,9 @@ impl GroupMember {
                 outbox.unassign(&self.sink);
                 continue;
             }
-            let name = |route: usize| route_name(&outbox.collection, &outbox.routes[route]);
+            let name = |route: usize| route_name(&outbox.name, &outbox.routes[route]);
             served.extend(routes.iter().map(name).map(Route::from));
-            let marker = |digest| declaration_name(&outbox.collection, digest).into();
+            let marker = |digest| declaration_name(&outbox.name, digest).into();
             let digests = routes
                 .iter()
                 .filter_map(|route| outbox.declarations[route].as_deref());
@@ -264,10 +264,10 @@ impl GroupMember {
             return SinkLanes::new(&[], false, deadline);
         };
         let order = routes.iter().next().map(|route| outbox.orders[route]);
-        let (collection, order) = (&outbox.collection, order.unwrap_or_default());
-        let owners = Owners::new(group, collection, &self.sink, order);
+        let (outbox_name, order) = (&outbox.name, order.unwrap_or_default());
+        let owners = Owners::new(group, outbox_name, &self.sink, order);
         let slot = |route: usize| {
-            let name = route_name(collection, &outbox.routes[route]).into();
+            let name = route_name(outbox_name, &outbox.routes[route]).into();
             Some((route, owners.slot(member_id, &name)?))
         };
         let slots: Vec<_> = routes.iter().filter_map(slot).collect();

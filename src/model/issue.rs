@@ -17,11 +17,10 @@ pub struct Issue {
     pub(crate) severity: Severity,
     /// What the issue is about, as shown to the operator.
     pub(crate) subject: String,
-    /// The affected sink. Without a `collection`, it is affected in every outbox.
+    /// The affected sink. Without an `outbox`, it is affected in every outbox.
     pub(crate) sink: Option<String>,
     /// The affected outbox. Without a `sink`, all of its sinks are affected.
-    #[serde(rename = "outbox")]
-    pub(crate) collection: Option<String>,
+    pub(crate) outbox: Option<String>,
     /// The affected part of the sink, such as an exchange, if the remedy applies only to that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) partition: Option<String>,
@@ -196,7 +195,7 @@ impl Issue {
             severity,
             subject: subject.into(),
             sink: None,
-            collection: None,
+            outbox: None,
             partition: None,
             cause: cause.into(),
             remedy: remedy.into(),
@@ -204,12 +203,12 @@ impl Issue {
         }
     }
 
-    /// Returns `true` if the issue affects `sink` in `collection`.
-    pub(crate) fn affects(&self, sink: &str, collection: Option<&str>) -> bool {
-        let (own_sink, own_collection) = (self.sink.as_deref(), self.collection.as_deref());
-        (own_sink.is_some() || own_collection.is_some())
+    /// Returns `true` if the issue affects `sink` in `outbox`.
+    pub(crate) fn affects(&self, sink: &str, outbox: Option<&str>) -> bool {
+        let (own_sink, own_outbox) = (self.sink.as_deref(), self.outbox.as_deref());
+        (own_sink.is_some() || own_outbox.is_some())
             && own_sink.is_none_or(|own| own == sink)
-            && own_collection.is_none_or(|own| Some(own) == collection)
+            && own_outbox.is_none_or(|own| Some(own) == outbox)
     }
 
     /// Returns the state that this issue causes in the sinks that it affects.

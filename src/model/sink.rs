@@ -124,7 +124,7 @@ pub(crate) enum IssueScope {
 
 impl IssueScope {
     /// Returns the outbox that the scope is limited to.
-    pub(crate) fn collection(&self) -> Option<&str> {
+    pub(crate) fn outbox(&self) -> Option<&str> {
         match self {
             Self::Outbox(name) | Self::Results(name) | Self::Sharding(name) => Some(name),
             Self::Maintenance(name) | Self::Unattached(name) => name.as_deref(),

@@ -39,12 +39,12 @@ impl RegistrySnapshot {
     /// event with a `name`, those are all of the sink's patterns that select it.
     pub(crate) fn carriers(
         &self,
-        collection: &str,
+        outbox: &str,
         route: &RouteId,
         name: Option<&str>,
     ) -> Vec<RouteId> {
         let name = name.filter(|name| matches_name(route, name));
-        let mut routes = self.routes_to(collection, &route.sink);
+        let mut routes = self.routes_to(outbox, &route.sink);
         routes.retain(|it| it == route || name.is_some_and(|name| matches_name(it, name)));
         routes
     }
@@ -63,18 +63,18 @@ impl RegistrySnapshot {
     }
 
     /// Adds a route that rows list but that is not registered. Changes only this snapshot.
-    pub(crate) fn add_orphan(&mut self, collection: &str, route: RouteId) {
+    pub(crate) fn add_orphan(&mut self, outbox: &str, route: RouteId) {
         let orphan = Registration {
             age: Duration::MAX,
             grace: Duration::ZERO,
             since: Date(i64::MIN),
             route: route.clone(),
         };
-        let sinks = self.resolved.entry(collection.to_owned()).or_default();
+        let sinks = self.resolved.entry(outbox.to_owned()).or_default();
         match sinks.iter_mut().find(|sink| sink.sink == *route.sink) {
             Some(sink) => sink.routes.push(orphan),
             None => sinks.push(SinkRecord {
-                collection: collection.to_owned(),
+                outbox: outbox.to_owned(),
                 sink: route.sink.to_string(),
                 kind: Default::default(),
                 order: Default::default(),

@@ -33,7 +33,7 @@ impl SinkCursor {
     /// stay unrouted, and so do all new rows if it is the
     /// [only sink](super::RegistrySnapshot::is_only_sink).
     pub(crate) async fn snapshot(&self, routes: &Routes) -> Result<()> {
-        let (registry, outbox) = (&self.registry, self.store.collection());
+        let (registry, outbox) = (&self.registry, self.store.outbox());
         if !registry.is_in_snapshot(outbox, &self.sink).await? {
             return Ok(());
         }
@@ -66,7 +66,7 @@ impl SinkCursor {
 
     /// Makes `rows` outstanding for the sink. Returns `false` if the `snapshot` phase has ended.
     async fn add_routes(&self, rows: &[RowRef<StoredId>], routes: &Routes) -> Result<bool> {
-        let (outbox, mut delays) = (self.store.collection(), retry_delays());
+        let (outbox, mut delays) = (self.store.outbox(), retry_delays());
         loop {
             let snapshot = self.registry.load_routes(outbox).await?;
             let registry = &snapshot.registered_routes(outbox, routes);
@@ -90,7 +90,7 @@ impl SinkCursor {
     /// Ends the `snapshot` phase, if any. The backlog is then whatever is outstanding.
     pub(crate) async fn end_snapshot(&self) -> Result<()> {
         let max_id = match self.log() {
-            Some(log) => log.max_id(self.store.collection()).await?,
+            Some(log) => log.max_id(self.store.outbox()).await?,
             None => None,
         };
         self.leave_snapshot(max_id).await

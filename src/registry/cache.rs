@@ -45,12 +45,12 @@ impl RegistryCache {
         self.snapshot.subscribe()
     }
 
-    /// Waits until `collection` has a format that this release must not write.
-    pub(crate) async fn wait_newer_format(&self, collection: &str) {
+    /// Waits until `outbox` has a format that this release must not write.
+    pub(crate) async fn wait_newer_format(&self, outbox: &str) {
         let mut snapshots = self.subscribe();
         // Fails only without a sender, which `self` is.
         let _ = snapshots
-            .wait_for(|it| it.newer_format(collection).is_some())
+            .wait_for(|it| it.newer_format(outbox).is_some())
             .await;
     }
 
@@ -85,17 +85,17 @@ impl RegistryCache {
         self.load().await
     }
 
-    /// Ensures that the snapshot has every route registered for `collection` before this call.
+    /// Ensures that the snapshot has every route registered for `outbox` before this call.
     ///
     /// Call it between reading rows and updating them. An older snapshot may lack a sink that was
     /// registered before the rows were committed, and the update would complete them without it.
     /// Fails if the outbox has been migrated to a format that this release must not write.
-    pub(crate) async fn sync_routes(&self, collection: &str) -> Result<()> {
-        let current = self.registry.load_routes(collection).await?;
-        if !current.has_same_routes(&self.snapshot(), collection) {
+    pub(crate) async fn sync_routes(&self, outbox: &str) -> Result<()> {
+        let current = self.registry.load_routes(outbox).await?;
+        if !current.has_same_routes(&self.snapshot(), outbox) {
             self.refresh().await?;
         }
-        current.check_format(collection)
+        current.check_format(outbox)
     }
 
     #[cfg(test)]

@@ -67,7 +67,7 @@ impl Registry {
             registry: self.clone(),
             store: store.clone(),
             sink: sink.to_owned(),
-            id: cursor_id(store.collection(), sink),
+            id: cursor_id(store.outbox(), sink),
             rows: store.ordered_rows(sink),
         }
     }
@@ -114,7 +114,7 @@ impl SinkCursor {
         }
         // The rows of an outbox that is still empty follow the log from the first one.
         if let Some(log) = self.log().filter(|_| phase == Phase::Snapshot)
-            && log.max_id(self.store.collection()).await?.is_none()
+            && log.max_id(self.store.outbox()).await?.is_none()
         {
             self.leave_snapshot(None).await?;
         }
@@ -237,7 +237,7 @@ impl SinkCursor {
         };
         // The stream was to stand in for the snapshot, but has returned nothing.
         let needs_snapshot = cursor.phase == Phase::Stream && cursor.is_unused();
-        let (outbox, start) = (self.store.collection(), log.next_start().await?);
+        let (outbox, start) = (self.store.outbox(), log.next_start().await?);
         // This durable write makes every commit before `start` visible to the next reads.
         if !self.write(cursor).await? {
             return Ok(None);
@@ -404,10 +404,10 @@ fn is_failure_of(failure: &Document, row: &RowRef) -> bool {
 pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
     let id = document.get_document("_id").ok()?;
     let key = id.get_document("cursor").ok()?;
-    let (sink, collection) = (key.get_str("sink").ok()?, key.get_str("collection").ok()?);
+    let (sink, outbox) = (key.get_str("sink").ok()?, key.get_str("collection").ok()?);
     let issue = |scope, reason, since| HealthIssue {
         sink: sink.to_owned(),
-        collection: Some(collection.to_owned()),
+        outbox: Some(outbox.to_owned()),
         scope,
         reason,
         since,
@@ -420,7 +420,7 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         Some(issue(IssueScope::Sink, reason, since))
     });
     let lost = OrderLoss::parse(document).and_then(|loss| {
-        let reason = loss.describe(collection, get_date(document, "now")?)?;
+        let reason = loss.describe(outbox, get_date(document, "now")?)?;
         Some(issue(IssueScope::Order, reason, Some(loss.at)))
     });
     Some(blocked.into_iter().chain(lost).collect())

@@ -30,11 +30,11 @@ pub(crate) enum SkipReason {
     Foreign { missing: String },
     #[error(
         "it is relayed by the service that writes it{}; if that service is retired, run \
-         `toa-outbox init --clear-embedded {collection}`",
+         `toa-outbox init --clear-embedded {outbox}`",
         except(.kept_by)
     )]
     Embedded {
-        collection: String,
+        outbox: String,
         /// The discovering sinks that were active on the outbox first.
         kept_by: Vec<String>,
     },
@@ -43,11 +43,11 @@ pub(crate) enum SkipReason {
     )]
     Undeclared,
     #[error(
-        "{problem}; if it is not a copy, run `toa-outbox init {collection}`, with the `--name`, \
+        "{problem}; if it is not a copy, run `toa-outbox init {outbox}`, with the `--name`, \
          `--retention` and `--ordered` that it had"
     )]
     Incomplete {
-        collection: String,
+        outbox: String,
         problem: String,
         /// If `true`, it is not a copy.
         has_manifest: bool,
@@ -63,13 +63,10 @@ pub(crate) enum SkipReason {
     /// It may have been restored under another name, which leaves no trace of the former one.
     #[error(
         "it was relayed before but has no name, and the outbox of {} is gone; give it that name or \
-         another with `toa-outbox init {collection} --name NAME`",
+         another with `toa-outbox init {outbox} --name NAME`",
         .vacant.join(", ")
     )]
-    Unnamed {
-        collection: String,
-        vacant: Vec<String>,
-    },
+    Unnamed { outbox: String, vacant: Vec<String> },
 }
 
 impl SkipReason {
@@ -104,10 +101,10 @@ impl Candidate {
         is_initialized: bool,
         registry: &RegistrySnapshot,
     ) -> Self {
-        let collection = component.outbox_collection();
-        let record = registry.outbox(&collection);
+        let outbox = component.outbox_name();
+        let record = registry.outbox(&outbox);
         let is_empty = matches!(contents, Contents::Empty);
-        let newer_format = registry.newer_format(&collection);
+        let newer_format = registry.newer_format(&outbox);
         let skip_reason = match (contents, newer_format) {
             (Contents::Foreign(missing), _) if !is_initialized && record.is_none() => {
                 Some(SkipReason::Foreign { missing })
@@ -115,9 +112,9 @@ impl Candidate {
             (_, Some(cause)) => Some(SkipReason::NewerFormat { cause }),
             (Contents::Rows, None) => None,
             (Contents::Incomplete(problem), None) => Some(SkipReason::Incomplete {
-                collection: collection.clone(),
+                outbox: outbox.clone(),
                 problem,
-                has_manifest: registry.manifest(&collection).is_some(),
+                has_manifest: registry.manifest(&outbox).is_some(),
             }),
             _ if is_initialized => None,
             (Contents::Empty, None) => record.is_none().then_some(SkipReason::Empty),
@@ -126,7 +123,7 @@ impl Candidate {
         let sidecar_skip_reason = match record {
             _ if skip_reason.is_some() => skip_reason.clone(),
             Some(record) if record.embedded => Some(SkipReason::Embedded {
-                collection,
+                outbox,
                 kept_by: record.discovered_by.clone(),
             }),
             _ if is_empty && record.is_none_or(|it| !it.is_used()) => Some(SkipReason::Empty),
@@ -157,22 +154,22 @@ impl Candidate {
         renamed: &[RenamedOutbox],
         vacant: &[String],
     ) -> Result<Self> {
-        let collection = self.component.outbox_collection();
-        if let Some(renamed) = renamed.iter().find(|it| it.collection == collection) {
+        let outbox = self.component.outbox_name();
+        if let Some(renamed) = renamed.iter().find(|it| it.outbox == outbox) {
             self.skip_reason = Some(SkipReason::Renamed(renamed.clone()));
             self.sidecar_skip_reason = self.skip_reason.clone();
         }
         if vacant.is_empty()
             || vacant.contains(&self.component.id())
             || self.skip_reason.is_some()
-            || registry.stored_name(&collection).is_some()
+            || registry.stored_name(&outbox).is_some()
         {
             return Ok(self);
         }
-        let store = database.store(&collection, StoreOptions::default());
+        let store = database.store(&outbox, StoreOptions::default());
         if store.finished_rows().await? != FinishedRows::None {
             let vacant = vacant.to_vec();
-            self.skip_reason = Some(SkipReason::Unnamed { collection, vacant });
+            self.skip_reason = Some(SkipReason::Unnamed { outbox, vacant });
             self.sidecar_skip_reason = self.skip_reason.clone();
         }
         Ok(self)
@@ -189,11 +186,11 @@ pub(crate) async fn discover(
     database: &DatabaseRef,
     is_known: impl Fn(&str) -> bool + Sync,
 ) -> Result<Vec<Candidate>> {
-    let mut collections = database.list_outboxes(&is_known).await?;
-    let listed: Vec<String> = collections.iter().map(|(name, _)| name.clone()).collect();
-    collections.retain(|(name, _)| !is_known(name));
-    collections.sort();
-    let sampled = stream::iter(collections).map(async |(name, is_initialized)| {
+    let mut outboxes = database.list_outboxes(&is_known).await?;
+    let listed: Vec<String> = outboxes.iter().map(|(name, _)| name.clone()).collect();
+    outboxes.retain(|(name, _)| !is_known(name));
+    outboxes.sort();
+    let sampled = stream::iter(outboxes).map(async |(name, is_initialized)| {
         let contents = database.sample_contents(&name).await;
         (name, contents, is_initialized)
     });
@@ -236,7 +233,7 @@ pub(crate) async fn undeclared_outboxes(
     database: &DatabaseRef,
     declared: &[Component],
 ) -> Result<Vec<String>> {
-    let declared: Vec<_> = declared.iter().map(Component::outbox_collection).collect();
+    let declared: Vec<_> = declared.iter().map(Component::outbox_name).collect();
     let candidates = discover(database, |name| declared.iter().any(|other| other == name)).await?;
     Ok(candidates
         .iter()
@@ -246,6 +243,6 @@ pub(crate) async fn undeclared_outboxes(
                 None | Some(SkipReason::Unnamed { .. })
             )
         })
-        .map(|candidate| candidate.component.outbox_collection())
+        .map(|candidate| candidate.component.outbox_name())
         .collect())
 }

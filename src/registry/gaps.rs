@@ -142,47 +142,47 @@ impl StoredSink {
 }
 
 impl RegistrySnapshot {
-    /// Returns the sinks with an open gap in `collection`, whether or not they have returned.
-    pub(crate) fn gaps(&self, collection: &str) -> impl Iterator<Item = (&str, &Gap)> {
-        let sinks = self.stored_in(Some(collection));
+    /// Returns the sinks with an open gap in `outbox`, whether or not they have returned.
+    pub(crate) fn gaps(&self, outbox: &str) -> impl Iterator<Item = (&str, &Gap)> {
+        let sinks = self.stored_in(Some(outbox));
         sinks.filter_map(|sink| Some((&*sink.id.sink, sink.open_gap()?)))
     }
 
-    /// Returns the sinks that may miss the rows of `collection` that are routed now.
-    pub(super) fn sinks_with_gaps(&self, collection: &str) -> Vec<String> {
-        let unrecorded = self.unrecorded_gaps(collection).into_iter();
+    /// Returns the sinks that may miss the rows of `outbox` that are routed now.
+    pub(super) fn sinks_with_gaps(&self, outbox: &str) -> Vec<String> {
+        let unrecorded = self.unrecorded_gaps(outbox).into_iter();
         let unrecorded = unrecorded.map(|(sink, _)| sink);
-        let names = unrecorded.chain(self.gaps(collection).map(|(sink, _)| sink));
+        let names = unrecorded.chain(self.gaps(outbox).map(|(sink, _)| sink));
         names.map(str::to_owned).collect()
     }
 
-    /// Returns the sinks of `collection` that have expired entirely, and were neither removed nor
+    /// Returns the sinks of `outbox` that have expired entirely, and were neither removed nor
     /// registered again since.
-    pub(crate) fn expired_sinks(&self, collection: &str) -> Vec<String> {
-        let mut names = self.sinks_with_gaps(collection);
+    pub(crate) fn expired_sinks(&self, outbox: &str) -> Vec<String> {
+        let mut names = self.sinks_with_gaps(outbox);
         names.retain(|name| {
-            let records = self.records(collection);
+            let records = self.records(outbox);
             records.iter().all(|it| it.sink != *name || it.is_removed())
         });
         names
     }
 
-    /// Returns the gaps that `collection` has yet to store: those of the discovering sinks whose
+    /// Returns the gaps that `outbox` has yet to store: those of the discovering sinks whose
     /// selectors expired before it was created, and would have selected its events.
-    fn unrecorded_gaps(&self, collection: &str) -> Vec<(&str, Gap)> {
+    fn unrecorded_gaps(&self, outbox: &str) -> Vec<(&str, Gap)> {
         let is_too_early = |entry: &&StoredRoute| {
             let outboxes = entry.outboxes.as_ref();
-            outboxes.is_some_and(|names| names.iter().all(|name| name != collection))
+            outboxes.is_some_and(|names| names.iter().all(|name| name != outbox))
         };
         let select = |entry: &StoredRoute| {
             let (selector, sink) = (Selector::from_route(&entry.route), &entry.route.sink);
-            let routes = |component| selector.routes(sink, &component, &self.aliases(collection));
-            self.component(collection).map(routes).unwrap_or_default()
+            let routes = |component| selector.routes(sink, &component, &self.aliases(outbox));
+            self.component(outbox).map(routes).unwrap_or_default()
         };
         let gaps = self.stored_in(None).filter_map(|sink| {
             let name = &*sink.id.sink;
-            let own = self.stored_sink(Some(collection), name);
-            if own.is_some_and(|own| own.gap.is_some()) || !self.is_discoverable(collection, name) {
+            let own = self.stored_sink(Some(outbox), name);
+            if own.is_some_and(|own| own.gap.is_some()) || !self.is_discoverable(outbox, name) {
                 return None;
             }
             let (expired, live): (Vec<_>, Vec<_>) = sink.routes.iter().partition(is_too_early);
@@ -200,17 +200,17 @@ impl RegistrySnapshot {
         gaps.collect()
     }
 
-    /// Returns the gaps that the sinks of `collection` have had in other outboxes of its component.
+    /// Returns the gaps that the sinks of `outbox` have had in other outboxes of its component.
     /// A rotation takes the missed rows to another outbox, but leaves their gap behind.
-    fn inherited_gaps(&self, collection: &str) -> Vec<(&str, Gap)> {
-        let outboxes = LazyCell::new(|| self.component_outboxes(collection, None));
+    fn inherited_gaps(&self, outbox: &str) -> Vec<(&str, Gap)> {
+        let outboxes = LazyCell::new(|| self.component_outboxes(outbox, None));
         let gaps = self.stored.values().filter_map(|sink| {
             let (gap, name) = (sink.gap.as_ref()?, &*sink.id.sink);
-            let other = sink.id.collection.as_deref()?;
-            let own = self.stored_sink(Some(collection), name);
+            let other = sink.id.outbox.as_deref()?;
+            let own = self.stored_sink(Some(outbox), name);
             let is_inherited = gap.is_new_to(own.and_then(|own| own.gap.as_ref()))
                 && outboxes.contains(&other)
-                && !self.routes_to(collection, name).is_empty();
+                && !self.routes_to(outbox, name).is_empty();
             let inherited = is_inherited.then(|| Gap {
                 expired: [&*gap.expired, &*gap.settled].concat(),
                 ..Gap::new(gap.since, &[])
@@ -222,16 +222,16 @@ impl RegistrySnapshot {
 }
 
 impl Registry {
-    /// Stores the gaps of `collection` that `snapshot` only implies. Idempotent.
+    /// Stores the gaps of `outbox` that `snapshot` only implies. Idempotent.
     pub(crate) async fn record_gaps(
         &self,
-        collection: &str,
+        outbox: &str,
         snapshot: &RegistrySnapshot,
     ) -> Result<()> {
-        let mut gaps = snapshot.unrecorded_gaps(collection);
-        gaps.extend(snapshot.inherited_gaps(collection));
+        let mut gaps = snapshot.unrecorded_gaps(outbox);
+        gaps.extend(snapshot.inherited_gaps(outbox));
         for (sink, gap) in gaps {
-            let id = RegistrationId::new(Some(collection), sink).encode();
+            let id = RegistrationId::new(Some(outbox), sink).encode();
             self.upsert("recording an expired sink", &id, |stored, now| {
                 if gap.is_new_to(Gap::read(stored).as_ref()) {
                     gap.write(stored, now);
@@ -246,12 +246,12 @@ impl Registry {
     /// Records that the rows that `routes` have missed are accounted for, unless `gap` has changed.
     pub(crate) async fn settle_gap(
         &self,
-        collection: &str,
+        outbox: &str,
         sink: &str,
         gap: &Gap,
         routes: &[RouteId],
     ) -> Result<()> {
-        let id = RegistrationId::new(Some(collection), sink).encode();
+        let id = RegistrationId::new(Some(outbox), sink).encode();
         self.update("closing the gap of a sink", &id, |stored, now| {
             if let Some(mut gap) = Gap::read(stored).filter(|stored| stored == gap) {
                 routes.iter().for_each(|route| gap.settle(route));
@@ -263,8 +263,8 @@ impl Registry {
     }
 
     /// Closes the gap of a sink that an operator has removed.
-    pub(crate) async fn close_gap(&self, collection: &str, sink: &str) -> Result<()> {
-        let id = RegistrationId::new(Some(collection), sink).encode();
+    pub(crate) async fn close_gap(&self, outbox: &str, sink: &str) -> Result<()> {
+        let id = RegistrationId::new(Some(outbox), sink).encode();
         self.upsert("closing the gap of a sink", &id, |stored, now| {
             Gap::new(now, &[]).write(stored, now);
             Ok(())

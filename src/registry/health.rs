@@ -21,7 +21,7 @@ pub(crate) const ISSUE_TTL: Duration = Duration::from_secs(45);
 pub(crate) struct HealthIssue {
     pub(crate) sink: String,
     /// The affected outbox, or `None` for all.
-    pub(crate) collection: Option<String>,
+    pub(crate) outbox: Option<String>,
     pub(crate) scope: IssueScope,
     pub(crate) reason: String,
     pub(crate) since: Option<Date>,
@@ -37,14 +37,10 @@ impl HealthIssue {
 
 impl RegistrySnapshot {
     /// Returns the issues of a sink in one outbox.
-    pub(crate) fn issues(
-        &self,
-        collection: &str,
-        sink: &str,
-    ) -> impl Iterator<Item = &HealthIssue> {
+    pub(crate) fn issues(&self, outbox: &str, sink: &str) -> impl Iterator<Item = &HealthIssue> {
         self.issues.iter().filter(move |issue| {
-            let scope = issue.collection.as_deref();
-            issue.sink == sink && scope.is_none_or(|scope| scope == collection)
+            let scope = issue.outbox.as_deref();
+            issue.sink == sink && scope.is_none_or(|scope| scope == outbox)
         })
     }
 
@@ -141,7 +137,7 @@ fn parse_report(document: &Document) -> Option<((String, String), Vec<HealthIssu
     let reasons = reasons.filter_map(|reason| bson::deserialize_from_bson(reason.clone()).ok());
     let to_issue = |(scope, reason): (IssueScope, String)| HealthIssue {
         sink: sink.to_owned(),
-        collection: scope.collection().map(str::to_owned),
+        outbox: scope.outbox().map(str::to_owned),
         scope,
         reason,
         since: get_date(health, "since"),

@@ -226,14 +226,14 @@ impl Update<'_> {
 }
 
 impl RegistrySnapshot {
-    pub(crate) fn manifest(&self, collection: &str) -> Option<&Manifest> {
-        let manifest = &self.outbox(collection)?.manifest;
+    pub(crate) fn manifest(&self, outbox: &str) -> Option<&Manifest> {
+        let manifest = &self.outbox(outbox)?.manifest;
         (manifest.version != 0).then_some(manifest)
     }
 
     /// Returns the retention of an outbox, or `None` if no row may be deleted.
-    pub(crate) fn retention(&self, collection: &str) -> Option<Retention> {
-        self.manifest(collection)?.retention()
+    pub(crate) fn retention(&self, outbox: &str) -> Option<Retention> {
+        self.manifest(outbox)?.retention()
     }
 
     /// Returns the names that the database has had, starting with the one for new outboxes.
@@ -256,16 +256,16 @@ impl RegistrySnapshot {
         })
     }
 
-    /// Returns the name that the discovery rule gives `collection`, and then its aliases: a sink's
+    /// Returns the name that the discovery rule gives `outbox`, and then its aliases: a sink's
     /// pattern may have been written for any name of the database.
-    fn derived_names(&self, collection: &str) -> Vec<String> {
-        let mut names = Vec::from_iter(self.namings().filter_map(|it| it.derive(collection)));
+    fn derived_names(&self, outbox: &str) -> Vec<String> {
+        let mut names = Vec::from_iter(self.namings().filter_map(|it| it.derive(outbox)));
         names.dedup();
         names
     }
 
-    pub(crate) fn stored_name(&self, collection: &str) -> Option<&String> {
-        self.manifest(collection)?.name.as_ref()
+    pub(crate) fn stored_name(&self, outbox: &str) -> Option<&String> {
+        self.manifest(outbox)?.name.as_ref()
     }
 
     /// Maps the id of a collection to the outbox that it is or was.
@@ -275,51 +275,51 @@ impl RegistrySnapshot {
         ids.collect()
     }
 
-    /// Returns the other names under which patterns match `collection`: the declared and the former
+    /// Returns the other names under which patterns match `outbox`: the declared and the former
     /// ones.
-    pub(crate) fn aliases(&self, collection: &str) -> Vec<String> {
-        let stored = self.outbox(collection).map(|it| it.components.clone());
+    pub(crate) fn aliases(&self, outbox: &str) -> Vec<String> {
+        let stored = self.outbox(outbox).map(|it| it.components.clone());
         let mut aliases = stored.unwrap_or_default();
-        if self.stored_name(collection).is_none() {
-            aliases.extend(self.derived_names(collection).into_iter().skip(1));
+        if self.stored_name(outbox).is_none() {
+            aliases.extend(self.derived_names(outbox).into_iter().skip(1));
         }
         aliases
     }
 
-    /// Returns the outboxes that share a component name with `collection`, as they do after a
+    /// Returns the outboxes that share a component name with `outbox`, as they do after a
     /// rotation. `declared` is a name that it is about to get.
-    pub(crate) fn component_outboxes(&self, collection: &str, declared: Option<&str>) -> Vec<&str> {
-        let names = |collection: &str| {
-            let stored = self.stored_name(collection).cloned();
-            self.aliases(collection).into_iter().chain(stored)
+    pub(crate) fn component_outboxes(&self, outbox: &str, declared: Option<&str>) -> Vec<&str> {
+        let names = |outbox: &str| {
+            let stored = self.stored_name(outbox).cloned();
+            self.aliases(outbox).into_iter().chain(stored)
         };
-        let own = Vec::from_iter(names(collection).chain(declared.map(str::to_owned)));
+        let own = Vec::from_iter(names(outbox).chain(declared.map(str::to_owned)));
         let outboxes = self.outboxes.keys().map(String::as_str);
         let shares_name = |other: &&str| names(other).any(|name| own.contains(&name));
         outboxes.filter(shares_name).collect()
     }
 
-    /// Returns the component that discovery sees in `collection`, under its stored name if it has
+    /// Returns the component that discovery sees in `outbox`, under its stored name if it has
     /// one. Returns `None` if it is not named like an outbox.
-    pub(crate) fn component(&self, collection: &str) -> Option<Component> {
-        self.naming.derive(collection)?;
-        let derived = || self.derived_names(collection).into_iter().next();
-        let name = self.stored_name(collection).cloned().or_else(derived)?;
-        Component::discovered(&name, collection)
+    pub(crate) fn component(&self, outbox: &str) -> Option<Component> {
+        self.naming.derive(outbox)?;
+        let derived = || self.derived_names(outbox).into_iter().next();
+        let name = self.stored_name(outbox).cloned().or_else(derived)?;
+        Component::discovered(&name, outbox)
     }
 
-    /// Returns `true` if `collection` is missing from the `listed` outbox names, although it would
+    /// Returns `true` if `outbox` is missing from the `listed` outbox names, although it would
     /// be among them. A manifest outlives an outbox that is renamed or dropped.
-    fn is_gone(&self, collection: &str, listed: &[String]) -> bool {
-        self.naming.derive(collection).is_some() && listed.iter().all(|name| name != collection)
+    fn is_gone(&self, outbox: &str, listed: &[String]) -> bool {
+        self.naming.derive(outbox).is_some() && listed.iter().all(|name| name != outbox)
     }
 
     /// Returns the names that only outboxes have that are missing from `listed`. An outbox without
     /// a manifest may be one of those, renamed.
     pub(crate) fn vacant_names(&self, listed: &[String]) -> Vec<String> {
         let (mut vacant, mut taken) = (Vec::new(), Vec::new());
-        for (collection, record) in &self.outboxes {
-            if self.is_gone(collection, listed) {
+        for (outbox, record) in &self.outboxes {
+            if self.is_gone(outbox, listed) {
                 vacant.extend(record.manifest.name.clone());
             } else {
                 taken.extend(record.manifest.name.iter().chain(&record.components));
@@ -329,25 +329,25 @@ impl RegistrySnapshot {
         vacant
     }
 
-    /// Explains why only a newer release can use `collection`, if that is so.
-    pub(crate) fn newer_format(&self, collection: &str) -> Option<String> {
-        if let Some(manifest) = self.manifest(collection).filter(|it| it.is_too_new()) {
+    /// Explains why only a newer release can use `outbox`, if that is so.
+    pub(crate) fn newer_format(&self, outbox: &str) -> Option<String> {
+        if let Some(manifest) = self.manifest(outbox).filter(|it| it.is_too_new()) {
             return Some(format!(
                 "it has format version {}, and this release supports only version {}",
                 manifest.version, LATEST.version
             ));
         }
-        let (id, setting) = self.unknown.iter().find(|(id, _)| id.covers(collection))?;
+        let (id, setting) = self.unknown.iter().find(|(id, _)| id.covers(outbox))?;
         Some(format!(
             "its sink {} is registered with {setting}, which this release does not know",
             id.sink
         ))
     }
 
-    /// Fails if only a newer release can use `collection`. Call this before changing anything.
-    pub(crate) fn check_format(&self, collection: &str) -> Result<()> {
-        self.newer_format(collection).map_or(Ok(()), |cause| {
-            let problem = format!("cannot use {collection}: {cause}; upgrade toa-outbox");
+    /// Fails if only a newer release can use `outbox`. Call this before changing anything.
+    pub(crate) fn check_format(&self, outbox: &str) -> Result<()> {
+        self.newer_format(outbox).map_or(Ok(()), |cause| {
+            let problem = format!("cannot use {outbox}: {cause}; upgrade toa-outbox");
             Err(Error::unsupported(&self.database, problem))
         })
     }
@@ -381,7 +381,7 @@ impl Registry {
         if component.names_outbox() {
             return Ok(component);
         }
-        let (id, default) = (component.id(), component.outbox_collection());
+        let (id, default) = (component.id(), component.outbox_name());
         let listed = match self.database.outbox_names().await {
             Err(error) if error.is_unauthorized() => None,
             result => Some(result?),
@@ -402,7 +402,7 @@ impl Registry {
         match found[..] {
             [] => {}
             _ if found.contains(&&*default) => return Ok(component),
-            [collection] => return Ok(component.outbox(collection)),
+            [outbox] => return Ok(component.outbox(outbox)),
             _ => {
                 let problem = format!(
                     "several outboxes have this name ({}); choose one with `outbox`",
@@ -424,12 +424,12 @@ impl Registry {
         Ok(component)
     }
 
-    /// Returns `true` if the contents of `collection` show that it is an outbox.
-    async fn holds_rows(&self, collection: &str) -> Result<bool> {
-        if self.database.check_name(collection).is_err() {
+    /// Returns `true` if the contents of `outbox` show that it really is one.
+    async fn holds_rows(&self, outbox: &str) -> Result<bool> {
+        if self.database.check_name(outbox).is_err() {
             return Ok(false);
         }
-        match self.database.sample_contents(collection).await {
+        match self.database.sample_contents(outbox).await {
             Err(error) if error.is_unauthorized() => Ok(false),
             result => Ok(matches!(result?, Contents::Rows | Contents::Incomplete(_))),
         }
@@ -445,31 +445,26 @@ impl Registry {
         settings: &Settings,
     ) -> Result<Manifest> {
         let written = self.write_manifest(store, snapshot, author, settings.retention);
-        let (manifest, collection) = (written.await?, store.collection());
-        if let (Some(name), Some(derived)) = (&manifest.name, snapshot.naming.derive(collection))
+        let (manifest, outbox) = (written.await?, store.outbox());
+        if let (Some(name), Some(derived)) = (&manifest.name, snapshot.naming.derive(outbox))
             && matches!(author, Author::Discovery)
             && *name != derived
         {
-            tracing::info!(
-                outbox = collection,
-                name,
-                derived,
-                "using the stored component name"
-            );
+            tracing::info!(outbox, name, derived, "using the stored component name");
         }
         match manifest.retention() {
             None => tracing::warn!(
-                outbox = collection,
+                outbox,
                 "the outbox had finished rows but no manifest, so none of its rows expire; to \
-                 adopt it, run `toa-outbox init {collection} --retention DURATION`"
+                 adopt it, run `toa-outbox init {outbox} --retention DURATION`"
             ),
             Some(retention) if settings.auto_migrate => {
                 match store.set_retention(retention).await {
                     Err(error) if error.is_unauthorized() => tracing::warn!(
-                        outbox = collection,
+                        outbox,
                         %error,
                         "not authorized to apply the retention; ask an administrator to run \
-                         `toa-outbox init {collection}`"
+                         `toa-outbox init {outbox}`"
                     ),
                     result => result?,
                 }
@@ -487,22 +482,22 @@ impl Registry {
         author: Author<'_>,
         retention: Option<Retention>,
     ) -> Result<Manifest> {
-        let collection = store.collection();
-        let finished_rows = match snapshot.manifest(collection) {
+        let outbox = store.outbox();
+        let finished_rows = match snapshot.manifest(outbox) {
             Some(manifest) if manifest.is_settled() => None,
             _ => Some(store.finished_rows().await?),
         };
         let update = Update {
             author,
             retention,
-            derived_names: snapshot.derived_names(collection),
+            derived_names: snapshot.derived_names(outbox),
             namespace: snapshot.namespaces()[0].to_owned(),
             finished_rows,
             is_in_use: !matches!(author, Author::Init { .. }) || store.has_rows().await?,
             format: LATEST,
         };
-        let ids = self.database.collection_ids(&[collection]).await?;
-        let (operation, id) = ("writing the manifest of an outbox", outbox_id(collection));
+        let ids = self.database.outbox_uuids(&[outbox]).await?;
+        let (operation, id) = ("writing the manifest of an outbox", outbox_id(outbox));
         let written = self.upsert(operation, &id, |record, _| {
             if Manifest::parse_newer(record).is_none() {
                 update.apply(record)?;
@@ -515,8 +510,8 @@ impl Registry {
         let mut current = self.empty_snapshot().await?;
         let result = current.insert(written.await?);
         result.map_err(|error| self.damaged(operation, &id, error))?;
-        current.check_format(collection)?;
-        Ok(current.manifest(collection).cloned().unwrap_or_default())
+        current.check_format(outbox)?;
+        Ok(current.manifest(outbox).cloned().unwrap_or_default())
     }
 }
 

@@ -16,17 +16,14 @@ use crate::{
 
 impl Registry {
     /// Fails if the database can delete unfinished rows of an outbox that is about to be recorded.
-    pub(crate) async fn refuse_hazards(&self, outbox: &dyn Store) -> Result<()> {
-        let hazards = outbox.hazards().await?;
+    pub(crate) async fn refuse_hazards(&self, store: &dyn Store) -> Result<()> {
+        let hazards = store.hazards().await?;
         if hazards.is_empty() {
             return Ok(());
         }
         let describe = |it: &Hazard| format!("{}; {}", it.cause, it.remedy);
         let hazards = Vec::from_iter(hazards.iter().map(describe)).join("; also, ");
-        let problem = format!(
-            "{} is not safe as an outbox: {hazards}",
-            outbox.collection()
-        );
+        let problem = format!("{} is not safe as an outbox: {hazards}", store.outbox());
         Err(Error::unsupported(self.database.name(), problem))
     }
 
@@ -34,8 +31,8 @@ impl Registry {
     ///
     /// The writer must load its first such snapshot after this call. A new sink then either appears
     /// in that snapshot, or finds the announcement and delays its activation.
-    pub(crate) async fn allow_omitting(&self, collection: &str, window: Duration) -> Result<()> {
-        self.update_outbox(collection, |outbox| {
+    pub(crate) async fn allow_omitting(&self, name: &str, window: Duration) -> Result<()> {
+        self.update_outbox(name, |outbox| {
             widen_omit_window(outbox, millis(window));
             Ok(())
         })
@@ -46,8 +43,8 @@ impl Registry {
     ///
     /// If the outbox is already in use, the discovering sinks in `snapshot` keep it.
     pub(crate) async fn embed(&self, store: &StoreRef, snapshot: &RegistrySnapshot) -> Result<()> {
-        let collection = store.collection();
-        let is_used = match snapshot.outbox(collection) {
+        let name = store.outbox();
+        let is_used = match snapshot.outbox(name) {
             Some(outbox) if outbox.embedded => return Ok(()),
             Some(outbox) if outbox.omit_window > 0 || !outbox.discovered_by.is_empty() => true,
             _ => store.has_rows().await?,
@@ -55,7 +52,7 @@ impl Registry {
         let active = snapshot.stored_in(None);
         let active = active.filter(|sink| is_used && !sink.routes.is_empty());
         let active: Vec<&str> = active.map(|sink| sink.id.sink.as_str()).collect();
-        self.update_outbox(collection, |outbox| {
+        self.update_outbox(name, |outbox| {
             add_discoverers(outbox, &active)?;
             outbox.insert("embedded", true);
             Ok(())
@@ -63,9 +60,9 @@ impl Registry {
         .await
     }
 
-    /// Records that discovering `sinks` are active on `collection`, unless it is embedded.
-    pub(crate) async fn mark_discovered(&self, collection: &str, sinks: &[&str]) -> Result<()> {
-        self.update_outbox(collection, |outbox| add_discoverers(outbox, sinks))
+    /// Records that discovering `sinks` are active on the outbox, unless it is embedded.
+    pub(crate) async fn mark_discovered(&self, name: &str, sinks: &[&str]) -> Result<()> {
+        self.update_outbox(name, |outbox| add_discoverers(outbox, sinks))
             .await
     }
 
@@ -73,10 +70,10 @@ impl Registry {
     pub(crate) async fn record_ids(&self, snapshot: &RegistrySnapshot) -> Result<()> {
         let names = snapshot.outboxes.keys().map(String::as_str);
         let names = Vec::from_iter(names.filter(|it| snapshot.stored_name(it).is_some()));
-        for (collection, id) in self.database.collection_ids(&names).await? {
-            let record = snapshot.outbox(&collection);
+        for (name, id) in self.database.outbox_uuids(&names).await? {
+            let record = snapshot.outbox(&name);
             if record.is_some_and(|it| !it.ids.contains(&id)) {
-                self.update_outbox(&collection, |outbox| add_names(outbox, "ids", &[&id]))
+                self.update_outbox(&name, |outbox| add_names(outbox, "ids", &[&id]))
                     .await?;
             }
         }
@@ -84,8 +81,8 @@ impl Registry {
     }
 
     /// Returns an embedded outbox to discovery. Returns `false` if it was not embedded.
-    pub(crate) async fn clear_embedded(&self, collection: &str) -> Result<bool> {
-        let id = outbox_id(collection);
+    pub(crate) async fn clear_embedded(&self, name: &str) -> Result<bool> {
+        let id = outbox_id(name);
         self.update("clearing the embedded flag", &id, |outbox, _| {
             Ok(outbox.get_bool_mut("embedded").is_ok_and(std::mem::take))
         })
@@ -94,10 +91,10 @@ impl Registry {
 
     async fn update_outbox(
         &self,
-        collection: &str,
+        name: &str,
         edit: impl Fn(&mut Document) -> EditResult,
     ) -> Result<()> {
-        let (operation, id) = ("registering an outbox", outbox_id(collection));
+        let (operation, id) = ("registering an outbox", outbox_id(name));
         self.upsert(operation, &id, |outbox, _| edit(outbox)).await
     }
 }

@@ -34,25 +34,26 @@ use crate::model::{
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub(crate) struct RegistrationId {
     /// The declared outbox, or `None` for all discovered outboxes, present and future.
-    pub(crate) collection: Option<String>,
+    #[serde(rename = "collection")]
+    pub(crate) outbox: Option<String>,
     pub(crate) sink: String,
 }
 
 impl RegistrationId {
-    pub(crate) fn new(collection: Option<&str>, sink: &str) -> Self {
+    pub(crate) fn new(outbox: Option<&str>, sink: &str) -> Self {
         Self {
-            collection: collection.map(str::to_owned),
+            outbox: outbox.map(str::to_owned),
             sink: sink.to_owned(),
         }
     }
 
-    /// Returns `true` if `collection` can be in this registration's scope.
-    pub(crate) fn covers(&self, collection: &str) -> bool {
-        self.collection.as_ref().is_none_or(|own| own == collection)
+    /// Returns `true` if `outbox` can be in this registration's scope.
+    pub(crate) fn covers(&self, outbox: &str) -> bool {
+        self.outbox.as_ref().is_none_or(|own| own == outbox)
     }
 
     pub(super) fn encode(&self) -> Document {
-        doc! { "collection": &self.collection, "sink": &self.sink }
+        doc! { "collection": &self.outbox, "sink": &self.sink }
     }
 }
 
@@ -124,7 +125,7 @@ pub(super) struct Tombstone {
 pub(crate) struct OutboxRecord {
     #[serde(skip)]
     pub(super) manifest: Manifest,
-    /// The [ids](crate::store::Database::collection_ids) of the collections that have had its name.
+    /// The [ids](crate::store::Database::outbox_uuids) of the collections that have had its name.
     pub(super) ids: Vec<String>,
     /// The component names under which it was declared, and its former names.
     pub(crate) components: Vec<String>,

@@ -76,7 +76,7 @@ impl Registry {
         }
         for sink in &sinks {
             tracing::warn!(
-                outbox = sink.id.collection,
+                outbox = sink.id.outbox,
                 sink = sink.id.sink,
                 "sink registration was deleted, restoring it; use `toa-outbox sinks remove` to remove a sink"
             );

@@ -17,8 +17,8 @@ impl Registry {
         self.remove_routes(sink, routes, false).await?;
         if sink.has_cursor() {
             // Without a cursor, a sink that returns starts over, and so gets the rows it missed.
-            let snapshot = self.load_routes(&sink.collection).await?;
-            let expired = snapshot.expired_sinks(&sink.collection);
+            let snapshot = self.load_routes(&sink.outbox).await?;
+            let expired = snapshot.expired_sinks(&sink.outbox);
             if expired.contains(&sink.sink) {
                 self.delete_cursor(sink).await?;
             }
@@ -49,7 +49,7 @@ impl Registry {
         routes: &[RouteId],
         by_operator: bool,
     ) -> Result<()> {
-        let id = RegistrationId::new(Some(&sink.collection), &sink.sink);
+        let id = RegistrationId::new(Some(&sink.outbox), &sink.sink);
         let Some(selectors) = &sink.selectors else {
             return self.replace_with_tombstones(&id, routes, by_operator).await;
         };
@@ -112,7 +112,7 @@ impl Registry {
         if sink.is_removed() {
             self.delete_cursor(sink).await?;
         }
-        let id = RegistrationId::new(Some(&sink.collection), &sink.sink);
+        let id = RegistrationId::new(Some(&sink.outbox), &sink.sink);
         self.update(OPERATION, &id.encode(), |stored, _| {
             for entry in entries_for(stored, "removed", &removed.route)? {
                 if get_date(entry, "at") == Some(removed.at) {
@@ -146,7 +146,7 @@ impl Registry {
     }
 
     pub(crate) async fn delete_cursor(&self, sink: &SinkRecord) -> Result<()> {
-        let cursor = cursor_id(&sink.collection, &sink.sink);
+        let cursor = cursor_id(&sink.outbox, &sink.sink);
         self.delete(OPERATION, &cursor).await
     }
 }

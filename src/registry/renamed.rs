@@ -1,6 +1,6 @@
 //! Recognizes an outbox that was renamed, even if another one has taken its place.
 //!
-//! The registry knows an outbox by its collection, so a renamed one looks new. Under a derived
+//! The registry knows an outbox by its name, so a renamed one looks new. Under a derived
 //! name, its rows would be finished without the sinks and consumers of the former one.
 
 use std::fmt;
@@ -11,32 +11,32 @@ use crate::{
     store::{DatabaseRef, StoreOptions, backlog::RowFilter},
 };
 
-/// A collection that was an outbox under another name, and has no component name of its own.
+/// An outbox that had another name, and has no component name of its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RenamedOutbox {
-    pub(crate) collection: String,
+    pub(crate) outbox: String,
     pub(crate) former: String,
     /// The former component name, unless some sinks would still not get the rows under that name.
     name: Option<String>,
 }
 
 impl RenamedOutbox {
-    /// Includes the collections that are no longer named like an outbox.
+    /// Includes those that are no longer named like an outbox.
     pub(crate) async fn find_all(
         database: &DatabaseRef,
         registry: &RegistrySnapshot,
     ) -> Result<Vec<Self>> {
         let known = registry.outboxes_by_id();
         let names = database.former_names(&known).await?.into_iter();
-        let names = names.filter(|(collection, _)| registry.stored_name(collection).is_none());
-        let renamed = names.filter_map(|(collection, former)| {
+        let names = names.filter(|(outbox, _)| registry.stored_name(outbox).is_none());
+        let renamed = names.filter_map(|(outbox, former)| {
             let name = registry.stored_name(&former)?;
-            // A declared sink belongs to its collection, whatever the component names are.
-            let is_discoverable = registry.component(&collection).is_some()
+            // A declared sink belongs to its outbox, whatever the component names are.
+            let is_discoverable = registry.component(&outbox).is_some()
                 && registry.records(&former).iter().all(|it| !it.is_declared());
             Some(Self {
                 name: is_discoverable.then(|| name.clone()),
-                collection,
+                outbox,
                 former,
             })
         });
@@ -46,10 +46,10 @@ impl RenamedOutbox {
     /// Returns `false` if the outbox is known to have only finished rows.
     pub(crate) async fn has_unfinished_rows(&self, database: &DatabaseRef) -> bool {
         use RowFilter::{Dead, New, Partial, Scheduled};
-        if database.check_name(&self.collection).is_err() {
+        if database.check_name(&self.outbox).is_err() {
             return true;
         }
-        let store = database.store(&self.collection, StoreOptions::default());
+        let store = database.store(&self.outbox, StoreOptions::default());
         for kind in [New, Partial, Dead, Scheduled] {
             let stats = store.stats(kind, 1).await;
             if !stats.is_ok_and(|it| it.rows == 0) {
@@ -63,12 +63,12 @@ impl RenamedOutbox {
 /// Formats the cause and the remedy.
 impl fmt::Display for RenamedOutbox {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (collection, former) = (&self.collection, &self.former);
+        let (outbox, former) = (&self.outbox, &self.former);
         write!(f, "it was renamed from {former}, so its rows wait; ")?;
         match &self.name {
             Some(name) => write!(
                 f,
-                "give it the name that it had with `toa-outbox init {collection} --name {name}`"
+                "give it the name that it had with `toa-outbox init {outbox} --name {name}`"
             ),
             None => write!(
                 f,

@@ -44,7 +44,7 @@ const SKEW_MARGIN: Duration = REGISTRY_MAX_AGE
 /// The routes in effect from one outbox to one sink.
 #[derive(Clone, Debug)]
 pub(crate) struct SinkRecord {
-    pub(crate) collection: String,
+    pub(crate) outbox: String,
     pub(crate) sink: String,
     pub(crate) kind: SinkKind,
     pub(crate) order: Order,
@@ -76,8 +76,8 @@ impl SinkRecord {
 
     /// Returns the registration that the routes come from.
     pub(crate) fn source(&self) -> RegistrationId {
-        let collection = self.selectors.is_none().then_some(&*self.collection);
-        RegistrationId::new(collection, &self.sink)
+        let outbox = self.selectors.is_none().then_some(&*self.outbox);
+        RegistrationId::new(outbox, &self.sink)
     }
 
     pub(crate) fn has_cursor(&self) -> bool {
@@ -164,17 +164,17 @@ impl RegistrySnapshot {
         self.age() + SKEW_MARGIN < REGISTRY_MAX_AGE
     }
 
-    /// Makes [`sinks`](Self::sinks) and the methods based on it cover `collection`. They already
+    /// Makes [`sinks`](Self::sinks) and the methods based on it cover `outbox`. They already
     /// cover every outbox that was ever declared or attached.
-    pub(crate) fn include(&mut self, collection: &str) {
-        if !self.resolved.contains_key(collection) {
-            let records = self.resolve(collection);
-            self.resolved.insert(collection.to_owned(), records);
+    pub(crate) fn include(&mut self, outbox: &str) {
+        if !self.resolved.contains_key(outbox) {
+            let records = self.resolve(outbox);
+            self.resolved.insert(outbox.to_owned(), records);
         }
     }
 
     pub(super) fn include_recorded(&mut self) {
-        let declared = self.stored.keys().filter_map(|id| id.collection.as_ref());
+        let declared = self.stored.keys().filter_map(|id| id.outbox.as_ref());
         let names: BTreeSet<String> = declared.chain(self.outboxes.keys()).cloned().collect();
         names.iter().for_each(|name| self.include(name));
     }
@@ -187,33 +187,33 @@ impl RegistrySnapshot {
         self.sinks().filter(move |sink| sink.sink == name)
     }
 
-    pub(crate) fn sinks_for(&self, collection: &str) -> impl Iterator<Item = &SinkRecord> {
-        self.resolved.get(collection).into_iter().flatten()
+    pub(crate) fn sinks_for(&self, outbox: &str) -> impl Iterator<Item = &SinkRecord> {
+        self.resolved.get(outbox).into_iter().flatten()
     }
 
     /// Returns the sinks of any outbox, whether or not it is included.
-    pub(crate) fn records(&self, collection: &str) -> Cow<'_, [SinkRecord]> {
-        match self.resolved.get(collection) {
+    pub(crate) fn records(&self, outbox: &str) -> Cow<'_, [SinkRecord]> {
+        match self.resolved.get(outbox) {
             Some(records) => records.into(),
-            None => self.resolve(collection).into(),
+            None => self.resolve(outbox).into(),
         }
     }
 
-    /// Returns the registered routes from `collection` to `sink`.
-    pub(crate) fn routes_to(&self, collection: &str, sink: &str) -> Vec<RouteId> {
-        let records = self.records(collection);
+    /// Returns the registered routes from `outbox` to `sink`.
+    pub(crate) fn routes_to(&self, outbox: &str, sink: &str) -> Vec<RouteId> {
+        let records = self.records(outbox);
         let records = records.iter().filter(|record| record.sink == sink);
         let routes = records.flat_map(|record| &record.routes);
         routes.map(|entry| entry.route.clone()).collect()
     }
 
-    pub(crate) fn registration(&self, collection: &str, route: &RouteId) -> Option<&Registration> {
-        let mut routes = self.sinks_for(collection).flat_map(|sink| &sink.routes);
+    pub(crate) fn registration(&self, outbox: &str, route: &RouteId) -> Option<&Registration> {
+        let mut routes = self.sinks_for(outbox).flat_map(|sink| &sink.routes);
         routes.find(|entry| entry.route == *route)
     }
 
-    pub(crate) fn outbox(&self, collection: &str) -> Option<&OutboxRecord> {
-        self.outboxes.get(collection)
+    pub(crate) fn outbox(&self, outbox: &str) -> Option<&OutboxRecord> {
+        self.outboxes.get(outbox)
     }
 
     /// Returns the selectors that still cover future outboxes.
@@ -229,8 +229,8 @@ impl RegistrySnapshot {
         let patterns = |entry: &StoredRoute| Selector::from_route(&entry.route).patterns();
         let stored = self.stored_sink(None, &sink.sink)?;
         let current = patterns(stored.routes.iter().max_by_key(|entry| entry.at)?);
-        let component = self.component(&sink.collection)?;
-        let aliases = self.aliases(&sink.collection);
+        let component = self.component(&sink.outbox)?;
+        let aliases = self.aliases(&sink.outbox);
         stored.routes.iter().flat_map(patterns).find(|pattern| {
             let selector = Selector::Patterns(vec![pattern.clone()]);
             let routes = selector.routes(&sink.sink, &component, &aliases);
@@ -243,52 +243,50 @@ impl RegistrySnapshot {
         !self.outboxes.is_empty()
     }
 
-    /// Returns `false` only if `collection` never had a sink, or an operator removed them all.
-    pub(crate) fn needs_rows(&self, collection: &str) -> bool {
-        let records = self.records(collection);
-        records.iter().any(|sink| !sink.is_removed()) || !self.expired_sinks(collection).is_empty()
+    /// Returns `false` only if `outbox` never had a sink, or an operator removed them all.
+    pub(crate) fn needs_rows(&self, outbox: &str) -> bool {
+        let records = self.records(outbox);
+        records.iter().any(|sink| !sink.is_removed()) || !self.expired_sinks(outbox).is_empty()
     }
 
-    /// Returns `true` if `sink` is registered for `collection`, and no other sink is.
+    /// Returns `true` if `sink` is registered for `outbox`, and no other sink is.
     ///
     /// Every instance that can complete a row then knows the sink, so a new row stays outstanding
     /// for it. Otherwise, an update that was prepared before the registration may still arrive.
-    pub(crate) fn is_only_sink(&self, collection: &str, sink: &str) -> bool {
-        matches!(&*self.records(collection), [only] if only.sink == sink && only.removed.is_empty())
+    pub(crate) fn is_only_sink(&self, outbox: &str, sink: &str) -> bool {
+        matches!(&*self.records(outbox), [only] if only.sink == sink && only.removed.is_empty())
     }
 
     /// Returns `true` if the ordered `sink` has yet to make the retained rows outstanding.
-    pub(crate) fn is_taking_snapshot(&self, collection: &str, sink: &str) -> bool {
-        self.snapshot_cursors.contains(&cursor_id(collection, sink))
+    pub(crate) fn is_taking_snapshot(&self, outbox: &str, sink: &str) -> bool {
+        self.snapshot_cursors.contains(&cursor_id(outbox, sink))
     }
 
     /// Returns those of the local `routes` that this instance may send and complete.
-    pub(crate) fn served(&self, collection: &str, routes: &Routes) -> RouteSet {
-        if self.newer_format(collection).is_some() {
+    pub(crate) fn served(&self, outbox: &str, routes: &Routes) -> RouteSet {
+        if self.newer_format(outbox).is_some() {
             return RouteSet::default();
         }
-        routes.select(|route| {
-            routes.is_declared() || self.is_discoverable(collection, &route.id.sink)
-        })
+        routes.select(|route| routes.is_declared() || self.is_discoverable(outbox, &route.id.sink))
     }
 
-    /// Returns `true` if the selectors of `sink` apply to `collection`.
-    pub(super) fn is_discoverable(&self, collection: &str, sink: &str) -> bool {
-        let declared = self.stored_sink(Some(collection), sink);
-        let outbox = self.outbox(collection);
+    /// Returns `true` if the selectors of `sink` apply to `outbox`.
+    pub(super) fn is_discoverable(&self, outbox: &str, sink: &str) -> bool {
+        let declared = self.stored_sink(Some(outbox), sink);
+        let record = self.outbox(outbox);
         declared.is_none_or(|declared| declared.routes.is_empty())
-            && outbox.is_none_or(|outbox| outbox.is_discoverable_by(sink))
+            && record.is_none_or(|record| record.is_discoverable_by(sink))
     }
 
-    /// Returns the routes registered for `collection`, plus the local `routes` that are
+    /// Returns the routes registered for `outbox`, plus the local `routes` that are
     /// [served](Self::served). The snapshot lacks those if an operator removed them by force.
-    pub(crate) fn registered_routes(&self, collection: &str, routes: &Routes) -> RegisteredRoutes {
-        let records = self.records(collection);
+    pub(crate) fn registered_routes(&self, outbox: &str, routes: &Routes) -> RegisteredRoutes {
+        let records = self.records(outbox);
         let registered = records.iter().flat_map(|sink| {
             let routes = sink.routes.iter();
             routes.map(|entry| (&entry.route, sink.has_cursor()))
         });
-        let local = self.served(collection, routes).iter();
+        let local = self.served(outbox, routes).iter();
         let local = local.map(|index| {
             (
                 &routes.list[index].id,
@@ -307,23 +305,22 @@ impl RegistrySnapshot {
         }
         RegisteredRoutes {
             routes,
-            expired: self.sinks_with_gaps(collection),
+            expired: self.sinks_with_gaps(outbox),
             read_at: self.read_at,
         }
     }
 
-    /// Returns `true` if both snapshots give `collection` the same routes from the same scopes.
-    pub(crate) fn has_same_routes(&self, other: &Self, collection: &str) -> bool {
+    /// Returns `true` if both snapshots give `outbox` the same routes from the same scopes.
+    pub(crate) fn has_same_routes(&self, other: &Self, outbox: &str) -> bool {
         let routes = |snapshot: &Self| {
             let mut routes = BTreeSet::new();
-            for sink in snapshot.records(collection).iter() {
+            for sink in snapshot.records(outbox).iter() {
                 let ids = sink.routes.iter().map(|entry| entry.route.clone());
                 routes.extend(ids.map(|route| (route, sink.is_declared(), sink.has_cursor())));
             }
             routes
         };
-        routes(self) == routes(other)
-            && self.newer_format(collection) == other.newer_format(collection)
+        routes(self) == routes(other) && self.newer_format(outbox) == other.newer_format(outbox)
     }
 
     /// Returns `true` if a route of `request` is missing or due for renewal.
@@ -338,10 +335,10 @@ impl RegistrySnapshot {
 
     /// Returns the discovered routes that a first declaration takes out of effect.
     pub(super) fn displaced_by(&self, request: &RegistrationRequest) -> Vec<RouteId> {
-        let Some(collection) = &request.id.collection else {
+        let Some(outbox) = &request.id.outbox else {
             return Vec::new();
         };
-        let record = self.resolve_sink(collection, &request.id.sink);
+        let record = self.resolve_sink(outbox, &request.id.sink);
         let discovered = record.filter(|record| record.selectors.is_some());
         let routes = discovered.into_iter().flat_map(|record| record.routes);
         let routes = routes.map(|entry| entry.route);
@@ -372,21 +369,21 @@ impl RegistrySnapshot {
         is_unused && !outboxes.iter().any(|it| self.has_sink(it, &id.sink))
     }
 
-    /// Returns `true` if `sink` is registered for `collection`, or has expired there.
-    fn has_sink(&self, collection: &str, sink: &str) -> bool {
-        !self.routes_to(collection, sink).is_empty()
-            || self.sinks_with_gaps(collection).iter().any(|it| it == sink)
+    /// Returns `true` if `sink` is registered for `outbox`, or has expired there.
+    fn has_sink(&self, outbox: &str, sink: &str) -> bool {
+        !self.routes_to(outbox, sink).is_empty()
+            || self.sinks_with_gaps(outbox).iter().any(|it| it == sink)
     }
 
     /// Returns the order that `request` conflicts with, if any. Ordered and unordered sinks track
     /// their progress differently, so one cannot turn into the other.
     pub(crate) fn conflicting_order(&self, request: &RegistrationRequest) -> Option<Order> {
         let id = &request.id;
-        let scopes = [id.collection.as_deref(), None].into_iter();
+        let scopes = [id.outbox.as_deref(), None].into_iter();
         let mut scopes = scopes.filter_map(|scope| self.stored_sink(scope, &id.sink));
         let registered = scopes.find(|sink| !sink.routes.is_empty())?;
-        let is_covered = |collection: &str| self.has_sink(collection, &id.sink);
-        let is_in_effect = registered.id == *id || id.collection.as_deref().is_some_and(is_covered);
+        let is_covered = |outbox: &str| self.has_sink(outbox, &id.sink);
+        let is_in_effect = registered.id == *id || id.outbox.as_deref().is_some_and(is_covered);
         let differs = registered.order.has_cursor() != request.order.has_cursor();
         (is_in_effect && differs).then_some(registered.order)
     }
@@ -397,8 +394,8 @@ impl RegistrySnapshot {
 
     /// Returns how long a writer in the scope of `id` may go on omitting rows after a registration.
     pub(crate) fn omit_window(&self, id: &RegistrationId) -> Duration {
-        let is_in_scope = |(name, outbox): &(&String, &OutboxRecord)| match &id.collection {
-            Some(collection) => collection == *name,
+        let is_in_scope = |(name, outbox): &(&String, &OutboxRecord)| match &id.outbox {
+            Some(scope) => scope == *name,
             None => outbox.is_discoverable_by(&id.sink),
         };
         let outboxes = self.outboxes.iter().filter(is_in_scope);
@@ -406,31 +403,31 @@ impl RegistrySnapshot {
         windows.max().unwrap_or_default()
     }
 
-    pub(super) fn stored_sink(&self, collection: Option<&str>, sink: &str) -> Option<&StoredSink> {
-        self.stored.get(&RegistrationId::new(collection, sink))
+    pub(super) fn stored_sink(&self, outbox: Option<&str>, sink: &str) -> Option<&StoredSink> {
+        self.stored.get(&RegistrationId::new(outbox, sink))
     }
 
-    pub(super) fn stored_in(&self, collection: Option<&str>) -> impl Iterator<Item = &StoredSink> {
-        let sinks = self.stored.range(RegistrationId::new(collection, "")..);
+    pub(super) fn stored_in(&self, outbox: Option<&str>) -> impl Iterator<Item = &StoredSink> {
+        let sinks = self.stored.range(RegistrationId::new(outbox, "")..);
         let sinks = sinks.map(|(_, sink)| sink);
-        sinks.take_while(move |sink| sink.id.collection.as_deref() == collection)
+        sinks.take_while(move |sink| sink.id.outbox.as_deref() == outbox)
     }
 
-    pub(super) fn resolve(&self, collection: &str) -> Vec<SinkRecord> {
-        let sinks = self.stored_in(Some(collection)).chain(self.stored_in(None));
+    pub(super) fn resolve(&self, outbox: &str) -> Vec<SinkRecord> {
+        let sinks = self.stored_in(Some(outbox)).chain(self.stored_in(None));
         let names: BTreeSet<&str> = sinks.map(|sink| sink.id.sink.as_str()).collect();
         let records = names.into_iter();
-        let records = records.filter_map(|sink| self.resolve_sink(collection, sink));
+        let records = records.filter_map(|sink| self.resolve_sink(outbox, sink));
         records.collect()
     }
 
-    fn resolve_sink(&self, collection: &str, sink: &str) -> Option<SinkRecord> {
-        let declared = self.stored_sink(Some(collection), sink);
+    fn resolve_sink(&self, outbox: &str, sink: &str) -> Option<SinkRecord> {
+        let declared = self.stored_sink(Some(outbox), sink);
         let discovered = self.stored_sink(None, sink);
-        let discovered = discovered.filter(|_| self.is_discoverable(collection, sink));
+        let discovered = discovered.filter(|_| self.is_discoverable(outbox, sink));
         let source = discovered.or(declared)?;
         let routes = if discovered.is_some() {
-            self.selected_routes(collection, source, declared)
+            self.selected_routes(outbox, source, declared)
         } else {
             let entries = source.routes.iter();
             let routes = entries.map(|entry| self.to_registration(&entry.route, entry));
@@ -448,7 +445,7 @@ impl RegistrySnapshot {
             })
             .collect();
         (!routes.is_empty() || !removed.is_empty()).then(|| SinkRecord {
-            collection: collection.to_owned(),
+            outbox: outbox.to_owned(),
             sink: sink.to_owned(),
             kind: source.kind,
             order: source.order,
@@ -461,22 +458,22 @@ impl RegistrySnapshot {
         })
     }
 
-    /// Returns the routes that the selectors of `sink` yield for `collection`, except those that a
+    /// Returns the routes that the selectors of `sink` yield for `outbox`, except those that a
     /// tombstone in the outbox's `own` document masks.
     fn selected_routes(
         &self,
-        collection: &str,
+        outbox: &str,
         sink: &StoredSink,
         own: Option<&StoredSink>,
     ) -> Vec<Registration> {
-        let Some(component) = self.component(collection) else {
+        let Some(component) = self.component(outbox) else {
             return Vec::new();
         };
         let covers = |entry: &&StoredRoute| {
             let outboxes = entry.outboxes.as_ref();
-            outboxes.is_none_or(|names| names.iter().any(|name| name == collection))
+            outboxes.is_none_or(|names| names.iter().any(|name| name == outbox))
         };
-        let (aliases, mut routes) = (self.aliases(collection), Vec::<Registration>::new());
+        let (aliases, mut routes) = (self.aliases(outbox), Vec::<Registration>::new());
         for entry in sink.routes.iter().filter(covers) {
             let selector = Selector::from_route(&entry.route);
             for route in selector.routes(&sink.id.sink, &component, &aliases) {

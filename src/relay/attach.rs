@@ -159,7 +159,7 @@ impl Attacher {
                     outboxes.push(outbox);
                 }
                 Err(error) if error.is_outage() || error.is_unauthorized() => {
-                    requests.retain(|request| !request.id.covers(outbox.store.collection()));
+                    requests.retain(|request| !request.id.covers(outbox.store.outbox()));
                     deferred.push((outbox.component, error));
                 }
                 Err(error) => return Err(error),
@@ -176,9 +176,7 @@ impl Attacher {
     }
 
     fn requests_for(&self, planned: &[PlannedOutbox]) -> Vec<RegistrationRequest> {
-        let outboxes = planned
-            .iter()
-            .map(|it| (it.store.collection(), &*it.routes));
+        let outboxes = planned.iter().map(|it| (it.store.outbox(), &*it.routes));
         let outboxes = Vec::from_iter(outboxes);
         let requests = self.workers.iter().flat_map(|sink| {
             registration::declared_requests(&sink.name, &sink.options, &outboxes, &self.settings)
@@ -194,7 +192,7 @@ impl Attacher {
         skips: &BacklogSkips,
     ) -> Result<()> {
         let (store, routes) = (&outbox.store, &outbox.routes);
-        let (registry, name) = (&self.cache.registry, store.collection());
+        let (registry, name) = (&self.cache.registry, store.outbox());
         let has_routes = !routes.list.is_empty();
         // Only a writer has no routes. It needs no shard key then, and has checked its access.
         if has_routes {
@@ -242,7 +240,7 @@ impl Attacher {
         } else {
             Author::Declaration(&id)
         };
-        if outbox.routes.list.is_empty() && !snapshot.needs_rows(store.collection()) {
+        if outbox.routes.list.is_empty() && !snapshot.needs_rows(store.outbox()) {
             let manifest = registry.write_manifest(store, snapshot, author, settings.retention);
             manifest.await?;
             tracing::info!(

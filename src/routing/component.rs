@@ -207,7 +207,7 @@ impl Component {
             "namespace": self.namespace,
             "name": self.name,
             "collection": self.entity_collection(),
-            "outbox": self.outbox_collection(),
+            "outbox": self.outbox_name(),
             "entity_fields": self.fields().to_string(),
             "integrity": self.integrity,
             "labels": self.label_names(),
@@ -231,7 +231,7 @@ impl Component {
         self.collection.clone().unwrap_or_else(default)
     }
 
-    pub(crate) fn outbox_collection(&self) -> String {
+    pub(crate) fn outbox_name(&self) -> String {
         let default = || format!("{}_outbox", self.entity_collection());
         self.outbox.clone().unwrap_or_else(default)
     }
@@ -365,12 +365,12 @@ impl Component {
         if self.namespace.is_empty() || self.name.is_empty() {
             return invalid("namespace and name must not be empty".into());
         }
-        for name in [self.entity_collection(), self.outbox_collection()] {
+        for name in [self.entity_collection(), self.outbox_name()] {
             if let Some(problem) = collection_name_error(&name) {
                 return invalid(format!("invalid collection name {name:?}: {problem}"));
             }
         }
-        if self.outbox_collection() == self.entity_collection() {
+        if self.outbox_name() == self.entity_collection() {
             return invalid("rows and entities must be in different collections".into());
         }
         if self.labels.len() > MAX_LABELS {
@@ -451,7 +451,7 @@ mod tests {
     #[test]
     fn default_names_derive_from_component() {
         let routes = label_routes(&pots(), None).unwrap();
-        assert_eq!(pots().outbox_collection(), "tea_pots_outbox");
+        assert_eq!(pots().outbox_name(), "tea_pots_outbox");
         assert_eq!(routes.list[0].id.to_string(), "amqp/created");
         assert_eq!(
             labels_var(&Component::new("my-tea", "old.pots").id()),

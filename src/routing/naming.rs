@@ -19,13 +19,13 @@ pub(crate) struct Naming {
 }
 
 impl Naming {
-    /// Returns the component name for `collection`, or `None` if it is not named like an outbox.
+    /// Returns the component name for `outbox`, or `None` if it is not named like an outbox.
     ///
     /// In the database `shop`, both `shop_orders_outbox` and `orders_outbox` give `shop.orders`,
     /// and the default outbox gives `shop.outbox`.
-    pub(crate) fn derive(&self, collection: &str) -> Option<String> {
-        let is_default = self.default_outbox == Some(collection);
-        let entities = entity_collection(collection).or(is_default.then_some(collection))?;
+    pub(crate) fn derive(&self, outbox: &str) -> Option<String> {
+        let is_default = self.default_outbox == Some(outbox);
+        let entities = entity_collection(outbox).or(is_default.then_some(outbox))?;
         let parts = entities.split_once('_').filter(|(namespace, name)| {
             !namespace.is_empty()
                 && !name.is_empty()
@@ -38,12 +38,12 @@ impl Naming {
     /// Returns the outbox without a namespace prefix whose derived name is `component`.
     pub(crate) fn unprefixed_outbox(&self, component: &str) -> Option<String> {
         let name = component.strip_prefix(&self.namespace)?.strip_prefix('.')?;
-        let collection = if self.default_outbox == Some(name) {
+        let outbox = if self.default_outbox == Some(name) {
             name.to_owned()
         } else {
             format!("{name}{SUFFIX}")
         };
-        (self.derive(&collection)? == component).then_some(collection)
+        (self.derive(&outbox)? == component).then_some(outbox)
     }
 }
 
@@ -74,17 +74,17 @@ mod tests {
 
     #[test]
     fn name_is_derived_from_the_outbox() {
-        for (collection, in_database, in_schema) in [
+        for (outbox, in_database, in_schema) in [
             ("outbox", "tea.outbox", "tea.outbox"),
             ("pots_outbox", "tea.pots", "tea.pots"),
             ("tea_big_pots_outbox", "tea.big_pots", "tea.big_pots"),
             ("shop_orders_outbox", "shop.orders", "tea.shop_orders"),
         ] {
-            assert_eq!(naming(false).derive(collection).unwrap(), in_database);
-            assert_eq!(naming(true).derive(collection).unwrap(), in_schema);
+            assert_eq!(naming(false).derive(outbox).unwrap(), in_database);
+            assert_eq!(naming(true).derive(outbox).unwrap(), in_schema);
         }
-        for collection in ["tea_pots", "_outbox"] {
-            assert_eq!(naming(false).derive(collection), None);
+        for outbox in ["tea_pots", "_outbox"] {
+            assert_eq!(naming(false).derive(outbox), None);
         }
     }
 

@@ -9,7 +9,7 @@ use super::{
     check::{ServerReport, Wording},
     copy_trigger::CopyTriggers,
     documents::Documents,
-    feed::{Collections, InsertFeed, change_stream::ChangeSource, ordered::CommitLog},
+    feed::{InsertFeed, OutboxSet, change_stream::ChangeSource, ordered::CommitLog},
 };
 use crate::{
     error::{Error, Result},
@@ -52,12 +52,12 @@ pub(crate) trait Database: Documents + GroupStore {
 
     /// Returns those of `names` that exist, each with an id that survives a rename. Returns none if
     /// the database has no such ids, or the user may not read them.
-    async fn collection_ids(&self, _names: &[&str]) -> Result<Vec<(String, String)>> {
+    async fn outbox_uuids(&self, _names: &[&str]) -> Result<Vec<(String, String)>> {
         Ok(Vec::new())
     }
 
-    /// Returns the collections that were an outbox under another name, each with that name.
-    /// `known` maps the [ids](Self::collection_ids) that outboxes have had to their names.
+    /// Returns the outboxes that had another name, each with that name.
+    /// `known` maps the [ids](Self::outbox_uuids) that outboxes have had to their names.
     async fn former_names(&self, known: &HashMap<&str, &str>) -> Result<Vec<(String, String)>>;
 
     /// Returns every reason why a relay could not run here. Changes nothing.
@@ -81,11 +81,11 @@ pub(crate) trait Database: Documents + GroupStore {
     /// Changes nothing if it names another database, or if the server refuses the login.
     async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError>;
 
-    /// Returns the collections that are named like an outbox, each with `true` if it has our
-    /// schema. That need not be checked for an outbox that `is_known`.
+    /// Returns the tables or collections that are named like an outbox, each with `true` if it has
+    /// our schema. That need not be checked for an outbox that `is_known`.
     async fn list_outboxes(&self, is_known: &NameFilter<'_>) -> Result<Vec<(String, bool)>>;
 
-    /// Returns what a collection holds. One that does not exist is empty.
+    /// Returns what a table or collection holds. One that does not exist is empty.
     async fn sample_contents(&self, name: &str) -> Result<Contents>;
 
     /// Returns other databases of the server that seem to have an outbox. Best effort.
@@ -95,18 +95,14 @@ pub(crate) trait Database: Documents + GroupStore {
 
     /// Follows all inserts from now on, including malformed rows. Without `with_payload`, events
     /// need only have their name and key.
-    async fn tail(
-        &self,
-        collections: &Collections,
-        with_payload: bool,
-    ) -> Result<Box<dyn InsertFeed>>;
+    async fn tail(&self, outboxes: &OutboxSet, with_payload: bool) -> Result<Box<dyn InsertFeed>>;
 
     /// Describes the server, and measures its clock. Fails if it is unreachable.
     async fn check_server(&self) -> Result<ServerReport>;
 }
 
 impl dyn Database {
-    /// Returns the names of all collections that are named like an outbox.
+    /// Returns the names of all tables or collections that are named like an outbox.
     pub(crate) async fn outbox_names(&self) -> Result<Vec<String>> {
         let outboxes = self.list_outboxes(&|_| true).await?;
         Ok(outboxes.into_iter().map(|(name, _)| name).collect())
@@ -131,7 +127,7 @@ pub(crate) struct Capabilities<'a> {
     pub(crate) wording: Wording,
 }
 
-/// What a collection that is named like an outbox holds.
+/// What a table or collection that is named like an outbox holds.
 pub(crate) enum Contents {
     Rows,
     Empty,
@@ -142,7 +138,7 @@ pub(crate) enum Contents {
 }
 
 impl Contents {
-    /// Explains why a collection with [`Foreign`](Self::Foreign) contents is not an outbox.
+    /// Explains why [`Foreign`](Self::Foreign) contents are not those of an outbox.
     pub(crate) fn describe_foreign(missing: &str) -> String {
         format!("its documents are not outbox rows (missing fields: {missing})")
     }
@@ -162,7 +158,7 @@ pub(crate) fn open_store(database: &DatabaseRef, component: &Component) -> Store
         require_digest: component.integrity,
         ..StoreOptions::default()
     };
-    database.store(&component.outbox_collection(), options)
+    database.store(&component.outbox_name(), options)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use super::Fetched;
 use crate::error::Result;
 
-pub(crate) enum Collections {
+pub(crate) enum OutboxSet {
     Only(Vec<String>),
     /// Every outbox, and on MongoDB also those created later.
     All,
@@ -22,7 +22,7 @@ pub(crate) struct Position(pub(crate) u64);
 pub(crate) struct Insert {
     pub(crate) row: Fetched,
     pub(crate) position: Position,
-    pub(crate) collection: String,
+    pub(crate) outbox: String,
     pub(crate) summary: super::inspect::RowSummary,
     /// `false` for a document that is not even meant as a row, in a collection that is only named
     /// like an outbox.

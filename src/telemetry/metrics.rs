@@ -229,8 +229,8 @@ pub(crate) fn adjust_exchange_without_queue(exchange: &str, delta: i8) {
     gauge!(UNBOUND, "exchange" => exchange.to_owned()).increment(delta);
 }
 
-pub(crate) fn set_failed_outboxes(collections: usize) {
-    gauge!(FAILED_OUTBOXES).set(collections as f64);
+pub(crate) fn set_failed_outboxes(outboxes: usize) {
+    gauge!(FAILED_OUTBOXES).set(outboxes as f64);
 }
 
 pub(crate) fn set_issues(kind: String, severity: String, count: u32) {

@@ -104,9 +104,9 @@ impl Plan<'_> {
             }
             let registry = &self
                 .registry
-                .registered_routes(item.store.collection(), &Routes::default());
+                .registered_routes(item.store.outbox(), &Routes::default());
             let routes = Vec::from_iter(item.steps.iter().map(|(route, _)| route.clone()));
-            let (collection, name) = (item.store.collection(), item.name.as_deref());
+            let (outbox, name) = (item.store.outbox(), item.name.as_deref());
             for steps in by_delivery(&item.steps, name) {
                 let (mut changed, mut skipped) = (None, None);
                 for (route, step) in steps {
@@ -136,7 +136,7 @@ impl Plan<'_> {
                     }
                     changed = Some(route.clone());
                     // The sink's patterns may have changed since the row was routed.
-                    let to = &self.registry.carriers(collection, route, name);
+                    let to = &self.registry.carriers(outbox, route, name);
                     let is_replayed = is_replay && step.sends_again();
                     if is_replayed && !dry_run && to.iter().any(|it| it != route) {
                         let transition = Transition::Reassign { from: route, to };

@@ -38,7 +38,7 @@ impl Plan<'_> {
     ) -> Result<Outcomes> {
         let changed = self.items.iter().filter(|item| !item.changed.is_empty());
         let mut pending: Vec<_> = changed.collect();
-        pending.sort_by_key(|item| item.store.collection());
+        pending.sort_by_key(|item| item.store.outbox());
         let (mut total, mut last_progress) = (Outcomes::default(), Instant::now());
         while !pending.is_empty() && !stop.is_cancelled() && last_progress.elapsed() < idle_timeout
         {
@@ -46,7 +46,7 @@ impl Plan<'_> {
             let store = pending[0].store;
             let batch = pending.iter().take(POLL_SIZE);
             let size = batch
-                .take_while(|item| item.store.collection() == store.collection())
+                .take_while(|item| item.store.outbox() == store.outbox())
                 .count();
             let batch: Vec<_> = pending.drain(..size).collect();
             let ids: Vec<_> = batch.iter().map(|item| item.stored.id.clone()).collect();

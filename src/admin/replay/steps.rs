@@ -132,14 +132,14 @@ fn registered_routes<'a>(
     registry: &'a RegistrySnapshot,
 ) -> impl Iterator<Item = &'a RouteId> {
     let registrations = registry
-        .sinks_for(&stored.collection)
+        .sinks_for(&stored.outbox)
         .flat_map(|sink| &sink.routes);
     registrations.map(|registration| &registration.route)
 }
 
 fn discard_steps(
     filter: &Filter,
-    collection: &OutboxHandle,
+    outbox: &OutboxHandle,
     stored: &RowMatch,
     registry: &RegistrySnapshot,
     terms: &Terms,
@@ -217,7 +217,7 @@ fn discard_steps(
         // The row does not tell which routes it is outstanding on, or none is registered yet.
         unfinished.extend(registered_routes(stored, registry));
         if unfinished.is_empty() {
-            unfinished.extend(collection.routes.list.iter().map(|route| &route.id));
+            unfinished.extend(outbox.routes.list.iter().map(|route| &route.id));
         }
         selects(StateFilter::Outstanding)
             && unfinished.iter().all(|it| filter.matches(row, it, None))
@@ -247,7 +247,7 @@ fn replay_steps(
     // An id alone replays only unfinished deliveries, so other sinks get no duplicates.
     let may_reopen = is_explicit(filter) || row.unfinished().next().is_none();
     let is_carried = |route: &RouteId| {
-        let carriers = registry.carriers(&stored.collection, route, row.name.as_deref());
+        let carriers = registry.carriers(&stored.outbox, route, row.name.as_deref());
         !carriers.is_empty()
     };
     let step = |route: &RouteId| match row.state(route) {
@@ -313,17 +313,17 @@ fn replay_steps(
 /// delivery is kept, because it would otherwise remain an issue.
 async fn drop_empty_resends(
     steps: &mut Vec<(RouteId, Step)>,
-    collection: &OutboxHandle,
+    outbox: &OutboxHandle,
     stored: &RowMatch,
 ) -> Result<()> {
     let is_resend = |step: &Step| matches!(step, Step::Resend | Step::Unskip);
     if !steps.iter().any(|(_, step)| is_resend(step)) {
         return Ok(());
     }
-    let (store, id) = (&collection.store, std::slice::from_ref(&stored.stored.id));
+    let (store, id) = (&outbox.store, std::slice::from_ref(&stored.stored.id));
     let stored = store.describe(id).await?.pop();
     if let Some(Ok((row, _))) = stored.map(|it| it.fetched) {
-        let is_empty = |route: &RouteId| render(collection, &row, route).is_empty();
+        let is_empty = |route: &RouteId| render(outbox, &row, route).is_empty();
         steps.retain(|(route, step)| !(is_resend(step) && is_empty(route)));
     }
     Ok(())

@@ -56,7 +56,7 @@ async fn check_listener(config: &Config) -> Option<StartupFailure> {
     let error = listen(config).await.err()?;
     (!is_served_at(config.process.listen?).await).then(|| StartupFailure {
         kind: IssueKind::Listener,
-        collection: None,
+        outbox: None,
         cause: error.to_string(),
     })
 }

@@ -156,9 +156,9 @@ impl Init {
         self.check_single(outboxes.len())?;
         for outbox in &outboxes {
             if let Some(trigger) = &trigger {
-                check_distinct(trigger, &outbox.component.outbox_collection(), &config)?;
+                check_distinct(trigger, &outbox.component.outbox_name(), &config)?;
             }
-            snapshot.check_format(&outbox.component.outbox_collection())?;
+            snapshot.check_format(&outbox.component.outbox_name())?;
             self.check_renamed(outbox, &database, &snapshot).await?;
         }
         let mut output = Output::best_effort(options.json);
@@ -188,7 +188,7 @@ impl Init {
         let mut tables = self.outboxes.clone();
         if tables.is_empty() {
             let mut schema = config.process.schema.clone();
-            for name in config.components.iter().map(Component::outbox_collection) {
+            for name in config.components.iter().map(Component::outbox_name) {
                 tables.push(connect::resolve_name(url, &name, &mut schema)?);
             }
         }
@@ -242,20 +242,20 @@ impl Init {
         database: &DatabaseRef,
         snapshot: &RegistrySnapshot,
     ) -> CliResult {
-        let (id, collection) = (outbox.component.id(), outbox.component.outbox_collection());
+        let (id, outbox_name) = (outbox.component.id(), outbox.component.outbox_name());
         let is_named = self.name.is_some()
             || !matches!(outbox.component.origin, Origin::Discovered)
-            || snapshot.stored_name(&collection).is_some();
+            || snapshot.stored_name(&outbox_name).is_some();
         if is_named || !outbox.is_chosen {
             return Ok(());
         }
-        let store = database.store(&collection, StoreOptions::default());
+        let store = database.store(&outbox_name, StoreOptions::default());
         let renamed = RenamedOutbox::find_all(database, snapshot).await?;
-        if let Some(renamed) = renamed.iter().find(|it| it.collection == collection)
+        if let Some(renamed) = renamed.iter().find(|it| it.outbox == outbox_name)
             && store.has_rows().await?
         {
             return Err(CliError::Failed(format!(
-                "cannot derive a name for {collection}: {renamed}; to start anew, pass --name {id}"
+                "cannot derive a name for {outbox_name}: {renamed}; to start anew, pass --name {id}"
             )));
         }
         let vacant = snapshot.vacant_names(&database.outbox_names().await?);
@@ -263,7 +263,7 @@ impl Init {
             return Ok(());
         }
         Err(CliError::Failed(format!(
-            "{collection} has rows but no name, and the outbox of {} is gone; if it was renamed, \
+            "{outbox_name} has rows but no name, and the outbox of {} is gone; if it was renamed, \
              pass that name with --name, and otherwise --name {id}",
             vacant.join(", ")
         )))
@@ -280,7 +280,7 @@ impl Init {
         let declared = locate_all(database, &config.components, snapshot).await?;
         let (mut names, is_filtered) = (self.outboxes.clone(), self.target.is_filtered());
         if names.is_empty() && !is_filtered {
-            names.extend(declared.iter().map(Component::outbox_collection));
+            names.extend(declared.iter().map(Component::outbox_name));
         }
         if names.is_empty() && !is_filtered {
             names.extend(database.naming().await?.default_outbox.map(str::to_owned));
@@ -294,10 +294,10 @@ impl Init {
         }
         if names.is_empty() || is_filtered {
             let outboxes = Outboxes::find(database, config, &self.target.names).await?;
-            for (collection, _) in &outboxes.skipped {
-                snapshot.check_format(collection)?;
+            for (outbox, _) in &outboxes.skipped {
+                snapshot.check_format(outbox)?;
             }
-            selected.extend(outboxes.collections.into_iter().map(|outbox| Selected {
+            selected.extend(outboxes.handles.into_iter().map(|outbox| Selected {
                 component: outbox.component,
                 is_chosen: is_filtered,
             }));
@@ -315,11 +315,11 @@ impl Init {
         snapshot: &RegistrySnapshot,
     ) -> Result<(Value, Vec<String>), Error> {
         let (component, registry) = (&outbox.component, Registry::new(database));
-        let collection = &component.outbox_collection();
-        let store = database.store(collection, StoreOptions::default());
+        let outbox_name = &component.outbox_name();
+        let store = database.store(outbox_name, StoreOptions::default());
         let (ordered, max_size) = (self.ordered, self.max_size);
         registry.refuse_hazards(&*store).await?;
-        let before = snapshot.manifest(collection);
+        let before = snapshot.manifest(outbox_name);
         let pending = migration::after(before.map_or(0, |it| it.version));
         let migrations = if before.is_some() { pending } else { &[] };
         let options = InitOptions {
@@ -342,9 +342,9 @@ impl Init {
             store.set_retention(retention).await?;
         }
         let name = manifest.name.unwrap_or_else(|| component.id());
-        let kept = format_retention(retention, collection);
-        let mut lines = vec![format!("{collection}: ready")];
-        let mut report = |text: String| lines.push(format!("{collection}: {text}"));
+        let kept = format_retention(retention, outbox_name);
+        let mut lines = vec![format!("{outbox_name}: ready")];
+        let mut report = |text: String| lines.push(format!("{outbox_name}: {text}"));
         for applied in pending {
             report(format!(
                 "applied migration {}: {}",
@@ -370,12 +370,12 @@ impl Init {
             };
             report(format!("sharded by _id{counters}"));
         }
-        if self.clear_embedded && registry.clear_embedded(collection).await? {
+        if self.clear_embedded && registry.clear_embedded(outbox_name).await? {
             report("no longer embedded".into());
         }
         let mut installed = None;
         if let Some((triggers, trigger)) = copy {
-            let it = installed.insert(triggers.install(trigger, collection).await?);
+            let it = installed.insert(triggers.install(trigger, outbox_name).await?);
             let existing = match trigger.unsent {
                 Some(_) => "its unsent rows are copied too",
                 None => "existing rows are copied only with --unsent",
@@ -387,7 +387,7 @@ impl Init {
         }
         let warnings = self.warnings(&store, retention).await;
         let mut json = json!({
-            "outbox": collection,
+            "outbox": outbox_name,
             "name": name,
             "retention": retention.map(|it| it.to_string()),
             "version": manifest.version,
@@ -499,14 +499,14 @@ fn find_component(
     declared: &[Component],
     snapshot: &RegistrySnapshot,
 ) -> Result<Component, Error> {
-    let component = declared.iter().find(|it| it.outbox_collection() == name);
+    let component = declared.iter().find(|it| it.outbox_name() == name);
     if let Some(component) = component.cloned().or_else(|| snapshot.component(name)) {
         return Ok(component);
     }
     let suggestion = declared
         .iter()
         .find(|component| component.entity_collection() == name || component.id() == name);
-    let suggestion = suggestion.map_or_else(|| suggest_name(name), Component::outbox_collection);
+    let suggestion = suggestion.map_or_else(|| suggest_name(name), Component::outbox_name);
     let expected = format!(
         "neither declared in a [[component]] nor named like an outbox; did you mean {suggestion}?"
     );

@@ -149,7 +149,7 @@ impl Options {
             for component in config.components.iter_mut().filter(|it| it.names_outbox()) {
                 let name = connect::resolve_name(
                     url,
-                    &component.outbox_collection(),
+                    &component.outbox_name(),
                     &mut config.process.schema,
                 )?;
                 if !names.insert(name.clone()) {

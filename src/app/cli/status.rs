@@ -17,7 +17,7 @@ use super::{
 use crate::{
     admin::{
         failures::{FailureSummary, LikelyCause, failure_groups},
-        status::{CollectionStatus, InstanceStatus, instance_statuses},
+        status::{InstanceStatus, OutboxBacklog, instance_statuses},
     },
     health::{Report, SinkHealth, UnboundSink, assess, probe::Probe},
     model::issue::{Issue, Severity},
@@ -52,40 +52,38 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let (config, mut outboxes) = target.open(options).await?;
     let status = outboxes.status(&config, None);
     let nodes = try_join_all(config.sinks.iter().map(|sink| sink.target.nodes()));
-    let ((collections, mut observed), nodes) = try_join!(status, nodes)?;
+    let ((backlogs, mut observed), nodes) = try_join!(status, nodes)?;
     let mut broker = Vec::new();
     for (sink, nodes) in config.sinks.iter().map(|it| it.name.clone()).zip(nodes) {
         broker.extend(nodes.iter().map(|node| BrokerNode::new(&sink, node)));
         observed.probes.push(Probe::Broker { sink, nodes });
     }
     let mut readable = observed.outboxes.iter().map(|it| it.error.is_none());
-    outboxes
-        .collections
-        .retain(|_| readable.next() == Some(true));
-    let is_complete = outboxes.collections.len() == observed.outboxes.len();
+    outboxes.handles.retain(|_| readable.next() == Some(true));
+    let is_complete = outboxes.handles.len() == observed.outboxes.len();
     let health = assess(observed);
-    let failures = failure_groups(&outboxes.collections, &health.sinks, None).await?;
+    let failures = failure_groups(&outboxes.handles, &health.sinks, None).await?;
     let mut output = Output::new(options.json);
     if output.is_json {
-        output.json_lines(&collections)?;
+        output.json_lines(&backlogs)?;
         output.json_lines(&health.sinks)?;
         output.json_lines(&broker)?;
         output.json_lines(&health.unbound)?;
         for failure in &failures {
             output.json(&json!({ "failure": failure }))?;
         }
-        for (collection, reason) in &outboxes.skipped {
-            output.json(&json!({ "outbox": collection, "skipReason": reason.to_string() }))?;
+        for (outbox, reason) in &outboxes.skipped {
+            output.json(&json!({ "outbox": outbox, "skipReason": reason.to_string() }))?;
         }
     } else {
-        if !collections.is_empty() {
-            output.table(&COMPONENT_COLUMNS, &collections)?;
+        if !backlogs.is_empty() {
+            output.table(&COMPONENT_COLUMNS, &backlogs)?;
         } else if is_complete {
             output.line("no outbox to report on yet")?;
         } else {
             output.line("the backlog cannot be read; see the errors below")?;
         }
-        print_details(&mut output, &collections, &health, &failures, &broker)?;
+        print_details(&mut output, &backlogs, &health, &failures, &broker)?;
         let checked = broker.iter().map(|node| &*node.broker);
         if let Some(note) = config.unchecked_broker_note(&health.sinks, checked) {
             output.line(note)?;
@@ -111,7 +109,7 @@ pub(super) fn severity_label(issue: &Issue) -> (AnsiColor, Severity) {
 
 const SINK_COLUMNS: [Column<SinkHealth>; 10] = [
     ("SINK", |sink| sink.status.sink.clone()),
-    ("OUTBOX", |sink| sink.status.collection.clone()),
+    ("OUTBOX", |sink| sink.status.outbox.clone()),
     ("KIND", |sink| sink.status.kind.into()),
     ("ORDER", |sink| sink.status.order.name().into()),
     ("STATE", |sink| sink.state.to_string()),
@@ -142,7 +140,7 @@ fn format_kinds(issues: &[Issue]) -> String {
     Vec::from_iter(kinds).join(",")
 }
 
-const COMPONENT_COLUMNS: [Column<CollectionStatus>; 7] = [
+const COMPONENT_COLUMNS: [Column<OutboxBacklog>; 7] = [
     ("COMPONENT", |outbox| {
         let flag = if outbox.embedded { " (embedded)" } else { "" };
         format!("{}{flag}", outbox.component)
@@ -197,12 +195,12 @@ const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [
 
 fn print_details(
     output: &mut Output,
-    collections: &[CollectionStatus],
+    outboxes: &[OutboxBacklog],
     health: &Report,
     failures: &[FailureSummary],
     broker: &[BrokerNode],
 ) -> std::io::Result<()> {
-    let instances = instance_statuses(collections);
+    let instances = instance_statuses(outboxes);
     if !instances.is_empty() {
         output.line("")?;
         output.table(&INSTANCE_COLUMNS, &instances)?;

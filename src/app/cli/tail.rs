@@ -53,7 +53,7 @@ impl Tail {
     ) -> CliResult {
         let outboxes = Outboxes::find(database, config, &self.target.names).await?;
         let watch_all = config.components.is_empty() && !self.target.is_filtered();
-        let names = outboxes.collections.iter().map(OutboxHandle::name);
+        let names = outboxes.handles.iter().map(OutboxHandle::name);
         let names: Vec<&str> = names.collect();
         let mut stream = match RowTail::open(&outboxes, watch_all, self.state).await {
             Err(Error::Unsupported { database, problem }) => {

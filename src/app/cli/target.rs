@@ -24,7 +24,7 @@ impl Target {
         let config = options.load_config()?;
         let database = &config.connect().await?;
         let outboxes = Outboxes::find(database, &config, &self.names).await?;
-        let has_outbox = !outboxes.collections.is_empty() || !outboxes.skipped.is_empty();
+        let has_outbox = !outboxes.handles.is_empty() || !outboxes.skipped.is_empty();
         let registry = Registry::new(database);
         if has_outbox || !registry.load_optional().await?.sink_names().is_empty() {
             return Ok((config, outboxes));

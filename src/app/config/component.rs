@@ -67,8 +67,8 @@ pub(super) fn build_all(
         );
         let problem = if !ids.insert(component.id()) {
             Some("declared twice; remove one declaration".to_owned())
-        } else if !outboxes.insert(component.outbox_collection()) {
-            let outbox = component.outbox_collection();
+        } else if !outboxes.insert(component.outbox_name()) {
+            let outbox = component.outbox_name();
             Some(format!(
                 "another component uses {outbox}; give each its own outbox"
             ))

@@ -17,7 +17,7 @@ use crate::{
     admin::{
         format_secs,
         stats::LastHour,
-        status::{CollectionStatus, InstanceStatus, Status, instance_statuses},
+        status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
     },
     error::Result,
     health::Report,
@@ -49,7 +49,7 @@ impl View for Overview {
         };
         json!({
             "issues": self.status.health.issues,
-            "outboxes": self.status.collections,
+            "outboxes": self.status.outboxes,
             "sinks": self.status.health.sinks,
             "unboundSinks": self.status.health.unbound,
             "lastHour": last_hour,
@@ -57,7 +57,7 @@ impl View for Overview {
     }
 
     fn render(&self, session: &Session) -> Markup {
-        let (collections, health) = (&self.status.collections, &self.status.health);
+        let (outboxes, health) = (&self.status.outboxes, &self.status.health);
         html! {
             (render_issues(health, session))
             (stat_tiles(&self.status))
@@ -69,12 +69,12 @@ impl View for Overview {
             }
             (render_charts(&self.last_hour))
             h2 { "Outboxes" }
-            @if collections.is_empty() {
+            @if outboxes.is_empty() {
                 (empty_state("No outboxes yet. One appears when a service writes its first row."))
             } @else {
-                (table(&["Outbox", "Unpublished", "Oldest", "Published", "Instances"], collections.iter().map(outbox_cells)))
+                (table(&["Outbox", "Unpublished", "Oldest", "Published", "Instances"], outboxes.iter().map(outbox_cells)))
             }
-            @let instances = instance_statuses(collections);
+            @let instances = instance_statuses(outboxes);
             @if !instances.is_empty() {
                 h2 { "Instances" }
                 (table(&["Sink", "Instance", "State", "Lanes (of 128)", "Unpublished"], instances.iter().map(instance_cells)))
@@ -86,7 +86,7 @@ impl View for Overview {
 /// Returns the page on which an operator can resolve `issue`, with the text of the button.
 fn issue_action(issue: &Issue, session: &Session) -> Option<(String, &'static str)> {
     let scope = [
-        ("outbox", &issue.collection),
+        ("outbox", &issue.outbox),
         ("sink", &issue.sink),
         ("partition", &issue.partition),
     ];
@@ -152,14 +152,12 @@ fn render_code_spans(text: &str) -> Markup {
 }
 
 fn stat_tiles(status: &Status) -> Markup {
-    let (collections, health) = (&status.collections, &status.health);
+    let (outboxes, health) = (&status.outboxes, &status.health);
     let sinks = Vec::from_iter(health.sinks.iter().map(|sink| &sink.status));
     let has_issue = |kind| health.issues.iter().any(|issue| issue.kind == kind);
-    let unpublished: u64 = collections.iter().map(|outbox| outbox.unpublished).sum();
-    let truncated = collections.iter().any(|outbox| outbox.unpublished_more);
-    let oldest = collections
-        .iter()
-        .filter_map(|outbox| outbox.oldest_seconds);
+    let unpublished: u64 = outboxes.iter().map(|outbox| outbox.unpublished).sum();
+    let truncated = outboxes.iter().any(|outbox| outbox.unpublished_more);
+    let oldest = outboxes.iter().filter_map(|outbox| outbox.oldest_seconds);
     let oldest = oldest.max().filter(|&seconds| seconds > 0);
     let retrying: u64 = sinks.iter().map(|sink| sink.retrying).sum();
     let retrying_more = sinks.iter().any(|sink| sink.retrying_more);
@@ -180,9 +178,9 @@ fn stat_tiles(status: &Status) -> Markup {
     }
 }
 
-fn outbox_cells(outbox: &CollectionStatus) -> Vec<Markup> {
+fn outbox_cells(outbox: &OutboxBacklog) -> Vec<Markup> {
     let rows_url = |state: &str| {
-        let fields = [("outbox", outbox.collection.as_str()), ("state", state)];
+        let fields = [("outbox", outbox.name.as_str()), ("state", state)];
         url("/rows", fields)
     };
     vec![

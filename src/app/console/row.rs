@@ -60,7 +60,7 @@ impl View for Row {
             @for row in &self.rows {
                 (render_summary(row))
                 @if row.problem.is_some() && session.can_write {
-                    @let fields = [("action", "discard"), ("state", "unreadable"), ("id", &self.id), ("outbox", &row.collection)];
+                    @let fields = [("action", "discard"), ("state", "unreadable"), ("id", &self.id), ("outbox", &row.outbox)];
                     div.actions { a.button href=(url("/review", fields)) { "Discard row …" } }
                 }
                 h2 { "Deliveries" }
@@ -83,7 +83,7 @@ impl Row {
         let fields = |action, state| {
             [
                 ("id", self.id.as_str()),
-                ("outbox", &row.collection),
+                ("outbox", &row.outbox),
                 ("sink", &delivery.route.sink),
                 (label_param, &delivery.route.label),
                 ("action", action),

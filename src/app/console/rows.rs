@@ -55,13 +55,13 @@ impl View for Rows {
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self> {
         let outboxes = console.outboxes().await?;
-        let registry = load_registry(&console.database, &outboxes.collections).await?;
+        let registry = load_registry(&console.database, &outboxes.handles).await?;
         let show_payloads = console.privacy.show_payloads;
         let page_index = parse_page(fields)?;
         let search = Search::parse(fields, "outstanding", show_payloads)?;
-        let (collections, filter) = (search.outboxes(&outboxes), list_filter(&search, fields));
-        let query = console.privacy.resolve(collections, &filter).await?;
-        let page = load_page(collections, &registry, &query, page_index).await?;
+        let (selected, filter) = (search.outboxes(&outboxes), list_filter(&search, fields));
+        let query = console.privacy.resolve(selected, &filter).await?;
+        let page = load_page(selected, &registry, &query, page_index).await?;
         let page = console.privacy.apply(page);
         // A removed sink may still have dead letters. Keep it in the dropdown, or the next search
         // would silently cover all sinks.
@@ -133,8 +133,8 @@ impl Rows {
 
     fn search_form(&self) -> Markup {
         let param = |name: &'static str| self.params.get(name);
-        let collections = self.outboxes.collections.iter();
-        let collections = collections.map(|outbox| (outbox.name(), outbox.name()));
+        let outboxes = self.outboxes.handles.iter();
+        let outboxes = outboxes.map(|outbox| (outbox.name(), outbox.name()));
         let sinks = self.sinks.iter().map(|name| (&**name, &**name));
         let states = StateFilter::VALUES.map(StateFilter::as_str);
         let states = states.map(|name| (name, name[..1].to_uppercase() + &name[1..]));
@@ -142,7 +142,7 @@ impl Rows {
         html! {
             form.search action="/rows" {
                 label { "State" (self.dropdown("state", None, states)) }
-                label { "Outbox" (self.dropdown("outbox", Some("all"), collections)) }
+                label { "Outbox" (self.dropdown("outbox", Some("all"), outboxes)) }
                 label { "Sink" (self.dropdown("sink", Some("all"), sinks)) }
                 label { "Event" input name="event" value=[param("event")] placeholder="order.paid" size="10"; }
                 @if let Some(label) = param("label") {
@@ -235,7 +235,7 @@ impl Rows {
         let cells = |item: &RowMatch, dead: &DeadDelivery| {
             let id = &item.row.id;
             let route = item.row.display_route(&dead.route);
-            let key = format!("{}|{id}|{route}", item.collection);
+            let key = format!("{}|{id}|{route}", item.outbox);
             vec![
                 html! {
                     @if session.can_write {

@@ -134,11 +134,11 @@ impl Search {
 
     /// Returns the outbox named by the `outbox` parameter, or all outboxes if it is absent.
     pub(super) fn outboxes<'a>(&self, outboxes: &'a Outboxes) -> &'a [OutboxHandle] {
-        let collections = &outboxes.collections;
+        let handles = &outboxes.handles;
         let Some(name) = self.params.get("outbox") else {
-            return collections;
+            return handles;
         };
-        let selected = collections.iter().find(|outbox| outbox.name() == name);
+        let selected = handles.iter().find(|outbox| outbox.name() == name);
         selected.map_or(&[], std::slice::from_ref)
     }
 
@@ -173,15 +173,11 @@ impl Search {
 
 /// Parses `<outbox>|<row>|<sink>/<label>`. Malformed input matches no dead letter.
 fn parse_dead_letter(text: &str) -> (String, String, RouteId) {
-    let (collection, text) = text.split_once('|').unwrap_or_default();
+    let (outbox, text) = text.split_once('|').unwrap_or_default();
     // A row id can contain both separators, and an event name can contain `|`.
     let (text, label) = text.rsplit_once('/').unwrap_or_default();
     let (row, sink) = text.rsplit_once('|').unwrap_or_default();
-    (
-        collection.to_owned(),
-        row.to_owned(),
-        RouteId::new(sink, label),
-    )
+    (outbox.to_owned(), row.to_owned(), RouteId::new(sink, label))
 }
 
 /// Handles the search box: redirects to the row whose id is `q`, or else to the rows with that key.
@@ -201,7 +197,7 @@ pub(super) async fn find_row_or_key(
 
 async fn has_row(console: &Console, id: &str) -> Result<bool> {
     let (outboxes, ids) = (console.outboxes().await?, StoredId::candidates(id));
-    for outbox in &outboxes.collections {
+    for outbox in &outboxes.handles {
         if !outbox.store.summaries(&ids).await?.is_empty() {
             return Ok(true);
         }

@@ -125,14 +125,14 @@ pub(super) fn cells(health: &SinkHealth) -> Vec<Markup> {
     let rows_url = |state: &str| {
         let fields = [
             ("sink", sink.sink.as_str()),
-            ("outbox", &sink.collection),
+            ("outbox", &sink.outbox),
             ("state", state),
         ];
         url("/rows", fields)
     };
     vec![
         html! { a href={ "/sinks#sink-" (sink.sink) } { (sink.sink) } },
-        html! { (sink.collection) },
+        html! { (sink.outbox) },
         html! { (Vec::from_iter(sink.events.clone()).join(", ")) },
         state_badge(health.state),
         html! { a href=(rows_url("outstanding")) { (format_count(sink.outstanding, sink.outstanding_more)) } },
@@ -186,7 +186,7 @@ fn render_issues<'a>(issues: impl IntoIterator<Item = &'a Issue>) -> Markup {
     html! {
         @for issue in issues {
             p.issue {
-                @if let Some(outbox) = &issue.collection { strong { (outbox) } ": " }
+                @if let Some(outbox) = &issue.outbox { strong { (outbox) } ": " }
                 (issue.cause)
                 @if let Some(since) = issue.since { " (started " (relative_time(since)) ")" }
             }

@@ -198,14 +198,14 @@ async fn ready_while_any_outbox_is_attached() {
         (0, 503, "outboxes: failed: tea_cups_outbox"),
         (1, 200, "outboxes: warning: tea_cups_outbox"),
     ] {
-        server.health.set_collections(attached, &problems);
+        server.health.set_outboxes(attached, &problems);
         let (actual, response) = server.get("/readyz").await;
         assert!(
             actual == status && response.contains(expected),
             "{response}"
         );
     }
-    server.health.set_collections(2, &[]);
+    server.health.set_outboxes(2, &[]);
     assert!(!server.get("/readyz").await.1.contains("outboxes"));
 }
 

@@ -137,8 +137,8 @@ impl Builder<Database> {
             gap: self.settings.gap(),
             ..StoreOptions::default()
         };
-        let store = MongoStore::new(&self.database, &self.component.outbox_collection())
-            .with_options(options);
+        let store =
+            MongoStore::new(&self.database, &self.component.outbox_name()).with_options(options);
         let shared: StoreRef = Arc::new(store.clone());
         let (routes, mode, activation) = if has_transactions {
             let started = self.start_relay(&database, shared.clone(), routes).await?;

@@ -37,8 +37,7 @@ pub(crate) fn is_truncated(count: u64) -> bool {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct SinkStatus {
     pub(crate) sink: String,
-    #[serde(rename = "outbox")]
-    pub(crate) collection: String,
+    pub(crate) outbox: String,
     pub(crate) kind: &'static str,
     pub(crate) order: Order,
     pub(crate) scope: Scope,
@@ -220,16 +219,15 @@ impl SinkStatus {
             routes.retain(is_named);
         }
         routes.sort_by(|a, b| a.route.cmp(&b.route));
-        let orphaned =
-            |registration| OrphanedRoute::detect(registration, &sink.collection, membership);
+        let orphaned = |registration| OrphanedRoute::detect(registration, &sink.outbox, membership);
         let mut orphaned: Vec<OrphanedRoute> = routes.iter().filter_map(orphaned).collect();
         let serving = routes
             .iter()
-            .flat_map(|registration| membership.served_by(&sink.collection, &registration.route));
+            .flat_map(|registration| membership.served_by(&sink.outbox, &registration.route));
         let mut serving: BTreeSet<&str> = serving.collect();
         let last_seen = routes.iter().map(|registration| registration.age).min();
         // A discovering sidecar claims the routes of a new outbox only once it has a row.
-        let record = snapshot.outbox(&sink.collection);
+        let record = snapshot.outbox(&sink.outbox);
         let is_unused = outstanding.rows == 0 && record.is_none_or(|it| !it.is_used());
         let group = membership.groups.get(&sink.sink);
         if let Some(group) = group.filter(|group| group.live_count() > 0)
@@ -244,15 +242,15 @@ impl SinkStatus {
         let labels = routes.iter().map(|it| &*it.route.label);
         let is_served = |label: &&str| {
             let route = RouteId::new(&sink.sink, label);
-            let is_replaced = membership.served_by(&sink.collection, &route).is_empty()
-                && membership.is_covered(&sink.collection, &route);
+            let is_replaced = membership.served_by(&sink.outbox, &route).is_empty()
+                && membership.is_covered(&sink.outbox, &route);
             !is_replaced && orphaned.iter().all(|it| it.label != *label)
         };
         let orphaned_labels = Vec::from_iter(orphaned.iter().map(|it| &*it.label));
         let former_pattern = snapshot.former_pattern(sink, &orphaned_labels);
         Self {
             sink: sink.sink.clone(),
-            collection: sink.collection.clone(),
+            outbox: sink.outbox.clone(),
             kind: sink.kind.name(),
             order: sink.order,
             scope: if sink.is_declared() {
@@ -267,7 +265,7 @@ impl SinkStatus {
             is_served: orphaned.len() < routes.len(),
             silent: silent.map(str::to_owned).collect(),
             served_by: serving.into_iter().map(str::to_owned).collect(),
-            declarations: membership.declarations(&sink.collection, &sink.sink),
+            declarations: membership.declarations(&sink.outbox, &sink.sink),
             last_served_seconds: last_seen.unwrap_or_default().as_secs(),
             orphaned,
             former_pattern,
@@ -278,10 +276,7 @@ impl SinkStatus {
             retrying: outstanding.failed,
             retrying_more: outstanding.failed_truncated,
             error: outstanding.error,
-            reported: snapshot
-                .issues(&sink.collection, &sink.sink)
-                .cloned()
-                .collect(),
+            reported: snapshot.issues(&sink.outbox, &sink.sink).cloned().collect(),
             dead: counts.dead,
             dead_more: is_truncated(counts.dead),
             missed: counts.missed,
@@ -301,10 +296,10 @@ impl OrphanedRoute {
     /// Returns `None` if a live member serves the route, or a pattern that covers it.
     pub(crate) fn detect(
         registration: &Registration,
-        collection: &str,
+        outbox: &str,
         membership: &MembershipSnapshot,
     ) -> Option<Self> {
-        let is_covered = membership.is_covered(collection, &registration.route);
+        let is_covered = membership.is_covered(outbox, &registration.route);
         (!is_covered).then(|| Self {
             label: registration.route.label.to_string(),
             last_seen_seconds: registration.age.as_secs(),

@@ -31,21 +31,21 @@ impl<'a> Owners<'a> {
     ///
     /// A cursor has one owner. It is picked by a hash of the outbox and sink, which spreads the
     /// cursors across the group.
-    pub(crate) fn new(group: &'a GroupState, collection: &str, sink: &str, order: Order) -> Self {
+    pub(crate) fn new(group: &'a GroupState, outbox: &str, sink: &str, order: Order) -> Self {
         let preferred = match order {
             Order::None => Vec::new(),
             Order::Key => {
-                let widest = widest(group, collection);
+                let widest = widest(group, outbox);
                 let same = widest.iter().filter(|(_, routes)| *routes == widest[0].1);
                 same.map(|(member, _)| *member).take(LANES.into()).collect()
             }
             Order::Commit | Order::Audit => {
-                let widest = widest(group, collection);
-                let index = (stable_hash(collection, sink) as usize).checked_rem(widest.len());
+                let widest = widest(group, outbox);
+                let index = (stable_hash(outbox, sink) as usize).checked_rem(widest.len());
                 Vec::from_iter(index.map(|index| widest[index].0))
             }
         };
-        let prefix = route_name(collection, RouteId::new(sink, NAMED_PREFIX));
+        let prefix = route_name(outbox, RouteId::new(sink, NAMED_PREFIX));
         let patterns = group.members.iter().flat_map(|member| {
             let names = member
                 .routes
@@ -94,8 +94,8 @@ impl<'a> Owners<'a> {
 }
 
 /// Returns the members whose patterns cover the most routes of the outbox, with their routes.
-fn widest<'a>(group: &'a GroupState, collection: &str) -> Vec<(&'a Member, Vec<RouteId>)> {
-    let prefix = route_name(collection, "");
+fn widest<'a>(group: &'a GroupState, outbox: &str) -> Vec<(&'a Member, Vec<RouteId>)> {
+    let prefix = route_name(outbox, "");
     let routes_of = |member: &Member| -> Vec<RouteId> {
         let from = (Bound::Included(&*prefix), Bound::Unbounded);
         let names = member.routes.range::<str, _>(from);
@@ -116,8 +116,8 @@ fn widest<'a>(group: &'a GroupState, collection: &str) -> Vec<(&'a Member, Vec<R
 }
 
 /// FNV-1a, which is the same on every platform and in every build.
-fn stable_hash(collection: &str, sink: &str) -> u32 {
-    let bytes = collection.bytes().chain(sink.bytes());
+fn stable_hash(outbox: &str, sink: &str) -> u32 {
+    let bytes = outbox.bytes().chain(sink.bytes());
     bytes.fold(0x811c_9dc5, |hash, byte| {
         (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
     })

@@ -59,18 +59,18 @@ impl MembershipSnapshot {
     ///
     /// The last members of a retired sink are never evicted, so groups without a live member are
     /// returned only if there is no other.
-    pub(crate) fn groups_for(&self, collection: &str) -> Vec<(&str, &Group)> {
+    pub(crate) fn groups_for(&self, outbox: &str) -> Vec<(&str, &Group)> {
         let groups = self.groups.iter().map(|(sink, group)| (&**sink, group));
-        let groups = groups.filter(|(_, group)| group.serving(collection).next().is_some());
+        let groups = groups.filter(|(_, group)| group.serving(outbox).next().is_some());
         let (live, dead): (Vec<_>, Vec<_>) = groups.partition(|(_, group)| group.live_count() > 0);
         if live.is_empty() { dead } else { live }
     }
 
     /// Counts the live instances and all instances that serve the outbox, for any sink.
-    pub(crate) fn instance_counts(&self, collection: &str) -> (usize, usize) {
+    pub(crate) fn instance_counts(&self, outbox: &str) -> (usize, usize) {
         let mut instances = BTreeMap::new();
-        for (_, group) in self.groups_for(collection) {
-            for member in group.serving(collection) {
+        for (_, group) in self.groups_for(outbox) {
+            for member in group.serving(outbox) {
                 let instance = instance_of(&member.id);
                 *instances.entry(instance).or_insert(false) |= group.is_alive(member);
             }
@@ -80,18 +80,18 @@ impl MembershipSnapshot {
     }
 
     /// Returns the ids of the live members that serve a route of the outbox.
-    pub(crate) fn served_by(&self, collection: &str, route: &RouteId) -> Vec<&str> {
+    pub(crate) fn served_by(&self, outbox: &str, route: &RouteId) -> Vec<&str> {
         let Some(group) = self.groups.get(&*route.sink) else {
             return Vec::new();
         };
-        let name = route_name(collection, route);
+        let name = route_name(outbox, route);
         let members = group.live().filter(|member| member.routes.contains(&*name));
         members.map(|member| &*member.id).collect()
     }
 
     /// Returns `true` if a live member sends the events of a route, perhaps under a wider pattern.
-    pub(crate) fn is_covered(&self, collection: &str, route: &RouteId) -> bool {
-        let name = route_name(collection, route);
+    pub(crate) fn is_covered(&self, outbox: &str, route: &RouteId) -> bool {
+        let name = route_name(outbox, route);
         let members = self
             .groups
             .get(&*route.sink)
@@ -103,8 +103,8 @@ impl MembershipSnapshot {
 
     /// Counts the distinct combinations of declaration and routes with which live members serve
     /// `sink` for the outbox.
-    pub(crate) fn declarations(&self, collection: &str, sink: &str) -> usize {
-        let prefixes = [declaration_name(collection, ""), route_name(collection, "")];
+    pub(crate) fn declarations(&self, outbox: &str, sink: &str) -> usize {
+        let prefixes = [declaration_name(outbox, ""), route_name(outbox, "")];
         let members = self.groups.get(sink).into_iter().flat_map(Group::live);
         let declarations = members.filter_map(|member| {
             let names = member.routes.iter();
@@ -116,8 +116,8 @@ impl MembershipSnapshot {
     }
 
     /// Returns the routes of the outbox that any member serves, whether or not it is alive.
-    pub(crate) fn routes(&self, collection: &str) -> BTreeSet<RouteId> {
-        let prefix = route_name(collection, "");
+    pub(crate) fn routes(&self, outbox: &str) -> BTreeSet<RouteId> {
+        let prefix = route_name(outbox, "");
         let members = self.groups.values().flat_map(|group| &group.state.members);
         let names = members.flat_map(|member| member.routes.iter());
         names
@@ -145,17 +145,17 @@ impl Group {
     }
 
     /// Returns the members that serve a route of the outbox.
-    pub(crate) fn serving(&self, collection: &str) -> impl Iterator<Item = &Member> {
-        let (prefix, members) = (route_name(collection, ""), self.state.members.iter());
+    pub(crate) fn serving(&self, outbox: &str) -> impl Iterator<Item = &Member> {
+        let (prefix, members) = (route_name(outbox, ""), self.state.members.iter());
         members.filter(move |member| member.routes.iter().any(|route| route.starts_with(&prefix)))
     }
 
     /// Returns the lanes that `member` owns on at least one route of the outbox.
-    pub(crate) fn lanes(&self, member: &Member, collection: &str, owners: &Owners<'_>) -> Vec<u8> {
+    pub(crate) fn lanes(&self, member: &Member, outbox: &str, owners: &Owners<'_>) -> Vec<u8> {
         if !self.state.is_stable() {
             return Vec::new();
         }
-        let prefix = route_name(collection, "");
+        let prefix = route_name(outbox, "");
         let routes = member.routes.iter();
         let slots: Vec<Slot> = routes
             .filter(|route| route.starts_with(&prefix))
@@ -220,10 +220,10 @@ mod tests {
         }
     }
 
-    fn lane_counts(group: &Group, collection: &str) -> Vec<usize> {
-        let owners = Owners::new(&group.state, collection, "", Order::None);
-        let lanes = |member| group.lanes(member, collection, &owners).len();
-        group.serving(collection).map(lanes).collect()
+    fn lane_counts(group: &Group, outbox: &str) -> Vec<usize> {
+        let owners = Owners::new(&group.state, outbox, "", Order::None);
+        let lanes = |member| group.lanes(member, outbox, &owners).len();
+        group.serving(outbox).map(lanes).collect()
     }
 
     #[test]
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_group_is_filtered_by_collection() {
+    fn shared_group_is_filtered_by_outbox() {
         let group = group(
             vec![member("a", 2, &[POTS]), member("b", 2, &[POTS, CUPS])],
             &[],

@@ -40,7 +40,7 @@ impl OrderLoss {
     }
 
     /// Returns the text for operators, or `None` once the loss is no longer reported.
-    pub(super) fn describe(&self, collection: &str, now: Date) -> Option<String> {
+    pub(super) fn describe(&self, outbox: &str, now: Date) -> Option<String> {
         let state = match self.recovered_at {
             None => "the outstanding rows follow in id order".to_owned(),
             Some(at) if now.duration_since(at) < REPORT_PERIOD => {
@@ -50,7 +50,7 @@ impl OrderLoss {
         };
         let reason = &self.reason;
         Some(format!(
-            "commit order was lost in {collection}, {state}: {reason}"
+            "commit order was lost in {outbox}, {state}: {reason}"
         ))
     }
 }

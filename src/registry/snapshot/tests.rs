@@ -30,8 +30,8 @@ fn discovered(pattern: &str, renewed: i64, outboxes: impl Into<Bson>) -> Documen
     doc! { "_id": { "collection": null, "sink": "hook" }, "routes": [entry] }
 }
 
-fn labels(documents: &[Document], collection: &str) -> Vec<String> {
-    let registered = snapshot(documents).registered_routes(collection, &Routes::default());
+fn labels(documents: &[Document], outbox: &str) -> Vec<String> {
+    let registered = snapshot(documents).registered_routes(outbox, &Routes::default());
     let routes = registered.routes.iter();
     routes.map(|entry| entry.route.label.to_string()).collect()
 }
@@ -154,9 +154,9 @@ fn expired_declaration_that_returns_by_discovery_is_not_a_first_start() {
         own.insert("gap", gap);
         snapshot(&[own])
     };
-    let is_first = |collection: Option<&str>, sink| {
-        let id = RegistrationId::new(collection, sink);
-        with_gap(&["*"]).is_first(&id, &[collection.unwrap_or(POTS)])
+    let is_first = |outbox: Option<&str>, sink| {
+        let id = RegistrationId::new(outbox, sink);
+        with_gap(&["*"]).is_first(&id, &[outbox.unwrap_or(POTS)])
     };
     assert!(!is_first(None, "hook") && !is_first(Some(POTS), "hook"));
     assert!(is_first(None, "other") && is_first(Some("tea_cups_outbox"), "hook"));
@@ -197,11 +197,7 @@ fn expired_selector_needs_the_rows_of_later_outboxes_that_it_selects() {
 #[test]
 fn expired_selector_that_returns_as_a_declaration_is_not_a_first_start() {
     let snapshot = snapshot(&[discovered("tea.cups.*", 10, vec![POTS])]);
-    let is_first = |collection| {
-        snapshot.is_first(
-            &RegistrationId::new(Some(collection), "hook"),
-            &[collection],
-        )
-    };
+    let is_first =
+        |outbox| snapshot.is_first(&RegistrationId::new(Some(outbox), "hook"), &[outbox]);
     assert!(!is_first("tea_cups_outbox") && is_first("tea_spoons_outbox"));
 }

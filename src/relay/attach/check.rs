@@ -46,7 +46,7 @@ pub(super) fn routes(
     routes: &Routes,
     snapshot: &RegistrySnapshot,
 ) -> Result<()> {
-    snapshot.check_format(&component.outbox_collection())?;
+    snapshot.check_format(&component.outbox_name())?;
     routes.check_limit(component.id())
 }
 
@@ -105,7 +105,7 @@ impl DryRun<'_> {
         let mut all = Vec::from_iter(shared.into_iter().map(|(kind, error)| (None, kind, error)));
         for checked in &self.outboxes {
             for (kind, error) in self.outbox_failures(checked).await {
-                all.push((Some(checked.store.collection().to_owned()), kind, error));
+                all.push((Some(checked.store.outbox().to_owned()), kind, error));
             }
         }
         all
@@ -114,7 +114,7 @@ impl DryRun<'_> {
     fn requests(&self) -> Vec<RegistrationRequest> {
         let (settings, mut requests) = (self.settings, Vec::new());
         let outboxes = self.outboxes.iter();
-        let outboxes = Vec::from_iter(outboxes.map(|it| (it.store.collection(), it.routes)));
+        let outboxes = Vec::from_iter(outboxes.map(|it| (it.store.outbox(), it.routes)));
         for &(sink, options) in &self.sinks {
             if self.role == RelayRole::Discovering {
                 let request = registration::request(sink, options, None, Vec::new(), settings);

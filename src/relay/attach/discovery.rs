@@ -39,7 +39,7 @@ pub(crate) struct AttachFailure {
 
 impl AttachFailure {
     pub(crate) fn new(component: &Component, cause: impl Display) -> Self {
-        let name = component.outbox_collection();
+        let name = component.outbox_name();
         Self {
             cause: format!("cannot attach {name}: {cause}; run `toa-outbox check` for details"),
             scope: Some(IssueScope::Unattached(Some(name))),
@@ -74,7 +74,7 @@ pub(crate) struct Discovery {
     /// The outboxes that no local sink matches, each with the number of its component names. A new
     /// name may make it match.
     unmatched: Mutex<HashMap<String, usize>>,
-    /// The last logged skip reason of each skipped collection.
+    /// The last logged skip reason of each skipped outbox.
     skipped: Mutex<HashMap<String, Discriminant<SkipReason>>>,
     /// The renamed outboxes that were found to have only finished rows.
     archived: Mutex<HashSet<String>>,
@@ -106,7 +106,7 @@ impl Discovery {
         let mut found = self.find(attacher).await?;
         let components = found.components.iter();
         let stores: Vec<StoreRef> = components
-            .filter(|it| snapshot.newer_format(&it.outbox_collection()).is_none())
+            .filter(|it| snapshot.newer_format(&it.outbox_name()).is_none())
             .map(|it| open_store(&database, it))
             .collect();
         found.skips =
@@ -128,7 +128,7 @@ impl Discovery {
         let is_local = |sink: &String| attacher.workers.iter().any(|it| *it.name == **sink);
         let mut found = Found::default();
         for outbox in discover(database, is_known).await? {
-            let (name, component) = (outbox.component.outbox_collection(), outbox.component);
+            let (name, component) = (outbox.component.outbox_name(), outbox.component);
             match outbox.sidecar_skip_reason {
                 None => found.components.push(component),
                 Some(SkipReason::Renamed(renamed)) => {
@@ -192,7 +192,7 @@ impl Discovery {
         let prepared = Vec::from_iter(found.components.iter().map(prepare));
         let results: Vec<_> = stream::iter(prepared).buffered(CONCURRENCY).collect().await;
         for (component, result) in found.components.iter().zip(results) {
-            let name = component.outbox_collection();
+            let name = component.outbox_name();
             match result {
                 Ok(Some(outbox)) => {
                     lock(&self.prepared).insert(name);

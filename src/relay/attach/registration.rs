@@ -43,7 +43,7 @@ const UNSKIPPED_NOTICE: Duration = Duration::from_secs(60 * 60);
 pub(super) fn request(
     sink: &str,
     options: &SinkOptions,
-    collection: Option<&str>,
+    outbox: Option<&str>,
     routes: Vec<RouteId>,
     settings: &Settings,
 ) -> RegistrationRequest {
@@ -51,7 +51,7 @@ pub(super) fn request(
     let min_grace = refresh_interval(settings.interval) * 4;
     let grace = options.grace.map_or(DEFAULT_GRACE, |it| it.max(min_grace));
     RegistrationRequest {
-        id: RegistrationId::new(collection, sink),
+        id: RegistrationId::new(outbox, sink),
         kind: options.kind,
         order: options.order,
         grace,
@@ -97,21 +97,21 @@ impl BacklogSkips {
         }
         let renames = database.former_names(&snapshot.outboxes_by_id()).await?;
         let sinks = components.iter().map(|component| {
-            let collection = component.outbox_collection();
-            let former = renames.iter().filter(|(name, _)| *name == collection);
-            let mut outboxes = snapshot.component_outboxes(&collection, Some(&component.id()));
+            let outbox = component.outbox_name();
+            let former = renames.iter().filter(|(name, _)| *name == outbox);
+            let mut outboxes = snapshot.component_outboxes(&outbox, Some(&component.id()));
             outboxes.extend(former.map(|(_, former)| &**former));
-            outboxes.push(&collection);
+            outboxes.push(&outbox);
             let is_new =
-                |id: &&&RegistrationId| id.covers(&collection) && snapshot.is_first(id, &outboxes);
+                |id: &&&RegistrationId| id.covers(&outbox) && snapshot.is_first(id, &outboxes);
             let sinks = starting.iter().filter(is_new).map(|id| id.sink.clone());
-            (collection.clone(), sinks.collect())
+            (outbox.clone(), sinks.collect())
         });
         Ok(Self(sinks.collect()))
     }
 
-    pub(super) fn contains(&self, collection: &str, sink: &str) -> bool {
-        let sinks = self.0.get(collection);
+    pub(super) fn contains(&self, outbox: &str, sink: &str) -> bool {
+        let sinks = self.0.get(outbox);
         sinks.is_some_and(|sinks| sinks.iter().any(|it| it == sink))
     }
 }
@@ -168,9 +168,9 @@ pub(super) async fn register(
     let mut backlogs = Vec::new();
     for store in outboxes {
         // A registration replaces the expired selector that implies such a gap.
-        registry.record_gaps(store.collection(), &before).await?;
+        registry.record_gaps(store.outbox(), &before).await?;
         let mut sinks = requests.iter().map(|request| &request.id.sink);
-        if sinks.any(|sink| starting.contains(store.collection(), sink)) {
+        if sinks.any(|sink| starting.contains(store.outbox(), sink)) {
             backlogs.extend(list_backlog(store).await?.map(|ids| (store, ids)));
         }
     }
@@ -182,13 +182,13 @@ pub(super) async fn register(
     let created = requests.iter().zip(created).filter(|(_, is_new)| *is_new);
     let created: Vec<&RegistrationId> = created.map(|(request, _)| &request.id).collect();
     for (store, ids) in backlogs {
-        let collection = store.collection();
+        let outbox = store.outbox();
         let mut sinks = created.clone();
-        sinks.retain(|id| starting.contains(collection, &id.sink));
+        sinks.retain(|id| starting.contains(outbox, &id.sink));
         if let Err(error) = skip(cache, store, &sinks, ids).await {
-            tracing::warn!(outbox = collection, %error, "cannot skip the backlog, delivering the rest of it");
+            tracing::warn!(outbox, %error, "cannot skip the backlog, delivering the rest of it");
             let cause = format!(
-                "the sink starts now, but gets the backlog of {collection}, which could not be \
+                "the sink starts now, but gets the backlog of {outbox}, which could not be \
                  skipped: {error}"
             );
             let sinks = sinks.iter().map(|id| Arc::from(&*id.sink)).collect();
@@ -235,8 +235,8 @@ async fn activate(cache: &RegistryCache, requests: &[RegistrationRequest]) -> Re
 /// Removes the routes that a declaration has displaced, and dead-letters those of their deliveries
 /// that it does not select. The registry maintainer would do so only after new rows have arrived.
 async fn expire_displaced(cache: &RegistryCache, store: &StoreRef) -> Result<()> {
-    let collection = store.collection();
-    for sink in cache.snapshot().sinks_for(collection) {
+    let outbox = store.outbox();
+    for sink in cache.snapshot().sinks_for(outbox) {
         let displaced = sink.routes.iter().filter(|entry| entry.grace.is_zero());
         let displaced: Vec<RouteId> = displaced.map(|entry| entry.route.clone()).collect();
         if displaced.is_empty() {
@@ -251,7 +251,7 @@ async fn expire_displaced(cache: &RegistryCache, store: &StoreRef) -> Result<()>
         cache.registry.expire_routes(sink, &displaced).await?;
         let labels: Vec<&str> = displaced.iter().map(|route| &*route.label).collect();
         tracing::warn!(
-            outbox = collection,
+            outbox,
             sink = sink.sink,
             ?labels,
             "the declaration leaves out labels that were discovered; any outstanding deliveries that \
@@ -291,8 +291,8 @@ async fn skip(
     sinks: &[&RegistrationId],
     mut ids: SpoolReader,
 ) -> Result<(), BoxError> {
-    let collection = store.collection();
-    let mut records = cache.snapshot().records(collection).into_owned();
+    let outbox = store.outbox();
+    let mut records = cache.snapshot().records(outbox).into_owned();
     records.retain(|record| sinks.contains(&&record.source()));
     let routes = records.iter().flat_map(|record| &record.routes);
     let routes: Vec<RouteId> = routes.map(|entry| entry.route.clone()).collect();
@@ -307,7 +307,7 @@ async fn skip(
         }
         // Every snapshot from here on was read after the rows were listed.
         let snapshot = cache.fresh_snapshot().await?;
-        let registered = snapshot.registered_routes(collection, &Routes::default());
+        let registered = snapshot.registered_routes(outbox, &Routes::default());
         let transition = Transition::SkipBacklog {
             routes: &routes,
             registry: &registered,
@@ -317,7 +317,7 @@ async fn skip(
     for record in &records {
         let sink = &record.sink;
         tracing::info!(
-            outbox = collection,
+            outbox,
             sink,
             rows,
             "skipped the backlog of a sink that starts now"

@@ -183,7 +183,7 @@ impl Completer {
     async fn write(&self, completions: Vec<Completion>) -> Vec<Rejected> {
         self.operation.expect_within(Duration::ZERO);
         let mut backoff = retry_delays();
-        while let Err(error) = self.registry.sync_routes(self.store.collection()).await {
+        while let Err(error) = self.registry.sync_routes(self.store.outbox()).await {
             self.operation.set_error(Some(&error));
             tokio::time::sleep(backoff.next().unwrap_or_default()).await;
         }
@@ -275,17 +275,14 @@ impl Completer {
 
     /// Runs the updates. Returns `false` if the server may have refused them for a stale snapshot.
     async fn try_complete(&self, batch: &[&Completion]) -> Result<bool> {
-        let (collection, snapshot) = (
-            self.store.collection(),
-            self.registry.fresh_snapshot().await?,
-        );
-        let mut registry = snapshot.registered_routes(collection, &self.routes);
+        let (outbox, snapshot) = (self.store.outbox(), self.registry.fresh_snapshot().await?);
+        let mut registry = snapshot.registered_routes(outbox, &self.routes);
         if batch.iter().all(|it| it.outcome.by_writer) {
             registry = registry.for_writer(|route| self.routes.index_of(route).is_some());
         }
         // If a declaration has taken over a route, this instance may have sent its messages to the
         // wrong place. They stay outstanding for the instances that follow the declaration.
-        let served = snapshot.served(collection, &self.routes);
+        let served = snapshot.served(outbox, &self.routes);
         let (mut finished, mut groups) = self.group(batch, served, &registry);
         let rows = Vec::from_iter(finished.iter().flat_map(|it| it.rows.iter().cloned()));
         let publish = Transition::Publish {

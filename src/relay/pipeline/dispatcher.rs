@@ -79,7 +79,7 @@ impl Dispatcher {
         action: &str,
     ) -> Operation {
         let name = format!("{action} {}", self.store.name());
-        let scope = IssueScope::Outbox(self.store.collection().to_owned());
+        let scope = IssueScope::Outbox(self.store.outbox().to_owned());
         operations.add_for_sink(name, &sink.worker.name, scope)
     }
 
@@ -100,24 +100,24 @@ impl Dispatcher {
     /// No new poll or commit sends on a withdrawn route. Rows that were already read are drained in
     /// the rebalance that moves the route to the remaining members.
     pub(crate) fn follow(&self, snapshot: &RegistrySnapshot) {
-        let collection = self.store.collection();
-        let served = snapshot.served(collection, &self.routes);
+        let outbox = self.store.outbox();
+        let served = snapshot.served(outbox, &self.routes);
         if !self.lanes.serve(served) {
             return;
         }
-        if let Err(error) = snapshot.check_format(collection) {
+        if let Err(error) = snapshot.check_format(outbox) {
             return tracing::error!(%error, "stopped serving the outbox");
         }
         let withheld = self.routes.ids(RouteSet::all().difference(served));
         let withheld: BTreeSet<&str> = withheld.iter().map(|route| &*route.sink).collect();
-        let records = snapshot.records(collection);
+        let records = snapshot.records(outbox);
         for record in records.iter().filter(|it| withheld.contains(&*it.sink)) {
             let sink = &record.sink;
             tracing::warn!(
-                outbox = collection,
+                outbox,
                 sink,
                 "leaving the sink to the instances that declare this outbox; if they are retired, \
-                 run `toa-outbox sinks remove {sink} --outbox {collection}`"
+                 run `toa-outbox sinks remove {sink} --outbox {outbox}`"
             );
         }
     }
@@ -332,10 +332,10 @@ impl Dispatcher {
         if rows.is_empty() {
             return Ok(());
         }
-        let collection = self.store.collection();
-        self.registry.sync_routes(collection).await?;
+        let outbox = self.store.outbox();
+        self.registry.sync_routes(outbox).await?;
         let snapshot = self.registry.fresh_snapshot().await?;
-        let registry = snapshot.registered_routes(collection, &self.routes);
+        let registry = snapshot.registered_routes(outbox, &self.routes);
         // Without a route, the update would mark the rows as published.
         if !registry.routes.is_empty() {
             route_rows(&self.store, rows, &registry).await?;
@@ -356,7 +356,7 @@ impl Dispatcher {
         let mut log_throttle = lock(&self.log_throttle);
         if malformed.defect == Defect::ToaManaged {
             // Toa writes every row this way, so throttle the log per outbox and not per row.
-            return log_throttle.log(self.store.collection(), |count| {
+            return log_throttle.log(self.store.outbox(), |count| {
                 tracing::warn!(
                     outbox = self.store.name(),
                     count,
@@ -389,6 +389,6 @@ impl Dispatcher {
             return true;
         }
         let snapshot = self.registry.snapshot();
-        snapshot.needs_rows(self.store.collection()) || snapshot.age() >= omit_window(self.interval)
+        snapshot.needs_rows(self.store.outbox()) || snapshot.age() >= omit_window(self.interval)
     }
 }

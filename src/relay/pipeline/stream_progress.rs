@@ -35,14 +35,14 @@ impl StreamProgress {
         std::mem::take(&mut lock(&self.0).has_deferred)
     }
 
-    pub(crate) fn record_time(&self, collection: &str, elapsed: Duration) {
+    pub(crate) fn record_time(&self, outbox: &str, elapsed: Duration) {
         let (busiest, lead) = &mut lock(&self.0).busiest;
-        if busiest == collection {
+        if busiest == outbox {
             *lead = LAG_THRESHOLD.min(*lead + elapsed);
         } else if let Some(remaining) = lead.checked_sub(elapsed) {
             *lead = remaining;
         } else {
-            (*busiest, *lead) = (collection.to_owned(), LAG_THRESHOLD.min(elapsed - *lead));
+            (*busiest, *lead) = (outbox.to_owned(), LAG_THRESHOLD.min(elapsed - *lead));
         }
     }
 
@@ -51,19 +51,14 @@ impl StreamProgress {
     /// A lagging listener will yield the later rows, so polling would read them twice. Once it lags
     /// by a full interval, the cutoff applies only to the busiest outbox, and only while the stream
     /// advances. A stalled or busy listener therefore cannot delay other outboxes.
-    pub(crate) fn poll_cutoff(
-        &self,
-        collection: &str,
-        now: i64,
-        interval: Duration,
-    ) -> Option<i64> {
+    pub(crate) fn poll_cutoff(&self, outbox: &str, now: i64, interval: Duration) -> Option<i64> {
         let mut progress = lock(&self.0);
         let (commit_time, updated_at) = progress.last_commit?;
         // Round up: only a poll can find rows that the listener passed but could not dispatch.
         let cutoff = (i64::from(commit_time.time) + 1) * 1000;
         let lag = Duration::from_millis(u64::try_from(now - cutoff).ok()?);
         let is_advancing = updated_at.elapsed() < LAG_THRESHOLD;
-        let will_deliver = lag < interval || is_advancing && progress.busiest.0 == collection;
+        let will_deliver = lag < interval || is_advancing && progress.busiest.0 == outbox;
         let is_deferred = lag >= LAG_THRESHOLD && will_deliver;
         progress.has_deferred |= is_deferred;
         is_deferred.then_some(cutoff)

@@ -100,7 +100,7 @@ impl CommitOrderDelivery {
             saves: operations.add_for_sink(
                 format!("saving the cursor of sink {}", sink.worker.name),
                 &sink.worker.name,
-                IssueScope::Results(dispatcher.store.collection().to_owned()),
+                IssueScope::Results(dispatcher.store.outbox().to_owned()),
             ),
             operation: dispatcher.add_read(operations, sink, "following"),
         })
@@ -141,11 +141,8 @@ impl CommitOrderDelivery {
 
     /// Completes the snapshot phase. A sink that starts now gets only rows that are outstanding.
     async fn snapshot(&self) -> Result<(), StopReason> {
-        let (registry, collection) = (
-            &self.dispatcher.registry,
-            self.dispatcher.store.collection(),
-        );
-        let served = registry.snapshot().served(collection, self.routes());
+        let (registry, outbox) = (&self.dispatcher.registry, self.dispatcher.store.outbox());
+        let served = registry.snapshot().served(outbox, self.routes());
         if served.intersection(self.sink.routes).is_empty() {
             // The cursor belongs to a declaration, whose routes may differ from ours.
             Err(StopReason::Cancelled)
@@ -171,7 +168,7 @@ impl CommitOrderDelivery {
     /// Returns the sink's registered routes that this instance does not have.
     fn remote_routes(&self) -> Vec<RouteId> {
         let (snapshot, routes) = (self.dispatcher.registry.snapshot(), self.routes());
-        let registered = snapshot.registered_routes(self.dispatcher.store.collection(), routes);
+        let registered = snapshot.registered_routes(self.dispatcher.store.outbox(), routes);
         let registered = registered.routes.into_iter().map(|entry| entry.route);
         registered
             .filter(|route| route.sink == self.sink.worker.name && routes.index_of(route).is_none())
@@ -192,10 +189,10 @@ impl CommitOrderDelivery {
             StopReason::HistoryLost(reason) => reason.clone(),
             StopReason::Failed(error) => return self.operation.set_error(Some(error)),
         };
-        let (collection, sink) = (self.dispatcher.store.name(), self.driver().name());
+        let (outbox, sink) = (self.dispatcher.store.name(), self.driver().name());
         log_throttle.log_similar(&message, |count| {
             tracing::warn!(
-                outbox = collection,
+                outbox,
                 sink,
                 count,
                 error = message,

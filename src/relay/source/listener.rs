@@ -30,7 +30,7 @@ use crate::{
         stream_progress::LAG_THRESHOLD,
     },
     store::feed::{
-        Collections,
+        OutboxSet,
         change_stream::{ChangeSource, InsertEvent, has_passed},
     },
     telemetry::{metrics, metrics::Counter},
@@ -99,15 +99,15 @@ impl ChangeListener {
                 streamed: metrics::streamed_counter(dispatcher.routes.component()),
                 dispatcher: dispatcher.clone(),
             };
-            (dispatcher.store.collection().to_owned(), outbox)
+            (dispatcher.store.outbox().to_owned(), outbox)
         });
         let outboxes: HashMap<_, _> = outboxes.collect();
-        let collections = if self.all_outboxes {
-            Collections::All
+        let watched = if self.all_outboxes {
+            OutboxSet::All
         } else {
-            Collections::Only(outboxes.keys().cloned().collect())
+            OutboxSet::Only(outboxes.keys().cloned().collect())
         };
-        let mut stream = self.source.open(&collections, lanes).await?;
+        let mut stream = self.source.open(&watched, lanes).await?;
         tracing::debug!(lanes = lanes.len(), "change stream opened");
         // The pumps find the rows committed before the stream opened.
         self.dispatchers.progress.mark_caught_up();
@@ -139,15 +139,15 @@ impl ChangeListener {
                 }
             }
             if let Some(inserted) = event.as_deref()
-                && let Some(collection) = inserted.collection()
+                && let Some(name) = inserted.outbox()
             {
-                match outboxes.get(collection) {
+                match outboxes.get(name) {
                     Some(outbox) => outbox.dispatch(inserted).await,
                     None => self.discovery.notify_one(),
                 }
                 self.dispatchers
                     .progress
-                    .record_time(collection, started.elapsed());
+                    .record_time(name, started.elapsed());
             }
         }
     }

@@ -147,7 +147,7 @@ impl Pump {
             operation: operations.add_for(
                 format!("polling {}", store.name()),
                 names_of(sink.map_or(&dispatcher.sinks[..], std::slice::from_ref)),
-                IssueScope::Outbox(store.collection().to_owned()),
+                IssueScope::Outbox(store.outbox().to_owned()),
             ),
             dispatcher: dispatcher.clone(),
             sink: sink.map(|sink| sink.worker.name.clone()),
@@ -336,7 +336,7 @@ impl Pump {
         match &self.sink {
             None => {
                 let (progress, interval) = (&dispatcher.progress, dispatcher.interval);
-                let cutoff = progress.poll_cutoff(store.collection(), now, interval);
+                let cutoff = progress.poll_cutoff(store.outbox(), now, interval);
                 store.find_due(lanes, cutoff, self.batch_size).await
             }
             Some(sink) => {

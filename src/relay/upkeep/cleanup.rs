@@ -24,7 +24,7 @@ pub(crate) async fn expire_if_orphaned(
     local: &Routes,
     route: &RouteId,
 ) -> Result<bool> {
-    let (outbox, snapshot) = (store.collection(), cache.refresh().await?);
+    let (outbox, snapshot) = (store.outbox(), cache.refresh().await?);
     let mut removals = snapshot.sinks_for(outbox).flat_map(|sink| &sink.removed);
     let is_orphaned = removals.any(|removed| removed.route == *route)
         || snapshot
@@ -45,7 +45,7 @@ pub(crate) async fn expire_route(
     snapshot: &RegistrySnapshot,
     registry: &Registry,
 ) -> Result<bool> {
-    let registrations = &snapshot.registered_routes(store.collection(), routes);
+    let registrations = &snapshot.registered_routes(store.outbox(), routes);
     let registered = || registrations.routes.iter().map(|entry| &entry.route);
     let is_registered = registered().any(|known| known == route);
     let is_skippable = |row: &Row, remaining: &RemainingRoutes| {
@@ -64,8 +64,8 @@ pub(crate) async fn expire_route(
         .find_outstanding(route, is_registered, &is_skippable)
         .await?;
     // A route registered since `registrations` was read may need these rows, so start over.
-    let current = registry.load_routes(store.collection()).await?;
-    if !current.has_same_routes(snapshot, store.collection()) {
+    let current = registry.load_routes(store.outbox()).await?;
+    if !current.has_same_routes(snapshot, store.outbox()) {
         return Ok(true);
     }
     // While the route is registered, every new row matches it, so a busy outbox would never finish.
@@ -150,8 +150,8 @@ pub(crate) async fn release_route(
 ) -> Result<Option<u64>> {
     let rows = store.first_ids(RowClass::OutstandingOn(route)).await?;
     let mut snapshot = registry.load().await?;
-    snapshot.include(store.collection());
-    if rows.is_empty() || snapshot.registration(store.collection(), route).is_some() {
+    snapshot.include(store.outbox());
+    if rows.is_empty() || snapshot.registration(store.outbox(), route).is_some() {
         return Ok(None);
     }
     let transition = Transition::Cancel {

@@ -50,29 +50,29 @@ impl GapKeeper {
     }
 
     async fn run_once(&self, snapshot: &RegistrySnapshot, searches: &mut Searches) -> Result<()> {
-        let (collection, registry) = (self.store.collection(), &self.cache.registry);
-        if snapshot.newer_format(collection).is_some() {
+        let (outbox, registry) = (self.store.outbox(), &self.cache.registry);
+        if snapshot.newer_format(outbox).is_some() {
             return Ok(());
         }
-        registry.record_gaps(collection, snapshot).await?;
-        if !snapshot.expired_sinks(collection).is_empty() {
+        registry.record_gaps(outbox, snapshot).await?;
+        if !snapshot.expired_sinks(outbox).is_empty() {
             self.finish_rows(snapshot).await?;
         }
         for sink in &self.sinks {
             let name = &sink.worker.name;
-            let gap = snapshot.gaps(collection).find(|it| *it.0 == **name);
+            let gap = snapshot.gaps(outbox).find(|it| *it.0 == **name);
             let Some((_, gap)) = gap else { continue };
-            let registered = snapshot.routes_to(collection, name);
+            let registered = snapshot.routes_to(outbox, name);
             let has_returned = |&index: &usize| {
                 let route = &self.routes.list[index].id;
                 registered.contains(route) && !gap.is_settled(route)
             };
-            let served = snapshot.served(collection, &self.routes);
+            let served = snapshot.served(outbox, &self.routes);
             let routes = served.intersection(sink.routes).iter();
             let routes: RouteSet = routes.filter(has_returned).collect();
             // An ordered sink that starts over first takes the retained rows back by itself.
             let has_cursor = sink.worker.options.order.has_cursor();
-            if routes.is_empty() || has_cursor && snapshot.is_taking_snapshot(collection, name) {
+            if routes.is_empty() || has_cursor && snapshot.is_taking_snapshot(outbox, name) {
                 continue;
             }
             let first = searches.get(name).filter(|it| it.0 == *gap).map(|it| it.1);
@@ -86,7 +86,7 @@ impl GapKeeper {
                 continue;
             }
             let ids = self.routes.ids(routes);
-            registry.settle_gap(collection, name, gap, &ids).await?;
+            registry.settle_gap(outbox, name, gap, &ids).await?;
             searches.remove(name);
         }
         Ok(())
@@ -94,9 +94,9 @@ impl GapKeeper {
 
     /// Finishes the due rows if every sink has expired, because no completer does that then.
     async fn finish_rows(&self, snapshot: &RegistrySnapshot) -> Result<()> {
-        let collection = self.store.collection();
+        let outbox = self.store.outbox();
         let without_sinks = |snapshot: &RegistrySnapshot| {
-            let registry = snapshot.registered_routes(collection, &self.routes);
+            let registry = snapshot.registered_routes(outbox, &self.routes);
             (registry.routes.is_empty() && !registry.expired.is_empty()).then_some(registry)
         };
         if without_sinks(snapshot).is_none() {
@@ -109,7 +109,7 @@ impl GapKeeper {
             if rows.is_empty() {
                 continue;
             }
-            self.cache.sync_routes(collection).await?;
+            self.cache.sync_routes(outbox).await?;
             let snapshot = self.cache.fresh_snapshot().await?;
             let Some(registry) = without_sinks(&snapshot) else {
                 break;
@@ -159,7 +159,7 @@ impl GapKeeper {
         }
         if count > 0 {
             tracing::warn!(
-                outbox = self.store.collection(),
+                outbox = self.store.outbox(),
                 sink,
                 rows = count,
                 "the sink missed rows while it was expired; `toa-outbox status` shows how to replay them"

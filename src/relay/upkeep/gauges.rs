@@ -79,12 +79,12 @@ struct OutboxGauges {
 
 impl OutboxGauges {
     /// Returns what is known about the outbox without counting its rows.
-    fn observe(&self, collection: &str, snapshot: &RegistrySnapshot) -> ObservedOutbox {
+    fn observe(&self, outbox: &str, snapshot: &RegistrySnapshot) -> ObservedOutbox {
         ObservedOutbox {
-            collection: collection.to_owned(),
+            name: outbox.to_owned(),
             component: self.component.clone(),
-            newer_format: snapshot.newer_format(collection),
-            expired: snapshot.expired_sinks(collection),
+            newer_format: snapshot.newer_format(outbox),
+            expired: snapshot.expired_sinks(outbox),
             ..ObservedOutbox::default()
         }
     }
@@ -143,9 +143,7 @@ impl Gauges {
         let dispatchers = self.dispatchers.list();
         for dispatcher in &dispatchers {
             let metrics = || BacklogMetrics::new(dispatcher.routes.component());
-            let entry = self
-                .outboxes
-                .entry(dispatcher.store.collection().to_owned());
+            let entry = self.outboxes.entry(dispatcher.store.outbox().to_owned());
             entry.or_insert_with(|| OutboxGauges {
                 component: dispatcher.routes.component().to_owned(),
                 backlog: self.with_backlog.then(|| (metrics(), Duration::ZERO)),
@@ -161,14 +159,14 @@ impl Gauges {
         let count = self.count(dispatchers, &snapshot, deadline, &mut observed);
         let mut failure = count.await.err();
         let outboxes = self.outboxes.iter_mut();
-        for (collection, gauges) in outboxes.filter(|(_, gauges)| gauges.updated_at < started) {
-            let timed_out = || Error::store(OPERATION, collection, "timed out");
+        for (outbox, gauges) in outboxes.filter(|(_, gauges)| gauges.updated_at < started) {
+            let timed_out = || Error::store(OPERATION, outbox, "timed out");
             failure.get_or_insert_with(timed_out);
             observed.outboxes.push(ObservedOutbox {
                 error: Some("its rows were not counted in time".into()),
-                ..gauges.observe(collection, &snapshot)
+                ..gauges.observe(outbox, &snapshot)
             });
-            for sink in snapshot.sinks_for(collection).filter(|it| !it.is_removed()) {
+            for sink in snapshot.sinks_for(outbox).filter(|it| !it.is_removed()) {
                 let status =
                     SinkStatus::new(sink, &self.membership, &snapshot, SinkCounts::default());
                 observed.sinks.push(status);
@@ -202,7 +200,7 @@ impl Gauges {
 
     fn publish(&mut self, report: &Report) {
         for sink in &report.sinks {
-            if let Some(gauges) = self.outboxes.get_mut(&sink.status.collection) {
+            if let Some(gauges) = self.outboxes.get_mut(&sink.status.outbox) {
                 let (metrics, _) = gauges.sink(&sink.status.sink);
                 metrics.set_state(Some(&sink.state.to_string()));
             }
@@ -239,7 +237,7 @@ impl Gauges {
         };
         self.membership = membership?;
         let counts = stream::iter(dispatchers).map(|dispatcher| async {
-            let sinks = Vec::from_iter(snapshot.sinks_for(dispatcher.store.collection()));
+            let sinks = Vec::from_iter(snapshot.sinks_for(dispatcher.store.outbox()));
             let store = &dispatcher.store;
             let result = async {
                 let counts = OutboxCounts::load(store, snapshot, &sinks, MAX_ROWS).await?;
@@ -259,8 +257,8 @@ impl Gauges {
         while let Some((dispatcher, result)) = counts.next().await {
             match result {
                 Ok((counts, seen)) => {
-                    let collection = dispatcher.store.collection();
-                    self.record(collection, counts, seen, snapshot, observed)
+                    let outbox = dispatcher.store.outbox();
+                    self.record(outbox, counts, seen, snapshot, observed)
                 }
                 Err(error) => failure = failure.or(Some(error)),
             }
@@ -270,13 +268,13 @@ impl Gauges {
 
     fn record(
         &mut self,
-        collection: &str,
+        outbox: &str,
         counts: OutboxCounts,
         seen: ObservedOutbox,
         snapshot: &RegistrySnapshot,
         observed: &mut Observations,
     ) {
-        let Some(gauges) = self.outboxes.get_mut(collection) else {
+        let Some(gauges) = self.outboxes.get_mut(outbox) else {
             return;
         };
         gauges.updated_at = Instant::now();
@@ -291,18 +289,16 @@ impl Gauges {
             unpublished: counts.total.rows,
             detached_sources: seen.detached_sources,
             hazards: seen.hazards,
-            ..gauges.observe(collection, snapshot)
+            ..gauges.observe(outbox, snapshot)
         });
         gauges.sinks.retain(|name, (metrics, _)| {
-            let is_registered = snapshot
-                .sinks_for(collection)
-                .any(|sink| sink.sink == *name);
+            let is_registered = snapshot.sinks_for(outbox).any(|sink| sink.sink == *name);
             if !is_registered {
                 metrics.reset();
             }
             is_registered
         });
-        for (sink, counts) in snapshot.sinks_for(collection).zip(counts.sinks) {
+        for (sink, counts) in snapshot.sinks_for(outbox).zip(counts.sinks) {
             let (metrics, age) = gauges.sink(&sink.sink);
             *age = counts.outstanding.age();
             self.stats.record_lag(&sink.sink, *age);

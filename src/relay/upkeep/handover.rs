@@ -75,9 +75,9 @@ impl Handover {
     fn registered(&self) -> Registered {
         let (store, routes) = (&self.dispatcher.store, &self.dispatcher.routes);
         let snapshot = self.dispatcher.registry.snapshot();
-        let served = snapshot.served(store.collection(), routes);
+        let served = snapshot.served(store.outbox(), routes);
         let served = routes.ids(served.intersection(self.sink.routes));
-        let records = snapshot.records(store.collection());
+        let records = snapshot.records(store.outbox());
         let records = records
             .iter()
             .filter(|it| *it.sink == *self.sink.worker.name);
@@ -100,7 +100,7 @@ impl Handover {
         let events = BTreeSet::from_iter(unselected.map(|route| events_of(&route.label)));
         if !own.is_empty() && !events.is_empty() {
             tracing::warn!(
-                outbox = self.dispatcher.store.collection(),
+                outbox = self.dispatcher.store.outbox(),
                 sink = &*self.sink.worker.name,
                 ?events,
                 "the sink is also registered for other events; those that no instance selects are \

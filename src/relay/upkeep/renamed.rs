@@ -38,14 +38,14 @@ async fn check(dispatchers: &Dispatchers, cache: &RegistryCache) -> Result<()> {
     if declared.is_empty() {
         return Ok(());
     }
-    let is_declared = |name: &str| declared.iter().any(|it| it.store.collection() == name);
+    let is_declared = |name: &str| declared.iter().any(|it| it.store.outbox() == name);
     let (database, snapshot) = (cache.registry.database(), cache.snapshot());
     for renamed in RenamedOutbox::find_all(database, &snapshot).await? {
         if is_declared(&renamed.former)
-            && !is_declared(&renamed.collection)
+            && !is_declared(&renamed.outbox)
             && renamed.has_unfinished_rows(database).await
         {
-            let problem = format!("outbox {}: {renamed}", renamed.collection);
+            let problem = format!("outbox {}: {renamed}", renamed.outbox);
             return Err(Error::unsupported(database.name(), problem));
         }
     }

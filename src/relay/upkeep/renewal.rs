@@ -161,16 +161,16 @@ impl RegistryMaintainer {
         let deadline = Instant::now() + CLEANUP_BUDGET;
         let is_prune_due = self.pruned_at.elapsed() >= self.settings.interval * PRUNE_INTERVALS;
         for dispatcher in self.usable_outboxes(snapshot) {
-            let collection = dispatcher.store.collection();
-            let operation = self.cleanups.entry(collection.to_owned());
+            let outbox = dispatcher.store.outbox();
+            let operation = self.cleanups.entry(outbox.to_owned());
             let operation = operation.or_insert_with(|| {
                 let name = format!("cleaning up {}", dispatcher.store.name());
-                let scope = IssueScope::Maintenance(Some(collection.to_owned()));
+                let scope = IssueScope::Maintenance(Some(outbox.to_owned()));
                 self.operations.add_for_all(name, scope)
             });
             let operation = operation.clone();
             let result = async {
-                for sink in snapshot.sinks_for(collection) {
+                for sink in snapshot.sinks_for(outbox) {
                     self.clean_up(&dispatcher, sink, deadline).await?;
                 }
                 if is_prune_due || operation.is_failing() {
@@ -203,7 +203,7 @@ impl RegistryMaintainer {
     fn usable_outboxes(&self, snapshot: &RegistrySnapshot) -> Vec<Arc<Dispatcher>> {
         let (mut usable, mut error) = (Vec::new(), None);
         for dispatcher in self.dispatchers.list() {
-            match snapshot.check_format(dispatcher.store.collection()) {
+            match snapshot.check_format(dispatcher.store.outbox()) {
                 Ok(()) => usable.push(dispatcher),
                 Err(newer) => error = Some(newer),
             }
@@ -267,11 +267,11 @@ impl RegistryMaintainer {
         let (registry, now) = (&self.cache.registry, Instant::now());
         let (store, routes) = (&dispatcher.store, &*dispatcher.routes);
         let snapshot = self.cache.snapshot();
-        let served = snapshot.served(&sink.collection, routes);
+        let served = snapshot.served(&sink.outbox, routes);
         let is_stale = |registration: &&Registration| {
             let index = routes.index_of(&registration.route);
             self.expiry
-                .is_expired(Some(&sink.collection), registration, now)
+                .is_expired(Some(&sink.outbox), registration, now)
                 && !index.is_some_and(|index| served.contains(index))
         };
         let stale = sink.routes.iter().filter(is_stale);
@@ -284,7 +284,7 @@ impl RegistryMaintainer {
         }
         if !stale.is_empty() {
             tracing::warn!(
-                outbox = sink.collection,
+                outbox = sink.outbox,
                 sink = sink.sink,
                 ?stale,
                 "orphaned routes expired, outstanding deliveries were dead-lettered and new rows will skip them"

@@ -17,7 +17,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) async fn run(store: StoreRef, registry: Arc<RegistryCache>, operation: Operation) {
     tokio::select! {
-        () = registry.wait_newer_format(store.collection()) => {}
+        () = registry.wait_newer_format(store.outbox()) => {}
         () = repair_forever(&store, &operation) => {}
     }
 }

@@ -31,7 +31,7 @@ impl Cleaner {
         let mut applied = None;
         loop {
             if let Err(error) = self.apply(&mut applied).await {
-                let outbox = shell_word(self.store.collection());
+                let outbox = shell_word(self.store.outbox());
                 let advice = format!("; ask an administrator to run `toa-outbox init {outbox}`");
                 self.operation.fail(&error, &advice);
             } else {
@@ -60,7 +60,7 @@ impl Cleaner {
             Some(Retention::For(retention)) if self.store.has_expired(retention).await? => {}
             _ => return Ok(()),
         }
-        let (registry, outbox) = (&self.registry.registry, self.store.collection());
+        let (registry, outbox) = (&self.registry.registry, self.store.outbox());
         let is_held = || registry.is_backfilling(outbox).boxed();
         // The cached retention may have just been raised.
         let mut snapshot = self.registry.refresh().await?;
@@ -75,9 +75,9 @@ impl Cleaner {
     /// Returns the longer of the stored and the configured retention, or `None` to leave the
     /// outbox alone.
     fn retention(&self, snapshot: &RegistrySnapshot) -> Option<Retention> {
-        let collection = self.store.collection();
-        snapshot.check_format(collection).ok()?;
-        let stored = snapshot.retention(collection)?;
+        let outbox = self.store.outbox();
+        snapshot.check_format(outbox).ok()?;
+        let stored = snapshot.retention(outbox)?;
         Some(match (stored, self.configured.unwrap_or(stored)) {
             (Retention::For(stored), Retention::For(configured)) => {
                 Retention::For(stored.max(configured))

@@ -7,7 +7,7 @@ use crate::{
     store::{
         Contents, RelayRole, RemainingRoutes,
         check::DriftKind,
-        feed::{Collections, Insert, InsertFeed},
+        feed::{Insert, InsertFeed, OutboxSet},
     },
 };
 
@@ -35,7 +35,7 @@ async fn schema_is_created_concurrently_and_discovered() {
     };
     assert_eq!(
         store.name(),
-        format!("{}.{}", database.name(), store.collection())
+        format!("{}.{}", database.name(), store.outbox())
     );
     assert!(!store.has_rows().await.unwrap());
     assert!(database.outbox_names().await.unwrap().is_empty());
@@ -364,17 +364,17 @@ async fn feeds_return_rows_as_they_were_inserted() {
     let mut feeds = [
         store.watch().await.unwrap(),
         database
-            .tail(&Collections::Only(vec![OUTBOX.into()]), true)
+            .tail(&OutboxSet::Only(vec![OUTBOX.into()]), true)
             .await
             .unwrap(),
-        database.tail(&Collections::All, true).await.unwrap(),
+        database.tail(&OutboxSet::All, true).await.unwrap(),
     ];
     fixture.insert(&[row("after")]).await;
     let end = store.position().await.unwrap();
     fixture.complete(&["after"], "a", dead("400")).await;
     for feed in &mut feeds {
         let insert = next_insert(&mut **feed).await;
-        assert_eq!([insert.collection, insert.summary.id], [OUTBOX, "after"]);
+        assert_eq!([insert.outbox, insert.summary.id], [OUTBOX, "after"]);
         assert!(start < insert.position && insert.position <= end);
         assert_eq!(insert.row.unwrap().1, RemainingRoutes::All);
     }

@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use bson::Timestamp;
 
-use super::Collections;
+use super::OutboxSet;
 use crate::{
     error::Result,
     store::{Fetched, Store},
@@ -12,7 +12,7 @@ use crate::{
 #[async_trait]
 pub(crate) trait ChangeSource: Send + Sync {
     /// Watches unpublished rows inserted into `lanes` from now on.
-    async fn open(&self, collections: &Collections, lanes: &[u8]) -> Result<Box<dyn ChangeStream>>;
+    async fn open(&self, outboxes: &OutboxSet, lanes: &[u8]) -> Result<Box<dyn ChangeStream>>;
 
     /// Returns a cluster time that is at or after every commit so far.
     async fn fence(&self) -> Result<Timestamp>;
@@ -33,7 +33,7 @@ pub(crate) trait ChangeStream: Send {
 
 /// One insert of a [`ChangeStream`].
 pub(crate) trait InsertEvent: Send + Sync {
-    fn collection(&self) -> Option<&str>;
+    fn outbox(&self) -> Option<&str>;
 
     /// Decodes the row with the options of its `outbox`.
     fn row(&self, outbox: &dyn Store) -> Option<Fetched>;

@@ -96,7 +96,7 @@ pub(crate) struct Filter {
     pub(crate) limit: u32,
     /// Start with the newest row.
     pub(crate) newest: bool,
-    /// If not empty, only these dead letters, each as collection, row id and displayed route.
+    /// If not empty, only these dead letters, each as outbox, row id and displayed route.
     pub(crate) dead_letters: Vec<(String, String, RouteId)>,
     /// Caps the cost of a console page by examining only [`SCAN_WINDOW`] rows of each index.
     pub(crate) is_bounded: bool,
@@ -109,8 +109,7 @@ pub(crate) struct Filter {
 #[derive(Serialize)]
 pub(crate) struct RowMatch {
     pub(crate) component: String,
-    #[serde(rename = "outbox")]
-    pub(crate) collection: String,
+    pub(crate) outbox: String,
     #[serde(flatten, serialize_with = "RowSummary::serialize_with_name")]
     pub(crate) row: RowSummary,
     /// Why the row is unreadable. Checked only if the filter [asks for it](Filter::needs_validation).
@@ -298,8 +297,8 @@ impl Filter {
         matched: &'a RowMatch,
     ) -> impl Iterator<Item = &'a DeadDelivery> {
         matched.row.dead.iter().filter(move |dead| {
-            let is_listed = |(collection, id, route): &(String, String, RouteId)| {
-                (collection, id) == (&matched.collection, &matched.row.id)
+            let is_listed = |(outbox, id, route): &(String, String, RouteId)| {
+                (outbox, id) == (&matched.outbox, &matched.row.id)
                     && *route == matched.row.display_route(&dead.route)
             };
             self.matches(&matched.row, &dead.route, Some(&dead.error))

@@ -21,7 +21,7 @@ use crate::{
         Capabilities, ConnectError, ConnectOptions, Contents, Database, DatabaseRef, NameFilter,
         NewRows, RelayRole, StoreOptions, StoreRef,
         check::{ClockSkew, ServerReport, Wording},
-        feed::{Collections, InsertFeed},
+        feed::{InsertFeed, OutboxSet},
     },
 };
 
@@ -84,7 +84,7 @@ impl Database for MongoDatabase {
         Arc::new(MongoStore::open(self.clone(), name).with_options(options))
     }
 
-    async fn collection_ids(&self, names: &[&str]) -> Result<Vec<(String, String)>> {
+    async fn outbox_uuids(&self, names: &[&str]) -> Result<Vec<(String, String)>> {
         catalog::collection_ids(&self.database(), doc! { "name": { "$in": names } }).await
     }
 
@@ -128,7 +128,7 @@ impl Database for MongoDatabase {
             privileges.push(sharding::check_access(&self.database()).await);
         } else if role != RelayRole::Embedded && !settings.defer {
             // Open the change stream that a sidecar listens to.
-            match InsertStream::open(self, &Collections::All, &[])
+            match InsertStream::open(self, &OutboxSet::All, &[])
                 .await
                 .map(drop)
             {
@@ -179,17 +179,13 @@ impl Database for MongoDatabase {
         catalog::other_databases(&self.database()).await
     }
 
-    async fn tail(
-        &self,
-        collections: &Collections,
-        with_payload: bool,
-    ) -> Result<Box<dyn InsertFeed>> {
+    async fn tail(&self, outboxes: &OutboxSet, with_payload: bool) -> Result<Box<dyn InsertFeed>> {
         if !self.topology().await?.supports_transactions() {
             let problem = "a standalone server has no change streams; run it as a replica set \
                            (one member is enough)";
             return Err(Error::unsupported(self.name(), problem));
         }
-        let stream = InsertStream::open_all(self, collections, with_payload).await?;
+        let stream = InsertStream::open_all(self, outboxes, with_payload).await?;
         Ok(Box::new(stream))
     }
 

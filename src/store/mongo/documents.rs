@@ -290,15 +290,15 @@ fn is_in_time(deadline: i64) -> Document {
     doc! { "$lte": [server_now(), deadline] }
 }
 
-/// Matches the registry documents that decide the routes of `collection`.
-fn routes_filter(collection: &str) -> Document {
+/// Matches the registry documents that decide the routes of `outbox`.
+fn routes_filter(outbox: &str) -> Document {
     // A range, because a filter on `_id.collection` cannot use the `_id` index.
-    let scope = |collection: Option<&str>| {
-        let bound = |sink: Bson| doc! { "collection": collection, "sink": sink };
+    let scope = |outbox: Option<&str>| {
+        let bound = |sink: Bson| doc! { "collection": outbox, "sink": sink };
         doc! { "_id": { "$gte": bound(Bson::MinKey), "$lte": bound(Bson::MaxKey) } }
     };
-    let (declared, discovered) = (scope(Some(collection)), scope(None));
-    doc! { "$or": [declared, discovered, { "_id": outbox_id(collection) }] }
+    let (declared, discovered) = (scope(Some(outbox)), scope(None));
+    doc! { "$or": [declared, discovered, { "_id": outbox_id(outbox) }] }
 }
 
 /// Returns the stages that sum the statistics of all instances into [`SinkMinute`]s.

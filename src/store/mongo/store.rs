@@ -38,7 +38,7 @@ impl Store for MongoStore {
         self.namespace()
     }
 
-    fn collection(&self) -> &str {
+    fn outbox(&self) -> &str {
         &self.collection
     }
 

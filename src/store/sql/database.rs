@@ -21,7 +21,7 @@ use crate::{
         Capabilities, ConnectError, ConnectOptions, Contents, Database, NameFilter, NewRows,
         RelayGuard, RelayRole, StoreOptions, StoreRef,
         check::{ClockSkew, ServerReport, Wording},
-        feed::{Collections, InsertFeed},
+        feed::{InsertFeed, OutboxSet},
     },
 };
 
@@ -204,11 +204,11 @@ impl Database for SqlDatabase {
         })
     }
 
-    async fn tail(&self, collections: &Collections, _: bool) -> Result<Box<dyn InsertFeed>> {
+    async fn tail(&self, outboxes: &OutboxSet, _: bool) -> Result<Box<dyn InsertFeed>> {
         let mut tables = Vec::new();
-        let names = match collections {
-            Collections::Only(names) => names.clone(),
-            Collections::All => self.outbox_names().await?,
+        let names = match outboxes {
+            OutboxSet::Only(names) => names.clone(),
+            OutboxSet::All => self.outbox_names().await?,
         };
         for name in names {
             if !matches!(self.sample_contents(&name).await?, Contents::Foreign(_)) {

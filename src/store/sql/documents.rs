@@ -62,16 +62,16 @@ async fn jitter() {
     tokio::time::sleep(delay).await;
 }
 
-/// Returns the condition for the registry documents that decide the routes of `collection`.
-fn decides_routes(collection: &str, params: &mut Params) -> String {
-    let [declared, discovered] = [Some(collection), None].map(|scope| {
+/// Returns the condition for the registry documents that decide the routes of `outbox`.
+fn decides_routes(outbox: &str, params: &mut Params) -> String {
+    let [declared, discovered] = [Some(outbox), None].map(|scope| {
         let prefix = record_name(&doc! { "collection": scope }).replace('}', ",");
         let length = prefix.chars().count();
         format!("substr(name, 1, {length}) = {}", params.bind(prefix))
     });
-    let outbox = params.bind(record_name(&outbox_id(collection)));
+    let record = params.bind(record_name(&outbox_id(outbox)));
     // A name that is a digest may belong to any document.
-    format!("AND ({declared} OR {discovered} OR name = {outbox} OR substr(name, 1, 1) <> '{{')")
+    format!("AND ({declared} OR {discovered} OR name = {record} OR substr(name, 1, 1) <> '{{')")
 }
 
 impl SqlDatabase {

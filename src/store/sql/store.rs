@@ -81,7 +81,7 @@ impl Store for Table {
         self.database.qualify(&self.name)
     }
 
-    fn collection(&self) -> &str {
+    fn outbox(&self) -> &str {
         &self.name
     }
 

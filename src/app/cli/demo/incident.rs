@@ -54,7 +54,7 @@ impl<'a> Incident<'a> {
         };
         wait_for_zero(async || {
             let mut stored = 0;
-            for outbox in &incident.outboxes.collections {
+            for outbox in &incident.outboxes.handles {
                 let groups = outbox.store.failure_stats(u64::MAX).await?;
                 stored += groups
                     .iter()

@@ -35,13 +35,13 @@ pub(in crate::app::cli) struct RemoveArgs {
     /// The sink name, as printed by `status`
     name: String,
     /// Remove the sink only from this outbox, such as tea_pots_outbox
-    #[arg(long = "outbox", value_name = "NAME")]
-    collection: Option<String>,
+    #[arg(long, value_name = "NAME")]
+    outbox: Option<String>,
     /// Remove only this route, as printed by `status`: an entity label, `*` or `*:PATTERN`
     #[arg(long = "route", value_name = "ROUTE", conflicts_with = "discard_dead")]
     label: Option<String>,
     /// Remove only a discovering sidecar's earlier `events` setting that lists this pattern
-    #[arg(long, value_name = "PATTERN", conflicts_with_all = ["collection", "label", "discard_dead"])]
+    #[arg(long, value_name = "PATTERN", conflicts_with_all = ["outbox", "label", "discard_dead"])]
     events: Option<String>,
     /// Print what would be removed, without changing anything
     #[arg(long)]
@@ -57,13 +57,12 @@ pub(in crate::app::cli) struct RemoveArgs {
     yes: bool,
 }
 
-/// The result of removing a sink from one collection. Counts are capped as in [`SinkStatus`].
+/// The result of removing a sink from one outbox. Counts are capped as in [`SinkStatus`].
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct RemovalReport {
     sink: String,
-    #[serde(rename = "outbox")]
-    collection: String,
+    outbox: String,
     outstanding: u64,
     outstanding_more: bool,
     dead: u64,
@@ -75,7 +74,7 @@ impl RemovalReport {
     fn new(args: &RemoveArgs, outbox: &str, outstanding: u64, dead: u64) -> Self {
         Self {
             sink: args.name.clone(),
-            collection: outbox.to_owned(),
+            outbox: outbox.to_owned(),
             outstanding,
             outstanding_more: is_truncated(outstanding),
             dead,
@@ -123,7 +122,7 @@ fn format_removal(report: &RemovalReport, args: &RemoveArgs) -> String {
     };
     format!(
         "{} of {}: {part}{would}removed, deliveries of {qualifier}{outstanding} outstanding rows {will}dropped, {dead} dead letters {would}{action}",
-        report.sink, report.collection
+        report.sink, report.outbox
     )
 }
 
@@ -134,15 +133,15 @@ fn format_removal(report: &RemovalReport, args: &RemoveArgs) -> String {
 /// keeps the deliveries that they can send. Instances with a stale registry snapshot may still
 /// record deliveries for a removed route. They drop those within a minute.
 async fn remove(outboxes: &Outboxes, args: &RemoveArgs) -> Result<Vec<RemovalReport>> {
-    let (database, collections) = (&outboxes.database, &outboxes.collections);
+    let (database, handles) = (&outboxes.database, &outboxes.handles);
     let name = args.name.as_str();
     let snapshot = load_with_orphans(outboxes, args).await?;
-    let gaps = args.gaps(collections, &snapshot);
+    let gaps = args.gaps(handles, &snapshot);
     if gaps.is_empty() {
         require_sink(name, &snapshot, database)?;
     }
     let membership = MembershipSnapshot::load(database).await?;
-    let selectors = match (&args.collection, &args.label) {
+    let selectors = match (&args.outbox, &args.label) {
         (None, None) => snapshot.selectors(name, args.events.as_deref()),
         _ => Vec::new(),
     };
@@ -151,13 +150,13 @@ async fn remove(outboxes: &Outboxes, args: &RemoveArgs) -> Result<Vec<RemovalRep
     for sink in snapshot.sinks_named(name) {
         let mut routes = args.routes(sink);
         if args.events.is_some() {
-            routes.retain(|route| remaining.registration(&sink.collection, route).is_none());
+            routes.retain(|route| remaining.registration(&sink.outbox, route).is_none());
         }
         if routes.is_empty() {
             continue;
         }
         let after = remaining.without(&sink.source(), &routes);
-        let mut kept = after.routes_to(&sink.collection, name);
+        let mut kept = after.routes_to(&sink.outbox, name);
         // A discovered route is removed by a tombstone, which `after` does not have.
         kept.retain(|route| sink.is_declared() || !routes.contains(route));
         let (mut outstanding, mut dead) = (BacklogStats::default(), 0);
@@ -169,7 +168,7 @@ async fn remove(outboxes: &Outboxes, args: &RemoveArgs) -> Result<Vec<RemovalRep
             }
             dead = store.count_dead(name, None, MAX_COUNT).await?;
         }
-        let report = RemovalReport::new(args, &sink.collection, outstanding.rows, dead);
+        let report = RemovalReport::new(args, &sink.outbox, outstanding.rows, dead);
         reports.push(report);
         if !args.dry_run {
             let counts = SinkCounts {
@@ -185,10 +184,10 @@ async fn remove(outboxes: &Outboxes, args: &RemoveArgs) -> Result<Vec<RemovalRep
         targets.push((sink, routes));
     }
     let mut expired = gaps.clone();
-    expired.retain(|store| reports.iter().all(|it| it.collection != store.collection()));
+    expired.retain(|store| reports.iter().all(|it| it.outbox != store.outbox()));
     for store in &expired {
         let dead = store.count_dead(name, None, MAX_COUNT).await?;
-        reports.push(RemovalReport::new(args, store.collection(), 0, dead));
+        reports.push(RemovalReport::new(args, store.outbox(), 0, dead));
     }
     if reports.is_empty() && selectors.is_empty() {
         return Err(args.no_match());
@@ -199,7 +198,7 @@ async fn remove(outboxes: &Outboxes, args: &RemoveArgs) -> Result<Vec<RemovalRep
     // A discovering sidecar joins the sink's group even while it has no outbox to serve.
     if targets.is_empty()
         && args.events.is_none()
-        && args.collection.is_none()
+        && args.outbox.is_none()
         && !args.force
         && let Some(group) = membership.groups.get(name).filter(|it| it.live_count() > 0)
     {
@@ -215,7 +214,7 @@ async fn remove(outboxes: &Outboxes, args: &RemoveArgs) -> Result<Vec<RemovalRep
     }
     release(database, &targets, args).await?;
     for store in &gaps {
-        registry.close_gap(store.collection(), name).await?;
+        registry.close_gap(store.outbox(), name).await?;
     }
     for store in expired.iter().filter(|_| args.discard_dead) {
         cleanup::prune_dead(store, name, Date(i64::MAX), SkipCause::Discarded).await?;
@@ -232,20 +231,20 @@ async fn remove(outboxes: &Outboxes, args: &RemoveArgs) -> Result<Vec<RemovalRep
 
 /// Reads the registry. If `args` select no registered route, adds those that only rows reference.
 async fn load_with_orphans(outboxes: &Outboxes, args: &RemoveArgs) -> Result<RegistrySnapshot> {
-    let (collections, name) = (&outboxes.collections, args.name.as_str());
-    let mut snapshot = load_registry(&outboxes.database, collections).await?;
+    let (handles, name) = (&outboxes.handles, args.name.as_str());
+    let mut snapshot = load_registry(&outboxes.database, handles).await?;
     if snapshot
         .sinks_named(name)
         .all(|sink| args.routes(sink).is_empty())
     {
         let is_selected = |outbox: &&OutboxHandle| args.includes(outbox.name());
-        for collection in collections.iter().filter(is_selected) {
+        for outbox in handles.iter().filter(is_selected) {
             let routes: Vec<RouteId> = snapshot
-                .sinks_for(collection.name())
+                .sinks_for(outbox.name())
                 .flat_map(|sink| sink.all_routes().cloned())
                 .collect();
-            for (route, _) in collection.store.unknown_routes(&routes).await? {
-                snapshot.add_orphan(collection.name(), route);
+            for (route, _) in outbox.store.unknown_routes(&routes).await? {
+                snapshot.add_orphan(outbox.name(), route);
             }
         }
     }
@@ -264,7 +263,7 @@ async fn release(
         let Some(store) = &store_with_rows(database, sink).await? else {
             continue;
         };
-        let kept = current.routes_to(&sink.collection, name);
+        let kept = current.routes_to(&sink.outbox, name);
         for route in routes {
             cleanup::reassign_route(store, route, &kept).await?;
             while cleanup::release_route(store, route, &registry)
@@ -280,9 +279,9 @@ async fn release(
 }
 
 impl RemoveArgs {
-    fn includes(&self, collection: &str) -> bool {
-        let only = self.collection.as_deref();
-        only.is_none_or(|only| only == collection)
+    fn includes(&self, outbox: &str) -> bool {
+        let only = self.outbox.as_deref();
+        only.is_none_or(|only| only == outbox)
     }
 
     /// Returns the outboxes in which the sink has expired before, if these arguments remove all of
@@ -307,7 +306,7 @@ impl RemoveArgs {
     fn routes(&self, sink: &SinkRecord) -> Vec<RouteId> {
         let label = self.label.as_deref();
         let is_selected = |route: &&RouteId| {
-            self.includes(&sink.collection) && label.is_none_or(|label| *route.label == *label)
+            self.includes(&sink.outbox) && label.is_none_or(|label| *route.label == *label)
         };
         let routes = sink.routes.iter().map(|registration| &registration.route);
         routes.filter(is_selected).cloned().collect()
@@ -333,7 +332,7 @@ impl RemoveArgs {
         let (option, value) = match (&self.events, &self.label) {
             (Some(pattern), _) => ("--events", &**pattern),
             (None, Some(label)) => ("--route", &**label),
-            (None, None) => ("--outbox", self.collection.as_deref().unwrap_or_default()),
+            (None, None) => ("--outbox", self.outbox.as_deref().unwrap_or_default()),
         };
         invalid_arg(option, value, expected)
     }
@@ -344,7 +343,7 @@ impl RemoveArgs {
         if self.force || !routes.iter().any(is_served) {
             return Ok(());
         }
-        let target = format!("{} from {}", sink.sink, sink.collection);
+        let target = format!("{} from {}", sink.sink, sink.outbox);
         Err(still_served(&target, &sink.served_by.join(", ")))
     }
 }

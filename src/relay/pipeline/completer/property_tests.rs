@@ -36,7 +36,7 @@ use crate::{
     },
 };
 
-const COLLECTION: &str = "pots_outbox";
+const OUTBOX: &str = "pots_outbox";
 const INSTANCES: u64 = 5;
 
 /// A deliberately injected bug that the simulation must detect.
@@ -161,7 +161,7 @@ fn strip_checks(value: Bson) -> Bson {
 
 async fn register(registry: &Registry, sink: &str, routes: Vec<RouteId>) {
     let request = RegistrationRequest {
-        id: RegistrationId::new(Some(COLLECTION), sink),
+        id: RegistrationId::new(Some(OUTBOX), sink),
         kind: Default::default(),
         order: Default::default(),
         grace: DEFAULT_GRACE,
@@ -184,8 +184,8 @@ fn routes(sinks: &[&str]) -> Routes {
 /// Simulates the workers of one instance, feeding a real completer.
 async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&str]) {
     let mut rng = StdRng::seed_from_u64(seed * 100 + number);
-    let rows: Collection<Document> = sim.database.collection(COLLECTION);
-    let store = MongoStore::new(&sim.database, COLLECTION).with_interceptor(flaky_network(
+    let rows: Collection<Document> = sim.database.collection(OUTBOX);
+    let store = MongoStore::new(&sim.database, OUTBOX).with_interceptor(flaky_network(
         sim.mutation,
         rows.clone(),
         seed * 1000 + number,
@@ -327,7 +327,7 @@ impl Simulation {
     }
 
     async fn run_writer(&self) {
-        let rows: Collection<Document> = self.database.collection(COLLECTION);
+        let rows: Collection<Document> = self.database.collection(OUTBOX);
         let mut number = 0;
         while !self.stop.load(Relaxed) {
             number += 1;
@@ -349,8 +349,8 @@ impl Simulation {
 
     async fn run_operator(&self, seed: u64) {
         let mut rng = StdRng::seed_from_u64(seed);
-        let store: &dyn Store = &MongoStore::new(&self.database, COLLECTION);
-        let rows = self.database.collection::<bson::RawDocumentBuf>(COLLECTION);
+        let store: &dyn Store = &MongoStore::new(&self.database, OUTBOX);
+        let rows = self.database.collection::<bson::RawDocumentBuf>(OUTBOX);
         while !self.stop.load(Relaxed) {
             let dead = rows
                 .find(doc! { "dead": { "$exists": true } })
@@ -400,7 +400,7 @@ impl Simulation {
 
     /// Compares every row with the history and returns the violations.
     async fn verify(&self) -> HashMap<&'static str, Vec<String>> {
-        let rows = self.database.collection::<bson::RawDocumentBuf>(COLLECTION);
+        let rows = self.database.collection::<bson::RawDocumentBuf>(OUTBOX);
         let documents: Vec<bson::RawDocumentBuf> = rows
             .find(doc! {})
             .await
@@ -462,7 +462,7 @@ async fn simulate(
     static SERVER: tokio::sync::OnceCell<ReplicaSet> = tokio::sync::OnceCell::const_new();
     let server = SERVER.get_or_init(|| ReplicaSet::start(1)).await;
     let database = server.client().await.database(&unique("storm"));
-    crate::init(&database, COLLECTION, None).await.unwrap();
+    crate::init(&database, OUTBOX, None).await.unwrap();
     let sim = Arc::new(Simulation {
         database,
         history: Mutex::default(),

@@ -19,25 +19,25 @@ impl Owner<'_> {
         reason: &str,
     ) -> Result<(), StopReason> {
         let stream = self.stream;
-        let (collection, sink) = (stream.dispatcher.store.name(), stream.driver().name());
+        let (outbox, sink) = (stream.dispatcher.store.name(), stream.driver().name());
         let routes = stream.routes().ids(stream.sink.routes);
         let pauses = stream.order.pauses_on_order_loss;
         let recovery = stream.cursors.recover(cursor, &routes, reason, pauses);
         match recovery.await?.ok_or(StopReason::Superseded)? {
             Recovery::Restarted => tracing::info!(
-                collection,
+                collection = outbox,
                 sink,
                 reason,
                 "cannot resume the change stream, restarting it"
             ),
             Recovery::OutOfOrder => tracing::error!(
-                collection,
+                collection = outbox,
                 sink,
                 reason,
                 "commit order was lost, delivering the outstanding rows in id order"
             ),
             Recovery::Paused => tracing::error!(
-                collection,
+                collection = outbox,
                 sink,
                 reason,
                 "commit order was lost, sink paused; `toa-outbox status` shows how to resume it in \

@@ -24,7 +24,7 @@ impl ExpiryTracker {
     pub(super) fn observe(&mut self, snapshot: &RegistrySnapshot, now: Instant) {
         let routes = snapshot.sinks().flat_map(|sink| {
             let routes = sink.routes.iter().cloned();
-            routes.map(|registration| (Some(&*sink.collection), registration))
+            routes.map(|registration| (Some(&*sink.outbox), registration))
         });
         let selectors = snapshot.open_selectors().map(|selector| (None, selector));
         self.track(routes.chain(selectors), now);
@@ -39,8 +39,8 @@ impl ExpiryTracker {
         let gap = self
             .observed_at
             .map_or(Duration::MAX, |observed_at| now - observed_at);
-        for (collection, registration) in registrations.filter(|(_, it)| it.needs_renewal()) {
-            let key = (collection.map(str::to_owned), registration.route);
+        for (outbox, registration) in registrations.filter(|(_, it)| it.needs_renewal()) {
+            let key = (outbox.map(str::to_owned), registration.route);
             // Restart the timer after a long gap, since renewals may have failed during it too.
             let since = previous.get(&key).filter(|_| gap < registration.grace / 2);
             let since = since.copied().unwrap_or(now);
@@ -52,11 +52,11 @@ impl ExpiryTracker {
     /// Returns `true` if the grace period is over and the route was seen overdue for long enough.
     pub(super) fn is_expired(
         &self,
-        collection: Option<&str>,
+        outbox: Option<&str>,
         registration: &Registration,
         now: Instant,
     ) -> bool {
-        let key = (collection.map(str::to_owned), registration.route.clone());
+        let key = (outbox.map(str::to_owned), registration.route.clone());
         let overdue = self.overdue_since.get(&key).map(|since| now - *since);
         registration.is_expired()
             && overdue.is_some_and(|overdue| overdue >= registration.renew_interval())

@@ -15,7 +15,7 @@ use crate::{
     store::{
         Fetched, Store,
         feed::{
-            Collections, Insert, InsertFeed, Position,
+            Insert, InsertFeed, OutboxSet, Position,
             change_stream::{ChangeSource, ChangeStream, InsertEvent},
         },
         mongo::{
@@ -59,20 +59,20 @@ impl InsertStream {
     /// so rows of other instances are not transferred.
     pub(crate) async fn open(
         db: &MongoDatabase,
-        collections: &Collections,
+        outboxes: &OutboxSet,
         lanes: &[u8],
     ) -> Result<Self> {
         let lanes: Vec<i32> = lanes.iter().map(|&lane| lane.into()).collect();
         let filter =
             doc! { "fullDocument.published": false, "fullDocument.lane": { "$in": lanes } };
-        let pipeline = inserts_into(collections, filter);
+        let pipeline = inserts_into(outboxes, filter);
         Self::open_with(db, db.database().watch(), pipeline).await
     }
 
     /// Watches all inserts, including malformed rows. Empties `event` unless `with_payload` is set.
     pub(crate) async fn open_all(
         db: &MongoDatabase,
-        collections: &Collections,
+        outboxes: &OutboxSet,
         with_payload: bool,
     ) -> Result<Self> {
         // Keep `event` with only its name and key, so that it is still recognized as a row.
@@ -82,7 +82,7 @@ impl InsertStream {
             "key": event_key_expr("$fullDocument.event"),
         };
         let event = doc! { "$cond": [has_event, summary, "$$REMOVE"] };
-        let mut pipeline = inserts_into(collections, doc! {});
+        let mut pipeline = inserts_into(outboxes, doc! {});
         pipeline.extend((!with_payload).then(|| doc! { "$set": { "fullDocument.event": event } }));
         Self::open_with(db, db.database().watch(), pipeline).await
     }
@@ -203,7 +203,7 @@ impl InsertFeed for InsertStream {
             Some(Insert {
                 row: codec::decode(raw, self.require_digest),
                 position: to_position(event.cluster_time()?),
-                collection: event.collection()?.to_owned(),
+                outbox: event.outbox()?.to_owned(),
                 summary: summarize(raw),
                 is_row: codec::is_row(raw),
             })
@@ -232,7 +232,7 @@ impl ChangeEvent {
 }
 
 impl InsertEvent for ChangeEvent {
-    fn collection(&self) -> Option<&str> {
+    fn outbox(&self) -> Option<&str> {
         let namespace = self.0.get_document("ns").ok()?;
         namespace.get_str("coll").ok()
     }
@@ -248,10 +248,8 @@ impl InsertEvent for ChangeEvent {
 
 #[async_trait]
 impl ChangeSource for MongoDatabase {
-    async fn open(&self, collections: &Collections, lanes: &[u8]) -> Result<Box<dyn ChangeStream>> {
-        Ok(Box::new(
-            InsertStream::open(self, collections, lanes).await?,
-        ))
+    async fn open(&self, outboxes: &OutboxSet, lanes: &[u8]) -> Result<Box<dyn ChangeStream>> {
+        Ok(Box::new(InsertStream::open(self, outboxes, lanes).await?))
     }
 
     async fn fence(&self) -> Result<Timestamp> {
@@ -313,15 +311,15 @@ fn inserts(mut filter: Document) -> Document {
 }
 
 /// Like [`inserts`], for a stream of the whole database.
-fn inserts_into(collections: &Collections, mut filter: Document) -> Vec<Document> {
-    match collections {
-        Collections::Only(names) => {
+fn inserts_into(outboxes: &OutboxSet, mut filter: Document) -> Vec<Document> {
+    match outboxes {
+        OutboxSet::Only(names) => {
             filter.insert("ns.coll", doc! { "$in": names });
             vec![inserts(filter)]
         }
         // The server would push a `$match` down into its oplog scan, and there compile the pattern
         // anew for every write, including our own updates.
-        Collections::All => {
+        OutboxSet::All => {
             let is_outbox =
                 doc! { "$regexMatch": { "input": "$ns.coll", "regex": OUTBOX_PATTERN } };
             let keep = doc! { "$redact": { "$cond": [is_outbox, "$$KEEP", "$$PRUNE"] } };

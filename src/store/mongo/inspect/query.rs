@@ -482,7 +482,7 @@ impl MongoStore {
         let diagnosis = needs_validation.then(|| self.diagnose(raw)).flatten();
         RowMatch {
             component: component.to_owned(),
-            collection: self.collection.to_string(),
+            outbox: self.collection.to_string(),
             problem: diagnosis.map(|it| it.message),
             bytes: codec::get_i64(raw, "_bytes")
                 .map_or(raw.as_bytes().len() as u64, i64::unsigned_abs),

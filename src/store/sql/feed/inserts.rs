@@ -84,7 +84,7 @@ impl InsertFeed for Feed {
             if let Some(record) = self.buffer.pop_front() {
                 return Ok(Some(Insert {
                     position: Position(record.count(column::ID)),
-                    collection: table.name.clone(),
+                    outbox: table.name.clone(),
                     summary: summarize(&record),
                     is_row: true,
                     row: table.decode(record),

@@ -64,7 +64,7 @@ impl Table {
     ) -> Option<RowMatch> {
         Some(RowMatch {
             component: component.to_owned(),
-            collection: self.name.clone(),
+            outbox: self.name.clone(),
             row: summarize(&record),
             bytes: record.count(column::SIZE),
             stored: codec::stored_ref(&record)?,
