@@ -44,7 +44,7 @@ lint: lint-release ## check formatting, clippy, licenses, module layering, docs,
 	@python3 $(support)/layers.py
 	.servers/deny/bin/cargo-deny --log-level error check licenses bans
 	@! $(others) | xargs grep -nE '"((deliveries|dead|reopened)(\.[a-zA-Z]+)?|skipped\.[a-zA-Z]+|routedAt)" *:' || { echo 'only src/store may name the stored delivery fields'; exit 1; }
-	@! $(others) ! -path 'src/model/transition*' ! -path src/admin/replay/apply.rs ! -path src/relay/attach/registration.rs ! -path src/relay/upkeep/cleanup.rs ! -path src/relay/upkeep/gaps.rs | xargs grep -nE '\b(Transition::|RowUpdate)' || { echo 'only the completer, registration, route cleanup, gaps, backfill and replay may change delivery state'; exit 1; }
+	@! $(others) ! -path 'src/model/transition*' ! -path src/admin/replay/apply.rs ! -path src/relay/upkeep/cleanup.rs | xargs grep -nE '\b(Transition::|RowUpdate)' || { echo 'only the completer, route cleanup, backfill and replay may change delivery state'; exit 1; }
 	@! grep -rnE '\b(counter|gauge|histogram)!\("' src || { echo 'declare the metric and its help text in src/telemetry/metrics/catalog.rs'; exit 1; }
 	cargo clippy --workspace --lib --bins --examples --benches --test '*' --features micro,opentelemetry,$(optional) -- -D warnings
 	cargo clippy --workspace --lib --bins --examples --test integration --features opentelemetry -- -D warnings

@@ -16,7 +16,6 @@ use crate::{
         route::RouteId,
         row::{Date, RowRef},
         sink::IssueScope,
-        transition::Transition,
     },
     operations::Operations,
     registry::{
@@ -25,7 +24,7 @@ use crate::{
     },
     relay::{
         pipeline::completer::BATCH_SIZE,
-        upkeep::cleanup::{expire_if_orphaned, reassign_route},
+        upkeep::cleanup::{expire_if_orphaned, reassign_route, skip_rows},
     },
     routing::{component::Component, routes::Routes},
     settings::Settings,
@@ -307,12 +306,7 @@ async fn skip(
         }
         // Every snapshot from here on was read after the rows were listed.
         let snapshot = cache.fresh_snapshot().await?;
-        let registered = snapshot.registered_routes(outbox, &Routes::default());
-        let transition = Transition::SkipBacklog {
-            routes: &routes,
-            registry: &registered,
-        };
-        rows += store.apply(&batch, &transition).await?;
+        rows += skip_rows(store, &batch, &routes, &snapshot).await?;
     }
     for record in &records {
         let sink = &record.sink;

@@ -141,6 +141,28 @@ pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[Route
     Ok(())
 }
 
+/// Skips the `routes` of a sink that starts now. `snapshot` must be read after `rows` were listed.
+pub(crate) async fn skip_rows(
+    store: &StoreRef,
+    rows: &[RowRef],
+    routes: &[RouteId],
+    snapshot: &RegistrySnapshot,
+) -> Result<u64> {
+    let registry = &snapshot.registered_routes(store.outbox(), &Routes::default());
+    let transition = Transition::SkipBacklog { routes, registry };
+    store.apply(rows, &transition).await
+}
+
+/// Gives `route` a dead letter in those of `rows` that finished without it while it was expired.
+pub(super) async fn dead_letter_missed(
+    store: &StoreRef,
+    rows: &[RowRef],
+    route: &RouteId,
+) -> Result<u64> {
+    let transition = Transition::DeadLetterMissed(route);
+    store.apply(rows, &transition).await
+}
+
 /// Deletes a removed route from one batch of rows and returns their number. Returns `None` if no
 /// rows remain or the route was registered again.
 pub(crate) async fn release_route(

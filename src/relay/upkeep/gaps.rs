@@ -7,14 +7,10 @@ use std::{collections::HashMap, sync::Arc};
 
 use tokio::time::Instant;
 
+use super::cleanup::dead_letter_missed;
 use crate::{
     error::Result,
-    model::{
-        lane::LANES,
-        route::RouteId,
-        row::RowRef,
-        transition::{Transition, missed_fingerprint},
-    },
+    model::{lane::LANES, route::RouteId, row::RowRef, transition::missed_fingerprint},
     operations::Operation,
     registry::{Gap, PROPAGATION_DELAY, RegistrySnapshot, cache::RegistryCache},
     relay::pipeline::{
@@ -152,8 +148,7 @@ impl GapKeeper {
                     }
                 }
                 for (route, rows) in groups {
-                    let transition = Transition::DeadLetterMissed(route);
-                    count += self.store.apply(&rows, &transition).await?;
+                    count += dead_letter_missed(&self.store, &rows, route).await?;
                 }
             }
         }
