@@ -52,7 +52,7 @@ use crate::{
     operations::{Operation, Operations},
     registry::cache::RegistryCache,
     settings::Settings,
-    store::{DatabaseRef, MONGODB, NewRows, RelayGuard, RelayRole, StoreRef},
+    store::{DatabaseRef, NewRows, RelayGuard, RelayRole, StoreRef},
     telemetry::metrics,
 };
 use attach::{Attacher, PlannedOutbox};
@@ -445,9 +445,9 @@ impl Relay {
     /// has no change stream, makes the pumps poll frequently instead.
     fn start_listener(&self) {
         let capabilities = self.database.capabilities();
-        // A service on MongoDB has its commit hook. But only a lane's owner sends to a key-ordered
-        // sink, so it has to see other instances' rows.
-        let has_commit_hook = self.role == RelayRole::Embedded && capabilities.kind == MONGODB;
+        // The commit hook is not enough for key order: only a lane's owner sends, so it has to see
+        // the rows of other instances.
+        let has_commit_hook = self.role == RelayRole::Embedded && capabilities.has_commit_hook;
         let dispatchers = self.dispatchers.list();
         let is_keyed = dispatchers.iter().any(|it| !it.sequencers.is_empty());
         if self.settings.defer || has_commit_hook && !is_keyed {

@@ -116,6 +116,8 @@ pub(crate) struct Capabilities<'a> {
     /// Whether rows can hold entity changes. Otherwise they hold only named events, and the routes
     /// of entity labels are registered but never used.
     pub(crate) has_entities: bool,
+    /// Whether the library commits the application's transactions, and so learns of its own rows.
+    pub(crate) has_commit_hook: bool,
     pub(crate) is_sharded: bool,
     /// Whether the database itself can refuse inserts into a full outbox.
     pub(crate) can_limit_size: bool,

@@ -54,6 +54,7 @@ impl Database for MongoDatabase {
         Capabilities {
             kind: crate::store::MONGODB,
             has_entities: true,
+            has_commit_hook: true,
             is_sharded: self.is_sharded(),
             can_limit_size: false,
             new_rows,

@@ -68,6 +68,7 @@ impl Database for SqlDatabase {
         Capabilities {
             kind: self.dialect.name(),
             has_entities: false,
+            has_commit_hook: false,
             is_sharded: false,
             can_limit_size: self.dialect == Dialect::Sqlite,
             new_rows: NewRows::Poll {
