@@ -173,7 +173,8 @@ impl Default for Settings {
     }
 }
 
-/// Omits connection strings, which may contain credentials.
+/// Omits connection strings, which may contain credentials, and `amqp_key`, in case it is set to the
+/// key instead of its path.
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Settings")
@@ -184,7 +185,7 @@ impl fmt::Debug for Settings {
             .field("amqp_file", &self.amqp_file)
             .field("amqp_ca", &self.amqp_ca)
             .field("amqp_cert", &self.amqp_cert)
-            .field("amqp_key", &self.amqp_key)
+            .field("amqp_key", &self.amqp_key.as_ref().map(|_| "…"))
             .field("mandatory", &self.mandatory)
             .field("interval", &self.interval)
             .field("batch", &self.batch)
