@@ -124,6 +124,11 @@ impl SinkCursor {
     /// Increments the epoch, which fences earlier owners. Returns `None` if the cursor is missing.
     pub(crate) async fn acquire(&self) -> Result<Option<Cursor>> {
         let operation = "acquiring the cursor of an ordered sink";
+        if let Some(log) = self.log() {
+            // Every batch of a running snapshot changes the cursor, which would starve a swap.
+            let stored = log.increment_epoch(operation, &self.id).await?;
+            return Ok(stored.as_ref().map(Cursor::parse));
+        }
         let update = self.registry.update(operation, &self.id, |stored, _| {
             stored.insert("epoch", Cursor::parse(stored).epoch + 1);
             Ok(Some(Cursor::parse(stored)))

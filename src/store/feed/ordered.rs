@@ -59,6 +59,14 @@ pub(crate) trait CommitLog: ChangeSource {
     /// Returns `true` if `outbox` has a row that is [queued](Unsent::Queued) on `routes` of `sink`.
     async fn has_queued(&self, outbox: &str, sink: &str, routes: &[RouteId]) -> Result<bool>;
 
+    /// Durably increments the `epoch` of a cursor without reading it first. Returns the new
+    /// document, or `None` if it is missing.
+    async fn increment_epoch(
+        &self,
+        operation: &'static str,
+        id: &Document,
+    ) -> Result<Option<Document>>;
+
     /// Durably sets `fields` in a registry document without reading it. With a `phase`, does so
     /// only in a cursor that has it. Otherwise, creates a missing document.
     async fn set_fields(

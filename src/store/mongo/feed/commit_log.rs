@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use bson::{Bson, Document, doc};
-use mongodb::options::ReadConcern;
+use mongodb::options::{ReadConcern, ReturnDocument};
 
 use super::sink_rows::{SinkRows, retry_transient};
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
             collection::MongoStore,
             connection::{
                 clients::MongoDatabase,
-                request::{fetch_all, start_transaction, timed, upsert},
+                request::{WRITE_TIMEOUT, fetch_all, start_transaction, timed, upsert},
             },
             schema::catalog,
         },
@@ -62,6 +62,19 @@ impl CommitLog for MongoDatabase {
             }
         }
         Ok(false)
+    }
+
+    async fn increment_epoch(
+        &self,
+        operation: &'static str,
+        id: &Document,
+    ) -> Result<Option<Document>> {
+        let cursors = &self.registry();
+        let request = cursors
+            .find_one_and_update(doc! { "_id": id }, doc! { "$inc": { "epoch": 1_i64 } })
+            .max_time(WRITE_TIMEOUT)
+            .return_document(ReturnDocument::After);
+        timed(cursors, operation, request).await
     }
 
     async fn set_fields(
