@@ -66,6 +66,29 @@ async fn list_sorts_oldest_first_across_components() {
     );
 }
 
+/// `status` counts these rows, so an operator must be able to find them.
+#[tokio::test]
+async fn list_includes_rows_with_broken_delivery_lists() {
+    let fixture = Fixture::new().await;
+    let empty = with(row("empty", 2), "deliveries", Bson::Array(Vec::new()));
+    let unparsable = with(row("unparsable", 1), "dead", vec![doc! { "sink": "amqp" }]);
+    fixture
+        .insert([empty, with(unparsable, "published", true)])
+        .await;
+
+    for (state, expected) in [
+        ("outstanding", &["empty"][..]),
+        ("dead", &["unparsable"][..]),
+        ("all", &["empty", "unparsable"][..]),
+    ] {
+        let output = fixture.run(&["list", "--json", "--state", state]).await;
+        let rows = output.assert_code(0).json();
+        let mut ids = Vec::from_iter(rows.iter().map(|row| row["id"].as_str().unwrap()));
+        ids.sort_unstable();
+        assert_eq!(ids, expected, "{state}");
+    }
+}
+
 #[tokio::test]
 async fn list_filters_by_label() {
     let fixture = Fixture::new().await;
