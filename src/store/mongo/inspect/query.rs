@@ -374,7 +374,12 @@ impl Filter {
         // Only the client can tell whether a row is unreadable, and sorting all suspects is costly.
         let is_sortable = self.state() != StateFilter::Unreadable;
         let direction = if self.newest { -1 } else { 1 };
-        let sort = is_sortable.then(|| doc! { "$sort": { scan.time_field: direction } });
+        let mut order = doc! { scan.time_field: direction };
+        if !scan.is_sorted {
+            // A sort in memory orders equal times differently for each limit, so pages would overlap.
+            order.insert("_id", 1);
+        }
+        let sort = is_sortable.then(|| doc! { "$sort": order });
         let mut stages = vec![self.index_stage(scan)];
         stages.extend(sort.clone().filter(|_| scan.is_sorted));
         stages.extend(self.window_of(scan).map(|rows| doc! { "$limit": rows }));
