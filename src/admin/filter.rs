@@ -12,14 +12,22 @@ const DEFAULT_LIMIT: u32 = 100;
 /// A new filter has no conditions, starts with the oldest row and selects at most 100 rows.
 #[derive(Clone, Debug)]
 #[must_use]
-pub struct Filter(inspect::Filter);
+pub struct Filter {
+    query: inspect::Filter,
+    /// Whether [`ids`](Self::ids) was called. A store would take an empty list to mean any row.
+    needs_ids: bool,
+}
 
 impl Default for Filter {
     fn default() -> Self {
-        Self(inspect::Filter {
+        let query = inspect::Filter {
             limit: DEFAULT_LIMIT,
             ..inspect::Filter::default()
-        })
+        };
+        Self {
+            query,
+            needs_ids: false,
+        }
     }
 }
 
@@ -31,74 +39,93 @@ impl Filter {
 
     /// Selects the row with this id, as text or as a [`RowId`](crate::RowId). Can be repeated.
     pub fn id(mut self, id: impl ToString) -> Self {
-        self.0.ids.push(id.to_string());
+        self.query.ids.push(id.to_string());
+        self
+    }
+
+    /// Selects the rows with these ids. Using the filter fails if it has no id at all.
+    ///
+    /// Prefer this to calling [`id`](Self::id) in a loop: for an empty list, that leaves a filter
+    /// that selects **every** row that meets its other conditions.
+    pub fn ids(mut self, ids: impl IntoIterator<Item = impl ToString>) -> Self {
+        self.query
+            .ids
+            .extend(ids.into_iter().map(|id| id.to_string()));
+        self.needs_ids = true;
         self
     }
 
     /// Selects the deliveries in this state. Each method of [`Admin`](super::Admin) has a default.
     pub fn state(mut self, state: StateFilter) -> Self {
-        self.0.state = Some(state);
+        self.query.state = Some(state);
         self
     }
 
     /// Selects the deliveries to this sink or handler.
     pub fn sink(mut self, name: impl Into<String>) -> Self {
-        self.0.sink = Some(name.into());
+        self.query.sink = Some(name.into());
         self
     }
 
     /// Selects the events with this name or entity label, such as `placed`. Can be repeated.
     pub fn event(mut self, name: impl Into<String>) -> Self {
-        self.0.labels.push(name.into());
+        self.query.labels.push(name.into());
         self
     }
 
     /// Selects the deliveries with exactly this last error or
     /// [skip reason](super::Delivery::skip_reason).
     pub fn reason(mut self, text: impl Into<String>) -> Self {
-        self.0.reason = Some(text.into());
+        self.query.reason = Some(text.into());
         self
     }
 
     /// Selects the rows with this ordering key, event key or entity id, in sequence order.
     pub fn key(mut self, key: impl Into<String>) -> Self {
-        self.0.key = Some(key.into());
+        self.query.key = Some(key.into());
         self
     }
 
     /// Selects the rows that became due, dead or delivered at or after `time`.
     pub fn since(mut self, time: SystemTime) -> Self {
-        self.0.since = Some(time.into());
+        self.query.since = Some(time.into());
         self
     }
 
     /// Selects the rows that became due, dead or delivered before `time`.
     pub fn until(mut self, time: SystemTime) -> Self {
-        self.0.until = Some(time.into());
+        self.query.until = Some(time.into());
         self
     }
 
     /// Selects at most this many rows, from 1 to 100,000. Defaults to 100. Ignored with ids.
     pub fn limit(mut self, rows: u32) -> Self {
-        self.0.limit = rows;
+        self.query.limit = rows;
         self
     }
 
     /// Starts with the newest row.
     pub fn newest_first(mut self) -> Self {
-        self.0.newest = true;
+        self.query.newest = true;
         self
     }
 
-    /// Fails if the limit is out of range. A store would take 0 to mean no limit.
+    /// Fails for an empty list of ids, or a limit out of range. A store would take 0 as no limit.
     pub(super) fn validate(self) -> Result<inspect::Filter> {
-        if !(1..=MAX_ROWS).contains(&self.0.limit) {
+        if self.needs_ids && self.query.ids.is_empty() {
+            return Err(invalid_arg(
+                "Filter::ids",
+                "",
+                "expected at least one row id",
+            ));
+        }
+        if !(1..=MAX_ROWS).contains(&self.query.limit) {
             let (limit, expected) = (
-                self.0.limit.to_string(),
+                self.query.limit.to_string(),
                 format!("expected 1 to {MAX_ROWS}"),
             );
             return Err(invalid_arg("Filter::limit", &limit, expected));
         }
-        Ok(self.0)
+        Ok(self.query)
     }
 }
