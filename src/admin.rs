@@ -5,7 +5,7 @@
 //!
 //! - A replay or discard needs row ids, a sink or a state, and by default selects at most 100 rows.
 //! - Replaying or resuming more than 100 rows needs an [approval](Limits::approval).
-//! - An unknown sink is an error, not an empty result.
+//! - A sink that no outbox of the database has is an error, not an empty result.
 //! - Discarding an outstanding delivery is recorded in the audit log.
 //!
 //! ```no_run

@@ -49,6 +49,9 @@ pub struct RowDetails {
 impl RowDetails {
     /// Returns the stored fields as relaxed Extended JSON. On every store, they have the shape of a
     /// MongoDB row, with the event under `event`.
+    ///
+    /// That is `{ name, key, payload }` for a named event, and `{ origin, state, trailers, input }`
+    /// for a change. Fields were [redacted](crate::Redact) before they were stored.
     pub fn fields(&self) -> &Value {
         &self.row
     }
@@ -59,6 +62,9 @@ impl RowDetails {
     }
 
     /// Returns one delivery for each sink that selects the event, or for each of its labels.
+    ///
+    /// The conditions of labels are evaluated as this process declares them. An event that cannot
+    /// be decoded has no deliveries.
     pub fn deliveries(&self) -> impl Iterator<Item = &Delivery> {
         self.routes.iter().map(|(delivery, _)| delivery)
     }

@@ -68,6 +68,8 @@ impl Filter {
     }
 
     /// Selects the events with this name or entity label, such as `placed`. Can be repeated.
+    ///
+    /// The name has no component prefix and no wildcards. An unknown one matches nothing.
     pub fn event(mut self, name: impl Into<String>) -> Self {
         self.query.labels.push(name.into());
         self
@@ -81,12 +83,18 @@ impl Filter {
     }
 
     /// Selects the rows with this ordering key, event key or entity id, in sequence order.
+    ///
+    /// Pass it as [listed](super::ListedRow::key). If it is [redacted](crate::Redact), that is its hash.
     pub fn key(mut self, key: impl Into<String>) -> Self {
         self.query.key = Some(key.into());
         self
     }
 
     /// Selects the rows that became due, dead or delivered at or after `time`.
+    ///
+    /// [`StateFilter::Dead`] compares when a delivery was dead-lettered. The other states compare
+    /// when the row [finished](super::ListedRow::finished_at) on its last sink, or else when it
+    /// became [due](super::ListedRow::due_at). Times are stored in whole milliseconds.
     pub fn since(mut self, time: SystemTime) -> Self {
         self.query.since = Some(time.into());
         self

@@ -83,7 +83,8 @@ impl Admin {
         }
     }
 
-    /// Sets the name under which the audit log records actions, such as that of a signed-in user.
+    /// Sets the name under which the audit log records a [discard](Self::discard) of outstanding
+    /// deliveries, such as that of a signed-in user. Other actions are not recorded there.
     /// Defaults to `<namespace>.<name> (library)`.
     #[must_use]
     pub fn with_actor(mut self, name: &str) -> Self {
@@ -97,16 +98,17 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Setting`] if the limit is out of range, or if no row matches and the
-    /// filter names an unknown sink.
+    /// Returns [`Error::Setting`] if the limit is out of range, if [`Filter::ids`] is empty, or if
+    /// no row matches and the filter names an unknown sink.
     pub async fn list(&self, filter: Filter) -> Result<RowList> {
         self.list_from(filter, 0).await
     }
 
     /// Like [`list`](Self::list), but skips the first `offset` matching rows.
     ///
-    /// The skipped rows are read again, and pages shift when rows change their state. To work
-    /// through many rows, narrow the filter with [`Filter::since`] instead.
+    /// The skipped rows are read again, and pages shift when rows change their state. So after
+    /// replaying or discarding a page, list from the start again. [`Filter::since`] cannot replace
+    /// the offset, because more than a page of rows can have the same time.
     ///
     /// # Errors
     ///
@@ -145,6 +147,9 @@ impl Admin {
     /// - An id alone selects the row's unfinished deliveries, or else its skipped ones, or else all
     ///   of them. **Repeating such a replay can therefore send duplicates.** Add
     ///   [`StateFilter::Dead`](super::StateFilter::Dead) to make it idempotent.
+    /// - An id with a sink or an event selects those deliveries in any state, also delivered ones.
+    /// - Delivered rows match again once they are resent. To replay them in several calls, set
+    ///   [`Filter::until`] to a time before the first.
     /// - An outstanding delivery only has its backoff cleared, and so has its sink.
     ///
     /// A replayed event can arrive after later events of its key, even on an ordered sink.
@@ -157,7 +162,9 @@ impl Admin {
     ///
     /// Without a state, it selects dead letters. An id also selects a row that is unreadable,
     /// scheduled or unroutable and, with a sink, its outstanding deliveries to that sink.
-    /// Discarding an outstanding delivery is recorded in the audit log, which the console shows.
+    /// Discarding an outstanding delivery is recorded in the audit log, which the console shows. It
+    /// does not recall a message that is being sent. A key that the delivery blocked continues
+    /// within 12 poll intervals.
     ///
     /// See [`Action`] for errors and cancel safety.
     pub fn discard(&self, filter: Filter) -> Action {
@@ -189,6 +196,7 @@ impl Admin {
     /// - [`Error::Setting`] for an unknown sink, another circuit id, or a backlog that exceeds
     ///   `limits` or needs an [approval](Limits::approval). The sink stays paused.
     /// - [`Error::ActionFailed`] if the wait fails. The sink is then paused again.
+    /// - [`Error::Store`], after which the sink may be resumed.
     ///
     /// # Cancel safety
     ///
@@ -249,12 +257,16 @@ impl fmt::Debug for Admin {
 /// A [replay](Admin::replay) or a [discard](Admin::discard). Await it to get its [`Summary`].
 ///
 /// All rows are selected before any is changed. A delivery whose state changes in between is left
-/// as it is.
+/// as it is, so concurrent actions on a dead letter change it once.
+///
+/// **`Ok` does not mean that anything was changed.** An id that is unknown, belongs to another
+/// outbox or does not match is only a [warning](Summary::warnings), although the command fails for
+/// it. Check [`Summary::rows`] and [`Summary::truncated`].
 ///
 /// # Errors
 ///
-/// - [`Error::Setting`], and nothing is changed, if the filter has no id, sink or state, if it names
-///   an unknown sink, if a discard selects delivered rows, or if a replay needs an
+/// - [`Error::Setting`], and nothing is changed, if the filter has no id, sink or state, if it is
+///   invalid as for [`Admin::list`], if a discard selects delivered rows, or if a replay needs an
 ///   [approval](Limits::approval).
 /// - [`Error::Unsupported`] if a newer release has upgraded the outbox's format.
 /// - [`Error::ActionFailed`] if the [canary](Limits::canary) is not delivered.

@@ -34,7 +34,7 @@ impl Limits {
         Self::default()
     }
 
-    /// Stops a replay after this many rows, and refuses a resume with a larger backlog. A backlog
+    /// Stops an action after this many rows, and refuses a resume with a larger backlog. A backlog
     /// of 10,000 rows or more always counts as larger.
     pub fn max_rows(mut self, rows: u64) -> Self {
         self.max_rows = Some(rows);
@@ -47,7 +47,7 @@ impl Limits {
         self
     }
 
-    /// Stops a replay after this time. A resume waits this long for the backlog to drain, and
+    /// Stops an action after this time. A resume waits this long for the backlog to drain, and
     /// otherwise pauses the sink again.
     pub fn max_time(mut self, time: Duration) -> Self {
         // Keeps a deadline from overflowing.

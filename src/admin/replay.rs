@@ -119,7 +119,7 @@ pub(crate) struct SelectedDeadLetter {
 pub struct Summary {
     /// The rows that were changed.
     pub rows: u64,
-    /// The deliveries that were changed.
+    /// The deliveries that were changed, including outstanding ones whose backoff was cleared.
     pub deliveries: u64,
     /// The stored size of the changed rows, in bytes.
     pub bytes: u64,
