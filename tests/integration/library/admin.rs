@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -31,6 +31,13 @@ struct Handler {
     is_failing: AtomicBool,
     /// The ids of the rows that it accepted.
     handled: Mutex<Vec<String>>,
+    /// The id of a row that it never accepts.
+    poison: Option<&'static str>,
+    failures: AtomicUsize,
+    /// Whether it has key order and retries forever. Otherwise its first failure is a dead letter.
+    is_ordered: bool,
+    /// Counts the messages of a second handler, which accepts all.
+    sibling: Option<Arc<AtomicUsize>>,
 }
 
 impl Handler {
@@ -38,13 +45,23 @@ impl Handler {
         self.handled.lock().unwrap().clone()
     }
 
-    /// Adds the handler. Its first failure is a dead letter.
-    fn add_to<D>(self: Arc<Self>, builder: Builder<D>) -> Builder<D> {
-        let options = SinkOptions::new().retry(RetryPolicy::backoff().max_attempts(1));
+    fn add_to<D>(self: Arc<Self>, mut builder: Builder<D>) -> Builder<D> {
+        let options = if self.is_ordered {
+            SinkOptions::key_order().retry(RetryPolicy::forever())
+        } else {
+            SinkOptions::new().retry(RetryPolicy::backoff().max_attempts(1))
+        };
+        if let Some(count) = self.sibling.clone() {
+            builder = builder.consume("shipping", "*", move |_| {
+                count.fetch_add(1, Relaxed);
+                async { Ok(()) }
+            });
+        }
         let builder = builder.consume(SINK, "*", move |message| {
             let handler = self.clone();
             async move {
-                if handler.is_failing.load(Relaxed) {
+                if handler.is_failing.load(Relaxed) || handler.poison == Some(message.row_id()) {
+                    handler.failures.fetch_add(1, Relaxed);
                     return Err(FAILURE.into());
                 }
                 let id = message.row_id().to_owned();
@@ -73,7 +90,8 @@ impl Database {
 
     /// Opens the outbox with `handler` as its only sink, or without any.
     async fn open(&self, handler: Option<&Arc<Handler>>) -> Service {
-        let component = Component::new("tea", "pots");
+        let is_ordered = handler.is_some_and(|it| it.is_ordered);
+        let component = Component::new("tea", "pots").ordered(is_ordered);
         let settings = Settings {
             interval: Duration::from_millis(100),
             heartbeat: Duration::from_millis(500),
@@ -136,7 +154,11 @@ impl Service {
     /// Commits one event for each of `ids`, in one transaction.
     async fn emit(&self, ids: &[impl ToString]) {
         let event = |id| Event::named("boiled", doc! {}).id(RowId::Text(id));
-        let events = Vec::from_iter(ids.iter().map(ToString::to_string).map(event));
+        let events = ids.iter().map(ToString::to_string).map(event);
+        self.commit(events.collect()).await;
+    }
+
+    async fn commit(&self, events: Vec<Event>) {
         macro_rules! emit_sql {
             ($outbox:expr, $pool:expr) => {{
                 let mut tx = $pool.begin().await.unwrap();
@@ -313,6 +335,8 @@ async fn unsafe_actions_are_refused() {
     assert_refused(admin.replay(Filter::new().key("7")).await, "pass row ids");
     assert_refused(admin.discard(delivered()).await, "Filter::state");
     assert_refused(admin.discard(dead().limit(0)).await, "Filter::limit");
+    let no_ids = dead().sink(SINK).ids(Vec::<String>::new());
+    assert_refused(admin.discard(no_ids).await, "Filter::ids");
     let unknown = "unknown sink; expected one of billing";
     assert_refused(admin.list(dead().sink("biling")).await, unknown);
     assert_refused(admin.discard(dead().sink("biling")).await, unknown);
@@ -327,4 +351,102 @@ async fn unsafe_actions_are_refused() {
     assert_eq!((preview.rows, preview.truncated), (100, true));
     let approved = replay_all().limits(Limits::new().approval("OPS-17"));
     assert_eq!(approved.await.unwrap().rows, 101);
+}
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn delivered_rows_are_replayed_by_time_range_to_one_sink() {
+    let sibling = Arc::new(AtomicUsize::new(0));
+    let handler = Arc::new(Handler {
+        sibling: Some(sibling.clone()),
+        ..Handler::default()
+    });
+    let database = Database::new().await;
+    let service = database.open(Some(&handler)).await;
+    let admin = service.admin();
+    let delivered = || Filter::new().state(StateFilter::Delivered);
+    for (index, id) in ["a", "b", "c"].into_iter().enumerate() {
+        // Gives each row a millisecond of its own.
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        service.emit(&[id]).await;
+        wait_listed(&admin, delivered(), index + 1).await;
+    }
+    let rows = admin.list(delivered()).await.unwrap().rows;
+    let (since, until) = (rows[1].finished_at.unwrap(), rows[2].finished_at.unwrap());
+    let range = delivered().sink(SINK).since(since).until(until);
+
+    let replayed = admin.replay(range.clone()).await.unwrap();
+    assert_eq!((replayed.rows, replayed.deliveries), (1, 1));
+    wait_listed(&admin, delivered(), 3).await;
+    assert_eq!(handler.handled(), ["a", "b", "c", "b"]);
+    assert_eq!(sibling.load(Relaxed), 3);
+
+    // The row has left the range.
+    assert_eq!(admin.replay(range).await.unwrap().rows, 0);
+    let other_event = admin.replay(delivered().event("unknown")).await.unwrap();
+    assert_eq!(other_event.rows, 0);
+    let unknown = admin.replay(Filter::new().ids(["unknown"])).await.unwrap();
+    assert_eq!((unknown.rows, unknown.warnings.len()), (0, 1));
+    service.shutdown().await;
+}
+
+#[store_test(mongodb, sql)]
+#[tokio::test]
+async fn dead_letters_of_one_batch_are_paged_and_replayed_once() {
+    let (database, handler) = (Database::new().await, Arc::new(Handler::default()));
+    let service = database.open(Some(&handler)).await;
+    let admin = service.admin();
+    handler.is_failing.store(true, Relaxed);
+    let ids = Vec::from_iter((10..40).map(|number| format!("row{number}")));
+    service.emit(&ids).await;
+    wait_listed(&admin, dead(), ids.len()).await;
+    service.shutdown().await;
+
+    let (mut listed, mut next_offset) = (Vec::new(), Some(0));
+    while let Some(offset) = next_offset {
+        let page = admin.list_from(dead().limit(4), offset).await.unwrap();
+        next_offset = page.next_offset;
+        listed.extend(page.rows.into_iter().map(|row| row.id));
+    }
+    listed.sort();
+    assert_eq!(listed, ids);
+
+    let replay = || admin.replay(dead().ids(&ids)).into_future();
+    let (first, second) = tokio::join!(replay(), replay());
+    assert_eq!(first.unwrap().deliveries + second.unwrap().deliveries, 30);
+    assert_eq!(admin.list(Filter::new()).await.unwrap().rows.len(), 30);
+}
+
+#[store_test(mongodb)]
+#[tokio::test]
+async fn discarding_a_blocking_row_unblocks_its_key() {
+    let handler = Arc::new(Handler {
+        poison: Some("a"),
+        is_ordered: true,
+        ..Handler::default()
+    });
+    let database = Database::new().await;
+    let service = database.open(Some(&handler)).await;
+    let admin = service.admin();
+    let event = |id: &str| {
+        Event::named("boiled", doc! {})
+            .id(RowId::Text(id.into()))
+            .key(7)
+    };
+    service.commit(vec![event("a"), event("b")]).await;
+    eventually(TIMEOUT, "the first row fails", async || {
+        handler.failures.load(Relaxed) > 0
+    })
+    .await;
+    assert!(handler.handled().is_empty());
+
+    // Neither an id nor a sink alone takes an outstanding delivery.
+    for filter in [Filter::new().id("a"), Filter::new().sink(SINK)] {
+        assert_eq!(admin.discard(filter).await.unwrap().deliveries, 0);
+    }
+    let discarded = admin.discard(Filter::new().id("a").sink(SINK)).await;
+    assert_eq!(discarded.unwrap().deliveries, 1);
+    wait_delivered(&admin, "b").await;
+    assert_eq!(state(&admin, "a").await, DeliveryState::Skipped);
+    service.shutdown().await;
 }
