@@ -362,13 +362,7 @@ impl Init {
         if self.shard {
             let snapshot = registry.load().await?;
             let sink = config.ordered_sink(component, &snapshot)?;
-            store.shard(sink.as_deref(), ordered).await?;
-            let counters = if ordered {
-                ", with its key counters"
-            } else {
-                ""
-            };
-            report(format!("sharded by _id{counters}"));
+            report(self.shard_outbox(&store, sink.as_deref()).await?);
         }
         if self.clear_embedded && registry.clear_embedded(outbox_name).await? {
             report("no longer embedded".into());
@@ -406,6 +400,21 @@ impl Init {
         }
         lines.extend(warnings.iter().map(|text| format!("warning: {text}")));
         Ok((json, lines))
+    }
+
+    /// Shards the outbox, and returns the line for the report.
+    async fn shard_outbox(
+        &self,
+        store: &StoreRef,
+        ordered_sink: Option<&str>,
+    ) -> Result<String, Error> {
+        store.shard(ordered_sink, self.ordered).await?;
+        let counters = if self.ordered {
+            ", with its key counters"
+        } else {
+            ""
+        };
+        Ok(format!("sharded by _id{counters}"))
     }
 
     async fn warnings(&self, store: &StoreRef, retention: Option<Retention>) -> Vec<String> {
