@@ -429,13 +429,20 @@ fn is_carried_by(route: &RouteId) -> Document {
     is_named(doc! { "$regex": regex })
 }
 
+/// What the scans of one query share.
+struct Query {
+    component: String,
+    filter: Filter,
+    routes: Vec<(RouteId, Date)>,
+}
+
 /// The selected rows of one scan.
 ///
 /// The server first returns only as many rows as the filter asks for, so that it need not sort all
 /// of them. If the filter rejects any of those, the scan is repeated without a limit.
 struct Matches<'a> {
     store: &'a MongoStore,
-    query: Arc<(String, Filter, Vec<(RouteId, Date)>)>,
+    query: Arc<Query>,
     scan: Scan,
     cursor: Cursor<RawDocumentBuf>,
     /// How many more rows the server may return, if it has a limit.
@@ -447,7 +454,8 @@ struct Matches<'a> {
 
 impl Matches<'_> {
     async fn next(&mut self) -> Result<Option<RowMatch>> {
-        let (store, (component, filter, routes)) = (self.store, &*self.query);
+        let (store, query) = (self.store, &*self.query);
+        let (component, filter, routes) = (&query.component, &query.filter, &query.routes);
         loop {
             let Some(raw) = timed(&store.rows(), "reading rows", self.cursor.try_next()).await?
             else {
@@ -528,7 +536,11 @@ impl MongoStore {
             Result::<_>::Ok((scan, cursors))
         };
         let scans = try_join_all(filter.scans(routes).into_iter().map(open)).await?;
-        let query = Arc::new((component.to_owned(), filter.clone(), routes.to_vec()));
+        let query = Arc::new(Query {
+            component: component.to_owned(),
+            filter: filter.clone(),
+            routes: routes.to_vec(),
+        });
         let mut streams = Vec::new();
         for (scan, cursors) in scans {
             for cursor in cursors {
