@@ -128,8 +128,8 @@ pub enum Error {
         limit: String,
     },
 
-    /// A value cannot be stored or redacted, or an event's name, id, content type or ordering key is
-    /// invalid.
+    /// A value cannot be stored or redacted, or an event's name, id, content type or ordering key
+    /// is invalid.
     #[error("cannot encode {field} of {component} as {format}: {reason}")]
     Unencodable {
         /// The part that failed, such as `the state`.

@@ -202,8 +202,8 @@ impl Registry {
     /// Registers or renews the routes of `request`, keeping those that other instances registered.
     /// Returns `true` if this call created the registration.
     ///
-    /// If the request adds routes to `snapshot`, the sink becomes active only after the longest time
-    /// for which a writer may trust an older one. [`activate`](Self::activate) shortens that.
+    /// If the request adds routes to `snapshot`, the sink becomes active only after the longest
+    /// time for which a writer may trust an older one. [`activate`](Self::activate) shortens that.
     ///
     /// A first declaration also registers the discovered routes that it displaces, without a grace
     /// period. Rows that are outstanding on them are then dead-lettered rather than dropped.

@@ -70,7 +70,8 @@ pub struct Settings {
     /// PEM file with the client private key. Set by `TOA_OUTBOX_AMQP_KEY`.
     pub amqp_key: Option<PathBuf>,
     /// Whether a message that no queue is bound for stays in the outbox, for the sinks that do not
-    /// set [`SinkOptions::mandatory`](crate::SinkOptions::mandatory). Set by `TOA_OUTBOX_MANDATORY`.
+    /// set [`SinkOptions::mandatory`](crate::SinkOptions::mandatory). Set by
+    /// `TOA_OUTBOX_MANDATORY`.
     pub mandatory: Option<bool>,
     /// Poll interval of the pump, from 10 ms to 1 hour. Defaults to 5 s and determines
     /// [`gap`](Self::gap). Set by `TOA_OUTBOX_INTERVAL`.
@@ -173,8 +174,8 @@ impl Default for Settings {
     }
 }
 
-/// Omits connection strings, which may contain credentials, and `amqp_key`, in case it is set to the
-/// key instead of its path.
+/// Omits connection strings, which may contain credentials, and `amqp_key`, in case it is set to
+/// the key instead of its path.
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Settings")

@@ -1,8 +1,8 @@
 //! The storage interface. Only this module and its submodules know the stored formats.
 //!
 //! A [`Database`] holds outboxes and the metadata that relays share. A [`Store`] is one outbox: it
-//! reads and updates rows, counts the [`Backlog`], answers operators as an [`Inspector`], and manages
-//! its [`Schema`].
+//! reads and updates rows, counts the [`Backlog`], answers operators as an [`Inspector`], and
+//! manages its [`Schema`].
 
 pub(crate) mod backlog;
 pub(crate) mod check;

@@ -184,8 +184,8 @@ fn describe_row(
     }
 }
 
-/// Adds a delivery. Of the entries for a named event under several patterns of a sink, keeps the one
-/// that says most about it.
+/// Adds a delivery. Of the entries for a named event under several patterns of a sink, keeps the
+/// one that says most about it.
 fn add_delivery(deliveries: &mut Vec<(Delivery, Rendered)>, new: (Delivery, Rendered)) {
     let rank = |(delivery, rendered): &(Delivery, Rendered)| {
         let state = match delivery.state {

@@ -84,7 +84,8 @@ impl Filter {
 
     /// Selects the rows with this ordering key, event key or entity id, in sequence order.
     ///
-    /// Pass it as [listed](super::ListedRow::key). If it is [redacted](crate::Redact), that is its hash.
+    /// Pass it as [listed](super::ListedRow::key). If it is [redacted](crate::Redact), that is its
+    /// hash.
     pub fn key(mut self, key: impl Into<String>) -> Self {
         self.query.key = Some(key.into());
         self

@@ -173,9 +173,10 @@ impl Admin {
 
     /// Pauses a sink or handler, and returns the pause in effect. An existing one is kept.
     ///
-    /// The pause applies to **every outbox of the database** that has a sink of this name, and lasts
-    /// across restarts. Instances stop sending within a few seconds, and keep the outstanding rows.
-    /// `reason` is cut to 256 characters. If this method is cancelled, the sink may be paused.
+    /// The pause applies to **every outbox of the database** that has a sink of this name, and
+    /// lasts across restarts. Instances stop sending within a few seconds, and keep the outstanding
+    /// rows. `reason` is cut to 256 characters. If this method is cancelled, the sink may be
+    /// paused.
     ///
     /// # Errors
     ///

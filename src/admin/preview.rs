@@ -63,8 +63,8 @@ impl RenderedMessage {
     }
 }
 
-/// Renders `row` for a route. Falls back to another pattern of the sink or the same label on another
-/// sink, and to the default format for a sink that is not configured here.
+/// Renders `row` for a route. Falls back to another pattern of the sink or the same label on
+/// another sink, and to the default format for a sink that is not configured here.
 pub(super) fn render(outbox: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Rendered {
     let routes = &outbox.routes;
     let by_label = || routes.list.iter().find(|route| route.id.label == id.label);

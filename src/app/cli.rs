@@ -125,8 +125,8 @@ enum Command {
     },
     /// Discard deliveries, marking them as skipped.
     ///
-    /// Selects dead letters by default. A row id also selects a row that is unreadable, scheduled or
-    /// unroutable and, with --sink, its outstanding deliveries. --state selects those in bulk.
+    /// Selects dead letters by default. A row id also selects a row that is unreadable, scheduled
+    /// or unroutable and, with --sink, its outstanding deliveries. --state selects those in bulk.
     /// Discarding an outstanding delivery is recorded in the audit log.
     ///
     /// A row with no outstanding or dead deliveries left expires after the retention period.

@@ -115,7 +115,8 @@ pub(crate) enum Transition<'a> {
     /// Any transition revives the deliveries that a row still listed when someone else finished it.
     /// Unlike [`Reopen`](Self::Reopen), this therefore also matches an outstanding one.
     ReopenUnconfirmed(&'a RouteId),
-    /// Discards an unconfirmed delivery. Matches like [`ReopenUnconfirmed`](Self::ReopenUnconfirmed).
+    /// Discards an unconfirmed delivery. Matches like
+    /// [`ReopenUnconfirmed`](Self::ReopenUnconfirmed).
     DiscardUnconfirmed(&'a RouteId),
     /// Makes a failed delivery due now. Does not match a delivery that was never attempted, which
     /// keeps its schedule, or one that an ordered sink's cursor schedules.

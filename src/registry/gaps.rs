@@ -1,4 +1,5 @@
-//! Remembers which routes of a sink have expired, until they return or an operator removes the sink.
+//! Remembers which routes of a sink have expired, until they return or an operator removes the
+//! sink.
 //!
 //! Expiry only stops rows from waiting for a route. They are still written, and marked as
 //! [missed](crate::model::transition::missed_fingerprint) when they are routed.

@@ -200,7 +200,8 @@ impl SinkOptions {
     }
 
     /// Sets what happens to an [unroutable](crate::Outcome::Unroutable) message, such as one that
-    /// no RabbitMQ queue is bound for. Overrides [`Settings::mandatory`](crate::Settings::mandatory).
+    /// no RabbitMQ queue is bound for. Overrides
+    /// [`Settings::mandatory`](crate::Settings::mandatory).
     ///
     /// - `true` retries it until it has a consumer.
     /// - `false` records it as skipped.

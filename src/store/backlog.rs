@@ -26,8 +26,8 @@ pub(crate) trait Backlog: Send + Sync {
     /// Counts unpublished rows by lane, scanning up to `max` rows of each class.
     async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog>;
 
-    /// Counts the dead letters of `sink` in up to `max` rows. With `missed`, counts only those under
-    /// these labels that were never attempted, because no instance served them.
+    /// Counts the dead letters of `sink` in up to `max` rows. With `missed`, counts only those
+    /// under these labels that were never attempted, because no instance served them.
     async fn count_dead(&self, sink: &str, missed: Option<&[&str]>, max: u64) -> Result<u64>;
 
     /// Counts the rows that `sink` skipped as unroutable in each of `partitions`, up to `max` rows

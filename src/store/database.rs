@@ -77,8 +77,9 @@ pub(crate) trait Database: Documents + GroupStore {
         self.probe().await.map_err(|error| error.to_string())
     }
 
-    /// Switches to the credentials and hosts of `url`, which has the same [kind](Capabilities::kind).
-    /// Changes nothing if it names another database, or if the server refuses the login.
+    /// Switches to the credentials and hosts of `url`, which has the same
+    /// [kind](Capabilities::kind). Changes nothing if it names another database, or if the server
+    /// refuses the login.
     async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError>;
 
     /// Returns the tables or collections that are named like an outbox, each with `true` if it has

@@ -1,5 +1,5 @@
-//! Feeds of inserted rows: a best-effort one for subscriptions and `tail`, a [change_stream] for the
-//! relay, and an [ordered] one.
+//! Feeds of inserted rows: a best-effort one for subscriptions and `tail`, a [change_stream] for
+//! the relay, and an [ordered] one.
 
 pub(crate) mod change_stream;
 pub(crate) mod ordered;

@@ -120,7 +120,8 @@ impl RowSummary {
         self.not_before.filter(|due| is_new && *due > Date::now())
     }
 
-    /// Returns `true` if a problem with the row matters: it is neither finished nor only dead letters.
+    /// Returns `true` if a problem with the row matters: it is neither finished nor only dead
+    /// letters.
     pub(super) fn is_stuck(&self) -> bool {
         !self.is_published || self.published_at.is_none() && self.dead.is_empty()
     }

@@ -1,9 +1,9 @@
 //! The versions of the stored formats: rows, the tables and indexes beside them, and the registry.
 //!
 //! Until the first release there is one format, which is changed in place. From then on, append a
-//! migration and never edit an earlier one. It must be idempotent, and only add what writers and the
-//! previous relay can ignore. Raise `min_version` only for what has been written by the previous
-//! release's relays too, so that one rollback always works.
+//! migration and never edit an earlier one. It must be idempotent, and only add what writers and
+//! the previous relay can ignore. Raise `min_version` only for what has been written by the
+//! previous release's relays too, so that one rollback always works.
 
 /// One step of an upgrade.
 #[derive(Clone, Copy, Debug)]

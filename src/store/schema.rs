@@ -75,7 +75,8 @@ pub(crate) trait Schema: Send + Sync {
     }
 
     /// Compares the index of deliveries with the rows, unless the server maintains it. Returns the
-    /// number of rows that it repaired, and waits for `pause` after each page that needed no repair.
+    /// number of rows that it repaired, and waits for `pause` after each page that needed no
+    /// repair.
     async fn repair_index(&self, _pause: Duration) -> Result<usize> {
         Ok(0)
     }
@@ -119,6 +120,7 @@ pub(crate) struct InitOptions {
     /// Whether to create the key counters too.
     pub(crate) ordered: bool,
     /// The limit on the size of the unfinished rows, if the database
-    /// [enforces one](super::database::Capabilities::can_limit_size). `u64::MAX` removes it, and `None` keeps it.
+    /// [enforces one](super::database::Capabilities::can_limit_size). `u64::MAX` removes it, and
+    /// `None` keeps it.
     pub(crate) max_size: Option<u64>,
 }

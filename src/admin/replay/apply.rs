@@ -30,8 +30,8 @@ impl Plan<'_> {
     /// Applies the plan until it is complete, a limit is reached or `stop` is cancelled. Calls
     /// `report` with the row id and displayed route of each delivery, and why it was skipped.
     ///
-    /// Discarding an outstanding delivery is recorded in the audit log under the name `actor`, which
-    /// may be `None` only if the caller has made an entry of its own.
+    /// Discarding an outstanding delivery is recorded in the audit log under the name `actor`,
+    /// which may be `None` only if the caller has made an entry of its own.
     ///
     /// # Errors
     ///

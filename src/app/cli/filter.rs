@@ -24,7 +24,8 @@ pub(super) struct FilterArgs {
     /// Only deliveries of events with this name or entity label; can be repeated
     #[arg(long = "event", value_name = "NAME")]
     labels: Vec<String>,
-    /// Only deliveries with exactly this last error or skip reason, or with this cause from `status`
+    /// Only deliveries with exactly this last error or skip reason, or with this cause from
+    /// `status`
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     /// Only rows with a message that was unroutable on this exchange

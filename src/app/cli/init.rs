@@ -76,7 +76,8 @@ pub(super) struct Init {
         default_value = "inbox"
     )]
     inbox: String,
-    /// Make SQLite refuse inserts once the undelivered rows have this size, such as 64MiB, or `none`
+    /// Make SQLite refuse inserts once the undelivered rows have this size, such as 64MiB, or
+    /// `none`
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     max_size: Option<u64>,
     /// Also shard the outboxes by hashed _id, and with --ordered their key counters

@@ -7,10 +7,10 @@
 //! This is safe without the lease, which only prevents duplicates: a snapshot that contains a row
 //! contains all earlier rows of its key, and a finished row becomes outstanding only as a replay.
 //!
-//! A key whose first row waits for a retry is forgotten until the pump offers that row again. Polled
-//! rows that have to wait are *parked*, which hides them from later polls. Nothing unparks them,
-//! because the owner continues with a key until it has no outstanding rows. After a crash or an
-//! operator's intervention, a periodic scan finds their keys.
+//! A key whose first row waits for a retry is forgotten until the pump offers that row again.
+//! Polled rows that have to wait are *parked*, which hides them from later polls. Nothing unparks
+//! them, because the owner continues with a key until it has no outstanding rows. After a crash or
+//! an operator's intervention, a periodic scan finds their keys.
 
 mod lookup;
 
@@ -196,7 +196,8 @@ impl KeyOrderDelivery {
         }
     }
 
-    /// Keys keep waiting while the sink is unavailable or no lane is owned, as after a lease expiry.
+    /// Keys keep waiting while the sink is unavailable or no lane is owned, as after a lease
+    /// expiry.
     fn next_lookup(&self, keys: &mut Keys<Sendable>, lanes: &Lanes, limit: u32) -> Option<Lookup> {
         let worker = &self.sink.worker;
         let budget = MIN_BYTES.max(MAX_BYTES / lock(&worker.sequencers).len());

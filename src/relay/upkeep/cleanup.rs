@@ -106,8 +106,8 @@ pub(crate) async fn expire_route(
     Ok(has_more)
 }
 
-/// Lists each delivery that is outstanding under the pattern `from` under those of its sink's routes
-/// `to` that select the event instead. Leaves it as it is if there are none. Idempotent.
+/// Lists each delivery that is outstanding under the pattern `from` under those of its sink's
+/// routes `to` that select the event instead. Leaves it as it is if there are none. Idempotent.
 pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[RouteId]) -> Result<()> {
     let is_other = |route: &RouteId| route != from && route.kind() == EventKind::Named;
     if from.kind() != EventKind::Named || !to.iter().any(is_other) {

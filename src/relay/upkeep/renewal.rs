@@ -1,4 +1,5 @@
-//! Registers and renews this instance's routes, refreshes the registry, and expires orphaned routes.
+//! Registers and renews this instance's routes, refreshes the registry, and expires orphaned
+//! routes.
 
 mod expiry;
 

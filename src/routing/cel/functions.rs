@@ -200,7 +200,8 @@ fn to_string<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
     }
 }
 
-/// Converts to UTC, as CEL specifies. The crate keeps a string's offset, and `getHours` would use it.
+/// Converts to UTC, as CEL specifies. The crate keeps a string's offset, and `getHours` would use
+/// it.
 fn to_timestamp<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
     let standard = STDLIB.find_overload(TIMESTAMP, &args);
     let value = standard.ok_or_else(|| no_overload(TIMESTAMP, &args))?(args)?;
@@ -228,7 +229,8 @@ fn to_int<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
     }
 }
 
-/// Escapes exactly like Kafka Connect's `JsonConverter`, because a key's bytes decide its partition.
+/// Escapes exactly like Kafka Connect's `JsonConverter`, because a key's bytes decide its
+/// partition.
 fn quote<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
     if args[0].downcast_ref::<CelNull>().is_some() {
         return Ok(CowVal::owned(CelString::from("null".to_owned())));

@@ -78,7 +78,8 @@ pub(crate) struct Filter {
     pub(crate) sink: Option<String>,
     /// Only deliveries of events with this name or entity label; can be repeated.
     pub(crate) labels: Vec<String>,
-    /// Only deliveries with exactly this last error or skip reason, or with this cause from `status`.
+    /// Only deliveries with exactly this last error or skip reason, or with this cause from
+    /// `status`.
     pub(crate) reason: Option<String>,
     /// Only rows with a message that was unroutable on this exchange.
     pub(crate) partition: Option<String>,
@@ -112,7 +113,8 @@ pub(crate) struct RowMatch {
     pub(crate) outbox: String,
     #[serde(flatten, serialize_with = "RowSummary::serialize_with_name")]
     pub(crate) row: RowSummary,
-    /// Why the row is unreadable. Checked only if the filter [asks for it](Filter::needs_validation).
+    /// Why the row is unreadable. Checked only if the filter
+    /// [asks for it](Filter::needs_validation).
     pub(crate) problem: Option<String>,
     pub(crate) bytes: u64,
     #[serde(skip)]

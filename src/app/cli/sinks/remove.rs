@@ -354,8 +354,8 @@ fn still_served(target: &str, served_by: &str) -> Error {
     ))
 }
 
-/// Counts the rows with a delivery on the `removed` routes that none of the `kept` patterns selects.
-/// Returns `None` if no patterns are involved, or if there are too many rows to read.
+/// Counts the rows with a delivery on the `removed` routes that none of the `kept` patterns
+/// selects. Returns `None` if no patterns are involved, or if there are too many rows to read.
 async fn count_dropped(
     store: &StoreRef,
     removed: &[RouteId],

@@ -137,7 +137,8 @@ impl<T> Keys<T> {
         self.blocked.clear();
     }
 
-    /// Takes up to `max` waiting keys of one group. Each must be passed to [`loaded`](Self::loaded).
+    /// Takes up to `max` waiting keys of one group. Each must be passed to
+    /// [`loaded`](Self::loaded).
     ///
     /// `group_of` returns the group of a lane, or `None` to forget the keys in it.
     pub(crate) fn start_lookup<G: PartialEq>(

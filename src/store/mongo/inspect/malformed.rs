@@ -41,7 +41,8 @@ fn hiding_problem(raw: &RawDocument) -> Option<&'static str> {
         .or(is_fractional.then_some("lane is not an integer, so the row is never polled"))
 }
 
-/// Selects all unpublished rows. Only the client can verify a digest, or tell whether text is UTF-8.
+/// Selects all unpublished rows. Only the client can verify a digest, or tell whether text is
+/// UTF-8.
 fn unpublished_filters() -> [(Document, Option<&'static str>); 2] {
     [RowFilter::New, RowFilter::Partial].map(|kind| (kind.filter(), Some(kind.index())))
 }

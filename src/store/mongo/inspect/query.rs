@@ -376,7 +376,8 @@ impl Filter {
         let direction = if self.newest { -1 } else { 1 };
         let mut order = doc! { scan.time_field: direction };
         if !scan.is_sorted {
-            // A sort in memory orders equal times differently for each limit, so pages would overlap.
+            // A sort in memory orders equal times differently for each limit, so pages would
+            // overlap.
             order.insert("_id", 1);
         }
         let sort = is_sortable.then(|| doc! { "$sort": order });

@@ -1,7 +1,7 @@
 //! Outboxes on a sharded cluster.
 //!
-//! MongoDB enforces a unique `_id` across shards only if `_id` is the shard key. Rows are updated by
-//! `_id`, so under any other key, marking one row could mark another that was never delivered.
+//! MongoDB enforces a unique `_id` across shards only if `_id` is the shard key. Rows are updated
+//! by `_id`, so under any other key, marking one row could mark another that was never delivered.
 
 use std::sync::atomic::Ordering::Relaxed;
 

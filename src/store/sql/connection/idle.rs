@@ -17,7 +17,8 @@ const LINGER: Duration = Duration::from_millis(1);
 const MAX_POLLS: usize = 100;
 
 impl SqlDatabase {
-    /// Queues `sql`, which has no parameters. The channel closes if any of the combined polls fails.
+    /// Queues `sql`, which has no parameters. The channel closes if any of the combined polls
+    /// fails.
     pub(crate) fn enqueue_poll(&self, sql: String) -> oneshot::Receiver<Vec<Record>> {
         let (result, receiver) = oneshot::channel();
         let mut queues = lock(&self.pool.idle_polls);

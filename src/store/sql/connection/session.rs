@@ -36,7 +36,8 @@ pub(crate) struct Session {
 impl SqlDatabase {
     /// Checks out a connection for `operation` on `table`. Both appear in errors.
     ///
-    /// The caller must not hold another session, unless this one is [prioritized](Self::prioritized).
+    /// The caller must not hold another session, unless this one is
+    /// [prioritized](Self::prioritized).
     pub(crate) async fn session(&self, operation: &'static str, table: &str) -> Result<Session> {
         let checkout = self.pool.checkout(self.priority, self.qualify(table)).await;
         let mut checkout = checkout.map_err(|error| match self.file() {

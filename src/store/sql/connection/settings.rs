@@ -3,8 +3,8 @@
 //! On PostgreSQL they last for one transaction, because a pooler may give the session to the
 //! application afterwards. MySQL has no such scope, and its poolers track the settings instead.
 //!
-//! The server's timeouts are shorter than [ours](super::connector::REQUEST_TIMEOUT), because closing
-//! a socket does not end a waiting statement.
+//! The server's timeouts are shorter than [ours](super::connector::REQUEST_TIMEOUT), because
+//! closing a socket does not end a waiting statement.
 
 use crate::store::sql::dialect::Dialect;
 

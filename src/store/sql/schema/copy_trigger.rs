@@ -206,7 +206,8 @@ impl SqlDatabase {
         let attempt = || async {
             let mut session = self.ddl_session(operation, source.table.as_str()).await?;
             if self.dialect == Dialect::MySql {
-                // MariaDB's triggers cannot use their definer's roles, so the script must not either.
+                // MariaDB's triggers cannot use their definer's roles, so the script must not
+                // either.
                 session.script("/*M! SET ROLE NONE */").await?;
             }
             for statement in statements {

@@ -22,8 +22,8 @@ const INSERT_RULE: char = '3';
 
 impl SqlDatabase {
     pub(crate) async fn find_hazards(&self, name: &str) -> Result<Vec<Hazard>> {
-        // Each query returns the kind of a hazard, the name of its object, and the code of a trigger
-        // or rule. MySQL's triggers cannot change their own table.
+        // Each query returns the kind of a hazard, the name of its object, and the code of a
+        // trigger or rule. MySQL's triggers cannot change their own table.
         let sql = match self.dialect {
             Dialect::Postgres => format!(
                 "SELECT 'unlogged'::text, relname::text, ''::text FROM pg_class \

@@ -17,7 +17,8 @@ use crate::{
 
 const OPERATION: &str = "reading the indexes";
 
-/// Pairs of a [hint](Dialect::indexed) with the default name of an index, and one with its real name.
+/// Pairs of a [hint](Dialect::indexed) with the default name of an index, and one with its real
+/// name.
 pub(crate) type Hints = Vec<(String, String)>;
 
 /// An index as the DDL creates it.

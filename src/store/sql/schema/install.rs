@@ -210,7 +210,8 @@ impl SqlDatabase {
     /// Runs `ddl`, allowing for tables that were restored, copied or renamed. `creates` is `true`
     /// for the first migration.
     async fn run_ddl(&self, section: Section, table: &str, ddl: &str, creates: bool) -> Result<()> {
-        // Asked first, because a pooler may have no second connection while the transaction is open.
+        // Asked first, because a pooler may have no second connection while the transaction is
+        // open.
         let has_numbers =
             creates && section == Section::Keys && self.has_numbered_backlog(table).await?;
         let mut session = self.ddl_session("creating the schema", table).await?;
