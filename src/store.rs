@@ -50,8 +50,8 @@ pub(crate) use crate::model::transition::REGISTRY_MAX_AGE;
 pub(crate) use crate::model::transition::{DeadDelivery, PendingDelivery};
 use database::{Capabilities, NameFilter};
 pub(crate) use database::{
-    ConnectError, ConnectOptions, Contents, Database, DatabaseRef, MONGODB, NewRows, RelayGuard,
-    RelayRole, StoreOptions, open_store,
+    ConnectError, ConnectOptions, Database, DatabaseRef, MONGODB, NewRows, RelayGuard, RelayRole,
+    SampledContents, StoreOptions, open_store,
 };
 pub(crate) use fetched::{Defect, Fetched, Malformed, RowBatch, RowCursor, fetched_ref};
 pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref};

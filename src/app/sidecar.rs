@@ -24,7 +24,7 @@ use crate::{
     relay::{
         Relay, ShutdownReport,
         attach::{
-            self, Attacher, Declared, PlannedOutbox,
+            self, Attacher, PlannedOutbox, PreparedOutboxes,
             discovery::{AttachFailure, Discovery, Found},
             registration::Activation,
         },
@@ -65,7 +65,7 @@ pub(crate) struct Sidecar {
 enum Initial {
     Discovered(Found),
     /// All declared components, and what became of them.
-    Declared(Vec<Component>, Declared),
+    Declared(Vec<Component>, PreparedOutboxes),
 }
 
 /// Repeats a step of the startup for as long as the database is unavailable.
@@ -333,7 +333,7 @@ async fn declare(
     config: &Config,
     components: &[Component],
     snapshot: &RegistrySnapshot,
-) -> Result<Declared> {
+) -> Result<PreparedOutboxes> {
     let mut planned = Vec::new();
     for component in components {
         let routes = config.routes(component, snapshot)?;

@@ -7,7 +7,7 @@ use crate::{
     error::{Error, Result},
     registry::{Registry, RegistrySnapshot, renamed::RenamedOutbox},
     routing::component::Component,
-    store::{Contents, DatabaseRef, FinishedRows, StoreOptions},
+    store::{DatabaseRef, FinishedRows, SampledContents, StoreOptions},
 };
 
 const CONCURRENCY: usize = 16;
@@ -26,7 +26,7 @@ pub(crate) struct Candidate {
 pub(crate) enum SkipReason {
     #[error("it is empty, and will be discovered when it has a row")]
     Empty,
-    #[error("{}", Contents::describe_foreign(.missing))]
+    #[error("{}", SampledContents::describe_foreign(.missing))]
     Foreign { missing: String },
     #[error(
         "it is relayed by the service that writes it{}; if that service is retired, run \
@@ -97,28 +97,28 @@ fn except(sinks: &[String]) -> String {
 impl Candidate {
     fn new(
         component: Component,
-        contents: Contents,
+        contents: SampledContents,
         is_initialized: bool,
         registry: &RegistrySnapshot,
     ) -> Self {
         let outbox = component.outbox_name();
         let record = registry.outbox(&outbox);
-        let is_empty = matches!(contents, Contents::Empty);
+        let is_empty = matches!(contents, SampledContents::Empty);
         let newer_format = registry.newer_format(&outbox);
         let skip_reason = match (contents, newer_format) {
-            (Contents::Foreign(missing), _) if !is_initialized && record.is_none() => {
+            (SampledContents::Foreign(missing), _) if !is_initialized && record.is_none() => {
                 Some(SkipReason::Foreign { missing })
             }
             (_, Some(cause)) => Some(SkipReason::NewerFormat { cause }),
-            (Contents::Rows, None) => None,
-            (Contents::Incomplete(problem), None) => Some(SkipReason::Incomplete {
+            (SampledContents::Rows, None) => None,
+            (SampledContents::Incomplete(problem), None) => Some(SkipReason::Incomplete {
                 outbox: outbox.clone(),
                 problem,
                 has_manifest: registry.manifest(&outbox).is_some(),
             }),
             _ if is_initialized => None,
-            (Contents::Empty, None) => record.is_none().then_some(SkipReason::Empty),
-            (Contents::Foreign(missing), None) => Some(SkipReason::Foreign { missing }),
+            (SampledContents::Empty, None) => record.is_none().then_some(SkipReason::Empty),
+            (SampledContents::Foreign(missing), None) => Some(SkipReason::Foreign { missing }),
         };
         let sidecar_skip_reason = match record {
             _ if skip_reason.is_some() => skip_reason.clone(),

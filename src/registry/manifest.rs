@@ -26,7 +26,7 @@ use crate::{
     routing::{component::Component, naming::Naming},
     settings::Settings,
     store::{
-        Contents, DEFAULT_RETENTION, FinishedRows, Store,
+        DEFAULT_RETENTION, FinishedRows, SampledContents, Store,
         migration::{LATEST, Migration},
     },
 };
@@ -431,7 +431,10 @@ impl Registry {
         }
         match self.database.sample_contents(outbox).await {
             Err(error) if error.is_unauthorized() => Ok(false),
-            result => Ok(matches!(result?, Contents::Rows | Contents::Incomplete(_))),
+            result => Ok(matches!(
+                result?,
+                SampledContents::Rows | SampledContents::Incomplete(_)
+            )),
         }
     }
 

@@ -54,7 +54,7 @@ pub(crate) struct PlannedOutbox {
 }
 
 /// The result of [`Attacher::declare`].
-pub(crate) struct Declared {
+pub(crate) struct PreparedOutboxes {
     /// Ready to be attached.
     pub(crate) outboxes: Vec<PlannedOutbox>,
     /// The components whose outbox is unavailable, or needs a privilege that the user lacks.
@@ -143,7 +143,7 @@ impl Attacher {
     /// # Errors
     ///
     /// Fails if an outbox is misconfigured, or if all of them would have to be deferred.
-    pub(crate) async fn declare(&self, planned: Vec<PlannedOutbox>) -> Result<Declared> {
+    pub(crate) async fn declare(&self, planned: Vec<PlannedOutbox>) -> Result<PreparedOutboxes> {
         let snapshot = self.cache.snapshot();
         let components = Vec::from_iter(planned.iter().map(|it| it.component.clone()));
         let mut requests = self.requests_for(&planned);
@@ -168,7 +168,7 @@ impl Attacher {
         if outboxes.is_empty() && !deferred.is_empty() {
             return Err(deferred.swap_remove(0).1);
         }
-        Ok(Declared {
+        Ok(PreparedOutboxes {
             activation: self.register(requests, &stores, &skips).await?,
             outboxes,
             deferred,

@@ -87,7 +87,7 @@ pub(crate) trait Database: Documents + GroupStore {
     async fn list_outboxes(&self, is_known: &NameFilter<'_>) -> Result<Vec<(String, bool)>>;
 
     /// Returns what a table or collection holds. One that does not exist is empty.
-    async fn sample_contents(&self, name: &str) -> Result<Contents>;
+    async fn sample_contents(&self, name: &str) -> Result<SampledContents>;
 
     /// Returns other databases of the server that seem to have an outbox. Best effort.
     async fn other_databases(&self) -> Vec<String> {
@@ -131,7 +131,7 @@ pub(crate) struct Capabilities<'a> {
 }
 
 /// What a table or collection that is named like an outbox holds.
-pub(crate) enum Contents {
+pub(crate) enum SampledContents {
     Rows,
     Empty,
     /// Documents that are not rows. Holds the names of the missing fields.
@@ -140,7 +140,7 @@ pub(crate) enum Contents {
     Incomplete(String),
 }
 
-impl Contents {
+impl SampledContents {
     /// Explains why [`Foreign`](Self::Foreign) contents are not those of an outbox.
     pub(crate) fn describe_foreign(missing: &str) -> String {
         format!("its documents are not outbox rows (missing fields: {missing})")

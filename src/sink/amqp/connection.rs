@@ -17,7 +17,7 @@ use rustls::ClientConfig;
 use tokio::net::{TcpSocket, lookup_host};
 use tracing::Dispatch;
 
-use super::tls::{self, Certificates};
+use super::tls::{self, AmqpTls};
 use crate::{
     error::{Error, Result},
     settings::{
@@ -85,7 +85,7 @@ const RULES: &Rules = &[
 #[derive(Clone)]
 pub(super) struct Node {
     uri: AMQPUri,
-    certificates: Arc<Certificates>,
+    tls: Arc<AmqpTls>,
 }
 
 impl Node {
@@ -112,11 +112,11 @@ impl Node {
             .enumerate()
             .map(parse_uri)
             .collect::<Result<_>>()?;
-        let certificates = Certificates::new(settings, uris.iter().any(is_secure))?;
-        let certificates = Arc::new(certificates);
+        let tls = AmqpTls::new(settings, uris.iter().any(is_secure))?;
+        let tls = Arc::new(tls);
         let node = |uri: AMQPUri| Self {
             uri,
-            certificates: certificates.clone(),
+            tls: tls.clone(),
         };
         Ok(uris.into_iter().map(node).collect())
     }
@@ -129,7 +129,7 @@ impl Node {
     pub(super) async fn connect(&self) -> Result<(Connection, Arc<Socket>), ConnectFailure> {
         // If this future is cancelled, dropping the socket aborts the half-open connection.
         let socket = Arc::<Socket>::default();
-        let tls = is_secure(&self.uri).then(|| self.certificates.load());
+        let tls = is_secure(&self.uri).then(|| self.tls.load());
         // The files were valid at startup but may have changed since.
         let tls = tls
             .transpose()

@@ -17,9 +17,10 @@ use crate::{
 const ORIGIN: &str = "settings";
 const PREFIX: &str = "amqp_";
 
-pub(super) struct Certificates(Tls);
+/// The certificate files of an AMQP connection.
+pub(super) struct AmqpTls(Tls);
 
-impl Certificates {
+impl AmqpTls {
     /// Fails if a file is invalid, or if files are configured but no URI uses `amqps`.
     pub(super) fn new(settings: &Settings, is_secure: bool) -> Result<Self> {
         let tls = Tls {
@@ -124,7 +125,7 @@ mod tests {
     }
 
     fn error_text(settings: &Settings) -> String {
-        Certificates::new(settings, true).err().unwrap().to_string()
+        AmqpTls::new(settings, true).err().unwrap().to_string()
     }
 
     #[test]
@@ -142,7 +143,7 @@ mod tests {
                 amqp_key: dir.file("key", key),
                 ..Settings::default()
             };
-            let config = Certificates::new(&settings, true).unwrap().load().unwrap();
+            let config = AmqpTls::new(&settings, true).unwrap().load().unwrap();
             assert!(config.client_auth_cert_resolver.has_certs());
         }
     }
@@ -217,7 +218,7 @@ mod tests {
             amqp_ca: Some("ca.pem".into()),
             ..Settings::default()
         };
-        let error = Certificates::new(&settings, false).err().unwrap();
+        let error = AmqpTls::new(&settings, false).err().unwrap();
         assert!(error.to_string().contains("amqps://"), "{error}");
     }
 
@@ -230,11 +231,11 @@ mod tests {
             amqp_key: dir.file("key", key.serialize_pem()),
             ..Settings::default()
         };
-        let certificates = Certificates::new(&settings, true).unwrap();
+        let tls = AmqpTls::new(&settings, true).unwrap();
         let (_, other) = self_signed();
         dir.file("key", other.serialize_pem());
-        assert!(certificates.load().is_err(), "the key no longer matches");
+        assert!(tls.load().is_err(), "the key no longer matches");
         dir.file("key", key.serialize_pem());
-        assert!(certificates.load().is_ok());
+        assert!(tls.load().is_ok());
     }
 }

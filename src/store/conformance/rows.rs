@@ -5,7 +5,7 @@ use crate::{
     model::retention::Retention,
     settings::Settings,
     store::{
-        Contents, RelayRole, RemainingRoutes,
+        RelayRole, RemainingRoutes, SampledContents,
         check::DriftKind,
         feed::{Insert, InsertFeed, OutboxSet},
     },
@@ -56,7 +56,7 @@ async fn schema_is_created_concurrently_and_discovered() {
     assert!(!store.has_rows().await.unwrap());
     assert!(matches!(
         database.sample_contents(OUTBOX).await,
-        Ok(Contents::Empty)
+        Ok(SampledContents::Empty)
     ));
     fixture.insert(&[row("kept")]).await;
 
@@ -68,7 +68,7 @@ async fn schema_is_created_concurrently_and_discovered() {
     assert!(store.has_rows().await.unwrap());
     assert!(matches!(
         database.sample_contents(OUTBOX).await,
-        Ok(Contents::Rows)
+        Ok(SampledContents::Rows)
     ));
     assert_eq!(database.outbox_names().await.unwrap(), [OUTBOX]);
     assert_eq!(

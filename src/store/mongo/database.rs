@@ -18,8 +18,8 @@ use crate::{
     routing::naming::Naming,
     settings::Settings,
     store::{
-        Capabilities, ConnectError, ConnectOptions, Contents, Database, DatabaseRef, NameFilter,
-        NewRows, RelayRole, StoreOptions, StoreRef,
+        Capabilities, ConnectError, ConnectOptions, Database, DatabaseRef, NameFilter, NewRows,
+        RelayRole, SampledContents, StoreOptions, StoreRef,
         check::{ClockSkew, ServerReport, Wording},
         feed::{InsertFeed, OutboxSet},
     },
@@ -172,7 +172,7 @@ impl Database for MongoDatabase {
         catalog::list_outboxes(&self.database()).await
     }
 
-    async fn sample_contents(&self, name: &str) -> Result<Contents> {
+    async fn sample_contents(&self, name: &str) -> Result<SampledContents> {
         catalog::sample_contents(&self.database(), name).await
     }
 

@@ -18,8 +18,8 @@ use crate::{
     routing::naming::{DEFAULT_OUTBOX, Naming},
     settings::Settings,
     store::{
-        Capabilities, ConnectError, ConnectOptions, Contents, Database, NameFilter, NewRows,
-        RelayGuard, RelayRole, StoreOptions, StoreRef,
+        Capabilities, ConnectError, ConnectOptions, Database, NameFilter, NewRows, RelayGuard,
+        RelayRole, SampledContents, StoreOptions, StoreRef,
         check::{ClockSkew, ServerReport, Wording},
         feed::{InsertFeed, OutboxSet},
     },
@@ -184,24 +184,24 @@ impl Database for SqlDatabase {
             .collect()
     }
 
-    async fn sample_contents(&self, name: &str) -> Result<Contents> {
+    async fn sample_contents(&self, name: &str) -> Result<SampledContents> {
         match self.missing_columns(name, OUTBOX_COLUMNS).await? {
-            None => return Ok(Contents::Empty),
-            Some(missing) if !missing.is_empty() => return Ok(Contents::Foreign(missing)),
+            None => return Ok(SampledContents::Empty),
+            Some(missing) if !missing.is_empty() => return Ok(SampledContents::Foreign(missing)),
             Some(_) => {}
         }
         if self.presence(Section::Outbox, name).await? == Presence::Missing {
             let problem =
                 format!("a table that belongs to it, such as {name}_deliveries, is missing");
-            return Ok(Contents::Incomplete(problem));
+            return Ok(SampledContents::Incomplete(problem));
         }
         // Discovery waits for a first row in case a service relays the outbox itself. The default
         // table is meant for the sidecar.
         let store = self.store(name, StoreOptions::default());
         Ok(if name == DEFAULT_OUTBOX || store.has_rows().await? {
-            Contents::Rows
+            SampledContents::Rows
         } else {
-            Contents::Empty
+            SampledContents::Empty
         })
     }
 
@@ -212,7 +212,10 @@ impl Database for SqlDatabase {
             OutboxSet::All => self.outbox_names().await?,
         };
         for name in names {
-            if !matches!(self.sample_contents(&name).await?, Contents::Foreign(_)) {
+            if !matches!(
+                self.sample_contents(&name).await?,
+                SampledContents::Foreign(_)
+            ) {
                 tables.push(Table::new(self, &name, StoreOptions::default()));
             }
         }

@@ -8,7 +8,7 @@ use super::ddl;
 use crate::{
     error::{Error, Result},
     store::{
-        Contents,
+        SampledContents,
         mongo::{
             codec::REQUIRED_FIELDS,
             connection::request::{fetch_all, majority_collection},
@@ -80,8 +80,8 @@ pub(crate) fn outbox_filter() -> Document {
 pub(super) async fn check_foreign(database: &Database, name: &str) -> Result<Option<String>> {
     let collections = list_collections(database, doc! { "name": name }).await?;
     match sample_contents(database, name).await? {
-        Contents::Foreign(missing) if !collections.iter().any(is_initialized) => {
-            Ok(Some(Contents::describe_foreign(&missing)))
+        SampledContents::Foreign(missing) if !collections.iter().any(is_initialized) => {
+            Ok(Some(SampledContents::describe_foreign(&missing)))
         }
         _ => Ok(None),
     }
@@ -102,14 +102,14 @@ fn is_initialized(collection: &CollectionSpecification) -> bool {
     validator.is_some_and(ddl::is_outbox_validator)
 }
 
-pub(crate) async fn sample_contents(database: &Database, name: &str) -> Result<Contents> {
+pub(crate) async fn sample_contents(database: &Database, name: &str) -> Result<SampledContents> {
     let collection = majority_collection(database, name);
     // Project only the field types, because events can be large.
     let mut types = doc! { "_id": 0 };
     for field in REQUIRED_FIELDS {
         types.insert(field, doc! { "$type": format!("${field}") });
     }
-    let mut contents = Contents::Empty;
+    let mut contents = SampledContents::Empty;
     for order in [1, -1] {
         let sample = collection.find(doc! {}).sort(doc! { "$natural": order });
         let sample = sample.limit(SAMPLE_SIZE).projection(types.clone());
@@ -117,9 +117,9 @@ pub(crate) async fn sample_contents(database: &Database, name: &str) -> Result<C
             let mut missing = REQUIRED_FIELDS.to_vec();
             missing.retain(|field| matches!(document.get_str(field), Ok("missing")));
             if missing.is_empty() {
-                return Ok(Contents::Rows);
+                return Ok(SampledContents::Rows);
             }
-            contents = Contents::Foreign(missing.join(", "));
+            contents = SampledContents::Foreign(missing.join(", "));
         }
     }
     Ok(contents)
