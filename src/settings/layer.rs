@@ -137,7 +137,7 @@ pub(crate) fn read_secret(path: impl AsRef<Path>) -> Result<String, String> {
     }
 }
 
-/// Returns the path of a secret's file for an error. Hides a path that does not exist, because it
+/// Returns the path of a secret's file for display. Hides a path that does not exist, because it
 /// may be the secret itself.
 pub(crate) fn mask_path(path: impl AsRef<Path>) -> String {
     let path = Some(path.as_ref()).filter(|path| path.exists());

@@ -460,6 +460,31 @@ fn config_shows_sources_and_redacts_passwords() {
 }
 
 #[test]
+fn key_given_instead_of_its_path_is_not_printed() {
+    let key = "'-----BEGIN PRIVATE KEY----- hunter2'";
+    let sinks = [
+        "",
+        "amqp = 'amqps://mq'",
+        "[[sink]]\nname = 'log'\nkind = 'file'\npath = 'events'",
+        "[[sink]]\nname = 'other'\nkind = 'amqp'\nurl = 'amqp://mq'",
+    ];
+    for setting in ["amqp_ca", "amqp_cert", "amqp_key"] {
+        for sink in sinks {
+            let input = Input {
+                file: format!("{setting} = {key}\n{sink}"),
+                ..Input::default()
+            };
+            let output = run_config(TempDir::new().unwrap().path(), &input);
+            let output = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            assert!(
+                output.contains(setting) && !output.contains("hunter2"),
+                "{output}"
+            );
+        }
+    }
+}
+
+#[test]
 fn secret_files_and_layer_precedence_apply() {
     let dir = TempDir::new().unwrap();
     let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();

@@ -2,7 +2,7 @@
 //!
 //! A service may use it although this configuration has no broker, or no sink at all.
 
-use std::{collections::HashMap, iter};
+use std::{collections::HashMap, iter, path::PathBuf};
 
 use serde_json::{Value, json};
 
@@ -16,7 +16,11 @@ use crate::{
     health::{SinkHealth, probe::Probe},
     registry::RegistrySnapshot,
     routing::selector::Selector,
-    settings::{Settings, layer::Layer, section::Section},
+    settings::{
+        Settings,
+        layer::{Layer, mask_path},
+        section::Section,
+    },
     sink::{DEFAULT_SINK, config::Check},
 };
 
@@ -47,11 +51,13 @@ impl Config {
     pub(crate) fn broker_summary(&self) -> [(&'static str, Value); 4] {
         let settings = &self.settings;
         let uris = settings.amqp.iter().map(|uri| mask_uris(uri));
+        // Without a URI, nothing has read these files.
+        let path = |path: &Option<PathBuf>| json!(path.as_ref().map(mask_path));
         [
             ("amqp", uris.collect()),
-            ("amqp_ca", json!(settings.amqp_ca)),
-            ("amqp_cert", json!(settings.amqp_cert)),
-            ("amqp_key", json!(settings.amqp_key)),
+            ("amqp_ca", path(&settings.amqp_ca)),
+            ("amqp_cert", path(&settings.amqp_cert)),
+            ("amqp_key", path(&settings.amqp_key)),
         ]
     }
 
