@@ -209,8 +209,9 @@ impl Admin {
 
     /// Counts the backlog and the dead letters, and assesses each sink.
     ///
-    /// It takes several queries per sink, so prefer `health` for a frequent probe. This method is
-    /// cancel safe.
+    /// It takes several queries per sink, so prefer `health` for a frequent probe. It sees a relay
+    /// only once that has joined its groups, so directly after `open` it can report that none is
+    /// running. This method is cancel safe.
     ///
     /// # Errors
     ///

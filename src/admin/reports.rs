@@ -29,7 +29,10 @@ pub struct ListedRow {
     pub name: Option<String>,
     /// The ordering key, or else the key of a named event or the id of the changed entity.
     pub key: Option<String>,
-    /// When the row first became or becomes due.
+    /// When the row first became or becomes due for a poll.
+    ///
+    /// On MongoDB, a service that sends its own rows sets this three poll intervals after the
+    /// write. Such a row can be attempted, or even finish, before it is due.
     pub due_at: Option<SystemTime>,
     /// When the row finished on its last sink. `None` while a delivery is outstanding or dead.
     pub finished_at: Option<SystemTime>,
