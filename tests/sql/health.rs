@@ -176,6 +176,19 @@ async fn check_fails_on_missing_declared_table() {
     }
 }
 
+#[store_test(sqlite)]
+#[tokio::test]
+async fn check_fails_on_too_many_routes() {
+    let mut fixture = Fixture::new().await;
+    fixture.config += &component("outbox");
+    for index in 0..130 {
+        fixture.add_sink(&format!("sink{index}"), "");
+    }
+    for command in ["run", "check"] {
+        fixture.assert_fails(&[command], "at most 128").await;
+    }
+}
+
 #[store_test(postgres)]
 #[tokio::test]
 async fn check_fails_on_read_only_database() {
