@@ -69,14 +69,15 @@ impl Filter {
 
     /// Selects the events with this name or entity label, such as `placed`. Can be repeated.
     ///
-    /// The name has no component prefix and no wildcards. An unknown one matches nothing.
+    /// The name has no component prefix, and an unknown one matches nothing. It is not a pattern,
+    /// but `*` selects the named events of a sink that takes all of them.
     pub fn event(mut self, name: impl Into<String>) -> Self {
         self.query.labels.push(name.into());
         self
     }
 
-    /// Selects the deliveries with exactly this last error or
-    /// [skip reason](super::Delivery::skip_reason).
+    /// Selects the deliveries with this last error, [skip reason](super::Delivery::skip_reason), or
+    /// cause from `toa-outbox status`. A cause that ends in `…` is matched as a prefix.
     pub fn reason(mut self, text: impl Into<String>) -> Self {
         self.query.reason = Some(text.into());
         self
