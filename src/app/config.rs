@@ -151,7 +151,7 @@ impl Config {
         let registered = registered.filter(|it| it.has_cursor() && !it.is_removed());
         let configured = self.sinks.iter().filter(|it| it.options.order.has_cursor());
         let configured = configured.map(|sink| &*sink.name);
-        let configured = configured.filter(|sink| !routes.for_sink(sink).is_empty());
+        let configured = configured.filter(|sink| !routes.ids_for_sink(sink).is_empty());
         let mut sinks = configured.chain(registered.map(|it| &*it.sink));
         Ok(sinks.next().map(str::to_owned))
     }

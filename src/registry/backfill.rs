@@ -40,7 +40,7 @@ impl SinkCursor {
         let snapshot = registry.load_routes(outbox).await?;
         self.renew_ttl().await?;
         let mut scan = self.rows.scan(Retained::Lacking {
-            routes: &routes.ids(routes.for_sink(&self.sink)),
+            routes: &routes.ids_for_sink(&self.sink),
             skips_new: snapshot.is_only_sink(outbox, &self.sink),
         });
         while let Some(ids) = scan.try_next().await? {

@@ -207,7 +207,8 @@ pub(crate) enum Rendering {
     Filtered,
 }
 
-/// A bit set of indexes into [`Routes::list`].
+/// A bit set of indexes into [`Routes::list`]. Only a relay uses it, after [`Routes::check_limit`].
+/// Other code works with ids, because it may see an outbox that has too many routes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct RouteSet(u128);
 
@@ -282,6 +283,11 @@ impl Routes {
     pub(crate) fn for_sink_mut(&mut self, sink: &str) -> impl Iterator<Item = &mut Route> {
         let routes = self.list.iter_mut();
         routes.filter(move |route| &*route.id.sink == sink)
+    }
+
+    pub(crate) fn ids_for_sink(&self, sink: &str) -> Vec<RouteId> {
+        let ids = self.list.iter().map(|route| &route.id);
+        ids.filter(|id| &*id.sink == sink).cloned().collect()
     }
 
     pub(crate) fn for_sink(&self, sink: &str) -> RouteSet {

@@ -184,6 +184,7 @@ async fn check_fails_on_too_many_routes() {
     for index in 0..130 {
         fixture.add_sink(&format!("sink{index}"), "");
     }
+    fixture.add_sink("ordered", "order = 'commit'");
     for command in ["run", "check"] {
         fixture.assert_fails(&[command], "at most 128").await;
     }

@@ -113,9 +113,7 @@ impl DryRun<'_> {
 
     fn requests(&self) -> Vec<RegistrationRequest> {
         let (settings, mut requests) = (self.settings, Vec::new());
-        // An outbox with too many routes is a failure of its own, and has no route sets.
-        let fits = |it: &&CheckedOutbox<'_>| it.routes.check_limit(it.component.id()).is_ok();
-        let outboxes = self.outboxes.iter().filter(fits);
+        let outboxes = self.outboxes.iter();
         let outboxes = Vec::from_iter(outboxes.map(|it| (it.store.outbox(), it.routes)));
         for &(sink, options) in &self.sinks {
             if self.role == RelayRole::Discovering {

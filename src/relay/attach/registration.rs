@@ -68,7 +68,7 @@ pub(super) fn declared_requests(
     settings: &Settings,
 ) -> Vec<RegistrationRequest> {
     let requests = outboxes.iter().map(|&(outbox, routes)| {
-        let ids = routes.ids(routes.for_sink(sink));
+        let ids = routes.ids_for_sink(sink);
         request(sink, options, Some(outbox), ids, settings)
     });
     requests.filter(|it| !it.routes.is_empty()).collect()

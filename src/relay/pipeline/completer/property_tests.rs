@@ -193,7 +193,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
     let routes = Arc::new(routes(sinks));
     let registry = Registry::new(&MongoDatabase::shared(&sim.database));
     for sink in sinks {
-        let route_ids = routes.ids(routes.for_sink(sink));
+        let route_ids = routes.ids_for_sink(sink);
         register(&registry, sink, route_ids).await;
     }
     if sinks.contains(&"new") {
