@@ -118,7 +118,7 @@ impl Sidecar {
                 return Ok((activation, Initial::Discovered(found)));
             }
             let components = locate_all(database, &config.components, &snapshot).await?;
-            let declared = declare(&attacher, &config, &components, &snapshot).await?;
+            let declared = prepare_declared(&attacher, &config, &components, &snapshot).await?;
             let activation = declared.activation.clone();
             Ok((activation, Initial::Declared(components, declared)))
         };
@@ -240,7 +240,7 @@ impl Sidecar {
         while !deferred.is_empty() {
             sleep(self.config.settings.interval.max(MIN_DISCOVERY_INTERVAL)).await;
             let snapshot = self.relay.registry.snapshot();
-            let result = declare(&self.attacher, &self.config, &deferred, &snapshot).await;
+            let result = prepare_declared(&self.attacher, &self.config, &deferred, &snapshot).await;
             match result.map_err(|error| self.config.locate_error(error)) {
                 Ok(declared) => {
                     deferred = self.attach_declared(declared.outboxes, declared.deferred);
@@ -327,8 +327,8 @@ impl Sidecar {
     }
 }
 
-/// [Declares](Attacher::declare) those of `components` that a sink matches.
-async fn declare(
+/// [Prepares](Attacher::prepare_declared) those of `components` that a sink matches.
+async fn prepare_declared(
     attacher: &Attacher,
     config: &Config,
     components: &[Component],
@@ -339,5 +339,5 @@ async fn declare(
         let routes = config.routes(component, snapshot)?;
         planned.extend(attacher.plan_if_routed(component, routes)?);
     }
-    attacher.declare(planned).await
+    attacher.prepare_declared(planned).await
 }

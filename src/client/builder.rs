@@ -409,7 +409,7 @@ impl<D> Builder<D> {
         let attacher = Attacher::new(&self.settings, role, cache, &workers, &membership);
         let outbox = attacher.plan(&self.component, store, routes)?;
         let routes = outbox.routes.clone();
-        let declared = attacher.declare(vec![outbox]).await?;
+        let prepared = attacher.prepare_declared(vec![outbox]).await?;
         if self.settings.defer {
             tracing::info!(
                 component = self.component.id(),
@@ -418,10 +418,10 @@ impl<D> Builder<D> {
         }
         let relay = Relay::start(&attacher, membership, workers, guard, false);
         Ok(StartedRelay {
-            outbox: relay.attach(declared.outboxes).swap_remove(0),
+            outbox: relay.attach(prepared.outboxes).swap_remove(0),
             relay,
             routes,
-            activation: declared.activation,
+            activation: prepared.activation,
         })
     }
 }

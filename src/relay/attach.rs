@@ -53,7 +53,7 @@ pub(crate) struct PlannedOutbox {
     pub(crate) routes: Arc<Routes>,
 }
 
-/// The result of [`Attacher::declare`].
+/// The result of [`Attacher::prepare_declared`].
 pub(crate) struct PreparedOutboxes {
     /// Ready to be attached.
     pub(crate) outboxes: Vec<PlannedOutbox>,
@@ -143,7 +143,10 @@ impl Attacher {
     /// # Errors
     ///
     /// Fails if an outbox is misconfigured, or if all of them would have to be deferred.
-    pub(crate) async fn declare(&self, planned: Vec<PlannedOutbox>) -> Result<PreparedOutboxes> {
+    pub(crate) async fn prepare_declared(
+        &self,
+        planned: Vec<PlannedOutbox>,
+    ) -> Result<PreparedOutboxes> {
         let snapshot = self.cache.snapshot();
         let components = Vec::from_iter(planned.iter().map(|it| it.component.clone()));
         let mut requests = self.requests_for(&planned);
