@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 use bson::{Document, doc};
 use mongodb::{
-    Client, Collection, Database, error::TRANSIENT_TRANSACTION_ERROR, options::WriteConcern,
+    Client, Collection, Database,
+    error::TRANSIENT_TRANSACTION_ERROR,
+    options::{ReadConcern, WriteConcern},
 };
 use test_support::{ReplicaSet, Sidecar, TIMEOUT, TestConsumer, eventually, servers, unique};
 
@@ -200,6 +202,20 @@ impl Fixture {
         eventually(TIMEOUT, "every row is published", async || {
             self.unpublished().await == 0
         })
+        .await;
+    }
+
+    /// Waits until a majority has every row as published. `show` and `list` read only that state.
+    pub async fn wait_published_on_majority(&self) {
+        let rows = self.rows();
+        eventually(
+            TIMEOUT,
+            "a majority has every row as published",
+            async || {
+                let count = rows.count_documents(doc! { "published": false });
+                count.read_concern(ReadConcern::majority()).await.unwrap() == 0
+            },
+        )
         .await;
     }
 

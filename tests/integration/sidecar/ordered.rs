@@ -298,7 +298,7 @@ async fn discard_unblocks_audit_sink_and_is_audited() {
         fixture.cli_json(&discard).await;
     }
     fixture.wait_for("audit", 2).await;
-    fixture.base.wait_published().await;
+    fixture.base.wait_published_on_majority().await;
     assert_eq!(fixture.row_ids("audit")[1..], [last]);
     let actions: Collection<Document> = fixture.base.database.collection("outbox_actions");
     for id in [&queued, &blocking] {
@@ -468,7 +468,7 @@ async fn ordered_sink_supports_operator_commands() {
         ])
         .await;
     fixture.wait_for("warehouse", 4).await;
-    fixture.base.wait_published().await;
+    fixture.base.wait_published_on_majority().await;
     let output = fixture.cli_json(&["show", &ids[0], "--json"]).await;
     assert_eq!(
         output[0]["messages"][0]["delivery"]["state"], "delivered",
