@@ -1,36 +1,78 @@
 # Run `make` without a target to list the targets.
 
-support := tests/support
+support := tests/support/scripts
 
-# The Cargo features of the sinks that are off by default.
-optional := kafka,nats
+# The Cargo features that are off by default.
+optional := kafka,nats,opentelemetry
 
-.PHONY: help demo test test-all soak lint lint-features lint-release docs packages bench bench-full micro instructions up down
+.PHONY: help demo test test-gate test-all test-suite test-doc test-features test-downstream build-tests \
+	soak lint lint-code lint-tiers lint-features lint-downstream lint-release docs packages \
+	bench bench-full micro instructions up down
 
 help:
 	@sed -n 's/^\([a-z-]*\):.* ## \(.*\)/  make \1\t\2/p' Makefile
 
 demo: ## kill a service, stop the broker, and verify that no event is lost; falls back to SQLite
 	@$(support)/prerequisites.sh rust
-	@set -e; demo='--package teapots'; \
+	@set -e; demo='run --package teapots'; \
 	if docker info >/dev/null 2>&1 && servers=$$($(support)/up.sh); then \
 		eval "$$servers"; \
 	elif $(support)/install.sh; then \
 		unset TOA_OUTBOX_MONGODB TOA_OUTBOX_AMQP; \
 	else \
 		echo 'MongoDB and RabbitMQ are not available. Running the SQLite demo instead, which needs neither.'; \
-		demo='-- demo --events 200'; \
+		demo='demo --events 200'; \
 	fi; \
 	echo 'Building the demo. The first build takes a few minutes.'; \
-	cargo run --quiet --profile demo $$demo
+	cargo --quiet $$demo
 
-test: ## run `cargo test`, and the core tests against private MongoDB and RabbitMQ servers
-	@$(support)/install.sh rust
-	@$(support)/test.sh core
+# .config/nextest.toml declares the tiers. FEATURES lists Cargo features to add.
+nextest := .servers/nextest/bin/cargo-nextest nextest
+tests = --lib --test '*' --features '$(FEATURES)'
 
-test-all: ## run every test with random seeds; SUITE=name runs one suite; needs Python, Node, Go, Java and Chromium
-	@$(support)/install.sh rust clients writers examples browser promtool sql kafka nats broker-clients debezium
-	@FEATURES=$(optional) $(support)/test.sh $(or $(SUITE),all)
+# Several brokers share the cores, so each gets a single scheduler that is not pinned to one. The
+# tests and brokers hold many connections at once.
+run_tests = ulimit -Sn "$$(ulimit -Hn)"; ERL_FLAGS='+S 1:1' RABBITMQ_SCHEDULER_BIND_TYPE=u \
+	$(nextest) run $(tests) --run-ignored all
+
+# Makes the randomized tests of the merge gate repeatable.
+test test-gate: export SEED ?= 1
+build-tests test-gate test-all test-suite test-doc lint-tiers: FEATURES = $(optional)
+
+test: ## run the core tier: unit tests, and the main features on SQLite, MongoDB and RabbitMQ
+	@$(support)/install.sh rust nextest
+	@$(run_tests) --profile core
+	@cargo test --quiet --doc --package toa-outbox --features '$(FEATURES)'
+
+test-gate: ## run the rest of the merge gate; see CONTRIBUTING.md for what it needs
+	@$(support)/install.sh rust nextest clients browser promtool sql kafka nats
+	@$(run_tests) --profile gate
+
+test-all: ## run every test with random seeds; SUITE is a folder of tests/ or a nextest filterset
+	@$(support)/install.sh rust nextest clients writers examples browser promtool sql kafka nats broker-clients debezium
+	@$(MAKE) --no-print-directory --keep-going test-suite $(if $(SUITE),,test-doc test-features test-downstream)
+
+filterset = $(if $(findstring $(open),$(value SUITE)),$(value SUITE),test(/^$(SUITE)/))
+open := (
+
+# The example services run from the packages.
+test-suite: $(if $(SUITE),$(if $(filter clients clients::examples%,$(SUITE)),packages),packages)
+	@$(run_tests) --filterset '$(filterset)'
+
+test-doc:
+	cargo test --quiet --doc --package toa-outbox --features '$(FEATURES)'
+
+test-features: lint-features
+	cargo test --quiet --test integration cli::
+	cargo demo --events 20
+
+downstream := --manifest-path tests/downstream/Cargo.toml
+
+test-downstream: lint-downstream
+	cargo run $(downstream) --target-dir $(or $(CARGO_TARGET_DIR),target)/downstream
+
+build-tests:
+	cargo test --no-run $(tests)
 
 soak: ## run `test-all` with optimizations and long fault-injection runs
 	SOAK=1 CARGO_PROFILE_DEV_OPT_LEVEL=2 $(MAKE) test-all
@@ -38,7 +80,9 @@ soak: ## run `test-all` with optimizations and long fault-injection runs
 # Source files that must not know the stored format of delivery state.
 others := find src -name '*.rs' ! -path 'src/store*' ! -path 'src/relay/pipeline/completer*' ! -path 'src/registry/backfill*'
 
-lint: lint-release ## check formatting, clippy, licenses, module layering, docs, workflows and deployment files
+lint: lint-code lint-tiers ## check formatting, clippy, licenses, module layering, test tiers, docs, workflows and deployment files
+
+lint-code: lint-release
 	@$(support)/install.sh rust python deny
 	cargo fmt --check
 	@python3 $(support)/layers.py
@@ -46,13 +90,24 @@ lint: lint-release ## check formatting, clippy, licenses, module layering, docs,
 	@! $(others) | xargs grep -nE '"((deliveries|dead|reopened)(\.[a-zA-Z]+)?|skipped\.[a-zA-Z]+|routedAt)" *:' || { echo 'only src/store may name the stored delivery fields'; exit 1; }
 	@! $(others) ! -path 'src/model/transition*' ! -path src/admin/replay/apply.rs ! -path src/relay/upkeep/cleanup.rs | xargs grep -nE '\b(Transition::|RowUpdate)' || { echo 'only the completer, route cleanup, backfill and replay may change delivery state'; exit 1; }
 	@! grep -rnE '\b(counter|gauge|histogram)!\("' src || { echo 'declare the metric and its help text in src/telemetry/metrics/catalog.rs'; exit 1; }
-	cargo clippy --workspace --lib --bins --examples --benches --test '*' --features micro,opentelemetry,$(optional) -- -D warnings
-	cargo clippy --workspace --lib --bins --examples --test integration --features opentelemetry -- -D warnings
+	cargo clippy --workspace --lib --bins --examples --benches --test '*' --features micro,$(optional) -- -D warnings
+	cargo clippy --workspace --lib --bins --examples --test '*' -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --no-deps --features $(optional)
 	@python3 $(support)/links.py
 	@if command -v docker-compose >/dev/null; then docker-compose --profile sidecar config -q; fi
 
+lint-tiers:
+	@$(support)/install.sh rust python nextest
+	@python3 $(support)/tiers.py $(nextest) list $(tests) --run-ignored all --cargo-quiet
+
+# Resolves the latest dependencies, as a new user's crate does.
+lint-downstream:
+	cargo generate-lockfile --quiet $(downstream)
+	@providers=$$(cargo tree $(downstream) --invert rustls --depth 0 --format '{f}' | grep -owE 'ring|aws_lc_rs'); \
+	test "$$providers" = aws_lc_rs || { echo "rustls should have only the provider aws_lc_rs: $$providers"; exit 1; }
+
 lint-features:
+	cargo clippy --no-default-features --features cli,sqlite -- -D warnings
 	cargo clippy --no-default-features --features mongodb,amqp,opentelemetry --all-targets -- -D warnings
 	cargo clippy --no-default-features --features sqlite -- -D warnings
 	cargo clippy --no-default-features --features sidecar,postgres -- -D warnings

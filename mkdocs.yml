@@ -12,7 +12,7 @@ hooks: [docs/hooks.py]
 exclude_docs: |
   hooks.py
   __pycache__/
-# Links to examples/ leave the site. tests/support/links.py checks them.
+# Links to examples/ leave the site. tests/support/scripts/links.py checks them.
 validation:
   links:
     not_found: info

@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-SUPPORT = ROOT / "tests/support"
+SUPPORT = ROOT / "tests/support/scripts"
 sys.path[:0] = [str(ROOT / "packages/python/python"), str(ROOT / ".servers/python")]
 
 import pika

@@ -84,8 +84,8 @@ async fn seed(store: &Mongo, rows: usize) -> MongoDb {
 
     db.seed_with(rows, published).await;
     db.seed(rows).await;
-    let dead = (0..DEAD_ROWS).map(|_| row()).collect();
-    state::insert_dead(&db.rows(), dead, "amqp/*").await;
+    let dead = (0..DEAD_ROWS).map(|_| test_support::with(row(), state::dead_fields(["amqp/*"])));
+    db.rows().insert_many(dead).await.unwrap();
     db
 }
 

@@ -31,7 +31,7 @@ const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/debezium/Rela
 /// Returns why Debezium cannot run, if it cannot.
 pub fn skip_reason() -> Option<&'static str> {
     if !Path::new(LIB_DIR).exists() {
-        Some("run `tests/support/install.sh debezium`, which needs a JDK")
+        Some("run `tests/support/scripts/install.sh debezium`, which needs a JDK")
     } else if Command::new("javac").arg("-version").output().is_err() {
         Some("no JDK is on the PATH")
     } else {

@@ -143,7 +143,10 @@ impl<D: Destination> MongoDb<D> {
     pub async fn init(mut self, launch: &Launch) -> Self {
         launch.init(&self.url, &[self.rows().name()]).await;
         // An existing group spares the sidecar the wait for the leases of a lost one.
-        state::create_groups(&self.database, launch.sink_names()).await;
+        let store = test_support::Store::Mongo(self.database.clone());
+        store
+            .create_groups(&Vec::from_iter(launch.sink_names()))
+            .await;
         // Discovery skips an outbox until it contains a row.
         self.rows().insert_one(published(row())).await.unwrap();
         self.format = if launch.needs_numbering() {

@@ -7,7 +7,7 @@ consumers are killed at random, and each consumer also kills itself periodically
 and its ack. Each language must bill every order exactly once.
 
 Requires TOA_OUTBOX_MONGODB, TOA_OUTBOX_AMQP, toa-outbox in PATH, and the packages installed by
-tests/support/clients.sh."""
+tests/support/scripts/clients.sh."""
 
 import os
 import random

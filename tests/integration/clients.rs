@@ -1,6 +1,6 @@
 //! Runs the Node and Python packages' own test suites against real servers and the sidecar binary.
 //!
-//! `tests/support/clients.sh` installs their dependencies.
+//! `tests/support/scripts/clients.sh` installs their dependencies.
 
 #[cfg(any(feature = "kafka", feature = "nats"))]
 mod brokers;
@@ -8,42 +8,12 @@ mod examples;
 mod sql;
 mod writers;
 
-use std::{fs, os::unix::fs::PermissionsExt, path::Path};
+use std::{collections::HashSet, fs, os::unix::fs::PermissionsExt, path::Path};
 
 use bson::doc;
-use test_support::{Mongo, Rabbit, ReplicaSet};
-use tokio::{process::Command, sync::OnceCell};
-
-struct Servers {
-    mongo: ReplicaSet,
-    /// Requires authentication.
-    auth_mongo: ReplicaSet,
-    standalone: Mongo,
-    rabbit: Rabbit,
-}
-
-async fn servers() -> &'static Servers {
-    static SERVERS: OnceCell<Servers> = OnceCell::const_new();
-
-    // A killed consumer leaves a transaction open, blocking others until MongoDB aborts it.
-    let args = ["--setParameter", "transactionLifetimeLimitSeconds=3"];
-    SERVERS
-        .get_or_init(|| async {
-            let (mongo, auth_mongo, standalone, rabbit) = tokio::join!(
-                ReplicaSet::start_with(1, &args),
-                start_auth_mongo(),
-                Mongo::standalone(),
-                Rabbit::start()
-            );
-            Servers {
-                mongo,
-                auth_mongo,
-                standalone,
-                rabbit,
-            }
-        })
-        .await
-}
+use serde_json::Value;
+use test_support::{Mongo, ReplicaSet, is_soak, shared, shared_rabbit, store_test};
+use tokio::process::Command;
 
 async fn start_auth_mongo() -> ReplicaSet {
     let key = tempfile::NamedTempFile::new().unwrap();
@@ -60,19 +30,27 @@ async fn start_auth_mongo() -> ReplicaSet {
 
 /// Runs `command` in `packages/<dir>` against MongoDB and RabbitMQ.
 async fn assert_succeeds(dir: &str, command: &[&str]) {
-    let servers = servers().await;
-    let port = servers.auth_mongo.port(0);
+    // A killed consumer leaves a transaction open, blocking others until MongoDB aborts it.
+    let args = ["--setParameter", "transactionLifetimeLimitSeconds=3"];
+    let (mongo, auth_mongo, standalone, rabbit) = tokio::join!(
+        shared("clients-mongodb", ReplicaSet::start_with(1, &args)),
+        shared("clients-auth-mongodb", start_auth_mongo()),
+        shared("standalone-mongodb", Mongo::standalone()),
+        shared_rabbit(),
+    );
+    let port = auth_mongo.port(0);
     let auth_uri = format!("mongodb://admin:hunter2@127.0.0.1:{port}/?replicaSet=rs0");
     let env: [(&str, &str); 4] = [
-        ("TOA_OUTBOX_MONGODB", &servers.mongo.uri()),
-        ("TOA_OUTBOX_AMQP", &servers.rabbit.uri()),
-        ("STANDALONE_MONGODB", &servers.standalone.uri()),
+        ("TOA_OUTBOX_MONGODB", &mongo.uri()),
+        // The READMEs' examples have fixed names for their queues.
+        ("TOA_OUTBOX_AMQP", &rabbit.create_vhost().await),
+        ("STANDALONE_MONGODB", &standalone.uri()),
         ("AUTH_MONGODB", &auth_uri),
     ];
     assert_succeeds_with(dir, command, &env).await;
 }
 
-/// Runs `command` in `packages/<dir>` and asserts that it exits successfully.
+/// Runs `command` in `dir`, which is absolute or relative to `packages`. It must succeed.
 async fn assert_succeeds_with(dir: &str, command: &[&str], env: &[(&str, &str)]) {
     let project = Path::new(env!("CARGO_MANIFEST_DIR"));
     let binary = Path::new(env!("CARGO_BIN_EXE_toa-outbox"));
@@ -89,32 +67,33 @@ async fn assert_succeeds_with(dir: &str, command: &[&str], env: &[(&str, &str)])
         .kill_on_drop(true)
         .output()
         .await
-        .unwrap();
+        .unwrap_or_else(|error| panic!("cannot run {}: {error}", command[0]));
     let stdout = String::from_utf8_lossy(&output.stdout);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{command:?}:\n{stdout}\n{stderr}");
     println!("{stdout}");
 }
 
-#[tokio::test]
+/// Parses the output of a file sink, without duplicates or an incomplete last line.
+fn distinct_messages(output: &str) -> Vec<Value> {
+    let mut seen = HashSet::new();
+    let lines = output.lines().filter_map(|line| line.parse::<Value>().ok());
+    Vec::from_iter(lines.filter(|message| seen.insert(message["row"].to_string())))
+}
+
+#[store_test(mongodb)]
 async fn node_package_tests_pass() {
     assert_succeeds("js", &["npm", "test"]).await;
 }
 
-#[tokio::test]
+#[store_test(mongodb)]
 async fn python_package_tests_pass() {
-    assert_succeeds(
-        "python",
-        &["python3", "-m", "unittest", "discover", "tests"],
-    )
-    .await;
+    let command = ["python3", "-m", "unittest", "discover", "tests"];
+    assert_succeeds("python", &command).await;
 }
 
-#[tokio::test]
+#[store_test(mongodb)]
 async fn orders_are_billed_once_despite_crashes() {
-    let orders = match std::env::var_os("SOAK") {
-        Some(_) => "5000",
-        None => "200",
-    };
+    let orders = if is_soak() { "5000" } else { "200" };
     assert_succeeds("contract", &["python3", "crash_test.py", orders]).await;
 }

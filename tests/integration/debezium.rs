@@ -9,12 +9,11 @@ use std::{
 use serde_json::{Value, json};
 use sqlx::Row;
 use test_support::{
-    CliOutput, Debezium, Sidecar, eventually,
+    Debezium, Fixture, Sidecar, eventually,
     kafka::{self, Kafka, Record},
-    sql::{Engine, SqlServer, TestDatabase},
-    unique,
+    sql::{Engine, SqlServer},
+    store_test, unique,
 };
-use tokio::process::Command;
 
 const GUIDE: &str = include_str!("../../docs/guides/debezium.md");
 
@@ -58,7 +57,7 @@ fn cell(table: &str, row: &str) -> &'static str {
 struct Service {
     kafka: &'static Kafka,
     port: u16,
-    database: TestDatabase,
+    fixture: Fixture,
     aggregates: [String; 2],
     /// The ids of the committed events of each key, in commit order.
     committed: RefCell<BTreeMap<String, Vec<String>>>,
@@ -69,11 +68,11 @@ impl Service {
         let service = Self {
             kafka: kafka::shared().await,
             port: server.port().unwrap(),
-            database: server.fresh_database().await,
+            fixture: Fixture::on_sql_server(server).await.with_default_timers(),
             aggregates: [unique("Order"), unique("Customer")],
             committed: RefCell::default(),
         };
-        service.database.execute(TABLE).await;
+        service.fixture.sql().execute(TABLE).await;
         for topic in service.topics() {
             service.kafka.create_topic(&topic, PARTITIONS).await;
         }
@@ -88,7 +87,7 @@ impl Service {
 
     /// Returns the properties of a connector, whose slot is named like the database.
     fn connector(&self, extra: &str) -> String {
-        let (name, port) = (&self.database.name, self.port);
+        let (name, port) = (&self.fixture.name, self.port);
         format!(
             "name={name}
             connector.class=io.debezium.connector.postgresql.PostgresConnector
@@ -115,7 +114,7 @@ impl Service {
         );
         eventually(TIMEOUT, condition, async || {
             let log = debezium.log();
-            (self.database.count(&sql).await == 1)
+            (self.fixture.sql().count(&sql).await == 1)
                 .then_some(())
                 .ok_or(log)
         })
@@ -124,26 +123,20 @@ impl Service {
 
     /// Runs a command line of the guide.
     async fn run(&self, line: &str) {
-        let args = line
-            .split_whitespace()
-            .skip(1)
-            .map(|it| it.trim_matches('\''));
-        let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
-        command
-            .args(args)
-            .env("TOA_OUTBOX_STORE", &self.database.url);
-        CliOutput::from(command.output().await.unwrap()).assert_code(0);
+        let args = line.split_whitespace().skip(1);
+        let args = Vec::from_iter(args.map(|it| it.trim_matches('\'')));
+        self.fixture.run(&args).await;
     }
 
     fn start_relay(&self, config: &str) -> Sidecar {
         let config = config.replace("localhost:9092", &self.kafka.brokers()[0]);
-        Sidecar::start_with_config(vec![("STORE", self.database.url.clone())], &config)
+        self.fixture.start_with(&config)
     }
 
     async fn wait_drained(&self, relay: &Sidecar) {
         eventually(TIMEOUT, "the relay has no backlog", async || {
             let sql = "SELECT count(*) FROM events_outbox WHERE state < 3";
-            let backlog = self.database.count(sql).await;
+            let backlog = self.fixture.sql().count(sql).await;
             (backlog == 0)
                 .then_some(())
                 .ok_or(relay.logs("").join("\n"))
@@ -166,7 +159,7 @@ impl Service {
             .bind(key.clone())
             .bind(["OrderPlaced", "Order line/added"][n % 2])
             .bind(payload.map(|it| it.to_string()));
-        let mut tx = self.database.pool.begin().await.unwrap();
+        let mut tx = self.fixture.sql().pool.begin().await.unwrap();
         let id: String = insert.fetch_one(&mut *tx).await.unwrap().get(0);
         if !n.is_multiple_of(3) {
             let delete = sqlx::query("DELETE FROM outboxevent WHERE id = $1::uuid");
@@ -228,8 +221,7 @@ async fn start_postgres() -> SqlServer {
     SqlServer::start_with(Engine::Postgres, &["--wal_level=logical"]).await
 }
 
-#[tokio::test]
-#[ignore = "needs PostgreSQL, Kafka and Debezium"]
+#[store_test(postgres, nightly)]
 async fn switch_under_load_and_back_loses_nothing() {
     let server = start_postgres().await;
     let service = &Service::new(&server).await;
@@ -253,7 +245,7 @@ async fn switch_under_load_and_back_loses_nothing() {
         service.wait_more_writes().await;
         service.run(block("sh", "--from outboxevent")).await;
         let position = "SELECT (pg_current_wal_lsn() - '0/0')::bigint";
-        let position = service.database.count(position).await;
+        let position = service.fixture.sql().count(position).await;
         let has_passed = format!("confirmed_flush_lsn - '0/0' >= {position}");
         service.wait_slot(&has_passed, &debezium).await;
         debezium.stop().await;
@@ -261,9 +253,9 @@ async fn switch_under_load_and_back_loses_nothing() {
         service.wait_more_writes().await;
         let drop_slot = format!(
             "SELECT pg_drop_replication_slot('{}')",
-            service.database.name
+            service.fixture.name
         );
-        service.database.execute(&drop_slot).await;
+        service.fixture.sql().execute(&drop_slot).await;
         service.wait_more_writes().await;
 
         let debezium = start_debezium().await;
@@ -312,8 +304,7 @@ async fn switch_under_load_and_back_loses_nothing() {
     }
 }
 
-#[tokio::test]
-#[ignore = "needs PostgreSQL, Kafka and Debezium"]
+#[store_test(postgres, nightly)]
 async fn documented_settings_match_the_json_converter() {
     let (plain, wrapped) = ("`JsonConverter` without schemas", "`JsonConverter`");
     let expand = format!("{NO_SCHEMAS}\ntransforms.outbox.table.expand.json.payload=true");

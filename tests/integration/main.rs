@@ -1,22 +1,26 @@
-//! The tests that need MongoDB, RabbitMQ or other programs. Each module is a suite of
-//! `tests/support/test.sh`, and most tests share one set of servers.
+//! The promises of the library and the binary, tested from outside. Each module is a feature.
 //!
-//! The merge gate leaves out ignored tests, and the suites that `test.sh` skips by name. A test
-//! whose name starts with `child_process` is an entry point that other tests run.
+//! A test of behavior that the stores share runs on all of them; see `test_support::store_test`.
+//! Plain `cargo test` runs those that need only SQLite. `.config/nextest.toml` declares the tiers.
 
+mod cli;
 mod clients;
-mod commands;
+mod common;
 mod console;
 #[cfg(feature = "kafka")]
 mod debezium;
-mod diagnostics;
-mod key_order;
-mod leases;
-mod library;
-mod lifecycle;
-mod log;
-mod manifest;
-mod sharding;
-mod sidecar;
+mod delivery;
+mod health;
+mod inbox;
+mod inspect;
+mod ordering;
+mod payloads;
+mod registry;
+mod replay;
+mod restore;
+mod routing;
+mod scenarios;
+mod setup;
 mod sinks;
-mod storm;
+mod sql;
+mod writing;

@@ -1,52 +1,133 @@
-//! End-to-end tests of the webhook sink against a faulty server, and sink conformance tests.
+//! Every kind of sink against a real or faulty destination, and the conformance suite.
 
-mod backoff;
+mod amqp;
 mod conformance;
-mod fixture;
-pub mod harness;
+mod custom;
+mod declared;
+mod file;
+mod harness;
+mod http;
 #[cfg(feature = "kafka")]
 mod kafka;
 #[cfg(feature = "nats")]
 mod nats;
-mod ordered;
-mod outage;
-mod requests;
-mod responses;
-mod sizes;
 mod stdout;
-mod tls;
 
-use std::time::Duration;
+use std::ops::Range;
 
-use toa_outbox::{Http, HttpBuilder, RetryPolicy, SinkOptions};
+use bson::{Bson, Document, doc};
+use serde_json::Value;
+use test_support::{
+    EVENT, Fixture, TIMEOUT, event, eventually, now_millis, state::FailedDelivery, with,
+};
+use toa_outbox::{Event, RetryPolicy, SinkOptions};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Part of the signing secret and the URL path, neither of which may be logged.
-const SECRET: &str = "hunter2";
-
-const PATH: &str = "/hunter2";
-
-/// Returns the URI of the shared MongoDB.
-async fn mongodb() -> String {
-    test_support::shared_mongo().await.uri()
-}
-
-/// Short enough for a hung request to time out during a test.
-fn short_timeout(url: impl Into<String>) -> HttpBuilder {
-    webhook(url).timeout(Duration::from_secs(2))
-}
-
-/// Uses the default timeout, so that a busy machine does not cause duplicates.
-fn webhook(url: impl Into<String>) -> HttpBuilder {
-    Http::builder(url).secret(format!("whsec_{SECRET}A"))
-}
-
-/// Default options without a rate limit.
-fn unlimited() -> SinkOptions {
-    SinkOptions::new()
-}
+use crate::common::{Library, LogCapture, Service, seeded::keyed};
 
 fn retry_forever() -> SinkOptions {
-    unlimited().retry(RetryPolicy::forever())
+    SinkOptions::new().retry(RetryPolicy::forever())
+}
+
+/// Returns a library whose `sinks` own their lanes at once.
+async fn library(sinks: &[&str]) -> Library {
+    let fixture = Library::new().await;
+    fixture.store.create_groups(sinks).await;
+    fixture
+}
+
+/// Returns a fixture whose `sinks` own their lanes at once, and keep them on a busy machine.
+async fn steady(sinks: &[&str]) -> Fixture {
+    let fixture = Fixture::empty().await.with_timers(2000, 2000);
+    fixture.store.create_groups(sinks).await;
+    fixture
+}
+
+/// Creates the outbox on a SQL store. On MongoDB, the first row does that.
+async fn create_table(fixture: &Fixture) {
+    if !fixture.store.is_mongo() {
+        fixture.run(&["init", &fixture.outbox]).await;
+    }
+}
+
+/// Commits one event per number, which is its key and the `n` of its payload.
+async fn emit(outbox: &Service, numbers: Range<usize>) {
+    for n in numbers {
+        let event = Event::named(EVENT, doc! { "n": n as i64 }).key(n.to_string());
+        outbox.commit(vec![event]).await.unwrap();
+    }
+}
+
+/// Returns the row of an event with the number `n`, and `padding` bytes of text.
+fn numbered(name: &str, key: impl Into<Bson>, n: usize, padding: usize) -> Document {
+    let payload = doc! { "n": n as i32, "text": "x".repeat(padding) };
+    keyed(event(name, payload), key)
+}
+
+/// Inserts one two-minute-old row per size, with that many bytes of text. They are numbered from 0.
+async fn seed(fixture: &Fixture, sizes: impl IntoIterator<Item = usize>) {
+    create_table(fixture).await;
+    let start = now_millis() - 120_000;
+    let rows = sizes.into_iter().enumerate().map(|(n, size)| {
+        let fields = doc! { "lane": n as i32 % 128, "pending": start + n as i64 };
+        with(numbered(EVENT, n.to_string(), n, size), fields)
+    });
+    fixture.insert_all(rows.collect()).await;
+}
+
+/// Returns the number of a message in JSON: the id of its entity, or the key of its event.
+fn number(message: &Value) -> usize {
+    let entity = message["entity"].to_string();
+    entity.trim_matches('"').parse().unwrap()
+}
+
+/// Returns the number and the attempts of each dead letter, sorted. All must be those of `sink`.
+async fn dead_letters(fixture: &Fixture, sink: &str) -> Vec<(usize, i64)> {
+    let summarize = |dead: &FailedDelivery| {
+        assert!(dead.route.starts_with(&format!("{sink}/")), "{dead:?}");
+        let number = match dead.event.get_document("state") {
+            Ok(state) => state.get_i64("_id").unwrap() as usize,
+            Err(_) => dead.event.get_str("key").unwrap().parse().unwrap(),
+        };
+        (number, dead.attempts)
+    };
+    let mut dead = Vec::from_iter(fixture.dead().await.iter().map(summarize));
+    dead.sort_unstable();
+    dead
+}
+
+/// Counts the log lines with both `scope`, which identifies the test, and `text`.
+fn count_logs(log: &LogCapture, scope: &str, text: &str) -> usize {
+    let lines = log.crate_lines(scope);
+    lines.iter().filter(|line| line.contains(text)).count()
+}
+
+/// Waits for such a line, and returns the first.
+async fn wait_log(log: &LogCapture, scope: &str, text: &str) -> String {
+    eventually(TIMEOUT, &format!("{scope} logs {text:?}"), async || {
+        let mut lines = log.crate_lines(scope).into_iter();
+        lines.find(|line| line.contains(text))
+    })
+    .await
+}
+
+/// Waits until each of `lines` has all of its parts in one line of the command's output.
+async fn wait_output(fixture: &Fixture, command: &str, lines: &[&[&str]]) -> String {
+    eventually(TIMEOUT, &format!("{command} shows {lines:?}"), async || {
+        let output = fixture.try_run(command).await.stdout;
+        let has = |parts: &&[&str]| {
+            let mut lines = output.lines();
+            lines.any(|line| parts.iter().all(|part| line.contains(part)))
+        };
+        if lines.iter().all(has) {
+            Ok(output)
+        } else {
+            Err(output)
+        }
+    })
+    .await
+}
+
+/// Waits until one line of `status` has all of `parts`.
+async fn wait_status(fixture: &Fixture, parts: &[&str]) {
+    wait_output(fixture, "status", &[parts]).await;
 }

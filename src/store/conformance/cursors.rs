@@ -12,7 +12,6 @@ fn row_id(id: &str) -> RowRef {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn new_owner_fences_the_previous_one() {
     let fixture = Fixture::new().await;
     let (store, row) = (fixture.cursor("a"), &row_id("blocking"));
@@ -47,7 +46,6 @@ async fn new_owner_fences_the_previous_one() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn snapshot_makes_existing_rows_outstanding_once() {
     let fixture = Fixture::new().await;
     let (store, ids) = (fixture.cursor("c"), fixture.fill(MANY).await);
@@ -88,7 +86,6 @@ async fn snapshot_makes_existing_rows_outstanding_once() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn feed_follows_commit_order_while_rows_are_routed() {
     let fixture = Fixture::new().await;
     let (store, mut registry) = (fixture.cursor("a"), registry(&["a", "b"]));
@@ -114,7 +111,6 @@ async fn feed_follows_commit_order_while_rows_are_routed() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn feed_reports_the_rows_that_bypass_it() {
     let fixture = Fixture::new().await;
     let (store, routes) = (fixture.cursor("a"), &[RouteId::new("a", "*:boil*")]);
@@ -151,7 +147,6 @@ async fn feed_reports_the_rows_that_bypass_it() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn lookups_see_the_latest_state() {
     let (fixture, ids) = (Fixture::new().await, ["discarded", "new", "published"]);
     let store = fixture.cursor("a");

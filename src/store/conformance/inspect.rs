@@ -151,7 +151,6 @@ async fn populate() -> (Fixture, Date) {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn query_selects_by_state_and_filter() {
     let (fixture, middle) = populate().await;
     for line in QUERIES
@@ -173,7 +172,6 @@ async fn query_selects_by_state_and_filter() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn reports_summarize_the_rows() {
     let (fixture, middle) = populate().await;
     let store = &fixture.store;
@@ -276,7 +274,6 @@ async fn reports_summarize_the_rows() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn failures_are_grouped_and_selected_by_cause() {
     let fixture = Fixture::new().await;
     let ids = fixture.fill(12).await;
@@ -317,7 +314,6 @@ async fn failures_are_grouped_and_selected_by_cause() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn bounded_query_reports_unexamined_rows() {
     let fixture = Fixture::new().await;
     let exceeds = async |is_bounded| {
@@ -334,7 +330,6 @@ async fn bounded_query_reports_unexamined_rows() {
 }
 
 #[store_test(mongodb, sql)]
-#[tokio::test]
 async fn backfill_of_another_pattern_does_not_hide_a_missed_row() {
     let fixture = Fixture::new().await;
     fixture.insert(&[row("missed")]).await;
@@ -367,7 +362,6 @@ async fn list_for(fixture: &Fixture, labels: &[&str], options: &str) -> Vec<(Str
 }
 
 #[store_test(mongodb, sql)]
-#[tokio::test]
 async fn row_that_a_former_pattern_delivered_is_not_skipped() {
     let fixture = Fixture::new().await;
     fixture.insert(&["done", "retry"].map(row)).await;
@@ -381,7 +375,6 @@ async fn row_that_a_former_pattern_delivered_is_not_skipped() {
 }
 
 #[store_test(mongodb, sql)]
-#[tokio::test]
 async fn row_that_no_sink_selects_is_only_finished() {
     let fixture = Fixture::new().await;
     fixture.insert(&[row("done")]).await;

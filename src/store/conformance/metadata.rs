@@ -19,7 +19,6 @@ use crate::{
 const OPERATION: &str = "testing";
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn swap_checks_the_whole_record_and_the_deadline() {
     let fixture = Fixture::new().await;
     let database = &fixture.database;
@@ -97,7 +96,6 @@ async fn swap_checks_the_whole_record_and_the_deadline() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn registry_of_one_outbox_has_only_what_decides_its_routes() {
     let fixture = Fixture::new().await;
     let database = &fixture.database;
@@ -130,7 +128,6 @@ async fn registry_of_one_outbox_has_only_what_decides_its_routes() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn contended_swap_has_one_winner() {
     let fixture = Fixture::new().await;
     let (database, id) = (&fixture.database, &doc! { "sink": "a" });
@@ -169,7 +166,6 @@ fn member(id: &str) -> Member {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn membership_requests_are_atomic() {
     let fixture = Fixture::new().await;
     let (database, ids) = (&fixture.database, ["a", "b", "c", "d", "e", "f"]);
@@ -261,7 +257,6 @@ async fn membership_requests_are_atomic() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn repeated_or_delayed_statistics_change_nothing() {
     let fixture = Fixture::new().await;
     let (database, minute) = (&fixture.database, minute_of(now_millis()));
@@ -296,7 +291,6 @@ async fn repeated_or_delayed_statistics_change_nothing() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn audit_log_lists_the_latest_entries() {
     let fixture = Fixture::new().await;
     let database = &fixture.database;

@@ -6,7 +6,6 @@ use crate::store::{DdlOptions, connect::ddl, migration::FUTURE_MIGRATION};
 const COUNT_NOTES: &str = "SELECT count(*) FROM tea_pots_outbox_notes";
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn migration_is_repeatable_and_keeps_the_rows() {
     let fixture = Fixture::new().await;
     let (ids, schema) = (fixture.fill(2).await, &fixture.store);
@@ -24,7 +23,6 @@ async fn migration_is_repeatable_and_keeps_the_rows() {
 }
 
 #[store_test(sql)]
-#[tokio::test]
 async fn migration_is_printed_alone() {
     let fixture = Fixture::new().await;
     let database = fixture.sql().unwrap();

@@ -19,7 +19,6 @@ async fn next_insert(feed: &mut dyn InsertFeed) -> Insert {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn schema_is_created_concurrently_and_discovered() {
     let fixture = Fixture::empty().await;
     let (database, store, settings) = (&fixture.database, &fixture.store, Settings::default());
@@ -90,7 +89,6 @@ async fn schema_is_created_concurrently_and_discovered() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn similar_ids_and_keys_stay_distinct() {
     let (fixture, longest) = (Fixture::new().await, "€".repeat(85));
     let store = &fixture.store;
@@ -140,7 +138,6 @@ async fn similar_ids_and_keys_stay_distinct() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn scans_page_through_equal_times() {
     let fixture = Fixture::new().await;
     let (store, ids) = (&fixture.store, fixture.fill(MANY).await);
@@ -187,7 +184,6 @@ async fn scans_page_through_equal_times() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn key_scan_continues_after_a_long_key() {
     let fixture = Fixture::new().await;
     let key = |index: usize| format!("{:03}", index.saturating_sub(120));
@@ -217,7 +213,6 @@ async fn key_scan_continues_after_a_long_key() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn sequenced_rows_have_no_gap_while_they_are_routed() {
     let fixture = Fixture::new().await;
     let ids = sorted(10..40);
@@ -245,7 +240,6 @@ async fn sequenced_rows_have_no_gap_while_they_are_routed() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn batches_are_bounded_in_bytes() {
     const MIB: usize = 1 << 20;
     let (fixture, ids) = (Fixture::new().await, sorted(0..17));
@@ -277,7 +271,6 @@ async fn batches_are_bounded_in_bytes() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn poll_reads_lazily_and_ends_while_rows_arrive() {
     let fixture = Fixture::new().await;
     let ids = fixture.fill(20).await;
@@ -306,7 +299,6 @@ async fn poll_reads_lazily_and_ends_while_rows_arrive() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn late_commit_is_invisible_and_then_found() {
     let fixture = Fixture::new().await;
     let (store, cursor) = (&fixture.store, fixture.cursor("a"));
@@ -355,7 +347,6 @@ async fn late_commit_is_invisible_and_then_found() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn feeds_return_rows_as_they_were_inserted() {
     let fixture = Fixture::new().await;
     let (database, store) = (&fixture.database, &fixture.store);
@@ -381,7 +372,6 @@ async fn feeds_return_rows_as_they_were_inserted() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn retention_deletes_only_finished_rows() {
     let fixture = Fixture::new().await;
     let (store, kept) = (&fixture.store, ["dead", "new", "partial", "reopened"]);

@@ -451,7 +451,6 @@ impl Model {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn random_transitions_match_the_model() {
     let (seeds, mut effective) = (seeds(SEEDS), HashSet::new());
     for seed in seeds.start.. {
@@ -519,7 +518,6 @@ async fn random_transitions_match_the_model() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn stale_snapshot_matches_nothing() {
     let (fixture, ids) = (Fixture::new().await, ["new", "routed"]);
     fixture.insert(&ids.map(row)).await;
@@ -554,7 +552,6 @@ async fn stale_snapshot_matches_nothing() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn each_group_gets_its_own_updates() {
     let fixture = Fixture::new().await;
     let (store, ids) = (&*fixture.store, fixture.fill(60).await);
@@ -596,7 +593,6 @@ async fn each_group_gets_its_own_updates() {
 }
 
 #[store_test(mongodb)]
-#[tokio::test]
 async fn groups_may_exceed_the_size_of_a_command() {
     let fixture = Fixture::new().await;
     let (store, ids) = (&*fixture.store, fixture.fill(40).await);
@@ -615,7 +611,6 @@ async fn groups_may_exceed_the_size_of_a_command() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn concurrent_transitions_lose_no_update() {
     let (fixture, sinks) = (Fixture::new().await, ["a", "b", "c", "d", "e", "f"]);
     let (ids, registry) = (fixture.fill(40).await, &registry(&sinks));
@@ -649,7 +644,6 @@ async fn concurrent_transitions_lose_no_update() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn competing_transitions_have_one_winner_per_row() {
     let fixture = Fixture::new().await;
     let (ids, routes, registry) = (
@@ -675,7 +669,6 @@ async fn competing_transitions_have_one_winner_per_row() {
 }
 
 #[store_test(mongodb, sql, pgbouncer)]
-#[tokio::test]
 async fn dropped_transition_leaves_rows_unlocked_and_indexed() {
     let fixture = Fixture::new().await;
     let ids = fixture.fill(12).await;

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use bson::{Document, doc};
 use mongodb::Database;
 use serde_json::json;
-use test_support::{Sidecar, TIMEOUT, TestConsumer, WebhookServer, eventually, servers, unique};
+use test_support::{Fixture, TIMEOUT, TestConsumer, eventually, shared_mongo, store_test, unique};
 use toa_outbox::{Error, Inbox, InboxMessage};
 
 use crate::clients::assert_succeeds_with;
@@ -24,33 +24,25 @@ const EVENTS: usize = 12;
 
 /// Events that the sidecar has delivered to every sink.
 struct Relayed {
-    database: Database,
+    fixture: Fixture,
     /// The keys that the Rust inbox stores for the RabbitMQ messages, sorted.
     keys: Vec<String>,
-    webhook: WebhookServer,
 }
 
 impl Relayed {
     /// Writes the events and relays them, also to `sinks`, which is a part of the configuration.
     async fn to(sinks: &str) -> Self {
-        let servers = servers().await;
-        let name = unique("shop");
-        let database = servers.mongo.client().await.database(&name);
+        let fixture = Fixture::empty().await.with_broker().await;
+        let mut fixture = fixture.with_default_timers().with_sink("hook", "");
+        fixture.config += sinks;
+        let (name, database) = (&fixture.name, fixture.mongo());
         let exchanges = ["orders", "parcels"].map(|outbox| format!("{name}.{outbox}.placé"));
         let exchanges = exchanges.each_ref().map(String::as_str);
-        let rabbit = TestConsumer::bind_all(&servers.rabbit.uri(), &exchanges).await;
-        let webhook = WebhookServer::start().await;
-        run(&database, &["python3", "write.py"], &[]).await;
-        run(&database, &["node", "write.js"], &[]).await;
+        let rabbit = TestConsumer::bind_all(fixture.amqp(), &exchanges).await;
+        run(database, &["python3", "write.py"], &[]).await;
+        run(database, &["node", "write.js"], &[]).await;
 
-        let settings = vec![
-            ("MONGODB", servers.mongo.uri()),
-            ("DATABASE", name),
-            ("AMQP", servers.rabbit.uri()),
-        ];
-        let url = webhook.url("/");
-        let hook = format!("name = 'hook'\nkind = 'http'\nevents = ['*']\nurl = '{url}'");
-        let sidecar = Sidecar::start_with_config(settings, &format!("[[sink]]\n{hook}\n{sinks}"));
+        let sidecar = fixture.start();
         for outbox in ["orders_outbox", "parcels_outbox"] {
             let rows = database.collection::<Document>(outbox);
             eventually(TIMEOUT, "every event is delivered", async || {
@@ -65,18 +57,14 @@ impl Relayed {
 
         rabbit.wait_for(EVENTS, TIMEOUT).await;
         let properties = Vec::from_iter(rabbit.received().into_iter().map(|it| it.properties));
-        let (keys, foreign) = claim_all(&database, &properties).await;
+        let (keys, foreign) = claim_all(database, &properties).await;
         assert_eq!((keys.len(), foreign), (EVENTS, 0));
-        Self {
-            database,
-            keys,
-            webhook,
-        }
+        Self { fixture, keys }
     }
 
     /// Returns headers that identify one of the events only if the last of each name wins.
     fn repeated_headers(&self) -> Vec<(&'static str, String)> {
-        let request = &self.webhook.requests()[0];
+        let request = &self.fixture.hook.requests()[0];
         let names = ["toa-row", "toa-label", "toa-component"];
         let forged = names.map(|name| (name, "forged".to_owned()));
         let genuine = names.map(|name| (name, request.header(name).to_owned()));
@@ -85,11 +73,11 @@ impl Relayed {
 
     /// Asserts that `messages` are the events, any duplicates, and one foreign message.
     async fn assert_rust_inbox_accepts(&self, messages: &[impl InboxMessage]) {
-        let (keys, foreign) = claim_all(&self.database, messages).await;
+        let (keys, foreign) = claim_all(self.fixture.mongo(), messages).await;
         assert_eq!((&keys, foreign), (&self.keys, 1));
     }
 
-    /// Asserts the same in Python and Node, for the `count` messages of the topic or stream `source`.
+    /// Asserts the same in Python and Node, for the `count` messages of a topic or stream.
     async fn assert_packages_accept(
         &self,
         broker: &str,
@@ -97,7 +85,7 @@ impl Relayed {
         source: &str,
         count: usize,
     ) {
-        let requests = self.webhook.requests();
+        let requests = self.fixture.hook.requests();
         let webhooks = Vec::from_iter(requests.iter().map(|request| &request.headers));
         let env: [(&str, &str); 5] = [
             ("ADDRESS", address),
@@ -106,8 +94,13 @@ impl Relayed {
             ("KEYS", &json!(self.keys).to_string()),
             ("WEBHOOKS", &json!(webhooks).to_string()),
         ];
-        run(&self.database, &["python3", "consume.py", broker], &env).await;
-        run(&self.database, &["node", "consume.js", broker], &env).await;
+        run(
+            self.fixture.mongo(),
+            &["python3", "consume.py", broker],
+            &env,
+        )
+        .await;
+        run(self.fixture.mongo(), &["node", "consume.js", broker], &env).await;
     }
 }
 
@@ -146,7 +139,7 @@ async fn run(database: &Database, command: &[&str], env: &[(&str, &str)]) {
     let common: [(&str, &str); 4] = [
         ("NODE_PATH", &node),
         ("PYTHONPATH", &python),
-        ("MONGODB", &servers().await.mongo.uri()),
+        ("MONGODB", &shared_mongo().await.uri()),
         ("DATABASE", database.name()),
     ];
     let env = [&common, env].concat();
@@ -155,8 +148,8 @@ async fn run(database: &Database, command: &[&str], env: &[(&str, &str)]) {
     finished.unwrap_or_else(|_| panic!("{command:?} timed out"));
 }
 
-#[tokio::test]
-#[ignore = "needs the Kafka and NATS client libraries"]
+/// It needs no store, only the Kafka and NATS client libraries.
+#[store_test(sqlite, nightly)]
 async fn typescript_accepts_client_message_types() {
     let tsc = "../../../.servers/node/node_modules/typescript/bin/tsc";
     assert_succeeds_with("../tests/consumers/brokers", &["node", tsc], &[]).await;

@@ -1,40 +1,21 @@
 //! Runs the packages' SQL suites, and checks that the relay accepts the rows they write.
 
-use std::{
-    fs::{self, File},
-    time::Duration,
-};
+use std::fs;
 
 use serde_json::{Value, json};
 use test_support::{
-    eventually,
-    sql::{Engine, Pooler, SqlServer, TestDatabase},
+    Fixture, TIMEOUT, eventually,
+    sql::{Engine, Pooler, SqlServer},
+    store_test,
 };
-use tokio::process::Command;
 
-use crate::clients::assert_succeeds_with;
-
-const BINARY: &str = env!("CARGO_BIN_EXE_toa-outbox");
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-const CONFIG: &str = r#"
-heartbeat = "300ms"
-interval = "200ms"
-
-[[component]]
-namespace = "tea"
-name = "pots"
-integrity = true
-
-[[sink]]
-name = "out"
-kind = "stdout"
-"#;
+use crate::clients::{assert_succeeds_with, distinct_messages};
 
 struct Package {
     dir: &'static str,
     suite: &'static [&'static str],
-    /// Writes the events `tampered`, `bare`, `full` and `packed` to `tea_pots_outbox`, with digests.
+    /// Writes the events `tampered`, `bare`, `full` and `packed` to `tea_pots_outbox`, with
+    /// digests.
     writer: &'static [&'static str],
 }
 
@@ -50,19 +31,24 @@ const PYTHON: Package = Package {
     writer: &["python3", "tests/sql/writer.py"],
 };
 
-const INIT: &[&str] = &[BINARY, "init", "--ordered", "outbox", "tea_pots_outbox"];
+async fn with_outboxes() -> Fixture {
+    let fixture = Fixture::empty().await.sibling("tea_pots_outbox");
+    fixture.run("init --ordered outbox tea_pots_outbox").await;
+    fixture
+}
 
-async fn assert_package_works(package: Package, engine: Engine) {
-    let database = SqlServer::shared(engine).await.fresh_database().await;
-    let env = [("TOA_OUTBOX_STORE", database.url.as_str())];
-    for command in [INIT, package.suite, package.writer] {
+async fn assert_package_works(package: Package) {
+    let fixture = with_outboxes().await;
+    let env = [("TOA_OUTBOX_STORE", fixture.url.as_str())];
+    for command in [package.suite, package.writer] {
         assert_succeeds_with(package.dir, command, &env).await;
     }
-    database
+    fixture
+        .sql()
         .execute("UPDATE tea_pots_outbox SET payload = '1' WHERE event_id = 'tampered'")
         .await;
 
-    let messages = deliver(&database).await;
+    let messages = deliver(&fixture).await;
     let [bare, full, packed] = &messages[..] else {
         panic!("expected three messages: {messages:?}");
     };
@@ -78,88 +64,42 @@ async fn assert_package_works(package: Package, engine: Engine) {
 }
 
 /// Runs the relay until it has handled the writer's events. Returns the messages sorted by row id.
-async fn deliver(database: &TestDatabase) -> Vec<Value> {
-    let dir = tempfile::tempdir().unwrap();
-    let (output, log) = (dir.path().join("output"), dir.path().join("log"));
-    fs::write(dir.path().join("toa-outbox.toml"), CONFIG).unwrap();
-    let mut relay = Command::new(BINARY)
-        .args(["run", "--store", &database.url])
-        .current_dir(&dir)
-        .env_clear()
-        .stdout(File::create(&output).unwrap())
-        .stderr(File::create(&log).unwrap())
-        .kill_on_drop(true)
-        .spawn()
-        .unwrap();
+async fn deliver(fixture: &Fixture) -> Vec<Value> {
+    let path = fixture.dir().join("events.jsonl");
+    let sink = format!("[[sink]]\nname = 'out'\nkind = 'file'\npath = {path:?}\n");
+    let relay = fixture.start_with(&(fixture.declaration("integrity = true") + &sink));
     eventually(TIMEOUT, "only the tampered row is rejected", async || {
-        let log = fs::read_to_string(&log).unwrap();
+        let log = relay.logs("").join("\n");
         let is_rejected = log.contains("tampered") && log.contains("digest");
         let finished =
             "SELECT count(*) FROM tea_pots_outbox WHERE state = 3 AND event_id <> 'tampered'";
-        (is_rejected && database.count(finished).await == 3)
-            .then_some(())
-            .ok_or(log)
+        is_rejected && fixture.sql().count(finished).await == 3
     })
     .await;
-    relay.kill().await.unwrap();
+    relay.kill();
 
-    let output = fs::read_to_string(output).unwrap();
-    let mut messages: Vec<Value> = output.lines().map(|line| line.parse().unwrap()).collect();
+    let mut messages = distinct_messages(&fs::read_to_string(path).unwrap());
     messages.sort_by_key(|message| message["row"].to_string());
-    // Delivery is at least once.
-    messages.dedup_by_key(|message| message["row"].to_string());
     messages
 }
 
-#[tokio::test]
-async fn node_package_works_on_postgres() {
-    assert_package_works(NODE, Engine::Postgres).await;
+#[store_test(sql)]
+#[ignore = "needs Node"]
+async fn node_package_works() {
+    assert_package_works(NODE).await;
 }
 
-#[tokio::test]
-async fn node_package_works_on_mysql() {
-    assert_package_works(NODE, Engine::MySql).await;
+#[store_test(sql)]
+#[ignore = "needs Python"]
+async fn python_package_works() {
+    assert_package_works(PYTHON).await;
 }
 
-#[tokio::test]
-async fn node_package_works_on_sqlite() {
-    assert_package_works(NODE, Engine::Sqlite).await;
-}
-
-#[tokio::test]
-async fn python_package_works_on_postgres() {
-    assert_package_works(PYTHON, Engine::Postgres).await;
-}
-
-#[tokio::test]
-async fn python_package_works_on_mysql() {
-    assert_package_works(PYTHON, Engine::MySql).await;
-}
-
-#[tokio::test]
-async fn python_package_works_on_sqlite() {
-    assert_package_works(PYTHON, Engine::Sqlite).await;
-}
-
-#[tokio::test]
-async fn node_package_works_on_mariadb() {
-    assert_package_works(NODE, Engine::MariaDb).await;
-}
-
-#[tokio::test]
-async fn python_package_works_on_mariadb() {
-    assert_package_works(PYTHON, Engine::MariaDb).await;
-}
-
-#[tokio::test]
+#[store_test(pgbouncer, gate)]
 async fn packages_work_through_a_transaction_pooler() {
-    let server = SqlServer::shared(Engine::Postgres).await;
-    let pooler = Pooler::start(server).await;
+    let pooler = Pooler::start(SqlServer::shared(Engine::Postgres).await).await;
     for package in [NODE, PYTHON] {
-        let database = server.fresh_database().await;
-        let pooled = database.url_via(pooler.port());
-        for (command, url) in [(INIT, &database.url), (package.suite, &pooled)] {
-            assert_succeeds_with(package.dir, command, &[("TOA_OUTBOX_STORE", url.as_str())]).await;
-        }
+        let url = with_outboxes().await.sql().url_via(pooler.port());
+        assert_succeeds_with(package.dir, package.suite, &[("TOA_OUTBOX_STORE", &url)]).await;
     }
 }

@@ -8,23 +8,19 @@
 //! - `stepped` with the key `clé` and the payloads 1 to 10, one after the other
 //! - `raced` with the key `hot`, from ten concurrent transactions
 
-use std::{
-    collections::HashSet,
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{fs, path::Path};
 
 use bson::{Document, doc};
 use serde_json::{Value, json};
 use test_support::{
-    Sidecar, TIMEOUT, eventually, shared_mongo,
+    Fixture, TIMEOUT, eventually, shared, shared_mongo,
     sql::{Engine, SqlServer},
-    unique,
+    store_test,
 };
-use tokio::{process::Command, sync::OnceCell};
 use uuid::Uuid;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_toa-outbox");
+use crate::clients::{assert_succeeds_with, distinct_messages};
+
 const CLASS_PATH: &str = "target/classes:target/dependency/*";
 
 /// 2^53 + 1, which a double would round.
@@ -38,25 +34,21 @@ enum Language {
 }
 
 impl Language {
-    /// Builds the writers once, and returns their directory.
-    async fn build(self) -> &'static Path {
-        static GO: OnceCell<PathBuf> = OnceCell::const_new();
-        static JAVA: OnceCell<PathBuf> = OnceCell::const_new();
-
-        let (built, name, command): (_, _, &[&str]) = match self {
-            Self::Go => (&GO, "go", &["go", "vet", "./..."]),
+    /// Builds the writers once per run, and returns their directory.
+    async fn build(self) -> &'static String {
+        let (name, command): (_, &[&str]) = match self {
+            Self::Go => ("go", &["go", "vet", "./..."]),
             Self::Java => (
-                &JAVA,
                 "java",
                 &["mvn", "-q", "compile", "dependency:copy-dependencies"],
             ),
         };
-        let build = async || {
+        let build = async {
             let dir = copy_sources(name).await;
             run(&dir, command).await;
             dir
         };
-        built.get_or_init(build).await
+        shared(&format!("{name}-writers"), build).await
     }
 
     /// Runs `program`, a Go package or a Java class, and then its test.
@@ -79,9 +71,9 @@ impl Language {
 }
 
 /// Merges a language's examples and their tests in a directory under `target`.
-async fn copy_sources(language: &str) -> PathBuf {
-    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{language}-writers"));
-    if dir.exists() {
+async fn copy_sources(language: &str) -> String {
+    let dir = format!("{}/{language}-writers", env!("CARGO_TARGET_TMPDIR"));
+    if Path::new(&dir).exists() {
         fs::remove_dir_all(&dir).unwrap();
     }
     fs::create_dir_all(&dir).unwrap();
@@ -93,42 +85,31 @@ async fn copy_sources(language: &str) -> PathBuf {
     dir
 }
 
-async fn run(dir: &Path, command: &[&str]) {
-    let output = Command::new(command[0])
-        .args(&command[1..])
-        .current_dir(dir)
-        .kill_on_drop(true)
-        .output()
-        .await
-        .unwrap_or_else(|error| panic!("cannot run {}: {error}", command[0]));
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}:\n{stdout}\n{stderr}");
+async fn run(dir: &str, command: &[&str]) {
+    assert_succeeds_with(dir, command, &[]).await;
 }
 
-async fn init(store: &str, outbox: &str) {
-    let command = [BINARY, "init", "--store", store, "--ordered", outbox];
-    run(Path::new(env!("CARGO_TARGET_TMPDIR")), &command).await;
+async fn ordered_outbox(outbox: &str) -> Fixture {
+    let fixture = Fixture::empty().await.sibling(outbox);
+    fixture.run(&["init", "--ordered", outbox]).await;
+    fixture
 }
 
 async fn assert_writes_to_mongodb(language: Language, program: &str) {
-    let (mongo, name) = (shared_mongo().await, unique("shop"));
-    let store = mongo.uri().replace("/?", &format!("/{name}?"));
-    init(&store, "orders_outbox").await;
-    language.write(program, &[&mongo.uri(), &name]).await;
+    let fixture = ordered_outbox("orders_outbox").await;
+    let uri = shared_mongo().await.uri();
+    language.write(program, &[&uri, &fixture.name]).await;
 
-    let database = mongo.client().await.database(&name);
-    let orders = database.collection::<Document>("orders");
+    let orders = fixture.mongo().collection::<Document>("orders");
     assert_eq!(orders.count_documents(doc! {}).await.unwrap(), 1);
-    let outbox = database.collection::<Document>("orders_outbox");
-    let rows = outbox.count_documents(doc! {}).await.unwrap();
-    assert_eq!(rows, COMMITTED_EVENTS as u64);
+    assert_eq!(fixture.rows().await.len(), COMMITTED_EVENTS);
+    let outbox = fixture.collection();
     // A single relay serves every lane, so delivery would not reveal a wrong one.
     let lanes = outbox.distinct("lane", doc! { "key": "clé" }).await;
     assert_eq!(lanes.unwrap().len(), 1);
 
     let order = format!(r#"{{"_id":{ORDER_ID},"item":"Thé vert 🍵","total":"19.90"}}"#);
-    for message in assert_delivered(store, &order).await {
+    for message in assert_delivered(&fixture, &order).await {
         // Only binary subtype 4 is delivered in this form.
         let id = Uuid::parse_str(message["row"].as_str().unwrap()).unwrap();
         assert_eq!(id.get_version_num(), 7);
@@ -136,15 +117,14 @@ async fn assert_writes_to_mongodb(language: Language, program: &str) {
 }
 
 async fn assert_writes_to_sql(language: Language, program: &str, engine: Engine) {
-    let server = SqlServer::shared(engine).await;
-    let database = server.fresh_database().await;
-    let address = format!("127.0.0.1:{}/{}", server.port().unwrap(), database.name);
+    let fixture = ordered_outbox("outbox").await;
+    let (database, port) = (fixture.sql(), SqlServer::shared(engine).await.port());
+    let address = format!("127.0.0.1:{}/{}", port.unwrap(), fixture.name);
     let url = match (language, engine) {
         (Language::Go, _) => database.url.clone(),
         (Language::Java, Engine::Postgres) => format!("jdbc:postgresql://{address}?user=postgres"),
         (Language::Java, _) => format!("jdbc:mysql://{address}?user=root"),
     };
-    init(&database.url, "outbox").await;
     language.write(program, &[&url]).await;
 
     assert_eq!(database.count("SELECT count(*) FROM orders").await, 1);
@@ -152,12 +132,12 @@ async fn assert_writes_to_sql(language: Language, program: &str, engine: Engine)
     assert_eq!(rows, COMMITTED_EVENTS as i64);
 
     let order = format!(r#"{{"id":{ORDER_ID},"item":"Thé vert 🍵","total":19.90}}"#);
-    assert_delivered(database.url.clone(), &order).await;
+    assert_delivered(&fixture, &order).await;
 }
 
 /// Checks the names, keys, order and payloads of the delivered messages, and returns them.
-async fn assert_delivered(store: String, order: &str) -> Vec<Value> {
-    let (output, messages) = deliver(store).await;
+async fn assert_delivered(fixture: &Fixture, order: &str) -> Vec<Value> {
+    let (output, messages) = deliver(fixture).await;
     let events = |key: Value| -> Vec<Value> {
         let of_key = messages.iter().filter(|message| message["key"] == key);
         of_key
@@ -177,30 +157,13 @@ async fn assert_delivered(store: String, order: &str) -> Vec<Value> {
 }
 
 /// Relays the committed events in key order. Returns the sink's file and the messages in it.
-async fn deliver(store: String) -> (String, Vec<Value>) {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("events.jsonl");
-    let config = format!(
-        r#"
-        heartbeat = "300ms"
-        interval = "200ms"
-
-        [[sink]]
-        name = "out"
-        kind = "file"
-        path = {path:?}
-        order = "key"
-        "#
-    );
-    let _relay = Sidecar::start_with_config(vec![("STORE", store)], &config);
+async fn deliver(fixture: &Fixture) -> (String, Vec<Value>) {
+    let path = fixture.dir().join("events.jsonl");
+    let sink = format!("[[sink]]\nname = 'out'\nkind = 'file'\npath = {path:?}\norder = 'key'\n");
+    let _relay = fixture.start_with(&sink);
     eventually(TIMEOUT, "every committed event arrives", async || {
         let output = fs::read_to_string(&path).unwrap_or_default();
-        // The last line may be incomplete, and delivery is at least once.
-        let lines = output.lines().filter_map(|line| line.parse::<Value>().ok());
-        let mut seen = HashSet::new();
-        let messages: Vec<_> = lines
-            .filter(|message| seen.insert(message["row"].to_string()))
-            .collect();
+        let messages = distinct_messages(&output);
         if messages.len() < COMMITTED_EVENTS {
             return Err(output);
         }
@@ -209,32 +172,18 @@ async fn deliver(store: String) -> (String, Vec<Value>) {
     .await
 }
 
-#[tokio::test]
-#[ignore = "needs Go"]
-async fn go_writer_works_on_mongodb() {
-    assert_writes_to_mongodb(Language::Go, "./mongodb").await;
+#[store_test(mongodb, postgres, nightly)]
+async fn go_writer_works() {
+    match Engine::current() {
+        None => assert_writes_to_mongodb(Language::Go, "./mongodb").await,
+        Some(engine) => assert_writes_to_sql(Language::Go, "./sql", engine).await,
+    }
 }
 
-#[tokio::test]
-#[ignore = "needs Go"]
-async fn go_writer_works_on_postgres() {
-    assert_writes_to_sql(Language::Go, "./sql", Engine::Postgres).await;
-}
-
-#[tokio::test]
-#[ignore = "needs a JDK and Maven"]
-async fn java_writer_works_on_mongodb() {
-    assert_writes_to_mongodb(Language::Java, "MongoWriter").await;
-}
-
-#[tokio::test]
-#[ignore = "needs a JDK and Maven"]
-async fn java_writer_works_on_postgres() {
-    assert_writes_to_sql(Language::Java, "SqlWriter", Engine::Postgres).await;
-}
-
-#[tokio::test]
-#[ignore = "needs a JDK and Maven"]
-async fn java_writer_works_on_mysql() {
-    assert_writes_to_sql(Language::Java, "SqlWriter", Engine::MySql).await;
+#[store_test(mongodb, postgres, mysql, nightly)]
+async fn java_writer_works() {
+    match Engine::current() {
+        None => assert_writes_to_mongodb(Language::Java, "MongoWriter").await,
+        Some(engine) => assert_writes_to_sql(Language::Java, "SqlWriter", engine).await,
+    }
 }

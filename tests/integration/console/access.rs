@@ -1,12 +1,9 @@
 //! Authentication, authorization and CSRF protection.
 
 use serde_json::json;
-use test_support::{Reply, WebhookServer, eventually, state};
+use test_support::{Fixture, Reply, WebhookServer, eventually, store_test};
 
-use crate::console::{
-    browser::Browser,
-    fixture::{ConsoleFixture, READ_TOKEN, TIMEOUT, WRITE_TOKEN},
-};
+use super::{Browser, Console, READ_TOKEN, TIMEOUT, WRITE_TOKEN};
 
 /// Submits the pause form, with the page's CSRF token if it has one.
 const PAUSE_SCRIPT: &str = "fetch('/actions', { method: 'POST', body: new URLSearchParams({
@@ -14,89 +11,71 @@ const PAUSE_SCRIPT: &str = "fetch('/actions', { method: 'POST', body: new URLSea
     csrf_token: document.querySelector('[name=csrf_token]')?.value ?? '',
 }) }).then((response) => response.status)";
 
-#[tokio::test]
+#[store_test(mongodb, sqlite, nightly)]
 async fn actions_require_write_token() {
-    let fixture = ConsoleFixture::new().await;
-    fixture.base.write(1).await;
-    fixture.base.wait_published().await;
-    let anonymous = Browser::start().await;
-    anonymous.open(&fixture.page("/sinks")).await;
+    let console = Console::new().await;
+    console.publish_row().await;
+    let anonymous = console.browse("/sinks").await;
     anonymous.wait_for("shop").await;
     anonymous.wait_for("Sign in").await;
-    let viewer = fixture.sign_in(READ_TOKEN).await;
-    viewer.open(&fixture.page("/sinks")).await;
+    let viewer = console.sign_in(READ_TOKEN).await;
+    viewer.open(&console.page("/sinks")).await;
     viewer.wait_for("shop").await;
     for browser in [&anonymous, &viewer] {
         assert!(!browser.text().await.contains("Pause"));
         assert_eq!(browser.eval(PAUSE_SCRIPT).await, Some(json!(403)));
     }
-    assert!(
-        state::pause_state(&fixture.base.database, "shop")
-            .await
-            .is_none()
-    );
+    assert!(console.pause_state("shop").await.is_none());
 }
 
 /// Sessions expire after twelve hours, even with a page open. Logging out simulates the expiry.
-#[tokio::test]
+#[store_test(mongodb, sqlite, nightly)]
 async fn expired_session_is_reported() {
     // On a non-loopback address, reading also requires a token.
-    let mut fixture = ConsoleFixture::with_settings(&[("LISTEN", "0.0.0.0:0")]).await;
-    fixture.url = fixture.url.replace("0.0.0.0", "127.0.0.1");
-    fixture.base.write(1).await;
-    fixture.base.wait_published().await;
+    let console = Console::start(Fixture::new().await.with("LISTEN", "0.0.0.0:0")).await;
+    console.write(1).await;
+    console.wait_published().await;
     let sign_out = "fetch('/logout', { method: 'POST' }).then(() => true)";
-    let operator = fixture.sign_in(WRITE_TOKEN).await;
+    let operator = console.sign_in(WRITE_TOKEN).await;
     operator.click("Sinks").await;
     operator.fill("reason", "planned maintenance").await;
     operator.eval(sign_out).await;
     operator.click("Pause").await;
     operator.wait_for("Nothing was changed").await;
-    assert!(
-        state::pause_state(&fixture.base.database, "shop")
-            .await
-            .is_none()
-    );
+    assert!(console.pause_state("shop").await.is_none());
 
     // An idle page shows the sign-in form on its next refresh.
-    let viewer = fixture.sign_in(READ_TOKEN).await;
+    let viewer = console.sign_in(READ_TOKEN).await;
     viewer.eval(sign_out).await;
     viewer.wait_for("Token").await;
 }
 
 /// The attacker's page is on the same host, so the browser sends the session cookie. The cookie
 /// alone must not authorize the action.
-#[tokio::test]
+#[store_test(mongodb, sqlite, nightly)]
 async fn cross_site_request_is_rejected() {
-    let fixture = ConsoleFixture::new().await;
-    fixture.base.write(1).await;
-    fixture.base.wait_published().await;
-    let browser = fixture.sign_in(WRITE_TOKEN).await;
+    let console = Console::new().await;
+    console.publish_row().await;
+    let browser = console.sign_in(WRITE_TOKEN).await;
     let attacker = WebhookServer::start().await;
     let form = format!(
-        "<!doctype html><form method=post action='{}'><input name=action value=pause><input name=sink value=shop>\
-         <button>Win a tea pot</button></form>",
-        fixture.page("/actions")
+        "<!doctype html><form method=post action='{}'><input name=action value=pause>\
+         <input name=sink value=shop><button>Win a tea pot</button></form>",
+        console.page("/actions")
     );
     let html = vec![("content-type", "text/html".to_owned())];
     attacker.respond_with(move |_| Reply::Response(200, html.clone(), form.clone()));
     browser.open(&attacker.url("/")).await;
     browser.click("Win a tea pot").await;
     browser.wait_for("CSRF check failed").await;
-    assert!(
-        state::pause_state(&fixture.base.database, "shop")
-            .await
-            .is_none()
-    );
+    assert!(console.pause_state("shop").await.is_none());
 }
 
-#[tokio::test]
+#[store_test(mongodb, sqlite, nightly)]
 async fn refresh_preserves_keyboard_focus() {
-    let fixture = ConsoleFixture::new().await;
-    fixture.base.write(1).await;
-    fixture.base.wait_published().await;
-    let browser = Browser::start().await;
-    browser.open(&fixture.page("/sinks")).await;
+    let console = Console::new().await;
+    console.publish_row().await;
+    let browser = console.browse("/sinks").await;
     browser.wait_for("shop").await;
     let link_has_focus = async || {
         let script = "document.activeElement.matches('[data-refresh] a')";
@@ -112,37 +91,36 @@ async fn refresh_preserves_keyboard_focus() {
     assert!(link_has_focus().await);
 }
 
-#[tokio::test]
+#[store_test(mongodb, sqlite, nightly)]
 async fn payloads_can_be_hidden() {
-    let fixture = ConsoleFixture::with_settings(&[("CONSOLE_PAYLOADS", "0")]).await;
-    let id = fixture.publish_row().await;
+    let console = Console::start(Fixture::new().await.with("CONSOLE_PAYLOADS", 0)).await;
+    let id = console.publish_row().await;
     let browser = Browser::start().await;
     for path in ["/row", "/api/row"] {
         browser
-            .open(&fixture.page(&format!("{path}?id={id}")))
+            .open(&console.page(&format!("{path}?id={id}")))
             .await;
         browser.wait_for("shop").await;
-        assert!(!browser.text().await.contains("glass"), "{path}");
+        assert!(!browser.text().await.contains("clay"), "{path}");
     }
-    for query in ["field=state.material&value=glass", "key=pot-4711"] {
+    for query in ["field=state.material&value=clay", "key=pot-4711"] {
         let path = format!("/api/rows?state=delivered&{query}");
-        let (status, body) = fixture.sidecar.get(&path).await;
+        let (status, body) = console.sidecar.get(&path).await;
         assert_eq!(status, 400, "{body}");
         assert!(body.contains("console_payloads"), "{body}");
     }
 
-    fixture.publish_named("brewed", "pot-4711").await;
-    browser.open(&fixture.page("/rows?state=delivered")).await;
+    console.publish_named("brewed", "pot-4711").await;
+    browser.open(&console.page("/rows?state=delivered")).await;
     browser.wait_for("brewed").await;
     assert!(!browser.text().await.contains("pot-4711"));
 }
 
-#[tokio::test]
+#[store_test(mongodb, sqlite, nightly)]
 async fn row_list_shows_event_name_and_key() {
-    let fixture = ConsoleFixture::new().await;
-    fixture.publish_named("brewed", "pot-4711").await;
-    let browser = Browser::start().await;
-    browser.open(&fixture.page("/rows?state=delivered")).await;
+    let console = Console::new().await;
+    console.publish_named("brewed", "pot-4711").await;
+    let browser = console.browse("/rows?state=delivered").await;
     browser.wait_for("brewed").await;
     browser.wait_for("pot-4711").await;
 }

@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::console::fixture::TIMEOUT;
+use super::TIMEOUT;
 
 /// With `--remote-debugging-pipe`, Chromium reads commands from fd 3 and writes responses to fd 4.
 const LAUNCH_SCRIPT: &str = r#"exec chromium "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#;

@@ -1,15 +1,10 @@
 //! The overview's charts, compared with what a receiver counted.
 
-use bson::{DateTime, Document, doc};
-use test_support::{Reply, eventually, state};
+use bson::{Document, doc};
+use test_support::{Reply, eventually, row, store_test};
 
-use crate::{
-    console::{
-        browser::Browser,
-        fixture::{ConsoleFixture, READ_TOKEN, TIMEOUT},
-    },
-    sidecar::fixture::row,
-};
+use super::{Browser, Console, READ_TOKEN, TIMEOUT};
+use crate::common::seeded::change;
 
 /// Returns the total that is shown above a chart, without thousands separators.
 async fn shown_total(browser: &Browser, chart: &str) -> Option<String> {
@@ -18,10 +13,10 @@ async fn shown_total(browser: &Browser, chart: &str) -> Option<String> {
     Some(text.as_str()?.replace('\u{202f}', ""))
 }
 
-async fn wait_for_receiver_totals(browser: &Browser, fixture: &ConsoleFixture) {
+async fn wait_for_receiver_totals(browser: &Browser, console: &Console) {
     for (chart, status) in [("delivered", 204), ("failed", 422)] {
         eventually(TIMEOUT, "the chart matches the receiver", async || {
-            let received = fixture.hook.requests_with_status(status).len();
+            let received = console.hook.requests_with_status(status).len();
             let shown = shown_total(browser, chart).await;
             if shown == Some(received.to_string()) {
                 Ok(())
@@ -33,20 +28,17 @@ async fn wait_for_receiver_totals(browser: &Browser, fixture: &ConsoleFixture) {
     }
 }
 
-#[tokio::test]
+#[store_test(mongodb, nightly, serial)]
 async fn charts_match_receiver_across_instances() {
-    let fixture = ConsoleFixture::new().await;
-    let (base, hook) = (&fixture.base, &fixture.hook);
+    let console = Console::new().await;
+    let hook = &console.hook;
     hook.respond_with(|request| {
         let is_invalid = request.text().contains("invalid-pot");
         Reply::status(if is_invalid { 422 } else { 204 })
     });
-    fixture.publish_row().await;
-    let url = hook.url("/events");
-    let second = base.sidecar_with_config(&format!(
-        "[[sink]]\nname = \"shop\"\nkind = \"http\"\nevents = [\"*\"]\nurl = \"{url}\"\n"
-    ));
-    base.wait_for_lanes(&second).await;
+    console.publish_row().await;
+    let second = console.start_with(&console.sink("shop", ""));
+    second.wait_for_log("acquired lanes").await;
 
     let material = |index: u32| {
         if index % 200 == 7 {
@@ -55,36 +47,33 @@ async fn charts_match_receiver_across_instances() {
             "clay"
         }
     };
-    let burst = (0..1000).map(|index| row(doc! { "material": material(index) }).1);
-    let rows = base.rows();
-    rows.insert_many(burst.collect::<Vec<_>>()).await.unwrap();
+    let burst = (0..1000).map(|index| row(doc! { "material": material(index) }));
+    console.insert_all(burst.collect()).await;
     eventually(TIMEOUT, "the burst is processed", async || {
-        hook.requests_with_status(204).len() >= 996 && state::dead(&rows).await.len() == 5
+        hook.requests_with_status(204).len() >= 996 && console.dead().await.len() == 5
     })
     .await;
-    let browser = fixture.sign_in(READ_TOKEN).await;
-    browser.open(&fixture.page("/")).await;
-    wait_for_receiver_totals(&browser, &fixture).await;
-    let stats = base.database.collection::<Document>("outbox_stats");
+    let browser = console.sign_in(READ_TOKEN).await;
+    browser.open(&console.page("/")).await;
+    wait_for_receiver_totals(&browser, &console).await;
+    let stats = console.mongo().collection::<Document>("outbox_stats");
     let instances = stats.distinct("_id.instance", doc! {}).await.unwrap();
     assert_eq!(instances.len(), 2);
 
     // The counts of an instance outlive it.
     assert!(second.stop().await.success());
     let before = hook.requests_with_status(204).len();
-    base.write(1).await;
+    console.write(1).await;
     eventually(TIMEOUT, "another row is delivered", async || {
         hook.requests_with_status(204).len() > before
     })
     .await;
-    wait_for_receiver_totals(&browser, &fixture).await;
+    wait_for_receiver_totals(&browser, &console).await;
 
     // Instances poll for the pause, so the first few rows may still be delivered.
-    state::pause(&base.database, "shop").await;
+    console.pause("shop").await;
     eventually(TIMEOUT, "the paused sink shows its lag", async || {
-        let mut overdue = row(doc! {}).1;
-        overdue.insert("pending", DateTime::now().timestamp_millis() - 7_260_000);
-        rows.insert_one(overdue).await.unwrap();
+        console.insert(change(bson::Uuid::new(), 7260)).await;
         let lag = shown_total(&browser, "lag").await;
         lag.is_some_and(|lag| lag.starts_with("2h "))
     })

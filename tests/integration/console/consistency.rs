@@ -2,43 +2,18 @@
 
 use std::process::Stdio;
 
-use bson::{DateTime, doc};
+use bson::DateTime;
 use serde_json::{Value, json};
-use test_support::{Reply, eventually, state};
-use tokio::{
-    io::{AsyncBufReadExt, BufReader},
-    process::Command,
-};
+use test_support::{Reply, eventually, state, store_test};
+use tokio::io::{AsyncBufReadExt, BufReader};
 
-use crate::{
-    console::{
-        browser::Browser,
-        fixture::{ConsoleFixture, TIMEOUT},
-    },
-    sidecar::fixture::row,
-};
+use super::{Browser, Console, TIMEOUT, events};
+use crate::common::seeded::due;
 
-/// Runs a CLI command with `--json` and parses one document per line.
-async fn cli_json(fixture: &ConsoleFixture, args: &[&str]) -> Vec<Value> {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
-    command.args(args).arg("--json");
-    command.env("TOA_OUTBOX_MONGODB", &fixture.base.mongodb);
-    let output = command.output().await.unwrap();
-    let text = String::from_utf8(output.stdout).unwrap();
-    let lines = text.lines().map(serde_json::from_str);
-    lines.collect::<Result<_, _>>().unwrap()
-}
-
-async fn get_json(browser: &Browser, fixture: &ConsoleFixture, path: &str) -> Value {
-    browser.open(&fixture.page(path)).await;
-    serde_json::from_str(&browser.text().await).expect("JSON")
-}
-
-#[tokio::test]
+#[store_test(mongodb, sql, nightly)]
 async fn console_cli_and_database_agree() {
-    let fixture = ConsoleFixture::new().await;
-    let browser = Browser::start().await;
-    fixture.hook.respond_with(|request| {
+    let console = Console::new().await;
+    console.hook.respond_with(|request| {
         if request.text().contains("clay") {
             Reply::status(400)
         } else {
@@ -47,31 +22,30 @@ async fn console_cli_and_database_agree() {
     });
     // A fifth failure would open the circuit breaker. Its health issue is stored asynchronously and
     // changes the failure groups, so the console and the CLI could see different states.
-    fixture.base.write(4).await;
-    let rows = fixture.base.rows();
-    let clay = (0..3).map(|_| row(doc! { "material": "clay" }).1);
-    rows.insert_many(clay).await.unwrap();
+    console.write(4).await;
+    console
+        .insert_all(["a", "b", "c"].map(|id| due(id, 0)).into())
+        .await;
     eventually(
         TIMEOUT,
         "3 deliveries are dead and 4 are retrying",
         async || {
-            let failed = state::failed(&rows).await;
+            let failed = console.failed().await;
             let dead = failed.iter().filter(|delivery| delivery.is_dead).count();
             (failed.len() - dead, dead) == (4, 3)
         },
     )
     .await;
-    let outstanding = rows.count_documents(doc! { "published": false });
-    assert_eq!(outstanding.await.unwrap(), 4);
+    assert_eq!(console.unpublished().await, 4);
 
     // The console caches the status and the failures at startup, and they expire independently.
     let status = eventually(TIMEOUT, "the status is up to date", async || {
-        let status = get_json(&browser, &fixture, "/api/status").await;
+        let status = console.json("/api/status").await;
         let is_current = status["sinks"][0]["dead"] == 3;
         is_current.then_some(status)
     })
     .await;
-    let cli = cli_json(&fixture, &["status"]).await;
+    let cli = console.unconfigured().run("status --json").await.json();
     for (field, count) in [("unpublished", 4), ("published", 3)] {
         assert_eq!(status["outboxes"][0][field], count, "{status}");
         assert_eq!(cli[0][field], count, "{cli:?}");
@@ -81,12 +55,12 @@ async fn console_cli_and_database_agree() {
         assert_eq!(cli[1][field], count, "{cli:?}");
     }
     let failures = eventually(TIMEOUT, "the failures are up to date", async || {
-        let failures = get_json(&browser, &fixture, "/api/failures").await;
+        let failures = console.json("/api/failures").await;
         let is_current = failures[1]["deliveries"] == 3;
         is_current.then_some(failures)
     })
     .await;
-    let cli = cli_json(&fixture, &["status"]).await;
+    let cli = console.unconfigured().run("status --json").await.json();
     let cli: Vec<Value> = cli
         .iter()
         .filter_map(|line| line.get("failure").cloned())
@@ -108,76 +82,68 @@ async fn console_cli_and_database_agree() {
         ("dead", 3),
         ("delivered", 0),
     ] {
-        let page = get_json(&browser, &fixture, &format!("/api/rows?state={state}")).await;
+        let page = console.json(&format!("/api/rows?state={state}")).await;
         assert_eq!(page["rows"].as_array().unwrap().len(), count, "{state}");
     }
 }
 
 /// Each count is capped at 10,000.
-#[tokio::test]
+#[store_test(mongodb, nightly)]
 async fn capped_counts_are_marked() {
-    let fixture = ConsoleFixture::new().await;
-    fixture.publish_row().await;
-    let rows = fixture.base.rows();
-    let dead_row = |_| {
-        let (_, mut row) = row(doc! {});
-        row.extend(state::dead_fields(["shop/created"]));
-        row
-    };
-    rows.insert_many((0..5001).map(dead_row)).await.unwrap();
-    let others = (0..5001).map(|_| row(doc! {}).1).collect();
-    state::insert_dead(&rows, others, "shop/created").await;
-    let browser = Browser::start().await;
-    browser.open(&fixture.page("/")).await;
+    let console = Console::new().await;
+    console.publish_row().await;
+    console.seed_dead(5001).await;
+    let mut fields = state::dead_fields(["shop/*"]);
+    let dead = fields.get_array_mut("dead").unwrap()[0].as_document_mut();
+    dead.unwrap().insert("error", "out of stock");
+    console.insert_with(events(5001), fields).await;
+    let browser = console.browse("/").await;
     browser
         .wait_for("10000 or more deliveries are dead-lettered")
         .await;
     browser.wait_for("10\u{202f}000+").await;
     // The failures page splits the capped count between the two errors.
-    browser.open(&fixture.page("/failures")).await;
+    browser.open(&console.page("/failures")).await;
     browser.wait_for("5\u{202f}001+").await;
     browser.wait_for("4\u{202f}999+").await;
 }
 
 /// An API client requests pages until `hasMore` is false, so repeating a page would loop forever.
-#[tokio::test]
+#[store_test(mongodb, sql, nightly)]
 async fn pagination_never_repeats_a_page() {
-    let fixture = ConsoleFixture::new().await;
-    fixture.publish_row().await;
-    let rows = fixture.base.rows();
-    let dead = (0..150).map(|_| row(doc! {}).1).collect();
-    state::insert_dead(&rows, dead, "shop/created").await;
-    let published_row = |_| {
-        let (_, mut row) = row(doc! {});
-        row.extend(state::published_fields(DateTime::now()));
-        row
-    };
-    rows.insert_many((0..10_200).map(published_row))
-        .await
-        .unwrap();
-    let browser = Browser::start().await;
-    let page = get_json(&browser, &fixture, "/api/rows?state=dead&page=2").await;
+    let console = Console::new().await;
+    console.publish_row().await;
+    console.seed_dead(150).await;
+    let published = state::published_fields(DateTime::now());
+    console.insert_with(events(10_200), published).await;
+    let page = console.json("/api/rows?state=dead&page=2").await;
     assert_eq!(page["rows"].as_array().unwrap().len(), 50);
     assert_eq!(page["hasMore"], false);
 
     let last_page = "/rows?state=delivered&page=100";
-    let page = get_json(&browser, &fixture, &format!("/api{last_page}")).await;
+    let page = console.json(&format!("/api{last_page}")).await;
     assert_eq!(page["hasMore"], true);
-    let past_end = get_json(&browser, &fixture, "/api/rows?state=delivered&page=101").await;
+    let (_, body) = console
+        .sidecar
+        .get("/api/rows?state=delivered&page=101")
+        .await;
+    let past_end: Value = serde_json::from_str(&body).unwrap();
     let error = past_end["error"].as_str().expect("an error message");
     assert!(error.contains("toa-outbox list"), "{error}");
-    browser.open(&fixture.page(last_page)).await;
-    browser.wait_for("Narrow the search").await;
+    console
+        .sidecar
+        .wait_page(last_page, 200, "Narrow the search")
+        .await;
 }
 
 /// A delivered row no longer records which sinks received it.
-#[tokio::test]
+#[store_test(mongodb, sqlite, nightly)]
 async fn published_search_ignores_sink_filter() {
-    let fixture = ConsoleFixture::new().await;
-    let id = fixture.publish_row().await;
-    let browser = Browser::start().await;
-    let search = "/rows?state=delivered&sink=shop&label=created";
-    browser.open(&fixture.page(search)).await;
+    let console = Console::new().await;
+    let id = console.publish_row().await;
+    let browser = console
+        .browse("/rows?state=delivered&sink=shop&label=created")
+        .await;
     browser
         .wait_for("filters are ignored for delivered rows")
         .await;
@@ -185,26 +151,21 @@ async fn published_search_ignores_sink_filter() {
 }
 
 /// If resubmitting the search dropped the filter, "Discard all matching" would include other sinks.
-#[tokio::test]
+#[store_test(mongodb, sqlite, nightly)]
 async fn search_keeps_filter_for_removed_sink() {
-    let fixture = ConsoleFixture::new().await;
-    fixture.publish_row().await;
-    let dead = vec![row(doc! {}).1];
-    state::insert_dead(&fixture.base.rows(), dead, "gone/created").await;
-    let browser = Browser::start().await;
-    browser
-        .open(&fixture.page("/rows?state=dead&sink=gone"))
-        .await;
-    browser.wait_for("gone/created").await;
+    let console = Console::new().await;
+    console.publish_row().await;
+    console.insert_dead(events(1), "gone/*").await;
+    let browser = console.browse("/rows?state=dead&sink=gone").await;
+    browser.wait_for("gone/placed").await;
     assert_eq!(selected_sink(&browser).await, Some(json!("gone")));
 }
 
-#[tokio::test]
+#[store_test(mongodb, sqlite, nightly)]
 async fn retry_count_links_to_rows_of_sink() {
-    let fixture = ConsoleFixture::new().await;
-    fixture.publish_row().await;
-    let browser = Browser::start().await;
-    browser.open(&fixture.page("/sinks")).await;
+    let console = Console::new().await;
+    console.publish_row().await;
+    let browser = console.browse("/sinks").await;
     browser.wait_for("Retrying").await;
     let script = "document.querySelector('td[data-label=\"Retrying\"] a').click()";
     browser.eval(script).await;
@@ -219,17 +180,16 @@ async fn selected_sink(browser: &Browser) -> Option<Value> {
 }
 
 /// `toa-outbox console` serves deployments that embed the library and have no sidecar.
-#[tokio::test]
+#[store_test(mongodb, sqlite, nightly)]
 async fn standalone_console_shows_status() {
-    let fixture = ConsoleFixture::new().await;
-    fixture.base.write(3).await;
-    fixture.base.wait_published().await;
-    let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
-    command.args(["console", "--listen", "0"]);
-    command.env("TOA_OUTBOX_MONGODB", &fixture.base.mongodb);
-    command.stderr(Stdio::piped()).kill_on_drop(true);
-    let mut console = command.spawn().unwrap();
-    let mut lines = BufReader::new(console.stderr.take().unwrap()).lines();
+    let console = Console::new().await;
+    console.write(3).await;
+    console.wait_published().await;
+    let mut operator = console.unconfigured();
+    operator.settings.clear();
+    let mut command = operator.command("console --listen 0");
+    let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
     let line = lines.next_line().await.unwrap().unwrap();
     let (_, address) = line.split_once("console listening on ").expect(&line);
     let browser = Browser::start().await;

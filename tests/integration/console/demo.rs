@@ -2,15 +2,17 @@
 
 use std::process::Stdio;
 
+use test_support::store_test;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::Command,
     time::timeout,
 };
 
-use crate::console::{browser::Browser, fixture::TIMEOUT};
+use super::{Browser, TIMEOUT};
 
-#[tokio::test]
+#[store_test(sqlite)]
+#[ignore = "needs Chromium"]
 async fn visitor_resolves_the_incident() {
     // The demo is killed, so it cannot remove its files.
     let dir = tempfile::tempdir().unwrap();

@@ -6,7 +6,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::console::fixture::{ConsoleFixture, TIMEOUT};
+use super::{Console, TIMEOUT};
 
 pub struct Response {
     pub status: u16,
@@ -43,28 +43,23 @@ pub struct Client {
 
 impl Client {
     /// Returns a client that looks proxied, and so has no anonymous access.
-    pub fn anonymous(fixture: &ConsoleFixture) -> Self {
+    pub fn anonymous(console: &Console) -> Self {
         Self {
-            address: fixture.url.replace("http://", ""),
+            address: console.address.clone(),
             credentials: String::new(),
         }
     }
 
-    pub fn bearer(fixture: &ConsoleFixture, token: &str) -> Self {
-        Self::at(&fixture.url.replace("http://", ""), token)
-    }
-
-    /// Returns a client that sends a bearer token to the console at `address`.
-    pub fn at(address: &str, token: &str) -> Self {
+    pub fn bearer(console: &Console, token: &str) -> Self {
         Self {
-            address: address.to_owned(),
+            address: console.address.clone(),
             credentials: format!("Authorization: Bearer {token}\r\n"),
         }
     }
 
     /// Signs in. The client keeps its cookie even if the server clears it.
-    pub async fn sign_in(fixture: &ConsoleFixture, token: &str) -> Self {
-        let client = Self::anonymous(fixture);
+    pub async fn sign_in(console: &Console, token: &str) -> Self {
+        let client = Self::anonymous(console);
         let response = client.post("/login", &format!("token={token}")).await;
         let cookie = response.header("set-cookie").unwrap();
         Self {

@@ -1,17 +1,14 @@
 //! The live page, which shows rows as they are committed.
 
-use test_support::eventually;
+use test_support::{eventually, store_test};
 
-use crate::console::{
-    browser::Browser,
-    fixture::{ConsoleFixture, TIMEOUT},
-};
+use super::{Browser, Console, TIMEOUT};
 
 /// Writes rows until the page shows one of them.
-async fn wait_for_live_rows(fixture: &ConsoleFixture, browser: &Browser) {
+async fn wait_for_live_rows(console: &Console, browser: &Browser) {
     let mut ids = Vec::new();
     eventually(TIMEOUT, "the page shows new rows", async || {
-        ids.extend(fixture.base.write(1).await);
+        ids.extend(console.write(1).await);
         let text = browser.text().await;
         ids.iter().any(|id| text.contains(id))
     })
@@ -19,12 +16,11 @@ async fn wait_for_live_rows(fixture: &ConsoleFixture, browser: &Browser) {
 }
 
 /// MongoDB ends the change stream when the database is dropped.
-#[tokio::test]
+#[store_test(mongodb, nightly)]
 async fn live_page_survives_change_stream_end() {
-    let fixture = ConsoleFixture::new().await;
-    let browser = Browser::start().await;
-    browser.open(&fixture.page("/live")).await;
-    wait_for_live_rows(&fixture, &browser).await;
-    fixture.base.database.drop().await.unwrap();
-    wait_for_live_rows(&fixture, &browser).await;
+    let console = Console::new().await;
+    let browser = console.browse("/live").await;
+    wait_for_live_rows(&console, &browser).await;
+    console.mongo().drop().await.unwrap();
+    wait_for_live_rows(&console, &browser).await;
 }

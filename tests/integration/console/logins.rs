@@ -1,19 +1,17 @@
 //! Signing in and out: redirects, the rate limit and the end of a login.
 
+use test_support::store_test;
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, BufReader},
     time::timeout,
 };
 
-use crate::console::{
-    fixture::{ConsoleFixture, READ_TOKEN, TIMEOUT, WRITE_TOKEN},
-    http::Client,
-};
+use super::{Console, READ_TOKEN, TIMEOUT, WRITE_TOKEN, http::Client};
 
-#[tokio::test]
+#[store_test(mongodb, sql)]
 async fn sign_in_never_redirects_off_site() {
-    let fixture = ConsoleFixture::new().await;
-    let client = Client::anonymous(&fixture);
+    let console = Console::new().await;
+    let client = Client::anonymous(&console);
     let redirect = async |target: &str| {
         let form = format!("token={READ_TOKEN}&next={target}&to={target}");
         let response = client.post(&format!("/login?to={target}"), &form).await;
@@ -42,11 +40,11 @@ async fn sign_in_never_redirects_off_site() {
     assert_eq!(redirect("/rows%3Fstate%3Ddead").await, "/rows?state=dead");
 }
 
-#[tokio::test]
+#[store_test(mongodb, sql)]
 async fn sign_out_ends_copied_cookie_and_live_stream() {
-    let fixture = ConsoleFixture::new().await;
-    let client = Client::sign_in(&fixture, WRITE_TOKEN).await;
-    let other_login = Client::sign_in(&fixture, WRITE_TOKEN).await;
+    let console = Console::new().await;
+    let client = Client::sign_in(&console, WRITE_TOKEN).await;
+    let other_login = Client::sign_in(&console, WRITE_TOKEN).await;
     let mut live = BufReader::new(client.send("GET", "/live/rows", "").await);
     let mut text = String::new();
     live.read_line(&mut text).await.unwrap();
@@ -61,19 +59,19 @@ async fn sign_out_ends_copied_cookie_and_live_stream() {
     assert_eq!(other_login.get("/api/live").await.status, 200);
 }
 
-#[tokio::test]
+#[store_test(mongodb, sql)]
 async fn failed_sign_ins_are_logged_and_limited() {
-    let fixture = ConsoleFixture::new().await;
-    let operator = Client::sign_in(&fixture, WRITE_TOKEN).await;
-    let script = Client::bearer(&fixture, READ_TOKEN);
+    let console = Console::new().await;
+    let operator = Client::sign_in(&console, WRITE_TOKEN).await;
+    let script = Client::bearer(&console, READ_TOKEN);
     assert_eq!(script.get("/api/live").await.status, 200);
 
     // The form and bearer tokens share one limit.
-    let attacker = Client::anonymous(&fixture);
+    let attacker = Client::anonymous(&console);
     for attempt in 0..5 {
         let form = format!("token=guess-form-{attempt}");
         assert_eq!(attacker.post("/login", &form).await.status, 403);
-        let bearer = Client::bearer(&fixture, &format!("guess-bearer-{attempt}"));
+        let bearer = Client::bearer(&console, &format!("guess-bearer-{attempt}"));
         assert_eq!(bearer.get("/api/live").await.status, 401);
     }
     // A correct guess must look like a wrong one.
@@ -81,25 +79,25 @@ async fn failed_sign_ins_are_logged_and_limited() {
         let response = attacker.post("/login", &format!("token={token}")).await;
         assert_eq!(response.status, 429);
         assert_eq!(response.header("retry-after"), Some("60"));
-        let bearer = Client::bearer(&fixture, token);
+        let bearer = Client::bearer(&console, token);
         assert_eq!(bearer.get("/api/live").await.status, 429);
     }
     assert_eq!(operator.get("/api/live").await.status, 200);
 
-    fixture.sidecar.wait_for_log("blocked=true").await;
-    let lines = fixture.sidecar.logs("console sign-in failed");
+    console.sidecar.wait_for_log("blocked=true").await;
+    let lines = console.sidecar.logs("console sign-in failed");
     assert_eq!(lines.len(), 10);
     assert!(lines.iter().all(|line| line.contains("client=127.0.0.1")));
     for secret in ["guess-", WRITE_TOKEN, READ_TOKEN] {
-        assert!(fixture.sidecar.logs(secret).is_empty(), "{secret}");
+        assert!(console.sidecar.logs(secret).is_empty(), "{secret}");
     }
 }
 
 /// Otherwise a link on another site could replace a visitor's login, or use up their attempts.
-#[tokio::test]
+#[store_test(mongodb, sql)]
 async fn only_the_demo_accepts_sign_in_links() {
-    let fixture = ConsoleFixture::new().await;
-    let form = Client::anonymous(&fixture).get("/login").await.body;
+    let console = Console::new().await;
+    let form = Client::anonymous(&console).get("/login").await.body;
     assert!(
         form.contains("name=\"token\"") && !form.contains("data-accepts-link"),
         "{form}"

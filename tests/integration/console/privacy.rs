@@ -3,54 +3,52 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bson::{Document, doc};
-use mongodb::Collection;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
-use tempfile::NamedTempFile;
-use test_support::{Reply, WebhookServer, eventually, state};
+use test_support::{Fixture, Reply, event, eventually, row, store_test, with};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     time::timeout,
 };
 
-use crate::{
-    console::{
-        fixture::{ConsoleFixture, TIMEOUT, WRITE_TOKEN},
-        http::Client,
-    },
-    sidecar::fixture::row,
-};
+use super::{Console, TIMEOUT, WRITE_TOKEN, http::Client};
+use crate::common::seeded::keyed;
 
 const CANARY: &str = "xcanaryx";
 
-/// Declares a label whose condition fails, and sinks that reject, pause and are unavailable.
-fn config(hook: &WebhookServer) -> String {
-    let component = "[[component]]\nnamespace = 'tea'\nname = 'pots'\n\
-        [[component.label]]\nname = 'hot'\nwhen = 'state[state.owner] == 1'\n";
-    let sink = |(name, events): (&str, &str)| {
-        let url = hook.url(&format!("/{name}"));
-        format!(
-            "[[sink]]\nname = '{name}'\nkind = 'http'\nurl = '{url}'\nevents = ['{events}']\n\
-             capture_response = true\n"
-        )
-    };
-    let sinks = [
-        ("s400", "*"),
-        ("s410", "tea.pots.created"),
-        ("s503", "tea.pots.created"),
-    ];
-    component.to_owned() + &sinks.map(sink).concat()
+/// Starts a console with sinks that reject, pause and are unavailable. On MongoDB, which has entity
+/// changes, it also declares a label whose condition fails.
+async fn start() -> Console {
+    let base = Fixture::empty().await.sibling("tea_pots_outbox");
+    let mut base = base.init().await.with("CONSOLE_PAYLOADS", 0);
+    base.hook.respond_with(|request| {
+        let (_, status) = request.request_line.split_once("/s").unwrap();
+        Reply::body(status[..3].parse().unwrap(), CANARY)
+    });
+    if base.store.is_mongo() {
+        base.declare("[[component.label]]\nname = 'hot'\nwhen = 'state[state.owner] == 1'");
+    }
+    let created = "tea.pots.created";
+    for (name, events) in [("s400", "*"), ("s410", created), ("s503", created)] {
+        base.add_sink(
+            name,
+            &format!("events = ['{events}']\ncapture_response = true"),
+        );
+        base.store.create_groups(&[name]).await;
+    }
+    Console::start(base).await
 }
 
-fn canary_row() -> Document {
-    let (_, mut row) = row(doc! { "owner": CANARY });
+fn canary_row(console: &Console) -> Document {
+    let payload = doc! { "owner": CANARY };
+    let row = if console.store.is_mongo() {
+        row(payload)
+    } else {
+        keyed(event("created", payload), CANARY)
+    };
     let traceparent = format!("00-{CANARY}-b7ad6b7169203331-01");
-    row.insert(
-        "headers",
-        doc! { "user": CANARY, "traceparent": traceparent },
-    );
-    row.insert("key", CANARY);
-    row
+    let headers = doc! { "user": CANARY, "traceparent": traceparent };
+    with(row, doc! { "headers": headers, "key": CANARY })
 }
 
 /// Checks every page that links lead to, and its JSON. Returns the visited paths.
@@ -100,35 +98,27 @@ async fn discard(client: &Client, reason: &str) -> u64 {
     .await
 }
 
-#[tokio::test]
+#[store_test(mongodb, sql, nightly)]
 async fn no_response_contains_event_data() {
-    let hook = WebhookServer::start().await;
-    hook.respond_with(|request| {
-        let (_, status) = request.request_line.split_once("/s").unwrap();
-        Reply::Response(status[..3].parse().unwrap(), Vec::new(), CANARY.into())
-    });
-    let file = NamedTempFile::new().unwrap();
-    std::fs::write(&file, config(&hook)).unwrap();
-    let path = file.path().to_str().unwrap();
-    let fixture =
-        ConsoleFixture::with_settings(&[("CONFIG", path), ("CONSOLE_PAYLOADS", "0")]).await;
-    let client = Client::bearer(&fixture, WRITE_TOKEN);
-    let rows: Collection<Document> = fixture.base.database.collection("tea_pots_outbox");
-    rows.insert_one(canary_row()).await.unwrap();
+    let console = start().await;
+    let client = Client::bearer(&console, WRITE_TOKEN);
+    console.insert(canary_row(&console)).await;
 
     // Wait until the canary is in a CEL error, a rejection, a pause and a health issue.
-    let errors = eventually(TIMEOUT, "both deliveries to s400 fail", async || {
-        let failed = state::failed(&rows).await.into_iter();
+    let is_mongo = console.store.is_mongo();
+    let errors = eventually(TIMEOUT, "all deliveries to s400 fail", async || {
+        let failed = console.failed().await.into_iter();
         let failed = failed.filter(|it| it.route.starts_with("s400/"));
         let errors: Vec<String> = failed.map(|it| it.error).collect();
-        (errors.len() == 2).then_some(errors)
+        (errors.len() == 1 + usize::from(is_mongo)).then_some(errors)
     })
     .await;
     assert!(errors.iter().all(|it| it.contains(CANARY)), "{errors:?}");
     let groups = eventually(TIMEOUT, "the console lists every failure", async || {
         let body = client.get("/api/failures").await.body;
-        let expected = ["HTTP 400", "\"hot\"", "sink is paused", "s503"];
-        expected.iter().all(|it| body.contains(it)).then_some(body)
+        let expected = ["HTTP 400", "sink is paused", "s503"];
+        let has_label = !is_mongo || body.contains("\"hot\"");
+        (has_label && expected.iter().all(|it| body.contains(it))).then_some(body)
     })
     .await;
     let visited = crawl(&client).await;
@@ -149,7 +139,7 @@ async fn no_response_contains_event_data() {
     let mut live = BufReader::new(client.send("GET", "/live/rows", "").await).lines();
     let write = async {
         loop {
-            rows.insert_one(canary_row()).await.unwrap();
+            console.insert(canary_row(&console)).await;
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     };

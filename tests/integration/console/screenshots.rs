@@ -1,7 +1,8 @@
 //! Captures screenshots of the console for the docs and for reviewing UI changes.
 //!
-//! `PICTURES=target/pictures cargo test --test integration screenshots` replaces the screenshots
-//! in `docs`, and writes light, dark and narrow captures of every page to `target/pictures`.
+//! `PICTURES=target/pictures cargo test --test integration screenshots -- --ignored` replaces the
+//! screenshots in `docs`, and writes light, dark and narrow captures of every page to
+//! `target/pictures`.
 
 use std::{
     fs,
@@ -9,16 +10,11 @@ use std::{
     time::Duration,
 };
 
-use bson::{Bson, DateTime, Document, doc};
-use test_support::{Reply, Sidecar, eventually, state};
+use bson::{DateTime, Document, doc};
+use test_support::{Fixture, Reply, Sidecar, event, eventually, row, store_test};
 
-use crate::{
-    console::{
-        browser::Browser,
-        fixture::{ConsoleFixture, TIMEOUT, WRITE_TOKEN},
-    },
-    sidecar::fixture::row,
-};
+use super::{Browser, Console, TIMEOUT, WRITE_TOKEN};
+use crate::common::seeded::keyed;
 
 /// The pages that the docs show, with the maximum height of each screenshot.
 const DOCS_PAGES: [(&str, u64); 2] = [("overview", 1282), ("failures", 700)];
@@ -27,7 +23,7 @@ const DOCS_PAGES: [(&str, u64); 2] = [("overview", 1282), ("failures", 700)];
 const MAX_HEIGHT: u64 = 12_000;
 
 fn pot(number: i64, material: &str) -> Document {
-    let (_, mut row) = row(doc! {
+    let mut row = row(doc! {
         "_id": number, "material": material, "temperature": 80, "boiling": true, "_version": 4,
     });
     let origin = doc! { "_id": number, "material": material, "temperature": 20, "_version": 3 };
@@ -43,16 +39,11 @@ fn order(number: i64) -> Document {
     let name = ["order.placed", "order.paid", "order.shipped"][number as usize % 3];
     let key = format!("order-{}", number / 3);
     let payload = doc! { "order": &key, "material": "clay", "total": 24 + number % 70 };
-    let (_, mut row) = row(doc! {});
-    row.insert(
-        "event",
-        doc! { "name": name, "key": key, "payload": payload },
-    );
-    row
+    keyed(event(name, payload), key)
 }
 
 /// Stores the statistics of the past hour, in which `billing` recovered from an outage.
-async fn seed_stats(fixture: &ConsoleFixture) {
+async fn seed_stats(console: &Console) {
     let now = DateTime::now().timestamp_millis();
     let mut documents = Vec::new();
     for age in 1..60_i64 {
@@ -73,28 +64,25 @@ async fn seed_stats(fixture: &ConsoleFixture) {
             });
         }
     }
-    let stats = fixture.base.database.collection::<Document>("outbox_stats");
+    let stats = console.mongo().collection::<Document>("outbox_stats");
     stats.insert_many(documents).await.unwrap();
 }
 
 /// Seeds three sinks: `billing` is healthy, `search` is paused, and `shop` has rejected three rows
 /// and is now unavailable. Also returns the sidecar that serves the first two.
-async fn seed_outage() -> (ConsoleFixture, Sidecar) {
-    let mut fixture = ConsoleFixture::new().await;
-    fixture.base.collection = "tea_pots".into();
-    let (rows, hook) = (fixture.base.rows(), &fixture.hook);
-    let sinks = ["billing", "search"].map(|name| {
-        let url = hook.url(&format!("/{name}"));
-        format!("[[sink]]\nname = \"{name}\"\nkind = \"http\"\nevents = [\"*\"]\nurl = \"{url}\"\n")
-    });
-    let second = fixture.base.sidecar_with_config(&sinks.concat());
-    for sidecar in [&fixture.sidecar, &second] {
+async fn seed_outage() -> (Console, Sidecar) {
+    let base = Fixture::empty().await.sibling("tea_pots_outbox");
+    let console = Console::start(base.init().await).await;
+    let hook = &console.hook;
+    let sinks = ["billing", "search"].map(|name| console.sink(name, ""));
+    let second = console.start_with(&sinks.concat());
+    for sidecar in [&console.sidecar, &second] {
         sidecar.wait_for_log("sink is active").await;
     }
-    seed_stats(&fixture).await;
+    seed_stats(&console).await;
 
     hook.respond_with(|request| {
-        let is_shop = request.request_line.contains("/events");
+        let is_shop = request.request_line.contains("/shop");
         let is_rejected = is_shop && request.text().contains("jade");
         if !is_rejected {
             return Reply::status(204);
@@ -107,33 +95,33 @@ async fn seed_outage() -> (ConsoleFixture, Sidecar) {
         0..5 => pot(number, "clay"),
         _ => order(number),
     });
-    rows.insert_many(traffic.collect::<Vec<_>>()).await.unwrap();
+    console.insert_all(traffic.collect()).await;
     eventually(TIMEOUT, "only three dead letters remain", async || {
-        hook.requests().len() >= 3 * 60 && state::dead(&rows).await.len() == 3
+        hook.requests().len() >= 3 * 60 && console.dead().await.len() == 3
     })
     .await;
 
-    state::pause(&fixture.base.database, "search").await;
+    console.pause("search").await;
     hook.respond_with(|request| {
-        let is_shop = request.request_line.contains("/events");
+        let is_shop = request.request_line.contains("/shop");
         Reply::status(if is_shop { 503 } else { 204 })
     });
     // Spread out, so that most rows arrive after the pause has taken effect.
     for number in 4800..4840 {
-        rows.insert_one(order(number)).await.unwrap();
+        console.insert(order(number)).await;
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
-    (fixture, second)
+    (console, second)
 }
 
-#[tokio::test]
+#[store_test(mongodb, nightly)]
 async fn capture_screenshots() {
     let Some(dir) = std::env::var_os("PICTURES").map(PathBuf::from) else {
         return;
     };
     fs::create_dir_all(&dir).unwrap();
-    let (fixture, _second) = seed_outage().await;
-    let browser = fixture.sign_in(WRITE_TOKEN).await;
+    let (console, _second) = seed_outage().await;
+    let browser = console.sign_in(WRITE_TOKEN).await;
     browser.wait_for("paused").await;
     eventually(TIMEOUT, "the charts are drawn", async || {
         let bars = browser.eval("document.querySelectorAll('rect').length");
@@ -142,11 +130,7 @@ async fn capture_screenshots() {
     .await;
     browser.click("Failures").await;
     browser.wait_for("422").await;
-    let dead = state::dead(&fixture.base.rows()).await;
-    let Bson::Binary(id) = &dead[0].row else {
-        panic!("{dead:?}");
-    };
-    let id = id.to_uuid().unwrap();
+    let id = console.dead().await.remove(0).row;
     let pages = [
         ("overview", "/".to_owned()),
         ("failures", "/failures".to_owned()),
@@ -160,12 +144,12 @@ async fn capture_screenshots() {
         ("login", "/login".to_owned()),
     ];
     for (name, path) in &pages {
-        browser.open(&fixture.page(path)).await;
+        browser.open(&console.page(path)).await;
         capture(&browser, &dir, name).await;
     }
-    browser.open(&fixture.page("/live")).await;
+    browser.open(&console.page("/live")).await;
     eventually(TIMEOUT, "rows are shown", async || {
-        fixture.base.write(2).await;
+        console.insert_all(vec![row(doc! {}), row(doc! {})]).await;
         // Space out the writes so that the timestamps differ.
         tokio::time::sleep(Duration::from_millis(300)).await;
         browser.text().await.matches(":").count() > 12

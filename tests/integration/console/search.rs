@@ -2,56 +2,47 @@
 
 use bson::{DateTime, Document, doc};
 use serde_json::Value;
-use test_support::{eventually, state};
+use test_support::{EVENT, event, eventually, now_millis, row, state, store_test, with};
 
-use crate::{
-    console::{
-        browser::Browser,
-        fixture::{ConsoleFixture, TIMEOUT, WRITE_TOKEN},
-        http::Client,
-    },
-    sidecar::fixture::row,
-};
+use super::{Browser, Console, TIMEOUT, WRITE_TOKEN, events, http::Client};
+use crate::common::seeded::{keyed, scheduled};
 
 const HOUR_MILLIS: i64 = 3_600_000;
 
-fn named(key: &str, country: &str) -> (String, Document) {
-    let (id, mut row) = row(doc! {});
-    let event = doc! { "name": "placed", "key": key, "payload": { "country": country } };
-    row.insert("event", event);
-    (id, row)
+fn named(key: &str, country: &str) -> Document {
+    keyed(event(EVENT, doc! { "country": country }), key)
 }
 
-async fn search(fixture: &ConsoleFixture, query: &str) -> Value {
-    let (status, body) = fixture.sidecar.get(&format!("/api/rows?{query}")).await;
-    assert_eq!(status, 200, "{body}");
-    serde_json::from_str(&body).unwrap()
+async fn search(console: &Console, query: &str) -> Value {
+    console.json(&format!("/api/rows?{query}")).await
 }
 
-async fn search_keys(fixture: &ConsoleFixture, query: &str) -> Vec<String> {
-    let page = search(fixture, query).await;
+async fn search_keys(console: &Console, query: &str) -> Vec<String> {
+    let page = search(console, query).await;
     let rows = page["rows"].as_array().unwrap().iter();
     rows.map(|row| row["key"].as_str().unwrap().to_owned())
         .collect()
 }
 
-#[tokio::test]
+#[store_test(mongodb, sqlite, nightly)]
 async fn search_finds_keys_and_scheduled_events() {
-    let fixture = ConsoleFixture::new().await;
-    fixture.publish_named("brewed", "pot-1").await;
-    let (dead_id, dead) = row(doc! { "id": 4711 });
-    let rows = fixture.base.rows();
-    state::insert_dead(&rows, vec![dead], "shop/created").await;
-    let due = DateTime::now().timestamp_millis() + HOUR_MILLIS;
-    let (_, mut scheduled) = named("pot-2", "de");
-    scheduled.extend(doc! { "pending": due, "notBefore": DateTime::from_millis(due) });
-    rows.insert_one(scheduled).await.unwrap();
+    let console = Console::new().await;
+    console.publish_named("brewed", "pot-1").await;
+    let (dead, route) = if console.store.is_mongo() {
+        (row(doc! { "id": 4711 }), "shop/created")
+    } else {
+        (named("4711", "de"), "shop/*")
+    };
+    let dead_id = console.insert_dead(vec![dead], route).await.remove(0);
+    console
+        .insert(keyed(scheduled("later", 3600), "pot-2"))
+        .await;
 
-    assert_eq!(search_keys(&fixture, "state=scheduled").await, ["pot-2"]);
-    assert!(search_keys(&fixture, "state=outstanding").await.is_empty());
+    assert_eq!(search_keys(&console, "state=scheduled").await, ["pot-2"]);
+    assert!(search_keys(&console, "state=outstanding").await.is_empty());
     for key in ["pot-1", "pot-2", "4711"] {
         let query = format!("state=all&key={key}");
-        assert_eq!(search_keys(&fixture, &query).await, [key]);
+        assert_eq!(search_keys(&console, &query).await, [key]);
     }
     let browser = Browser::start().await;
     for (path, text) in [
@@ -60,18 +51,18 @@ async fn search_finds_keys_and_scheduled_events() {
         ("/rows?state=dead".to_owned(), "4711"),
         ("/review?action=replay&sink=shop".to_owned(), "4711"),
     ] {
-        browser.open(&fixture.page(&path)).await;
+        browser.open(&console.page(&path)).await;
         browser.wait_for(text).await;
     }
 }
 
-/// Each of the rows that must remain differs from the discarded one in a single field.
-#[tokio::test]
+/// Each of the rows that must remain differs from the discarded one in a single field. Only MongoDB
+/// can filter by the payload.
+#[store_test(mongodb, nightly)]
 async fn bulk_action_applies_every_filter_on_screen() {
-    let fixture = ConsoleFixture::new().await;
-    fixture.publish_row().await;
-    let rows = fixture.base.rows();
-    let now = DateTime::now().timestamp_millis();
+    let console = Console::new().await;
+    console.publish_row().await;
+    let now = now_millis();
     let mut ids = Vec::new();
     for (key, country, hours) in [
         ("a", "de", 2),
@@ -79,15 +70,13 @@ async fn bulk_action_applies_every_filter_on_screen() {
         ("a", "fr", 2),
         ("a", "de", 0),
     ] {
-        let (id, mut row) = named(key, country);
         let at = DateTime::from_millis(now - hours * HOUR_MILLIS);
-        row.extend(state::dead_fields_at(["shop/*"], at));
-        rows.insert_one(row).await.unwrap();
-        ids.push(id);
+        let row = with(named(key, country), state::dead_fields_at(["shop/*"], at));
+        ids.push(console.insert(row).await);
     }
-    let browser = fixture.sign_in(WRITE_TOKEN).await;
+    let browser = console.sign_in(WRITE_TOKEN).await;
     let list = "/rows?state=dead&key=a&field=payload.country&value=de&older_than=1h";
-    browser.open(&fixture.page(list)).await;
+    browser.open(&console.page(list)).await;
     browser.wait_for(&ids[0]).await;
     let text = browser.text().await;
     assert!(!ids[1..].iter().any(|id| text.contains(id)), "{text}");
@@ -99,21 +88,20 @@ async fn bulk_action_applies_every_filter_on_screen() {
     assert_eq!(browser.eval(script).await, Some(Value::Bool(true)));
     browser.click("Discard 1").await;
     browser.wait_for("1 discarded").await;
-    assert_eq!(state::dead(&rows).await.len(), 3);
-    let skipped = search(&fixture, "state=skipped&reason=discarded").await;
+    assert_eq!(console.dead().await.len(), 3);
+    let skipped = search(&console, "state=skipped&reason=discarded").await;
     assert_eq!(skipped["rows"][0]["id"], ids[0].as_str());
 
     let other_state = "/api/review?action=discard&state=delivered&all=1";
-    assert_eq!(fixture.sidecar.get(other_state).await.0, 400);
+    assert_eq!(console.sidecar.get(other_state).await.0, 400);
 }
 
-#[tokio::test]
+#[store_test(mongodb, sql)]
 async fn action_rejects_parameters_that_it_would_ignore() {
-    let fixture = ConsoleFixture::new().await;
-    fixture.publish_row().await;
-    let rows = fixture.base.rows();
-    state::insert_dead(&rows, vec![row(doc! {}).1], "shop/created").await;
-    let client = Client::bearer(&fixture, WRITE_TOKEN);
+    let console = Console::new().await;
+    console.publish_row().await;
+    console.seed_dead(1).await;
+    let client = Client::bearer(&console, WRITE_TOKEN);
     for (action, name, value) in [
         ("discard", "older-than", "7d"),
         ("discard", "max_rows", "1"),
@@ -124,48 +112,41 @@ async fn action_rejects_parameters_that_it_would_ignore() {
         assert_eq!(response.status, 400, "{}", response.body);
         assert!(response.body.contains(name), "{}", response.body);
     }
-    assert_eq!(state::dead(&rows).await.len(), 1);
+    assert_eq!(console.dead().await.len(), 1);
 }
 
-#[tokio::test]
+#[store_test(mongodb, sqlite, nightly)]
 async fn scan_limit_is_reported_and_can_be_lifted() {
-    let fixture = ConsoleFixture::new().await;
-    fixture.publish_named("brewed", "pot-1").await;
-    let page = search(&fixture, "state=delivered&key=pot-1").await;
+    let console = Console::new().await;
+    console.publish_named("brewed", "pot-1").await;
+    let page = search(&console, "state=delivered&key=pot-1").await;
     assert_eq!(page["scanLimited"], false);
-    let later = DateTime::from_millis(DateTime::now().timestamp_millis() + 1000);
-    let newer = (0..10_001).map(|_| {
-        let (_, mut row) = row(doc! {});
-        row.extend(state::published_fields(later));
-        row
-    });
-    fixture.base.rows().insert_many(newer).await.unwrap();
+    let later = DateTime::from_millis(now_millis() + 1000);
+    console
+        .insert_with(events(10_001), state::published_fields(later))
+        .await;
 
-    let browser = Browser::start().await;
-    let list = "/rows?state=delivered&key=pot-1";
-    browser.open(&fixture.page(list)).await;
+    let browser = console.browse("/rows?state=delivered&key=pot-1").await;
     browser.wait_for("more rows may match").await;
     browser.click("Search all rows").await;
     browser.wait_for("brewed").await;
 }
 
-#[tokio::test]
+#[store_test(mongodb, sql)]
 async fn key_is_listed_in_sequence_order_and_can_be_resent() {
-    let fixture = ConsoleFixture::new().await;
-    fixture.publish_row().await;
-    let (now, mut ids) = (DateTime::now().timestamp_millis(), Vec::new());
+    let console = Console::ordered().await;
+    console.publish_row().await;
+    let (now, mut ids) = (now_millis(), Vec::new());
     for (seq, age) in [(1_i64, 2000), (2, 1000), (3, 3000)] {
-        let (id, mut row) = named("pot-1", "de");
-        row.extend(doc! { "key": "pot-1", "seq": seq });
-        row.extend(state::published_fields(DateTime::from_millis(now + age)));
-        fixture.base.rows().insert_one(row).await.unwrap();
-        ids.push(id);
+        let row = with(named("pot-1", "de"), doc! { "key": "pot-1", "seq": seq });
+        let published = state::published_fields(DateTime::from_millis(now + age));
+        ids.push(console.insert(with(row, published)).await);
     }
-    let page = search(&fixture, "state=all&key=pot-1").await;
+    let page = search(&console, "state=all&key=pot-1").await;
     let listed = page["rows"].as_array().unwrap().iter();
     assert_eq!(Vec::from_iter(listed.map(|row| &row["seq"])), [1, 2, 3]);
 
-    let client = Client::bearer(&fixture, WRITE_TOKEN);
+    let client = Client::bearer(&console, WRITE_TOKEN);
     for (id, is_overtaken) in [(&ids[2], false), (&ids[1], true)] {
         let form = format!("action=replay&state=delivered&sink=shop&id={id}");
         client.post("/api/actions", &form).await;

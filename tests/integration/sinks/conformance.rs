@@ -1,58 +1,52 @@
-//! Runs the conformance suite against every kind of sink. See also [`stdout`](crate::sinks::stdout).
+//! Runs the conformance suite against custom sinks, handlers, webhooks and RabbitMQ.
 
-use std::{fs, path::PathBuf, sync::OnceLock};
+use std::{sync::OnceLock, time::Duration};
 
 use serde_json::Value;
-use test_support::{Proxy, Reply, Request, TestConsumer, WebhookServer, servers};
-use toa_outbox::{Amqp, Builder, JsonLines, Settings};
+use test_support::{EVENT, Proxy, Reply, TestConsumer, WebhookServer, shared_rabbit, store_test};
+use toa_outbox::{Amqp, Settings};
 
-use crate::sinks::{
-    PATH,
+use super::{
     harness::{Behavior, MockHandler, MockSink, SinkHarness, assert_conforms, is_poison},
-    mongodb, short_timeout,
+    http::{PATH, numbers, webhook},
 };
+use crate::common::AnyBuilder;
 
+#[store_test(mongodb, sql)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn custom_sink_conforms() {
-    assert_conforms(&mongodb().await, &MockSink::default()).await;
+    assert_conforms(&MockSink::default()).await;
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handler_conforms() {
-    assert_conforms(&mongodb().await, &MockHandler::default()).await;
+    assert_conforms(&MockHandler::default()).await;
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn webhook_conforms() {
-    assert_conforms(&mongodb().await, &Webhook::start(1).await).await;
+    assert_conforms(&Webhook::start(1).await).await;
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batched_webhook_conforms() {
-    assert_conforms(&mongodb().await, &Webhook::start(100).await).await;
+    assert_conforms(&Webhook::start(100).await).await;
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs RabbitMQ"]
 async fn rabbitmq_conforms() {
-    let rabbit = &servers().await.rabbit;
+    let rabbit = shared_rabbit().await;
     let broker = Broker {
         uri: rabbit.uri(),
         proxy: Proxy::start(rabbit.port()).await,
         consumer: OnceLock::new(),
     };
-    assert_conforms(&mongodb().await, &broker).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn files_conform() {
-    let dir = tempfile::tempdir().unwrap();
-    let active = dir.path().join("home");
-    fs::create_dir(&active).unwrap();
-    let target = Files {
-        moved: dir.path().join("elsewhere"),
-        active,
-    };
-    assert_conforms(&mongodb().await, &target).await;
+    assert_conforms(&broker).await;
 }
 
 struct Webhook {
@@ -76,14 +70,11 @@ impl SinkHarness for Webhook {
         Behavior::Unavailable,
     ];
 
-    async fn add_sink(
-        &self,
-        builder: Builder<mongodb::Database>,
-        name: &str,
-        labels: &str,
-    ) -> Builder<mongodb::Database> {
-        let sink = short_timeout(self.server.url(PATH)).batch_size(self.batch_size);
-        builder.sink(name, [labels], sink.build().unwrap())
+    async fn add_sink(&self, builder: AnyBuilder, name: &str, pattern: &str) -> AnyBuilder {
+        // Short enough for a hung request to time out during the test.
+        let sink = webhook(self.server.url(PATH)).timeout(Duration::from_secs(2));
+        let sink = sink.batch_size(self.batch_size);
+        builder.sink(name, &[pattern], sink.build().unwrap())
     }
 
     async fn set_behavior(&self, fault: Behavior) {
@@ -92,7 +83,7 @@ impl SinkHarness for Webhook {
             Behavior::Fails => Reply::status(500),
             Behavior::Hangs => Reply::Hang,
             Behavior::Panics => Reply::Reset,
-            Behavior::RejectsOne if entities(request).into_iter().any(is_poison) => {
+            Behavior::RejectsOne if numbers(request).into_iter().any(is_poison) => {
                 Reply::status(400)
             }
             _ => Reply::status(204),
@@ -104,20 +95,8 @@ impl SinkHarness for Webhook {
 
     fn received_ids(&self) -> Vec<usize> {
         let accepted = self.server.requests_with_status(204);
-        accepted.iter().flat_map(entities).collect()
+        accepted.iter().flat_map(numbers).collect()
     }
-}
-
-pub fn entities(request: &Request) -> Vec<usize> {
-    request.entities()
-}
-
-fn payload_id(payload: &Value) -> usize {
-    payload["_id"].as_u64().unwrap() as usize
-}
-
-pub fn entity(object: &Value) -> usize {
-    object["entity"].as_u64().unwrap() as usize
 }
 
 /// RabbitMQ behind a proxy. The consumer connects directly.
@@ -130,19 +109,15 @@ struct Broker {
 impl SinkHarness for Broker {
     const BEHAVIORS: &[Behavior] = &[Behavior::Hangs, Behavior::Unavailable];
 
-    async fn add_sink(
-        &self,
-        builder: Builder<mongodb::Database>,
-        name: &str,
-        labels: &str,
-    ) -> Builder<mongodb::Database> {
-        let consumer = TestConsumer::bind(&self.uri, &labels.replace('*', "created")).await;
+    async fn add_sink(&self, builder: AnyBuilder, name: &str, pattern: &str) -> AnyBuilder {
+        let [created, named] = ["created", EVENT].map(|label| pattern.replace('*', label));
+        let consumer = TestConsumer::bind_all(&self.uri, &[&created, &named]).await;
         self.consumer.get_or_init(|| consumer);
         let settings = Settings {
             amqp: vec![format!("amqp://127.0.0.1:{}", self.proxy.port())],
             ..Settings::default()
         };
-        builder.sink(name, [labels], Amqp::start(&settings).unwrap())
+        builder.sink(name, &[pattern], Amqp::start(&settings).unwrap())
     }
 
     async fn set_behavior(&self, fault: Behavior) {
@@ -155,52 +130,11 @@ impl SinkHarness for Broker {
 
     fn received_ids(&self) -> Vec<usize> {
         let received = self.consumer.get().unwrap().received();
-        let id = |body: &[u8]| payload_id(&serde_json::from_slice(body).unwrap());
-        received.iter().map(|it| id(&it.body)).collect()
-    }
-}
-
-/// Fails the file sink by moving its directory. The sink rotates on every batch, so it notices
-/// immediately.
-struct Files {
-    active: PathBuf,
-    moved: PathBuf,
-}
-
-impl SinkHarness for Files {
-    const BEHAVIORS: &[Behavior] = &[Behavior::Fails];
-
-    async fn add_sink(
-        &self,
-        builder: Builder<mongodb::Database>,
-        name: &str,
-        labels: &str,
-    ) -> Builder<mongodb::Database> {
-        let sink = JsonLines::new(self.active.join("events"));
-        builder.sink(name, [labels], sink.rotate(1, 1000))
-    }
-
-    async fn set_behavior(&self, fault: Behavior) {
-        let (from, to) = match fault {
-            Behavior::Fails => (&self.active, &self.moved),
-            _ if self.active.exists() => return,
-            _ => (&self.moved, &self.active),
-        };
-        fs::rename(from, to).unwrap();
-    }
-
-    fn received_ids(&self) -> Vec<usize> {
-        let Ok(files) = fs::read_dir(&self.active) else {
-            return Vec::new();
-        };
-        let text = |file: Result<fs::DirEntry, _>| fs::read_to_string(file.unwrap().path());
-        let texts: Vec<String> = files.map(|file| text(file).unwrap_or_default()).collect();
-        let parse = |line: &str| entity(&serde_json::from_str::<Value>(line).unwrap());
-        // Skip a line that is still being written.
-        let lines = texts.iter().flat_map(|text| text.split_inclusive('\n'));
-        lines
-            .filter(|line| line.ends_with('\n'))
-            .map(parse)
+        let payloads = received
+            .iter()
+            .map(|it| serde_json::from_slice::<Value>(&it.body).unwrap());
+        payloads
+            .map(|it| it["n"].as_u64().unwrap() as usize)
             .collect()
     }
 }

@@ -1,45 +1,43 @@
-//! Tests of the stdout sink. Each re-executes the test binary, to get its own stdout.
+//! The stdout sink. Each test runs again in a child process, to get its own stdout.
 
 use std::{
     env, fs,
     io::{BufRead, BufReader},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
+    thread,
 };
 
-use serde_json::Value;
-use test_support::{child_test, eventually};
-use toa_outbox::{Builder, Stdout};
+use test_support::{TIMEOUT, child_test, eventually, store_test};
+use toa_outbox::Stdout;
 
-use crate::{
-    log::LogCapture,
-    sinks::{
-        TIMEOUT,
-        conformance::entity,
-        harness::{Behavior, SinkFixture, SinkHarness, assert_conforms},
-        mongodb, retry_forever,
-    },
+use super::{
+    count_logs, emit,
+    harness::{Behavior, SinkHarness, assert_conforms},
+    library, number, retry_forever,
 };
+use crate::common::{AnyBuilder, LogCapture};
 
-/// Environment variables that pass the MongoDB URI and the output path to the child.
-const MONGODB_VAR: &str = "TEST_MONGODB";
+/// Tells the child process where its stdout goes.
 const OUTPUT_VAR: &str = "TEST_OUTPUT";
 
-/// Returns a command that runs one ignored test of this binary.
-async fn child_command(test: &str) -> Command {
-    let mut command = child_test(&format!("sinks::stdout::{test}"));
-    command.env(MONGODB_VAR, mongodb().await);
+/// Returns a command that runs the current test, after which its thread is named.
+fn child_command(output: &Path) -> Command {
+    let mut command = child_test(thread::current().name().unwrap());
+    command.env(OUTPUT_VAR, output);
     command
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stdout_conforms() {
+    if let Some(path) = env::var_os(OUTPUT_VAR) {
+        return assert_conforms(&Output(path.into())).await;
+    }
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("output");
-    let mut command = child_command("child_process_conforms").await;
-    command
-        .env(OUTPUT_VAR, &path)
-        .stdout(fs::File::create(&path).unwrap());
+    let mut command = child_command(&path);
+    command.stdout(fs::File::create(&path).unwrap());
     let result = tokio::task::spawn_blocking(move || command.status().unwrap()).await;
     let output = fs::read_to_string(&path).unwrap();
     assert!(result.unwrap().success(), "{output}");
@@ -49,25 +47,13 @@ async fn stdout_conforms() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "the entry point of a child process"]
-async fn child_process_conforms() {
-    let output = Output(env::var_os(OUTPUT_VAR).unwrap().into());
-    assert_conforms(&env::var(MONGODB_VAR).unwrap(), &output).await;
-}
-
 struct Output(PathBuf);
 
 impl SinkHarness for Output {
     const BEHAVIORS: &[Behavior] = &[];
 
-    async fn add_sink(
-        &self,
-        builder: Builder<mongodb::Database>,
-        name: &str,
-        labels: &str,
-    ) -> Builder<mongodb::Database> {
-        builder.sink(name, [labels], Stdout::new())
+    async fn add_sink(&self, builder: AnyBuilder, name: &str, pattern: &str) -> AnyBuilder {
+        builder.sink(name, &[pattern], Stdout::new())
     }
 
     async fn set_behavior(&self, _: Behavior) {}
@@ -79,14 +65,18 @@ impl SinkHarness for Output {
             .split_inclusive('\n')
             .filter(|line| line.ends_with('\n'));
         let objects = lines.filter_map(|line| Some(&line[line.find("{\"row\"")?..]));
-        let parse = |object: &str| entity(&serde_json::from_str::<Value>(object).unwrap());
+        let parse = |object: &str| number(&serde_json::from_str(object).unwrap());
         objects.map(parse).collect()
     }
 }
 
+#[store_test(mongodb, sql)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn closed_stdout_keeps_rows_outstanding() {
-    let mut command = child_command("child_process_without_reader").await;
+    if env::var_os(OUTPUT_VAR).is_some() {
+        return write_without_reader().await;
+    }
+    let mut command = child_command(Path::new("a pipe"));
     let result = tokio::task::spawn_blocking(move || {
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut output = BufReader::new(child.stdout.take().unwrap());
@@ -104,32 +94,18 @@ async fn closed_stdout_keeps_rows_outstanding() {
     assert!(result.await.unwrap().success());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "the entry point of a child process"]
-async fn child_process_without_reader() {
-    let fixture = SinkFixture::new(&env::var(MONGODB_VAR).unwrap()).await;
-    let (log, name) = (LogCapture::start(), fixture.unique_sink().await);
-    let builder = fixture.builder();
-    let builder = builder.sink_with(
-        &name,
-        [fixture.label_pattern()],
-        Stdout::new(),
-        retry_forever(),
-    );
+async fn write_without_reader() {
+    let (fixture, log) = (library(&["out"]).await, LogCapture::start());
+    let builder = fixture
+        .builder()
+        .sink_with("out", &["*"], Stdout::new(), retry_forever());
     let outbox = builder.open().await.unwrap();
-    let mut created = 0;
     eventually(TIMEOUT, "the write error is logged", async || {
-        fixture.create_entities(&outbox, created..created + 1).await;
-        created += 1;
-        let lines = log.crate_lines(&name);
-        lines
-            .iter()
-            .any(|line| line.contains("cannot write to standard output"))
+        emit(&outbox, 0..1).await;
+        count_logs(&log, "out", "cannot write to standard output") > 0
     })
     .await;
-    fixture
-        .wait_outstanding("rows stay outstanding", |backlog| backlog > 0)
-        .await;
+    assert!(fixture.unpublished().await > 0);
     outbox.shutdown().await;
     // Exit directly, because the test harness cannot report to a closed stdout.
     std::process::exit(0);

@@ -7,12 +7,11 @@ use rdkafka::{
     message::{BorrowedMessage, Header, OwnedHeaders},
     producer::{FutureProducer, FutureRecord},
 };
-use test_support::{TIMEOUT, kafka, unique};
+use test_support::{TIMEOUT, kafka, store_test, unique};
 
 use super::{EVENTS, Relayed};
 
-#[tokio::test]
-#[ignore = "needs Kafka and its client libraries"]
+#[store_test(mongodb, nightly)]
 async fn inboxes_accept_messages_of_every_client() {
     let kafka = kafka::shared().await;
     let (address, topic) = (&kafka.brokers()[0], &unique("inbox"));

@@ -5,14 +5,13 @@ use async_nats::{
     jetstream::{self, consumer::pull},
 };
 use futures::{StreamExt, TryStreamExt};
-use test_support::{TIMEOUT, nats::Nats};
+use test_support::{TIMEOUT, nats::Nats, store_test};
 
 use super::Relayed;
 
 const STREAM: &str = "shop";
 
-#[tokio::test]
-#[ignore = "needs NATS and its client libraries"]
+#[store_test(mongodb, nightly)]
 async fn inboxes_accept_messages_of_every_client() {
     let nats = Nats::start().await;
     let url = &nats.url();

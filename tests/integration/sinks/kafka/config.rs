@@ -1,15 +1,16 @@
 //! The keys of the sink, and `check`.
 
-use test_support::{kafka::shared, sql::Engine};
-use toa_outbox::{Component, Kafka, Settings, SqlOutbox};
+use test_support::{Fixture, kafka::shared, store_test};
+use toa_outbox::{Component, Kafka};
 
-use super::Fixture;
+use super::{topic_of, with_login, with_sink};
+use crate::common::Library;
 
 async fn offline(keys: &str) -> Fixture {
-    Fixture::with_store(Some(Engine::Sqlite), &["127.0.0.1:1".into()], keys).await
+    with_sink(&["127.0.0.1:1".into()], keys).await
 }
 
-#[tokio::test]
+#[store_test(sqlite)]
 async fn invalid_keys_are_explained() {
     for (keys, expected) in [
         ("key = '{payload.id}'", "`message_key`"),
@@ -34,7 +35,7 @@ async fn invalid_keys_are_explained() {
         ("tls = false\nca = 'ca.pem'", "configure TLS"),
         ("headers.toa-row = 'x'", "the sink controls"),
     ] {
-        let output = offline(keys).await.store.run("config").await;
+        let output = offline(keys).await.try_run("config").await;
         let error = &output.stderr;
         assert!(
             output.code != Some(0) && error.contains(expected),
@@ -47,51 +48,53 @@ async fn invalid_keys_are_explained() {
     }
 }
 
-#[tokio::test]
+#[store_test(mongodb, sql)]
 async fn order_is_required() {
-    let mut store = offline("").await.store;
-    store.config = store.config.replace("order = 'none'\n", "");
-    let error = store.run("config").await.assert_code(2).stderr;
+    let mut fixture = offline("").await;
+    fixture.config = fixture.config.replace("order = 'none'\n", "");
+    let error = fixture.try_run("config").await.assert_code(2).stderr;
     for text in ["`sink[0].order`", "\"key\"", "\"commit\"", "\"none\""] {
         assert!(error.contains(text), "{error}");
     }
 
-    let pool = sqlx::SqlitePool::connect(&store.settings[0].1).await;
-    let orders = Component::new("shop", "orders");
+    let mut library = Library::on(&fixture);
+    library.component = Component::new("shop", "orders");
     let kafka = Kafka::builder(["127.0.0.1:1"]).build().unwrap();
-    let builder = SqlOutbox::builder(&pool.unwrap(), orders, Settings::default());
-    let result = builder.sink("events", ["*"], kafka).open().await;
+    let result = library.builder().sink("events", &["*"], kafka).open().await;
     let error = result.err().unwrap().to_string();
     assert!(error.contains("SinkOptions::key_order()"), "{error}");
 }
 
-#[tokio::test]
+#[store_test(sqlite)]
 async fn config_shows_no_secret() {
     let keys = "sasl_mechanism = 'PLAIN'\nusername = 'me'\npassword = 'hunter2'\n\
                 properties.ssl.key.password = 'hunter2'\nheaders.token = 'hunter2'";
     let fixture = offline(keys).await;
     for command in ["config", "config --json"] {
-        let output = fixture.store.run(command).await.assert_code(0);
+        let output = fixture.run(command).await;
         assert!(output.stdout.contains("ssl.key.password"), "{output:?}");
         assert!(!format!("{output:?}").contains("hunter2"), "{output:?}");
     }
 }
 
-#[tokio::test]
-#[ignore = "needs Kafka"]
+#[store_test(mongodb, nightly)]
 async fn check_names_missing_and_forbidden_topics() {
     let kafka = shared().await;
-    let mut fixture = Fixture::with_login(kafka, "").await;
-    let output = fixture.store.run("check").await;
-    assert!(output.line("not checked").contains(&fixture.topic("*")));
-    fixture.store.config = fixture.store.config.replace("{label}", "{name}");
-    let topic = fixture.topic("orders");
-    let check = async || fixture.store.run("check").await.line(&topic).to_owned();
+    let mut fixture = with_login(kafka).await;
+    let output = fixture.try_run("check").await;
+    assert!(
+        output
+            .line("not checked")
+            .contains(&topic_of(&fixture, "*"))
+    );
+    fixture.config = fixture.config.replace("{label}", "{name}");
+    let topic = topic_of(&fixture, "orders");
+    let check = async || fixture.try_run("check").await.line(&topic).to_owned();
     assert!(check().await.contains("does not exist"));
     kafka.create_topic(&topic, 1).await;
     assert!(check().await.contains("exists"));
     kafka.forbid(&topic).await;
     // The ACL is in force once a later topic is known.
-    kafka.create_topic(&fixture.topic("later"), 1).await;
+    kafka.create_topic(&topic_of(&fixture, "later"), 1).await;
     assert!(check().await.contains("not authorized"));
 }

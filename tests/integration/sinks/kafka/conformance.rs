@@ -7,20 +7,20 @@ use std::sync::{
 
 use test_support::{
     kafka::{Kafka as Cluster, Listener, PASSWORD, USER},
-    unique,
+    store_test, unique,
 };
-use toa_outbox::{Builder, Kafka, SaslMechanism, SinkOptions, Template};
+use toa_outbox::{Kafka, SaslMechanism, SinkOptions, Template};
 
-use super::field;
-use crate::sinks::{
-    harness::{Behavior, SinkHarness, assert_conforms, is_poison},
-    mongodb,
+use super::numbers;
+use crate::{
+    common::AnyBuilder,
+    sinks::harness::{Behavior, SinkHarness, assert_conforms, is_poison},
 };
 
 const TOPIC: &str = "pots";
 
+#[store_test(mongodb)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Kafka"]
 async fn kafka_conforms() {
     let cluster = Cluster::start().await;
     let compacted = [("cleanup.policy", "compact")];
@@ -31,9 +31,8 @@ async fn kafka_conforms() {
         drops_poison_key: Arc::default(),
         received: Mutex::default(),
     };
-    let mongodb = mongodb().await;
     tokio::select! {
-        () = assert_conforms(&mongodb, &harness) => {}
+        () = assert_conforms( &harness) => {}
         () = harness.keep_reading() => {}
     }
 }
@@ -55,7 +54,7 @@ impl Harness {
             let behavior = self.behavior.lock().await;
             if matches!(*behavior, Behavior::Healthy | Behavior::RejectsOne) {
                 let records = self.cluster.read(TOPIC).await;
-                *self.received.lock().unwrap() = field(&records, "_id");
+                *self.received.lock().unwrap() = numbers(&records);
             }
         }
     }
@@ -69,12 +68,7 @@ impl SinkHarness for Harness {
         Behavior::Unavailable,
     ];
 
-    async fn add_sink(
-        &self,
-        builder: Builder<mongodb::Database>,
-        name: &str,
-        labels: &str,
-    ) -> Builder<mongodb::Database> {
+    async fn add_sink(&self, builder: AnyBuilder, name: &str, pattern: &str) -> AnyBuilder {
         let drops_key = self.drops_poison_key.clone();
         let key = Template::from_fn(move |message| {
             let id = message.entity_id().as_i64().unwrap();
@@ -86,7 +80,7 @@ impl SinkHarness for Harness {
             .sasl(SaslMechanism::ScramSha512, USER, PASSWORD)
             .topic(Template::literal(TOPIC))
             .message_key(key);
-        builder.sink_with(name, [labels], sink.build().unwrap(), SinkOptions::new())
+        builder.sink_with(name, &[pattern], sink.build().unwrap(), SinkOptions::new())
     }
 
     async fn set_behavior(&self, next: Behavior) {

@@ -4,12 +4,13 @@ use std::time::{Duration, Instant};
 
 use bson::{Bson, Document, doc};
 use test_support::{
-    TIMEOUT, eventually,
+    Fixture,
     kafka::{Kafka as Cluster, shared},
-    state, unique,
+    store_test, unique,
 };
 
-use super::{Fixture, event, events, sorted_numbers};
+use super::{events, sorted_numbers, start, topic_of, with_login, with_sink};
+use crate::sinks::{numbered, wait_status};
 
 /// Far below the 30 seconds for which librdkafka holds messages by default.
 const MAX_DELAY: Duration = Duration::from_secs(15);
@@ -24,15 +25,13 @@ async fn assert_isolated(kafka: &Cluster, fixture: &Fixture, bad: impl Fn(usize)
     // Postponing a row stores an error in it.
     let is_good =
         doc! { "fullDocument.event.payload.n": { "$lt": 200 }, "operationType": "update" };
-    let updates = fixture
-        .rows()
-        .watch()
-        .pipeline([doc! { "$match": is_good }]);
+    let rows = fixture.collection();
+    let updates = rows.watch().pipeline([doc! { "$match": is_good }]);
     let lookup = mongodb::options::FullDocumentType::UpdateLookup;
     let mut updates = updates.full_document(lookup).await.unwrap();
     let started_at = Instant::now();
-    fixture.write(mixed).await;
-    let records = kafka.wait_for(&fixture.topic("placed"), 200).await;
+    fixture.insert_all(mixed).await;
+    let records = kafka.wait_for(&topic_of(fixture, "placed"), 200).await;
     assert!(
         started_at.elapsed() < MAX_DELAY,
         "{:?}",
@@ -46,120 +45,116 @@ async fn assert_isolated(kafka: &Cluster, fixture: &Fixture, bad: impl Fn(usize)
     }
 }
 
-#[tokio::test]
-#[ignore = "needs Kafka"]
+#[store_test(mongodb)]
 async fn missing_topic_delays_nothing_else() {
     let kafka = shared().await;
-    let fixture = Fixture::new(&kafka.brokers(), "").await;
-    let missing = fixture.topic("missing");
-    kafka.create_topic(&fixture.topic("placed"), 3).await;
-    let _sidecar = fixture.start().await;
+    let fixture = with_sink(&kafka.brokers(), "").await;
+    let missing = topic_of(&fixture, "missing");
+    kafka.create_topic(&topic_of(&fixture, "placed"), 3).await;
+    let _sidecar = start(&fixture).await;
     // More than the relay has in flight.
     let bad = |n| events("missing", 1000 + n * 10..1010 + n * 10);
     assert_isolated(kafka, &fixture, bad).await;
     let reason = format!("topic {missing} does not exist");
-    fixture.wait_status(&[&reason]).await;
-    assert_eq!(state::failed(fixture.rows()).await.len(), 0);
+    wait_status(&fixture, &[&reason]).await;
+    assert_eq!(fixture.failed().await.len(), 0);
 
     kafka.create_topic(&missing, 1).await;
     let records = kafka.wait_for(&missing, 2000).await;
     assert_eq!(sorted_numbers(&records), Vec::from_iter(1000..3000));
 }
 
-#[tokio::test]
-#[ignore = "needs Kafka"]
+#[store_test(mongodb)]
 async fn forbidden_topic_delays_nothing_else() {
     let kafka = shared().await;
-    let fixture = Fixture::with_login(kafka, "").await;
-    let secret = fixture.topic("secret");
+    let fixture = with_login(kafka).await;
+    let secret = topic_of(&fixture, "secret");
     kafka.create_topic(&secret, 1).await;
-    let _sidecar = fixture.start().await;
+    let _sidecar = start(&fixture).await;
     // The producer already knows the topic when the permission is revoked.
-    fixture.write(events("secret", 999..1000)).await;
+    fixture.insert_all(events("secret", 999..1000)).await;
     kafka.wait_for(&secret, 1).await;
     kafka.forbid(&secret).await;
-    kafka.create_topic(&fixture.topic("placed"), 3).await;
+    kafka.create_topic(&topic_of(&fixture, "placed"), 3).await;
     assert_isolated(kafka, &fixture, |n| events("secret", 1000 + n..1001 + n)).await;
     let reason = format!("not authorized to write to topic {secret}");
-    fixture.wait_status(&[&reason]).await;
+    wait_status(&fixture, &[&reason]).await;
 
     kafka.allow(&secret).await;
     let records = kafka.wait_for(&secret, 201).await;
     assert_eq!(sorted_numbers(&records), Vec::from_iter(999..1200));
 }
 
-#[tokio::test]
-#[ignore = "needs Kafka"]
+#[store_test(mongodb)]
 async fn oversized_message_delays_nothing_else() {
     let kafka = shared().await;
-    let fixture = Fixture::new(&kafka.brokers(), "").await;
-    let (topic, limit) = (fixture.topic("placed"), [("max.message.bytes", "50000")]);
+    let fixture = with_sink(&kafka.brokers(), "").await;
+    let (topic, limit) = (
+        topic_of(&fixture, "placed"),
+        [("max.message.bytes", "50000")],
+    );
     kafka.create_topic_with(&topic, 3, &limit).await;
-    let _sidecar = fixture.start().await;
+    let _sidecar = start(&fixture).await;
     let bad = |n| match n {
         // For the client, and only for the broker.
-        20 => vec![event("placed", "a", 1000, 2_000_000)],
-        50 | 51 | 150 => vec![event("placed", n.to_string(), 1000, 60_000)],
+        20 => vec![numbered("placed", "a", 1000, 2_000_000)],
+        50 | 51 | 150 => vec![numbered("placed", n.to_string(), 1000, 60_000)],
         _ => Vec::new(),
     };
     assert_isolated(kafka, &fixture, bad).await;
     let reason = format!("too large for topic {topic}");
-    fixture.wait_status(&[&reason]).await;
-    assert!(!state::has_dead(fixture.rows()).await);
+    wait_status(&fixture, &[&reason]).await;
+    assert!(fixture.dead().await.is_empty());
 }
 
-#[tokio::test]
-#[ignore = "needs Kafka"]
+#[store_test(mongodb)]
 async fn null_key_on_a_compacted_topic_delays_nothing_else() {
     let kafka = shared().await;
-    let fixture = Fixture::new(&kafka.brokers(), "").await;
-    let (topic, compacted) = (fixture.topic("placed"), [("cleanup.policy", "compact")]);
+    let fixture = with_sink(&kafka.brokers(), "").await;
+    let (topic, compacted) = (
+        topic_of(&fixture, "placed"),
+        [("cleanup.policy", "compact")],
+    );
     kafka.create_topic_with(&topic, 3, &compacted).await;
-    let _sidecar = fixture.start().await;
-    let bad = |n| Vec::from_iter((n % 40 == 7).then(|| event("placed", Bson::Null, 1000, 0)));
+    let _sidecar = start(&fixture).await;
+    let bad = |n| Vec::from_iter((n % 40 == 7).then(|| numbered("placed", Bson::Null, 1000, 0)));
     assert_isolated(kafka, &fixture, bad).await;
-    fixture.wait_status(&[&topic, "without a key"]).await;
+    wait_status(&fixture, &[&topic, "without a key"]).await;
 }
 
-#[tokio::test]
+#[store_test(mongodb, sqlite)]
 #[ignore = "needs Kafka"]
 async fn illegal_topic_is_rejected() {
     let kafka = shared().await;
-    let mut fixture = Fixture::new(&kafka.brokers(), "retry = 'backoff'").await;
-    let (template, good) = (fixture.topic("{label}"), unique("t"));
-    fixture.store.config = fixture.store.config.replace(&template, "{key}");
+    let mut fixture = with_sink(&kafka.brokers(), "retry = 'backoff'").await;
+    let (template, good) = (topic_of(&fixture, "{label}"), unique("t"));
+    fixture.config = fixture.config.replace(&template, "{key}");
     kafka.create_topic(&good, 1).await;
     let topics = ["a b", "a\0b", "..", &"x".repeat(250), &good];
     fixture
-        .write(topics.map(|it| event("placed", it, 0, 0)))
+        .insert_all(topics.map(|it| numbered("placed", it, 0, 0)).into())
         .await;
-    let _sidecar = fixture.start().await;
+    let _sidecar = start(&fixture).await;
     kafka.wait_for(&good, 1).await;
-    let dead = eventually(TIMEOUT, "the others are dead-lettered", async || {
-        Some(state::dead(fixture.rows()).await).filter(|dead| dead.len() == 4)
-    });
-    for dead in dead.await {
+    for dead in fixture.wait_dead(4).await {
         assert!(dead.error.contains("illegal topic name"), "{dead:?}");
     }
 }
 
-#[tokio::test]
-#[ignore = "needs Kafka"]
+#[store_test(mongodb)]
 async fn recreated_topic_loses_nothing() {
     let kafka = shared().await;
-    let fixture = Fixture::new(&kafka.brokers(), "").await;
-    let topic = fixture.topic("placed");
+    let fixture = with_sink(&kafka.brokers(), "").await;
+    let topic = topic_of(&fixture, "placed");
     kafka.create_topic(&topic, 3).await;
-    let _sidecar = fixture.start().await;
-    fixture.write(events("placed", 0..20)).await;
+    let _sidecar = start(&fixture).await;
+    fixture.insert_all(events("placed", 0..20)).await;
     kafka.wait_for(&topic, 20).await;
     kafka.delete_topic(&topic).await;
     // The deletion is complete once a later topic is known.
     kafka.create_topic(&unique("t"), 1).await;
-    fixture.write(events("placed", 20..40)).await;
-    fixture
-        .wait_status(&[&format!("{topic} does not exist")])
-        .await;
+    fixture.insert_all(events("placed", 20..40)).await;
+    wait_status(&fixture, &[&format!("{topic} does not exist")]).await;
     kafka.create_topic(&topic, 2).await;
     let records = kafka.wait_for(&topic, 20).await;
     assert_eq!(sorted_numbers(&records), Vec::from_iter(20..40));

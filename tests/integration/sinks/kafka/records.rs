@@ -1,48 +1,38 @@
 //! What a consumer receives.
 
 use bson::{Bson, DateTime, doc};
-use test_support::{kafka::shared, sql::Engine, store_test, unique};
+use test_support::{event, kafka::shared, store_test, with};
 
-use super::{Fixture, event, events, numbers};
-use crate::sidecar::any_store::{AnyStore, OUTBOX, Rows};
+use super::{events, numbers, shop, start, topic_of, with_sink};
+use crate::{common::seeded::keyed, sinks::numbered};
 
 #[store_test(mongodb, sql)]
-#[tokio::test]
+#[ignore = "needs Kafka"]
 async fn every_ordering_mode_delivers() {
     const ORDERS: [&str; 4] = ["none", "key", "commit", "audit"];
-    let (kafka, prefix) = (shared().await, unique("t"));
-    let mut store = AnyStore::new(Engine::current()).await;
+    let (kafka, mut fixture) = (shared().await, shop().await);
+    fixture.store.create_groups(&ORDERS).await;
     for order in ORDERS {
-        kafka.create_topic(&format!("{prefix}.{order}"), 1).await;
-        store.config += &format!(
+        let topic = topic_of(&fixture, order);
+        kafka.create_topic(&topic, 1).await;
+        fixture.config += &format!(
             "[[sink]]\nname = '{order}'\nkind = 'kafka'\nbrokers = {:?}\n\
-             topic = '{prefix}.{order}'\norder = '{order}'\n",
+             topic = '{topic}'\norder = '{order}'\n",
             kafka.brokers()
         );
     }
-    if Engine::current().is_some() {
-        store.run("init --ordered").await.assert_code(0);
+    if !fixture.store.is_mongo() {
+        fixture.run("init --ordered").await;
     }
-    let _sidecar = store.start();
-    for n in 1..=20_i64 {
-        match &store.rows {
-            Rows::Mongo(rows) => {
-                let row = doc! {
-                    "_id": format!("e{n:02}"), "lane": 3, "published": false, "pending": 0_i64,
-                    "event": event("placed", "k", 0, 0), "key": "k", "seq": n,
-                };
-                rows.insert_one(row).await.unwrap();
-            }
-            Rows::Sql(database) => {
-                let columns = "event_id, name, msg_key, payload";
-                let values = format!("'e{n:02}', 'placed', 'k', '1'");
-                let insert = format!("INSERT INTO {OUTBOX} ({columns}) VALUES ({values})");
-                database.execute(&insert).await;
-            }
-        }
+    let _sidecar = fixture.start();
+    for seq in 1..=20_i64 {
+        let numbering = doc! { "lane": 3, "key": "k", "seq": seq };
+        fixture
+            .insert(with(numbered("placed", "k", 0, 0), numbering))
+            .await;
     }
     for order in ORDERS {
-        let records = kafka.wait_for(&format!("{prefix}.{order}"), 20).await;
+        let records = kafka.wait_for(&topic_of(&fixture, order), 20).await;
         let mut sequence: Vec<u32> = (records.iter())
             .map(|record| record.header("toa-seq").unwrap().parse().unwrap())
             .collect();
@@ -54,12 +44,11 @@ async fn every_ordering_mode_delivers() {
     }
 }
 
-#[tokio::test]
-#[ignore = "needs Kafka"]
+#[store_test(mongodb)]
 async fn keys_land_on_the_partitions_of_the_java_client() {
     let kafka = shared().await;
-    let fixture = Fixture::new(&kafka.brokers(), "").await;
-    kafka.create_topic(&fixture.topic("placed"), 12).await;
+    let fixture = with_sink(&kafka.brokers(), "").await;
+    kafka.create_topic(&topic_of(&fixture, "placed"), 12).await;
     let key = |n: usize| match n % 4 {
         _ if n == 0 => String::new(),
         0 => n.to_string(),
@@ -71,11 +60,11 @@ async fn keys_land_on_the_partitions_of_the_java_client() {
     let events = keys
         .iter()
         .zip(0..)
-        .map(|(key, n)| event("placed", key, n, 0));
-    fixture.write(events).await;
-    let _sidecar = fixture.start().await;
+        .map(|(key, n)| numbered("placed", key, n, 0));
+    fixture.insert_all(events.collect()).await;
+    let _sidecar = start(&fixture).await;
 
-    let records = kafka.wait_for(&fixture.topic("placed"), 1000).await;
+    let records = kafka.wait_for(&topic_of(&fixture, "placed"), 1000).await;
     let expected = kafka.java_partitions(&keys, 12).await;
     assert_eq!(records.len(), 1000);
     for (record, n) in records.iter().zip(numbers(&records)) {
@@ -84,33 +73,33 @@ async fn keys_land_on_the_partitions_of_the_java_client() {
     }
 }
 
-#[tokio::test]
-#[ignore = "needs Kafka"]
+#[store_test(mongodb, sql, nightly)]
 async fn record_has_key_headers_and_a_current_timestamp() {
     let kafka = shared().await;
     let keys = "message_key = '{payload.customer}'\ncloud_events = true\n\
                 headers = { region = 'eu-{payload.n}' }";
-    let fixture = Fixture::new(&kafka.brokers(), keys).await;
-    kafka.create_topic(&fixture.topic("placed"), 1).await;
+    let fixture = with_sink(&kafka.brokers(), keys).await;
+    kafka.create_topic(&topic_of(&fixture, "placed"), 1).await;
     let started_at = DateTime::now().to_system_time();
     let headers = doc! { "größe": 3, "toa-row": "forged", "ce_type": "forged" };
     for (n, customer) in [(0, Bson::from(7)), (1, Bson::Null)] {
         let payload = doc! { "n": n, "customer": customer };
-        let event = doc! { "name": "placed", "key": "k", "payload": payload };
-        let row = doc! {
-            "_id": n.to_string(), "lane": 3, "published": false, "pending": 0_i64,
-            "event": event, "headers": &headers,
-        };
-        fixture.rows().insert_one(row).await.unwrap();
+        let fields = doc! { "_id": n.to_string(), "pending": 0_i64, "headers": &headers };
+        fixture
+            .insert(with(keyed(event("placed", payload), "k"), fields))
+            .await;
     }
-    let _sidecar = fixture.start().await;
+    let _sidecar = start(&fixture).await;
 
-    let mut records = kafka.wait_for(&fixture.topic("placed"), 2).await;
+    let mut records = kafka.wait_for(&topic_of(&fixture, "placed"), 2).await;
     records.sort_by_key(|record| record.key.is_none());
     let keys = Vec::from_iter(records.iter().map(|record| record.key.as_deref()));
     assert_eq!(keys, [Some("7"), None]);
     let record = &records[0];
-    assert_eq!(record.body, br#"{"n":0,"customer":7}"#);
+    // The fixture sorts the fields of a payload that it inserts into a SQL store.
+    let bodies = [r#"{"customer":7,"n":0}"#, r#"{"n":0,"customer":7}"#];
+    let body = bodies[usize::from(fixture.store.is_mongo())];
+    assert_eq!(record.body, body.as_bytes());
     assert!(record.timestamp >= started_at);
     for (name, value) in [
         ("größe", "3"),
@@ -129,48 +118,51 @@ async fn record_has_key_headers_and_a_current_timestamp() {
     }
 }
 
-#[tokio::test]
-#[ignore = "needs Kafka"]
+#[store_test(mongodb, nightly)]
 async fn every_codec_compresses() {
     let kafka = shared().await;
     for codec in ["gzip", "snappy", "lz4", "zstd"] {
-        let fixture = Fixture::new(&kafka.brokers(), &format!("compression = '{codec}'")).await;
+        let fixture = with_sink(&kafka.brokers(), &format!("compression = '{codec}'")).await;
         // The limit applies to the compressed size.
-        let (topic, limit) = (fixture.topic("placed"), [("max.message.bytes", "10000")]);
+        let (topic, limit) = (
+            topic_of(&fixture, "placed"),
+            [("max.message.bytes", "10000")],
+        );
         kafka.create_topic_with(&topic, 1, &limit).await;
-        fixture.write([event("placed", "k", 1, 50_000)]).await;
-        let _sidecar = fixture.start().await;
+        fixture.insert(numbered("placed", "k", 1, 50_000)).await;
+        let _sidecar = start(&fixture).await;
         assert_eq!(numbers(&kafka.wait_for(&topic, 1).await), [1], "{codec}");
     }
 }
 
-#[tokio::test]
-#[ignore = "needs Kafka"]
+#[store_test(mongodb, nightly)]
 async fn property_raises_the_size_limit() {
     let kafka = shared().await;
     let keys = "properties.message.max.bytes = 3000000";
-    let fixture = Fixture::new(&kafka.brokers(), keys).await;
-    let (topic, limit) = (fixture.topic("placed"), [("max.message.bytes", "3000000")]);
+    let fixture = with_sink(&kafka.brokers(), keys).await;
+    let (topic, limit) = (
+        topic_of(&fixture, "placed"),
+        [("max.message.bytes", "3000000")],
+    );
     kafka.create_topic_with(&topic, 1, &limit).await;
-    fixture.write([event("placed", "k", 9, 2_000_000)]).await;
-    fixture.write(events("placed", 0..1)).await;
-    let _sidecar = fixture.start().await;
+    fixture.insert(numbered("placed", "k", 9, 2_000_000)).await;
+    fixture.insert_all(events("placed", 0..1)).await;
+    let _sidecar = start(&fixture).await;
     kafka.wait_for(&topic, 2).await;
 }
 
-#[tokio::test]
-#[ignore = "needs Kafka"]
+#[store_test(mongodb, sql, nightly)]
 async fn only_a_null_payload_is_a_tombstone() {
     let kafka = shared().await;
     for encoding in ["json", "msgpack"] {
         let keys = format!("tombstones = true\nencoding = '{encoding}'");
-        let fixture = Fixture::new(&kafka.brokers(), &keys).await;
-        kafka.create_topic(&fixture.topic("placed"), 1).await;
+        let fixture = with_sink(&kafka.brokers(), &keys).await;
+        kafka.create_topic(&topic_of(&fixture, "placed"), 1).await;
         let payloads = [("null", Bson::Null), ("text", "null".into())];
-        let events = payloads.map(|(key, it)| doc! { "name": "placed", "key": key, "payload": it });
-        fixture.write(events).await;
-        let _sidecar = fixture.start().await;
-        for record in kafka.wait_for(&fixture.topic("placed"), 2).await {
+        let events = payloads.map(|(key, it)| keyed(event("placed", it), key));
+        fixture.insert_all(events.into()).await;
+        let _sidecar = start(&fixture).await;
+        for record in kafka.wait_for(&topic_of(&fixture, "placed"), 2).await {
             let is_null = record.key.as_deref() == Some("null");
             assert_eq!(record.is_tombstone, is_null, "{encoding}");
         }

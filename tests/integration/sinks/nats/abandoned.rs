@@ -2,35 +2,20 @@
 //!
 //! The batches exceed the socket buffers, so most of their messages wait in the client.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::time::Duration;
 
-use test_support::{TIMEOUT, eventually, nats::Nats};
-use toa_outbox::{BatchError, Format, Message, Outbox, Outcome, Sink};
+use test_support::{TIMEOUT, eventually, nats::Nats, store_test};
+use toa_outbox::{BatchError, Format, Message, Outcome, Sink};
 use tokio::time::{sleep, timeout};
 
-use super::fixture::{STREAM, server};
-use crate::sinks::{harness::SinkFixture, mongodb};
+use super::{STREAM, server};
+use crate::{
+    common::{Collector, Service},
+    sinks::{library, seed},
+};
 
 const MESSAGES: usize = 40;
 const MESSAGE_BYTES: usize = 700_000;
-
-/// Collects the messages of an outbox, so that a test can send them itself.
-#[derive(Clone, Default)]
-struct Collector(Arc<Mutex<Vec<Message>>>);
-
-impl Sink for Collector {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
-        self.0.lock().unwrap().extend_from_slice(batch);
-        Ok(vec![Outcome::Delivered; batch.len()])
-    }
-
-    fn format(&self) -> Format {
-        Format::default().destination("shop.orders.placed".parse().unwrap())
-    }
-}
 
 /// A connected sink, whose server is frozen.
 struct Frozen {
@@ -38,22 +23,19 @@ struct Frozen {
     sink: toa_outbox::Nats,
     batch: Vec<Message>,
     /// Holds the lease of the messages.
-    outbox: Outbox,
+    outbox: Service,
 }
 
 impl Frozen {
     async fn new(timeout: Duration) -> Self {
-        let (fixture, collector) = (
-            SinkFixture::new(&mongodb().await).await,
-            Collector::default(),
-        );
-        let builder = fixture.builder().sink("subject", ["*"], collector.clone());
+        let fixture = library(&["subject"]).await;
+        let format = Format::default().destination("shop.orders.placed".parse().unwrap());
+        let collector = Collector::new(format);
+        let builder = fixture.builder().sink("subject", &["*"], collector.clone());
         let outbox = builder.open().await.unwrap();
-        fixture.seed([MESSAGE_BYTES; MESSAGES]).await;
-        fixture
-            .wait_outstanding("all are collected", |count| count == 0)
-            .await;
-        let batch = collector.0.lock().unwrap()[..MESSAGES].to_vec();
+        seed(&fixture, [MESSAGE_BYTES; MESSAGES]).await;
+        fixture.wait_published().await;
+        let batch = collector.messages()[..MESSAGES].to_vec();
         let nats = server().await;
         let sink = toa_outbox::Nats::builder(nats.url()).timeout(timeout);
         let sink = sink.build().unwrap();
@@ -82,8 +64,8 @@ impl Frozen {
     }
 }
 
+#[store_test(mongodb, nightly)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs NATS"]
 async fn frozen_server_is_detected_and_the_queue_discarded() {
     let frozen = Frozen::new(Duration::from_secs(5)).await;
     let result = timeout(TIMEOUT, frozen.sink.send(&frozen.batch)).await;
@@ -93,8 +75,8 @@ async fn frozen_server_is_detected_and_the_queue_discarded() {
     frozen.assert_queue_is_discarded().await;
 }
 
+#[store_test(mongodb, nightly)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs NATS"]
 async fn dropped_send_discards_the_queue() {
     let frozen = Frozen::new(TIMEOUT).await;
     let send = frozen.sink.send(&frozen.batch);
@@ -102,8 +84,8 @@ async fn dropped_send_discards_the_queue() {
     frozen.assert_queue_is_discarded().await;
 }
 
+#[store_test(mongodb, nightly)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs NATS"]
 async fn abort_discards_the_queue() {
     let frozen = Frozen::new(TIMEOUT).await;
     // The first poll queues the whole batch.

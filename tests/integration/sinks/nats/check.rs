@@ -1,28 +1,27 @@
 //! What `check` says about streams, and the errors of the configuration.
 
 use serde_json::{Value, json};
-use test_support::nats::Nats;
+use test_support::{Fixture, nats::Nats, store_test};
 
-use super::fixture::{Outbox, STREAM, SUBJECTS};
+use super::{STREAM, SUBJECTS, configure, initialized, url_key, with_sink};
 
-#[tokio::test]
-#[ignore = "needs NATS"]
+#[store_test(sqlite, nightly)]
 async fn check_finds_streams_that_would_not_keep_messages() {
     let nats = Nats::start().await;
-    let mut outbox = Outbox::new(&nats, "subject = 'shop.orders.all'").await;
-    let check = async |outbox: &Outbox, text: &str| {
-        let output = outbox.run("check").await;
+    let mut fixture = with_sink(&nats, "subject = 'shop.orders.all'").await;
+    let check = async |fixture: &Fixture, text: &str| {
+        let output = fixture.try_run("check").await;
         assert!(
             output.line(text).contains("subject shop.orders."),
             "{output:#?}"
         );
     };
-    check(&outbox, "no stream covers it").await;
+    check(&fixture, "no stream covers it").await;
     assert_eq!(nats.api("STREAM.NAMES", json!({})).await["total"], 0);
 
     let stream = json!({ "subjects": SUBJECTS, "no_ack": true });
     nats.create_stream_with(STREAM, stream).await;
-    check(&outbox, "sets `no_ack`").await;
+    check(&fixture, "sets `no_ack`").await;
 
     nats.api(&format!("STREAM.DELETE.{STREAM}"), Value::Null)
         .await;
@@ -34,42 +33,39 @@ async fn check_finds_streams_that_would_not_keep_messages() {
         let endpoint = format!("CONSUMER.DURABLE.CREATE.{STREAM}.{name}");
         nats.api(&endpoint, request).await;
     };
-    check(&outbox, "interest retention").await;
+    check(&fixture, "interest retention").await;
     add_consumer("other", "shop.orders.other").await;
-    check(&outbox, "interest retention").await;
+    check(&fixture, "interest retention").await;
     add_consumer("any", "shop.orders.*").await;
-    check(&outbox, "stored by stream orders").await;
+    check(&fixture, "stored by stream orders").await;
 
-    outbox.sink = format!(
-        "url = '{}'\nsubject = 'shop.orders.x{{payload}}'",
-        nats.url()
+    let url = url_key(&nats);
+    configure(
+        &mut fixture,
+        &(url.clone() + "subject = 'shop.orders.x{payload}'"),
     );
-    check(&outbox, "stored by stream orders").await;
-    outbox.sink = format!("url = '{}'\nsubject = 'other.{{payload}}'", nats.url());
-    let output = outbox.run("check").await.assert_code(1);
+    check(&fixture, "stored by stream orders").await;
+    configure(&mut fixture, &(url + "subject = 'other.{payload}'"));
+    let output = fixture.try_run("check").await.assert_code(1);
     assert!(output.line("no stream covers it").contains("other.>"));
 }
 
-#[tokio::test]
-#[ignore = "needs NATS"]
+#[store_test(sqlite, nightly)]
 async fn check_ignores_the_streams_of_other_components() {
     let nats = Nats::start().await;
     let stream = json!({ "subjects": ["billing.>"] });
     nats.create_stream_with("billing", stream).await;
-    let sink = format!("url = '{}'", nats.url());
-    let engine = Some(test_support::sql::Engine::Sqlite);
-    let mut outbox = Outbox::on(engine, "init --name shop.orders", sink).await;
-    let output = outbox.run("check").await.assert_code(1);
+    let mut fixture = initialized("init --name shop.orders", &url_key(&nats)).await;
+    let output = fixture.try_run("check").await.assert_code(1);
     assert!(output.line("no stream covers it").contains("shop.orders.>"));
-    outbox.sink += "\nsubject = '{payload}'";
-    let output = outbox.run("check").await.assert_code(0);
+    fixture.config += "subject = '{payload}'";
+    let output = fixture.run("check").await;
     assert!(output.line("not checked").contains("subject >"));
 }
 
-#[tokio::test]
+#[store_test(sqlite)]
 async fn invalid_keys_are_named() {
-    let sink = "url = 'nats://a'".to_owned();
-    let mut outbox = Outbox::on(Some(test_support::sql::Engine::Sqlite), "init", sink).await;
+    let mut fixture = initialized("init", "url = 'nats://a'").await;
     for (sink, error) in [
         ("", "url_file"),
         ("url = 'http://me:hunter2@a'", "nats://"),
@@ -85,8 +81,8 @@ async fn invalid_keys_are_named() {
             "controls",
         ),
     ] {
-        outbox.sink = sink.into();
-        let output = outbox.run("config").await;
+        configure(&mut fixture, sink);
+        let output = fixture.try_run("config").await;
         assert!(output.stderr.contains(error), "{sink}: {output:#?}");
         assert!(!format!("{output:?}").contains("hunter2"), "{output:#?}");
     }

@@ -7,26 +7,28 @@ use serde_json::json;
 use test_support::{
     Proxy, eventually,
     nats::{Nats, Options, Tls},
+    store_test,
 };
-use toa_outbox::{Builder, NatsBuilder, SinkOptions, Template};
+use toa_outbox::{NatsBuilder, SinkOptions, Template};
 use tokio::time::Duration;
 
-use super::fixture::{STREAM, payloads};
-use crate::sinks::{
-    harness::{Behavior, SinkHarness, assert_conforms, is_poison},
-    mongodb,
+use super::{STREAM, payloads};
+use crate::{
+    common::AnyBuilder,
+    sinks::harness::{Behavior, SinkHarness, assert_conforms, is_poison, message_id},
 };
 
 const SUBJECT: &str = "*.pots.*";
 
+#[store_test(mongodb, sqlite)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs NATS"]
 async fn nats_conforms() {
     run(Nats::start().await, |sink| sink).await;
 }
 
+#[store_test(mongodb)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs NATS"]
 async fn nats_conforms_with_tls_and_login() {
     let nats = Nats::start_with(Options {
         config: "authorization { user: relay, password: secret, timeout: 30 }".into(),
@@ -60,16 +62,13 @@ async fn run(nats: Nats, configure: impl FnOnce(NatsBuilder) -> NatsBuilder) {
     let read_forever = eventually(Duration::from_secs(600), "the suite ends", async || {
         if harness.nats.count(STREAM).await > harness.received_ids().len() {
             let payloads = payloads(&harness.nats.read(STREAM).await);
-            let ids = payloads
-                .iter()
-                .map(|it| it["_id"].as_u64().unwrap() as usize);
+            let ids = payloads.iter().map(|it| it["n"].as_u64().unwrap() as usize);
             *harness.received.lock().unwrap() = ids.collect();
         }
         false
     });
-    let mongodb = mongodb().await;
     tokio::select! {
-        () = assert_conforms(&mongodb, &harness) => {}
+        () = assert_conforms( &harness) => {}
         () = read_forever => {}
     }
 }
@@ -91,22 +90,17 @@ impl SinkHarness for Harness {
         Behavior::Unavailable,
     ];
 
-    async fn add_sink(
-        &self,
-        builder: Builder<mongodb::Database>,
-        name: &str,
-        labels: &str,
-    ) -> Builder<mongodb::Database> {
+    async fn add_sink(&self, builder: AnyBuilder, name: &str, pattern: &str) -> AnyBuilder {
         let behavior = self.behavior.clone();
         // A stream refuses headers of more than 64 KiB.
         let padding = Template::from_fn(move |message| {
-            let is_rejected = *behavior.lock().unwrap() == Behavior::RejectsOne
-                && is_poison(message.entity_id().as_i64().unwrap() as usize);
+            let is_rejected =
+                *behavior.lock().unwrap() == Behavior::RejectsOne && is_poison(message_id(message));
             Ok(Bson::from(is_rejected.then(|| "x".repeat(70_000))))
         });
         let sink = self.sink.clone().header("padding", padding);
         // The default policy would keep retrying the rejected message.
-        builder.sink_with(name, [labels], sink.build().unwrap(), SinkOptions::new())
+        builder.sink_with(name, &[pattern], sink.build().unwrap(), SinkOptions::new())
     }
 
     async fn set_behavior(&self, behavior: Behavior) {

@@ -1,62 +1,65 @@
 //! What arrives, and in which order.
 
-use bson::doc;
-use serde_json::{Value, json};
-use test_support::{nats::Nats, sql::Engine, store_test};
-use toa_outbox::{Component, Label};
+use bson::{Document, doc};
+use serde_json::json;
+use test_support::{Fixture, nats::Nats, sql::Engine, store_test, with};
+use toa_outbox::Label;
 
-use super::fixture::{Event, OUTBOX, Outbox, STREAM, SUBJECTS, event, payloads, server};
-use crate::sinks::{harness::SinkFixture, mongodb};
+use super::{STREAM, SUBJECTS, event, initialized, payloads, server, url_key, with_sink};
+use crate::sinks::library;
+
+/// Like [`with_sink`], with a SQL outbox that numbers its rows. On MongoDB, the writer does.
+async fn ordered(nats: &Nats, keys: &str) -> Fixture {
+    let init = Engine::current().map_or("init", |_| "init --ordered");
+    initialized(init, &(url_key(nats) + keys)).await
+}
+
+fn in_sequence(row: Document, seq: usize) -> Document {
+    with(row, doc! { "lane": 3, "key": "k", "seq": seq as i64 })
+}
 
 /// The subjects alternate, so an order must hold across partitions.
 #[store_test(mongodb, sql)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs NATS"]
 async fn every_order_delivers() {
-    const EVENTS: u64 = 30;
+    const EVENTS: usize = 30;
     let run = async |order: &str| {
-        let (nats, engine) = (server().await, Engine::current());
-        let init = match (order, engine) {
-            ("key", Some(_)) => "init --ordered",
-            _ => "init",
+        let (nats, keys) = (server().await, format!("order = '{order}'"));
+        let fixture = match order {
+            "key" => ordered(&nats, &keys).await,
+            _ => with_sink(&nats, &keys).await,
         };
-        let sink = format!("url = '{}'\norder = '{order}'", nats.url());
-        let outbox = Outbox::on(engine, init, sink).await;
-        let _sidecar = outbox.start();
-        let events = (0..EVENTS).map(|n| Event {
-            id: format!("row-{n:02}"),
-            ..event(["placed", "paid", "paid"][n as usize % 3], n)
-        });
-        outbox.write(events).await;
-        let messages = nats.wait_for(STREAM, EVENTS as usize).await;
+        let _sidecar = fixture.start();
+        let row = |n| in_sequence(event(["placed", "paid", "paid"][n % 3], n), n + 1);
+        let expected = fixture.insert_all((0..EVENTS).map(row).collect()).await;
+        let messages = nats.wait_for(STREAM, EVENTS).await;
         let mut rows = Vec::from_iter(messages.iter().map(|it| it.header("toa-row").unwrap()));
         if order == "none" {
+            // The ids ascend.
             rows.sort_unstable();
         }
-        let expected = Vec::from_iter((0..EVENTS).map(|n| format!("row-{n:02}")));
         assert_eq!(rows, expected, "{order}");
-        outbox.wait_listed("delivered", EVENTS as usize).await;
+        fixture.wait_listed("--state delivered", EVENTS).await;
     };
     tokio::join!(run("none"), run("key"), run("commit"), run("audit"));
 }
 
-#[tokio::test]
-#[ignore = "needs NATS"]
+#[store_test(mongodb, sql, nightly)]
 async fn message_has_payload_and_metadata() {
     let nats = server().await;
-    let sink = format!(
-        "url = '{}'\nsubject = 'shop.orders.{{payload.country}}'\ncloud_events = true\n\
-         headers = {{ id = '{{key}}', Nats-Expected-Stream = '{STREAM}' }}",
-        nats.url()
+    let keys = format!(
+        "subject = 'shop.orders.{{payload.country}}'\ncloud_events = true\n\
+         headers = {{ id = '{{key}}', Nats-Expected-Stream = '{STREAM}' }}"
     );
-    let outbox = Outbox::on(Some(Engine::Sqlite), "init --ordered", sink).await;
+    let fixture = ordered(&nats, &keys).await;
     let payload = json!({ "country": "de" });
-    let event = Event {
-        id: "a b".into(),
-        headers: json!({ "tenant": "Zürich 1", "toa-row": "forged", "ce-type": "forged" }),
-        ..event("placed", payload.clone())
-    };
-    outbox.write([event]).await;
-    let _sidecar = outbox.start();
+    let headers = doc! { "tenant": "Zürich 1", "toa-row": "forged", "ce-type": "forged" };
+    let row = in_sequence(event("placed", payload.clone()), 1);
+    fixture
+        .insert(with(row, doc! { "_id": "a b", "headers": headers }))
+        .await;
+    let _sidecar = fixture.start();
     let messages = nats.wait_for(STREAM, 1).await;
     assert_eq!(payloads(&messages), [payload]);
     assert_eq!(messages[0].subject, "shop.orders.de");
@@ -78,28 +81,25 @@ async fn message_has_payload_and_metadata() {
     }
 }
 
-#[tokio::test]
-#[ignore = "needs NATS"]
+#[store_test(sqlite, nightly)]
 async fn event_headers_cannot_control_the_server() {
     let nats = Nats::start().await;
     let stream = json!({ "subjects": SUBJECTS, "allow_rollup_hdrs": true });
     nats.create_stream_with(STREAM, stream).await;
-    let outbox = Outbox::new(&nats, "order = 'commit'").await;
+    let fixture = with_sink(&nats, "order = 'commit'").await;
     let headers = [
-        json!({ "Nats-Msg-Id": "same" }),
-        json!({ "Nats-Msg-Id": "same" }),
-        json!({ "Nats-Rollup": "all", "nats-rollup": "all" }),
-        json!({ "Nats-Expected-Stream": "other" }),
-        json!({ "a": "b\r\nNats-Rollup: all", "x\r\nNats-Rollup": "all" }),
-        json!({ "größe": "1", "a: b": "2", "": "3" }),
+        doc! { "Nats-Msg-Id": "same" },
+        doc! { "Nats-Msg-Id": "same" },
+        doc! { "Nats-Rollup": "all", "nats-rollup": "all" },
+        doc! { "Nats-Expected-Stream": "other" },
+        doc! { "a": "b\r\nNats-Rollup: all", "x\r\nNats-Rollup": "all" },
+        doc! { "größe": "1", "a: b": "2", "": "3" },
     ];
-    let events = headers.into_iter().zip(0..).map(|(headers, n)| Event {
-        headers,
-        ..event("placed", n)
-    });
-    outbox.write(events).await;
-    let sidecar = outbox.start();
-    outbox.wait_listed("delivered", 6).await;
+    let row = |(headers, n)| with(event("placed", n), doc! { "headers": headers });
+    let rows = headers.into_iter().zip(0..).map(row);
+    fixture.insert_all(rows.collect()).await;
+    let sidecar = fixture.start();
+    fixture.wait_listed("--state delivered", 6).await;
     let messages = nats.read(STREAM).await;
     assert_eq!(payloads(&messages), [0, 1, 2, 3, 4, 5]);
     assert_eq!(messages[4].header("a"), Some("b%0D%0ANats-Rollup: all"));
@@ -108,11 +108,10 @@ async fn event_headers_cannot_control_the_server() {
     assert_eq!(sidecar.logs("connected to NATS").len(), 1);
 }
 
-#[tokio::test]
-#[ignore = "needs NATS"]
+#[store_test(sqlite, nightly)]
 async fn subjects_from_events_cannot_control_the_server() {
     let nats = server().await;
-    let outbox = Outbox::new(&nats, "subject = '{payload}'\nretry = 'backoff'").await;
+    let fixture = with_sink(&nats, "subject = '{payload}'\nretry = 'backoff'").await;
     let invalid = [
         format!("$JS.API.STREAM.DELETE.{STREAM}"),
         "_INBOX.someone".into(),
@@ -125,63 +124,62 @@ async fn subjects_from_events_cannot_control_the_server() {
         format!("shop.orders.{}", "x".repeat(1024)),
     ];
     let subjects = invalid.iter().map(String::as_str).chain(["shop.orders.ü"]);
-    outbox.write(subjects.map(|it| event("placed", it))).await;
-    let sidecar = outbox.start();
-    outbox.wait_listed("dead", invalid.len()).await;
+    fixture
+        .insert_all(subjects.map(|it| event("placed", it)).collect())
+        .await;
+    let sidecar = fixture.start();
+    fixture.wait_listed("--state dead", invalid.len()).await;
     assert_eq!(payloads(&nats.wait_for(STREAM, 1).await), ["shop.orders.ü"]);
     assert_eq!(sidecar.logs("connected to NATS").len(), 1);
 }
 
-#[tokio::test]
-#[ignore = "needs NATS"]
+#[store_test(mongodb, sql, nightly)]
 async fn replays_and_reused_ids_are_not_deduplicated() {
     let nats = server().await;
-    let write = async |outbox: &Outbox| {
-        let id = "1".into();
-        outbox
-            .write([Event {
-                id,
-                ..event("placed", 1)
-            }])
+    let write = async |fixture: &Fixture| {
+        fixture
+            .insert(with(event("placed", 1), doc! { "_id": "1" }))
             .await;
     };
-    let outbox = Outbox::new(&nats, "").await;
-    let _sidecar = outbox.start();
-    write(&outbox).await;
+    let fixture = with_sink(&nats, "").await;
+    let _sidecar = fixture.start();
+    write(&fixture).await;
     for count in [2, 3] {
-        outbox.wait_listed("delivered", 1).await;
-        let replay = outbox.run("replay --sink bus --state delivered");
-        replay.await.assert_code(0);
+        fixture.wait_listed("--state delivered", 1).await;
+        fixture.run("replay --sink bus --state delivered").await;
         nats.wait_for(STREAM, count).await;
     }
-    outbox.wait_listed("delivered", 1).await;
-    outbox.sql().execute(&format!("DELETE FROM {OUTBOX}")).await;
-    write(&outbox).await;
+    fixture.wait_listed("--state delivered", 1).await;
+    fixture.expire_rows().await;
+    write(&fixture).await;
     nats.wait_for(STREAM, 4).await;
 
-    let other_database = Outbox::new(&nats, "").await;
+    let other_database = with_sink(&nats, "").await;
     let _sidecar = other_database.start();
     write(&other_database).await;
     nats.wait_for(STREAM, 5).await;
 }
 
+#[store_test(mongodb, nightly)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs NATS"]
 async fn labels_and_sinks_that_share_a_subject_are_not_deduplicated() {
     let nats = server().await;
-    let mut fixture = SinkFixture::new(&mongodb().await).await;
-    let component: Component = fixture.component.clone();
-    fixture.component = component.labels([Label::new("first"), Label::new("second")]);
+    let mut fixture = library(&["a", "b"]).await;
+    fixture.component = fixture
+        .component
+        .labels([Label::new("first"), Label::new("second")]);
     let sink = |name: &str| {
         let sink = toa_outbox::Nats::builder(nats.url()).header("sink", name.parse().unwrap());
         let sink = sink.subject("shop.orders.all".parse().unwrap());
         sink.build().unwrap()
     };
-    let builder = fixture.builder().sink("subject", ["*"], sink("a"));
-    let outbox = builder.sink("sibling", ["*"], sink("b")).open().await;
-    let outbox = outbox.unwrap();
-    outbox.create(doc! { "_id": 1 }, doc! {}).await.unwrap();
-    let payloads: Vec<Value> = payloads(&nats.wait_for(STREAM, 4).await);
-    assert_eq!(payloads.len(), 4);
+    let builder = fixture.builder().sink("a", &["*"], sink("a"));
+    let outbox = builder.sink("b", &["*"], sink("b")).open().await.unwrap();
+    outbox
+        .mongo()
+        .create(doc! { "_id": 1 }, doc! {})
+        .await
+        .unwrap();
+    assert_eq!(payloads(&nats.wait_for(STREAM, 4).await).len(), 4);
     outbox.shutdown().await;
 }

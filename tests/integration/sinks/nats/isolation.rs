@@ -1,9 +1,14 @@
 //! The failure of one subject or message, and of the whole server.
 
+use bson::Document;
 use serde_json::json;
-use test_support::nats::{Nats, Options};
+use test_support::{
+    nats::{Nats, Options},
+    store_test,
+};
 
-use super::fixture::{Event, OUTBOX, Outbox, STREAM, event, server};
+use super::{STREAM, event, initialized, server, with_sink};
+use crate::sinks::{wait_output, wait_status};
 
 const GOOD: usize = 300;
 
@@ -14,11 +19,11 @@ fn permissions(denied: &str) -> String {
     )
 }
 
-fn events(name: &str, count: usize) -> impl Iterator<Item = Event> {
-    (0..count).map(move |n| event(name, n))
+fn events(name: &str, count: usize) -> Vec<Document> {
+    (0..count).map(|n| event(name, n)).collect()
 }
 
-#[tokio::test]
+#[store_test(mongodb, sqlite)]
 #[ignore = "needs NATS"]
 async fn failing_subjects_and_messages_delay_nothing_else_and_are_named() {
     let nats = Nats::start_with(Options {
@@ -31,29 +36,32 @@ async fn failing_subjects_and_messages_delay_nothing_else_and_are_named() {
     let small = json!({ "subjects": ["shop.orders.small"], "max_msg_size": 1000 });
     nats.create_stream_with("small", small).await;
     // Nothing may depend on a timeout.
-    let outbox = Outbox::new(&nats, "timeout = '1h'").await;
+    let fixture = with_sink(&nats, "timeout = '1h'").await;
     let mut subscriber = nats.connect().await;
     subscriber.subscribe("shop.orders.silent").await;
     for name in ["missing", "denied", "silent"] {
-        outbox.write(events(name, 100)).await;
+        fixture.insert_all(events(name, 100)).await;
     }
     // The first fits without its headers.
     let oversized = [("good", 4000), ("small", 2000)];
-    outbox
-        .write(oversized.map(|(name, size)| event(name, "x".repeat(size))))
+    fixture
+        .insert_all(
+            oversized
+                .map(|(name, size)| event(name, "x".repeat(size)))
+                .into(),
+        )
         .await;
-    outbox.write(events("good", GOOD)).await;
-    let sidecar = outbox.start();
+    fixture.insert_all(events("good", GOOD)).await;
+    let sidecar = fixture.start();
     nats.wait_for(STREAM, GOOD).await;
-    outbox
-        .wait_for_status(&[
-            &["shop.orders.missing", "no stream covers"],
-            &["shop.orders.denied", "permissions violation"],
-            &["shop.orders.good", "`max_payload`"],
-            &["shop.orders.small", "size exceeds maximum"],
-        ])
-        .await;
-    outbox.write(events("good", GOOD)).await;
+    let failures: &[&[&str]] = &[
+        &["shop.orders.missing", "no stream covers"],
+        &["shop.orders.denied", "permissions violation"],
+        &["shop.orders.good", "`max_payload`"],
+        &["shop.orders.small", "size exceeds maximum"],
+    ];
+    wait_output(&fixture, "status", failures).await;
+    fixture.insert_all(events("good", GOOD)).await;
     nats.wait_for(STREAM, 2 * GOOD).await;
 
     nats.create_stream("missing", &["shop.orders.missing"])
@@ -67,52 +75,53 @@ async fn failing_subjects_and_messages_delay_nothing_else_and_are_named() {
     assert_eq!(sidecar.logs("connected to NATS").len(), 1);
 }
 
-#[tokio::test]
+#[store_test(sqlite)]
 #[ignore = "needs NATS"]
 async fn outage_leaves_rows_unchanged_and_is_explained() {
     const ROWS: usize = 2000;
     let nats = server().await;
-    let outbox = Outbox::new(&nats, "").await;
-    let sidecar = outbox.start();
-    outbox.write([event("placed", 0)]).await;
-    outbox.wait_listed("delivered", 1).await;
+    let fixture = with_sink(&nats, "").await;
+    let sidecar = fixture.start();
+    fixture.insert(event("placed", 0)).await;
+    fixture.wait_listed("--state delivered", 1).await;
 
     // The first rows are sent before the sink can know.
     nats.node().pause();
-    outbox.write(events("placed", 10)).await;
-    let before = outbox.sql().rows(OUTBOX).await.unwrap();
-    outbox.wait_for_status(&[&["not connected to NATS"]]).await;
-    assert_eq!(outbox.sql().rows(OUTBOX).await.unwrap(), before);
+    fixture.insert_all(events("placed", 10)).await;
+    let before = fixture.rows().await;
+    wait_status(&fixture, &["not connected to NATS"]).await;
+    assert_eq!(fixture.rows().await, before);
 
     nats.node().kill().await;
     let backlog = format!(
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {ROWS}) \
-         INSERT INTO {OUTBOX} (name, payload) \
-         SELECT 'placed', json_quote(hex(zeroblob(40000))) FROM n"
+         INSERT INTO {} (name, payload) \
+         SELECT 'placed', json_quote(hex(zeroblob(40000))) FROM n",
+        fixture.outbox
     );
-    outbox.sql().execute(&backlog).await;
+    fixture.sql().execute(&backlog).await;
     let refused: &[&str] = &["not connected to NATS", "refused"];
-    outbox.wait_for_status(&[refused]).await;
+    wait_status(&fixture, refused).await;
     sidecar.wait_for_log("refused").await;
     let peak = sidecar.peak_memory();
     assert!(peak < 128 * 1024, "{peak} KiB");
 
     nats.node().restart().await;
-    outbox.wait_listed("delivered", 11 + ROWS).await;
+    fixture.wait_listed("--state delivered", 11 + ROWS).await;
     assert_eq!(nats.count(STREAM).await, 11 + ROWS);
 }
 
-#[tokio::test]
+#[store_test(sqlite)]
 #[ignore = "needs NATS"]
 async fn next_server_is_used_if_one_is_down() {
     let (first, second) = (server().await, server().await);
-    let mut outbox = Outbox::new(&first, "").await;
-    outbox.sink = format!("url = '{},{}'", first.url(), second.url());
-    let _sidecar = outbox.start();
-    outbox.write([event("placed", 1)]).await;
+    let urls = format!("url = '{},{}'", first.url(), second.url());
+    let fixture = initialized("init", &urls).await;
+    let _sidecar = fixture.start();
+    fixture.insert(event("placed", 1)).await;
     first.wait_for(STREAM, 1).await;
     first.node().pause();
-    outbox.write([event("placed", 2)]).await;
-    outbox.wait_listed("delivered", 2).await;
+    fixture.insert(event("placed", 2)).await;
+    fixture.wait_listed("--state delivered", 2).await;
     assert!(second.count(STREAM).await > 0);
 }

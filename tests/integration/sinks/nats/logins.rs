@@ -5,22 +5,20 @@ use std::fs;
 use rustix::process::Signal;
 use serde_json::json;
 use test_support::{
-    CertAuthority, TIMEOUT, eventually,
+    CertAuthority, Fixture, TIMEOUT, eventually,
     nats::{Nats, Operator, Options, Tls},
+    store_test,
 };
 
-use super::fixture::{Outbox, STREAM, SUBJECTS, event};
+use super::{STREAM, SUBJECTS, configure, event, url_key, with_sink};
 
 const SECRET: &str = "hunter2";
 
-async fn start(options: Options) -> (Nats, Outbox) {
+async fn start(options: Options) -> (Nats, Fixture) {
     let nats = Nats::start_with(options).await;
     nats.create_stream(STREAM, SUBJECTS).await;
-    let mut outbox = Outbox::new(&nats, "").await;
-    outbox
-        .settings
-        .push(("LOG_LEVEL", "trace,sqlx=info".into()));
-    (nats, outbox)
+    let fixture = with_sink(&nats, "").await;
+    (nats, fixture.with("LOG_LEVEL", "trace,sqlx=info"))
 }
 
 /// `users` are besides the test's own.
@@ -35,13 +33,14 @@ fn users(users: &str) -> Options {
 }
 
 /// Asserts that a sink with the keys `sink` delivers, and that nothing shows the secret.
-async fn assert_delivers(nats: &Nats, outbox: &mut Outbox, sink: String) {
-    outbox.sink = format!("{sink}\nheaders = {{ x-api-key = '{SECRET}' }}");
-    let (sidecar, count) = (outbox.start(), nats.count(STREAM).await);
-    outbox.write([event("placed", 1)]).await;
+async fn assert_delivers(nats: &Nats, fixture: &mut Fixture, sink: String) {
+    let keys = format!("{sink}\nheaders = {{ x-api-key = '{SECRET}' }}");
+    configure(fixture, &keys);
+    let (sidecar, count) = (fixture.start(), nats.count(STREAM).await);
+    fixture.insert(event("placed", 1)).await;
     nats.wait_for(STREAM, count + 1).await;
     for command in ["config", "check"] {
-        let output = outbox.run(command).await;
+        let output = fixture.try_run(command).await;
         assert!(!format!("{output:?}").contains(SECRET), "{output:#?}");
     }
     assert_eq!(sidecar.logs(SECRET), [""; 0]);
@@ -49,41 +48,32 @@ async fn assert_delivers(nats: &Nats, outbox: &mut Outbox, sink: String) {
 }
 
 /// Asserts that `check` fails for a sink with the keys `sink`, and says `remedy`.
-async fn assert_fails(outbox: &mut Outbox, sink: String, remedy: &str) {
-    outbox.sink = sink;
-    let output = outbox.run("check").await.assert_code(1);
+async fn assert_fails(fixture: &mut Fixture, sink: String, remedy: &str) {
+    configure(fixture, &sink);
+    let output = fixture.try_run("check").await.assert_code(1);
     assert!(output.stdout.contains(remedy), "{output:#?}");
     assert!(!format!("{output:?}").contains(SECRET), "{output:#?}");
 }
 
-#[tokio::test]
+#[store_test(sqlite)]
 #[ignore = "needs NATS"]
 async fn password() {
-    let (nats, mut outbox) = start(users("{ user: me, password: 'hunter2@/' }")).await;
+    let (nats, mut fixture) = start(users("{ user: me, password: 'hunter2@/' }")).await;
     let (url, file) = (nats.url(), tempfile::NamedTempFile::new().unwrap());
     let with_login = url.replace("//", "//me:hunter2%40%2F@");
-    assert_delivers(&nats, &mut outbox, format!("url = '{with_login}'")).await;
+    assert_delivers(&nats, &mut fixture, format!("url = '{with_login}'")).await;
     fs::write(&file, format!("{with_login}\n")).unwrap();
-    assert_delivers(&nats, &mut outbox, format!("url_file = {:?}", file.path())).await;
+    assert_delivers(&nats, &mut fixture, format!("url_file = {:?}", file.path())).await;
     let user = format!("url = '{url}'\nusername = 'me'");
-    assert_delivers(
-        &nats,
-        &mut outbox,
-        format!("{user}\npassword = 'hunter2@/'"),
-    )
-    .await;
-    assert_fails(
-        &mut outbox,
-        format!("{user}\npassword = 'hunter2'"),
-        "credentials",
-    )
-    .await;
+    let password = |password| format!("{user}\npassword = '{password}'");
+    assert_delivers(&nats, &mut fixture, password("hunter2@/")).await;
+    assert_fails(&mut fixture, password("hunter2"), "credentials").await;
 }
 
-#[tokio::test]
+#[store_test(sqlite)]
 #[ignore = "needs NATS"]
 async fn token() {
-    let (nats, mut outbox) = start(Options {
+    let (nats, mut fixture) = start(Options {
         config: format!("authorization {{ timeout: 30, token: {SECRET} }}"),
         login: json!({ "auth_token": SECRET }),
         ..Options::default()
@@ -96,20 +86,20 @@ async fn token() {
         format!("url = '{url}'\ntoken_file = {:?}", file.path()),
         format!("url = '{}'", url.replace("//", "//hunter2@")),
     ] {
-        assert_delivers(&nats, &mut outbox, sink).await;
+        assert_delivers(&nats, &mut fixture, sink).await;
     }
-    assert_fails(&mut outbox, format!("url = '{url}'"), "credentials").await;
+    assert_fails(&mut fixture, format!("url = '{url}'"), "credentials").await;
 }
 
-#[tokio::test]
+#[store_test(sqlite)]
 #[ignore = "needs NATS"]
 async fn credentials_file_is_read_again_on_reload() {
     let operator = Operator::new();
-    let (nats, mut outbox) = start(operator.options()).await;
+    let (nats, mut fixture) = start(operator.options()).await;
     let path = operator.issue("relay", json!({ "pub": { "deny": SUBJECTS } }));
-    outbox.sink += &format!("credentials_file = {path:?}");
-    let sidecar = outbox.start();
-    outbox.write([event("placed", 1)]).await;
+    fixture.config += &format!("credentials_file = {path:?}");
+    let sidecar = fixture.start();
+    fixture.insert(event("placed", 1)).await;
     sidecar.wait_for_log("permissions violation").await;
 
     fs::write(&path, SECRET).unwrap();
@@ -125,15 +115,15 @@ async fn credentials_file_is_read_again_on_reload() {
     }
 }
 
-#[tokio::test]
+#[store_test(sqlite)]
 #[ignore = "needs NATS"]
 async fn password_file_is_read_again_on_reconnect() {
-    let (nats, mut outbox) = start(users("{ user: me, password: hunter2 }")).await;
+    let (nats, mut fixture) = start(users("{ user: me, password: hunter2 }")).await;
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, "hunter2\n").unwrap();
-    outbox.sink += &format!("username = 'me'\npassword_file = {:?}", file.path());
-    let sidecar = outbox.start();
-    outbox.write([event("placed", 1)]).await;
+    fixture.config += &format!("username = 'me'\npassword_file = {:?}", file.path());
+    let sidecar = fixture.start();
+    fixture.insert(event("placed", 1)).await;
     nats.wait_for(STREAM, 1).await;
 
     nats.reload(&users("{ user: me, password: hunter22 }").config);
@@ -143,30 +133,30 @@ async fn password_file_is_read_again_on_reconnect() {
         has_cause.then_some(()).ok_or(body)
     })
     .await;
-    outbox.write([event("placed", 2)]).await;
+    fixture.insert(event("placed", 2)).await;
     fs::write(&file, "hunter22\n").unwrap();
     nats.wait_for(STREAM, 2).await;
     assert_eq!(sidecar.logs(SECRET), [""; 0]);
 }
 
-#[tokio::test]
+#[store_test(sqlite)]
 #[ignore = "needs NATS"]
 async fn restricted_user_needs_only_its_subjects_and_inbox() {
     let permissions = "{ publish: 'shop.orders.>', subscribe: '_INBOX_relay.>' }";
     let user = format!("{{ user: me, password: hunter2, permissions: {permissions} }}");
-    let (nats, mut outbox) = start(users(&user)).await;
-    let sink = format!("{}username = 'me'\npassword = 'hunter2'", outbox.sink);
-    assert_fails(&mut outbox, sink.clone(), "`inbox_prefix`").await;
+    let (nats, mut fixture) = start(users(&user)).await;
+    let sink = format!("{}username = 'me'\npassword = 'hunter2'", url_key(&nats));
+    assert_fails(&mut fixture, sink.clone(), "`inbox_prefix`").await;
     let sink = format!("{sink}\ninbox_prefix = '_INBOX_relay'");
-    assert_delivers(&nats, &mut outbox, sink).await;
-    let output = outbox.run("check").await;
+    assert_delivers(&nats, &mut fixture, sink).await;
+    let output = fixture.try_run("check").await;
     assert!(output.line("not checked").contains("permissions violation"));
 }
 
-#[tokio::test]
+#[store_test(sqlite)]
 #[ignore = "needs NATS"]
 async fn tls_verifies_the_server() {
-    let (nats, mut outbox) = start(Options {
+    let (nats, mut fixture) = start(Options {
         tls: Tls::On,
         ..Options::default()
     })
@@ -174,7 +164,7 @@ async fn tls_verifies_the_server() {
     let (stranger, plain) = (CertAuthority::new(), Nats::start().await);
     let url = format!("url = '{}'", nats.url().replace("nats:", "tls:"));
     let ca = format!("ca = {:?}", nats.authority().ca_path());
-    assert_delivers(&nats, &mut outbox, format!("{url}\n{ca}")).await;
+    assert_delivers(&nats, &mut fixture, format!("{url}\n{ca}")).await;
     for sink in [
         url.clone(),
         format!("url = '{}'", nats.url()),
@@ -182,21 +172,21 @@ async fn tls_verifies_the_server() {
         // There is no fallback to plain TCP.
         format!("url = '{}'\n{ca}", plain.url()),
     ] {
-        assert_fails(&mut outbox, sink, "`ca`").await;
+        assert_fails(&mut fixture, sink, "`ca`").await;
     }
 }
 
-#[tokio::test]
+#[store_test(sqlite)]
 #[ignore = "needs NATS"]
 async fn client_certificate() {
-    let (nats, mut outbox) = start(Options {
+    let (nats, mut fixture) = start(Options {
         tls: Tls::Mutual,
         ..Options::default()
     })
     .await;
-    let sink = format!("{}ca = {:?}", outbox.sink, nats.authority().ca_path());
+    let sink = format!("{}ca = {:?}", url_key(&nats), nats.authority().ca_path());
     let identity = nats.authority().issue("relay", &[]);
     let files = format!("cert = {:?}\nkey = {:?}", identity.cert, identity.key);
-    assert_delivers(&nats, &mut outbox, format!("{sink}\n{files}")).await;
-    assert_fails(&mut outbox, sink, "`cert`").await;
+    assert_delivers(&nats, &mut fixture, format!("{sink}\n{files}")).await;
+    assert_fails(&mut fixture, sink, "`cert`").await;
 }

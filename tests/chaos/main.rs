@@ -1,0 +1,8 @@
+//! Tests that inject faults into whole deployments, mostly at random, and check the result with an
+//! oracle. See CONTRIBUTING.md.
+
+mod key_order;
+mod leases;
+mod lifecycle;
+mod sharding;
+mod storm;

@@ -1,0 +1,135 @@
+//! Dead letters and orphaned routes with large numbers of rows.
+
+use std::time::Duration;
+
+use bson::{DateTime, doc};
+use test_support::{
+    TIMEOUT, eventually, is_soak,
+    state::{self, FailedDelivery},
+    store_test,
+};
+use toa_outbox::{Outcome, RetryPolicy, SinkOptions};
+
+use super::{RecordingSink, created_rows, library, seed};
+
+fn rejecting_sink() -> RecordingSink {
+    RecordingSink::new(Outcome::Reject("not on the list".into()))
+}
+
+/// Every rejected delivery becomes a dead letter, and the broker still receives each row once.
+#[store_test(mongodb, sql)]
+#[ignore = "needs RabbitMQ"]
+async fn rejecting_sink_does_not_block_others() {
+    let mut fixture = library(&["no"]).await.with_broker().await.with_long_lease();
+    fixture.settings.interval = Duration::from_millis(200);
+    let created = fixture.consumer("created").await;
+    let builder = fixture.builder().sink("no", &["*"], rejecting_sink());
+    let outbox = builder.open().await.unwrap();
+    let count = if is_soak() { 20_000 } else { 2000 };
+    let rows = created_rows(&fixture, count);
+    let event = rows[0].get_document("event").unwrap().clone();
+    fixture.insert_all(rows).await;
+    outbox.wake();
+    created.wait_for(count, TIMEOUT).await;
+    fixture.wait_published().await;
+    fixture.expire_rows().await;
+    let dead = fixture.dead().await;
+    assert_eq!(dead.len(), count);
+    assert!(dead.iter().all(|it| it.attempts == 1 && it.event == event));
+    assert!(created.duplicates().is_empty());
+    outbox.shutdown().await;
+}
+
+/// Without `dead_letter_ttl`, a dead letter is kept until an operator discards it.
+#[store_test(mongodb, sql)]
+async fn dead_letter_retention_is_per_sink() {
+    let fixture = library(&["for-ever", "briefly"]).await;
+    let short_retention =
+        SinkOptions::new().retry(RetryPolicy::backoff().dead_letter_ttl(Duration::from_secs(1)));
+    let builder = fixture
+        .builder()
+        .sink("for-ever", &["*"], rejecting_sink())
+        .sink_with("briefly", &["*"], rejecting_sink(), short_retention);
+    let outbox = builder.open().await.unwrap();
+    seed(&fixture, 20).await;
+    fixture.wait_published().await;
+    // Dead-letter expiry runs once a minute.
+    let dead = eventually(TIMEOUT * 2, "dead letters with a TTL expire", async || {
+        let dead = fixture.dead().await;
+        let is_kept = |dead: &FailedDelivery| dead.route.starts_with("for-ever/");
+        dead.iter().all(is_kept).then_some(dead)
+    })
+    .await;
+    assert_eq!(dead.len(), 20);
+    outbox.shutdown().await;
+}
+
+/// A consumer registers again while another instance is dead-lettering its orphaned backlog. The
+/// remaining rows must stay outstanding.
+///
+/// Seeding this many deliveries on a SQL store takes minutes.
+#[store_test(mongodb)]
+async fn reregistering_consumer_stops_orphan_expiry() {
+    const ROWS: usize = 20_000;
+    let mut fixture = library(&[]).await.with_broker().await;
+    fixture.settings.interval = Duration::from_millis(200);
+    let (billing, mailing) = ("billing/created", "mailing/created");
+    let fields = state::outstanding_fields([billing]);
+    fixture
+        .insert_with(created_rows(&fixture, ROWS), fields)
+        .await;
+    // Routes expire in order, so the cleanup of `mailing` shows that `billing` was processed.
+    fixture.register_removed(billing).await;
+    fixture.register_removed(mailing).await;
+    let outbox = fixture.open().await;
+    eventually(TIMEOUT, "orphan expiry has started", async || {
+        fixture.unpublished().await < ROWS as u64
+    })
+    .await;
+    let routes = doc! { "removed": [], "routes": [{ "route": billing, "at": DateTime::now() }] };
+    let id = fixture.registration_id("billing");
+    fixture
+        .store
+        .edit_record(&id, &|it| it.extend(routes.clone()))
+        .await;
+    eventually(TIMEOUT, "the second route has expired", async || {
+        fixture.is_cleaned_up("mailing").await
+    })
+    .await;
+    let dead = fixture.dead().await.len();
+    let outstanding = fixture.count_outstanding(&[billing]).await;
+    assert!(
+        (1..ROWS).contains(&dead) && outstanding == ROWS - dead,
+        "{dead} {outstanding}"
+    );
+    outbox.shutdown().await;
+}
+
+/// The orphan's declaration is unknown, so its `updated` may match a creation. A route for named
+/// events never does.
+#[store_test(mongodb)]
+async fn orphan_expiry_dead_letters_every_route_that_may_match() {
+    let mut fixture = library(&[]).await.with_broker().await;
+    fixture.settings.interval = Duration::from_millis(200);
+    let routes = ["billing/created", "mailing/updated", "search/*"];
+    let fields = state::outstanding_fields(routes);
+    fixture.insert_with(created_rows(&fixture, 3), fields).await;
+    for route in routes {
+        fixture.register_removed(route).await;
+    }
+    let outbox = fixture.open_mongo().await;
+    for sink in ["billing", "mailing", "search"] {
+        eventually(TIMEOUT, &format!("{sink} has expired"), async || {
+            fixture.is_cleaned_up(sink).await
+        })
+        .await;
+    }
+    let dead = fixture.dead().await;
+    let mut routes: Vec<&str> = dead.iter().map(|dead| dead.route.as_str()).collect();
+    routes.sort_unstable();
+    assert_eq!(
+        routes,
+        [["billing/created"; 3], ["mailing/updated"; 3]].concat()
+    );
+    outbox.shutdown().await;
+}

@@ -1,0 +1,5 @@
+//! The inbox applies the effects of a redelivered message only once.
+
+mod example;
+mod mongodb;
+mod sql;

@@ -1,0 +1,212 @@
+//! Discovery, and sidecars that know one outbox under different component names.
+
+use bson::doc;
+use test_support::{
+    Fixture, OUTBOX, Reply, Sidecar, TIMEOUT, eventually, exclusive_mongo, store_test,
+};
+
+use super::{count_received, new_fixture, start_serving};
+
+const LOG_SINK: &str = "[[sink]]\nname = 'log'\nkind = 'stdout'\nevents = ['*']\n";
+const PLACED: &str = "events = ['shop.sales.placed']";
+
+/// Starts a sidecar that declares the outbox as `shop.sales`, with these options for the sink
+/// `hook`. Discovery derives another name.
+async fn start_declared(fixture: &Fixture, options: &str) -> Sidecar {
+    let component =
+        format!("[[component]]\nnamespace = 'shop'\nname = 'sales'\noutbox = '{OUTBOX}'\n");
+    start_serving(fixture, &(component + &fixture.sink("hook", options))).await
+}
+
+/// Starts and stops a sidecar while there is no row to find.
+async fn run_without_rows(fixture: &Fixture, config: &str) {
+    let sidecar = fixture.start_with(config);
+    sidecar.wait_for_log("no outboxes found").await;
+    sidecar.stop().await;
+}
+
+async fn assert_delivered(fixture: &Fixture, ids: &[String]) {
+    fixture.wait_published().await;
+    let count = count_received(fixture, "hook", ids);
+    assert_eq!(count, ids.len(), "{}", fixture.config);
+}
+
+async fn assert_backlog_arrives(fixture: &Fixture) {
+    let (ids, _sidecar) = (fixture.write(20).await, fixture.start());
+    assert_delivered(fixture, &ids).await;
+}
+
+async fn assert_first_rows_arrive(options: &str) {
+    let fixture = new_fixture().await.init().await.with_sink("hook", options);
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("it is empty").await;
+    assert_delivered(&fixture, &fixture.write(20).await).await;
+}
+
+#[store_test(mongodb, sql)]
+async fn webhook_policy_delivers_first_rows_of_empty_outbox() {
+    assert_first_rows_arrive("retry = 'webhook'").await;
+}
+
+#[store_test(mongodb, sql)]
+async fn start_now_delivers_first_rows_of_empty_outbox() {
+    assert_first_rows_arrive("start = 'now'").await;
+}
+
+#[store_test(mongodb, sql)]
+async fn webhook_policy_delivers_backlog() {
+    assert_backlog_arrives(&new_fixture().await.with_sink("hook", "retry = 'webhook'")).await;
+}
+
+#[store_test(mongodb, postgres, mysql, mariadb)]
+async fn discovering_sidecar_keeps_deliveries_of_stopped_sink() {
+    let fixture = new_fixture().await;
+    start_declared(&fixture, PLACED).await.stop().await;
+
+    let _discovering = fixture.start_with(LOG_SINK);
+    let ids = fixture.emit("placed", 50).await;
+    fixture.emit("paid", 5).await;
+    fixture.wait_recorded("log").await;
+    let outstanding = fixture.unpublished().await;
+    assert_eq!(outstanding, 50, "only `placed` is outstanding");
+
+    let _declared = start_declared(&fixture, PLACED).await;
+    assert_delivered(&fixture, &ids).await;
+}
+
+#[store_test(mongodb, postgres, mysql, mariadb)]
+async fn discovering_sidecar_keeps_deliveries_of_unavailable_sink() {
+    let fixture = new_fixture().await;
+    fixture.hook.respond_with(|_| Reply::status(503));
+    let _declared = start_declared(&fixture, PLACED).await;
+    let _discovering = start_serving(&fixture, LOG_SINK).await;
+    let ids = fixture.emit("placed", 50).await;
+    fixture.wait_recorded("log").await;
+
+    fixture.hook.respond_with(|_| Reply::status(204));
+    assert_delivered(&fixture, &ids).await;
+}
+
+#[store_test(mongodb, postgres, mysql, mariadb)]
+async fn discovering_sidecar_keeps_dead_letters_of_other_sink() {
+    let fixture = new_fixture().await;
+    fixture.hook.respond_with(|_| Reply::status(400));
+    run_without_rows(&fixture, LOG_SINK).await;
+    let _declared = start_declared(&fixture, PLACED).await;
+    fixture.emit("placed", 3).await;
+    fixture.wait_dead(3).await;
+
+    let _discovering = fixture.start_with(LOG_SINK);
+    fixture.wait_published().await;
+    assert_eq!(fixture.dead().await.len(), 3);
+}
+
+/// The pattern matches `placed` under the declared name, but not under the discovered one.
+#[store_test(mongodb, sql)]
+async fn discovering_sidecar_keeps_deliveries_of_shared_sink() {
+    let (fixture, events) = (new_fixture().await, "events = ['*.sales.placed']");
+    start_declared(&fixture, events).await.stop().await;
+
+    let discovering = fixture.start_with(&(fixture.sink("hook", events) + LOG_SINK));
+    let ids = fixture.emit("placed", 5).await;
+    fixture.wait_recorded("log").await;
+    discovering.stop().await;
+
+    let _declared = start_declared(&fixture, events).await;
+    assert_delivered(&fixture, &ids).await;
+}
+
+#[store_test(mongodb, postgres, mysql, mariadb)]
+async fn running_sidecar_keeps_deliveries_of_new_sink() {
+    // With these, the registry is refreshed only every four seconds.
+    let fixture = new_fixture().await.with_default_timers();
+    fixture.emit("paid", 1).await;
+    let _running = fixture.start_with(LOG_SINK);
+    fixture.wait_published().await;
+
+    // Register the sink directly, so that the rows are written before the next refresh.
+    fixture.register("hook/*:placed").await;
+    let ids = fixture.emit("placed", 50).await;
+    fixture.wait_recorded("log").await;
+    assert_eq!(fixture.unpublished().await, 50);
+
+    let _declared = start_declared(&fixture, PLACED).await;
+    assert_delivered(&fixture, &ids).await;
+}
+
+#[store_test(mongodb, sql)]
+async fn start_now_survives_restart_before_first_row() {
+    for order in ["none", "commit"] {
+        let mut fixture = new_fixture().await.init().await;
+        fixture.add_sink("hook", &format!("start = 'now'\norder = '{order}'"));
+        run_without_rows(&fixture, &fixture.config).await;
+        assert_backlog_arrives(&fixture).await;
+    }
+}
+
+#[store_test(mongodb, sql)]
+async fn start_now_delivers_first_rows_of_emptied_outbox() {
+    let fixture = new_fixture().await.with_sink("hook", "start = 'now'");
+    fixture.write(1).await;
+    let mistyped = fixture.start_with(&format!("{}events = ['typo.*']", fixture.config));
+    mistyped.wait_for_log("component has no routes").await;
+    mistyped.stop().await;
+    if fixture.store.is_mongo() {
+        fixture.collection().drop().await.unwrap();
+    } else {
+        fixture.sql().execute("DELETE FROM orders_outbox").await;
+    }
+
+    run_without_rows(&fixture, &fixture.config).await;
+    assert_backlog_arrives(&fixture).await;
+}
+
+#[store_test(mongodb, sql)]
+async fn start_now_survives_deleted_registry() {
+    let fixture = new_fixture().await.with_sink("hook", "start = 'now'");
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("no outboxes found").await;
+    fixture.store.restore_registry(Vec::new()).await;
+    eventually(TIMEOUT, "the registration is restored", async || {
+        fixture.is_registered("hook").await
+    })
+    .await;
+    sidecar.stop().await;
+    assert_backlog_arrives(&fixture).await;
+}
+
+#[store_test(mongodb, sql)]
+async fn removed_sink_starts_now_again() {
+    let mut fixture = new_fixture().await.init().await;
+    fixture.add_sink("hook", "start = 'now'");
+    run_without_rows(&fixture, &fixture.config).await;
+    fixture.remove_sink("hook").await;
+
+    let (ids, _sidecar) = (fixture.write(5).await, fixture.start());
+    fixture.wait_published().await;
+    assert_eq!(count_received(&fixture, "hook", &ids), 0);
+}
+
+#[store_test(mongodb)]
+async fn unreadable_collection_is_reported_and_blocks_no_other() {
+    let mongo = exclusive_mongo().await;
+    let fixture = Fixture::on_mongo(&mongo.uri()).await.with_sink("hook", "");
+    fixture.store.create_groups(&["hook"]).await;
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("no outboxes found").await;
+    let unreadable = fixture.sibling("unreadable_outbox");
+    let namespace = unreadable.collection().namespace().to_string();
+    let data = doc! { "failCommands": ["find"], "namespace": &namespace, "errorCode": 8 };
+    let fail_point = doc! { "mode": "alwaysOn", "data": data };
+    mongo.fail_command(fail_point).await;
+
+    unreadable.write(1).await;
+    fixture.write(1).await;
+
+    fixture.wait_published().await;
+    let is_reported = async || sidecar.get("/readyz").await.1.contains(&namespace);
+    eventually(TIMEOUT, "/readyz names the collection", is_reported).await;
+    mongo.clear_fail_point().await;
+    unreadable.wait_published().await;
+    eventually(TIMEOUT, "the report ends", async || !is_reported().await).await;
+}

@@ -1,0 +1,287 @@
+//! Orphaned sinks, labels and patterns, and their removal.
+
+use std::time::Duration;
+
+use bson::{Bson, DateTime, doc};
+use serde_json::json;
+use test_support::{OUTBOX, TIMEOUT, event, eventually, now_millis, state, store_test};
+use toa_outbox::{Component, Retention};
+
+use super::{count_received, new_fixture, pausing::wait_paused, register_sinks, start_ready, stop};
+use crate::common::{Library, MockSink};
+
+#[store_test(mongodb, sql)]
+async fn removal_covers_later_outboxes_and_is_not_undone() {
+    let fixture = new_fixture().await;
+    register_sinks(&fixture, &fixture.sink("stopped", "")).await;
+    let _running = start_ready(&fixture, &fixture.sink("log", "")).await;
+    fixture.write(5).await;
+    fixture.wait_recorded("log").await;
+    assert_eq!(fixture.unpublished().await, 5);
+
+    fixture.remove_sink("stopped").await;
+    fixture.wait_published().await;
+    // The running sidecar reloads the registry for each outbox that it attaches.
+    for name in ["a_outbox", "b_outbox", "c_outbox"] {
+        let later = fixture.writable(name).await;
+        later.write(5).await;
+        later.wait_published().await;
+    }
+    fixture.write(5).await;
+    fixture.wait_published().await;
+    assert_eq!(fixture.distinct("log"), 25);
+    assert!(!fixture.is_registered("stopped").await);
+}
+
+/// The sink never attaches the empty outbox, so registering must be enough to lift its removal.
+#[store_test(mongodb, postgres, mysql, mariadb)]
+async fn sink_restarted_after_removal_receives_rows_of_empty_outbox() {
+    let fixture = new_fixture().await.init().await;
+    let hook = fixture.sink("hook", "");
+    register_sinks(&fixture, &hook).await;
+    fixture.remove_sink("hook").await;
+    assert!(!fixture.is_registered("hook").await);
+
+    register_sinks(&fixture, &hook).await;
+    let _other = start_ready(&fixture, &fixture.sink("log", "")).await;
+    let ids = fixture.write(5).await;
+    fixture.wait_recorded("log").await;
+
+    let _restarted = start_ready(&fixture, &hook).await;
+    fixture.wait_published().await;
+    assert_eq!(count_received(&fixture, "hook", &ids), 5);
+}
+
+#[store_test(mongodb, postgres, mysql, mariadb)]
+async fn rows_missed_while_removed_from_an_outbox_are_shown_as_skipped() {
+    let fixture = new_fixture().await;
+    let hook = fixture.sink("hook", "");
+    let sidecar = start_ready(&fixture, &hook).await;
+    fixture.write(2).await;
+    fixture.wait_published().await;
+    stop(sidecar).await;
+    fixture.remove_sink("hook --outbox orders_outbox").await;
+    let _other = start_ready(&fixture, &fixture.sink("log", "")).await;
+    fixture.write(5).await;
+    fixture.wait_published().await;
+
+    let _restarted = start_ready(&fixture, &hook).await;
+    for (state, count) in [("delivered", 2), ("skipped", 5)] {
+        let rows = fixture.list(&format!("--sink hook --state {state}")).await;
+        assert_eq!(rows.len(), count, "{state}");
+    }
+}
+
+/// Narrows the sink's `events` from `old_events` to `*.placed`, which drops the pattern `dropped`.
+async fn assert_orphaned_until_removed(old_events: &str, dropped: &str) {
+    let fixture = new_fixture().await;
+    let sink = |events| fixture.sink("hook", &format!("events = {events}"));
+    let has_orphaned_label = async || {
+        let status = fixture.run("status --json").await.json();
+        let sink = status.iter().find(|line| line["sink"] == "hook").unwrap();
+        !sink["orphaned"].as_array().unwrap().is_empty()
+    };
+    register_sinks(&fixture, &sink(old_events)).await;
+
+    let _narrowed = start_ready(&fixture, &sink("['*.placed']")).await;
+    let mut paid = fixture.emit("paid", 3).await;
+    let mut placed = fixture.emit("placed", 3).await;
+    fixture.wait_distinct("hook", 3).await;
+    assert!(has_orphaned_label().await);
+    let filter = doc! { "published": false, "event.name": "paid" };
+    let condition = "state < 2 AND name = 'paid'";
+    assert_eq!(fixture.store.count(OUTBOX, filter, condition).await, 3);
+
+    let removal = format!("hook --events {dropped}");
+    fixture.remove_sink(&removal).await;
+    paid.extend(fixture.emit("paid", 3).await);
+    placed.extend(fixture.emit("placed", 3).await);
+    fixture.wait_published().await;
+    assert_eq!(count_received(&fixture, "hook", &placed), 6);
+    assert_eq!(count_received(&fixture, "hook", &paid), 0);
+    // The remaining label also counts as orphaned while the sidecar's heartbeat is overdue.
+    eventually(TIMEOUT, "no label is orphaned", async || {
+        !has_orphaned_label().await
+    })
+    .await;
+}
+
+#[store_test(mongodb, sql)]
+async fn dropped_pattern_is_orphaned_until_removed() {
+    assert_orphaned_until_removed("['*.placed', '*.paid']", "*.paid").await;
+}
+
+#[store_test(mongodb, sql)]
+async fn narrowed_pattern_is_orphaned_until_removed() {
+    assert_orphaned_until_removed("['*']", "*").await;
+}
+
+/// Waits until no instance serves the sink. One that fails to leave its group in time counts as
+/// alive for up to a lease.
+async fn wait_orphaned(library: &Library, sink: &str) {
+    eventually(TIMEOUT, "the sink is orphaned", async || {
+        library.sink_status(sink).await["isServed"] == false
+    })
+    .await;
+}
+
+#[store_test(mongodb, sql)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removing_orphaned_sink_releases_its_rows() {
+    let (library, mock) = (Library::new().await.with_cli_timers(), MockSink::default());
+    library.service(&[("till", &mock)]).await.shutdown().await;
+    // The next deployment replaces the sink with a different one.
+    let service = library.service(&[("ledger", &mock)]).await;
+    library.write(30).await;
+    library.wait_outstanding(30, &["till/*"]).await;
+    wait_orphaned(&library, "till").await;
+    assert_eq!(library.sink_status("till").await["outstanding"], 30);
+    let check = library.try_run("check").await;
+    let line = check.line("no instance serves this sink; 30 outstanding rows");
+    let hint = format!("sinks remove till --outbox {} --yes", library.outbox);
+    assert!(line.contains(&hint), "{check:?}");
+    assert!(line.contains("dead-lettered in 6d 23h"), "{line}");
+
+    let served = library.try_run("sinks remove ledger --yes").await;
+    assert!(served.assert_code(1).stderr.contains("is served by"));
+    let dry_run = library.run("sinks remove till --dry-run").await;
+    dry_run.line("30 outstanding rows would be dropped");
+    let unconfirmed = library.try_run("sinks remove till").await.assert_code(2);
+    assert!(unconfirmed.stderr.contains("pass --yes"), "{unconfirmed:?}");
+    assert_eq!(library.sink_status("till").await["outstanding"], 30);
+    library.run("sinks remove till --yes").await.line("removed");
+    assert_eq!(library.unpublished().await, 0);
+    assert_eq!(library.rows().await.len(), 30);
+    // A relay checks the rows again once every instance has had time to see the tombstone.
+    eventually(2 * TIMEOUT, "the removal is cleaned up", async || {
+        library.is_cleaned_up("till").await
+    })
+    .await;
+    service.shutdown().await;
+}
+
+/// Limits the labels that the service publishes to the broker.
+fn select_labels(library: &mut Library, labels: Vec<String>) {
+    let variable = format!("TOA_EVENTS_{}_POTS", library.name.to_uppercase());
+    library.settings.events.insert(variable, labels);
+}
+
+#[store_test(mongodb)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn orphaned_label_can_be_removed_alone() {
+    let mut library = Library::new().await.with_cli_timers().with_broker().await;
+    library.open().await.shutdown().await;
+    select_labels(&mut library, vec!["created".into()]);
+    let service = library.open_mongo().await;
+    for _ in 0..5 {
+        service.create(doc! {}, Bson::Null).await.unwrap();
+    }
+    let routes = ["amqp/updated", "amqp/deleted"];
+    library.wait_outstanding(5, &routes).await;
+    // The previous instance may still count as alive for a moment.
+    let issue = "no instance serves events deleted, updated";
+    eventually(TIMEOUT, "two labels are orphaned", async || {
+        let text = library.run("status").await.stdout;
+        text.contains("degraded") && text.contains(issue)
+    })
+    .await;
+    let check = library.try_run("check").await;
+    let hint = format!("remove amqp --outbox {} --route", library.outbox);
+    assert!(check.line(issue).contains(&hint), "{check:?}");
+    let remove = async |label| {
+        library
+            .try_run(&format!("sinks remove amqp --yes --route {label}"))
+            .await
+    };
+    let output = remove("created").await.assert_code(1);
+    assert!(output.stderr.contains("is served by"), "{output:?}");
+    let unknown = remove("boiled").await.assert_code(2);
+    assert!(unknown.stderr.contains("toa-outbox status"), "{unknown:?}");
+    for label in ["updated", "deleted"] {
+        let removed = remove(label).await.assert_code(0);
+        removed.line("5 outstanding rows will be dropped");
+    }
+    library.wait_published().await;
+    assert_eq!(library.rows().await.len(), 5);
+    let sink = library.sink_status("amqp").await;
+    assert_eq!(sink["events"], json!(["*", "created"]), "{sink}");
+    service.shutdown().await;
+}
+
+/// Another outbox has the same label registered and outstanding. Its service may only be down
+/// temporarily, so its rows must be kept.
+#[store_test(mongodb, sql)]
+async fn suggested_removal_affects_only_that_collection() {
+    let fixture = new_fixture().await.with_sink("hook", "");
+    let cups = fixture.writable("cups_outbox").await;
+    for outbox in [&fixture, &cups] {
+        let fields = state::outstanding_fields(["hook/boiled"]);
+        outbox.insert_with(vec![event("boiled", 1)], fields).await;
+    }
+    cups.register("hook/boiled").await;
+    let remove = format!("sinks remove hook --outbox {OUTBOX} --route 'boiled'");
+    let check = fixture.try_run("check").await;
+    let line = check.line("1 rows are outstanding for unknown route hook/boiled");
+    assert!(line.contains(&remove), "{check:?}");
+    let removed = fixture.run(&(remove.replace('\'', "") + " --yes")).await;
+    removed.line("1 outstanding rows will be dropped");
+    fixture.wait_published().await;
+    assert_eq!(fixture.rows().await.len(), 1);
+    assert_eq!(cups.unpublished().await, 1);
+}
+
+#[store_test(mongodb, sql)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pause_longer_than_retention_loses_nothing() {
+    let (mut library, mock) = (Library::new().await.with_cli_timers(), MockSink::default());
+    library.settings.retention = Some(Retention::For(Duration::from_secs(1)));
+    let service = library.service(&[("till", &mock), ("log", &mock)]).await;
+    library.run("sinks pause till").await;
+    wait_paused(&library, "log").await;
+    library.write(9).await;
+    library.wait_outstanding(10, &["till/*"]).await;
+    // When this expired row disappears, retention has run.
+    let past = DateTime::from_millis(now_millis() - 5000);
+    let fields = state::published_fields(past);
+    library.insert_with(vec![event("done", 1)], fields).await;
+    eventually(2 * TIMEOUT, "the expired row is deleted", async || {
+        library.rows().await.len() <= 10
+    })
+    .await;
+    assert_eq!(library.unpublished().await, 10);
+    let sink = library.sink_status("till").await;
+    assert_eq!(sink["outstanding"], 10);
+    assert!(sink["oldest"]["seconds"].as_i64().unwrap() >= 0, "{sink}");
+    service.shutdown().await;
+    wait_orphaned(&library, "till").await;
+    let removed = library.run("sinks remove till --yes").await;
+    removed.line("10 outstanding rows will be dropped");
+    library.wait_published().await;
+    assert!(!library.is_registered("till").await);
+    let paused = library.pause_state("till").await;
+    assert!(paused.is_none(), "removing a sink should clear its pause");
+    let status = library.run("status --json").await.json();
+    assert!(status.iter().all(|it| it["sink"] != "till"), "{status:?}");
+}
+
+/// Two other services have the sink in their registry snapshots: one on another outbox, and a
+/// write-only one on the same outbox.
+#[store_test(mongodb, postgres, mysql, mariadb)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_services_do_not_restore_removed_sink() {
+    let (mut library, mock) = (Library::new().await.with_cli_timers(), MockSink::default());
+    let service = library.service(&[("till", &mock)]).await;
+    let mut cups = library.clone();
+    cups.component = Component::new(&library.name, "cups");
+    let cups = cups.service(&[("ledger", &mock)]).await;
+    select_labels(&mut library, Vec::new());
+    let writer = library.open().await;
+    service.shutdown().await;
+    library.remove_sink("till").await;
+    assert!(!library.is_registered("till").await);
+    // Let the other services refresh the registry several times.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert!(!library.is_registered("till").await);
+    cups.shutdown().await;
+    writer.shutdown().await;
+}

@@ -1,0 +1,254 @@
+//! An outbox's name is derived once, and then stored.
+
+use bson::doc;
+use serde_json::Value;
+use test_support::{
+    Fixture, OUTBOX, Store, TIMEOUT, eventually,
+    sql::{Engine, SqlServer},
+    store_test,
+};
+use toa_outbox::{Component, Event};
+
+use super::{apply_ddl, declare, empty_fixture, initialized, new_fixture, wait_names};
+use crate::common::Library;
+
+/// Moves everything to a database with another name. No relay may be running.
+async fn restore_elsewhere(fixture: &mut Fixture) {
+    let target = Fixture::empty().await;
+    let (from, to, names) = (&fixture.name, &target.name, fixture.store.tables().await);
+    match &fixture.store {
+        Store::Mongo(source) => {
+            for name in names {
+                let [from, to] = [from, to].map(|database| format!("{database}.{name}"));
+                let admin = source.client().database("admin");
+                let rename = doc! { "renameCollection": from, "to": to };
+                admin.run_command(rename).await.unwrap();
+            }
+        }
+        Store::Sql(source) => match source.engine {
+            Engine::Sqlite => {
+                let path = target.url.strip_prefix("sqlite:").unwrap();
+                source.execute(&format!("VACUUM INTO '{path}'")).await;
+            }
+            Engine::Postgres => {
+                source.pool.close().await;
+                let server = SqlServer::shared(source.engine).await;
+                let admin = server.fresh_database().await;
+                admin.execute(&format!("DROP DATABASE {to}")).await;
+                let rename = format!("ALTER DATABASE {from} RENAME TO {to}");
+                admin.execute(&rename).await;
+            }
+            Engine::MySql | Engine::MariaDb => {
+                let moves = Vec::from_iter(names.iter().map(|it| format!("{it} TO {to}.{it}")));
+                let rename = format!("RENAME TABLE {}", moves.join(", "));
+                source.execute(&rename).await;
+            }
+        },
+    }
+    (fixture.store, fixture.name, fixture.url) = (target.store, target.name, target.url);
+}
+
+#[store_test(mongodb, sql, gate)]
+async fn name_survives_a_restore_under_another_name() {
+    let mut fixture = new_fixture().await;
+    let event = format!("{}.orders.placed", fixture.name);
+    fixture.add_sink("placed", &format!("events = ['{event}']"));
+    let ids = fixture.write(40).await;
+
+    restore_elsewhere(&mut fixture).await;
+    let sidecar = fixture.start();
+    for sink in ["placed", "all"] {
+        assert_eq!(wait_names(&fixture, sink, &ids).await, [&*event]);
+    }
+    let notice = "using the stored component name";
+    sidecar.wait_for_log(notice).await;
+}
+
+#[store_test(mongodb, sql, gate)]
+async fn outbox_created_after_a_restore_is_named_like_the_others() {
+    let mut fixture = initialized("--name a.b").await.sibling("refunds_outbox");
+    let old = fixture.name.clone();
+    restore_elsewhere(&mut fixture).await;
+    let new = fixture.name.clone();
+    fixture.add_sink("old", &format!("events = ['{old}.*']"));
+    fixture.add_sink("new", &format!("events = ['{new}.*']"));
+    apply_ddl(&fixture, &fixture.outbox).await;
+    let (ids, _sidecar) = (fixture.write(20).await, fixture.start());
+    for (sink, namespace) in [("all", &old), ("old", &old), ("new", &new)] {
+        let expected = format!("{namespace}.refunds.placed");
+        assert_eq!(wait_names(&fixture, sink, &ids).await, [expected]);
+    }
+}
+
+#[store_test(mongodb, sql, gate)]
+async fn rename_keeps_registered_patterns_matching() {
+    let mut fixture = new_fixture().await;
+    let (former, new) = (fixture.exchange("placed"), "shop.sales.placed");
+    fixture.add_sink("former", &format!("events = ['{former}']"));
+    fixture.add_sink("new", "events = ['shop.sales.*']");
+    fixture.run(&["init", OUTBOX, "--name", "shop.sales"]).await;
+    // Without the option, `init` keeps the name.
+    let output = fixture.run(&["init", OUTBOX]).await;
+    output.line("its name is shop.sales");
+
+    let (ids, _sidecar) = (fixture.write(1).await, fixture.start());
+    for (sink, name) in [("all", new), ("new", new), ("former", &former)] {
+        assert_eq!(wait_names(&fixture, sink, &ids).await, [name]);
+    }
+}
+
+#[store_test(mongodb, sql, gate)]
+async fn shared_name_is_an_issue() {
+    let fixture = initialized("--name shop.sales").await;
+    fixture.run("init sales_outbox --name shop.sales").await;
+    let check = fixture.run("check").await;
+    check.line("its name is shop.sales, like that of orders_outbox");
+}
+
+#[store_test(mongodb, sql, gate)]
+async fn empty_outbox_counts_as_served_by_a_discovering_relay() {
+    let fixture = new_fixture().await;
+    let (ids, _sidecar) = (fixture.write(1).await, fixture.start());
+    fixture.wait_received("all", &ids).await;
+    fixture.run("init refunds_outbox").await;
+    let status = eventually(TIMEOUT, "the sink is healthy", async || {
+        let status = fixture.run("status --json").await;
+        let is_healthy = |it: &Value| it["outbox"] == OUTBOX && it["state"] == "healthy";
+        status.json().iter().any(is_healthy).then_some(status)
+    })
+    .await;
+    assert!(!status.stdout.contains("no_relay"), "{status:?}");
+}
+
+#[store_test(mongodb, sql, gate)]
+async fn invalid_name_changes_nothing() {
+    let fixture = empty_fixture().await;
+    for name in ["orders", "shop.", "shop.*", "a b.c", "a.b'"] {
+        let output = fixture.try_run(&["init", "--name", name]);
+        output.await.assert_code(2);
+    }
+    let two = "init a_outbox b_outbox --name shop.orders";
+    fixture.try_run(two).await.assert_code(2);
+    assert!(fixture.store.tables().await.is_empty());
+}
+
+#[store_test(mongodb, sql, gate)]
+async fn declared_component_finds_its_outbox() {
+    let mut fixture = empty_fixture().await;
+    fixture.run("init sales_outbox --name shop.sales").await;
+    // This one has no stored name, so only the discovery rule finds it.
+    apply_ddl(&fixture, OUTBOX).await;
+    let (derived, mut expected) = (fixture.component(), Vec::new());
+    for (outbox, component) in [("sales_outbox", "shop.sales"), (OUTBOX, &derived)] {
+        let ids = fixture.sibling(outbox).write(2).await;
+        expected.push((ids, format!("{component}.placed")));
+        declare(&mut fixture, component);
+    }
+
+    let _sidecar = fixture.start();
+    for (ids, name) in expected {
+        assert_eq!(wait_names(&fixture, "all", &ids).await, [name]);
+    }
+    fixture.run("init").await;
+    let mut outboxes = fixture.store.tables().await;
+    outboxes.retain(|name| name.ends_with("_outbox"));
+    assert_eq!(Vec::from_iter(outboxes), [OUTBOX, "sales_outbox"]);
+    let delivered = "--component shop.sales --state delivered";
+    fixture.wait_listed(delivered, 2).await;
+}
+
+#[store_test(mongodb, sql, gate)]
+async fn library_finds_its_outbox() {
+    let fixture = initialized("--name shop.sales").await;
+    let mut library = Library::on(&fixture);
+    library.component = Component::new("shop", "sales");
+    library.settings.events = [("TOA_EVENTS_SHOP_SALES".into(), Vec::new())].into();
+    let mut builder = library.builder();
+    // On MongoDB, a service writes no rows while there is no sink.
+    if fixture.store.is_mongo() {
+        builder = builder.consume("billing", "shop.sales.*", async |_| Ok(()));
+    }
+    let (service, event) = (builder.open().await.unwrap(), Event::named("placed", 1));
+    service.commit(vec![event]).await.unwrap();
+    assert_eq!(fixture.rows().await.len(), 1);
+}
+
+#[store_test(postgres, gate)]
+async fn schemas_have_different_default_names() {
+    let base = empty_fixture().await;
+    let schemas = "CREATE SCHEMA eu; CREATE SCHEMA us";
+    base.sql().execute(schemas).await;
+    // The second schema is not configured, but it is the connection's current one.
+    for (schema, option) in [("eu", "schema=eu"), ("us", "options=-csearch_path%3Dus")] {
+        let mut fixture = base.sibling(&format!("{schema}.outbox"));
+        let separator = if base.url.contains('?') { '&' } else { '?' };
+        fixture.url += &format!("{separator}{option}");
+        fixture.run("init").await;
+        let (ids, _sidecar) = (fixture.write(1).await, fixture.start());
+        let expected = format!("{schema}.outbox.placed");
+        assert_eq!(wait_names(&fixture, "all", &ids).await, [expected]);
+    }
+}
+
+#[store_test(mongodb, sql, gate)]
+async fn declared_component_follows_a_renamed_outbox() {
+    let mut fixture = empty_fixture().await.sibling("shop_orders_outbox");
+    declare(&mut fixture, "shop.orders");
+    fixture.run("init").await;
+    let ids = fixture.write(2).await;
+    fixture.rename(OUTBOX).await;
+
+    fixture.run("init orders_outbox --name shop.orders").await;
+    let _sidecar = fixture.start();
+    let names = wait_names(&fixture, "all", &ids).await;
+    assert_eq!(names, ["shop.orders.placed"]);
+    assert!(!fixture.store.tables().await.contains(&fixture.outbox));
+}
+
+#[store_test(mongodb, sql, gate)]
+async fn renamed_outbox_waits_for_its_name() {
+    const RENAMED: &str = "sales_outbox";
+    let mut fixture = new_fixture().await;
+    let name = fixture.component();
+    fixture.add_sink("orders", &format!("events = ['{name}.*']"));
+    fixture.run("init other_outbox").await;
+    let ids = fixture.write(4).await;
+    fixture.rename(RENAMED).await;
+
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("skipping outbox sales_outbox").await;
+    let refused = fixture.try_run(&["init", RENAMED]).await.assert_code(1);
+    assert!(refused.stderr.contains(&name), "{refused:?}");
+    fixture.run(&["init", RENAMED, "--name", &name]).await;
+    for sink in ["orders", "all"] {
+        let names = wait_names(&fixture, sink, &ids).await;
+        assert_eq!(names, [format!("{name}.placed")]);
+    }
+}
+
+#[store_test(mongodb, sql, gate)]
+async fn manifest_of_a_missing_outbox_is_ignored() {
+    let mut fixture = empty_fixture().await;
+    let component = fixture.component();
+    declare(&mut fixture, &component);
+    fixture.run("init").await;
+    let default = fixture.sibling(&format!("{}_orders_outbox", fixture.name));
+    let ids = default.write(3).await;
+    default.rename(OUTBOX).await;
+
+    let _sidecar = fixture.start();
+    fixture.wait_received("all", &ids).await;
+}
+
+#[store_test(sql, gate)]
+async fn name_need_not_be_a_valid_table_name() {
+    let mut fixture = empty_fixture().await.sibling("outbox");
+    fixture.run("init --name My-Shop.orders").await;
+    declare(&mut fixture, "My-Shop.orders");
+    let (ids, _sidecar) = (fixture.write(1).await, fixture.start());
+    let names = wait_names(&fixture, "all", &ids).await;
+    assert_eq!(names, ["My-Shop.orders.placed"]);
+
+    declare(&mut fixture, "My-Shop.other");
+    fixture.try_run("init").await.assert_code(2);
+}

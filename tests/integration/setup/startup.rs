@@ -1,0 +1,120 @@
+//! `run` waits for a database that is unreachable, and `check` fails whenever `run` cannot start.
+
+use std::net::TcpListener;
+
+use test_support::{Fixture, TIMEOUT, eventually, ports, store_test};
+
+async fn assert_run_and_check_fail(fixture: &Fixture, cause: &str) {
+    for command in ["run", "check"] {
+        fixture.assert_fails(command, cause).await;
+    }
+}
+
+#[store_test(mongodb, postgres, mysql, gate)]
+async fn relay_waits_for_the_database_at_startup() {
+    let mut fixture = Fixture::new().await.with_sink("hook", "");
+    let proxy = fixture.proxy_store().await;
+    let ids = fixture.write(1).await;
+    proxy.disconnect();
+    let (sidecar, stopped) = (fixture.start(), fixture.start());
+    for sidecar in [&sidecar, &stopped] {
+        sidecar.wait_for_log("waiting for the database").await;
+    }
+    sidecar.wait_page("/readyz", 503, "unreachable").await;
+    sidecar.wait_page("/livez", 200, "").await;
+    assert!(stopped.stop().await.success());
+    proxy.restore();
+    fixture.wait_published().await;
+    fixture.wait_received("hook", &ids).await;
+}
+
+#[store_test(mongodb, sql, gate)]
+async fn check_fails_on_conflicting_order() {
+    let mut fixture = Fixture::new().await.with_sink("hook", "");
+    fixture.write(1).await;
+    let sidecar = fixture.start();
+    fixture.wait_published().await;
+    assert!(sidecar.stop().await.success());
+    fixture.config += "order = 'commit'\n";
+    assert_run_and_check_fail(&fixture, "it is registered").await;
+}
+
+/// MongoDB creates a collection on the first insert.
+#[store_test(sql, gate)]
+async fn check_fails_on_missing_declared_table() {
+    let mut fixture = Fixture::new().await.with_sink("hook", "").sibling("events");
+    fixture.declare("");
+    fixture.config.insert_str(0, "auto_migrate = false\n");
+    assert_run_and_check_fail(&fixture, "belongs to it").await;
+}
+
+#[store_test(mongodb, sql, gate)]
+async fn check_fails_on_too_many_routes() {
+    let mut fixture = Fixture::new().await;
+    fixture.declare("");
+    for index in 0..130 {
+        fixture.add_sink(&format!("sink{index}"), "");
+    }
+    fixture.add_sink("ordered", "order = 'commit'");
+    assert_run_and_check_fail(&fixture, "at most 128").await;
+}
+
+#[store_test(postgres, gate)]
+async fn check_fails_on_read_only_database() {
+    let fixture = Fixture::new().await.with_sink("hook", "");
+    let name = &fixture.name;
+    let alter = format!("ALTER DATABASE {name} SET default_transaction_read_only = on");
+    fixture.execute(&alter).await;
+    assert_run_and_check_fail(&fixture, "read-only").await;
+}
+
+#[store_test(mongodb, sqlite)]
+async fn check_fails_on_taken_port_unless_a_relay_has_it() {
+    let other = TcpListener::bind("127.0.0.1:0").unwrap();
+    let fixture = Fixture::new().await.with_sink("hook", "");
+    let fixture = fixture.with("LISTEN", other.local_addr().unwrap());
+    assert_run_and_check_fail(&fixture, "failed to listen").await;
+    let fixture = fixture.with("LISTEN", format!("127.0.0.1:{}", ports::allocate(1)));
+    let _sidecar = fixture.start().ready().await;
+    fixture.run("check").await;
+}
+
+#[store_test(postgres, gate)]
+async fn unusable_replica_identity_fails_check() {
+    let fixture = Fixture::empty().await.with_default_table();
+    fixture.run("init --ordered").await;
+    let set_identity = async |table: &str, identity: &str| {
+        let sql = format!("ALTER TABLE {table} REPLICA IDENTITY {identity}");
+        fixture.execute(&sql).await;
+    };
+    let publish = "CREATE PUBLICATION everything FOR ALL TABLES";
+    fixture.execute(publish).await;
+    fixture.run("check").await;
+    for table in ["outbox", "outbox_deliveries", "outbox_keys", "outbox_meta"] {
+        set_identity(table, "NOTHING").await;
+        let remedy = format!("ALTER TABLE \"{table}\" REPLICA IDENTITY DEFAULT");
+        fixture.assert_fails("check", &remedy).await;
+        set_identity(table, "DEFAULT").await;
+    }
+
+    // The generated columns are then part of the identity, but not published.
+    set_identity("outbox", "FULL").await;
+    let remedy = "REPLICA IDENTITY DEFAULT";
+    fixture.assert_fails("check", remedy).await;
+    fixture.write(1).await;
+    let _sidecar = fixture.start();
+    eventually(TIMEOUT, "the database is the likely cause", async || {
+        let status = fixture.run("status").await.stdout;
+        let is_shown = status.contains("  database  ") && status.contains(remedy);
+        is_shown.then_some(()).ok_or(status)
+    })
+    .await;
+    set_identity("outbox", "DEFAULT").await;
+    fixture.wait_drained().await;
+    eventually(TIMEOUT, "the sink is healthy", async || {
+        let lines = fixture.run("status --json").await.json();
+        let mut sinks = lines.iter().filter(|line| line["outbox"] == "outbox");
+        sinks.any(|line| line["sink"] == "hook" && line["state"] == "healthy")
+    })
+    .await;
+}

@@ -1,0 +1,204 @@
+//! Creating, naming and discovering the tables of a SQL store.
+
+use serde_json::{Value, json};
+use sqlx::{AssertSqlSafe, Row};
+use test_support::{Fixture, engine, insert_into, sql::Engine, store_test, unique};
+
+#[store_test(sql, gate)]
+async fn printed_schema_works_without_auto_migrate() {
+    let mut fixture = Fixture::empty().await.with_default_table();
+    fixture.url = match engine() {
+        Engine::Sqlite => "sqlite:/missing/outbox.db".into(),
+        _ => fixture.sql().url_via(1),
+    };
+    let ddl = fixture.run("init --print --ordered").await.stdout;
+    let insert = "INSERT INTO outbox (name, payload, msg_key) VALUES ('placed', '1', 'k')";
+    fixture.execute(&ddl).await;
+    fixture.execute(insert).await;
+    fixture.execute(&ddl).await;
+    fixture.execute(insert).await;
+
+    fixture.url = fixture.sql().url.clone();
+    fixture.add_sink("keyed", "order = 'key'");
+    let _sidecar = fixture.clone().with("AUTO_MIGRATE", "false").start();
+    fixture.wait_drained().await;
+    let requests = fixture.requests("keyed");
+    let numbers: Vec<_> = requests
+        .iter()
+        .map(|request| request.header("toa-seq"))
+        .collect();
+    assert_eq!(numbers, ["1", "2"]);
+    fixture.run("check").await;
+}
+
+#[store_test(sql, gate)]
+async fn printed_statements_run_one_at_a_time() {
+    let fixture = Fixture::empty().await.with_default_table();
+    let print = ["init", "--print", "--ordered", "--json"];
+    let script = fixture.run(&print[..3]).await.stdout;
+    let json: Value = fixture.run(&print).await.stdout.parse().unwrap();
+    let statements = script.trim().split("\n-- --> statement-breakpoint\n");
+    let statements: Vec<_> = statements.collect();
+    assert_eq!(json["statements"], json!(statements));
+
+    let mut connection = fixture.sql().pool.acquire().await.unwrap();
+    for statement in statements {
+        // PostgreSQL prepares only single statements. MySQL cannot prepare all of ours.
+        let sql = AssertSqlSafe(statement);
+        let result = match engine() {
+            Engine::Postgres => sqlx::query(sql).execute(&mut *connection).await,
+            _ => sqlx::raw_sql(sql).execute(&mut *connection).await,
+        };
+        result.expect(statement);
+        let code = statement.lines().filter(|it| !it.trim().starts_with("--"));
+        let ends = code.filter(|it| it.ends_with(';')).count();
+        assert!(ends == 1 || statement.contains("\nEND"), "{statement}");
+    }
+    drop(connection);
+    assert_eq!(fixture.count_sql("inbox").await, 0);
+    let insert = "INSERT INTO outbox (name, payload, msg_key) VALUES ('placed', '1', 'k')";
+    fixture.execute(insert).await;
+    assert_eq!(fixture.count_sql("outbox WHERE seq = 1").await, 1);
+}
+
+#[store_test(sqlite)]
+async fn printed_inbox_can_be_renamed_or_omitted() {
+    let fixture = Fixture::empty().await.with_default_table();
+    let print = async |args: &[&str]| {
+        let output = fixture.run(&[&["init", "--print"], args].concat()).await;
+        output.stdout
+    };
+    let renamed = print(&["--inbox", "handled"]).await;
+    assert!(renamed.contains("EXISTS \"handled\"") && !renamed.contains("inbox"));
+    assert!(!print(&["--inbox", "none"]).await.contains("message_key"));
+    for (name, error) in [("outbox", "an outbox has this name"), ("a;b", "a-z")] {
+        let args = ["init", "--print", "--inbox", name];
+        fixture.assert_fails(&args, error).await;
+    }
+}
+
+#[store_test(sql, gate)]
+async fn table_names_are_validated() {
+    let mut fixture = Fixture::empty().await.with_default_table();
+    let too_long = "x".repeat(41);
+    for name in [
+        "Outbox",
+        "1st",
+        "a.b.c",
+        "a-b",
+        "x\"; DROP TABLE y",
+        "x`y",
+        &too_long,
+    ] {
+        let output = fixture.try_run(&["init", name]).await;
+        assert_eq!(output.code, Some(2), "{name}: {output:#?}");
+        assert!(output.stderr.contains("name"), "{name}: {output:#?}");
+    }
+    if engine() == Engine::Sqlite {
+        fixture.assert_fails("init app.outbox", "schema").await;
+    }
+    assert!(
+        fixture.sql().meta("registry").await.is_err(),
+        "tables were created"
+    );
+    // A reserved word and the longest name.
+    for name in ["order", &too_long[1..]] {
+        fixture.config = fixture.sibling(name).declaration("");
+        fixture.run(&["init", "--ordered", name]).await;
+    }
+}
+
+#[store_test(postgres, mysql, mariadb, gate)]
+async fn outbox_in_another_schema_is_delivered() {
+    let fixture = Fixture::empty().await.with_default_table();
+    let schema = unique("app");
+    let table = format!("{schema}.outbox");
+    fixture.execute(&format!("CREATE SCHEMA {schema}")).await;
+    fixture.run(&["init", "--ordered", &table]).await;
+    let insert = format!("INSERT INTO {table} (event_id, name, payload, msg_key)");
+    fixture
+        .execute(&format!("{insert} VALUES ('first', 'placed', '1', 'k')"))
+        .await;
+
+    let _sidecar = fixture.clone().with("SCHEMA", &schema).start();
+    fixture.wait_received("hook", &["first"]).await;
+    fixture
+        .wait_listed_ids(&format!("--schema {schema} --state delivered"), &["first"])
+        .await;
+    assert!(
+        fixture.sql().meta("registry").await.is_err(),
+        "the default schema was modified"
+    );
+}
+
+/// With separate registries, each relay would finish rows without the other's sink.
+#[store_test(postgres, mysql, mariadb, gate)]
+async fn qualified_and_unqualified_names_share_a_registry() {
+    let mut fixture = Fixture::empty().await.with_default_table();
+    let qualified = match engine() {
+        Engine::Postgres => "public.events".into(),
+        _ => format!("{}.events", fixture.sql().name),
+    };
+    let component = "[[component]]\nnamespace = 'tea'\nname = 'pots'\noutbox";
+    fixture.config += &format!("{component} = '{qualified}'\n");
+    let events = fixture.sibling("events");
+    fixture.run("init").await;
+    events.insert_sql("first").await;
+    let sidecar = fixture.start();
+    fixture.wait_count_sql("events WHERE state = 3", 1).await;
+    assert!(sidecar.stop().await.success());
+
+    fixture.config = format!("{component} = 'events'\n");
+    fixture.add_sink("other", "");
+    let _sidecar = fixture.start();
+    events.insert_sql("second").await;
+    fixture.wait_received("other", &["second"]).await;
+    fixture.wait_listed_ids("--sink other", &[]).await;
+    assert_eq!(fixture.list_ids("--sink hook").await, ["second"]);
+}
+
+#[store_test(sql, gate)]
+async fn foreign_table_is_never_modified() {
+    let mut fixture = Fixture::empty().await.with_default_table();
+
+    fixture
+        .execute("CREATE TABLE outbox (id bigint, name text, payload text, state int)")
+        .await;
+    fixture
+        .execute("INSERT INTO outbox VALUES (1, 'mail', '{}', 0)")
+        .await;
+
+    fixture
+        .assert_fails("init --ordered", "left unchanged")
+        .await;
+    fixture.assert_fails("run", "left unchanged").await;
+    let discovering = fixture.config.clone();
+    fixture.declare("");
+    fixture.assert_fails("run", "left unchanged").await;
+
+    // The relay discovers its own tables, both at startup and later.
+    fixture.config = discovering;
+    fixture.run("init tea_pots_outbox").await;
+    let sidecar = fixture.start();
+    for table in ["tea_pots_outbox", "tea_cups_outbox"] {
+        fixture.run(&["init", table]).await;
+        fixture.execute(&insert_into(table, table)).await;
+        fixture.wait_received("hook", &[table]).await;
+    }
+    assert!(sidecar.stop().await.success());
+
+    let row = sqlx::query("SELECT * FROM outbox")
+        .fetch_one(&fixture.sql().pool)
+        .await
+        .unwrap();
+    assert_eq!((row.len(), row.get::<i64, _>("state")), (4, 0));
+    let additions = match engine() {
+        Engine::Postgres => "pg_class WHERE relname = 'outbox' AND (relhasindex OR relhastriggers)",
+        Engine::MySql | Engine::MariaDb => {
+            "information_schema.triggers WHERE trigger_schema = database()"
+        }
+        Engine::Sqlite => "sqlite_schema WHERE tbl_name = 'outbox' AND type <> 'table'",
+    };
+    assert_eq!(fixture.count_sql(additions).await, 0);
+    assert_eq!(fixture.distinct("hook"), 2);
+}

@@ -1,0 +1,180 @@
+//! Messages that reach no queue, and exchanges that the broker has lost.
+
+use test_support::{BrokerAdmin, EVENT, Fixture, Sidecar, TIMEOUT, eventually, store_test};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
+
+use crate::sinks::wait_output;
+
+const UNROUTABLE: &str = "--state skipped --reason unroutable";
+
+/// Returns a fixture whose configuration ends with the default sink, and that sink's exchange.
+async fn with_broker() -> (Fixture, BrokerAdmin, String) {
+    let mut fixture = Fixture::new().await.with_long_lease().with_broker().await;
+    fixture.store.create_groups(&["amqp"]).await;
+    let exchange = fixture.exchange(EVENT);
+    fixture.declare("");
+    fixture.config += &format!("[[sink]]\nname = 'amqp'\nkind = 'amqp'\nexchange = '{exchange}'\n");
+    let admin = BrokerAdmin::connect(fixture.amqp()).await;
+    (fixture, admin, exchange)
+}
+
+async fn wait_depth(admin: &BrokerAdmin, queue: &str, depth: u32) {
+    let what = format!("the queue has {depth} messages");
+    eventually(TIMEOUT, &what, async || admin.depth(queue).await >= depth).await;
+}
+
+/// Returns the sum of the series of a metric.
+async fn metric(sidecar: &Sidecar, name: &str) -> f64 {
+    let (_, body) = sidecar.get("/metrics").await;
+    let series = body.lines().filter(|line| line.starts_with(name));
+    series
+        .map(|line| line.rsplit_once(' ').unwrap().1.parse::<f64>().unwrap())
+        .sum()
+}
+
+#[store_test(mongodb, sql)]
+#[ignore = "needs RabbitMQ"]
+async fn messages_of_a_lost_exchange_are_kept_across_a_restart() {
+    let (fixture, admin, exchange) = with_broker().await;
+    admin.queue(&exchange).await;
+    let sidecar = fixture.start();
+    fixture.write(1).await;
+    fixture.wait_listed("--state delivered", 1).await;
+
+    admin.delete_exchange(&exchange).await;
+    fixture.write(200).await;
+    sidecar.wait_for_log("no exchange").await;
+    assert!(sidecar.stop().await.success());
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("sinks forget").await;
+
+    // A consumer declares the exchange before it binds its queue.
+    admin.declare_fanout(&exchange).await;
+    sidecar.wait_for_log("returned by the broker").await;
+    let queue = admin.queue(&exchange).await;
+    wait_depth(&admin, &queue, 200).await;
+    fixture.wait_listed("--state delivered", 201).await;
+}
+
+#[store_test(mongodb, sql)]
+#[ignore = "needs RabbitMQ"]
+async fn forgotten_consumer_releases_the_messages_of_a_lost_exchange() {
+    let (fixture, admin, exchange) = with_broker().await;
+    admin.queue(&exchange).await;
+    let sidecar = fixture.start();
+    fixture.write(1).await;
+    fixture.wait_listed("--state delivered", 1).await;
+    admin.delete_exchange(&exchange).await;
+    fixture.write(3).await;
+    sidecar.wait_for_log("sinks forget").await;
+
+    let typo = fixture
+        .try_run("sinks forget amqp typo")
+        .await
+        .assert_code(2);
+    assert!(typo.stderr.contains(&exchange), "{typo:?}");
+    let forget = format!("sinks forget amqp {exchange}");
+    fixture.run(&forget).await;
+    fixture.wait_listed(UNROUTABLE, 3).await;
+}
+
+/// Waits until `status` reports `count` unroutable messages as an issue, and returns that line.
+async fn wait_issue(fixture: &Fixture, count: usize) -> String {
+    let exchange = fixture.exchange(EVENT);
+    let text = format!("{count} messages to {exchange} were unroutable");
+    let status = wait_output(fixture, "status", &[&[&text]]).await;
+    let line = status.lines().rfind(|line| line.contains(&text));
+    line.unwrap().to_owned()
+}
+
+async fn assert_no_issue(fixture: &Fixture) {
+    let status = fixture.try_run("status").await;
+    assert!(!status.stdout.contains("were unroutable"), "{status:?}");
+}
+
+#[store_test(mongodb, sql)]
+#[ignore = "needs RabbitMQ"]
+async fn unroutable_messages_are_an_issue_until_replayed_or_discarded() {
+    let (fixture, admin, exchange) = with_broker().await;
+    let sidecar = fixture.start();
+    let lost = fixture.write(3).await;
+    fixture.wait_listed(UNROUTABLE, 3).await;
+    assert_no_issue(&fixture).await;
+
+    let queue = admin.queue(&exchange).await;
+    fixture.write(1).await;
+    fixture.wait_listed("--state delivered", 1).await;
+    assert_eq!(metric(&sidecar, "toa_outbox_published_total").await, 1.0);
+    assert_eq!(metric(&sidecar, "toa_outbox_unroutable_total").await, 3.0);
+    wait_issue(&fixture, 3).await;
+
+    fixture.run(&["discard", &lost[0]]).await;
+    let issue = wait_issue(&fixture, 2).await.replace('\'', "");
+    let (_, command) = issue.split_once("`toa-outbox ").unwrap();
+    let replay = fixture.run(command.split('`').next().unwrap()).await;
+    replay.line("replayed 2 rows");
+    wait_depth(&admin, &queue, 3).await;
+    assert_no_issue(&fixture).await;
+}
+
+const TOKEN: &str = "anna-0123456789abcdefghij";
+
+/// Returns the response to a request with [`TOKEN`]. HTTP/1.0 avoids chunked encoding.
+async fn console_page(sidecar: &Sidecar, path: &str) -> String {
+    let mut stream = TcpStream::connect(sidecar.address().await).await.unwrap();
+    let headers = format!("Host: localhost\r\nVia: test\r\nAuthorization: Bearer {TOKEN}");
+    let request = format!("GET {path} HTTP/1.0\r\n{headers}\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+#[store_test(mongodb, sql)]
+#[ignore = "needs RabbitMQ"]
+async fn unroutable_issue_has_a_replay_button_and_is_silenced_by_mandatory_false() {
+    let (fixture, admin, exchange) = with_broker().await;
+    let tokens = fixture.dir().join("tokens");
+    std::fs::write(&tokens, format!("anna write {TOKEN}")).unwrap();
+    let fixture = fixture.with("CONSOLE_TOKENS", tokens.display());
+    let queue = admin.queue(&exchange).await;
+    let sidecar = fixture.start();
+    fixture.write(1).await;
+    wait_depth(&admin, &queue, 1).await;
+    admin.delete_queue(&queue).await;
+    fixture.write(2).await;
+    wait_issue(&fixture, 2).await;
+
+    let overview = console_page(&sidecar, "/").await;
+    let (_, link) = overview.split_once("href=\"/review").expect(&overview);
+    let link = link.split('"').next().unwrap().replace("&amp;", "&");
+    let review = console_page(&sidecar, &format!("/review{link}")).await;
+    assert!(review.contains("Replay 2"), "{review}");
+
+    assert!(sidecar.stop().await.success());
+    let fixture = fixture.with("MANDATORY", false);
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("sink is active").await;
+    assert_no_issue(&fixture).await;
+}
+
+#[store_test(mongodb, sql)]
+#[ignore = "needs RabbitMQ"]
+async fn mandatory_is_set_by_the_sink_or_a_variable() {
+    let keeps = async |variable: &str, sink: &str| {
+        let (mut fixture, admin, exchange) = with_broker().await;
+        fixture.settings.insert("MANDATORY", variable.into());
+        fixture.config += sink;
+        fixture.write(2).await;
+        let sidecar = fixture.start();
+        sidecar.wait_for_log("returned by the broker").await;
+        let queue = admin.queue(&exchange).await;
+        wait_depth(&admin, &queue, 2).await;
+        let config = fixture.run("config --json --mandatory").await.json();
+        assert_eq!(config[0]["settings"]["mandatory"]["value"], true);
+    };
+    tokio::join!(keeps("true", ""), keeps("false", "mandatory = true"));
+}

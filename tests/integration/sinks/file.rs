@@ -1,0 +1,176 @@
+//! The sink that appends JSON lines to a file.
+
+use std::{
+    fs::{self, OpenOptions},
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use serde_json::Value;
+use test_support::{EVENT, Fixture, TIMEOUT, eventually, store_test};
+use toa_outbox::JsonLines;
+
+use super::{
+    create_table,
+    harness::{Behavior, SinkHarness, assert_conforms},
+    number, steady,
+};
+use crate::common::AnyBuilder;
+
+/// Returns a `[[sink]]` table named `log`.
+pub fn file_sink(path: &Path, events: &str) -> String {
+    format!("[[sink]]\nname = 'log'\nkind = 'file'\nevents = ['{events}']\npath = {path:?}\n")
+}
+
+/// Parses the messages in a file, except one that is still being written.
+fn read_messages(path: &Path) -> Vec<Value> {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    let lines = text.split_inclusive('\n').filter(|it| it.ends_with('\n'));
+    lines.map(|it| serde_json::from_str(it).unwrap()).collect()
+}
+
+/// Waits until the file has the rows `ids`, and asserts that it has each of them once.
+pub async fn assert_file_has(path: &Path, ids: &[String]) {
+    eventually(TIMEOUT, "the file contains every row", async || {
+        let messages = read_messages(path);
+        ids.iter()
+            .all(|id| messages.iter().any(|it| it["row"] == id.as_str()))
+    })
+    .await;
+    assert_eq!(
+        read_messages(path).len(),
+        ids.len(),
+        "duplicates in the file"
+    );
+}
+
+#[store_test(mongodb, sql)]
+async fn file_sink_works_without_broker() {
+    let fixture = steady(&["log"]).await;
+    create_table(&fixture).await;
+    let path = fixture.dir().join("orders.jsonl");
+    let mut ids = fixture.write(20).await;
+    let sidecar = fixture.start_with(&file_sink(&path, &fixture.exchange("*")));
+    assert_file_has(&path, &ids).await;
+    for _ in 0..5 {
+        ids.extend(fixture.write(1).await);
+    }
+    assert_file_has(&path, &ids).await;
+    fixture.wait_published().await;
+    sidecar.stop().await;
+}
+
+/// Returns a fixture whose sink has one attempt per message, and the path that it writes to.
+async fn logging_fixture(name: &str) -> (Fixture, PathBuf) {
+    let mut fixture = steady(&["log", "amqp"]).await.with("INTERVAL", 500);
+    create_table(&fixture).await;
+    let path = fixture.dir().join(name);
+    fixture.config = file_sink(&path, "*") + "max_attempts = 1\n";
+    (fixture, path)
+}
+
+/// Covers both `logrotate` modes (rename and `copytruncate`) and deleting the file.
+#[store_test(mongodb, sql)]
+async fn rotated_or_truncated_file_is_reopened() {
+    let (fixture, log) = logging_fixture("orders.jsonl").await;
+    let before = fixture.write(10).await;
+    let sidecar = fixture.start();
+    assert_file_has(&log, &before).await;
+    let rotated = log.with_extension("old");
+    fs::rename(&log, &rotated).unwrap();
+    assert_file_has(&log, &fixture.write(10).await).await;
+    fs::remove_file(&log).unwrap();
+    assert_file_has(&log, &fixture.write(10).await).await;
+    OpenOptions::new()
+        .write(true)
+        .truncate(true)
+        .open(&log)
+        .unwrap();
+    assert_file_has(&log, &fixture.write(10).await).await;
+    // The rotated file has not grown.
+    assert_file_has(&rotated, &before).await;
+    fixture.wait_published().await;
+    assert!(sidecar.stop().await.success());
+}
+
+/// A full disk is a sink outage, so it must not use up the single allowed attempt.
+#[store_test(mongodb, sql)]
+async fn full_disk_causes_no_dead_letters() {
+    let (fixture, log) = logging_fixture("orders.jsonl").await;
+    symlink("/dev/full", &log).unwrap();
+    let ids = fixture.write(20).await;
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("No space left").await;
+    // Let a few retries fail.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    fs::remove_file(&log).unwrap();
+    assert_file_has(&log, &ids).await;
+    fixture.wait_published().await;
+    assert!(sidecar.stop().await.success());
+}
+
+#[store_test(mongodb, sql)]
+#[ignore = "needs RabbitMQ"]
+async fn unopenable_file_affects_only_its_sink() {
+    let (fixture, log) = logging_fixture("later/orders.jsonl").await;
+    let fixture = fixture.with_broker().await;
+    let consumer = fixture.consumer(EVENT).await;
+    let sidecar = fixture.start();
+    sidecar
+        .wait_page("/readyz", 200, "sink log: warning: cannot open")
+        .await;
+    let check = fixture.try_run("check").await.text();
+    assert!(check.contains("error: sink log: cannot open"), "{check}");
+
+    let ids = fixture.write(20).await;
+    consumer.wait_for(20, TIMEOUT).await;
+    fs::create_dir(log.parent().unwrap()).unwrap();
+    assert_file_has(&log, &ids).await;
+    fixture.wait_published().await;
+    let (_, body) = sidecar.get("/readyz").await;
+    assert!(body.contains("sink log: ok"), "{body}");
+    assert!(sidecar.stop().await.success());
+}
+
+#[store_test(mongodb, sql)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn files_conform() {
+    let dir = tempfile::tempdir().unwrap();
+    let (active, moved) = (dir.path().join("home"), dir.path().join("elsewhere"));
+    fs::create_dir(&active).unwrap();
+    assert_conforms(&Files { active, moved }).await;
+}
+
+/// Fails the file sink by moving its directory. The sink rotates on every batch, so it notices
+/// immediately.
+struct Files {
+    active: PathBuf,
+    moved: PathBuf,
+}
+
+impl SinkHarness for Files {
+    const BEHAVIORS: &[Behavior] = &[Behavior::Fails];
+
+    async fn add_sink(&self, builder: AnyBuilder, name: &str, pattern: &str) -> AnyBuilder {
+        let sink = JsonLines::new(self.active.join("events"));
+        builder.sink(name, &[pattern], sink.rotate(1, 1000))
+    }
+
+    async fn set_behavior(&self, fault: Behavior) {
+        let (from, to) = match fault {
+            Behavior::Fails => (&self.active, &self.moved),
+            _ if self.active.exists() => return,
+            _ => (&self.moved, &self.active),
+        };
+        fs::rename(from, to).unwrap();
+    }
+
+    fn received_ids(&self) -> Vec<usize> {
+        let Ok(files) = fs::read_dir(&self.active) else {
+            return Vec::new();
+        };
+        let messages = files.flat_map(|file| read_messages(&file.unwrap().path()));
+        messages.map(|message| number(&message)).collect()
+    }
+}

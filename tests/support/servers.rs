@@ -1,0 +1,59 @@
+//! The databases, brokers and other servers of the tests.
+//!
+//! `scripts/install.sh` installs them. Most tests use the [`shared`] ones, and a test that breaks
+//! a server starts its own.
+
+mod authority;
+mod broker_node;
+pub(crate) mod child_process;
+mod debezium;
+pub mod kafka;
+mod log_broker;
+mod mongo;
+pub mod nats;
+pub mod ports;
+mod proxy;
+mod rabbit;
+mod rabbit_admin;
+mod replica_set;
+pub(crate) mod run;
+mod sharded;
+#[cfg(feature = "sql")]
+pub mod sql;
+mod webhook_server;
+
+pub use authority::{CertAuthority, Identity};
+pub use broker_node::BrokerNode;
+pub use debezium::Debezium;
+pub use log_broker::{LogBroker, LogEntry, SINK_TIMEOUT};
+pub use mongo::Mongo;
+pub use proxy::Proxy;
+pub use rabbit::Rabbit;
+pub use rabbit_admin::BrokerAdmin;
+pub use replica_set::ReplicaSet;
+pub use run::{Exclusive, exclusive, shared};
+pub use sharded::ShardedCluster;
+pub use webhook_server::{Reply, Request, WebhookServer};
+
+/// Returns the run's single-member replica set.
+pub async fn shared_mongo() -> &'static ReplicaSet {
+    shared("mongodb", ReplicaSet::start(1)).await
+}
+
+/// Returns the run's RabbitMQ node.
+pub async fn shared_rabbit() -> &'static Rabbit {
+    shared("rabbitmq", Rabbit::start()).await
+}
+
+/// Locks the replica set for tests that set fail points or server parameters.
+pub async fn exclusive_mongo() -> Exclusive<ReplicaSet> {
+    let mongo = exclusive("exclusive-mongodb", ReplicaSet::start(1)).await;
+    // A test that failed may have left it on.
+    mongo.clear_fail_point().await;
+    mongo
+}
+
+/// Locks the RabbitMQ node for tests that stop, block or otherwise disrupt it.
+pub async fn exclusive_rabbit() -> Exclusive<Rabbit> {
+    exclusive("exclusive-rabbitmq", Rabbit::start()).await
+}

@@ -1,0 +1,130 @@
+//! Shares servers among all tests of a run.
+//!
+//! nextest runs each test in its own process, and `cargo test` all in one. Either way, the first
+//! test that needs a server starts it, and describes it in a file of the run's directory. The
+//! server and the directory last as long as the run's *owner*: nextest, or else this process.
+
+use std::{
+    env,
+    fs::{self, File},
+    io::PipeWriter,
+    ops::Deref,
+    os::unix::process::parent_id,
+    path::PathBuf,
+    process::{self, Command, Stdio},
+    sync::LazyLock,
+};
+
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::task::spawn_blocking;
+
+/// Passes the owner's pid to a test that another test runs.
+pub const OWNER_VARIABLE: &str = "TEST_RUN_OWNER";
+
+static RUN: LazyLock<Run> = LazyLock::new(Run::join);
+
+tokio::task_local! {
+    /// Set while a task starts shared servers.
+    static SHARING: ();
+}
+
+pub struct Run {
+    pub dir: PathBuf,
+}
+
+impl Run {
+    fn join() -> Self {
+        // The start time tells the owner from an earlier process with its pid.
+        let stat = fs::read_to_string(format!("/proc/{}/stat", owner())).expect("a running owner");
+        let fields = stat.rsplit_once(") ").expect("a process name").1;
+        let started = fields.split(' ').nth(19).expect("a start time");
+        let dir = env::temp_dir().join(format!("test-run-{}-{started}", owner()));
+        if fs::create_dir(&dir).is_ok() {
+            after_owner(&["rm", "-rf", &dir.to_string_lossy()], Stdio::null());
+        }
+        Self { dir }
+    }
+
+    /// Closes `pipe` when the run ends.
+    pub fn hold_open(&self, pipe: PipeWriter) {
+        after_owner(&[], pipe.into());
+    }
+
+    async fn lock(&self, name: &str) -> File {
+        let file = File::create(self.dir.join(name)).expect("a lock file");
+        let lock = spawn_blocking(move || file.lock().map(|()| file));
+        lock.await.expect("no panic").expect("a lock")
+    }
+}
+
+/// Starts a detached process that runs `command` and exits when the owner has exited.
+fn after_owner(command: &[&str], stdout: Stdio) {
+    let script = r#"tail --pid "$0" --sleep-interval 0.2 --follow /dev/null; "$@""#;
+    let status = Command::new("setsid")
+        .args(["--fork", "sh", "-c", script, &owner().to_string()])
+        .args(command)
+        .stdin(Stdio::null())
+        .stdout(stdout)
+        .stderr(Stdio::null())
+        .status();
+    assert!(status.expect("setsid").success());
+}
+
+/// Returns the pid of the run's owner.
+pub fn owner() -> u32 {
+    match env::var(OWNER_VARIABLE) {
+        Ok(pid) => pid.parse().expect("a pid"),
+        Err(_) if env::var_os("NEXTEST").is_some() => parent_id(),
+        Err(_) => process::id(),
+    }
+}
+
+/// Returns the run if this task is starting shared servers.
+pub fn sharing() -> Option<&'static Run> {
+    SHARING.try_with(|()| &*RUN).ok()
+}
+
+/// Returns the run's servers called `name`. The first call in the run awaits `start`.
+pub async fn shared<T: Serialize + DeserializeOwned + 'static>(
+    name: &str,
+    start: impl Future<Output = T>,
+) -> &'static T {
+    let _lock = RUN.lock(&format!("{name}.lock")).await;
+    let path = RUN.dir.join(format!("{name}.json"));
+    let servers = match fs::read(&path) {
+        Ok(json) => serde_json::from_slice(&json).expect("a description of the servers"),
+        Err(_) => {
+            let servers = SHARING.scope((), Box::pin(start)).await;
+            let json = serde_json::to_vec(&servers).expect("serializable servers");
+            fs::write(&path, json).expect("a writable directory");
+            servers
+        }
+    };
+    Box::leak(Box::new(servers))
+}
+
+/// Like [`shared`], but one test at a time gets the servers, and may disrupt them. It must leave
+/// them as it found them.
+pub async fn exclusive<T: Serialize + DeserializeOwned + 'static>(
+    name: &str,
+    start: impl Future<Output = T>,
+) -> Exclusive<T> {
+    Exclusive {
+        _lock: RUN.lock(&format!("{name}.user")).await,
+        servers: shared(name, start).await,
+    }
+}
+
+/// Shared servers that no other test can use until this is dropped.
+pub struct Exclusive<T: 'static> {
+    _lock: File,
+    servers: &'static T,
+}
+
+impl<T> Deref for Exclusive<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        self.servers
+    }
+}
