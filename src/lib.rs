@@ -44,6 +44,7 @@
 //!
 //! - `sidecar` (default): the `toa-outbox` binary. Enables `amqp`, `cel` and `http`. Set
 //!   `default-features = false` and name your database if you only need the library.
+//! - `cli`: the binary without `amqp` and `cel`, which builds faster.
 //! - `amqp`: the RabbitMQ sink, `Amqp`.
 //! - `http`: the webhook sink, `Http`.
 //! - `kafka`: the Kafka sink, `Kafka`. Compiles librdkafka and links the system's OpenSSL.
@@ -85,7 +86,7 @@
 #![doc(test(attr(allow(unused), deny(unused_imports))))]
 
 pub mod admin;
-#[cfg(feature = "sidecar")]
+#[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod app;
 mod client;

@@ -7,7 +7,7 @@
 #[cfg(feature = "amqp")]
 pub(crate) mod amqp;
 mod common;
-#[cfg(feature = "sidecar")]
+#[cfg(feature = "cli")]
 pub(crate) mod config;
 pub(crate) mod file;
 pub(crate) mod findings;

@@ -5,6 +5,7 @@
 
 mod component;
 mod default_sink;
+mod expressions;
 mod file;
 mod process;
 pub(crate) mod sinks;

@@ -47,7 +47,7 @@ mod budget;
 mod decimal;
 mod expression;
 mod functions;
-#[cfg(feature = "sidecar")]
+#[cfg(feature = "cli")]
 mod label;
 mod message;
 mod payload;
@@ -57,9 +57,12 @@ mod value;
 
 use bson::Bson;
 
-#[cfg(feature = "sidecar")]
-pub(crate) use self::label::{compile_condition, compile_payload};
 pub(crate) use self::message::Expression;
+#[cfg(feature = "cli")]
+pub(crate) use self::{
+    label::{compile_condition, compile_payload},
+    message::compile_filter,
+};
 
 fn as_bool(value: &Bson) -> Result<bool, String> {
     match value {
@@ -71,5 +74,5 @@ fn as_bool(value: &Bson) -> Result<bool, String> {
     }
 }
 
-#[cfg(all(test, feature = "sidecar"))]
+#[cfg(all(test, feature = "cli"))]
 mod tests;

@@ -10,14 +10,14 @@
 //! as undelivered and a new [`Session`](session::Session) starts.
 
 mod addressing;
-#[cfg(feature = "sidecar")]
+#[cfg(feature = "cli")]
 pub(super) mod config;
 mod connection;
 mod connector;
 mod envelope;
 mod exchange;
 mod isolation;
-#[cfg(feature = "sidecar")]
+#[cfg(feature = "cli")]
 mod probe;
 mod publish;
 mod session;

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{
-    DynSink, amqp,
+    DynSink,
     common::{content::Content, limits::Batching, secret::Login, tls::Tls},
     file,
     findings::{Finding, NodeStatus},
@@ -24,7 +24,8 @@ use crate::{
 };
 
 pub(crate) const KINDS: &[Kind] = &[
-    Kind::of::<amqp::config::AmqpTable>(),
+    #[cfg(feature = "amqp")]
+    Kind::of::<super::amqp::config::AmqpTable>(),
     Kind::of::<http::builder::HttpConfig>(),
     Kind::of::<file::config::FileTable>(),
     Kind::of::<stdout::config::StdoutTable>(),
@@ -35,7 +36,7 @@ pub(crate) const KINDS: &[Kind] = &[
 ];
 
 /// The kinds that are Cargo features of the same name.
-pub(crate) const OPTIONAL_KINDS: &[&str] = &["kafka", "nats"];
+pub(crate) const OPTIONAL_KINDS: &[&str] = &["amqp", "kafka", "nats"];
 
 const GROUPS: &[Group] = &[
     Group::of::<Content>("<content>"),

@@ -3,7 +3,7 @@
 //! Each batch is one write and one `fsync`, and the directory is synced on open. After a crash, a
 //! trailing partial line is truncated. Complete lines are kept, as they may have been acknowledged.
 
-#[cfg(feature = "sidecar")]
+#[cfg(feature = "cli")]
 pub(super) mod config;
 
 use std::{

@@ -2,7 +2,7 @@
 
 mod body;
 pub(super) mod builder;
-#[cfg(feature = "sidecar")]
+#[cfg(feature = "cli")]
 mod config;
 mod credentials;
 mod destinations;

@@ -5,10 +5,10 @@
 
 mod batch;
 pub(super) mod builder;
-#[cfg(feature = "sidecar")]
+#[cfg(feature = "cli")]
 mod config;
 mod monitor;
-#[cfg(feature = "sidecar")]
+#[cfg(feature = "cli")]
 mod probe;
 mod producer;
 mod properties;

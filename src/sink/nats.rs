@@ -2,9 +2,9 @@
 
 mod ack;
 pub(super) mod builder;
-#[cfg(feature = "sidecar")]
+#[cfg(feature = "cli")]
 mod check;
-#[cfg(feature = "sidecar")]
+#[cfg(feature = "cli")]
 mod config;
 mod connection;
 mod connector;

@@ -1,6 +1,6 @@
 //! A sink that writes JSON Lines to standard output.
 
-#[cfg(feature = "sidecar")]
+#[cfg(feature = "cli")]
 pub(super) mod config;
 
 use std::{

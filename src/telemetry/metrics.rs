@@ -5,9 +5,9 @@
 //! bounded by the configuration and [`MAX_EVENT_NAMES`].
 
 mod catalog;
-#[cfg(feature = "sidecar")]
+#[cfg(feature = "cli")]
 pub(crate) mod process;
-#[cfg(feature = "sidecar")]
+#[cfg(feature = "cli")]
 pub(crate) mod prometheus;
 
 use std::{

@@ -5,12 +5,12 @@ use std::collections::HashSet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::expressions::{compile_condition, compile_payload};
 use super::process::entity_fields;
 use crate::{
     error::{Error, Result},
     model::entity_fields::EntityFields,
     routing::{
-        cel,
         component::{Component, Origin},
         label::Label,
         selector::Selector,
@@ -141,11 +141,11 @@ impl LabelTable {
         let mut label = Label::new(self.name.clone());
         if let Some(text) = &self.when {
             label.condition =
-                cel::compile_condition(text).map_err(|error| section.error("when", error))?;
+                compile_condition(text).map_err(|error| section.error("when", error))?;
         }
         if let Some(text) = &self.payload {
             label.payload =
-                cel::compile_payload(text).map_err(|error| section.error("payload", error))?;
+                compile_payload(text).map_err(|error| section.error("payload", error))?;
         }
         Ok(label)
     }

@@ -2,7 +2,7 @@
 //!
 //! A service may use it although this configuration has no broker, or no sink at all.
 
-use std::{collections::HashMap, iter, path::PathBuf};
+use std::{collections::HashMap, path::PathBuf};
 
 use serde_json::{Value, json};
 
@@ -24,9 +24,11 @@ use crate::{
     sink::{DEFAULT_SINK, config::Check},
 };
 
-/// Builds the default sink with default settings, and therefore without a broker.
-fn assumed_sink() -> Result<SinkConfig> {
-    build_default(&Section::root(&Layer::default()), &Settings::default())
+/// Builds the default sink with default settings, and therefore without a broker. Returns `None` in
+/// a build without its kind.
+fn assumed_sink() -> Result<Option<SinkConfig>> {
+    let build = || build_default(&Section::root(&Layer::default()), &Settings::default());
+    cfg!(feature = "amqp").then(build).transpose()
 }
 
 impl Config {
@@ -43,7 +45,7 @@ impl Config {
     /// Returns how each sink renders its messages. A configured sink replaces the assumed one.
     pub(crate) fn previews(&self) -> Result<HashMap<String, Preview>> {
         let assumed = assumed_sink()?;
-        let sinks = iter::once(&assumed).chain(&self.sinks);
+        let sinks = assumed.iter().chain(&self.sinks);
         Ok(sinks.map(|it| (it.name.clone(), it.preview())).collect())
     }
 
@@ -84,7 +86,10 @@ impl Config {
         outboxes: &[OutboxHandle],
         registry: &RegistrySnapshot,
     ) -> Result<Vec<Probe>> {
-        let (assumed, has_sinks) = (assumed_sink()?, !self.sinks.is_empty());
+        let Some(assumed) = assumed_sink()? else {
+            return Ok(vec![Probe::NoBroker]);
+        };
+        let has_sinks = !self.sinks.is_empty();
         let kinds = || self.sinks.iter().map(|sink| sink.kind);
         if kinds().any(|kind| kind.name == assumed.kind.name) {
             return Ok(Vec::new());

@@ -8,6 +8,7 @@ use humantime::format_duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::expressions::compile_filter;
 use crate::{
     admin::preview::Preview,
     error::Result,
@@ -16,7 +17,7 @@ use crate::{
         retry::RetryPolicy,
         sink::Order,
     },
-    routing::{cel::Expression, component::Component, format::Renderer, selector::Selector},
+    routing::{component::Component, format::Renderer, selector::Selector},
     settings::{
         Settings,
         de::{self, variant},
@@ -278,11 +279,7 @@ impl SinkTable {
         options.rate_limit = rate_limit;
         options.after_outage = self.after_outage.unwrap_or_default();
         options.mandatory = target.mandatory();
-        let filter = self
-            .filter
-            .as_deref()
-            .map(Expression::parse_filter)
-            .transpose();
+        let filter = self.filter.as_deref().map(compile_filter).transpose();
         options.filter = filter.map_err(|problem| section.error("filter", problem))?;
         let mut summary = json!({
             "name": self.name, "kind": self.kind, "events": selector.as_patterns(),

@@ -11,6 +11,31 @@ use super::{
 };
 use crate::routing::{format::Filter, message::Message};
 
+/// Compiles a sink's filter. A constant one must be a boolean.
+pub(crate) fn compile_filter(source: &str) -> Result<Filter, String> {
+    let expression = Expression::parse(source)?;
+    if let Some(value) = eval_constant(&expression.parsed)? {
+        as_bool(&value)?;
+    }
+    let condition = std::sync::Arc::new(move |message: &Message| {
+        let value = expression.eval(message).map_err(|error| {
+            if error.starts_with("No such key") {
+                format!("{error}; guard optional fields, as in has(payload.a) && payload.a > 1")
+            } else if error.contains("no matching overload") {
+                format!(
+                    "{error}; guard against null and convert other types, as in \
+                     payload.a != null && double(payload.a) > 1"
+                )
+            } else {
+                error
+            }
+        })?;
+        Ok(as_bool(&value)?)
+    });
+    let source = Some(source.to_owned());
+    Ok(Filter { condition, source })
+}
+
 pub(crate) struct Expression {
     pub(crate) source: String,
     parsed: IdedExpr,
@@ -23,31 +48,6 @@ impl Expression {
         eval_constant(&parsed)?;
         let source = source.to_owned();
         Ok(Self { source, parsed })
-    }
-
-    /// Parses a condition. A constant one must be a boolean.
-    pub(crate) fn parse_filter(source: &str) -> Result<Filter, String> {
-        let expression = Self::parse(source)?;
-        if let Some(value) = eval_constant(&expression.parsed)? {
-            as_bool(&value)?;
-        }
-        let condition = std::sync::Arc::new(move |message: &Message| {
-            let value = expression.eval(message).map_err(|error| {
-                if error.starts_with("No such key") {
-                    format!("{error}; guard optional fields, as in has(payload.a) && payload.a > 1")
-                } else if error.contains("no matching overload") {
-                    format!(
-                        "{error}; guard against null and convert other types, as in \
-                         payload.a != null && double(payload.a) > 1"
-                    )
-                } else {
-                    error
-                }
-            })?;
-            Ok(as_bool(&value)?)
-        });
-        let source = Some(source.to_owned());
-        Ok(Filter { condition, source })
     }
 
     /// Returns `true` if `source` is a valid expression that references the event.

@@ -159,7 +159,7 @@ fn timestamp_fields_are_in_utc_by_default() {
 fn filter_error_suggests_a_condition_that_works() {
     let eval = |source: &str, value: &Bson| {
         let message = event_message(Change::created(doc! { "a": value }));
-        let filter = Expression::parse_filter(source).unwrap();
+        let filter = super::compile_filter(source).unwrap();
         (filter.condition)(&message).map_err(|error| error.to_string())
     };
     for (value, expected) in [(Bson::Null, false), ("2.5".into(), true)] {
