@@ -5,3 +5,4 @@ pub(crate) mod clock;
 pub(crate) mod file_lock;
 pub(crate) mod lock;
 pub(crate) mod panic;
+pub(crate) mod text;

@@ -22,9 +22,10 @@ use super::{
     entity_fields::EntityFields,
     json,
     payload::Payload,
-    row::{Change, EventData, EventKind, NamedEvent, event_name_error},
+    row::{Change, EventData, EventKind, MAX_NAME_LEN, NamedEvent, event_name_error},
 };
 use crate::util::lock::lock;
+use crate::util::text::abbreviate;
 
 /// The assumed size of decoded headers, as a multiple of their BSON.
 const DECODED_SIZE_FACTOR: usize = 16;
@@ -357,7 +358,10 @@ fn get<'a>(document: &'a RawDocument, key: &str) -> RawBsonRef<'a> {
 fn parse_name(name: RawBsonRef<'_>) -> Result<&str, String> {
     match name {
         RawBsonRef::String(name) => match event_name_error(name) {
-            Some(problem) => Err(format!("invalid event.name {name:?}: {problem}")),
+            Some(problem) => {
+                let name = abbreviate(name, MAX_NAME_LEN);
+                Err(format!("invalid event.name {name:?}: {problem}"))
+            }
             None => Ok(name),
         },
         RawBsonRef::Null => Err(

@@ -28,6 +28,7 @@ use crate::{
     error::Error,
     model::{retry::RetryPolicy, sink::HealthIssue},
     routing::{format::Format, message::Message},
+    util::text::abbreviate,
 };
 
 pub use builder::NatsBuilder;
@@ -130,7 +131,7 @@ impl Sink for Nats {
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let subject = batch[0].destination();
         if let Some(problem) = envelope::subject_error(subject) {
-            let start: String = subject.chars().take(100).collect();
+            let start = abbreviate(subject, 100);
             let reason = format!("invalid subject {start:?}: {problem}");
             return Ok(vec![Outcome::Reject(reason); batch.len()]);
         }

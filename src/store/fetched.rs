@@ -1,6 +1,6 @@
 //! Rows as a store returns them.
 
-use std::sync::Arc;
+use std::{borrow::Cow, sync::Arc};
 
 use async_trait::async_trait;
 
@@ -9,6 +9,7 @@ use crate::{
     error::Result,
     model::row::{Row, RowRef, Sequence},
     telemetry::log::Escaped,
+    util::text::abbreviate,
 };
 
 pub(super) const NOT_UTF8: &str = "it contains text that is not UTF-8";
@@ -21,7 +22,7 @@ pub(crate) type Fetched = Result<(Arc<Row>, RemainingRoutes), Box<Malformed>>;
 
 /// A row that cannot be decoded, and therefore cannot be delivered.
 #[derive(Debug, thiserror::Error)]
-#[error("row {} cannot be published: {}", Escaped(id), Escaped(problem))]
+#[error("row {} cannot be published: {}", quote(id), quote(problem))]
 pub(crate) struct Malformed {
     /// The id as it is displayed.
     pub(crate) id: String,
@@ -31,6 +32,11 @@ pub(crate) struct Malformed {
     pub(crate) row: Option<RowRef>,
     /// The position at which the row blocks its key, if it has one.
     pub(crate) sequence: Option<Sequence>,
+}
+
+/// Prepares text for a log. It may quote any part of a malformed row.
+fn quote(text: &str) -> Escaped<Cow<'_, str>> {
+    Escaped(abbreviate(text, 1000))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

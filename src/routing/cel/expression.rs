@@ -30,6 +30,7 @@ use crate::{
         row::{Change, EventData},
     },
     routing::message::Message,
+    util::text::abbreviate,
 };
 
 // Parsing and evaluation recurse, and worker stacks are small. To avoid an overflow, limit the
@@ -259,8 +260,5 @@ fn format_execution_error(error: &ExecutionError) -> String {
 }
 
 fn truncate(text: &str) -> String {
-    match text.char_indices().nth(MAX_ERROR_LEN) {
-        Some((end, _)) => format!("{}…", &text[..end]),
-        None => text.to_owned(),
-    }
+    abbreviate(text, MAX_ERROR_LEN).into_owned()
 }
