@@ -119,6 +119,7 @@ async fn connect_failure_is_unavailable_and_omits_path() {
         let Err(BatchError::Unavailable(reason)) = result else {
             panic!("{result:?}")
         };
+        assert!(reason.starts_with("cannot connect to"), "{reason}");
         assert!(
             reason.contains(cause) && !reason.contains("hunter2"),
             "{reason}"

@@ -14,10 +14,14 @@ const POISON: &str = "poison";
 
 /// Delivers many rows with [`POISON`] among them, then more rows through an outage. Asserts that
 /// only the poison row is dead-lettered, after `attempts`.
-async fn run_with_poison(sink: &RecordingSink, attempts: i64) -> (Library, Service) {
+async fn run_with_poison(
+    sink: &RecordingSink,
+    options: SinkOptions,
+    attempts: i64,
+) -> (Library, Service) {
     let (library, count) = (library().await, if is_soak() { 10_000 } else { 2_000 });
     // Start the sink first, so that all rows come from the stream.
-    let service = open(&library, sink, SinkOptions::commit_order()).await;
+    let service = open(&library, sink, options).await;
     wait_for_stream(&library).await;
     let mut rows = changes(&library, count);
     rows[count / 3].insert("_id", POISON);
@@ -48,7 +52,9 @@ async fn run_with_poison(sink: &RecordingSink, attempts: i64) -> (Library, Servi
 async fn rejection_dead_letters_but_outage_does_not() {
     let sink = RecordingSink::default();
     sink.rejected.lock().unwrap().insert(POISON.into());
-    let (_library, service) = run_with_poison(&sink, 1).await;
+    let policy = RetryPolicy::schedule([Duration::from_millis(200); 4]);
+    let options = SinkOptions::commit_order().retry(policy);
+    let (_library, service) = run_with_poison(&sink, options, 1).await;
     service.shutdown().await;
 }
 
@@ -57,7 +63,7 @@ async fn rejection_dead_letters_but_outage_does_not() {
 async fn poison_row_is_dead_lettered_and_replayable() {
     let sink = failing_sink();
     // Five attempts, and one each before and after the next row.
-    let (library, service) = run_with_poison(&sink, 7).await;
+    let (library, service) = run_with_poison(&sink, SinkOptions::commit_order(), 7).await;
     sink.failing.lock().unwrap().clear();
     library.replay(POISON, &library.dead().await[0].route).await;
     eventually(TIMEOUT, "the row is replayed", async || {

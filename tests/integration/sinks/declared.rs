@@ -67,21 +67,21 @@ async fn slow_webhook_does_not_delay_other_collections() {
     sidecar.stop().await;
 }
 
-/// The webhook takes 50 ms per request and falls behind. That is not an outage, so the rate limit
-/// must not apply.
+/// A burst exceeds the in-flight limit, so the webhook falls behind the broker.
 #[store_test(mongodb)]
-async fn lagging_webhook_catches_up_unthrottled() {
+async fn lagging_webhook_catches_up() {
     let fixture = steady(&["amqp", "hook"]).await.with_broker().await;
+    let fixture = fixture.with("MAX_IN_FLIGHT", 32);
     let created = fixture.consumer("created").await;
     fixture
         .hook
         .respond_with(|_| delayed(Duration::from_millis(50)));
     let sidecar = fixture.start_with(&fixture.sink("hook", "events = ['*.created']"));
-    let rows = (0..10_000).map(|_| row(doc! { "material": "glass" }));
+    let rows = (0..200).map(|_| row(doc! { "material": "glass" }));
     let ids = fixture.insert_all(rows.collect()).await;
     created.wait_for(ids.len(), TIMEOUT).await;
     fixture.wait_published().await;
-    assert!(fixture.hook.requests().len() >= ids.len() / 100);
+    assert_received(&fixture, "hook", &ids);
     sidecar.stop().await;
 }
 

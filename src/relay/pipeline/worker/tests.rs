@@ -6,7 +6,10 @@ pub(crate) mod overload;
 pub(crate) mod simulation;
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -114,6 +117,14 @@ fn calls_before(outbox: &Simulation, end: Duration) -> usize {
     outbox.calls().iter().filter(|call| call.at < end).count()
 }
 
+/// Returns the rows that were sent at or after `start`, sorted and including duplicates.
+fn rows_since(outbox: &Simulation, start: Duration) -> Vec<usize> {
+    let calls = outbox.calls().into_iter().filter(|call| call.at >= start);
+    let mut rows = Vec::from_iter(calls.flat_map(|call| call.rows));
+    rows.sort_unstable();
+    rows
+}
+
 /// Resumes a sink as the registry does after an operator's command.
 fn resume(outbox: &Simulation) {
     outbox.driver().set_paused(true);
@@ -127,6 +138,17 @@ async fn single_requests_keep_up_with_slow_receiver() {
     outbox.wait_delivered(1500, secs(1)).await;
     assert!(max_latency(&outbox, |_| true) < ms(250));
     assert_eq!(outbox.calls().len(), 1500);
+}
+
+/// At the concurrency limit, the backlog takes 15.6 s.
+#[tokio::test(start_paused = true)]
+async fn lagging_sink_catches_up_unthrottled() {
+    let outbox = single().start(|call| (ms(50), accept(call).1));
+    outbox.seed(10_000);
+    outbox.wait_delivered(5000, secs(9)).await;
+    assert_eq!(outbox.driver().health_issues(), []);
+    outbox.wait_delivered(10_000, secs(9)).await;
+    assert_eq!(outbox.calls().len(), 10_000);
 }
 
 #[tokio::test(start_paused = true)]
@@ -206,6 +228,66 @@ async fn throttling_without_delay_costs_no_attempts() {
     }
 }
 
+/// A webhook's receiver may return several statuses during a deployment. The sink reports those
+/// such as 401 and 307 as throttling, and 429 and 503 as overload.
+#[tokio::test(start_paused = true)]
+async fn successive_refusals_cost_no_attempts() {
+    const ROUND: Duration = secs(60);
+    const OUTAGE: Duration = secs(20);
+    let setup = single().options(retry(RetryPolicy::backoff().max_attempts(1)));
+    let outbox = setup.start(|call| {
+        let round = call.at.div_duration_f64(ROUND) as u32;
+        match round {
+            _ if call.at >= ROUND * round + OUTAGE => accept(call),
+            0..4 => throttle(call, None),
+            _ => (LATENCY, Err(BatchError::Overloaded("503".into()))),
+        }
+    });
+    for round in 0..6 {
+        let (start, rows) = (ROUND * round as u32, round * 6..(round + 1) * 6);
+        outbox.commit(6, ms(10)).await;
+        sleep(start + ROUND - outbox.now()).await;
+        assert!(calls_before(&outbox, start + OUTAGE) > calls_before(&outbox, start) + 6);
+        assert_eq!((outbox.delivered(), outbox.attempts()), (rows.end, 0));
+        assert_eq!(rows_since(&outbox, start + OUTAGE), Vec::from_iter(rows));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn poison_exhausts_attempts_but_outage_does_not() {
+    const POISON: usize = 37;
+    let is_down = Arc::new(AtomicBool::new(false));
+    let setup = single().options(retry(RetryPolicy::schedule([ms(500); 3])));
+    let outbox = setup.start({
+        let is_down = is_down.clone();
+        move |call| {
+            if is_down.load(Relaxed) {
+                unavailable(call)
+            } else {
+                poisoned(|row| row == POISON, fail)(call)
+            }
+        }
+    });
+    outbox.commit(POISON + 1, ms(100)).await;
+    sleep(LATENCY).await;
+    assert_eq!((outbox.delivered(), outbox.attempts()), (POISON, 1));
+    assert_eq!(outbox.calls().len(), POISON + 1);
+
+    is_down.store(true, Relaxed);
+    outbox.commit(99 - POISON, ms(10)).await;
+    sleep(secs(120)).await;
+    assert_eq!((outbox.delivered(), outbox.attempts()), (POISON, 1));
+
+    is_down.store(false, Relaxed);
+    let recovered_at = outbox.now();
+    sleep(secs(60)).await;
+    let poison = outbox.rows()[POISON];
+    assert!(poison.is_dead && poison.attempts == 4, "{poison:?}");
+    assert_eq!((outbox.delivered(), outbox.attempts()), (99, 4));
+    let expected = [POISON; 3].into_iter().chain(POISON + 1..100);
+    assert_eq!(rows_since(&outbox, recovered_at), Vec::from_iter(expected));
+}
+
 #[tokio::test(start_paused = true)]
 async fn rare_failures_barely_slow_a_backlog() {
     let healthy = single().start(accept);
@@ -247,6 +329,17 @@ async fn timeout_shrinks_batches_for_good() {
         assert!(times_out(&calls[0]) && !later.any(times_out));
         assert_eq!(outbox.attempts(), 0);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_batch_timeouts_cost_no_attempts() {
+    // A batch of more than 16 messages times out.
+    let slow = |call: &Call| (ms(120) * call.rows.len() as u32, accept(call).1);
+    let outbox = Setup::new(40, 4).timeout(secs(2)).start(slow);
+    outbox.seed(100);
+    outbox.wait_delivered(100, secs(30)).await;
+    assert_eq!(outbox.calls()[0].rows.len(), 40);
+    assert_eq!(outbox.attempts(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -372,6 +465,18 @@ async fn rate_limit_covers_every_request() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn rate_limit_caps_concurrent_requests() {
+    let options = SinkOptions::new().rate_limit(RateLimit::per(secs(3600)).requests(5));
+    let outbox = at_ceiling().options(options).start(accept);
+    outbox.seed(20);
+    sleep(secs(3592)).await;
+    outbox.stop();
+    sleep(secs(1)).await;
+    assert_eq!((outbox.calls().len(), outbox.delivered()), (5, 5));
+    assert_eq!(outbox.count(|row| row.is_claimed), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn partitions_share_the_rate_limit_in_arrival_order() {
     let options = SinkOptions::new().rate_limit(RateLimit::per(secs(1)).requests(1));
     let outbox = halves(single()).options(options).start(accept);
@@ -417,6 +522,37 @@ async fn backlog_waits_for_approval_after_outage() {
         resume(&outbox);
         outbox.wait_delivered(100, secs(3)).await;
         assert_eq!(outbox.driver().requested_pause(), None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn batches_resume_according_to_the_outage_policy() {
+    for (mode, before_approval) in [
+        (AfterOutage::Resume, None),
+        (AfterOutage::Canary, Some(1)),
+        (AfterOutage::Hold, Some(0)),
+    ] {
+        let options = retry(RetryPolicy::backoff().max_attempts(1)).after_outage(mode);
+        let setup = Setup::new(100, 32).options(options);
+        let outbox = setup.start(until(secs(20), unavailable));
+        outbox.seed(20);
+        sleep(secs(120)).await;
+        if let Some(expected) = before_approval {
+            let pause = outbox.driver().requested_pause().unwrap();
+            assert!(pause.reason.contains("operator"), "{pause:?}");
+            assert_eq!(outbox.delivered(), expected);
+            resume(&outbox);
+        }
+        outbox.wait_delivered(20, secs(3)).await;
+        assert_eq!(outbox.driver().requested_pause(), None);
+        assert_eq!(rows_since(&outbox, secs(20)), Vec::from_iter(0..20));
+        let calls = outbox
+            .calls()
+            .into_iter()
+            .filter(|call| call.at >= secs(20));
+        let sizes = Vec::from_iter(calls.map(|call| call.rows.len()));
+        assert!(mode == AfterOutage::Hold || sizes[0] == 1, "{sizes:?}");
+        assert!(sizes.len() < 20, "expected batching: {sizes:?}");
     }
 }
 

@@ -1,14 +1,12 @@
 //! Poison messages versus outages, and recovery after an outage.
 
-use std::time::Duration;
-
 use test_support::{Fixture, PauseState, Reply, TIMEOUT, eventually, store_test};
-use toa_outbox::{AfterOutage, RateLimit, RetryPolicy, SinkOptions};
+use toa_outbox::SinkOptions;
 
 use super::{dead_letters, delivered, hook, numbers, one_attempt, open};
 use crate::{
     common::{Library, LogCapture},
-    sinks::{count_logs, emit, retry_forever, seed, wait_log},
+    sinks::{count_logs, emit, retry_forever, seed},
 };
 
 /// The number of the message that the destination refuses.
@@ -48,30 +46,6 @@ async fn only_rejected_message_is_dead_lettered() {
 
 #[store_test(mongodb, sql)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn poison_exhausts_attempts_but_outage_does_not() {
-    let log = LogCapture::start();
-    let fixture = Library::new().await;
-    refuse_poison(&fixture, 500);
-    let policy = RetryPolicy::schedule([Duration::from_millis(500); 3]);
-    let options = SinkOptions::new().retry(policy);
-    let outbox = open(&fixture, hook(&fixture), options).await;
-    emit(&outbox, 0..POISON + 1).await;
-    wait_log(&log, &fixture.name, "HTTP 500").await;
-    // Stopping the server earlier could cut off a response and cause a duplicate.
-    let is_settled = async || fixture.unpublished().await <= 1;
-    eventually(TIMEOUT, "the others are delivered", is_settled).await;
-    fixture.hook.stop().await;
-    emit(&outbox, POISON + 1..100).await;
-    wait_log(&log, &fixture.name, "cannot connect to").await;
-    fixture.hook.restart().await;
-    fixture.wait_published().await;
-    assert_eq!(dead_letters(&fixture).await, [(POISON, 4)]);
-    assert_eq!(delivered(&fixture), healthy_ids());
-    outbox.shutdown().await;
-}
-
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failing_messages_do_not_block_a_backlog() {
     let log = LogCapture::start();
     let fixture = Library::new().await;
@@ -86,27 +60,6 @@ async fn failing_messages_do_not_block_a_backlog() {
     let healthy = (0..2000).filter(|&id| !is_poison(id));
     assert_eq!(delivered(&fixture), Vec::from_iter(healthy));
     assert_eq!(count_logs(&log, &fixture.name, "backing off"), 0);
-    outbox.shutdown().await;
-}
-
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deploy_statuses_cost_no_attempts() {
-    let fixture = Library::new().await;
-    let outbox = open(&fixture, hook(&fixture), one_attempt()).await;
-    for (round, status) in [401, 307, 405, 421, 429, 503].into_iter().enumerate() {
-        fixture.hook.respond_with(move |_| Reply::status(status));
-        let ids = round * 6..(round + 1) * 6;
-        emit(&outbox, ids).await;
-        eventually(TIMEOUT, "a message is retried", async || {
-            fixture.hook.requests_with_status(status).len() > 6
-        })
-        .await;
-        fixture.hook.respond_with(|_| Reply::status(204));
-        fixture.wait_published().await;
-        assert_eq!(dead_letters(&fixture).await, [], "{status}");
-    }
-    assert_eq!(delivered(&fixture), Vec::from_iter(0..36));
     outbox.shutdown().await;
 }
 
@@ -150,54 +103,6 @@ async fn stale_connection_costs_no_attempt() {
         assert!(fixture.hook.requests().iter().any(|it| it.index > 0));
         outbox.shutdown().await;
     }
-}
-
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recovery_follows_the_outage_policy() {
-    let log = LogCapture::start();
-    for (after_outage, before_approval) in [
-        (AfterOutage::Resume, None),
-        (AfterOutage::Canary, Some(1)),
-        (AfterOutage::Hold, Some(0)),
-    ] {
-        let fixture = Library::new().await;
-        fixture.hook.stop().await;
-        seed(&fixture, [0; 20]).await;
-        let options = one_attempt().after_outage(after_outage);
-        let outbox = open(&fixture, hook(&fixture).batch_size(100), options).await;
-        wait_log(&log, &fixture.name, "cannot connect to").await;
-        fixture.hook.restart().await;
-        if let Some(expected) = before_approval {
-            let pause = wait_paused(&fixture).await;
-            assert!(pause.reason.contains("operator"), "{pause:?}");
-            assert_eq!(delivered(&fixture).len(), expected);
-            fixture.resume(&fixture.name).await;
-        }
-        fixture.wait_published().await;
-        outbox.shutdown().await;
-        assert_eq!(delivered(&fixture), Vec::from_iter(0..20));
-        let requests = fixture.hook.requests();
-        let sizes = Vec::from_iter(requests.iter().map(|request| numbers(request).len()));
-        assert!(
-            after_outage == AfterOutage::Hold || sizes[0] == 1,
-            "{sizes:?}"
-        );
-        assert!(sizes.len() < 20, "expected batching: {sizes:?}");
-    }
-}
-
-#[store_test(mongodb, sql)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rate_limit_caps_concurrent_requests() {
-    let fixture = Library::new().await;
-    seed(&fixture, [0; 20]).await;
-    let limit = RateLimit::per(Duration::from_secs(3600)).requests(5);
-    let options = SinkOptions::new().rate_limit(limit);
-    let outbox = open(&fixture, hook(&fixture), options).await;
-    fixture.wait_unpublished(15).await;
-    outbox.shutdown().await;
-    assert_eq!(fixture.hook.requests().len(), 5);
 }
 
 #[store_test(mongodb, sql)]

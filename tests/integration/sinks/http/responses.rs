@@ -10,24 +10,29 @@ use super::{
     PATH, SECRET, dead_letters, delivered, hook, numbers, open, sorted_numbers, wait_requests,
 };
 use crate::{
-    common::{Library, LogCapture},
+    common::{Library, LogCapture, Service},
     sinks::{emit, number, retry_forever, seed, wait_log},
 };
 
 /// Response content that must not appear in logs.
 const RESPONSE_SECRET: &str = "swordfish";
 
-/// Asserts that `reply` is logged as `reason` and leaves all rows outstanding, that a later success
-/// delivers them, and that no secret is logged.
-async fn assert_retried(reply: Reply, reason: &str) {
-    let log = LogCapture::start();
+/// Emits six events, and asserts that `reply` is logged as `reason` and leaves them outstanding.
+async fn fail_with(log: &LogCapture, reply: Reply, reason: &str) -> (Library, Service) {
     let fixture = Library::new().await;
     fixture.hook.respond_with(move |_| reply.clone());
     let sink = hook(&fixture).timeout(Duration::from_secs(1));
     let outbox = open(&fixture, sink, retry_forever()).await;
     emit(&outbox, 0..6).await;
-    wait_log(&log, &fixture.name, reason).await;
+    wait_log(log, &fixture.name, reason).await;
     fixture.wait_unpublished(6).await;
+    (fixture, outbox)
+}
+
+/// Asserts that a success delivers the rows that `reply` failed, and that no secret is logged.
+async fn assert_retried(reply: Reply, reason: &str) {
+    let log = LogCapture::start();
+    let (fixture, outbox) = fail_with(&log, reply, reason).await;
     fixture.hook.respond_with(|_| Reply::status(204));
     fixture.wait_published().await;
     outbox.shutdown().await;
@@ -42,20 +47,30 @@ async fn assert_retried(reply: Reply, reason: &str) {
 
 #[store_test(mongodb)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requested_delay_is_logged_and_keeps_rows() {
+    let log = LogCapture::start();
+    let date = httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(60));
+    let disposition = r#"{"disposition":"retry","retry_after":60}"#;
+    for (reply, reason) in [
+        (Reply::with_header(503, "retry-after", date), "HTTP 503"),
+        (Reply::with_header(429, "retry-after", "60"), "HTTP 429"),
+        (Reply::body(200, disposition), "disposition `retry`"),
+    ] {
+        let (_fixture, outbox) = fail_with(&log, reply, reason).await;
+        outbox.shutdown().await;
+        assert_eq!(log.all_lines(SECRET), [""; 0], "{reason}");
+    }
+}
+
+#[store_test(mongodb)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_responses_are_retried() {
-    let date = httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(2));
     let padding = "x".repeat(64 * 1024);
     let oversized = json!({ "disposition": "retry", "log": padding }).to_string();
     for (reply, reason) in [
-        (Reply::with_header(503, "retry-after", date), "HTTP 503"),
-        (Reply::with_header(429, "retry-after", "1"), "HTTP 429"),
         (Reply::body(500, RESPONSE_SECRET), "HTTP 500"),
         (Reply::body(401, RESPONSE_SECRET), "HTTP 401"),
         (Reply::body(413, RESPONSE_SECRET), "HTTP 413"),
-        (
-            Reply::body(200, r#"{"disposition":"retry","retry_after":1}"#),
-            "disposition `retry`",
-        ),
         (
             Reply::body(200, r#"{"disposition":"rejected"}"#),
             "disposition `rejected`",
