@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use bson::{Document, doc};
 use serde_json::Value;
-use test_support::{Fixture, Store, TIMEOUT, eventually, sql::Engine};
+use test_support::{Fixture, Store, sql::Engine};
 
 /// Returns a fixture with the sink `all`, and without any collection or table.
 async fn empty_fixture() -> Fixture {
@@ -66,15 +66,6 @@ async fn wait_names(fixture: &Fixture, sink: &str, ids: &[String]) -> Vec<String
             .join(".")
     };
     Vec::from_iter(BTreeSet::from_iter(messages.iter().map(name)))
-}
-
-/// Waits until no row has an outstanding delivery or a dead letter.
-async fn wait_finished(fixture: &Fixture) {
-    eventually(TIMEOUT, "every row is finished", async || {
-        let (store, filter) = (&fixture.store, doc! { "publishedAt": null });
-        store.count(&fixture.outbox, filter, "state < 3").await == 0
-    })
-    .await;
 }
 
 /// Counts `rows`, which is a SQL table with an optional `WHERE` clause.

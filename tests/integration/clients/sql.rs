@@ -65,20 +65,29 @@ async fn assert_package_works(package: Package) {
 
 /// Runs the relay until it has handled the writer's events. Returns the messages sorted by row id.
 async fn deliver(fixture: &Fixture) -> Vec<Value> {
-    let path = fixture.dir().join("events.jsonl");
-    let sink = format!("[[sink]]\nname = 'out'\nkind = 'file'\npath = {path:?}\n");
-    let relay = fixture.start_with(&(fixture.declaration("integrity = true") + &sink));
+    let [output, log] = ["output", "log"].map(|name| fixture.dir().join(name));
+    let mut fixture = fixture.clone();
+    fixture.config =
+        fixture.declaration("integrity = true") + "[[sink]]\nname = 'out'\nkind = 'stdout'\n";
+    let mut command = fixture.command("run");
+    command.stdout(fs::File::create(&output).unwrap());
+    command.stderr(fs::File::create(&log).unwrap());
+    let mut relay = command.spawn().unwrap();
     eventually(TIMEOUT, "only the tampered row is rejected", async || {
-        let log = relay.logs("").join("\n");
+        let log = fs::read_to_string(&log).unwrap();
         let is_rejected = log.contains("tampered") && log.contains("digest");
         let finished =
             "SELECT count(*) FROM tea_pots_outbox WHERE state = 3 AND event_id <> 'tampered'";
         is_rejected && fixture.sql().count(finished).await == 3
     })
     .await;
-    relay.kill();
+    relay.kill().await.unwrap();
 
-    let mut messages = distinct_messages(&fs::read_to_string(path).unwrap());
+    let output = fs::read_to_string(output).unwrap();
+    for line in output.lines() {
+        line.parse::<Value>().expect("only messages on stdout");
+    }
+    let mut messages = distinct_messages(&output);
     messages.sort_by_key(|message| message["row"].to_string());
     messages
 }

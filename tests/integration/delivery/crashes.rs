@@ -53,7 +53,7 @@ async fn relay_killed_during_delivery_loses_nothing() {
 
     fixture.hook.respond_with(|_| Reply::status(204));
     let _sidecar = fixture.start();
-    fixture.wait_published().await;
+    fixture.wait_finished().await;
     assert_eq!(BTreeSet::from_iter(fixture.received("hook")), committed);
 }
 

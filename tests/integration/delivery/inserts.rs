@@ -45,12 +45,12 @@ async fn plain_insert_is_delivered_and_then_expires() {
     let insert = r#"INSERT INTO outbox (name, payload) VALUES ('placed', '{"order": 7}')"#;
     database.execute(insert).await;
     let sidecar = fixture.start();
-    fixture.wait_published().await;
+    fixture.wait_finished().await;
     database
         .execute(&format!("BEGIN; {insert}; ROLLBACK"))
         .await;
     database.execute(insert).await;
-    fixture.wait_published().await;
+    fixture.wait_finished().await;
 
     let (rows, requests) = (fixture.rows().await, fixture.requests("hook"));
     assert_eq!((rows.len(), requests.len()), (2, 2));
@@ -105,7 +105,7 @@ async fn payload_is_delivered_verbatim() {
         insert.execute(&fixture.sql().pool).await.unwrap();
     }
     let _sidecar = fixture.start();
-    fixture.wait_published().await;
+    fixture.wait_finished().await;
 
     let bodies = |sink| -> Vec<String> {
         let requests = fixture.requests(sink).into_iter();
@@ -162,7 +162,7 @@ async fn malformed_rows_are_reported_and_block_nothing() {
 
     let repair = format!("UPDATE {OUTBOX} SET payload = '[1, 2]', headers = NULL");
     fixture.sql().execute(&repair).await;
-    fixture.wait_published().await;
+    fixture.wait_finished().await;
     assert_eq!(
         (fixture.distinct("hook"), fixture.distinct("commit")),
         (5, 5)
@@ -181,10 +181,10 @@ async fn late_commit_with_lower_id_is_delivered() {
     let mut tx = Transaction::begin(&fixture).await;
     tx.insert("late").await;
     fixture.insert(row_with_id("early")).await;
-    fixture.wait_published().await;
+    fixture.wait_finished().await;
     tx.commit().await;
     fixture.insert(row_with_id("last")).await;
-    fixture.wait_published().await;
+    fixture.wait_finished().await;
 
     assert_eq!(fixture.distinct("hook"), 3);
     for sink in ["commit", "audit"] {

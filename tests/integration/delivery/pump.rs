@@ -207,7 +207,8 @@ async fn backlog_drains_in_one_poll() {
     // the queued rows.
     let limit = Duration::from_secs(55);
     created.wait_for(rows, limit).await;
-    fixture.wait_published().await;
+    let published = tokio::time::timeout(Duration::from_secs(30), fixture.wait_published()).await;
+    published.expect("the rows should be marked without waiting for a poll");
     outbox.run_once().await.unwrap();
     outbox.shutdown().await;
     assert_eq!(created.count(), rows);

@@ -82,7 +82,7 @@ async fn event_that_replaces_a_scheduled_one_is_delivered_instead() {
     let fixture = fixture.with_timers(200, heartbeat);
     fixture.write(1).await;
     let _sidecar = fixture.start();
-    fixture.wait_published().await;
+    fixture.wait_finished().await;
 
     let mut tx = Transaction::begin(&fixture).await;
     let due = now_millis() + 5000;
@@ -102,7 +102,7 @@ async fn event_that_replaces_a_scheduled_one_is_delivered_instead() {
     }
     tx.commit().await;
 
-    fixture.wait_published().await;
+    fixture.wait_finished().await;
     let messages = fixture.messages("hook");
     let reused = messages.iter().filter(|it| it["row"] == "r");
     let mut labels: Vec<_> = reused.map(|it| &it["label"]).collect();

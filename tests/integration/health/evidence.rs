@@ -130,7 +130,7 @@ async fn entity_labels_are_not_shown() {
     fixture.add_sink("some", "events = ['shop.orders.pl*']");
     fixture.write(1).await;
     let sidecar = fixture.start();
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
     for (sink, events) in [("all", "*"), ("some", "pl*")] {
         let line = wait_state(&fixture, sink, "healthy").await;
         assert_eq!(line["events"], json!([events]), "{line}");
@@ -191,7 +191,7 @@ async fn readme_sql_and_webhook_examples_combine() {
     fixture.run(init.split_once(' ').unwrap().1).await;
     let _sidecar = fixture.start();
     fixture.execute(readme_block(SQL, "sql")).await;
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
     assert_eq!(fixture.distinct("partner"), 1);
     wait_state(&fixture, "partner", "healthy").await;
 }

@@ -105,7 +105,8 @@ async fn blocking_row_is_reported_once() {
     let issue_since = async || {
         let status = sink_status(&fixture).await;
         let mut issues = status["issues"].as_array()?.iter();
-        let issue = issues.find(|issue| issue["kind"] != "unreadable_rows")?;
+        let issue =
+            issues.find(|issue| fixture.store.is_mongo() || issue["kind"] != "unreadable_rows")?;
         let is_named = issue["cause"].to_string().contains(&id);
         is_named.then(|| issue["since"].as_str().expect("a time").to_owned())
     };

@@ -42,7 +42,7 @@ async fn changing_registered_order_is_rejected() {
         let [line] = &sidecar.logs("`sink warehouse, order` (")[..] else {
             panic!("expected one error");
         };
-        for expected in [" line ", "discovered outboxes", "rename the sink"] {
+        for expected in ["toml line ", "discovered outboxes", "rename the sink"] {
             assert!(line.contains(expected), "{line}");
         }
         assert_eq!(fixture.store.registry().await, before);

@@ -30,7 +30,7 @@ async fn url_charset_does_not_alter_events() {
         let row = with(event(EVENT, TEXT), doc! { "_id": TEXT });
         fixture.insert(row).await;
         let _sidecar = fixture.start();
-        fixture.wait_published().await;
+        fixture.wait_finished().await;
         let message = &fixture.messages("hook")[0];
         assert_eq!([&message["row"], &message["data"]], [TEXT; 2], "{query}");
     });

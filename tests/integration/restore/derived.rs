@@ -5,7 +5,7 @@ use bson::{Document, doc};
 use mongodb::{IndexModel, options::IndexOptions};
 use test_support::{Fixture, OUTBOX, Reply, TIMEOUT, event, eventually, store_test, with};
 
-use super::{apply_ddl, count, initialized, new_fixture, truncate, wait_finished};
+use super::{apply_ddl, count, initialized, new_fixture, truncate};
 
 const ROWS: usize = 20;
 const DROP_DELIVERIES: &str = "DROP TABLE orders_outbox_deliveries";
@@ -41,7 +41,7 @@ async fn init_rebuilds_the_deliveries() {
     let entries = count(&fixture, "orders_outbox_deliveries WHERE sink = 'late'");
     assert_eq!(entries.await, ROWS as i64);
     let _sidecar = fixture.start();
-    wait_finished(&fixture).await;
+    fixture.wait_finished().await;
     assert_eq!(fixture.distinct("late"), ROWS);
     fixture.run("check").await;
 }
@@ -52,7 +52,7 @@ async fn relay_repairs_the_deliveries_that_printed_ddl_left_empty() {
     fixture.sql().execute(DROP_DELIVERIES).await;
     apply_ddl(&fixture, OUTBOX).await;
     let _sidecar = fixture.start();
-    wait_finished(&fixture).await;
+    fixture.wait_finished().await;
     assert_eq!(fixture.distinct("late"), ROWS);
 }
 
@@ -61,7 +61,7 @@ async fn stale_entries_are_ignored() {
     let fixture = partly_delivered("order = 'commit'").await;
     truncate(&fixture).await;
     let (new, _sidecar) = (fixture.write(1).await, fixture.start());
-    wait_finished(&fixture).await;
+    fixture.wait_finished().await;
     assert_eq!(fixture.received("late"), new);
     let status = fixture.run("status --json").await.json();
     let late = status.iter().find(|it| it["sink"] == "late");
@@ -172,7 +172,7 @@ async fn unknown_columns_and_fields_are_preserved() {
     assert_eq!(row.matches("kept").count(), 2, "{row}");
     assert!(row.contains("newer"), "{row}");
     fixture.hook.respond_with(|_| Reply::status(204));
-    wait_finished(&fixture).await;
+    fixture.wait_finished().await;
     assert_eq!(count(&fixture, "orders_outbox WHERE row_id = 7").await, 2);
     let traced = count(&fixture, "orders_outbox WHERE delivery LIKE '%trace%'");
     assert_eq!(traced.await, 1);

@@ -5,7 +5,7 @@ use std::path::Path;
 use tempfile::NamedTempFile;
 use test_support::{Fixture, OUTBOX, store_test};
 
-use super::{count, empty_fixture, initialized, wait_finished};
+use super::{count, empty_fixture, initialized};
 
 /// Runs a PostgreSQL tool whose last argument is `file`. Returns its stderr if it fails.
 async fn run_tool(fixture: &Fixture, command_line: &str, file: &Path) -> Result<(), String> {
@@ -41,7 +41,7 @@ async fn table_is_moved_without_its_functions() {
     target.sql().execute(&insert("after")).await;
 
     let _sidecar = target.start();
-    wait_finished(&target).await;
+    target.wait_finished().await;
     let requests = target.requests("keyed");
     let received = Vec::from_iter(requests.iter().map(|it| it.header("toa-row")));
     assert_eq!(received, ["before", "after"]);
@@ -67,7 +67,7 @@ async fn init_repairs_a_restore_that_raced_with_relays_and_writers() {
     // The backup has a backlog, and the sink `hook` for the events `a` only.
     let sidecar = start("['tea.pots.a']");
     emit("early", "a").await;
-    wait_finished(&fixture).await;
+    fixture.wait_finished().await;
     assert!(sidecar.stop().await.success());
     for id in ["backlog", "repeated", "reused"] {
         emit(id, "a").await;
@@ -79,7 +79,7 @@ async fn init_repairs_a_restore_that_raced_with_relays_and_writers() {
     database.execute(reset).await;
     let sidecar = start("['tea.pots.b']");
     emit("lost", "b").await;
-    wait_finished(&fixture).await;
+    fixture.wait_finished().await;
     assert!(sidecar.stop().await.success());
     let save = "CREATE TABLE saved AS TABLE outbox_meta; DROP TABLE outbox CASCADE";
     database.execute(save).await;
@@ -108,7 +108,7 @@ async fn init_repairs_a_restore_that_raced_with_relays_and_writers() {
     assert_eq!(count(&fixture, "outbox").await, 7);
 
     let _sidecar = start("['tea.pots.a', 'tea.pots.b']");
-    wait_finished(&fixture).await;
+    fixture.wait_finished().await;
     // Also `early`, `lost`, and the later `reused` under a new id.
     let ids = ["backlog", "repeated", "reused", "during", "after"];
     fixture.wait_received("hook", &ids).await;

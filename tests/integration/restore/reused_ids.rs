@@ -11,7 +11,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{count, initialized, new_fixture, truncate, wait_finished};
+use super::{count, initialized, new_fixture, truncate};
 
 /// Long enough to replace a row while its requests are open.
 const SLOW: Duration = Duration::from_secs(3);
@@ -51,7 +51,7 @@ async fn replace_in_flight(status: u16) {
     for sink in SINKS {
         wait_label(&fixture, sink, "new").await;
     }
-    wait_finished(&fixture).await;
+    fixture.wait_finished().await;
 }
 
 #[store_test(mongodb, sql, gate)]

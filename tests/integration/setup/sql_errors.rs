@@ -72,7 +72,7 @@ async fn relay_needs_no_ddl_privilege() {
     fixture.switch_user("SELECT, INSERT, UPDATE, DELETE").await;
     fixture.insert_sql("first").await;
     let _sidecar = fixture.start();
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
     for command in ["check", "config", "status"] {
         let output = format!("{:?}", fixture.run(command).await);
         assert!(!output.contains(SqlUser::PASSWORD), "{output}");

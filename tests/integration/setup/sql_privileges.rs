@@ -45,7 +45,7 @@ async fn documented_privileges_suffice_after_init_ordered() {
     fixture.url = relay.url;
     fixture.add_sink("keyed", "order = 'key'");
     let _sidecar = fixture.start();
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
     assert_eq!(fixture.distinct("keyed"), 2);
     fixture.run("check").await;
 }

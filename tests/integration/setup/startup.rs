@@ -110,7 +110,7 @@ async fn unusable_replica_identity_fails_check() {
     })
     .await;
     set_identity("outbox", "DEFAULT").await;
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
     eventually(TIMEOUT, "the sink is healthy", async || {
         let lines = fixture.run("status --json").await.json();
         let mut sinks = lines.iter().filter(|line| line["outbox"] == "outbox");

@@ -21,7 +21,7 @@ async fn printed_schema_works_without_auto_migrate() {
     fixture.url = fixture.sql().url.clone();
     fixture.add_sink("keyed", "order = 'key'");
     let _sidecar = fixture.clone().with("AUTO_MIGRATE", "false").start();
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
     let requests = fixture.requests("keyed");
     let numbers: Vec<_> = requests
         .iter()

@@ -68,7 +68,7 @@ async fn locked_registry_does_not_exhaust_the_server() {
     watch_stall(&fixture, &relays, &user, "refreshing the registry failed").await;
     drop(lock);
     fixture.insert_sql("after").await;
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
 }
 
 /// No server timeout ends such a commit, so the test waits for the relay's own.
@@ -87,7 +87,7 @@ async fn absent_synchronous_standby_does_not_exhaust_the_server() {
     watch_stall(&fixture, &relays, &user, "synchronous replica").await;
     require_standby("").await;
     fixture.insert_sql("after").await;
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
 }
 
 #[store_test(postgres, mariadb)]
@@ -119,7 +119,7 @@ async fn one_allowed_connection_is_enough() {
     for id in 0..20 {
         fixture.insert_sql(&id.to_string()).await;
     }
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
     sidecar.wait_page("/readyz", 200, "").await;
     assert_eq!(
         [fixture.distinct("hook"), fixture.distinct("second")],
@@ -144,7 +144,7 @@ async fn new_credentials_in_store_file_take_effect() {
     sidecar.signal(Signal::HUP);
     sidecar.wait_for_log("keeping the old one").await;
     fixture.insert_sql("before").await;
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
 
     let identified = match engine() {
         Engine::Postgres => "PASSWORD",
@@ -157,7 +157,7 @@ async fn new_credentials_in_store_file_take_effect() {
     })
     .await;
     fixture.insert_sql("after").await;
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
 
     fs::write(&file, format!("{}_other", fixture.sql().url)).unwrap();
     sidecar.wait_for_log("names another database").await;

@@ -19,8 +19,8 @@ async fn relays_follow_a_switchover() {
         sidecars.push(fixture.start());
         fixture.insert_sql("before").await;
     }
-    by_name.wait_drained().await;
-    by_list.wait_drained().await;
+    by_name.wait_finished().await;
+    by_list.wait_finished().await;
 
     primary.switch_over_to(&standby).await;
     sidecars[0].wait_page("/readyz", 503, "read-only").await;
@@ -46,7 +46,7 @@ async fn demoted_server_is_not_written_to() {
     fixture.insert_sql("waiting").await;
     assert_eq!(fixture.list_ids("--state outstanding").await, ["waiting"]);
     fixture.execute("SET GLOBAL read_only = 0").await;
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
 }
 
 /// Creates two outboxes with a row each, and makes the binary's user unable to read the second.

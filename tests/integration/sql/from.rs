@@ -62,7 +62,7 @@ async fn deliver(fixture: &mut Fixture) -> Vec<Value> {
     fixture.config =
         format!("[[sink]]\nname = 'file'\nkind = 'file'\npath = {path:?}\norder = 'commit'\n");
     let _sidecar = fixture.start();
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
     let lines = std::fs::read_to_string(path).unwrap();
     let messages = lines.lines().map(|it| serde_json::from_str(it).unwrap());
     messages.collect()

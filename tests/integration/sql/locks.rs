@@ -32,7 +32,7 @@ async fn frozen_relay_does_not_block_inserts() {
         .with_default_timers()
         .with("INTERVAL", "1s")
         .start();
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
     open.commit().await.unwrap();
 
     // The trigger holds up each of the relay's updates for as long as the test has the named lock.

@@ -197,7 +197,7 @@ async fn polls_use_indexes_and_inserts_never_wait() {
     // Register the sinks first, or the commit sink would start with all the finished rows.
     let sidecar = fixture.start();
     fixture.insert_sql("first").await;
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
     assert!(sidecar.stop().await.success());
     load(&fixture).await;
     fixture.hook.respond_with(|request| {

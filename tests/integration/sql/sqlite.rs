@@ -12,7 +12,7 @@ async fn second_relay_is_refused_until_the_first_dies() {
     let mut fixture = Fixture::empty().await.with_default_table().init().await;
     fixture.insert_sql("first").await;
     let sidecar = fixture.start();
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
     fixture.assert_fails("run", "another relay").await;
 
     let path = fixture.url.strip_prefix("sqlite:").unwrap();
@@ -32,7 +32,7 @@ async fn second_relay_waits_for_the_first_to_stop() {
     let fixture = Fixture::empty().await.with_default_table().init().await;
     fixture.insert_sql("first").await;
     let first = fixture.start();
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
     let second = fixture.start();
     second.wait_for_log("another relay").await;
     first.kill();
@@ -59,7 +59,7 @@ async fn size_limit_refuses_new_rows_and_evicts_none() {
     fill().await;
 
     let sidecar = fixture.start();
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
     assert!(sidecar.stop().await.success());
     assert_eq!(fixture.distinct("hook"), 8);
 
@@ -94,7 +94,7 @@ async fn many_processes_write_concurrently() {
     let fixture = Fixture::empty().await.with_default_table().init().await;
     fixture.insert_sql("first").await;
     let sidecar = fixture.clone().with_default_timers().start();
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
     let writers = [(); WRITERS].map(|()| {
         let mut command = child_test("sql::sqlite::child_process");
         command.env("WRITER_URL", &fixture.url);
@@ -103,7 +103,7 @@ async fn many_processes_write_concurrently() {
     for output in futures::future::join_all(writers).await {
         output.assert_code(0);
     }
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
     assert_eq!(fixture.distinct("hook"), 1 + WRITERS * ROWS_PER_WRITER);
     assert_eq!(sidecar.logs("ERROR"), [""; 0]);
 }
@@ -164,7 +164,7 @@ async fn replaced_file_is_reported_and_left_intact() {
         let expected = fs::read(&backup).unwrap();
         let sidecar = fixture.start();
         fixture.insert_sql("first").await;
-        fixture.wait_drained().await;
+        fixture.wait_finished().await;
         fixture.sql().pool.close().await;
 
         sidecar.signal(Signal::STOP);

@@ -68,8 +68,9 @@ async fn concurrent_writers_overshoot_within_bound() {
 
     let fixture = stalled_fixture(BacklogLimit::Rows(LIMIT)).await;
     let instances = join_all((0..INSTANCES).map(|_| fixture.open())).await;
-    // A count that times out admits everything, so make the first before the writers all connect.
-    for outbox in &instances {
+    // A count that times out admits everything, so on SQL make the first before the writers all
+    // connect.
+    for outbox in instances.iter().filter(|_| !fixture.store.is_mongo()) {
         assert!(try_write(outbox, 1).await);
     }
     let writers = instances

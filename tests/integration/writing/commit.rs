@@ -89,7 +89,7 @@ async fn unacknowledged_commit_times_out() {
         "data": { "failCommands": ["commitTransaction"], "writeConcernError": { "code": 91, "errmsg": "injected" } },
     })
     .await;
-    let result = tokio::time::timeout(TIMEOUT, insert_and_emit(&outbox, 1)).await;
+    let result = tokio::time::timeout(Duration::from_secs(30), insert_and_emit(&outbox, 1)).await;
     set.clear_fail_point().await;
     assert!(
         matches!(result, Ok(Err(Error::OutcomeUnknown { .. }))),
@@ -118,7 +118,7 @@ async fn commit_without_majority_times_out() {
         secondary.run_command(command).await.unwrap();
     };
     set_stall("alwaysOn").await;
-    let result = tokio::time::timeout(TIMEOUT, insert_and_emit(&outbox, 1)).await;
+    let result = tokio::time::timeout(Duration::from_secs(30), insert_and_emit(&outbox, 1)).await;
     set_stall("off").await;
     assert!(
         matches!(result, Ok(Err(Error::OutcomeUnknown { .. }))),

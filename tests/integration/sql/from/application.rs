@@ -18,7 +18,7 @@ async fn deleted_rows_are_delivered_and_rolled_back_ones_are_not() {
     fixture.execute(&script).await;
     assert_eq!(copied_ids(&fixture).await, ["deleted"]);
     let _sidecar = fixture.start();
-    fixture.wait_drained().await;
+    fixture.wait_finished().await;
     assert_eq!(fixture.distinct("hook"), 1);
 }
 
