@@ -17,7 +17,7 @@ jobs:
   test:
     name: Lint and test
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     # As root on Debian, .ci/run installs its own prerequisites. The Rust version is pinned, because
     # each release adds Clippy lints.
     container:

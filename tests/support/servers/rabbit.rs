@@ -133,7 +133,10 @@ impl Rabbit {
 
     /// Runs `rabbitmqctl` and returns its stdout, or its stderr on failure.
     pub async fn ctl(&self, args: &[&str]) -> Result<String, String> {
-        let output = tokio::process::Command::new(child_process::script_path("rabbit.sh"))
+        // Erlang yields so often that it takes minutes to start beside busy tests. In its own
+        // session, the scheduler gives it its own share of the CPU.
+        let output = tokio::process::Command::new("setsid")
+            .arg(child_process::script_path("rabbit.sh"))
             .arg(self.process.dir())
             .arg(self.port.to_string())
             .args(["rabbitmqctl", "--quiet"])
