@@ -77,7 +77,8 @@ async fn count(fixture: &Fixture, rows: &str) -> i64 {
 /// Empties the outbox and restarts its ids. Leaves its deliveries where the database allows it.
 async fn truncate(fixture: &Fixture) {
     let Store::Sql(database) = &fixture.store else {
-        return drop(fixture.collection().delete_many(doc! {}).await.unwrap());
+        fixture.collection().delete_many(doc! {}).await.unwrap();
+        return;
     };
     let statement = match database.engine {
         Engine::Postgres => {
