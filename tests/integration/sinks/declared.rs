@@ -81,7 +81,11 @@ async fn lagging_webhook_catches_up() {
     let ids = fixture.insert_all(rows.collect()).await;
     created.wait_for(ids.len(), TIMEOUT).await;
     fixture.wait_published().await;
-    assert_received(&fixture, "hook", &ids);
+    // `received` omits delayed replies, and all of these accept the request.
+    let requests = fixture.hook.requests();
+    for id in &ids {
+        assert!(requests.iter().any(|it| it.text().contains(id)), "{id}");
+    }
     sidecar.stop().await;
 }
 
