@@ -6,7 +6,7 @@
 #
 # The groups are those of prerequisites.sh, and are all checked before anything is downloaded.
 # `clients` also installs the Python and Node libraries, `examples` the migration tools, `debezium`
-# Debezium and Kafka Connect, and `deny` cargo-deny, and `nextest` cargo-nextest. `promtool` installs
+# Debezium and Kafka Connect, `deny` cargo-deny, and `nextest` cargo-nextest. `promtool` installs
 # .servers/promtool, and `sql` PostgreSQL, PgBouncer, MySQL and MariaDB. `kafka` installs Kafka from
 # Maven Central, and `nats` builds the NATS server with Go. `broker-clients` installs the Python and
 # Node clients of both.
