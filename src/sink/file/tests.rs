@@ -104,7 +104,7 @@ async fn partial_line_longer_than_chunk_is_truncated() {
     assert_eq!(rows(&path(&dir)), ["0", "1"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn locked_file_is_unavailable_until_released() {
     let dir = TempDir::new().unwrap();
     let first = open(&dir).await;

@@ -20,6 +20,13 @@ async fn send_one(http: &Http) -> Result<Vec<Outcome>, BatchError> {
 }
 
 #[tokio::test]
+async fn default_limits_are_32_single_messages() {
+    let server = WebhookServer::start().await;
+    let limits = builder(&server).build().unwrap().limits();
+    assert_eq!((limits.batch_size, limits.concurrency), (1, 32));
+}
+
+#[tokio::test]
 async fn single_message_has_raw_body_and_metadata_headers() {
     let server = WebhookServer::start().await;
     let http = builder(&server).build().unwrap();

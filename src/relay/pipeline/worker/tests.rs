@@ -168,6 +168,17 @@ async fn batches_respect_size_bytes_and_concurrency() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn hanging_requests_stop_at_the_concurrency_ceiling() {
+    let outbox = single().start(poisoned(|row| row >= 200, hang));
+    // Prompt responses raise the limit to its ceiling.
+    outbox.seed(200);
+    outbox.wait_delivered(200, secs(10)).await;
+    outbox.seed(50);
+    sleep(secs(1)).await;
+    assert_eq!(outbox.calls().len(), 200 + 32);
+}
+
+#[tokio::test(start_paused = true)]
 async fn zero_limits_count_as_one() {
     let outbox = Setup::new(0, 0).start(accept);
     outbox.seed(3);

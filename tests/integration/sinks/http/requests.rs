@@ -1,6 +1,6 @@
 //! Concurrency, signatures, credentials and proxies of requests.
 
-use std::{fs, process::Stdio, time::Duration};
+use std::{fs, process::Stdio};
 
 use serde_json::json;
 use test_support::{Fixture, Reply, TIMEOUT, WebhookServer, eventually, store_test};
@@ -28,8 +28,6 @@ async fn default_sends_up_to_32_single_messages_concurrently() {
     fixture.hook.respond_with(|_| Reply::Hang);
     emit(&outbox, 50..100).await;
     wait_requests(&fixture, 50 + 32).await;
-    // Gives a 33rd request time to arrive.
-    tokio::time::sleep(Duration::from_millis(200)).await;
     let requests = fixture.hook.requests();
     assert_eq!(requests.len(), 50 + 32);
     for request in requests {
