@@ -8,38 +8,27 @@ mod examples;
 mod sql;
 mod writers;
 
-use std::{collections::HashSet, fs, os::unix::fs::PermissionsExt, path::Path};
+use std::{collections::HashSet, path::Path};
 
-use bson::doc;
 use serde_json::Value;
 use test_support::{Mongo, ReplicaSet, is_soak, shared, shared_rabbit, store_test};
 use tokio::process::Command;
 
-async fn start_auth_mongo() -> ReplicaSet {
-    let key = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&key, "testkeyfile").unwrap();
-    fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
-    let args = ["--auth", "--keyFile", key.path().to_str().unwrap()];
-    let mongo = ReplicaSet::start_with(1, &args).await;
-    // MongoDB's localhost exception allows creating the first user without authentication.
-    let admin = doc! { "createUser": "admin", "pwd": "hunter2", "roles": ["root"] };
-    let client = mongo.client().await;
-    client.database("admin").run_command(admin).await.unwrap();
-    mongo
-}
+use crate::common::{PASSWORD, start_auth_mongo};
 
 /// Runs `command` in `packages/<dir>` against MongoDB and RabbitMQ.
 async fn assert_succeeds(dir: &str, command: &[&str]) {
     // A killed consumer leaves a transaction open, blocking others until MongoDB aborts it.
     let args = ["--setParameter", "transactionLifetimeLimitSeconds=3"];
+    let key_dir = tempfile::tempdir().unwrap();
     let (mongo, auth_mongo, standalone, rabbit) = tokio::join!(
         shared("clients-mongodb", ReplicaSet::start_with(1, &args)),
-        shared("clients-auth-mongodb", start_auth_mongo()),
+        shared("clients-auth-mongodb", start_auth_mongo(key_dir.path())),
         shared("standalone-mongodb", Mongo::standalone()),
         shared_rabbit(),
     );
     let port = auth_mongo.port(0);
-    let auth_uri = format!("mongodb://admin:hunter2@127.0.0.1:{port}/?replicaSet=rs0");
+    let auth_uri = format!("mongodb://admin:{PASSWORD}@127.0.0.1:{port}/?replicaSet=rs0");
     let env: [(&str, &str); 4] = [
         ("TOA_OUTBOX_MONGODB", &mongo.uri()),
         // The READMEs' examples have fixed names for their queues.

@@ -57,9 +57,7 @@ async fn with_broker(fixture: Fixture) -> Fixture {
 /// Returns a library that accepts rows before it is opened, and owns the lanes of `sinks` at once.
 async fn library(sinks: &[&str]) -> Library {
     let library = Library::new().await;
-    if !library.store.is_mongo() {
-        library.run(&["init", &library.outbox]).await;
-    }
+    library.create_table().await;
     if !sinks.is_empty() {
         library.store.create_groups(sinks).await;
     }

@@ -30,7 +30,7 @@ use test_support::{
 };
 use toa_outbox::{Event, Label, Sink, SinkOptions};
 
-use crate::common::{Library, Service};
+use crate::common::{Library, Service, seeded::named_row};
 use recording_sink::RecordingSink;
 
 const SINK: &str = "warehouse";
@@ -55,7 +55,7 @@ async fn with_sink(options: &str) -> Fixture {
 async fn without_outbox(options: &str) -> Fixture {
     // Tests assert zero duplicates, so the lease must not expire on a busy machine.
     let fixture = Fixture::empty().await.with_timers(500, 2000);
-    create_table(&fixture).await;
+    fixture.create_table().await;
     create_groups(fixture.with_sink(SINK, options)).await
 }
 
@@ -73,15 +73,8 @@ async fn library() -> Library {
 async fn library_on(fixture: Fixture) -> Library {
     let mut library = Library::on(&create_groups(fixture).await);
     library.component = library.bare_component().labels([Label::sync()]);
-    create_table(&library).await;
+    library.create_table().await;
     library
-}
-
-/// Creates the table on a SQL store. On every store, an outbox is discovered with its first row.
-async fn create_table(fixture: &Fixture) {
-    if !fixture.store.is_mongo() {
-        fixture.clone().init().await;
-    }
 }
 
 async fn open(library: &Library, sink: &(impl Sink + Clone), options: SinkOptions) -> Service {
@@ -109,10 +102,6 @@ fn changes(fixture: &Fixture, count: usize) -> Vec<Document> {
         Store::Sql(_) => event(EVENT, &state),
     };
     (0..count).map(change).collect()
-}
-
-fn named_row(id: &str) -> Document {
-    with(event(EVENT, 1), doc! { "_id": id })
 }
 
 /// Inserts rows with random UUIDs and returns their ids in commit order.

@@ -9,8 +9,9 @@ mod library;
 mod malformed;
 mod redaction;
 
-use bson::{Binary, Document, doc, spec::BinarySubtype};
-use test_support::{EVENT, event, with};
+use bson::{Binary, spec::BinarySubtype};
+
+use crate::common::seeded::named_row;
 
 const PROTOBUF: &str = "application/x-protobuf; proto=shop.Order";
 
@@ -26,9 +27,4 @@ fn samples() -> [(&'static str, &'static str, Vec<u8>); 3] {
 fn binary(bytes: &[u8]) -> Binary {
     let (subtype, bytes) = (BinarySubtype::Generic, bytes.into());
     Binary { subtype, bytes }
-}
-
-/// Returns the row of a named event with this id.
-fn named_row(id: &str) -> Document {
-    with(event(EVENT, 1), doc! { "_id": id })
 }

@@ -68,12 +68,6 @@ async fn wait_names(fixture: &Fixture, sink: &str, ids: &[String]) -> Vec<String
     Vec::from_iter(BTreeSet::from_iter(messages.iter().map(name)))
 }
 
-/// Counts `rows`, which is a SQL table with an optional `WHERE` clause.
-async fn count(fixture: &Fixture, rows: &str) -> i64 {
-    let query = format!("SELECT count(*) FROM {rows}");
-    fixture.sql().count(&query).await
-}
-
 /// Empties the outbox and restarts its ids. Leaves its deliveries where the database allows it.
 async fn truncate(fixture: &Fixture) {
     let Store::Sql(database) = &fixture.store else {

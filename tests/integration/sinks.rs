@@ -42,13 +42,6 @@ async fn steady(sinks: &[&str]) -> Fixture {
     fixture
 }
 
-/// Creates the outbox on a SQL store. On MongoDB, the first row does that.
-async fn create_table(fixture: &Fixture) {
-    if !fixture.store.is_mongo() {
-        fixture.run(&["init", &fixture.outbox]).await;
-    }
-}
-
 /// Commits one event per number, which is its key and the `n` of its payload.
 async fn emit(outbox: &Service, numbers: Range<usize>) {
     for n in numbers {
@@ -65,7 +58,7 @@ fn numbered(name: &str, key: impl Into<Bson>, n: usize, padding: usize) -> Docum
 
 /// Inserts one two-minute-old row per size, with that many bytes of text. They are numbered from 0.
 async fn seed(fixture: &Fixture, sizes: impl IntoIterator<Item = usize>) {
-    create_table(fixture).await;
+    fixture.create_table().await;
     let start = now_millis() - 120_000;
     let rows = sizes.into_iter().enumerate().map(|(n, size)| {
         let fields = doc! { "lane": n as i32 % 128, "pending": start + n as i64 };

@@ -4,7 +4,7 @@ use std::{ops::Deref, time::Duration};
 
 use sqlx::Pool;
 use test_support::{Fixture, Store, TestConsumer, shared_rabbit, sql::Engine};
-use toa_outbox::{Component, Label, Outbox, Settings, SqlOutbox};
+use toa_outbox::{Amqp, Component, Label, Outbox, Settings, SqlOutbox};
 
 use super::{AnyBuilder, Service};
 
@@ -102,6 +102,14 @@ impl Library {
                 Engine::Sqlite => sql!(Sqlite, &database.url),
             },
         }
+    }
+
+    /// Returns a builder with a connected broker, whose polls are an hour apart.
+    pub async fn builder_without_polls(&mut self) -> AnyBuilder {
+        self.settings.interval = Duration::from_secs(3600);
+        let amqp = Amqp::start(&self.settings).unwrap();
+        amqp.connected().await;
+        self.builder().amqp(&amqp)
     }
 
     /// Opens the outbox with only the default sink.

@@ -23,6 +23,11 @@ pub fn created(fixture: &Fixture, id: impl Into<Bson>, seconds: i64) -> Document
     renamed(due(id, seconds), "created")
 }
 
+/// Returns the row of a named event with this id.
+pub fn named_row(id: &str) -> Document {
+    with(event(EVENT, 1), doc! { "_id": id })
+}
+
 /// Sets the name of a named event.
 pub fn renamed(mut row: Document, name: &str) -> Document {
     row.get_document_mut("event").unwrap().insert("name", name);

@@ -1,25 +1,14 @@
 //! The cost of a poll on MongoDB does not depend on the rows that it does not return.
 
-use std::time::Duration;
-
 use bson::{Bson, DateTime, Document, doc};
 use futures::TryStreamExt;
 use test_support::{is_soak, now_millis, state, store_test};
-use toa_outbox::Amqp;
 
 use super::{RecordingSink, created_rows, library};
-use crate::common::{AnyBuilder, Library, Service};
+use crate::common::{Library, Service};
 
 /// Number of polls to profile.
 const POLLS: usize = 5;
-
-/// Returns a builder with a connected broker, for an outbox that polls only in `run_once`.
-async fn manual_builder(fixture: &mut Library) -> AnyBuilder {
-    fixture.settings.interval = Duration::from_secs(3600);
-    let amqp = Amqp::start(&fixture.settings).unwrap();
-    amqp.connected().await;
-    fixture.builder().amqp(&amqp)
-}
 
 async fn seed_with(fixture: &Library, count: usize, fields: Document) {
     for start in (0..count).step_by(10_000) {
@@ -58,7 +47,7 @@ async fn poll_examines_only_returned_rows() {
         state::published_fields(DateTime::now()),
     )
     .await;
-    let outbox = manual_builder(&mut fixture).await.open().await.unwrap();
+    let outbox = fixture.builder_without_polls().await.open().await.unwrap();
     // Queries with a projection come from the metrics gauges.
     let namespace = fixture.collection().namespace().to_string();
     let filter =
@@ -135,7 +124,8 @@ async fn poll_skips_undeliverable_rows() {
         .await
         .with_long_lease();
     let builder =
-        manual_builder(&mut fixture)
+        fixture
+            .builder_without_polls()
             .await
             .sink("well", &["*"], RecordingSink::accepting());
     let outbox = builder.open().await.unwrap();

@@ -10,7 +10,7 @@ use super::*;
 async fn ordered_sink_has_no_duplicates_on_new_outbox() {
     let fixture = Fixture::empty().await.with_timers(500, 2000);
     let fixture = fixture.with_sink(SINK, COMMIT);
-    create_table(&fixture).await;
+    fixture.create_table().await;
     let sidecar = start_without_outbox(&fixture).await;
     let (mut ids, start) = (Vec::new(), Instant::now());
     while start.elapsed() < Duration::from_secs(10) {
@@ -72,7 +72,7 @@ async fn new_collection_gets_its_own_cursor() {
     let sidecar = fixture.start();
     fixture.wait_distinct(SINK, 1).await;
     let other = fixture.sibling("tea_pots_outbox");
-    create_table(&other).await;
+    other.create_table().await;
     other.write(20).await;
     fixture.wait_distinct(SINK, 21).await;
     let latest = other.write(5).await;

@@ -1,13 +1,11 @@
 //! `replay` of delivered and outstanding rows.
 
-use std::sync::{Arc, Mutex};
-
 use bson::doc;
 use test_support::{Fixture, Reply, TIMEOUT, eventually, row, state, store_test};
-use toa_outbox::{BatchError, Message, Outcome, RetryPolicy, Sink, SinkOptions};
+use toa_outbox::{RetryPolicy, SinkOptions};
 
 use crate::common::{
-    Behavior, Library, MockSink,
+    Behavior, Collector, Library, MockSink,
     seeded::{due, outstanding_for, published, rows_in_every_state},
 };
 
@@ -148,19 +146,9 @@ async fn replayed_row_lags_only_since_the_replay() {
     assert!((0..3600).contains(&seconds), "{sink}");
 }
 
-#[derive(Clone, Default)]
-struct RecordingSink(Arc<Mutex<Vec<Message>>>);
-
-impl Sink for RecordingSink {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
-        self.0.lock().unwrap().extend_from_slice(batch);
-        Ok(vec![Outcome::Delivered; batch.len()])
-    }
-}
-
 #[store_test(mongodb)]
 async fn audit_replay_sends_full_event() {
-    let (library, sink) = (Library::new().await, RecordingSink::default());
+    let (library, sink) = (Library::new().await, Collector::default());
     library.store.create_groups(&["audit"]).await;
     let options = SinkOptions::audit().retry(RetryPolicy::backoff());
     let builder = library.builder();
@@ -170,7 +158,7 @@ async fn audit_replay_sends_full_event() {
     library.wait_published().await;
     library.replay(&id, "audit/created").await;
     let [first, second] = eventually(TIMEOUT, "the row is replayed", async || {
-        <[_; 2]>::try_from(sink.0.lock().unwrap().clone()).ok()
+        <[_; 2]>::try_from(sink.messages()).ok()
     })
     .await;
     assert!(!first.is_replay() && second.is_replay());

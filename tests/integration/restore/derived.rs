@@ -5,7 +5,7 @@ use bson::{Document, doc};
 use mongodb::{IndexModel, options::IndexOptions};
 use test_support::{Fixture, OUTBOX, Reply, TIMEOUT, event, eventually, store_test, with};
 
-use super::{apply_ddl, count, initialized, new_fixture, truncate};
+use super::{apply_ddl, initialized, new_fixture, truncate};
 
 const ROWS: usize = 20;
 const DROP_DELIVERIES: &str = "DROP TABLE orders_outbox_deliveries";
@@ -38,7 +38,7 @@ async fn init_rebuilds_the_deliveries() {
 
     fixture.sql().execute(DROP_DELIVERIES).await;
     let fixture = fixture.init().await;
-    let entries = count(&fixture, "orders_outbox_deliveries WHERE sink = 'late'");
+    let entries = fixture.count_sql("orders_outbox_deliveries WHERE sink = 'late'");
     assert_eq!(entries.await, ROWS as i64);
     let _sidecar = fixture.start();
     fixture.wait_finished().await;
@@ -69,7 +69,7 @@ async fn stale_entries_are_ignored() {
 
     fixture.run("check").await.line("rows that are gone");
     let fixture = fixture.init().await;
-    assert_eq!(count(&fixture, "orders_outbox_deliveries").await, 0);
+    assert_eq!(fixture.count_sql("orders_outbox_deliveries").await, 0);
 }
 
 #[store_test(sql, gate)]
@@ -138,7 +138,7 @@ async fn init_recounts_the_usage() {
     fixture.sql().execute(loss).await;
     fixture.assert_fails("check", "outbox_usage").await;
     let fixture = fixture.init().await;
-    let usage = count(&fixture, "orders_outbox_usage WHERE bytes = 2");
+    let usage = fixture.count_sql("orders_outbox_usage WHERE bytes = 2");
     assert_eq!(usage.await, 1);
 }
 
@@ -173,8 +173,8 @@ async fn unknown_columns_and_fields_are_preserved() {
     assert!(row.contains("newer"), "{row}");
     fixture.hook.respond_with(|_| Reply::status(204));
     fixture.wait_finished().await;
-    assert_eq!(count(&fixture, "orders_outbox WHERE row_id = 7").await, 2);
-    let traced = count(&fixture, "orders_outbox WHERE delivery LIKE '%trace%'");
+    assert_eq!(fixture.count_sql("orders_outbox WHERE row_id = 7").await, 2);
+    let traced = fixture.count_sql("orders_outbox WHERE delivery LIKE '%trace%'");
     assert_eq!(traced.await, 1);
     fixture.run("check").await;
 }

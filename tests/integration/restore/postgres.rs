@@ -5,7 +5,7 @@ use std::path::Path;
 use tempfile::NamedTempFile;
 use test_support::{Fixture, OUTBOX, store_test};
 
-use super::{count, empty_fixture, initialized};
+use super::{empty_fixture, initialized};
 
 /// Runs a PostgreSQL tool whose last argument is `file`. Returns its stderr if it fails.
 async fn run_tool(fixture: &Fixture, command_line: &str, file: &Path) -> Result<(), String> {
@@ -102,10 +102,10 @@ async fn init_repairs_a_restore_that_raced_with_relays_and_writers() {
         "outbox_keys WHERE seq = 5",
         "pg_constraint WHERE contype = 'f'",
     ] {
-        assert_eq!(count(&fixture, rows).await, 1, "{rows}");
+        assert_eq!(fixture.count_sql(rows).await, 1, "{rows}");
     }
     emit("after", "a").await;
-    assert_eq!(count(&fixture, "outbox").await, 7);
+    assert_eq!(fixture.count_sql("outbox").await, 7);
 
     let _sidecar = start("['tea.pots.a', 'tea.pots.b']");
     fixture.wait_finished().await;

@@ -11,7 +11,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{count, initialized, new_fixture, truncate};
+use super::{initialized, new_fixture, truncate};
 
 /// Long enough to replace a row while its requests are open.
 const SLOW: Duration = Duration::from_secs(3);
@@ -176,6 +176,6 @@ async fn partitioned_table_delivers_both_rows_of_one_event_id() {
         fixture.wait_listed_ids(filter, ids).await;
     }
     let dead = "orders_outbox WHERE state = 2 AND name = 'rejected'";
-    assert_eq!(count(&fixture, dead).await, 1);
+    assert_eq!(fixture.count_sql(dead).await, 1);
     output.line("several rows with one event_id");
 }

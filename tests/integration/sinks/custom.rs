@@ -2,8 +2,6 @@
 
 use std::{
     collections::HashSet,
-    fs,
-    os::unix::fs::PermissionsExt,
     sync::{
         Arc, Mutex,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -15,10 +13,9 @@ use bson::{Document, doc};
 use futures::TryStreamExt;
 use mongodb::Client;
 use test_support::{
-    EVENT, Fixture, ReplicaSet, TIMEOUT, eventually, exclusive_mongo, is_soak, row, state,
-    store_test,
+    EVENT, Fixture, TIMEOUT, eventually, exclusive_mongo, is_soak, row, state, store_test,
 };
-use toa_outbox::{Amqp, BatchError, Error, Event, Label, Limits, Message, Outcome, Sink};
+use toa_outbox::{BatchError, Error, Event, Label, Limits, Message, Outcome, Sink};
 use tokio::sync::Notify;
 
 use super::{
@@ -26,7 +23,7 @@ use super::{
     harness::{MockSink, SinkHarness, message_id},
     library, retry_forever, seed,
 };
-use crate::common::{AnyBuilder, DAY, Library, Service};
+use crate::common::{DAY, Library, PASSWORD, Service, start_auth_mongo};
 
 /// Number of polls to profile.
 const POLLS: usize = 5;
@@ -125,14 +122,6 @@ async fn wait_notified(notify: &Notify) {
     result.expect("the sink is called");
 }
 
-/// Returns a builder with a connected broker, whose polls are an hour apart.
-async fn without_polls(fixture: &mut Library) -> AnyBuilder {
-    fixture.settings.interval = Duration::from_secs(3600);
-    let amqp = Amqp::start(&fixture.settings).unwrap();
-    amqp.connected().await;
-    fixture.builder().amqp(&amqp)
-}
-
 /// Returns the queries of [`POLLS`] polls, except those of the gauges, which have a projection.
 async fn profile_polls(fixture: &Library, outbox: &Service) -> Vec<Document> {
     let database = fixture.mongo();
@@ -157,7 +146,10 @@ async fn poll_skips_backlog_of_throttled_sink() {
     let mut fixture = library(&["throttled"]).await.with_broker().await;
     let called = Arc::new(Notify::new());
     let open = async |fixture: &mut Library| {
-        let (builder, sink) = (without_polls(fixture).await, ThrottledSink(called.clone()));
+        let (builder, sink) = (
+            fixture.builder_without_polls().await,
+            ThrottledSink(called.clone()),
+        );
         let builder = builder.sink_with("throttled", &["*"], sink, retry_forever());
         builder.open().await.unwrap()
     };
@@ -215,21 +207,13 @@ async fn hanging_sink_does_not_block_recovering_sink() {
 /// Without registry access, the relay could complete rows without delivering them to every sink.
 #[store_test(mongodb)]
 async fn open_fails_without_registry_privileges() {
-    let key = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&key, "test replica set key").unwrap();
-    fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
-    let set =
-        ReplicaSet::start_with(1, &["--auth", "--keyFile", key.path().to_str().unwrap()]).await;
+    let dir = tempfile::tempdir().unwrap();
+    let set = start_auth_mongo(dir.path()).await;
     let uri = |name: &str| {
         let port = set.port(0);
-        format!("mongodb://{name}:secret@127.0.0.1:{port}/?replicaSet=rs0&authSource=admin")
+        format!("mongodb://{name}:{PASSWORD}@127.0.0.1:{port}/?replicaSet=rs0&authSource=admin")
     };
-    let create_user = async |client: Client, role: &str| {
-        let user = doc! { "createUser": role, "pwd": "secret", "roles": [role] };
-        client.database("admin").run_command(user).await.unwrap();
-    };
-    create_user(set.client().await, "root").await;
-    let admin = Client::with_uri_str(uri("root")).await.unwrap();
+    let admin = Client::with_uri_str(uri("admin")).await.unwrap();
     let fixture = Library::on(&Fixture::on_mongo(&uri("limited")).await);
     let privilege = doc! {
         "resource": { "db": &fixture.name, "collection": "" },
@@ -237,7 +221,8 @@ async fn open_fails_without_registry_privileges() {
     };
     let role = doc! { "createRole": "limited", "roles": [], "privileges": [privilege] };
     admin.database("admin").run_command(role).await.unwrap();
-    create_user(admin, "limited").await;
+    let user = doc! { "createUser": "limited", "pwd": PASSWORD, "roles": ["limited"] };
+    admin.database("admin").run_command(user).await.unwrap();
 
     let builder = fixture.builder().sink("hook", &["*"], MockSink::default());
     let message = match builder.open().await.err() {
@@ -310,7 +295,7 @@ async fn partial_delivery_is_recorded_while_sink_hangs() {
     fixture.component = fixture
         .bare_component()
         .labels([Label::created(), Label::sync()]);
-    let builder = without_polls(&mut fixture).await;
+    let builder = fixture.builder_without_polls().await;
     let outbox = builder
         .sink("half", &["*"], SyncHangingSink)
         .open()

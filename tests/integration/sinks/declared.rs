@@ -6,7 +6,6 @@ use bson::doc;
 use test_support::{EVENT, Fixture, Reply, TIMEOUT, row, store_test};
 
 use super::{
-    create_table,
     file::{assert_file_has, file_sink},
     steady,
 };
@@ -25,7 +24,7 @@ fn assert_received(fixture: &Fixture, sink: &str, ids: &[String]) {
 #[ignore = "needs RabbitMQ"]
 async fn hung_webhook_does_not_delay_other_sinks() {
     let fixture = steady(&["amqp", "hook", "log"]).await.with_broker().await;
-    create_table(&fixture).await;
+    fixture.create_table().await;
     let consumer = fixture.consumer(EVENT).await;
     let path = fixture.dir().join("orders.jsonl");
     fixture.hook.respond_with(|_| Reply::Hang);
@@ -145,12 +144,12 @@ async fn start_now_delivers_first_events_of_database() {
 #[ignore = "needs RabbitMQ"]
 async fn webhook_receives_first_events_of_new_collection() {
     let fixture = steady(&["amqp", "hook"]).await.with_broker().await;
-    create_table(&fixture).await;
+    fixture.create_table().await;
     fixture.write(1).await;
     let sidecar = fixture.start_with(&fixture.sink("hook", "start = 'now'"));
     fixture.wait_published().await;
     let other = fixture.sibling("invoices_outbox");
-    create_table(&other).await;
+    other.create_table().await;
     let ids = other.write(3).await;
     other.wait_published().await;
     assert_received(&fixture, "hook", &ids);

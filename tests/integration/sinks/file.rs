@@ -12,7 +12,6 @@ use test_support::{EVENT, Fixture, TIMEOUT, eventually, store_test};
 use toa_outbox::JsonLines;
 
 use super::{
-    create_table,
     harness::{Behavior, SinkHarness, assert_conforms},
     number, steady,
 };
@@ -48,7 +47,7 @@ pub async fn assert_file_has(path: &Path, ids: &[String]) {
 #[store_test(mongodb, sql)]
 async fn file_sink_works_without_broker() {
     let fixture = steady(&["log"]).await;
-    create_table(&fixture).await;
+    fixture.create_table().await;
     let path = fixture.dir().join("orders.jsonl");
     let mut ids = fixture.write(20).await;
     let sidecar = fixture.start_with(&file_sink(&path, &fixture.exchange("*")));
@@ -64,7 +63,7 @@ async fn file_sink_works_without_broker() {
 /// Returns a fixture whose sink has one attempt per message, and the path that it writes to.
 async fn logging_fixture(name: &str) -> (Fixture, PathBuf) {
     let mut fixture = steady(&["log", "amqp"]).await.with("INTERVAL", 500);
-    create_table(&fixture).await;
+    fixture.create_table().await;
     let path = fixture.dir().join(name);
     fixture.config = file_sink(&path, "*") + "max_attempts = 1\n";
     (fixture, path)

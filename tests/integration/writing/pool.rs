@@ -18,22 +18,12 @@ use mongodb::{
 };
 use sqlx::postgres::PgPoolOptions;
 use test_support::{Fixture, TIMEOUT, eventually, store_test};
-use toa_outbox::{
-    BatchError, Component, Event, Message, Outbox, Outcome, Settings, Sink, SinkOptions, SqlOutbox,
-};
+use toa_outbox::{Component, Event, Outbox, Settings, SinkOptions, SqlOutbox};
+
+use crate::common::Collector;
 
 /// The default size of the driver's pool.
 const OUTBOXES: usize = 10;
-
-#[derive(Clone, Default)]
-struct Counter(Arc<AtomicUsize>);
-
-impl Sink for Counter {
-    async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
-        self.0.fetch_add(batch.len(), Relaxed);
-        Ok(vec![Outcome::Delivered; batch.len()])
-    }
-}
 
 /// Each outbox has three change streams: for key order, commit order and a subscription.
 #[store_test(mongodb)]
@@ -66,7 +56,7 @@ async fn idle_change_streams_hold_no_connections() {
         .unwrap()
         .database(&fixture.name);
     fixture.store.create_groups(&["keyed", "commit"]).await;
-    let (sink, mut outboxes, mut subscriptions) = (Counter::default(), Vec::new(), Vec::new());
+    let (sink, mut outboxes, mut subscriptions) = (Collector::default(), Vec::new(), Vec::new());
     for number in 0..OUTBOXES {
         let component = Component::new("tea", format!("pots{number}")).ordered(true);
         let outbox = Outbox::builder(&database, component, Settings::default())
@@ -100,7 +90,7 @@ async fn idle_change_streams_hold_no_connections() {
         write.await.unwrap();
     }
     eventually(TIMEOUT, "both sinks get every event", async || {
-        sink.0.load(Relaxed) >= 2 * OUTBOXES
+        sink.messages().len() >= 2 * OUTBOXES
     })
     .await;
     join_all(outboxes.iter().map(Outbox::shutdown)).await;

@@ -7,7 +7,7 @@ use test_support::{
 };
 use toa_outbox::{Amqp, Settings, SinkOptions};
 
-use crate::sinks::{create_table, emit, library, steady};
+use crate::sinks::{emit, library, steady};
 
 const DEFAULT_TABLE: &str = "[[sink]]\nname = 'amqp'\nkind = 'amqp'\n";
 
@@ -72,7 +72,7 @@ async fn one_broker_is_paused_while_another_delivers_in_commit_order() {
 #[ignore = "needs RabbitMQ"]
 async fn backlog_survives_switch_between_shorthand_and_table() {
     let fixture = steady(&["amqp"]).await.with_broker().await;
-    create_table(&fixture).await;
+    fixture.create_table().await;
     let consumer = fixture.consumer(EVENT).await;
     let with_events = format!("{DEFAULT_TABLE}events = ['*']\nstart = 'now'\n");
     for (round, toml) in ["", DEFAULT_TABLE, &with_events, ""].iter().enumerate() {

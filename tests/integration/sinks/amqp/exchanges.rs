@@ -9,13 +9,13 @@ use test_support::{
 };
 use tokio::time::sleep;
 
-use crate::sinks::{create_table, steady, wait_output, wait_status};
+use crate::sinks::{steady, wait_output, wait_status};
 
 /// Returns a fixture with the default sink, and an administrator of its broker.
 async fn with_broker(interval_ms: u64) -> (Fixture, BrokerAdmin) {
     let fixture = steady(&["amqp"]).await.with_broker().await;
     let fixture = fixture.with("INTERVAL", interval_ms);
-    create_table(&fixture).await;
+    fixture.create_table().await;
     let admin = BrokerAdmin::connect(fixture.amqp()).await;
     (fixture, admin)
 }
