@@ -350,28 +350,4 @@ impl Routes {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn wider_pattern_covers_narrower() {
-        let covers = |label: &str, other: &str| {
-            covers(&RouteId::new("hook", label), &RouteId::new("hook", other))
-        };
-        assert!(covers("*", "*:placed"));
-        assert!(covers("*:p*", "*:placed"));
-        assert!(covers("*:order.*d", "*:order.*.pla*d"));
-        assert!(!covers("*:placed", "*:p*"));
-        assert!(!covers("*:order.*d", "*:order.*"));
-        assert!(!covers("*:*.placed", "*"));
-        assert!(!covers("*", "placed"), "change routes are never covered");
-    }
-
-    #[test]
-    fn route_set_iterates_in_order() {
-        assert_eq!(RouteSet::default().iter().count(), 0);
-        let set = RouteSet::from_iter([127, 0, 64]);
-        assert_eq!(set.iter().collect::<Vec<_>>(), [0, 64, 127]);
-        assert_eq!(RouteSet::all().iter().count(), RouteSet::CAPACITY);
-    }
-}
+pub(crate) mod tests;

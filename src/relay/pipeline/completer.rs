@@ -461,6 +461,8 @@ pub(crate) async fn route_rows(
     store.apply(rows, &transition).await.map(drop)
 }
 
+#[cfg(test)]
+mod batch_tests;
 #[cfg(all(test, feature = "mongodb"))]
 mod property_tests;
 #[cfg(all(test, feature = "mongodb"))]

@@ -199,3 +199,90 @@ impl RowOutcome {
         failures.collect::<RouteSet>().union(self.done)
     }
 }
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::time::Duration;
+
+    use super::{DeliveryUpdate::Delivered, *};
+    use crate::{RowId, store::Attempt};
+
+    /// Returns a completion of the row `id`, with the outcome of each route.
+    pub(crate) fn completion(id: &str, updates: &[(usize, DeliveryUpdate)]) -> Completion {
+        let attempts = Attempts::first(updates.iter().map(|it| it.0).collect());
+        let mut completion = Completion::new(&RowRef::any(RowId::Text(id.into())), attempts);
+        for (route, update) in updates {
+            completion.record(*route, Some(update.clone()));
+        }
+        completion
+    }
+
+    pub(crate) fn failed() -> DeliveryUpdate {
+        DeliveryUpdate::Failed {
+            attempt: Attempt::default(),
+            delay: Duration::ZERO,
+            error: "HTTP 500".into(),
+        }
+    }
+
+    pub(crate) fn dead() -> DeliveryUpdate {
+        DeliveryUpdate::Dead {
+            attempt: Attempt::default(),
+            error: "HTTP 422".into(),
+        }
+    }
+
+    #[test]
+    fn dead_letter_unblocks_an_ordered_sender_but_finishes_nothing() {
+        let attempt = Attempt::default();
+        for (update, written, finishes) in [
+            (Delivered, Written::Finished, true),
+            (
+                DeliveryUpdate::Filtered { attempt },
+                Written::Finished,
+                true,
+            ),
+            (dead(), Written::Finished, false),
+            (failed(), Written::Outstanding, false),
+        ] {
+            let completion = completion("a", &[(0, Delivered), (1, update)]);
+            assert_eq!(completion.written(false), written);
+            assert_eq!(completion.written(true), Written::Refused);
+            assert_eq!(completion.finishes(RouteSet::all()), finishes);
+            assert!(!completion.finishes(RouteSet::single(2)));
+        }
+    }
+
+    #[test]
+    fn postponed_and_unattempted_routes_spend_no_attempt() {
+        let postponed = DeliveryUpdate::Postponed {
+            attempt: Attempt::default(),
+            delay: Duration::ZERO,
+            error: "HTTP 429".into(),
+        };
+        let mut completion = completion("a", &[(0, failed()), (1, postponed)]);
+        completion.attempts.routes.insert(2);
+        assert_eq!(completion.spent_attempts().routes, RouteSet::single(0));
+        assert_eq!(completion.unattempted(), RouteSet::single(2));
+    }
+
+    #[test]
+    fn split_row_is_outstanding_until_its_parts_are_merged() {
+        let mut last = completion("a", &[(0, Delivered)]);
+        last.attempts.routes.insert(1);
+        let mut first = last.split(RouteSet::single(1));
+        assert_eq!(first.written(false), Written::Outstanding);
+
+        last.record(1, Some(Delivered));
+        first.outcome.by_writer = true;
+        first.merge(last);
+        assert_eq!(first.written(false), Written::Finished);
+        assert!(!first.outcome.by_writer);
+    }
+
+    #[test]
+    fn only_a_named_event_has_a_name() {
+        assert_eq!(EventKey::Named("boiled".into()).name(), Some("boiled"));
+        assert_eq!(EventKey::Change.name(), None);
+    }
+}

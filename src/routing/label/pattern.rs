@@ -131,6 +131,15 @@ mod tests {
         }
     }
 
+    #[test]
+    fn stripping_a_prefix_leaves_no_redundant_pattern() {
+        let strip = |pattern| strip_prefix(pattern, "tea.pots.");
+        assert_eq!(strip("*.placed"), ["placed", "*.placed"]);
+        assert_eq!(strip("*ed"), ["*ed"]);
+        assert_eq!(strip("*.*"), ["*"]);
+        assert!(strip("tea.pots.").is_empty());
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(4096))]
 

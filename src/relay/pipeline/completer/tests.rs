@@ -3,19 +3,26 @@
 use bson::{Document, doc};
 use futures::FutureExt;
 use mongodb::Collection;
-use test_support::{row, shared_mongo, unique};
+use test_support::{TIMEOUT, event, eventually, row, shared_mongo, unique, with};
 
 use super::*;
 use crate::{
     RowId,
     registry::Registry,
     relay::{
-        pipeline::{completion::Written, in_flight::Source},
+        pipeline::{
+            completion::{
+                Written,
+                tests::{completion, dead, failed},
+            },
+            in_flight::Source,
+        },
         upkeep::cleanup::expire_route,
     },
     routing::{
         component::Component,
         label::Label,
+        routes::tests::routes,
         selector::{Selector, build_routes},
     },
     store::mongo::{MongoDatabase, MongoStore, rows::update::RowUpdate},
@@ -250,4 +257,110 @@ async fn row_with_malformed_dead_field_completes() {
     complete(&completer).await;
     let filter = doc! { "published": true, "dead": { "$exists": false } };
     assert_eq!(rows.count_documents(filter).await.unwrap(), 1);
+}
+
+/// The instance serves `hook/*:b*` and `hook/*:p*`, and the registry has one more route.
+#[tokio::test]
+#[ignore = "needs MongoDB"]
+async fn foreign_route_is_finished_only_if_it_needs_no_message_of_its_own() {
+    use DeliveryUpdate::Delivered;
+
+    let (mut completer, _) = completer(|store| store).await;
+    completer.routes = Arc::new(routes(&[("hook", &["b*", "p*"])]));
+    let (boiled, change) = (
+        &Some(EventKey::Named("boiled".into())),
+        &Some(EventKey::Change),
+    );
+    for (event, own, foreign, is_finished, update) in [
+        (boiled, Delivered, "log/*", false, None),
+        (boiled, Delivered, "log/*:p*", true, Some(Delivered)),
+        (boiled, Delivered, "log/created", true, Some(Delivered)),
+        (boiled, Delivered, "hook/*", true, Some(Delivered)),
+        (boiled, dead(), "hook/*", false, Some(dead())),
+        (boiled, dead(), "log/*", false, None),
+        (boiled, failed(), "log/*:p*", false, Some(Delivered)),
+        (change, Delivered, "log/*", true, None),
+        (change, Delivered, "log/created", false, None),
+        (&None, Delivered, "log/*:p*", false, None),
+    ] {
+        let case = format!("{event:?}, {own:?}, {foreign}");
+        // A route that does not match the event is reported as delivered.
+        let mut completion = completion("a", &[(0, own), (1, Delivered)]);
+        completion.outcome.event.clone_from(event);
+        let (route, mut registry) = (
+            RouteId::parse(foreign).unwrap(),
+            RegisteredRoutes::default(),
+        );
+        registry.routes.push(RegisteredRoute {
+            route: route.clone(),
+            has_cursor: false,
+            is_remote: false,
+        });
+
+        let (finished, others) = completer.group(&[&completion], RouteSet::all(), &registry);
+
+        assert_eq!(finished.len(), usize::from(is_finished), "{case}");
+        let mut updates = finished.into_iter().chain(others).flat_map(|it| it.updates);
+        assert_eq!(
+            updates.find(|it| it.0 == route).map(|it| it.1),
+            update,
+            "{case}"
+        );
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs MongoDB"]
+async fn rejected_row_blocks_no_other_and_completes_once_it_is_allowed() {
+    let named = |id: &str| with(event("boiled", 1), doc! { "_id": id });
+    let (rows, store) = outbox_with(named("a")).await;
+    rows.insert_many(["b", "c", "d"].map(named)).await.unwrap();
+    let database = rows.client().database(&rows.namespace().db);
+    let reject = async |id: &str| {
+        let command = doc! { "collMod": rows.name(), "validator": { "_id": { "$ne": id } } };
+        database.run_command(command).await.unwrap();
+    };
+    reject("b").await;
+    let (completer, _) = completer(|_| store).await;
+    let (invalid, oversized) = (
+        completer.rejections.invalid.clone(),
+        completer.rejections.oversized.clone(),
+    );
+    let (sender, receiver) = mpsc::unbounded_channel();
+    let [a, mut b, c, d] = ["a", "b", "c", "d"].map(|id| {
+        let (ack, acked) = oneshot::channel();
+        let mut completion = completion(id, &[(1, DeliveryUpdate::Delivered)]);
+        completion.ack = Some(ack);
+        sender.send(completion).unwrap();
+        acked
+    });
+    let task = tokio::spawn(completer.run(receiver, CancellationToken::new()));
+
+    for acked in [a, c, d] {
+        let written = tokio::time::timeout(TIMEOUT, acked).await.unwrap();
+        assert_eq!(written, Ok(Written::Finished));
+    }
+    let outstanding = async || rows.distinct("_id", doc! { "published": false }).await;
+    assert_eq!(outstanding().await.unwrap(), ["b".into()]);
+    assert!(b.try_recv().is_err() && invalid.is_failing() && !oversized.is_failing());
+
+    reject("none").await;
+    eventually(TIMEOUT, "the error is cleared", async || {
+        !invalid.is_failing()
+    })
+    .await;
+    assert_eq!(b.try_recv(), Ok(Written::Finished));
+    assert_eq!(outstanding().await.unwrap(), []);
+    task.abort();
+}
+
+#[tokio::test]
+#[ignore = "needs MongoDB"]
+async fn update_from_a_stale_snapshot_is_repeated() {
+    let (rows, store) = outbox_with(with(row(doc! {}), doc! { "_id": "x" })).await;
+    let (completer, _) = completer(|_| store).await;
+    completer.registry.inject_stale(Arc::default());
+    complete(&completer).await;
+    let published = rows.count_documents(doc! { "published": true });
+    assert_eq!(published.await.unwrap(), 1);
 }
