@@ -1,8 +1,8 @@
 //! Lists and samples the collections that may be outboxes.
 
-use bson::{Document, doc};
+use bson::{Bson, Document, doc};
 use futures::{StreamExt, TryStreamExt, stream};
-use mongodb::{Database, results::CollectionSpecification};
+use mongodb::{Database, error::Error as DriverError};
 
 use super::ddl;
 use crate::{
@@ -28,6 +28,41 @@ const SYSTEM_DATABASES: [&str; 3] = ["admin", "config", "local"];
 const MAX_DATABASES: usize = 100;
 
 const CONCURRENCY: usize = 16;
+
+/// The fields of a `listCollections` entry that we use. The driver's type would add a megabyte of
+/// deserialization code.
+pub(super) struct CollectionInfo {
+    name: String,
+    uuid: Option<bson::Uuid>,
+    /// As given to `create` and `collMod`.
+    pub(super) options: Document,
+}
+
+impl CollectionInfo {
+    pub(super) async fn list(
+        database: &Database,
+        filter: Document,
+    ) -> Result<Vec<Self>, DriverError> {
+        let cursor = database.list_collections().filter(filter).await?;
+        let entries: Vec<Document> = cursor.with_type().try_collect().await?;
+        entries.iter().map(|it| Ok(Self::parse(it)?)).collect()
+    }
+
+    fn parse(entry: &Document) -> bson::error::Result<Self> {
+        Ok(Self {
+            name: entry.get_str("name")?.to_owned(),
+            uuid: match entry.get_document("info")?.get("uuid") {
+                Some(Bson::Binary(uuid)) => uuid.to_uuid().ok(),
+                _ => None,
+            },
+            options: entry.get_document("options")?.clone(),
+        })
+    }
+
+    pub(super) fn validator(&self) -> Option<&Document> {
+        self.options.get_document("validator").ok()
+    }
+}
 
 /// Returns other databases with a collection named like an outbox. Best effort: ignores errors, and
 /// checks at most [`MAX_DATABASES`].
@@ -65,10 +100,7 @@ pub(crate) async fn collection_ids(
         Err(error) if error.is_unauthorized() => Vec::new(),
         result => result?,
     };
-    let to_pair = |it: CollectionSpecification| {
-        let uuid = it.info.uuid?.to_uuid().ok()?;
-        Some((it.name, uuid.to_string()))
-    };
+    let to_pair = |it: CollectionInfo| Some((it.name, it.uuid?.to_string()));
     Ok(collections.into_iter().filter_map(to_pair).collect())
 }
 
@@ -87,19 +119,15 @@ pub(super) async fn check_foreign(database: &Database, name: &str) -> Result<Opt
     }
 }
 
-async fn list_collections(
-    database: &Database,
-    filter: Document,
-) -> Result<Vec<CollectionSpecification>> {
+async fn list_collections(database: &Database, filter: Document) -> Result<Vec<CollectionInfo>> {
     let to_error = |error| Error::store(LIST_OPERATION, database.name(), error);
-    let cursor = database.list_collections().filter(filter).await;
-    let cursor = cursor.map_err(to_error)?;
-    cursor.try_collect().await.map_err(to_error)
+    CollectionInfo::list(database, filter)
+        .await
+        .map_err(to_error)
 }
 
-fn is_initialized(collection: &CollectionSpecification) -> bool {
-    let validator = collection.options.validator.as_ref();
-    validator.is_some_and(ddl::is_outbox_validator)
+fn is_initialized(collection: &CollectionInfo) -> bool {
+    collection.validator().is_some_and(ddl::is_outbox_validator)
 }
 
 pub(crate) async fn sample_contents(database: &Database, name: &str) -> Result<SampledContents> {

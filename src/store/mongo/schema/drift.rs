@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bson::Bson;
 use futures::TryStreamExt;
-use mongodb::{IndexModel, error::Error as DriverError, results::CollectionSpecification};
+use mongodb::{IndexModel, error::Error as DriverError};
 
-use super::ddl;
+use super::{catalog::CollectionInfo, ddl};
 use crate::{
     error::{NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
     model::retention::Retention,
@@ -74,12 +74,9 @@ impl SchemaDrift {
 
 impl MongoStore {
     /// Returns `None` if the collection does not exist.
-    pub(super) async fn specification(
-        &self,
-    ) -> Result<Option<CollectionSpecification>, DriverError> {
+    pub(super) async fn collection_info(&self) -> Result<Option<CollectionInfo>, DriverError> {
         let name = bson::doc! { "name": &*self.collection };
-        let mut collections = self.database().list_collections().filter(name).await?;
-        collections.try_next().await
+        Ok(CollectionInfo::list(&self.database(), name).await?.pop())
     }
 
     pub(crate) async fn indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
@@ -103,7 +100,7 @@ impl MongoStore {
         &self,
         retention: Option<Retention>,
     ) -> Result<Vec<SchemaDrift>> {
-        let query = async { Ok((self.specification().await?, self.indexes().await?)) };
+        let query = async { Ok((self.collection_info().await?, self.indexes().await?)) };
         let to_error = |error| self.error("reading indexes and validator", error);
         let (Some(collection), indexes) = query.await.map_err(to_error)? else {
             return Ok(vec![SchemaDrift::Collection]);
@@ -111,7 +108,7 @@ impl MongoStore {
         let mut drift: Vec<_> = index_drift(&indexes)
             .chain(ttl_drift(&indexes, retention))
             .collect();
-        if collection.options.validator != Some(ddl::validator()) {
+        if collection.validator() != Some(&ddl::validator()) {
             drift.push(SchemaDrift::Validator);
         }
         Ok(drift)

@@ -1,7 +1,7 @@
 //! Finds the indexes and collection options that make the server delete unfinished rows.
 
 use bson::{Document, doc};
-use mongodb::{IndexModel, options::CreateCollectionOptions};
+use mongodb::IndexModel;
 
 use crate::{
     error::Result,
@@ -14,7 +14,7 @@ use crate::{
 impl MongoStore {
     pub(super) async fn find_hazards(&self) -> Result<Vec<Hazard>> {
         let (rows, name) = (&self.rows(), &*self.collection);
-        let collection = self.specification();
+        let collection = self.collection_info();
         let collection = if_authorized(timed(rows, "listing collections", collection).await)?;
         let indexes = if_authorized(timed(rows, "listing indexes", self.indexes()).await)?;
         let mut hazards = Vec::from_iter(collection.and_then(|it| of_options(&it.options, name)));
@@ -31,8 +31,8 @@ fn if_authorized<T: Default>(result: Result<T>) -> Result<T> {
     }
 }
 
-fn of_options(options: &CreateCollectionOptions, collection: &str) -> Option<Hazard> {
-    if options.capped == Some(true) {
+fn of_options(options: &Document, collection: &str) -> Option<Hazard> {
+    if matches!(options.get_bool("capped"), Ok(true)) {
         return Some(Hazard {
             cause: "the collection is capped, so it deletes its oldest rows even if they are \
                     undelivered"
@@ -44,7 +44,7 @@ fn of_options(options: &CreateCollectionOptions, collection: &str) -> Option<Haz
         });
     }
     // Clustered and time series collections have this option.
-    let seconds = options.expire_after_seconds?.as_secs();
+    let seconds = options.get("expireAfterSeconds")?;
     Some(Hazard {
         cause: format!(
             "the collection has expireAfterSeconds, so it can delete undelivered rows after \
