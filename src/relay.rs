@@ -154,7 +154,7 @@ impl Relay {
             membership.unhealthy,
             stop.clone(),
         );
-        delivery_tasks.spawn(watchdog);
+        delivery_tasks.spawn(watchdog.boxed());
         let rebalance = Rebalance {
             dispatchers: dispatchers.clone(),
             registry: registry.clone(),
@@ -165,8 +165,8 @@ impl Relay {
         let stats_writer = StatsWriter::new(database, stats.clone(), &membership.operations);
         let mut lease_tasks = JoinSet::new();
         lease_tasks.spawn(membership.task);
-        lease_tasks.spawn(rebalance.run(membership.groups));
-        lease_tasks.spawn(stats_writer.run(membership.leave.clone()));
+        lease_tasks.spawn(rebalance.run(membership.groups).boxed());
+        lease_tasks.spawn(stats_writer.run(membership.leave.clone()).boxed());
         let supervisor = Supervisor {
             delivery_tasks,
             completion_tasks: JoinSet::new(),

@@ -5,4 +5,5 @@ pub(crate) mod clock;
 pub(crate) mod file_lock;
 pub(crate) mod lock;
 pub(crate) mod panic;
+pub(crate) mod task;
 pub(crate) mod text;

@@ -39,6 +39,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+use crate::util::task::spawn;
+
 /// Far below the usual limit of 1,024 open files, which the database and the sinks need too.
 const MAX_CONNECTIONS: usize = 128;
 
@@ -73,7 +75,7 @@ pub(crate) async fn serve(mut listener: TcpListener, router: Router, stop: Cance
         }
         let is_used = Arc::<AtomicBool>::default();
         let task = serve_connection(stream, peer, router.clone(), is_used.clone(), stop.clone());
-        let task = tokio::spawn(task);
+        let task = spawn(task);
         connections.push(Connection { task, is_used });
     }
     drop(listener);
@@ -155,7 +157,7 @@ mod tests {
         let router = router.route("/stream", get(endless));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        tokio::spawn(serve(listener, router, CancellationToken::new()));
+        spawn(serve(listener, router, CancellationToken::new()));
         address
     }
 

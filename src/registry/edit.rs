@@ -28,6 +28,9 @@ pub(super) struct NotAnArray(&'static str);
 
 pub(super) type EditResult<T = ()> = Result<T, NotAnArray>;
 
+/// A trait object, so that the retry loop is not compiled for each of the many edits.
+type Edit<'a, T> = dyn Fn(&mut Option<Document>, DateTime) -> EditResult<T> + Sync + 'a;
+
 impl Registry {
     /// Applies `edit` to a document and the server's time, until the swap succeeds.
     ///
@@ -36,7 +39,7 @@ impl Registry {
         &self,
         operation: &'static str,
         id: &Document,
-        edit: impl Fn(&mut Option<Document>, DateTime) -> EditResult<T>,
+        edit: &Edit<'_, T>,
     ) -> Result<T> {
         let (database, key) = (&self.database, Key::Registry(id));
         let mut delays = ExponentialBuilder::default()
@@ -75,9 +78,9 @@ impl Registry {
         &self,
         operation: &'static str,
         id: &Document,
-        edit: impl Fn(&mut Document, DateTime) -> EditResult<T>,
+        edit: impl Fn(&mut Document, DateTime) -> EditResult<T> + Sync,
     ) -> Result<T> {
-        self.modify(operation, id, |stored, now| {
+        self.modify(operation, id, &|stored, now| {
             edit(stored.get_or_insert_with(|| doc! { "_id": id }), now)
         })
         .await
@@ -88,9 +91,9 @@ impl Registry {
         &self,
         operation: &'static str,
         id: &Document,
-        edit: impl Fn(&mut Document, DateTime) -> EditResult<T>,
+        edit: impl Fn(&mut Document, DateTime) -> EditResult<T> + Sync,
     ) -> Result<T> {
-        self.modify(operation, id, |stored, now| match stored {
+        self.modify(operation, id, &|stored, now| match stored {
             Some(document) => edit(document, now),
             None => Ok(T::default()),
         })
@@ -102,9 +105,9 @@ impl Registry {
         &self,
         operation: &'static str,
         id: &Document,
-        condition: impl Fn(&Document, DateTime) -> bool,
+        condition: impl Fn(&Document, DateTime) -> bool + Sync,
     ) -> Result<bool> {
-        self.modify(operation, id, |stored, now| {
+        self.modify(operation, id, &|stored, now| {
             Ok(stored.take_if(|it| condition(it, now)).is_some())
         })
         .await

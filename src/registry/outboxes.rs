@@ -92,7 +92,7 @@ impl Registry {
     async fn update_outbox(
         &self,
         name: &str,
-        edit: impl Fn(&mut Document) -> EditResult,
+        edit: impl Fn(&mut Document) -> EditResult + Sync,
     ) -> Result<()> {
         let (operation, id) = ("registering an outbox", outbox_id(name));
         self.upsert(operation, &id, |outbox, _| edit(outbox)).await

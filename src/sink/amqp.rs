@@ -44,6 +44,7 @@ use crate::{
     routing::{encoding::Encoding, format::Format, message::Message, template::Template},
     settings::Settings,
     telemetry::metrics::ConnectionMetrics,
+    util::task::spawn,
 };
 use addressing::Addressing;
 use connector::Connector;
@@ -128,7 +129,7 @@ impl Amqp {
             reload: Notify::new(),
         });
         let stop = CancellationToken::new();
-        tokio::spawn(Connector::new(shared.clone(), settings)?.run(stop.clone()));
+        spawn(Connector::new(shared.clone(), settings)?.run(stop.clone()));
         Ok(Self {
             shared,
             addressing: Addressing::default(),

@@ -25,7 +25,7 @@ use crate::{
     model::sink::HealthIssue,
     routing::{encoding::Encoding, format::Format, message::Message, template::Template},
     telemetry::log::LogThrottle,
-    util::{file_lock::FileLock, lock::lock},
+    util::{file_lock::FileLock, lock::lock, task::spawn},
 };
 
 const OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -84,7 +84,7 @@ impl JsonLines {
             writer: OnceCell::new(),
             error: std::sync::Mutex::default(),
         });
-        tokio::spawn(retry_open(Arc::downgrade(&file)));
+        spawn(retry_open(Arc::downgrade(&file)));
         Self {
             file,
             format: Format::default(),

@@ -19,7 +19,10 @@ use super::sql::{
 use super::{
     ConnectError, ConnectOptions, DatabaseRef, DdlOptions, MONGODB, copy_trigger::CopyTrigger,
 };
-use crate::error::{Error, Result};
+use crate::{
+    error::{Error, Result},
+    util::task::spawn,
+};
 
 const UNKNOWN_SCHEME: &str = "expected a URL that starts with mongodb://, postgres://, mysql:// or \
     sqlite:, such as postgres://user:password@host/database or sqlite:PATH";
@@ -42,7 +45,7 @@ pub(crate) async fn connect(
     };
     let url = url_file::read(&path).unwrap_or_else(|| url.to_owned());
     let database = open(&url, &options).await?;
-    tokio::spawn(url_file::follow(
+    spawn(url_file::follow(
         Arc::downgrade(&database),
         path,
         url,

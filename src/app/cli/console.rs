@@ -10,14 +10,17 @@ use super::{
     options::Options,
     run::{SighupListener, Signals, bind},
 };
-use crate::app::{console::Console, server};
+use crate::{
+    app::{console::Console, server},
+    util::task::spawn,
+};
 
 /// One above the sidecar's usual port, so that both can run on the same host.
 const DEFAULT_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 9465);
 
 pub(super) async fn run(options: &Options) -> CliResult {
     let mut signals = Signals::new();
-    tokio::spawn(SighupListener::new().reload(Vec::new()));
+    spawn(SighupListener::new().reload(Vec::new()));
     let config = options.load_config()?;
     log::init(&config.process);
     let database = config.connect().await?;

@@ -35,6 +35,7 @@ use crate::{
     relay::pipeline::worker::{Worker, Workers},
     store::{connect::url_kind, database::Purpose},
     telemetry::metrics::prometheus,
+    util::task::spawn,
 };
 
 const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(300);
@@ -77,7 +78,7 @@ pub(super) async fn start(
     let privacy = Privacy::new(config.process.console_payloads);
     let kind = url_kind(config.settings.store.as_deref().unwrap_or_default());
     let health = Health::new(workers.workers.clone(), privacy, kind);
-    tokio::spawn(sighup.reload(workers.workers.clone()));
+    spawn(sighup.reload(workers.workers.clone()));
     let shutdown = CancellationToken::new();
     let server = http.map(|(listener, metrics, console)| {
         health::serve(listener, health.clone(), metrics, console, shutdown.clone())

@@ -28,7 +28,7 @@ use super::{
 use crate::{
     app::tail::{CommittedRow, RowTail},
     error::Result,
-    util::lock::lock,
+    util::{lock::lock, task::spawn},
 };
 
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
@@ -94,7 +94,7 @@ fn subscribe(console: &Arc<Console>) -> Receiver<Arc<str>> {
     let (sender, receiver) = broadcast::channel(CHANNEL_CAPACITY);
     *shared = Some(sender.downgrade());
     let console = console.clone();
-    tokio::spawn(async move {
+    spawn(async move {
         if let Err(error) = broadcast_rows(&console, &sender).await {
             tracing::warn!(%error, "console live stream failed");
         }

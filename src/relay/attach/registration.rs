@@ -30,6 +30,7 @@ use crate::{
     settings::Settings,
     sink::options::SinkOptions,
     store::{DatabaseRef, RowClass, StoreRef},
+    util::task::spawn,
 };
 
 /// The number of concurrent registrations.
@@ -192,7 +193,7 @@ pub(super) async fn register(
             );
             let sinks = sinks.iter().map(|id| Arc::from(&*id.sink)).collect();
             let notice = operations.add_failure(cause, IssueScope::Auxiliary, Some(sinks));
-            tokio::spawn(async move {
+            spawn(async move {
                 sleep(UNSKIPPED_NOTICE).await;
                 drop(notice);
             });

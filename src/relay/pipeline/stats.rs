@@ -28,7 +28,7 @@ use crate::{
     routing::message::Message,
     sink::Outcome,
     store::DatabaseRef,
-    util::{clock::millis, lock::lock},
+    util::{clock::millis, lock::lock, task::spawn},
 };
 
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
@@ -142,7 +142,7 @@ impl StatsWriter {
     /// Runs the writer without a supervisor.
     pub(crate) fn detach(self) -> DetachedStatsWriter {
         let stop = CancellationToken::new();
-        let task = tokio::spawn(self.run(stop.clone()));
+        let task = spawn(self.run(stop.clone()));
         DetachedStatsWriter {
             stop,
             finished: task.map(drop).boxed().shared(),

@@ -12,7 +12,10 @@ use std::{
 };
 
 use super::{connection::Node, session::Session};
-use crate::{sink::common::connect::ConnectFailure, util::lock::lock};
+use crate::{
+    sink::common::connect::ConnectFailure,
+    util::{lock::lock, task::spawn},
+};
 
 /// How long an exchange stays isolated after an error, and an unused connection stays open.
 /// Outlasts the driver's longest deferral, so an exchange that keeps failing stays isolated.
@@ -104,7 +107,7 @@ impl IsolatedConnection {
     /// Closes the connection in the background. An abort still reaches it meanwhile.
     fn close(&self) {
         if let Some(session) = lock(&self.session).clone() {
-            tokio::spawn(async move { session.close().await });
+            spawn(async move { session.close().await });
         }
     }
 }

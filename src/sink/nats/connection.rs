@@ -29,7 +29,10 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::servers::Server;
-use crate::{sink::common::connect::ConnectFailure, util::lock::lock};
+use crate::{
+    sink::common::connect::ConnectFailure,
+    util::{lock::lock, task::spawn},
+};
 
 /// Applies to each IP address of a server.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -254,7 +257,7 @@ impl Shared {
             }
             // Queue behind any event with the server's reason.
             let shared = shared.clone();
-            tokio::spawn(async move { shared.close(CONNECTION_LOST.into()) });
+            spawn(async move { shared.close(CONNECTION_LOST.into()) });
             Duration::MAX
         };
         let client = options

@@ -11,7 +11,7 @@ use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
 
 use super::shop::{Fault, OrderEvent};
-use crate::app::server;
+use crate::{app::server, util::task::spawn};
 
 /// An order number, and the position of an event in that order.
 type EventId = (u32, u32);
@@ -101,6 +101,6 @@ pub(super) async fn serve(warehouse: watch::Sender<Warehouse>) -> io::Result<Str
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("http://{}/", listener.local_addr()?);
     let router = Router::new().route("/", post(receive));
-    tokio::spawn(server::serve(listener, router, CancellationToken::new()));
+    spawn(server::serve(listener, router, CancellationToken::new()));
     Ok(url)
 }

@@ -8,7 +8,7 @@ use std::{mem::take, time::Duration};
 use tokio::{sync::oneshot, time::sleep};
 
 use super::{driver::Record, handle::SqlDatabase, pool::Poll};
-use crate::util::lock::lock;
+use crate::util::{lock::lock, task::spawn};
 
 /// How long a poll waits for others. Their timers are aligned, so this can be short.
 const LINGER: Duration = Duration::from_millis(1);
@@ -24,7 +24,7 @@ impl SqlDatabase {
         let mut queues = lock(&self.pool.idle_polls);
         let queue = queues.entry(self.schema.clone()).or_default();
         if queue.is_empty() {
-            tokio::spawn(self.clone().run_queued());
+            spawn(self.clone().run_queued());
         }
         queue.push(Poll { sql, result });
         receiver

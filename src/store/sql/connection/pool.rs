@@ -24,7 +24,7 @@ use super::{
 use crate::{
     error::{BoxError, ConnectionError, SqlFailure},
     store::sql::dialect::Dialect,
-    util::lock::lock,
+    util::{lock::lock, task::spawn},
 };
 
 /// How long to wait for a busy connection before opening another.
@@ -115,7 +115,7 @@ impl Pool {
                 next_attempt_at: Instant::now(),
             }),
         });
-        tokio::spawn(close_idle(Arc::downgrade(&pool)));
+        spawn(close_idle(Arc::downgrade(&pool)));
         pool
     }
 
