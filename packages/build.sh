@@ -82,7 +82,7 @@ export PKG_CONFIG=false
 # Keep local paths out of the source locations embedded in the binary.
 flags=
 for sources in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*; do flags+="--remap-path-prefix=$sources=crates "; done
-PYTHONPATH=$tools PATH=$tools/bin:$PATH CARGO_TARGET_DIR=$PWD/target RUSTFLAGS="$flags--remap-path-prefix=$PWD=" CARGO_PROFILE_RELEASE_STRIP=symbols \
+PYTHONPATH=$tools PATH=$tools/bin:$PATH CARGO_TARGET_DIR=$PWD/target RUSTFLAGS="$flags--remap-path-prefix=$PWD=" \
     cargo "${build[@]}" --locked --release --features "$features" --bin toa-outbox
 
 install -m 755 "target/$target/release/toa-outbox" "$files"
