@@ -310,3 +310,6 @@ impl RegisteredRoutes {
         self
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -196,12 +196,7 @@ impl Completer {
             tracing::debug!(rows = round.len(), "completed");
         }
         self.operation.set_idle();
-        for sink in &self.sinks {
-            let is_done =
-                |it: &&Completion| it.finishes(sink.routes) && !refused.contains_key(&it.row);
-            sink.metrics
-                .record_completed(completions.iter().filter(is_done).count());
-        }
+        self.record_metrics(&completions, &refused);
         let spent: Vec<Attempts> = completions.iter().map(Completion::spent_attempts).collect();
         let written = completions
             .iter()
@@ -236,6 +231,15 @@ impl Completer {
             }));
         }
         rejected
+    }
+
+    fn record_metrics(&self, completions: &[Completion], refused: &HashMap<RowRef, bool>) {
+        for sink in &self.sinks {
+            let is_done =
+                |it: &&Completion| it.finishes(sink.routes) && !refused.contains_key(&it.row);
+            sink.metrics
+                .record_completed(completions.iter().filter(is_done).count());
+        }
     }
 
     /// Writes a part of one of the [`rounds`]. If the server rejects the update, bisects the batch.

@@ -217,6 +217,12 @@ pub(super) mod tests {
         completion
     }
 
+    /// Makes `completion` that of a sender that keeps an order.
+    pub(crate) fn awaited(mut completion: Completion) -> Completion {
+        completion.ack = Some(oneshot::channel().0);
+        completion
+    }
+
     pub(crate) fn failed() -> DeliveryUpdate {
         DeliveryUpdate::Failed {
             attempt: Attempt::default(),

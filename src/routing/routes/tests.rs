@@ -5,6 +5,7 @@ use crate::{
     model::{payload::Payload, row::Change},
     routing::{
         component::Component,
+        format::Filter,
         selector::{Selector, build_routes},
     },
     sink::fixtures::event_message,
@@ -148,4 +149,20 @@ fn label_lists_must_name_known_components_and_labels() {
     assert_eq!(unused, ["TOA_EVENTS_TEA_CUPS"]);
     assert_eq!(listing("created").as_patterns(), None);
     assert_eq!(Selector::all().as_patterns().unwrap(), ["*"]);
+}
+
+#[test]
+fn message_is_filtered_if_the_filter_is_false() {
+    let (routes, row) = (routes(&[("hook", &["*"])]), event_message(created()).row);
+    for is_wanted in [false, true] {
+        let renderer = Renderer {
+            filter: Some(Filter {
+                condition: Arc::new(move |_: &Message| Ok(is_wanted)),
+                source: None,
+            }),
+            ..Renderer::default()
+        };
+        let rendering = routes.list[0].preview(&row, &renderer).unwrap();
+        assert_eq!(matches!(rendering, Rendering::Filtered), !is_wanted);
+    }
 }

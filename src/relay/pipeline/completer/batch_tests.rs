@@ -3,17 +3,12 @@
 use tokio::time::advance;
 
 use super::{DeliveryUpdate::Delivered, *};
-use crate::relay::pipeline::completion::tests::{completion, failed};
+use crate::relay::pipeline::completion::tests::{awaited, completion, failed};
 
 const LINGER: Duration = Duration::from_millis(100);
 
 fn delivered(id: &str) -> Completion {
     completion(id, &[(0, Delivered)])
-}
-
-fn awaited(mut completion: Completion) -> Completion {
-    completion.ack = Some(oneshot::channel().0);
-    completion
 }
 
 fn take(batch: &mut Batch) -> Option<usize> {

@@ -7,13 +7,13 @@ use test_support::{TIMEOUT, event, eventually, row, shared_mongo, unique, with};
 
 use super::*;
 use crate::{
-    RowId,
+    Error, RowId,
     registry::Registry,
     relay::{
         pipeline::{
             completion::{
                 Written,
-                tests::{completion, dead, failed},
+                tests::{awaited, completion, dead, failed},
             },
             in_flight::Source,
         },
@@ -34,6 +34,18 @@ async fn outbox_with(row: Document) -> (Collection<Document>, MongoStore) {
     let rows = database.collection("pots_outbox");
     rows.insert_one(row).await.unwrap();
     (rows, MongoStore::new(&database, "pots_outbox"))
+}
+
+/// Makes the server reject every update of the row `id`, and of no other.
+async fn reject(rows: &Collection<Document>, id: &str) {
+    let command = doc! { "collMod": rows.name(), "validator": { "_id": { "$ne": id } } };
+    let database = rows.client().database(&rows.namespace().db);
+    database.run_command(command).await.unwrap();
+}
+
+async fn assert_published(rows: &Collection<Document>) {
+    let published = rows.count_documents(doc! { "published": true });
+    assert_eq!(published.await.unwrap(), 1);
 }
 
 async fn completer(
@@ -95,10 +107,13 @@ async fn completions_during_update_count_as_unwritten() {
 #[tokio::test]
 #[ignore = "needs MongoDB"]
 async fn full_batches_are_written_concurrently() {
-    let barrier = Arc::new(tokio::sync::Barrier::new(CONCURRENCY));
+    // Unlike a barrier, this lets an update pass that is repeated for a stale snapshot.
+    let started = watch::Sender::new(0);
     let meet = move |update: RowUpdate| {
-        let barrier = barrier.clone();
-        async move { barrier.wait().map(|_| update).await }.boxed()
+        started.send_modify(|count| *count += 1);
+        let mut started = started.subscribe();
+        let overlap = async move { started.wait_for(|it| *it >= CONCURRENCY).await.is_ok() };
+        overlap.map(|_| update).boxed()
     };
     let (completer, in_flight) = completer(|store| store.with_interceptor(Arc::new(meet))).await;
     let (sender, mut receiver) = mpsc::unbounded_channel();
@@ -117,7 +132,8 @@ async fn full_batches_are_written_concurrently() {
 #[tokio::test]
 #[ignore = "needs MongoDB"]
 async fn completions_are_written_after_workers_stop() {
-    let (completer, in_flight) = completer(|store| store).await;
+    let (mut completer, in_flight) = completer(|store| store).await;
+    completer.linger = Duration::from_secs(3600);
     let (sender, receiver) = mpsc::unbounded_channel();
     deliver(3, &in_flight, &sender);
     drop(sender);
@@ -315,12 +331,7 @@ async fn rejected_row_blocks_no_other_and_completes_once_it_is_allowed() {
     let named = |id: &str| with(event("boiled", 1), doc! { "_id": id });
     let (rows, store) = outbox_with(named("a")).await;
     rows.insert_many(["b", "c", "d"].map(named)).await.unwrap();
-    let database = rows.client().database(&rows.namespace().db);
-    let reject = async |id: &str| {
-        let command = doc! { "collMod": rows.name(), "validator": { "_id": { "$ne": id } } };
-        database.run_command(command).await.unwrap();
-    };
-    reject("b").await;
+    reject(&rows, "b").await;
     let (completer, _) = completer(|_| store).await;
     let (invalid, oversized) = (
         completer.rejections.invalid.clone(),
@@ -344,7 +355,7 @@ async fn rejected_row_blocks_no_other_and_completes_once_it_is_allowed() {
     assert_eq!(outstanding().await.unwrap(), ["b".into()]);
     assert!(b.try_recv().is_err() && invalid.is_failing() && !oversized.is_failing());
 
-    reject("none").await;
+    reject(&rows, "none").await;
     eventually(TIMEOUT, "the error is cleared", async || {
         !invalid.is_failing()
     })
@@ -361,6 +372,91 @@ async fn update_from_a_stale_snapshot_is_repeated() {
     let (completer, _) = completer(|_| store).await;
     completer.registry.inject_stale(Arc::default());
     complete(&completer).await;
-    let published = rows.count_documents(doc! { "published": true });
-    assert_eq!(published.await.unwrap(), 1);
+    assert_published(&rows).await;
+}
+
+#[tokio::test]
+#[ignore = "needs MongoDB"]
+async fn new_row_is_published_by_one_update_and_a_routed_row_by_two() {
+    for is_routed in [false, true] {
+        let (rows, store) = outbox_with(with(row(doc! {}), doc! { "_id": "x" })).await;
+        let (started, updates) = mpsc::unbounded_channel();
+        let count = move |update: RowUpdate| {
+            started.send(()).unwrap();
+            std::future::ready(update).boxed()
+        };
+        let (completer, _) = completer(|_| store.clone().with_interceptor(Arc::new(count))).await;
+        let mut snapshot = (*completer.registry.snapshot()).clone();
+        // Keep the snapshot fresh even if the test runs slowly.
+        snapshot.read_at += 60_000;
+        if is_routed {
+            let registry = snapshot.registered_routes(rows.name(), &completer.routes);
+            let (store, row): (StoreRef, _) = (Arc::new(store), completion("x", &[]).row);
+            route_rows(&store, &[row], &registry).await.unwrap();
+        }
+        completer.registry.inject_stale(Arc::new(snapshot));
+        let mut delivered = completion("x", &[(0, DeliveryUpdate::Delivered)]);
+        delivered.outcome.event = Some(EventKey::Change);
+
+        completer.complete(&[&delivered]).await;
+
+        assert_published(&rows).await;
+        assert_eq!(updates.len(), 1 + usize::from(is_routed));
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs MongoDB"]
+async fn error_that_no_row_causes_is_reported_and_retried() {
+    let (rows, store) = outbox_with(with(row(doc! {}), doc! { "_id": "x" })).await;
+    let first = std::sync::Once::new();
+    let fail_once = move |mut update: RowUpdate| {
+        first.call_once(|| update.filter = doc! { "$unknown": 1 });
+        std::future::ready(update).boxed()
+    };
+    let (completer, _) = completer(|_| store.with_interceptor(Arc::new(fail_once))).await;
+    complete(&completer).await;
+    assert_published(&rows).await;
+    assert!(completer.operation.is_failing() && !completer.rejections.invalid.is_failing());
+}
+
+#[tokio::test]
+#[ignore = "needs MongoDB"]
+async fn retry_reports_only_the_rejections_that_remain() {
+    let (rows, store) = outbox_with(with(row(doc! {}), doc! { "_id": "x" })).await;
+    reject(&rows, "x").await;
+    let (completer, _) = completer(|_| store).await;
+    let Rejections { invalid, oversized } = &completer.rejections;
+    oversized.fail(&Error::unsupported("discarded", "no room"), "");
+    let results = [("discarded", true), ("x", false)].map(|(id, is_oversized)| Rejected {
+        completion: awaited(completion(id, &[(0, DeliveryUpdate::Delivered)])),
+        is_oversized,
+    });
+    let mut queue = RejectedQueue::default();
+    queue.extend(results.into());
+
+    completer.retry(&mut queue).await;
+
+    assert!(queue.retry_at().is_some() && invalid.is_failing() && !oversized.is_failing());
+}
+
+#[tokio::test]
+#[ignore = "needs MongoDB"]
+async fn unattempted_route_wakes_the_pump_before_and_after_the_update() {
+    let (completer, in_flight) = completer(|store| store).await;
+    let mut partial = completion("x", &[(0, DeliveryUpdate::Delivered)]);
+    partial.attempts.routes.insert(1);
+    in_flight.claim(
+        &partial.row,
+        &partial.attempts,
+        Source::Commit,
+        true,
+        |free| free,
+    );
+    let (mut batch, mut wakeups) = (Batch::default(), completer.timer.wakeups.subscribe());
+
+    completer.enqueue(&mut batch, partial);
+    assert!(wakeups.borrow_and_update().has_changed());
+    completer.write(batch.ready).await;
+    assert!(wakeups.borrow_and_update().has_changed());
 }

@@ -1,7 +1,7 @@
 //! Compares every [`Transition`] on a real server with its pure definition.
 //!
 //! Each seed inserts rows in random states, some reset by hand or malformed, and applies a random
-//! sequence of transitions to them. To repeat one: `SEED=7 cargo test --lib transitions_match`.
+//! sequence of transitions to them. The seeds are fixed, so every run covers the same cases.
 
 use std::collections::HashSet;
 
@@ -274,11 +274,8 @@ async fn load(store: &MongoStore) -> Vec<RowState> {
 async fn transitions_match_their_definition() {
     let client = shared_mongo().await.client().await;
     let store = MongoStore::new(&client.database(&unique("transitions")), "pots_outbox");
-    let only = std::env::var("SEED")
-        .ok()
-        .and_then(|seed| seed.parse().ok());
     let mut effective = HashSet::new();
-    for seed in only.map_or(0..SEEDS, |seed: u64| seed..seed + 1) {
+    for seed in 0..SEEDS {
         let (rng, now) = (StdRng::seed_from_u64(seed), now_millis());
         let mut random = Generator { rng, now };
         let rows = (0..ROWS).map(|id| RawDocumentBuf::try_from(&random.row(id)).unwrap());
@@ -368,8 +365,5 @@ async fn transitions_match_their_definition() {
             rows = stored;
         }
     }
-    assert!(
-        only.is_some() || effective.len() == VARIANTS,
-        "{effective:?}"
-    );
+    assert_eq!(effective.len(), VARIANTS, "{effective:?}");
 }

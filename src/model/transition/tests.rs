@@ -1,0 +1,115 @@
+//! What a comparison with a server cannot show: exact times, and the code that both sides share.
+
+use super::{apply::RowState, *};
+use crate::{model::row::EventKind, util::clock::millis};
+
+fn route(sink: &str) -> RouteId {
+    RouteId::new(sink, "*")
+}
+
+fn registry() -> RegisteredRoutes {
+    let routes = ["hook", "log"].map(|sink| RegisteredRoute {
+        route: route(sink),
+        has_cursor: false,
+        is_remote: false,
+    });
+    RegisteredRoutes {
+        routes: routes.into(),
+        expired: vec!["former".into()],
+        read_at: 1000,
+    }
+}
+
+fn new_row() -> RowState {
+    RowState {
+        kind: Some(EventKind::Named),
+        pending: Some(5000),
+        not_before: None,
+        is_toa_managed: false,
+        has_malformed_dead: false,
+        is_published: false,
+        deliveries: None,
+        dead: Vec::new(),
+        skipped: Vec::new(),
+        reopened: Vec::new(),
+        routed: None,
+        published_at: None,
+    }
+}
+
+fn complete(registry: &RegisteredRoutes, updates: &[(RouteId, DeliveryUpdate)]) -> RowState {
+    let transition = Transition::Complete { registry, updates };
+    transition.apply(&new_row(), Date(1000)).unwrap()
+}
+
+#[test]
+fn row_is_published_from_its_due_time_until_the_snapshot_is_stale() {
+    let (registry, mut row) = (&registry(), new_row());
+    row.not_before = Some(Date(1100));
+    let matches = |now| {
+        Transition::Publish { registry }
+            .apply(&row, Date(now))
+            .is_some()
+    };
+    let stale_at = registry.read_at + millis(REGISTRY_MAX_AGE);
+    assert!(!matches(1099) && matches(1100));
+    assert!(matches(stale_at - 1) && !matches(stale_at));
+}
+
+#[test]
+fn row_records_its_routes_and_the_sinks_that_missed_it() {
+    let [hook, log] = ["hook", "log"].map(|sink| route(sink).fingerprint());
+    let routed = complete(&registry(), &[]).routed.unwrap();
+    assert_eq!(routed, [hook, log, missed_fingerprint("former")]);
+    assert!(!routed.contains(&missed_fingerprint("hook")));
+    assert_eq!(registry().routes_to("log"), [route("log")]);
+}
+
+#[test]
+fn routes_that_the_writer_does_not_serve_are_due_at_once() {
+    let registry = registry().for_writer(|it| *it == route("hook"));
+    let deliveries = complete(&registry, &[]).deliveries.unwrap();
+    let due = Vec::from_iter(deliveries.iter().map(|it| it.next_attempt_at));
+    assert_eq!(due, [Some(5000), Some(1000)]);
+}
+
+#[test]
+fn parked_delivery_shows_no_next_attempt() {
+    let row = complete(&registry(), &[(route("hook"), DeliveryUpdate::Parked)]);
+    let shown = serde_json::json!(row.deliveries);
+    assert!(shown[0]["nextAttemptAt"].is_null() && !shown[1]["nextAttemptAt"].is_null());
+}
+
+#[test]
+fn row_can_be_discarded_until_it_is_finished() {
+    let matches = |update| {
+        let updates = [
+            (route("hook"), DeliveryUpdate::Delivered),
+            (route("log"), update),
+        ];
+        let row = complete(&registry(), &updates);
+        Transition::DiscardRow(&[])
+            .apply(&row, Date(2000))
+            .is_some()
+    };
+    let (attempt, error) = (Attempt::default(), "HTTP 422".into());
+    assert!(matches(DeliveryUpdate::Parked) && matches(DeliveryUpdate::Dead { attempt, error }));
+    assert!(!matches(DeliveryUpdate::Delivered));
+}
+
+#[test]
+fn only_an_unroutable_delivery_is_discarded_as_one() {
+    let (attempt, partition) = (Attempt::default(), "tea".into());
+    let updates = [
+        (
+            route("hook"),
+            DeliveryUpdate::Unroutable { attempt, partition },
+        ),
+        (route("log"), DeliveryUpdate::Filtered { attempt }),
+    ];
+    let row = complete(&registry(), &updates);
+    let discard = |sink| Transition::DiscardUnroutable(&route(sink)).apply(&row, Date(2000));
+    let causes = Vec::from_iter(discard("hook").unwrap().skipped.iter().map(|it| it.cause));
+    assert_eq!(causes, [SkipCause::Filtered, SkipCause::Discarded]);
+    assert_eq!(discard("log"), None);
+}
