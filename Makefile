@@ -6,7 +6,7 @@ support := tests/support/scripts
 optional := kafka,nats,opentelemetry
 
 .PHONY: help demo test test-gate test-all test-suite test-doc test-features test-downstream build-tests \
-	soak lint lint-code lint-tiers lint-features lint-downstream lint-release docs packages \
+	soak mutants lint lint-code lint-tiers lint-features lint-downstream lint-release docs packages \
 	bench bench-full micro instructions up down
 
 help:
@@ -76,6 +76,14 @@ build-tests:
 
 soak: ## run `test-all` with optimizations and long fault-injection runs
 	SOAK=1 CARGO_PROFILE_DEV_OPT_LEVEL=2 $(MAKE) test-all
+
+# cargo-mutants works on a copy without .servers, so a first run here starts the shared MongoDB.
+mutants: ## mutate the code that finishes deliveries, for at most two hours; ARGS=--iterate resumes
+	@$(support)/install.sh rust mutants
+	@set -e; export TEST_RUN_OWNER=$$PPID; \
+	cargo test --quiet --package toa-outbox --lib --features '$(FEATURES)' -- --ignored completer::tests::; \
+	timeout --foreground --signal INT 2h .servers/mutants/bin/cargo-mutants mutants \
+		--package toa-outbox --features '$(FEATURES)' --shuffle $(ARGS)
 
 # Source files that must not know the stored format of delivery state.
 others := find src -name '*.rs' ! -path 'src/store*' ! -path 'src/relay/pipeline/completer*' ! -path 'src/registry/backfill*'

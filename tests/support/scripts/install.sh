@@ -9,7 +9,7 @@
 # Debezium and Kafka Connect, `deny` cargo-deny, and `nextest` cargo-nextest. `promtool` installs
 # .servers/promtool, and `sql` PostgreSQL, PgBouncer, MySQL and MariaDB. `kafka` installs Kafka from
 # Maven Central, and `nats` builds the NATS server with Go. `broker-clients` installs the Python and
-# Node clients of both.
+# Node clients of both. `mutants` builds cargo-mutants.
 #
 # MONGODB_VERSION, RABBITMQ_VERSION, KAFKA_VERSION and NATS_VERSION select the versions. The links
 # .servers/current, .servers/kafka and .servers/nats point to the latest selection. Tests also read
@@ -163,6 +163,9 @@ if [[ " $* " == *" release "* && ! -x .servers/release/bin/helm ]]; then
 fi
 if [[ " $* " == *" nextest "* ]]; then
     install_conda nextest cargo-nextest=0.9.132
+fi
+if [[ " $* " == *" mutants "* && ! -x .servers/mutants/bin/cargo-mutants ]]; then
+    cargo install --locked --debug --root .servers/mutants cargo-mutants@27.1.0
 fi
 if [[ " $* " == *" deny "* && ! -x .servers/deny/bin/cargo-deny ]]; then
     tests/support/scripts/prerequisites.sh conda

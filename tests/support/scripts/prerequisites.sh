@@ -3,7 +3,7 @@
 #
 # Usage: prerequisites.sh [rust] [conda] [servers] [python] [clients] [browser] [valgrind] [debezium]
 #                         [deny] [release] [promtool] [sql] [writers] [examples] [kafka] [nats]
-#                         [broker-clients] [nextest]
+#                         [broker-clients] [nextest] [mutants]
 set -euo pipefail
 cd -P "$(dirname "${BASH_SOURCE[0]}")/../../.."
 
@@ -82,7 +82,7 @@ for group in "$@"; do
     browser)
         has chromium || package Chromium chromium
         ;;
-    deny | nextest) ;; # install.sh downloads it.
+    deny | mutants | nextest) ;; # install.sh downloads it.
     promtool)
         # install.sh downloads it where there is APT.
         has promtool || has apt-get ||
