@@ -333,7 +333,6 @@ kind = "http"\nurl = "http://x"\nheaders = { toa-row = "{key}" } => `sink[0].hea
     );
 }
 
-#[cfg(not(all(feature = "kafka", feature = "nats")))]
 #[test]
 fn missing_kind_names_its_feature() {
     let sink = |kind: &str| Input {
@@ -341,10 +340,12 @@ fn missing_kind_names_its_feature() {
         ..Input::default()
     };
     let origin = "`sink[0].kind` (toa-outbox.toml line 3)";
-    #[cfg(not(feature = "kafka"))]
-    assert_errors(sink, &format!("kafka => {origin} | `--features kafka`"));
-    #[cfg(not(feature = "nats"))]
-    assert_errors(sink, &format!("nats => {origin} | `--features nats`"));
+    if !cfg!(feature = "kafka") {
+        assert_errors(sink, &format!("kafka => {origin} | `--features kafka`"));
+    }
+    if !cfg!(feature = "nats") {
+        assert_errors(sink, &format!("nats => {origin} | `--features nats`"));
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use test_support::{Fixture, Proxy, engine, insert_into, sql::SqlServer, store_test};
 
-#[store_test(postgres)]
+#[store_test(postgres, gate)]
 async fn relays_follow_a_switchover() {
     let primary = SqlServer::start(engine()).await;
     let mut by_name = Fixture::on_sql_server(&primary).await.with_default_table();
@@ -34,7 +34,7 @@ async fn relays_follow_a_switchover() {
 }
 
 /// The relay connects as an administrator, whom `read_only` does not stop.
-#[store_test(mysql, mariadb)]
+#[store_test(mysql, mariadb, gate)]
 async fn demoted_server_is_not_written_to() {
     let server = SqlServer::start(engine()).await;
     let fixture = Fixture::on_sql_server(&server).await.with_default_table();
@@ -69,7 +69,7 @@ async fn hide_one_outbox(fixture: &mut Fixture) -> String {
     grant("cups_outbox")
 }
 
-#[store_test(postgres, mysql)]
+#[store_test(postgres, mysql, gate)]
 async fn unreadable_discovered_outbox_does_not_stop_the_others() {
     let mut fixture = Fixture::empty().await.with_default_table();
     let grant = hide_one_outbox(&mut fixture).await;
@@ -83,7 +83,7 @@ async fn unreadable_discovered_outbox_does_not_stop_the_others() {
     fixture.wait_received("hook", &["cup"]).await;
 }
 
-#[store_test(postgres, mysql)]
+#[store_test(postgres, mysql, gate)]
 async fn unreadable_declared_outbox_does_not_stop_the_others() {
     let mut fixture = Fixture::empty().await.with_default_table();
     let grant = hide_one_outbox(&mut fixture).await;

@@ -73,8 +73,9 @@ async fn size_limit_refuses_new_rows_and_evicts_none() {
 
 const ROWS_PER_WRITER: usize = 50;
 
+/// A writer of `many_processes_write_concurrently`.
 #[tokio::test]
-#[ignore = "a writer of `many_processes_write_concurrently`"]
+#[ignore = "the entry point of a child process"]
 async fn child_process() {
     let Ok(url) = env::var("WRITER_URL") else {
         return;

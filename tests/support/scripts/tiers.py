@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Fails unless every test is in exactly one tier, and every test file is compiled.
+"""Fails unless every test function in the sources is compiled, and is in exactly one tier.
 
 Usage: tiers.py NEXTEST_LIST_COMMAND...
 
@@ -16,7 +16,22 @@ ROOT = pathlib.Path(__file__).resolve().parents[3]
 TIERS = ["core", "gate", "nightly"]
 
 # The name of a function that is no test, but the entry point of a process that a test starts.
-ENTRY_POINT = "::child_process"
+ENTRY_POINT = "child_process"
+ENTRY_POINT_ATTRIBUTE = '#[ignore = "the entry point of a child process"]'
+
+# The profiles select by these, so a test with such a name would change its tier.
+RESERVED = {ENTRY_POINT, "gate", "nightly", "serial", "postgres", "pgbouncer", "mysql", "mariadb"}
+
+# Captures the attributes and the name.
+TEST_FUNCTION = re.compile(r"^ *(#\[(?:tokio::|store_)?test\b.*?)\bfn (\w+)", re.M | re.S)
+
+# The folder of each binary's root module. The model checker has the library's files as `library`.
+FOLDERS = {
+    "toa-outbox ": "src/",
+    "membership-model library::": "src/",
+    "toa-outbox::integration ": "tests/integration/",
+    "toa-outbox::chaos ": "tests/chaos/",
+}
 
 
 def list_tests(*arguments):
@@ -31,26 +46,38 @@ def list_tests(*arguments):
     }
 
 
-def misplaced_tests():
+def misplaced_tests(tests):
     tiers = {tier: list_tests("--profile", tier) for tier in TIERS}
-    print(", ".join(f"{tier}: {len(tests)} tests" for tier, tests in tiers.items()))
-    for test in sorted(list_tests("--ignore-default-filter")):
+    print(", ".join(f"{tier}: {len(members)} tests" for tier, members in tiers.items()))
+    for test in sorted(tests):
         found = [tier for tier in TIERS if test in tiers[tier]]
-        if len(found) != (0 if test.endswith(ENTRY_POINT) else 1):
+        if len(found) != (0 if test.endswith(f"::{ENTRY_POINT}") else 1):
             yield f"{test}: is in {' and '.join(found) or 'no tier'}; see .config/nextest.toml"
 
 
-def undeclared_files():
-    for root in (ROOT / "tests/integration", ROOT / "tests/chaos", ROOT / "src"):
-        for file in sorted(root.rglob("*.rs")):
-            if not re.search(r"#\[(tokio::|store_)?test\b", file.read_text()):
-                continue
-            parents = [root / "main.rs", root / "lib.rs", file.parent.with_suffix(".rs")]
-            parents = parents[:2] if file.parent == root else parents[2:]
-            declarations = "".join(it.read_text() for it in parents if it.exists())
-            if file not in parents and not re.search(rf"\bmod {file.stem};", declarations):
-                yield f"{file.relative_to(ROOT)}: has tests, but no `mod` declares it"
+def test_functions():
+    """Yields the file, the attributes and the name of each test function."""
+    for folder in ["benches", "examples", "src", "tests"]:
+        for file in sorted((ROOT / folder).rglob("*.rs")):
+            for attributes, name in TEST_FUNCTION.findall(file.read_text()):
+                yield str(file.relative_to(ROOT)), attributes, name
 
 
-problems = [*undeclared_files(), *misplaced_tests()]
+def unlisted_functions(tests):
+    paths = [
+        folder + test.removeprefix(prefix).replace("::", "/") + "/"
+        for test in tests
+        for prefix, folder in FOLDERS.items()
+        if test.startswith(prefix)
+    ]
+    for file, attributes, name in test_functions():
+        module = file.removesuffix(".rs") + "/"
+        if not any(path.startswith(module) and f"/{name}/" in path for path in paths):
+            yield f"{file}: no test binary has {name}; check the `mod` and `cfg` above it"
+        elif name in RESERVED and ENTRY_POINT_ATTRIBUTE not in attributes:
+            yield f"{file}: rename {name}, because .config/nextest.toml selects by that name"
+
+
+listed = list_tests("--ignore-default-filter")
+problems = [*unlisted_functions(listed), *misplaced_tests(listed)]
 sys.exit("\n".join(problems) or None)
