@@ -48,15 +48,17 @@ test-gate: ## run the rest of the merge gate; see CONTRIBUTING.md for what it ne
 	@$(support)/install.sh rust nextest clients browser promtool sql kafka nats
 	@$(run_tests) --profile gate
 
-test-all: ## run every test with random seeds; SUITE is a folder of tests/ or a nextest filterset
+test-all: ## run every test with random seeds; SUITE is a module, such as replay, or a nextest filterset
 	@$(support)/install.sh rust nextest clients writers examples browser promtool sql kafka nats broker-clients debezium
 	@$(MAKE) --no-print-directory --keep-going test-suite $(if $(SUITE),,test-doc test-features test-downstream)
 
-filterset = $(if $(findstring $(open),$(value SUITE)),$(value SUITE),test(/^$(SUITE)/))
+filterset = $(if $(findstring $(open),$(value SUITE)),$(value SUITE),test(/^$(SUITE)\b/))
 open := (
 
 # The example services run from the packages.
-test-suite: $(if $(SUITE),$(if $(filter clients clients::examples%,$(SUITE)),packages),packages)
+test-suite:
+	@set -e; selected=$$($(nextest) list $(tests) --run-ignored all --filterset '$(filterset)'); \
+	case $$selected in *services_run_from_the_packages*) $(MAKE) --no-print-directory packages; esac
 	@$(run_tests) --filterset '$(filterset)'
 
 test-doc:
@@ -77,13 +79,9 @@ build-tests:
 soak: ## run `test-all` with optimizations and long fault-injection runs
 	SOAK=1 CARGO_PROFILE_DEV_OPT_LEVEL=2 $(MAKE) test-all
 
-# cargo-mutants works on a copy without .servers, so a first run here starts the shared MongoDB.
 mutants: ## mutate the code that finishes deliveries, for at most two hours; ARGS=--iterate resumes
 	@$(support)/install.sh rust mutants
-	@set -e; export TEST_RUN_OWNER=$$PPID; \
-	cargo test --quiet --package toa-outbox --lib --features '$(FEATURES)' -- --ignored completer::tests::; \
-	timeout --foreground --signal INT 2h .servers/mutants/bin/cargo-mutants mutants \
-		--package toa-outbox --features '$(FEATURES)' --shuffle $(ARGS)
+	@FEATURES='$(FEATURES)' $(support)/mutants.sh $(ARGS)
 
 # Source files that must not know the stored format of delivery state.
 others := find src -name '*.rs' ! -path 'src/store*' ! -path 'src/relay/pipeline/completer*' ! -path 'src/registry/backfill*'
