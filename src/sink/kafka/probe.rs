@@ -67,7 +67,8 @@ pub(super) fn check_topics(
     for topic in topics {
         let metadata = admin.inner().fetch_metadata(Some(topic), TIMEOUT);
         let found = metadata.as_ref().ok().and_then(|it| it.topics().first());
-        let broker = metadata.as_ref().map_or(-1, |it| it.orig_broker_id());
+        // The broker that responded may be a bootstrap server, which has no id.
+        let broker = metadata.as_ref().ok().and_then(|it| it.brokers().first());
         let subject = format!("topic {topic}");
         let passed = |message: &str| Finding::Passed {
             subject: subject.clone(),
@@ -77,13 +78,13 @@ pub(super) fn check_topics(
             let cause = format!("{cause} (sink {sink})");
             Finding::error(IssueKind::Destination, &subject, cause, remedy)
         };
-        let Some(found) = found else {
+        let Some((found, broker)) = found.zip(broker) else {
             findings.push(failed("no broker responds", "run the check again"));
             break;
         };
         findings.push(match found.error().map(Code::from) {
             None => passed("exists"),
-            Some(Code::UnknownTopicOrPartition) if creates_topics(&admin, broker) => {
+            Some(Code::UnknownTopicOrPartition) if creates_topics(&admin, broker.id()) => {
                 passed("will be created by the broker")
             }
             Some(Code::UnknownTopicOrPartition) => failed("does not exist", CREATE_TOPIC),

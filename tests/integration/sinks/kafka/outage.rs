@@ -71,11 +71,11 @@ async fn topic_that_the_broker_creates_is_no_failure() {
     let mut fixture = with_sink(&kafka.brokers(), "").await;
     let template = format!("topic = '{}'", topic_of(&fixture, "{label}"));
     fixture.config = fixture.config.replace(&template, "");
-    let output = fixture.try_run("check").await;
-    assert!(output.line("topic shop.orders").contains("will be created"));
-    // The first check has not created it.
-    let output = fixture.try_run("check").await;
-    assert!(output.line("topic shop.orders").contains("will be created"));
+    // No check creates it. Only some get their metadata on the bootstrap connection.
+    for _ in 0..10 {
+        let output = fixture.try_run("check").await;
+        output.line("topic shop.orders: will be created");
+    }
 
     let _sidecar = start(&fixture).await;
     fixture.insert_all(events("placed", 0..10)).await;
