@@ -40,9 +40,6 @@ use run::Run;
 const SHORT_SEED: u64 = 1;
 const SHORT_ACTIONS: usize = 10;
 
-/// A run spends most of its time waiting for writes and leases.
-const CONCURRENT_SEEDS: usize = 2;
-
 /// The minimum number of expected messages, below which a run proves too little to pass.
 const MIN_EXPECTED: usize = 100;
 
@@ -52,7 +49,8 @@ async fn short_schedule() {
     run(SHORT_SEED, SHORT_ACTIONS).await;
 }
 
-#[store_test(mongodb, sql, nightly)]
+/// Two schedules at once would saturate two cores, and leases would expire without a fault.
+#[store_test(mongodb, sql, nightly, serial)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_schedules() {
     let count = match Engine::current() {
@@ -60,12 +58,11 @@ async fn random_schedules() {
         Some(Engine::Postgres) => 5,
         _ => 1,
     };
-    let runs = stream::iter(seeds(count)).map(async |seed| {
+    let runs = stream::iter(seeds(count)).filter_map(async |seed| {
         let run = AssertUnwindSafe(run(seed, usize::MAX));
         run.catch_unwind().await.is_err().then_some(seed)
     });
-    let results: Vec<_> = runs.buffer_unordered(CONCURRENT_SEEDS).collect().await;
-    let failed = Vec::from_iter(results.into_iter().flatten());
+    let failed: Vec<_> = runs.collect().await;
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
 }
 
