@@ -14,8 +14,9 @@ test_unmutated() {
 # Starts the server. cargo-mutants works on a copy of the sources, which has no .servers.
 test_unmutated
 
+# The copy must not leave mutated binaries in the target directory of the checkout.
 status=0
-timeout --foreground --signal INT 2h \
+CARGO_TARGET_DIR=target timeout --foreground --signal INT 2h \
     .servers/mutants/bin/cargo-mutants mutants "${package[@]}" --shuffle "$@" || status=$?
 
 if ! test_unmutated; then
