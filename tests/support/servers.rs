@@ -37,7 +37,12 @@ pub use webhook_server::{Reply, Request, WebhookServer};
 
 /// Returns the run's single-member replica set.
 pub async fn shared_mongo() -> &'static ReplicaSet {
-    shared("mongodb", ReplicaSet::start(1)).await
+    let args = [
+        "--wiredTigerCacheSizeGB=2",
+        // The files of a dropped collection stay open for this long. The default is five minutes.
+        "--setParameter=minSnapshotHistoryWindowInSeconds=30",
+    ];
+    shared("mongodb", ReplicaSet::start_with(1, &args)).await
 }
 
 /// Returns the run's RabbitMQ node.

@@ -10,7 +10,7 @@ use std::{
     io::PipeWriter,
     ops::Deref,
     os::unix::process::parent_id,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{self, Command, Stdio},
     sync::LazyLock,
 };
@@ -101,6 +101,24 @@ pub async fn shared<T: Serialize + DeserializeOwned + 'static>(
         }
     };
     Box::leak(Box::new(servers))
+}
+
+/// Records that this process uses the database `name`. Returns a few databases whose process has
+/// exited, each to one caller only.
+pub fn register_database(name: &str) -> Vec<String> {
+    let dir = RUN.dir.join("databases");
+    fs::create_dir_all(&dir).expect("a writable directory");
+    File::create(dir.join(format!("{}.{name}", process::id()))).expect("a writable directory");
+
+    let entries = fs::read_dir(dir).expect("a readable directory").flatten();
+    let abandoned = entries.filter_map(|entry| {
+        let file_name = entry.file_name();
+        let (pid, name) = file_name.to_str()?.split_once('.')?;
+        let has_exited = !Path::new("/proc").join(pid).exists();
+        (has_exited && fs::remove_file(entry.path()).is_ok()).then(|| name.to_owned())
+    });
+    // More than one, to catch up after a test that had many.
+    abandoned.take(2).collect()
 }
 
 /// Like [`shared`], but one test at a time gets the servers, and may disrupt them. It must leave
