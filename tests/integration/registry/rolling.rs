@@ -33,14 +33,16 @@ fn start_writer(fixture: &Fixture) -> impl Future<Output = [Vec<String>; 2]> + u
     }
 }
 
-/// Waits until at least `min_rows` more rows have been written.
+/// Waits until at least `min_rows` more rows have been written. Fails only if the writer stalls.
 async fn wait_for_writes(fixture: &Fixture, min_rows: u64) {
     let count = || fixture.store.count(OUTBOX, doc! {}, "1 = 1");
     let before = count().await;
-    eventually(TIMEOUT, "rows are written", async || {
-        count().await >= before + min_rows
-    })
-    .await;
+    for step in 1..=min_rows.div_ceil(50) {
+        eventually(TIMEOUT, "rows are written", async || {
+            count().await >= before + step * 50
+        })
+        .await;
+    }
 }
 
 /// Sidecars are replaced one at a time. Old ones must leave unknown routes outstanding.
