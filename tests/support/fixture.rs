@@ -45,7 +45,7 @@ pub use {
 pub use clock::ClockOffset;
 pub use commits::{CommitLog, rewinds};
 pub use consumer::{Delivery, TestConsumer};
-pub use eventually::{Condition, eventually};
+pub use eventually::{Condition, Progress, eventually};
 pub use http_get::http_get;
 pub use isolation::{child_test, run_isolated};
 pub use rows::{EVENT, event, id, ids, now_millis, row, with};

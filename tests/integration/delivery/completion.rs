@@ -12,7 +12,8 @@ use std::{
 use bson::doc;
 use futures::future::join_all;
 use test_support::{
-    Rabbit, TIMEOUT, TestConsumer, eventually, exclusive_rabbit, ids, is_soak, memory, store_test,
+    Progress, Rabbit, TIMEOUT, TestConsumer, eventually, exclusive_rabbit, ids, is_soak, memory,
+    store_test,
 };
 use toa_outbox::{Error, Event, Label, Message};
 
@@ -95,10 +96,11 @@ async fn only_committed_rows_arrive_across_broker_restarts() {
     });
     let writers = tokio::spawn(join_all(writers));
     for restart in 1..=restarts() {
+        let expected = tasks as usize * per_task as usize * restart / 6;
         eventually(
             Duration::from_secs(120),
             "more transactions have finished",
-            async || done.load(Relaxed) >= tasks as usize * per_task as usize * restart / 6,
+            async || Progress::count(done.load(Relaxed).min(expected) as u64, expected as u64),
         )
         .await;
         rabbit.stop().await;

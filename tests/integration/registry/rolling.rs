@@ -10,7 +10,7 @@ use std::{
 };
 
 use bson::doc;
-use test_support::{Fixture, OUTBOX, Reply, TIMEOUT, eventually, store_test};
+use test_support::{Fixture, OUTBOX, Progress, Reply, TIMEOUT, eventually, store_test};
 
 use super::{new_fixture, start_serving, stop, write_changes};
 
@@ -36,13 +36,11 @@ fn start_writer(fixture: &Fixture) -> impl Future<Output = [Vec<String>; 2]> + u
 /// Waits until at least `min_rows` more rows have been written. Fails only if the writer stalls.
 async fn wait_for_writes(fixture: &Fixture, min_rows: u64) {
     let count = || fixture.store.count(OUTBOX, doc! {}, "1 = 1");
-    let before = count().await;
-    for step in 1..=min_rows.div_ceil(50) {
-        eventually(TIMEOUT, "rows are written", async || {
-            count().await >= before + step * 50
-        })
-        .await;
-    }
+    let expected = count().await + min_rows;
+    eventually(TIMEOUT, "rows are written", async || {
+        Progress::count(count().await.min(expected), expected)
+    })
+    .await;
 }
 
 /// Sidecars are replaced one at a time. Old ones must leave unknown routes outstanding.

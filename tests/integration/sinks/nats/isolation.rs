@@ -107,6 +107,8 @@ async fn outage_leaves_rows_unchanged_and_is_explained() {
     assert!(peak < 128 * 1024, "{peak} KiB");
 
     nats.node().restart().await;
+    // `list` reads every payload, so polling it would compete with the relay.
+    fixture.wait_published().await;
     fixture.wait_listed("--state delivered", 11 + ROWS).await;
     assert_eq!(nats.count(STREAM).await, 11 + ROWS);
 }
