@@ -35,8 +35,8 @@ async fn three_sidecars_send_no_duplicates() {
     for _ in 0..100 {
         fixture.write(100).await;
     }
-    consumer.wait_for(10_001, TIMEOUT).await;
     fixture.wait_published().await;
+    consumer.wait_for(10_001, TIMEOUT).await;
     assert_eq!(consumer.count(), 10_001, "duplicate messages");
     for sidecar in sidecars {
         assert!(sidecar.stop().await.success());
@@ -60,8 +60,8 @@ async fn membership_changes_cause_bounded_duplicates() {
             _ => {}
         }
     }
-    consumer.wait_for(10_001, TIMEOUT).await;
     fixture.wait_published().await;
+    consumer.wait_for(10_001, TIMEOUT).await;
     let duplicates = consumer.count() - 10_001;
     println!("{duplicates} duplicates after a kill");
     // Bounded by the rows in flight plus up to 500 ms of unrecorded deliveries.

@@ -30,8 +30,8 @@ async fn rejecting_sink_does_not_block_others() {
     let event = rows[0].get_document("event").unwrap().clone();
     fixture.insert_all(rows).await;
     outbox.wake();
-    created.wait_for(count, TIMEOUT).await;
     fixture.wait_published().await;
+    created.wait_for(count, TIMEOUT).await;
     fixture.expire_rows().await;
     let dead = fixture.dead().await;
     assert_eq!(dead.len(), count);

@@ -89,7 +89,8 @@ async fn audit_sends_single_messages_without_lingering() {
     let (library, receiver, service) = start(SinkOptions::audit()).await;
     let rows = (0..60).map(|_| event(EVENT, "x".repeat(200_000)));
     let order = library.insert_all(rows.collect()).await;
-    library.wait_published().await;
+    let published = tokio::time::timeout(TIMEOUT, library.wait_published()).await;
+    published.expect("the sink should not linger");
     assert_eq!(receiver.accepted.rows(), order);
     service.shutdown().await;
 }

@@ -13,7 +13,9 @@ use std::time::Duration;
 
 use bson::{Document, doc};
 use futures::{StreamExt, stream};
-use test_support::{Proxy, Rabbit, TIMEOUT, TestConsumer, eventually, is_soak, row, with};
+use test_support::{
+    Progress, Proxy, Rabbit, TIMEOUT, TestConsumer, eventually, is_soak, row, with,
+};
 use toa_outbox::{Amqp, Label};
 
 use crate::common::{Library, Service};
@@ -80,7 +82,7 @@ async fn count(fixture: &Library, filter: Document) -> u64 {
 async fn wait_published_to(fixture: &Library, to: &str, expected: u64) {
     eventually(TIMEOUT, "the rows are marked published", async || {
         let filter = doc! { "published": true, "event.state.to": to };
-        count(fixture, filter).await == expected
+        Progress::count(count(fixture, filter).await, expected)
     })
     .await;
 }

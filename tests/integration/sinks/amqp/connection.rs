@@ -265,8 +265,8 @@ async fn batches_wait_at_the_channel_limit() {
     fixture.settings.amqp[0] += "?channel_max=2";
     insert(&fixture, 1000, |_| doc! {}).await;
     let outbox = fixture.open().await;
-    fixture.wait_published().await;
     consumer.wait_for(1000, TIMEOUT).await;
+    fixture.wait_published().await;
     assert!(consumer.duplicates().is_empty());
 
     // Each channel that the broker closes uses up an id, until the sink reconnects.

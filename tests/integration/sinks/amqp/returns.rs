@@ -71,8 +71,8 @@ async fn shared_connection_keeps_confirms_separate() {
     tokio::join!(insert(&fixture, rows, state), insert(&nacked, rows, state));
     outbox.wake();
     other_outbox.wake();
-    consumer.wait_for(rows, TIMEOUT).await;
     fixture.wait_published().await;
+    consumer.wait_for(rows, TIMEOUT).await;
 
     eventually(
         TIMEOUT,
@@ -104,8 +104,8 @@ async fn only_returned_messages_stay_outstanding() {
         insert(&fixture, seeded, interleaved).await;
         let outbox = fixture.open().await;
         commit(&outbox, committed, interleaved).await;
-        consumer.wait_for(half, TIMEOUT).await;
         wait_published_to(&fixture, "home", half as u64).await;
+        consumer.wait_for(half, TIMEOUT).await;
         outbox.run_once().await.unwrap();
         let filter = doc! { "published": false, "event.state.to": "nowhere" };
         assert_eq!(count(&fixture, filter).await, half as u64);
