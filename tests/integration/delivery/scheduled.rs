@@ -51,18 +51,28 @@ async fn scheduled_row_waits_until_due() {
     fixture.store.create_groups(&["commit"]).await;
     fixture.add_sink("commit", "order = 'commit'");
     schedule(&fixture, "tomorrow", now_millis() + 86_400_000).await;
-    schedule(&fixture, "past", 1).await;
+    schedule(&fixture, "existing", 1).await;
     let _sidecar = fixture.start();
+    fixture.insert(row_with_id("plain")).await;
+    // The snapshot of `commit` may repeat `existing`. It has ended once the cursor delivers.
+    fixture.wait_received("commit", &["plain"]).await;
     fixture
-        .wait_listed_ids("--state delivered", &["past"])
+        .wait_listed_ids("--state delivered", &["existing", "plain"])
         .await;
+    fixture.wait_received("commit", &["existing"]).await;
+    assert_eq!(fixture.received("hook").len(), 2);
+
+    schedule(&fixture, "past", 1).await;
+    fixture.wait_listed("--state delivered", 3).await;
 
     let due = now_millis() + 2000;
     schedule(&fixture, "soon", due).await;
     let arrivals = ["hook", "commit"].map(async |sink| {
         fixture.wait_received(sink, &["soon"]).await;
         assert!(now_millis() >= due, "{sink} was early");
-        assert_eq!(fixture.received(sink), ["past", "soon"], "{sink}");
+        let received = fixture.received(sink).into_iter();
+        let later = received.skip_while(|id| id == "existing" || id == "plain");
+        assert_eq!(Vec::from_iter(later), ["past", "soon"], "{sink}");
     });
     join_all(arrivals).await;
     assert_eq!(fixture.list_ids("--state scheduled").await, ["tomorrow"]);
