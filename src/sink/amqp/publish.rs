@@ -54,7 +54,7 @@ const OPTIONS: BasicPublishOptions = BasicPublishOptions {
 enum PublishError {
     /// The exchange cannot be used, whatever the messages are.
     Unavailable(String),
-    /// The exchange does not exist.
+    /// The exchange no longer exists, so its bindings are lost too.
     Missing(String),
     /// One of several messages cannot be encoded. Publishing the others would reorder them.
     Invalid(String),
@@ -124,8 +124,9 @@ impl Shared {
                 return Err(BatchError::Failed(reason));
             }
             Err(PublishError::Missing(mut reason)) => {
-                lock(&self.declared).remove(exchange);
+                // In this order, or a concurrent batch could find it in neither set and create it.
                 lock(&self.lost).insert(exchange.to_owned());
+                lock(&self.declared).remove(exchange);
                 reason += "; declare it and bind its queues";
                 if batch[0].consumers == ConsumerState::Known {
                     reason +=
@@ -310,6 +311,10 @@ impl Shared {
             None => classify(session, None).await,
         };
         Err(match failure {
+            // The broker ignored the declaration. A later attempt may still create the exchange.
+            PublishError::Missing(_) if !must_exist => {
+                PublishError::Unavailable("the exchange is being deleted".into())
+            }
             // Before RabbitMQ 3.13, declaring an unknown type closes the connection.
             PublishError::ConnectionClosed(text)
                 if text.contains(&format!("exchange type '{kind}'")) =>

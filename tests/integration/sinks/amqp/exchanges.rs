@@ -194,6 +194,26 @@ async fn failing_exchange_is_reported_and_isolated() {
     assert!(sidecar.stop().await.success());
 }
 
+#[store_test(mongodb, sqlite)]
+#[ignore = "needs RabbitMQ"]
+async fn declaration_that_overlaps_a_deletion_is_repeated() {
+    // RabbitMQ sets this parameter during a deletion, and ignores declarations while it is set.
+    const DELETING: &str = "exchange-delete-in-progress";
+    let rabbit = shared_rabbit().await;
+    let (fixture, _) = with_broker(500).await;
+    let exchange = fixture.exchange(EVENT);
+    let start_deletion = ["set_parameter", DELETING, &exchange, "true"];
+    rabbit.ctl(&start_deletion).await.unwrap();
+    fixture.write(1).await;
+    let sidecar = fixture.start();
+    sidecar.wait_for_log("delivery failed, backing off").await;
+
+    let end_deletion = ["clear_parameter", DELETING, &exchange];
+    rabbit.ctl(&end_deletion).await.unwrap();
+    fixture.wait_published().await;
+    assert!(sidecar.stop().await.success());
+}
+
 /// At trace level, lapin logs every frame as a list of bytes, including the credentials.
 #[store_test(mongodb)]
 async fn password_is_not_logged_at_trace_level() {
