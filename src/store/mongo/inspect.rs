@@ -1,4 +1,7 @@
 //! Read-only row queries for the CLI and console.
+//!
+//! All use the connection's read concern, `local`. With a mix of read concerns, a query could
+//! return an older state of a row than the previous one did.
 
 mod failures;
 mod malformed;
@@ -8,7 +11,7 @@ pub(super) mod summary;
 use async_trait::async_trait;
 use bson::{Document, RawDocumentBuf, doc};
 use futures::stream::BoxStream;
-use mongodb::options::{Hint, ReadConcern};
+use mongodb::options::Hint;
 
 use super::{
     collection::MongoStore,
@@ -46,7 +49,6 @@ impl Inspector for MongoStore {
     async fn describe(&self, ids: &[StoredId]) -> Result<Vec<RowDescription>> {
         let collection = &self.rows();
         let query = collection.find(has_id(ids));
-        let query = query.read_concern(ReadConcern::majority());
         let mut rows = fetch_all(collection, "reading rows by id", query).await?;
         for filter in ids.iter().filter_map(opaque::id_filter) {
             let query = self.aggregate_opaque(filter, &[]);

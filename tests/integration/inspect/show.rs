@@ -1,8 +1,9 @@
 //! What `show` reports about a row and its deliveries.
 
-use bson::{Bson, oid::ObjectId};
+use bson::{Bson, doc, oid::ObjectId};
+use mongodb::options::WriteConcern;
 use serde_json::{Value, json};
-use test_support::{Fixture, store_test};
+use test_support::{Fixture, ReplicaSet, state::dead_fields, store_test, with};
 
 use crate::common::{
     Behavior, Library, MockSink,
@@ -129,4 +130,31 @@ async fn show_reports_state_per_sink() {
         "{paused:?}"
     );
     library.try_run("show missing").await.assert_code(1);
+}
+
+#[store_test(mongodb, gate)]
+async fn commands_agree_while_the_majority_lags() {
+    let set = ReplicaSet::start(1).await;
+    let fixture = Fixture::on_mongo(&set.uri()).await;
+    fixture.insert(change("dead", 1)).await;
+    let stall = doc! { "configureFailPoint": "disableSnapshotting", "mode": "alwaysOn" };
+    let admin = set.client().await.database("admin");
+    admin.run_command(stall).await.unwrap();
+    let rows = [
+        with(change("dead", 1), dead_fields(["amqp/created"])),
+        with(change("malformed", 1), doc! { "event": 1 }),
+    ];
+    let outbox = fixture.collection();
+    for row in rows {
+        let write = outbox.replace_one(doc! { "_id": row.get("_id") }, &row);
+        let write = write.upsert(true).write_concern(WriteConcern::nodes(1));
+        write.await.unwrap();
+    }
+    assert!(fixture.dead().await.is_empty(), "a majority has the update");
+
+    assert_eq!(fixture.list_ids("--state dead").await, ["dead"]);
+    let shown = &fixture.run("show dead --json").await.json()[0];
+    assert_eq!(shown["messages"][0]["delivery"]["state"], "dead");
+    assert_eq!(fixture.list_ids("--state unreadable").await, ["malformed"]);
+    fixture.try_run("status").await.line("unreadable");
 }

@@ -3,10 +3,7 @@
 use std::time::Instant;
 
 use bson::{Document, RawDocument, RawDocumentBuf, doc};
-use mongodb::{
-    Cursor,
-    options::{FindOptions, ReadConcern},
-};
+use mongodb::{Cursor, options::FindOptions};
 
 use super::summary::display_id;
 use crate::{
@@ -123,7 +120,6 @@ impl MongoStore {
         let query = with_hint(index, |hint| {
             let mut options = options.clone();
             options.hint = hint;
-            options.read_concern = Some(ReadConcern::majority());
             collection.find(filter.clone()).with_options(options)
         });
         timed(collection, "querying rows", query).await

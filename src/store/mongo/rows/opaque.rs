@@ -48,7 +48,8 @@ impl MongoStore {
             "aggregate": &*self.collection,
             "pipeline": pipeline,
             "cursor": {},
-            "readConcern": { "level": "majority" },
+            // A raw command does not inherit the connection's read concern.
+            "readConcern": { "level": "local" },
         };
         let request = database.run_raw_cursor_command(command);
         Ok(request.selection_criteria(primary()).await?.with_type())
