@@ -25,7 +25,6 @@ mod tls;
 mod unrouted;
 
 use std::{
-    collections::HashSet,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -48,6 +47,7 @@ use crate::{
 };
 use addressing::Addressing;
 use connector::Connector;
+use exchange::Exchanges;
 use isolation::Isolation;
 use session::Session;
 use unrouted::Unrouted;
@@ -91,10 +91,7 @@ struct Shared {
     confirm_timeout: Duration,
     /// How long a message waits after a nack or a timeout.
     retry_delay: Duration,
-    /// The exchanges that were declared, on any connection, and not found missing since.
-    declared: Mutex<HashSet<String>>,
-    /// The exchanges that were found missing, and have delivered no message since.
-    lost: Mutex<HashSet<String>>,
+    exchanges: Mutex<Exchanges>,
     isolation: Isolation,
     unrouted: Unrouted,
     /// Holds the session that all exchanges share.
@@ -120,8 +117,7 @@ impl Amqp {
         let shared = Arc::new(Shared {
             confirm_timeout: settings.confirm_timeout,
             retry_delay: settings.interval / 2,
-            declared: Mutex::default(),
-            lost: Mutex::default(),
+            exchanges: Mutex::default(),
             isolation: Isolation::default(),
             unrouted: Unrouted::default(),
             monitor: ConnectionMonitor::new("RabbitMQ", "not connected yet", adjust_gauges),

@@ -108,7 +108,7 @@ impl Shared {
                         (run[0].destination(), remaining.split_at(run.len()));
                     remaining = rest;
                     if outcomes.contains(&Outcome::Delivered) {
-                        lock(&self.lost).remove(exchange);
+                        lock(&self.exchanges).record_delivery(exchange);
                     }
                     if run[0].mandatory != Some(false) {
                         self.unrouted
@@ -124,9 +124,7 @@ impl Shared {
                 return Err(BatchError::Failed(reason));
             }
             Err(PublishError::Missing(mut reason)) => {
-                // In this order, or a concurrent batch could find it in neither set and create it.
-                lock(&self.lost).insert(exchange.to_owned());
-                lock(&self.declared).remove(exchange);
+                lock(&self.exchanges).record_lost(exchange);
                 reason += "; declare it and bind its queues";
                 if batch[0].consumers == ConsumerState::Known {
                     reason +=
@@ -280,15 +278,10 @@ impl Shared {
         message: &Message,
     ) -> Result<(), PublishError> {
         let name = message.destination();
-        if lock(&self.declared).contains(name) {
+        if lock(&self.exchanges).is_declared(name) {
             return Ok(());
         }
-        let must_exist = match message.consumers {
-            ConsumerState::Known => true,
-            // It may have had queues that no message has reached yet.
-            ConsumerState::Unknown => lock(&self.lost).contains(name),
-            ConsumerState::Forgotten => false,
-        };
+        let must_exist = lock(&self.exchanges).must_exist(name, message.consumers);
         let declared = async {
             if must_exist {
                 declare(channel, exchange.clone(), kind, true).await?;
@@ -299,7 +292,7 @@ impl Shared {
         };
         let failure = match self.within_timeout(session, declared).await {
             Some(Ok(())) => {
-                lock(&self.declared).insert(name.to_owned());
+                lock(&self.exchanges).record_declared(name);
                 return Ok(());
             }
             Some(Err(error)) => classify(session, Some(&error)).await,
@@ -313,6 +306,7 @@ impl Shared {
         Err(match failure {
             // The broker ignored the declaration. A later attempt may still create the exchange.
             PublishError::Missing(_) if !must_exist => {
+                lock(&self.exchanges).record_ignored(name);
                 PublishError::Unavailable("the exchange is being deleted".into())
             }
             // Before RabbitMQ 3.13, declaring an unknown type closes the connection.
@@ -378,13 +372,10 @@ impl Shared {
         });
         let returns: Vec<_> = returns.collect();
         let retry_later = |reason: &str| Outcome::throttled(reason, Some(self.retry_delay));
-        // An exchange that has come back may not have its bindings yet.
         let is_kept = |message: &Message| {
-            let is_lost = || lock(&self.lost).contains(message.destination());
-            let has_consumers = message.consumers == ConsumerState::Known;
-            message
-                .mandatory
-                .unwrap_or_else(|| has_consumers && is_lost())
+            message.mandatory.unwrap_or_else(|| {
+                lock(&self.exchanges).awaits_bindings(message.destination(), message.consumers)
+            })
         };
         let mut outcomes = vec![None; batch.len()];
         for (index, response) in responses {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bson::doc;
+use bson::{Document, doc};
 use lapin::ExchangeKind;
 use test_support::{
     BrokerAdmin, EVENT, Fixture, Sidecar, TIMEOUT, eventually, row, shared_rabbit, store_test,
@@ -210,6 +210,19 @@ async fn declaration_that_overlaps_a_deletion_is_repeated() {
 
     let end_deletion = ["clear_parameter", DELETING, &exchange];
     rabbit.ctl(&end_deletion).await.unwrap();
+    fixture.wait_published().await;
+
+    // Another instance reports that the deleted exchange had a consumer.
+    let add_consumer = |record: &mut Document| record.extend(doc! { "consumed": [&exchange] });
+    let history = doc! { "consumers": "amqp" };
+    fixture.store.edit_record(&history, &add_consumer).await;
+    eventually(TIMEOUT, "a returned message is kept", async || {
+        fixture.write(1).await;
+        !sidecar.logs("it has no queue (returned").is_empty()
+    })
+    .await;
+    let consumer = fixture.consumer(EVENT).await;
+    consumer.wait_for(1, TIMEOUT).await;
     fixture.wait_published().await;
     assert!(sidecar.stop().await.success());
 }
