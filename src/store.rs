@@ -53,7 +53,9 @@ pub(crate) use database::{
     ConnectError, ConnectOptions, Database, DatabaseRef, MONGODB, NewRows, RelayGuard, RelayRole,
     SampledContents, StoreOptions, open_store,
 };
-pub(crate) use fetched::{Defect, Fetched, Malformed, RowBatch, RowCursor, fetched_ref};
+pub(crate) use fetched::{
+    Defect, Fetched, Malformed, RowBatch, RowCursor, fetched_ref, row_problem,
+};
 pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref};
 pub(crate) use scan::{RoutedRows, RowClass};
 pub(crate) use schema::{DdlOptions, FinishedRows, Hazard, InitOptions, Schema};

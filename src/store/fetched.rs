@@ -34,9 +34,18 @@ pub(crate) struct Malformed {
     pub(crate) sequence: Option<Sequence>,
 }
 
-/// Prepares text for a log. It may quote any part of a malformed row.
+/// Bounds the id and the problem of a malformed row, which may quote any part of it.
+const MAX_QUOTED_CHARS: usize = 1000;
+
+/// Names a malformed row and its problem, for a report.
+pub(crate) fn row_problem(id: &str, problem: &str) -> String {
+    let [id, problem] = [id, problem].map(|text| abbreviate(text, MAX_QUOTED_CHARS));
+    format!("row {id}: {problem}")
+}
+
+/// Prepares text for a log.
 fn quote(text: &str) -> Escaped<Cow<'_, str>> {
-    Escaped(abbreviate(text, 1000))
+    Escaped(abbreviate(text, MAX_QUOTED_CHARS))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

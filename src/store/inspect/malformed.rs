@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bson::RawDocument;
 
-use crate::store::{Defect, Fetched, state};
+use crate::store::{Defect, Fetched, row_problem, state};
 
 pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The scan stops after this many rows, so the counts are then lower bounds.
@@ -99,7 +99,7 @@ impl Diagnosis {
         let problem = problem.or(malformed.map(|it| it.problem.as_str()))?;
         Some(Self {
             defect: malformed.map_or(Defect::Invalid, |it| it.defect),
-            message: format!("row {id}: {problem}"),
+            message: row_problem(id, problem),
         })
     }
 }

@@ -93,6 +93,20 @@ async fn stuck_key_blocks_no_other_and_is_not_polled() {
     assert_eq!(violations, []);
 }
 
+#[store_test(mongodb, nightly)]
+async fn unreadable_head_is_reported_in_bounded_text() {
+    let outbox = KeyedOutbox::new().await;
+    let long = "x".repeat(100_000);
+    let head = with(row("a", 1), doc! { "_id": { "invalid": &long } });
+    let collection = outbox.collection();
+    let insert = collection.insert_many([head, row("a", 2)]);
+    insert.bypass_document_validation(true).await.unwrap();
+    let _sidecar = outbox.relay(KEYED).await;
+
+    let status = outbox.wait_for_status("key \"a\" in ").await;
+    assert!(status.len() < long.len(), "{} bytes", status.len());
+}
+
 #[store_test(mongodb, sql, nightly)]
 async fn readiness_does_not_reveal_blocked_keys() {
     let outbox = KeyedOutbox::new().await;

@@ -14,7 +14,7 @@ use crate::{
             keys::{Found, Loaded},
         },
     },
-    store::{Fetched, RemainingRoutes},
+    store::{Fetched, RemainingRoutes, row_problem},
 };
 
 /// The range of the number of rows that one lookup reads.
@@ -110,7 +110,7 @@ impl Lookup {
     ) -> Result<(Sendable, bool), String> {
         let (row, remaining) = fetched.map_err(|malformed| {
             dispatcher.report_malformed(&malformed);
-            format!("row {}: {}", malformed.id, malformed.problem)
+            row_problem(&malformed.id, &malformed.problem)
         })?;
         let (mut attempts, mut error) = (Attempts::default(), None);
         match &remaining {
