@@ -132,7 +132,7 @@ async fn show_reports_state_per_sink() {
     library.try_run("show missing").await.assert_code(1);
 }
 
-#[store_test(mongodb, gate)]
+#[store_test(mongodb)]
 async fn commands_agree_while_the_majority_lags() {
     let set = ReplicaSet::start(1).await;
     let fixture = Fixture::on_mongo(&set.uri()).await;
