@@ -13,7 +13,11 @@ use clap::builder::styling::{AnsiColor, Style};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
-use crate::telemetry::log::Escaped;
+use crate::{telemetry::log::Escaped, util::text::abbreviate};
+
+/// Bounds the cells of [`Output::table`], which may show row data of any size. They set the width
+/// of their column, and `format!` panics on one above 65,535.
+const MAX_CELL_CHARS: usize = 4000;
 
 /// A table column's heading and cell formatter.
 pub(super) type Column<T> = (&'static str, fn(&T) -> String);
@@ -135,7 +139,9 @@ impl Output {
         columns: &[Column<T>],
         items: impl IntoIterator<Item = &'a T>,
     ) -> io::Result<()> {
+        let bound = |cell: &String| abbreviate(cell, MAX_CELL_CHARS).into_owned();
         let rows = items.into_iter().map(|item| cells(item, columns));
+        let rows = rows.map(|row| row.iter().map(bound).collect());
         let lines: Vec<Vec<String>> = [names(columns)].into_iter().chain(rows).collect();
         let width = |column: usize| {
             let cells = lines.iter().map(|line| line[column].chars().count());

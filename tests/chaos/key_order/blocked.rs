@@ -97,7 +97,9 @@ async fn stuck_key_blocks_no_other_and_is_not_polled() {
 async fn unreadable_head_is_reported_in_bounded_text() {
     let outbox = KeyedOutbox::new().await;
     let long = "x".repeat(100_000);
-    let head = with(row("a", 1), doc! { "_id": { "invalid": &long } });
+    // As the oldest row, it also appears in the table of sinks.
+    let fields = doc! { "_id": { "invalid": &long }, "pending": 1_i64 };
+    let head = with(row("a", 1), fields);
     let collection = outbox.collection();
     let insert = collection.insert_many([head, row("a", 2)]);
     insert.bypass_document_validation(true).await.unwrap();
