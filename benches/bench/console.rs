@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::{
     Scale, TIMEOUT,
-    mongo::{Mongo, MongoDb, published, row},
+    mongo::{Mongo, MongoDb, row},
     report::{Goal, Metric, Samples},
     sidecar::Launch,
     store::{Db, Store},
@@ -82,7 +82,7 @@ async fn seed(store: &Mongo, rows: usize) -> MongoDb {
     sidecar.wait_completed(1).await;
     sidecar.stop().await;
 
-    db.seed_with(rows, published).await;
+    db.seed_history(rows).await;
     db.seed(rows).await;
     let dead = (0..DEAD_ROWS).map(|_| test_support::with(row(), state::dead_fields(["amqp/*"])));
     db.rows().insert_many(dead).await.unwrap();

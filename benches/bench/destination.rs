@@ -1,10 +1,10 @@
-//! What a drain needs from a broker in order to run on both RabbitMQ and Kafka.
+//! What a drain needs in order to run on RabbitMQ, Kafka and a file.
 
 use std::time::Duration;
 
 use crate::{sidecar::Sink, workload::Event};
 
-/// The queue or topic that receives the events of one component.
+/// The queue, topic or file that receives the events of one component.
 pub trait Destination: Sized + 'static {
     /// The most messages that a poller keeps unacknowledged.
     const WINDOW: usize;

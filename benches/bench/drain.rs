@@ -1,4 +1,4 @@
-//! Throughput to a broker: against other relays, and under less favourable conditions.
+//! Throughput to a destination: against other relays, and under less favourable conditions.
 
 use std::{
     cell::Cell,
@@ -24,7 +24,7 @@ use crate::{
     report::{Goal, Metric, Samples},
     sidecar::{Launch, Sidecar, Sink},
     store::{Db, Store},
-    workload::Event,
+    workload::{Event, Keys},
     write::run_writers,
 };
 
@@ -40,22 +40,36 @@ const STEADY_DURATION: Duration = Duration::from_secs(10);
 /// The size of the backlog whose messages are checked.
 const VERIFIED_ROWS: usize = 2000;
 
-/// What a drain to one kind of broker measures, and its goals.
+/// The goal for the relay's CPU time per event, relative to the bare pump's.
+const CPU_GOAL: Goal = Goal::AtMost(1.5);
+
+const KEY_CASES: [(&str, Keys); 4] = [
+    ("key", Keys::Standard),
+    ("key-1", Keys::Uniform(1)),
+    ("key-100", Keys::Uniform(100)),
+    ("key-zipf", Keys::Zipf(10_000)),
+];
+
+/// What a drain to one kind of destination measures, and its goals.
 pub struct Plan {
     /// Follows the store's prefix in the names of the results.
     pub name: &'static str,
     /// The goal for the plain rate, relative to the bare pump's.
-    pub pump_goal: f64,
+    pub pump_goal: Option<f64>,
     /// The same, relative to Debezium's.
     pub debezium_goal: Option<f64>,
-    /// The names of the [other conditions](Role::Variant) to measure.
-    pub variants: &'static [&'static str],
+    /// The goal for the rate in key order, relative to the plain rate.
+    pub key_goal: fn(Keys) -> Option<f64>,
+    /// The cases to measure besides the pollers, the baseline binary and key order.
+    pub extras: &'static [&'static str],
 }
 
 enum Case<S: Store, D: Destination> {
     /// A sidecar drains a backlog.
     Sidecar(Launch),
-    /// The same, with 2 ms of round-trip time to the database.
+    /// The same, in key order.
+    KeyOrder(Keys),
+    /// The plain drain, with 2 ms of round-trip time to the database.
     Distant,
     /// A sidecar follows writers at full speed, and its rows expire after a second.
     Steady,
@@ -75,9 +89,17 @@ enum Role {
 pub async fn rabbitmq<S: Store>(size: &Scale, rows: usize) -> Vec<Metric> {
     let plan = Plan {
         name: "drain",
-        pump_goal: 0.9,
+        pump_goal: Some(0.9),
         debezium_goal: Some(S::DEBEZIUM_GOAL),
-        variants: &["sink-down", "key", "commit", "audit", "distant", "steady"],
+        key_goal: |keys| (keys == Keys::Uniform(100)).then_some(0.5),
+        extras: &[
+            "debezium",
+            "sink-down",
+            "commit",
+            "audit",
+            "distant",
+            "steady",
+        ],
     };
     run::<S, Queue>(&plan, size, rows).await
 }
@@ -95,7 +117,7 @@ pub async fn run<S: Store, D: Destination>(plan: &Plan, size: &Scale, rows: usiz
             debezium.drain(2 * rows).await;
         }
     }
-    let mut runs = vec![Vec::new(); cases.len()];
+    let mut runs = vec![Vec::<Run>::new(); cases.len()];
     for round in 0..size.pairs() {
         // Rotate the order, to cancel its effects.
         for index in (0..cases.len()).map(|index| (index + round) % cases.len()) {
@@ -109,12 +131,16 @@ pub async fn run<S: Store, D: Destination>(plan: &Plan, size: &Scale, rows: usiz
 
     let prefix = format!("{}{}", S::PREFIX, plan.name);
     let (mut metrics, mut peaks) = (Vec::new(), Vec::new());
+    let runs_of = |name: &str| {
+        let index = cases.iter().position(|case| case.0 == name);
+        index.map(|index| runs[index].as_slice())
+    };
     for ((name, role, case), own) in cases.iter().zip(&runs) {
         let name = format!("{prefix}-{name}");
         let mut metric = match role {
-            Role::Plain => Metric::from_samples(name, "events/s", rates(own).collect()),
-            Role::Rival(goal) => compare(name, &runs[0], own).goal(goal.map(Goal::AtLeast)),
-            Role::Variant(goal) => compare(name, own, &runs[0]).goal(goal.map(Goal::AtLeast)),
+            Role::Plain => Metric::from_samples(&name, "events/s", rates(own).collect()),
+            Role::Rival(goal) => compare(&name, &runs[0], own).goal(goal.map(Goal::AtLeast)),
+            Role::Variant(goal) => compare(&name, own, &runs[0]).goal(goal.map(Goal::AtLeast)),
         };
         metric = metric.note(costs(own));
         // A poller shares its process with the benchmark.
@@ -128,6 +154,16 @@ pub async fn run<S: Store, D: Destination>(plan: &Plan, size: &Scale, rows: usiz
             peaks.push(peak_memory(own));
         }
         metrics.push(metric);
+        if let (Case::KeyOrder(_), Some(debezium)) = (case, runs_of("debezium")) {
+            let metric = compare(format!("{name}-debezium"), own, debezium);
+            metrics.push(metric.goal(S::DEBEZIUM_KEY_GOAL.map(Goal::AtLeast)));
+        }
+    }
+    if let Some(pump) = runs_of("pump") {
+        let pairs = runs[0].iter().zip(pump);
+        let pairs = Vec::from_iter(pairs.map(|(ours, pump)| (ours.relay_cpu, pump.relay_cpu)));
+        let metric = Metric::from_pairs(format!("{prefix}-cpu"), "µs per event", &pairs);
+        metrics.push(metric.goal(CPU_GOAL));
     }
     let (name, peak) = (format!("{prefix}-memory"), Samples::from(peaks));
     metrics.push(Metric::from_samples(name, "MiB", vec![peak.max()]).goal(Goal::AtMost(100.0)));
@@ -146,26 +182,29 @@ async fn cases<S: Store, D: Destination>(plan: &Plan) -> Vec<(&'static str, Role
     let sink_down = with(vec![sink.clone(), Sink::Hook("http://127.0.0.1:1/".into())]);
     let mut cases = vec![("plain", Role::Plain, with(vec![sink.clone()]))];
     for (index, &(name, poller)) in <S::Db<D> as Db>::POLLERS.iter().enumerate() {
-        let goal = (index == 0).then_some(plan.pump_goal);
+        let goal = plan.pump_goal.filter(|_| index == 0);
         cases.push((name, Role::Rival(goal), Case::Poller(poller)));
     }
     if let Some(mut launch) = Launch::baseline() {
         launch.sinks = vec![sink];
         cases.push(("baseline", Role::Rival(None), Case::Sidecar(launch)));
     }
+    for (name, keys) in KEY_CASES {
+        let role = Role::Variant((plan.key_goal)(keys));
+        cases.push((name, role, Case::KeyOrder(keys)));
+    }
     let variants = [
         ("sink-down", Role::Variant(Some(0.5)), sink_down),
-        ("key", Role::Variant(None), ordered("key").await),
         ("commit", Role::Variant(Some(0.5)), ordered("commit").await),
         ("audit", Role::Variant(None), ordered("audit").await),
         ("distant", Role::Variant(None), Case::Distant),
         ("steady", Role::Variant(None), Case::Steady),
     ];
     let variants = variants.into_iter();
-    cases.extend(variants.filter(|(name, ..)| plan.variants.contains(name)));
+    cases.extend(variants.filter(|(name, ..)| plan.extras.contains(name)));
 
     cases.retain(|(name, ..)| *name == "plain" || is_selected(name));
-    if is_selected("debezium") {
+    if plan.extras.contains(&"debezium") && is_selected("debezium") {
         if let Some(reason) = debezium::skip_reason() {
             println!("Debezium is skipped: {reason}");
         } else {
@@ -193,25 +232,26 @@ impl<S: Store, D: Destination> Case<S, D> {
                 destination.verify(rows).await;
             }
         };
-        let launch = match self {
+        let (launch, keys) = match self {
             Self::Debezium(debezium) => {
                 let run = debezium.drain(rows).await;
                 check(debezium.db().destination()).await;
                 return run;
             }
             Self::Steady => return follow_writers::<S, D>(store).await,
-            Self::Sidecar(launch) => launch.clone(),
-            Self::Distant | Self::Poller(_) => plain_launch::<D>().await,
+            Self::Sidecar(launch) => (launch.clone(), Keys::Standard),
+            Self::KeyOrder(keys) => (Launch::with_sinks(vec![D::sink(Some("key")).await]), *keys),
+            Self::Distant | Self::Poller(_) => (plain_launch::<D>().await, Keys::Standard),
         };
         let db = store.create_db_for::<D>(&launch).await;
         let run = match self {
             Self::Poller(poller) => drain_with_poller::<S, D>(store, &db, *poller, rows).await,
             Self::Distant => {
                 let proxy = delaying_proxy(store.port()).await;
-                drain_with_sidecar::<S, D>(store, &db, &launch, &db.url_via(proxy.port()), rows)
-                    .await
+                let url = db.url_via(proxy.port());
+                drain_with_sidecar::<S, D>(store, &db, &launch, &url, rows, keys).await
             }
-            _ => drain_with_sidecar::<S, D>(store, &db, &launch, db.url(), rows).await,
+            _ => drain_with_sidecar::<S, D>(store, &db, &launch, db.url(), rows, keys).await,
         };
         check(db.destination()).await;
         db.delete().await;
@@ -226,6 +266,7 @@ async fn drain_with_sidecar<S: Store, D: Destination>(
     launch: &Launch,
     url: &str,
     rows: usize,
+    keys: Keys,
 ) -> Run {
     // Register the sinks. A new ordered sink would otherwise read the backlog in another way.
     let sidecar = launch.start(db.url()).await;
@@ -240,7 +281,7 @@ async fn drain_with_sidecar<S: Store, D: Destination>(
     }
     sidecar.stop().await;
     db.destination().purge().await;
-    db.seed(rows).await;
+    db.seed_keys(rows, keys).await;
 
     let sidecar = launch.start(url).await;
     let meter = sidecar_meter::<S, D>(store, db, launch, &sidecar);

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     Scale,
     broker::broker,
-    mongo::{Mongo, MongoDb, integer, published},
+    mongo::{Mongo, MongoDb, integer},
     report::Metric,
     sidecar::Launch,
     store::{Db, Store},
@@ -22,7 +22,7 @@ pub async fn run(size: &Scale) -> Vec<Metric> {
     let rows = size.rows(100_000, 2_000_000);
     let rabbit = &broker().await.rabbit;
     let cpu_time = || [store.server.cpu_time(), rabbit.cpu_time()];
-    db.seed_with(rows, published).await;
+    db.seed_history(rows).await;
     let sidecar = Launch::new().start(db.url()).await;
     sidecar.wait_for_lanes().await;
     profile(&db, 2).await;

@@ -17,12 +17,7 @@ use crate::{
     store::{Db, Store},
 };
 
-const PLAN: Plan = Plan {
-    name: "kafka-drain",
-    pump_goal: 0.85,
-    debezium_goal: None,
-    variants: &["commit"],
-};
+const NAME: &str = "kafka-drain";
 
 /// Longer than the sink's default `timeout`, so that the messages in flight expire.
 const FROZEN_DURATION: Duration = Duration::from_secs(35);
@@ -30,8 +25,15 @@ const FROZEN_DURATION: Duration = Duration::from_secs(35);
 /// Two poll intervals.
 const KILLED_DURATION: Duration = Duration::from_secs(10);
 
-pub async fn run<S: Store>(size: &Scale, rows: usize) -> Vec<Metric> {
-    let mut metrics = drain::run::<S, Topic>(&PLAN, size, rows).await;
+pub async fn run<S: Store>(size: &Scale, rows: usize, debezium_goal: Option<f64>) -> Vec<Metric> {
+    let plan = Plan {
+        name: NAME,
+        pump_goal: Some(0.85),
+        debezium_goal,
+        key_goal: |_| Some(0.6),
+        extras: &["debezium", "commit"],
+    };
+    let mut metrics = drain::run::<S, Topic>(&plan, size, rows).await;
     if drain::is_selected("broker-down") {
         // By default, the payloads alone exceed the goal.
         metrics.push(outage_memory::<S>(3 * rows).await);
@@ -69,7 +71,7 @@ async fn outage_memory<S: Store>(rows: usize) -> Metric {
     let recovery = sidecar.peak_memory();
     drop(sidecar);
     db.delete().await;
-    let name = format!("{}{}-broker-down", S::PREFIX, PLAN.name);
+    let name = format!("{}{NAME}-broker-down", S::PREFIX);
     let note = format!("{rows} rows; peak memory {recovery:.0} MiB including the recovery");
     let metric = Metric::from_samples(name, "MiB", vec![peak]);
     metric.goal(Goal::AtMost(128.0)).note(note)

@@ -13,6 +13,7 @@ mod console;
 mod debezium;
 mod destination;
 mod drain;
+mod file;
 mod idle;
 #[cfg(feature = "kafka")]
 mod kafka;
@@ -121,6 +122,12 @@ const BENCHES: &[Bench] = &[
     quick("pg-latency", |size| Box::pin(live::postgres(size))),
     quick("latency-library", |size| Box::pin(live::library(size))),
     quick("webhook", |size| Box::pin(webhook::run(size))),
+    full("file-drain", |size| {
+        Box::pin(file::run::<Mongo>(size, size.rows(60_000, 100_000)))
+    }),
+    full("pg-file-drain", |size| {
+        Box::pin(file::run::<Postgres>(size, size.rows(100_000, 200_000)))
+    }),
     full("growth", |size| Box::pin(drain::growth::<Mongo>(size))),
     full("pg-growth", |size| {
         Box::pin(drain::growth::<Postgres>(size))
@@ -139,11 +146,15 @@ const BENCHES: &[Bench] = &[
     // Last, because the broker then keeps running and would disturb the others.
     #[cfg(feature = "kafka")]
     quick("kafka-drain", |size| {
-        Box::pin(kafka::run::<Mongo>(size, size.rows(60_000, 100_000)))
+        Box::pin(kafka::run::<Mongo>(size, size.rows(60_000, 100_000), None))
     }),
     #[cfg(feature = "kafka")]
     quick("pg-kafka-drain", |size| {
-        Box::pin(kafka::run::<Postgres>(size, size.rows(100_000, 200_000)))
+        Box::pin(kafka::run::<Postgres>(
+            size,
+            size.rows(100_000, 200_000),
+            Some(1.2),
+        ))
     }),
 ];
 

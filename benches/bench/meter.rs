@@ -31,7 +31,7 @@ pub struct Run {
     /// CPU microseconds per event.
     database_cpu: f64,
     broker_cpu: f64,
-    relay_cpu: f64,
+    pub relay_cpu: f64,
     /// Peak resident memory of the relay's process, in MiB.
     pub peak_memory: f64,
     /// Whether the measurement ended at [`MAX_DURATION`].

@@ -18,7 +18,7 @@ use crate::{
     progress::Progress,
     sidecar::Launch,
     store::{BATCH_SIZE, Db, Store, Usage, database_name},
-    workload::Event,
+    workload::{Event, Keys},
 };
 
 const LANES: usize = 128;
@@ -33,7 +33,8 @@ pub struct Mongo {
 
 impl Store for Mongo {
     const PREFIX: &str = "";
-    const DEBEZIUM_GOAL: f64 = 1.3;
+    const DEBEZIUM_GOAL: f64 = 1.5;
+    const DEBEZIUM_KEY_GOAL: Option<f64> = None;
 
     type Db<D: Destination> = MongoDb<D>;
 
@@ -186,11 +187,15 @@ impl<D: Destination> MongoDb<D> {
         (id.to_uuid().unwrap().to_string(), committed_at)
     }
 
-    /// Like [`Db::seed`], but passes each row through `transform`.
-    pub async fn seed_with(&self, count: usize, transform: impl Fn(Document) -> Document) {
+    /// Like [`Db::seed`], but the rows are already published.
+    pub async fn seed_history(&self, count: usize) {
+        self.seed_with(count, Keys::Standard, published).await;
+    }
+
+    async fn seed_with(&self, count: usize, keys: Keys, transform: impl Fn(Document) -> Document) {
         let rows = self.rows();
-        let inserts = stream::iter((0..count).step_by(BATCH_SIZE)).map(|first| {
-            let events = (first..count.min(first + BATCH_SIZE)).map(Event::new);
+        let inserts = stream::iter(keys.batches(count, BATCH_SIZE)).map(|events| {
+            let events = events.into_iter();
             let batch = events.map(|event| transform(self.format.row(&event)));
             rows.insert_many(batch).into_future()
         });
@@ -233,8 +238,8 @@ impl<D: Destination> Db for MongoDb<D> {
         format!("mongodb://127.0.0.1:{proxy_port}/{name}?directConnection=true")
     }
 
-    async fn seed(&self, count: usize) {
-        self.seed_with(count, |row| row).await;
+    async fn seed_keys(&self, count: usize, keys: Keys) {
+        self.seed_with(count, keys, |row| row).await;
     }
 
     async fn write(&self, event: &Event) {

@@ -13,7 +13,7 @@ use crate::{
     progress::Progress,
     sidecar::Launch,
     store::{BATCH_SIZE, Db, Store, Usage, database_name},
-    workload::Event,
+    workload::{Event, Keys},
 };
 use pollers::Poller;
 
@@ -102,7 +102,8 @@ impl Postgres {
 
 impl Store for Postgres {
     const PREFIX: &str = "pg-";
-    const DEBEZIUM_GOAL: f64 = 1.1;
+    const DEBEZIUM_GOAL: f64 = 1.2;
+    const DEBEZIUM_KEY_GOAL: Option<f64> = Some(1.0);
 
     type Db<D: Destination> = PostgresDb<D>;
 
@@ -215,11 +216,12 @@ impl<D: Destination> Db for PostgresDb<D> {
         self.database.url_via(proxy_port)
     }
 
-    async fn seed(&self, count: usize) {
+    async fn seed_keys(&self, count: usize, keys: Keys) {
         let insert = "INSERT INTO outbox (name, msg_key, payload)
             SELECT * FROM unnest($1::text[], $2::text[], $3::text[]::json[])";
-        for first in (0..count).step_by(BATCH_SIZE) {
-            let events = Vec::from_iter((first..count.min(first + BATCH_SIZE)).map(Event::new));
+        // Within one transaction, each increment of a key's counter visits all its earlier versions.
+        // Committing each batch keeps the cost of a hot key linear.
+        for events in keys.batches(count, BATCH_SIZE) {
             let query = sqlx::query(insert)
                 .bind(Vec::from_iter(events.iter().map(|event| event.name)))
                 .bind(Vec::from_iter(events.iter().map(|event| &*event.key)))

@@ -169,7 +169,7 @@ impl Metric {
             Some(false) => "no",
         };
         println!(
-            "{:<28} {:>9} {:>9} {:>7} {:>12} {:>7} {:<4} {}",
+            "{:<32} {:>9} {:>9} {:>7} {:>12} {:>7} {:<4} {}",
             self.name,
             format_number(self.ours.median()),
             format_number(self.baseline.median()),
@@ -205,7 +205,7 @@ impl Metric {
 
 pub fn print_header() {
     println!(
-        "{:<28} {:>9} {:>9} {:>7} {:>12} {:>7} {:<4} unit",
+        "{:<32} {:>9} {:>9} {:>7} {:>12} {:>7} {:<4} unit",
         "name", "ours", "baseline", "ratio", "interval", "goal", "met"
     );
 }

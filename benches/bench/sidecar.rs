@@ -32,6 +32,10 @@ pub enum Sink {
         brokers: String,
         order: Option<&'static str>,
     },
+    File {
+        path: &'static str,
+        order: Option<&'static str>,
+    },
     /// A webhook with this URL.
     Hook(String),
 }
@@ -42,6 +46,7 @@ impl Sink {
             Self::Amqp | Self::OrderedAmqp(_) => "amqp",
             #[cfg(feature = "kafka")]
             Self::Kafka { .. } => "kafka",
+            Self::File { .. } => "file",
             Self::Hook(_) => "hook",
         }
     }
@@ -51,6 +56,7 @@ impl Sink {
             Self::OrderedAmqp(order) => Some(order),
             #[cfg(feature = "kafka")]
             Self::Kafka { order, .. } => *order,
+            Self::File { order, .. } => *order,
             Self::Amqp | Self::Hook(_) => None,
         }
     }
@@ -61,6 +67,7 @@ impl Sink {
             Self::OrderedAmqp(_) => "kind = 'amqp'".into(),
             #[cfg(feature = "kafka")]
             Self::Kafka { brokers, .. } => format!("kind = 'kafka'\nbrokers = ['{brokers}']"),
+            Self::File { path, .. } => format!("kind = 'file'\npath = '{path}'"),
             Self::Hook(url) => format!("kind = 'http'\nurl = '{url}'"),
         };
         let (name, order) = (self.name(), self.order().unwrap_or("none"));

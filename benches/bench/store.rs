@@ -7,7 +7,7 @@ use crate::{
     destination::{Destination, Message},
     progress::Progress,
     sidecar::Launch,
-    workload::Event,
+    workload::{Event, Keys},
 };
 
 /// The number of rows in one bulk insert, and in one read or update of a poller.
@@ -29,6 +29,9 @@ pub trait Store: Sized {
 
     /// The goal for the drain rate to RabbitMQ, relative to Debezium's.
     const DEBEZIUM_GOAL: f64;
+
+    /// The same in key order, to any broker.
+    const DEBEZIUM_KEY_GOAL: Option<f64>;
 
     type Db<D: Destination>: Db<Destination = D>;
 
@@ -74,7 +77,12 @@ pub trait Db: Sized {
     fn url_via(&self, proxy_port: u16) -> String;
 
     /// Inserts the first `count` events of the workload in bulk.
-    async fn seed(&self, count: usize);
+    async fn seed(&self, count: usize) {
+        self.seed_keys(count, Keys::Standard).await;
+    }
+
+    /// Like [`seed`](Self::seed), with other keys.
+    async fn seed_keys(&self, count: usize, keys: Keys);
 
     /// Commits one business row and `event` with the bare driver.
     async fn write(&self, event: &Event);

@@ -1,12 +1,12 @@
 //! The standard workload, which every benchmark uses.
 //!
 //! An event has one of 20 names, chosen at random. Its payload is an order with ten line items,
-//! about 1 KB as JSON. Each key has three events. An event is a function of its number, so every
-//! relay gets the same ones.
+//! about 1 KB as JSON. Each key has three events, unless a drain chooses other [`Keys`]. An event
+//! is a function of its number, so every relay gets the same ones.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{Rng, SeedableRng, distr::weighted::WeightedIndex, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 
 pub const NAMES: [&str; 20] = [
@@ -39,6 +39,40 @@ const EVENTS_PER_KEY: usize = 3;
 const ACTIVE_KEYS: usize = 100;
 
 const PRODUCTS: [&str; 4] = ["Teapot", "Kettle", "Strainer", "Tea caddy"];
+
+/// How the events of a backlog are distributed over keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Keys {
+    /// Three events per key.
+    Standard,
+    /// This many keys, which are equally likely.
+    Uniform(usize),
+    /// This many keys, of which the n-th has the weight 1/n.
+    Zipf(usize),
+}
+
+impl Keys {
+    /// Returns the first `count` events of the workload with these keys, in batches of `size`.
+    pub fn batches(self, count: usize, size: usize) -> impl Iterator<Item = Vec<Event>> {
+        let weights: Vec<f64> = match self {
+            Self::Standard => Vec::new(),
+            Self::Uniform(keys) => vec![1.0; keys],
+            Self::Zipf(keys) => (1..=keys).map(|rank| 1.0 / rank as f64).collect(),
+        };
+        let mut counters = vec![0_usize; weights.len()];
+        let distribution = WeightedIndex::<f64>::new(weights).ok();
+        let mut rng = SmallRng::seed_from_u64(0);
+        let mut events = (0..count).map(move |number| {
+            let Some(distribution) = &distribution else {
+                return Event::new(number);
+            };
+            let key_number: usize = rng.sample(distribution);
+            counters[key_number] += 1;
+            Event::with_key(number, key_number, counters[key_number])
+        });
+        (0..count.div_ceil(size)).map(move |_| Vec::from_iter(events.by_ref().take(size)))
+    }
+}
 
 pub struct Event {
     pub name: &'static str,
@@ -86,16 +120,21 @@ struct LineItem {
 
 impl Event {
     pub fn new(number: usize) -> Self {
-        let mut rng = SmallRng::seed_from_u64(number as u64);
         let group = number / (ACTIVE_KEYS * EVENTS_PER_KEY);
         let key_number = group * ACTIVE_KEYS + number % ACTIVE_KEYS;
+        let seq = number / ACTIVE_KEYS % EVENTS_PER_KEY + 1;
+        Self::with_key(number, key_number, seq)
+    }
+
+    fn with_key(number: usize, key_number: usize, seq: usize) -> Self {
+        let mut rng = SmallRng::seed_from_u64(number as u64);
         let key = format!("order-{key_number}");
         Self {
             name: NAMES[rng.random_range(..NAMES.len())],
             order: Order::new(number, key.clone(), &mut rng),
             key,
             key_number,
-            seq: number / ACTIVE_KEYS % EVENTS_PER_KEY + 1,
+            seq,
         }
     }
 
