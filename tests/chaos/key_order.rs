@@ -7,6 +7,7 @@
 mod blocked;
 mod broken;
 mod chaos;
+mod cost;
 mod deployment;
 mod interleavings;
 pub mod oracle;

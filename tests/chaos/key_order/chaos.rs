@@ -7,6 +7,7 @@
 mod destination;
 #[cfg(any(feature = "kafka", feature = "nats"))]
 mod log_brokers;
+mod runs;
 mod sql;
 
 use std::{collections::HashSet, ops::Range, sync::Mutex};

@@ -13,6 +13,8 @@ pub struct Commit {
 pub enum Repeats {
     /// Only the latest row of a key: 1, 2, 2, 3, but not 1, 2, 1.
     Latest,
+    /// Only this many of the latest rows of a key: with 2, also 1, 2, 1, but not 1, 2, 3, 1.
+    Run(usize),
     /// Any row. A request that outlives its sender's lease or timeout can arrive late.
     Any,
 }
@@ -25,7 +27,7 @@ pub enum Violation {
     Phantom(String),
     /// First delivered before `earlier`, a row of the same key that was committed before it.
     Overtake { row: String, earlier: String },
-    /// Delivered again after a later row of its key.
+    /// Delivered again after more later rows of its key than [`Repeats`] allows.
     LateRepeat(String),
 }
 
@@ -36,6 +38,8 @@ struct Key<'a> {
     rows: Vec<&'a str>,
     /// The highest position in `rows` that has been delivered.
     latest: usize,
+    /// The lowest position in `rows` that may be undelivered.
+    head: usize,
 }
 
 /// Returns the violations in `log`, which lists row ids in arrival order.
@@ -48,6 +52,11 @@ pub fn check(commits: &[Commit], log: &[String], repeats: Repeats) -> Vec<Violat
         rows.push(&commit.row);
     }
 
+    let repeatable = match repeats {
+        Repeats::Latest => 1,
+        Repeats::Run(limit) => limit,
+        Repeats::Any => usize::MAX,
+    };
     let mut delivered: HashSet<&str> = HashSet::new();
     let mut violations = Vec::new();
     for row in log {
@@ -57,12 +66,14 @@ pub fn check(commits: &[Commit], log: &[String], repeats: Repeats) -> Vec<Violat
         };
         let key = keys.entry(key).or_default();
         if delivered.insert(row) {
-            let mut earlier = key.rows[..position].iter().copied();
-            if let Some(earlier) = earlier.find(|earlier| !delivered.contains(*earlier)) {
-                let (row, earlier) = (row.clone(), earlier.to_owned());
+            while key.head < position && delivered.contains(key.rows[key.head]) {
+                key.head += 1;
+            }
+            if key.head < position {
+                let (row, earlier) = (row.clone(), key.rows[key.head].to_owned());
                 violations.push(Violation::Overtake { row, earlier });
             }
-        } else if repeats == Repeats::Latest && position < key.latest {
+        } else if key.latest - position >= repeatable {
             violations.push(Violation::LateRepeat(row.clone()));
         }
         key.latest = key.latest.max(position);
@@ -105,6 +116,14 @@ mod tests {
         let expected = [Violation::LateRepeat("a1".into())];
         assert_eq!(judge(log, Repeats::Latest), expected);
         assert_eq!(judge(log, Repeats::Any), []);
+    }
+
+    #[test]
+    fn detects_repeat_of_more_than_a_run() {
+        let log = "b1 a1 a2 a3 a1 a2 a3";
+        let expected = [Violation::LateRepeat("a1".into())];
+        assert_eq!(judge(log, Repeats::Run(2)), expected);
+        assert_eq!(judge(log, Repeats::Run(3)), []);
     }
 
     #[test]

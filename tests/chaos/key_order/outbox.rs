@@ -188,15 +188,8 @@ impl KeyedOutbox {
 
     /// Waits for `polls` polls for new rows, and returns the profiler's entries for the outbox.
     pub async fn profile(&self, polls: u64) -> Vec<Document> {
-        let database = self.mongo();
-        let entries = database.collection::<Document>("system.profile");
-        database.run_command(doc! { "profile": 0 }).await.unwrap();
-        entries.drop().await.unwrap();
-        let create = doc! { "create": entries.name(), "capped": true, "size": 16_000_000 };
-        database.run_command(create).await.unwrap();
-        let namespace = self.collection().namespace().to_string();
-        let enable = doc! { "profile": 1, "filter": { "ns": namespace } };
-        database.run_command(enable).await.unwrap();
+        self.start_profiler().await;
+        let entries = self.mongo().collection::<Document>("system.profile");
         eventually(TIMEOUT, "the sidecar polls", async || {
             let filter = doc! { "op": "query", "command.hint": DUE_INDEX };
             // The count fails if the capped collection wraps around meanwhile.
@@ -204,6 +197,26 @@ impl KeyedOutbox {
             count.is_ok_and(|count| count >= polls)
         })
         .await;
+        self.stop_profiler().await
+    }
+
+    /// Discards the profiler's entries, and starts recording the operations on the outbox.
+    pub async fn start_profiler(&self) {
+        let database = self.mongo();
+        let entries = database.collection::<Document>("system.profile");
+        database.run_command(doc! { "profile": 0 }).await.unwrap();
+        entries.drop().await.unwrap();
+        let create = doc! { "create": entries.name(), "capped": true, "size": 64_000_000 };
+        database.run_command(create).await.unwrap();
+        let namespace = self.collection().namespace().to_string();
+        let enable = doc! { "profile": 1, "filter": { "ns": namespace } };
+        database.run_command(enable).await.unwrap();
+    }
+
+    /// Returns the profiler's entries.
+    pub async fn stop_profiler(&self) -> Vec<Document> {
+        let database = self.mongo();
+        let entries = database.collection::<Document>("system.profile");
         database.run_command(doc! { "profile": 0 }).await.unwrap();
         let cursor = entries.find(doc! {}).await.unwrap();
         cursor.try_collect().await.unwrap()
@@ -249,7 +262,7 @@ pub fn accepted_from(webhook: &WebhookServer, instance: usize) -> usize {
 }
 
 /// Returns the key of a named event, or the entity id of a change.
-fn key(row: &Document) -> &str {
+pub fn key(row: &Document) -> &str {
     let event = row.get_document("event").unwrap();
     match event.get_document("state") {
         Ok(state) => state.get_str("_id").unwrap(),
@@ -288,6 +301,12 @@ pub fn row(key: &str, seq: i64) -> Document {
         unnumbered(key),
         doc! { "key": key, "seq": seq, "lane": lane },
     )
+}
+
+/// Like [`row`], but a named event on every store.
+pub fn numbered(key: &str, seq: i64, name: &str, payload: Document) -> Document {
+    let event = doc! { "name": name, "payload": payload, "key": key };
+    with(row(key, seq), doc! { "event": event })
 }
 
 /// Returns the first `N` rows of `key`.

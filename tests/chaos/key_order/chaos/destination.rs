@@ -38,12 +38,15 @@ impl<'a> Destination<'a> {
         }
     }
 
-    /// Returns the sink's TOML table.
+    /// Returns the TOML table of a sink that sends one row of a key at a time.
     pub fn sink(&self) -> String {
         match self {
             Self::Queue(rabbit, _) => {
                 let url = rabbit.uri();
                 format!("[[sink]]\nname = '{SINK}'\nkind = 'amqp'\nurl = '{url}'\norder = 'key'")
+            }
+            Self::Log(broker @ LogBroker::Kafka(_), _) => {
+                broker.sink(SINK, "key", None) + "max_in_flight_per_key = 1"
             }
             Self::Log(broker, _) => broker.sink(SINK, "key", None),
         }
