@@ -75,6 +75,9 @@ pub(crate) type StoreRef = Arc<dyn Store>;
 ///
 /// Reads return only committed rows, and a write is durable once it returns. Times are Unix
 /// milliseconds by the server's clock. Any future may be dropped before it completes.
+///
+/// Polls and counts may omit a row for a while if it appears with a time long past, as after a late
+/// commit. `scan`, `scan_refs` and `find_sequenced` never do.
 #[async_trait]
 pub(crate) trait Store: Backlog + Inspector + Schema {
     /// Returns `<database>.<outbox>`, for errors and logs.

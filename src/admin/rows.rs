@@ -10,7 +10,7 @@ use crate::{
     error::{Error, Result},
     model::route::RouteId,
     registry::RegistrySnapshot,
-    store::inspect::{Filter, MergedStream, RowMatch, SCAN_WINDOW, StateFilter},
+    store::inspect::{Coverage, Filter, MergedStream, RowMatch, SCAN_WINDOW, StateFilter},
 };
 
 /// The rows that match a filter, in the order of [`search`].
@@ -48,14 +48,9 @@ pub(super) async fn search<'a: 'f, 'f>(
         return scan(outboxes, registry, filter).await;
     }
     // No index has a key's finished rows in sequence order, so read them all and keep the first.
-    let is_backlog = matches!(
-        filter.state(),
-        StateFilter::Outstanding | StateFilter::Retrying | StateFilter::Scheduled
-    );
     let unlimited = Filter {
         limit: 0,
-        // This only decides which rows a bounded search examines.
-        newest: !is_backlog,
+        newest: scans_newest_first(filter),
         ..filter.clone()
     };
     let limit = filter.max_rows().map_or(usize::MAX, |max| max as usize);
@@ -75,6 +70,16 @@ pub(super) async fn search<'a: 'f, 'f>(
     }
     keep_first(&mut rows);
     MergedStream::new(vec![stream::iter(rows).map(Ok).boxed()], |_| None, u64::MAX).await
+}
+
+/// The rows of a key are sorted after the scan, whose direction then only decides which rows a
+/// bounded search examines.
+fn scans_newest_first(filter: &Filter) -> bool {
+    match filter.state() {
+        _ if filter.key.is_none() => filter.newest,
+        StateFilter::Outstanding | StateFilter::Retrying | StateFilter::Scheduled => false,
+        _ => true,
+    }
 }
 
 /// Each outbox numbers a key on its own. Rows without a number follow, in the order they were due.
@@ -136,6 +141,8 @@ pub(crate) struct Page {
     pub(crate) has_more: bool,
     /// Whether rows may be missing because the search stopped at [`SCAN_WINDOW`].
     pub(crate) scan_limited: bool,
+    /// Set if only rows from before this time may be missing.
+    pub(crate) searched_since: Option<Date>,
 }
 
 /// Returns a page of the rows that match `filter`. `index` is zero-based, below [`MAX_PAGES`].
@@ -160,25 +167,41 @@ pub(crate) async fn load_page(
     rows.truncate(PAGE_SIZE);
     // The rows of a key are sorted after the scan, so any page can lack some.
     let may_lack_rows = !has_more || filter.key.is_some();
-    let scan_limited = may_lack_rows && is_scan_limited(outboxes, registry, &filter).await?;
+    let coverage = if may_lack_rows {
+        let newest = scans_newest_first(&filter);
+        coverage(
+            outboxes,
+            registry,
+            &Filter {
+                newest,
+                ..filter.clone()
+            },
+        )
+        .await?
+    } else {
+        Coverage::Complete
+    };
     Ok(Page {
         rows,
         has_more,
-        scan_limited,
+        scan_limited: coverage != Coverage::Complete,
+        searched_since: match coverage {
+            Coverage::Since(time) => Some(time),
+            Coverage::Complete | Coverage::Partial => None,
+        },
     })
 }
 
-/// Returns `true` if a search leaves rows unexamined because `filter` is bounded.
-pub(super) async fn is_scan_limited(
+/// Returns which rows [`scan`] examines.
+pub(super) async fn coverage(
     outboxes: &[OutboxHandle],
     registry: &RegistrySnapshot,
     filter: &Filter,
-) -> Result<bool> {
+) -> Result<Coverage> {
+    let mut coverage = Coverage::Complete;
     for outbox in outboxes {
         let routes = known_routes(outbox, registry, filter);
-        if outbox.store.exceeds_window(filter, &routes).await? {
-            return Ok(true);
-        }
+        coverage = coverage.max(outbox.store.coverage(filter, &routes).await?);
     }
-    Ok(false)
+    Ok(coverage)
 }

@@ -28,7 +28,7 @@ pub(super) use malformed::{Diagnosis, SAMPLE_ROWS, SCAN_TIMEOUT, state_problem};
 pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, ScanDepth, UnreadableReport};
 pub(crate) use merge::MergedStream;
 pub use query::StateFilter;
-pub(crate) use query::{Filter, RowMatch, SCAN_WINDOW};
+pub(crate) use query::{Coverage, Filter, RowMatch, SCAN_WINDOW};
 
 /// The read-only queries that operators run on one outbox.
 #[async_trait]
@@ -60,8 +60,8 @@ pub(crate) trait Inspector: Send + Sync {
         routes: &[(RouteId, Date)],
     ) -> Result<Vec<BoxStream<'a, Result<RowMatch>>>>;
 
-    /// Returns `true` if [`query`](Self::query) leaves rows unexamined because `filter` is bounded.
-    async fn exceeds_window(&self, filter: &Filter, routes: &[(RouteId, Date)]) -> Result<bool>;
+    /// Returns which rows [`query`](Self::query) examines, given that `filter` may be bounded.
+    async fn coverage(&self, filter: &Filter, routes: &[(RouteId, Date)]) -> Result<Coverage>;
 }
 
 pub(crate) struct RowDescription {

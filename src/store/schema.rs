@@ -41,6 +41,9 @@ pub(crate) trait Schema: Send + Sync {
     /// Returns the account that must be kept, if every insert runs triggers as that account.
     async fn init(&self, options: InitOptions) -> Result<Option<String>>;
 
+    /// Creates the optional index of the finished rows by key, which only searches use. Idempotent.
+    async fn create_key_index(&self) -> Result<()>;
+
     /// Returns who can write to the outbox, if the database can tell.
     async fn writers(&self) -> Result<Option<Writers>> {
         Ok(None)
@@ -104,6 +107,7 @@ pub(crate) enum FinishedRows {
 pub(crate) struct DdlOptions<'a> {
     pub(crate) migrations: &'a [migration::Migration],
     pub(crate) ordered: bool,
+    pub(crate) key_index: bool,
     /// The inbox table, as `[schema.]table`. Its default schema is that of the outboxes.
     pub(crate) inbox: Option<&'a str>,
     /// The name for an outbox that has none yet. It must be

@@ -5,6 +5,7 @@ mod cluster;
 mod cost;
 mod list;
 mod named;
+mod search;
 mod show;
 mod status;
 mod tail;

@@ -6,5 +6,6 @@ mod from;
 mod locks;
 mod plans;
 mod pooler;
+mod snapshots;
 mod sqlite;
 mod urls;

@@ -9,12 +9,14 @@ use std::{
 use crate::{
     admin::{
         Date, OutboxHandle,
-        rows::{is_scan_limited, scan},
+        rows::{coverage, scan},
     },
     error::Result,
     model::{retention::Retention, route::RouteId},
     registry::RegistrySnapshot,
-    store::inspect::{Filter, RouteState, RowMatch, RowSummary, SCAN_WINDOW, StateFilter},
+    store::inspect::{
+        Coverage, Filter, RouteState, RowMatch, RowSummary, SCAN_WINDOW, StateFilter,
+    },
 };
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,8 +63,8 @@ pub(super) struct Overtaken {
 }
 
 impl Overtaken {
-    /// Counts the `events` of one outbox. Finished rows are not indexed by key, so this examines a
-    /// bounded number of them.
+    /// Counts the `events` of one outbox. Finished rows may not be indexed by key, so this examines
+    /// a bounded number of them.
     pub(super) async fn add(
         &mut self,
         outbox: &OutboxHandle,
@@ -171,8 +173,8 @@ impl History {
                 rows.push(matched);
             }
         }
-        let is_complete =
-            examined < SCAN_WINDOW && !is_scan_limited(outboxes, registry, &filter).await?;
+        let is_complete = examined < SCAN_WINDOW
+            && coverage(outboxes, registry, &filter).await? == Coverage::Complete;
         Ok(Self { rows, is_complete })
     }
 }

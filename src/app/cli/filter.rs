@@ -1,13 +1,34 @@
 //! The arguments that select rows.
 
+use std::{pin::pin, time::Duration};
+
 use bson::Document;
 use clap::{Args, ValueEnum, builder::PossibleValue};
+use tokio::time::timeout;
 
+use super::failure::print_stderr;
 use crate::{
     app::parse,
     model::row::Date,
-    store::inspect::{Filter, StateFilter},
+    store::inspect::{Filter, StateFilter, query::Progress},
 };
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs `search`, and reports on stderr how far it is if it takes long.
+pub(super) async fn with_progress<T>(progress: &Progress, search: impl Future<Output = T>) -> T {
+    let (mut search, mut reported) = (pin!(search), 0);
+    loop {
+        match timeout(PROGRESS_INTERVAL, &mut search).await {
+            Ok(result) => return result,
+            Err(_) if progress.rows() == reported => {}
+            Err(_) => {
+                reported = progress.rows();
+                print_stderr(&format!("searched {reported} rows so far"));
+            }
+        }
+    }
+}
 
 /// Selects rows, and deliveries within them.
 #[derive(Args)]

@@ -61,6 +61,10 @@ pub(super) struct Init {
     /// On SQL databases, also create or repair the triggers that use them
     #[arg(long)]
     ordered: bool,
+    /// Also index the finished rows by key, which speeds up searches for a key. On PostgreSQL and
+    /// SQLite, writers wait while the index is built
+    #[arg(long)]
+    key_index: bool,
     /// Print the SQL statements for a migration tool instead of running them. They are separated
     /// by the line `-- --> statement-breakpoint`; --json prints them as an array
     #[arg(long, conflicts_with_all = ["shard", "clear_embedded", "max_size", "names"])]
@@ -203,6 +207,7 @@ impl Init {
                 .as_ref()
                 .map_or(&MIGRATIONS, std::slice::from_ref),
             ordered: self.ordered,
+            key_index: self.key_index,
             inbox: Some(self.inbox.as_str()).filter(|name| *name != "none"),
             name: self.name.as_deref(),
             retention: config.settings.retention,
@@ -359,6 +364,10 @@ impl Init {
             report(format!(
                 "a relay that is running sends its events as {former} until it restarts"
             ));
+        }
+        if self.key_index {
+            store.create_key_index().await?;
+            report("finished rows are indexed by key".into());
         }
         if self.shard {
             let snapshot = registry.load().await?;

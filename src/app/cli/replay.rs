@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     failure::{CliError, CliResult, print_stderr},
+    filter::with_progress,
     options::Options,
     output::{Output, progress_bar},
     rows::Selector,
@@ -89,7 +90,8 @@ impl ReplayArgs {
             let problem = format!("cannot use {name}: {reason}, or select others with --component");
             return Err(Error::unsupported(outboxes.database.name(), problem).into());
         }
-        let mut plan = Plan::new(outboxes.operator(), operation, filter).await?;
+        let plan = Plan::new(outboxes.operator(), operation, filter.clone());
+        let mut plan = with_progress(&filter.progress, plan).await?;
         if is_by_key && plan.summary.remaining == 0 {
             print_stderr(BLOCKED_KEY_HINT);
         }

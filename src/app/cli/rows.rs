@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::{
     failure::{CliError, CliResult, print_stderr},
-    filter::FilterArgs,
+    filter::{FilterArgs, with_progress},
     options::Options,
     output::{Column, Output, or_dash},
     target::Target,
@@ -92,13 +92,16 @@ async fn open(target: &Target, options: &Options) -> Result<Outboxes, Error> {
 pub(super) async fn list(Selector { filter, target }: Selector, options: &Options) -> CliResult {
     let filter = &Filter::from(filter);
     let outboxes = open(&target, options).await?;
-    let mut rows = Listing::open(outboxes.operator(), filter).await?;
-    let mut output = Output::new(options.json);
-    output.header(&ROW_COLUMNS, &WIDTHS)?;
-    while let Some(item) = rows.next().await? {
-        output.row(&item, &ROW_COLUMNS, &WIDTHS)?;
-    }
-    Ok(())
+    let print = async {
+        let mut rows = Listing::open(outboxes.operator(), filter).await?;
+        let mut output = Output::new(options.json);
+        output.header(&ROW_COLUMNS, &WIDTHS)?;
+        while let Some(item) = rows.next().await? {
+            output.row(&item, &ROW_COLUMNS, &WIDTHS)?;
+        }
+        Ok(())
+    };
+    with_progress(&filter.progress, print).await
 }
 
 fn format_state(item: &RowMatch) -> String {

@@ -194,16 +194,27 @@ impl Rows {
         html! { div.actions { a.button href=(self.search.review_url(action)) { (text) } } }
     }
 
+    fn scan_limit(&self) -> Markup {
+        let params = self.search.params();
+        html! {
+            p.lead {
+                @if let Some(since) = self.page.searched_since {
+                    "Searched back to " (since) " (" (relative_time(since)) "), so more rows may match. "
+                    a href=(params.with("until", &since.to_string()).url("/rows")) { "Search older rows" }
+                    " · "
+                } @else {
+                    "The search stopped after " (format_count(SCAN_WINDOW as u64, false))
+                    " rows per outbox and state, so more rows may match. "
+                }
+                a href=(params.with("scan", "all").url("/rows")) { "Search all rows" }
+            }
+        }
+    }
+
     fn render_rows(&self) -> Markup {
         let is_delivered = self.state() == StateFilter::Delivered;
         html! {
-            @if self.page.scan_limited {
-                p.lead {
-                    "The search stopped after " (format_count(SCAN_WINDOW as u64, false))
-                    " rows per outbox and state, so more rows may match. "
-                    a href=(self.params.with("scan", "all").with("page", "1").url("/rows")) { "Search all rows" }
-                }
-            }
+            @if self.page.scan_limited { (self.scan_limit()) }
             @if is_delivered && self.params.get("sink").or(self.params.get("reason")).is_some() {
                 p.lead { "The sink and reason filters are ignored for delivered rows." }
             }

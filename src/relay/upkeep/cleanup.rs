@@ -5,14 +5,11 @@ use std::collections::HashMap;
 use crate::{
     error::Result,
     model::{
-        lane::LANES,
         route::RouteId,
         row::{Date, EventKind, Row, RowRef},
-        sink::Order,
-        transition::{PARKED, SkipCause, Transition},
+        transition::{SkipCause, Transition},
     },
     registry::{Registration, Registry, RegistrySnapshot, cache::RegistryCache},
-    relay::pipeline::completer::BATCH_SIZE,
     routing::routes::{Routes, matches_name},
     store::{DeliveryUpdate, RemainingRoutes, RowClass, StoreRef, any_rows},
 };
@@ -113,11 +110,7 @@ pub(crate) async fn reassign_route(store: &StoreRef, from: &RouteId, to: &[Route
     if from.kind() != EventKind::Named || !to.iter().any(is_other) {
         return Ok(());
     }
-    let (labels, lanes) = ([&*from.label], Vec::from_iter(0..LANES));
-    // Without an order, every delivery is due at the end of time.
-    let (order, end, size) = (Order::None, PARKED - 1, BATCH_SIZE as u32);
-    let query = store.find_due_for_sink(&from.sink, &labels, order, end, &lanes, size);
-    let mut batches = query.await?;
+    let mut batches = store.scan(RowClass::OutstandingOn(from)).await?;
     while let Some(mut batch) = batches.next_batch().await? {
         let mut groups = HashMap::<Vec<RouteId>, Vec<RowRef>>::new();
         for (row, remaining) in batch.rows().flatten() {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::store::{
-    inspect::{RowMatch, SCAN_WINDOW, StateFilter, query::FinalState},
+    inspect::{Coverage, RowMatch, SCAN_WINDOW, StateFilter, query::FinalState},
     state::sanitize_error,
 };
 
@@ -53,6 +53,12 @@ const QUERIES: &str = "
     --state all --reason 400                       | dead half
     --state all --reason unroutable                | skip
     --state all --key k                            | later
+    --state all --key k\0 --event \0               |
+    --state all --event POURED                     |
+    --state all --event p% --event p* --event '$0$ |
+    --state all --event poured --event * --key k   | later
+    --state dead --key k                           |
+    --state unreadable --event poured              | altered
     --state all --key K                            |
     --state all --lane 1                           | dead done new
     --state all --since MIDDLE                     | later skip
@@ -321,12 +327,71 @@ async fn bounded_query_reports_unexamined_rows() {
             is_bounded,
             ..Filter::default()
         };
-        fixture.store.exceeds_window(&filter, &[]).await.unwrap()
+        fixture.store.coverage(&filter, &[]).await.unwrap() != Coverage::Complete
     };
     fixture.fill(SCAN_WINDOW).await;
     assert!(!exceeds(true).await);
     fixture.insert(&["x", "y"].map(row)).await;
     assert!(exceeds(true).await && !exceeds(false).await);
+}
+
+#[store_test(mongodb, sql)]
+async fn search_crosses_slices_unless_the_key_is_indexed() {
+    let fixture = Fixture::new().await;
+    // The first and the last rows are on both sides of a slice's end, in either direction.
+    let ids = Vec::from_iter((0..SCAN_WINDOW + 4).map(|index| format!("{index:05}")));
+    let expected = [&ids[..6], &ids[SCAN_WINDOW - 2..]].concat();
+    let rows = ids.iter().map(|id| {
+        if expected.contains(id) {
+            NewRow {
+                name: "poured",
+                ..keyed(id, "чай")
+            }
+        } else {
+            row(id)
+        }
+    });
+    fixture.insert(&Vec::from_iter(rows)).await;
+    let backlog = parse_filter("--key чай");
+    assert_eq!(fixture.query(&backlog).await, expected);
+    let (first, rest) = ids.split_at(2);
+    for ids in [first].into_iter().chain(rest.chunks(1000)) {
+        fixture.publish(ids).await;
+        tick().await;
+    }
+    let assert_examines = async |options: &str, rows: usize| {
+        for newest in [false, true] {
+            let filter = Filter {
+                newest,
+                ..parse_filter(options)
+            };
+            assert_eq!(fixture.query(&filter).await, expected, "{filter:?}");
+            assert_eq!(filter.progress.rows(), rows, "{filter:?}");
+        }
+    };
+    assert_examines("--state all --key чай", SCAN_WINDOW).await;
+    assert_examines("--state all --event poured", SCAN_WINDOW).await;
+
+    let coverage = async |filter: &Filter| fixture.store.coverage(filter, &[]).await.unwrap();
+    let mut recent = parse_filter("--state all --key чай");
+    (recent.newest, recent.is_bounded) = (true, true);
+    let Coverage::Since(since) = coverage(&recent).await else {
+        panic!("the search does not say how far back it looked");
+    };
+    let older = Filter {
+        until: Some(since),
+        ..recent.clone()
+    };
+    let found = fixture.query(&recent).await;
+    assert!(found.ends_with(&expected[6..]) && !found.contains(&ids[0]));
+    let both = BTreeSet::from_iter([found, fixture.query(&older).await].concat());
+    assert_eq!(Vec::from_iter(both), expected);
+    assert_eq!(coverage(&older).await, Coverage::Complete);
+
+    fixture.store.create_key_index().await.unwrap();
+    assert_examines("--state all --key чай", 0).await;
+    assert_eq!(fixture.query(&recent).await, expected);
+    assert_eq!(coverage(&recent).await, Coverage::Complete);
 }
 
 #[store_test(mongodb, sql)]

@@ -29,6 +29,7 @@ async fn migration_is_printed_alone() {
     let options = DdlOptions {
         migrations: &[FUTURE_MIGRATION],
         ordered: true,
+        key_index: false,
         inbox: Some("inbox"),
         name: None,
         retention: None,

@@ -47,6 +47,10 @@ impl<'a, T> MergedStream<'a, T> {
             return Ok(None);
         };
         self.remaining -= 1;
+        // Finding one more item can take a search of the whole history.
+        if self.remaining == 0 {
+            return Ok(source.head.take());
+        }
         let next = source.stream.try_next().await?;
         Ok(std::mem::replace(&mut source.head, next))
     }

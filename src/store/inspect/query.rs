@@ -1,6 +1,12 @@
 //! The row query behind `list`, `replay`, `discard` and the console.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use bson::Document;
 use serde::Serialize;
@@ -16,8 +22,45 @@ use crate::{
     store::{DeadDelivery, StoredId},
 };
 
-/// The number of rows that a [bounded](Filter::is_bounded) query examines per index.
+/// The number of rows in a slice of an index. A long search examines one slice per request, so that
+/// none times out, and a [bounded](Filter::is_bounded) one stops after the first.
 pub(crate) const SCAN_WINDOW: usize = 10_000;
+
+/// The rows that a query examines. The coverage of several scans is the maximum of theirs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Coverage {
+    Complete,
+    /// At least the rows from this time on. The same query `until` that time finds the others.
+    Since(Date),
+    /// Rows of any age may be missing.
+    Partial,
+}
+
+impl Coverage {
+    /// Returns the coverage of a scan that stops before a row. `time` is that of the row, if the
+    /// scan is sorted by it.
+    pub(crate) fn stopping_at(time: Option<Date>, filter: &Filter) -> Self {
+        let since = time.map(|time| Date(time.0.saturating_add(1)));
+        // If the whole window has one time, a query until then would examine the same rows.
+        let since = since.filter(|&since| filter.newest && filter.until != Some(since));
+        since.map_or(Self::Partial, Self::Since)
+    }
+}
+
+/// Counts the slices that a query has examined. Clones share the count.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Progress(Arc<AtomicUsize>);
+
+impl Progress {
+    pub(crate) fn add_slice(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of examined rows, to within a slice per index.
+    pub(crate) fn rows(&self) -> usize {
+        self.0.load(Ordering::Relaxed) * SCAN_WINDOW
+    }
+}
 
 /// The delivery state that a [`Filter`](crate::admin::Filter) selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,6 +148,7 @@ pub(crate) struct Filter {
     pub(crate) timeout: Option<Duration>,
     /// Makes [`StateFilter::Delivered`] keep rows on which some of the selected routes are skipped.
     pub(crate) allows_skipped: bool,
+    pub(crate) progress: Progress,
 }
 
 #[derive(Serialize)]

@@ -4,6 +4,7 @@
 //! return an older state of a row than the previous one did.
 
 mod failures;
+mod history;
 mod malformed;
 mod query;
 pub(super) mod summary;
@@ -11,22 +12,16 @@ pub(super) mod summary;
 use async_trait::async_trait;
 use bson::{Document, RawDocumentBuf, doc};
 use futures::stream::BoxStream;
-use mongodb::options::Hint;
 
-use super::{
-    collection::MongoStore,
-    connection::request::{BAD_HINT, fetch_all, timed},
-    rows::opaque,
-    schema::ddl::{INDEX_NOT_FOUND, TTL_INDEX},
-};
+use super::{collection::MongoStore, connection::request::fetch_all, rows::opaque};
 use crate::{
     error::Result,
     model::{extended_json, route::RouteId, row::Date},
     store::{
         StoredId,
         inspect::{
-            FailureStats, Filter, Inspector, RowDescription, RowMatch, RowSummary, ScanDepth,
-            UnreadableReport,
+            Coverage, FailureStats, Filter, Inspector, RowDescription, RowMatch, RowSummary,
+            ScanDepth, UnreadableReport,
         },
     },
 };
@@ -70,26 +65,9 @@ impl Inspector for MongoStore {
         Self::failure_stats(self, max_rows).await
     }
 
-    /// Uses our TTL index, or else another index on that field, and never scans the collection.
     async fn last_published_at(&self) -> Result<Option<Date>> {
-        let collection = &self.rows();
-        let keys = doc! { "publishedAt": 1 };
-        for hint in [Hint::Name(TTL_INDEX.into()), Hint::Keys(keys.clone())] {
-            let query = collection
-                .find_one(doc! { "published": true, "publishedAt": { "$exists": true } })
-                .sort(doc! { "publishedAt": -1 })
-                .projection(keys.clone())
-                .hint(hint);
-            match timed(collection, "finding the last published row", query).await {
-                // The hint matches no index, or several.
-                Err(error) if error.has_code(BAD_HINT) || error.has_code(INDEX_NOT_FOUND) => {}
-                result => {
-                    let time = result?.and_then(|row| row.get_datetime("publishedAt").ok());
-                    return Ok(time.map(Date::from));
-                }
-            }
-        }
-        Ok(None)
+        let finished = doc! { "published": true, "publishedAt": { "$exists": true } };
+        self.nth_published_at(finished, -1, 0).await
     }
 
     async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
@@ -109,7 +87,7 @@ impl Inspector for MongoStore {
         Self::query(self, component, filter, routes).await
     }
 
-    async fn exceeds_window(&self, filter: &Filter, routes: &[(RouteId, Date)]) -> Result<bool> {
-        Self::exceeds_window(self, filter, routes).await
+    async fn coverage(&self, filter: &Filter, routes: &[(RouteId, Date)]) -> Result<Coverage> {
+        Self::coverage(self, filter, routes).await
     }
 }

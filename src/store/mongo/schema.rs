@@ -48,6 +48,11 @@ impl Schema for MongoStore {
         self.raise_counters().await.map(|()| None)
     }
 
+    async fn create_key_index(&self) -> Result<()> {
+        let result = self.create_indexes(vec![ddl::history_index()]).await;
+        result.map_err(|error| self.error("creating the key index", error))
+    }
+
     async fn shard(&self, ordered_sink: Option<&str>, with_keys: bool) -> Result<()> {
         self.shard_by_id(ordered_sink).await?;
         if with_keys {

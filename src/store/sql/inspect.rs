@@ -1,6 +1,6 @@
-//! The queries of the CLI and console. An index selects rows by state and time, and
-//! [`Filter::select`] evaluates the remaining conditions.
+//! The queries of the CLI and console.
 
+mod search;
 pub(super) mod summary;
 
 use std::{collections::HashSet, sync::Arc, time::Instant};
@@ -16,22 +16,19 @@ use super::{
     connection::driver::{NO_PARAMS, Record},
     rows::{
         codec::{Projection, column},
-        scan::Scan,
         table::Table,
     },
     schema::columns::{DEAD, FINISHED, NEW, PARTIAL},
 };
 use crate::{
     error::{Error, Result},
-    model::{
-        route::RouteId,
-        row::{Date, now_millis},
-    },
+    model::{route::RouteId, row::Date},
     store::{
         StoredId, any_rows,
         inspect::{
-            FailureStats, Filter, Inspector, MAX_UNREADABLE, RowDescription, RowMatch, RowSummary,
-            SAMPLE_ROWS, ScanDepth, StateFilter, UnreadableReport, cause, group_by_cause,
+            Coverage, FailureStats, Filter, Inspector, MAX_UNREADABLE, RowDescription, RowMatch,
+            RowSummary, SAMPLE_ROWS, ScanDepth, StateFilter, UnreadableReport, cause,
+            group_by_cause,
         },
     },
 };
@@ -55,35 +52,6 @@ impl Table {
         let mut seen = HashSet::new();
         records.retain(|it| seen.insert((it.int(column::ID), it.int(column::STAMP))));
         Ok(records)
-    }
-
-    fn search_scans(&self, filter: &Filter) -> Vec<Scan> {
-        let states = |states: &[i64]| Vec::from_iter(states.iter().map(|&it| self.scan_state(it)));
-        let mut scans = match (filter.state(), &filter.sink) {
-            (StateFilter::Outstanding, _) => states(&[NEW, PARTIAL]),
-            (StateFilter::Unreadable, _) => states(&[NEW, PARTIAL, DEAD]),
-            (StateFilter::Scheduled, _) => vec![self.scan_state(NEW).and_time(">", now_millis())],
-            (StateFilter::Retrying, _) => states(&[PARTIAL]),
-            (StateFilter::Dead, sink) => vec![self.scan_dead(sink.as_deref())],
-            (StateFilter::Delivered, None) => states(&[FINISHED]),
-            (StateFilter::Delivered | StateFilter::Skipped, _) => {
-                states(&[PARTIAL, DEAD, FINISHED])
-            }
-            (StateFilter::All, _) => states(&[NEW, PARTIAL, DEAD, FINISHED]),
-        };
-        if matches!(filter.state(), StateFilter::Skipped | StateFilter::All) {
-            scans.push(self.scan_undated());
-        }
-        let restrict = |mut scan: Scan| {
-            for (operator, time) in [(">=", filter.since), ("<", filter.until)] {
-                if let Some(time) = time {
-                    scan = scan.and_time(operator, time.0);
-                }
-            }
-            scan.is_descending = filter.newest;
-            scan
-        };
-        scans.into_iter().map(restrict).collect()
     }
 }
 
@@ -146,7 +114,7 @@ impl Inspector for Table {
         };
         let mut is_complete = true;
         for &state in states {
-            let rows = self.read([self.scan_state(state)], Projection::Full);
+            let rows = self.read([self.marked_state(state).await?], Projection::Full);
             let (mut rows, mut scanned) = (rows.batch_size(SAMPLE_ROWS), 0);
             while scanned < limit
                 && let Some(batch) = rows.next().await?
@@ -196,14 +164,10 @@ impl Inspector for Table {
         } else {
             Projection::Summary
         };
-        let streams = self.search_scans(filter).into_iter().map(|scan| {
+        let streams = self.searches(filter).await?.into_iter().map(|search| {
             // A row has one entry for each of its dead letters.
             let (may_repeat, mut seen) = (filter.state() == StateFilter::Dead, HashSet::new());
-            let rows = self.read([scan], projection).into_stream();
-            let (rows, to_match) = (
-                rows.take(filter.window().unwrap_or(usize::MAX)),
-                to_match.clone(),
-            );
+            let (rows, to_match) = (search.into_stream(projection), to_match.clone());
             rows.try_filter_map(move |record| {
                 let id = record.int(column::ID);
                 ready(Ok(
@@ -215,16 +179,16 @@ impl Inspector for Table {
         Ok(streams.collect())
     }
 
-    async fn exceeds_window(&self, filter: &Filter, _: &[(RouteId, Date)]) -> Result<bool> {
-        let Some(window) = filter.window() else {
-            return Ok(false);
-        };
-        for scan in self.search_scans(filter) {
-            if self.measure(&[scan], window as u64 + 1).await?.0 > window as u64 {
-                return Ok(true);
+    async fn coverage(&self, filter: &Filter, _: &[(RouteId, Date)]) -> Result<Coverage> {
+        let mut coverage = Coverage::Complete;
+        if filter.window().is_some() {
+            for search in self.searches(filter).await? {
+                if let Some((time, _)) = search.find_slice_end().await? {
+                    coverage = coverage.max(Coverage::stopping_at(Some(Date(time)), filter));
+                }
             }
         }
-        Ok(false)
+        Ok(coverage)
     }
 
     async fn last_published_at(&self) -> Result<Option<Date>> {

@@ -5,7 +5,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::{
-    connection::driver::{NO_PARAMS, or_null},
+    connection::{
+        driver::{NO_PARAMS, or_null},
+        request::retry_conflicts,
+    },
     names::META,
     rows::table::Table,
     schema::{columns::FINISHED, install::Presence, key_triggers::Numbering, section::Section},
@@ -40,7 +43,7 @@ impl Schema for Table {
     }
 
     async fn repair_index(&self, pause: Duration) -> Result<usize> {
-        self.reindex(self.indexed_rows(false), pause).await
+        self.reindex(self.indexed_rows(false).await?, pause).await
     }
 
     async fn check_access(&self, _: RelayRole) -> Result<()> {
@@ -103,6 +106,10 @@ impl Schema for Table {
                 .await?;
         }
         database.definer(name).await
+    }
+
+    async fn create_key_index(&self) -> Result<()> {
+        retry_conflicts(|| self.database.create_key_index(&self.name)).await
     }
 
     async fn drift(&self, _: Option<Retention>) -> Result<Vec<Drift>> {

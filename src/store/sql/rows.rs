@@ -3,8 +3,10 @@
 mod backlog;
 pub(crate) mod codec;
 mod deliveries;
+mod mark;
 mod rebuild;
 pub(crate) mod scan;
+mod survey;
 pub(crate) mod table;
 pub(crate) mod tail;
 mod transaction;

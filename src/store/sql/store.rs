@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use futures::{
     StreamExt, TryStreamExt,
-    future::{BoxFuture, ready},
+    future::{BoxFuture, ready, try_join_all},
     stream::BoxStream,
 };
 
@@ -106,13 +106,14 @@ impl Store for Table {
         if tail.is_none() {
             *tail = Some(inserts::start(self).await?);
         }
-        let due = self.scan_due();
+        let due = self.marked_due().await?;
         if self.finds_nothing(&due.select("id", 1), NO_PARAMS).await {
             return Ok(Box::new(self.read([], Projection::Full)));
         }
         let until = self.database.now().await?.min(until.unwrap_or(i64::MAX));
         let scan = self
-            .scan_state(NEW)
+            .marked_state(NEW)
+            .await?
             .and_time("<=", until)
             .and(in_lanes(lanes));
         let rows = self.read([scan], Projection::Full).batch_size(batch_size);
@@ -157,11 +158,20 @@ impl Store for Table {
             0
         };
         let (mut scans, mut params) = (Vec::new(), Params::default());
+        let labels = named(labels);
+        let ranges = labels
+            .iter()
+            .map(|label| self.marked_routed(self.scan_route(sink, label).starting_at(0)));
+        let ranges = try_join_all(Vec::from_iter(ranges)).await?;
         let sink = params.bind(sink);
-        for label in named(labels) {
+        for (label, mut range) in labels.into_iter().zip(ranges) {
+            if let Some(mark) = &mut range.mark {
+                mark.stragglers.insert(UNSCHEDULED);
+            }
             let is_route = format!("sink = {sink} AND label = {}", params.bind(label));
             let route = self.scan_outstanding(&in_lanes(lanes)).and(is_route);
-            scans.push(route.clone().starting_at(earliest).and_time("<=", now));
+            let due = route.clone().with_mark(range.mark);
+            scans.push(due.starting_at(earliest).and_time("<=", now));
             if order.is_due(Some(PARKED), now) {
                 scans.push(route.starting_at(PARKED));
             }
@@ -233,11 +243,16 @@ impl Store for Table {
         labels: &[&str],
         after: &str,
     ) -> Result<Vec<(Sequence, Option<u8>)>> {
-        let mut params = Params::default();
-        let after = format!("> {}", params.bind(after));
-        let lane = self.lookup("lane", "TRUE");
-        let sql = self.select_sequenced(&lane, sink, labels, &after, &mut params);
-        let sql = format!("{sql} LIMIT {KEY_PAGE_SIZE}");
+        let (source, mut params) = (self.marked_deliveries("by_key").await?, Params::default());
+        let sql = format!(
+            "SELECT msg_key, seq, {} FROM {source} WHERE seq IS NOT NULL AND sink = {} \
+             AND msg_key > {} AND label IN ({}) AND {} ORDER BY msg_key, seq LIMIT {KEY_PAGE_SIZE}",
+            self.lookup("lane", "TRUE"),
+            params.bind(sink),
+            params.bind(after),
+            params.bind_all(labels),
+            self.is_live(),
+        );
         let records = self
             .poll("scanning for waiting keys", &sql, &params)
             .await?;

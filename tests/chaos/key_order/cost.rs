@@ -130,6 +130,7 @@ async fn read_counters(outbox: &KeyedOutbox) -> [i64; 2] {
         };
         for e in entries.iter().take(40) {
             println!(
+                "{:?} {:?} {:?} {:?}",
                 e.get("op"),
                 e.get("planSummary"),
                 e.get("docsExamined"),

@@ -130,6 +130,14 @@ async fn scan_limit_is_reported_and_can_be_lifted() {
     browser.wait_for("more rows may match").await;
     browser.click("Search all rows").await;
     browser.wait_for("brewed").await;
+
+    let page = search(&console, "state=all&key=pot-1").await;
+    let since = page["searchedSince"].as_str().unwrap();
+    browser.open(&console.page("/search?q=pot-1")).await;
+    browser.wait_for(&format!("Searched back to {since}")).await;
+    browser.wait_for("No matching rows").await;
+    browser.click("Search older rows").await;
+    browser.wait_for("brewed").await;
 }
 
 #[store_test(mongodb, sql)]

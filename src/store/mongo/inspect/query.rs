@@ -9,11 +9,14 @@ use bson::{Bson, DateTime, Document, RawDocument, RawDocumentBuf, doc};
 use futures::{
     StreamExt, TryStreamExt,
     future::try_join_all,
-    stream::{BoxStream, try_unfold},
+    stream::{BoxStream, select_all, try_unfold},
 };
 use mongodb::{Cursor, options::AggregateOptions};
 
-use super::summary::{EVENT_KEY_PATHS, event_key_expr, summarize, summary_projection};
+use super::{
+    history::has_key,
+    summary::{event_key_expr, summarize, summary_projection},
+};
 use crate::{
     error::Result,
     model::{
@@ -28,13 +31,15 @@ use crate::{
         backlog::RowFilter,
         evidence::FINISHED_ELSEWHERE_AT,
         id::value_candidates,
-        inspect::{Filter, RowMatch, StateFilter, cause},
+        inspect::{Coverage, Filter, RowMatch, StateFilter, cause},
         mongo::{
             codec,
             collection::MongoStore,
             connection::request::timed,
             rows::{opaque, update::has_entry},
-            schema::ddl::{ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere},
+            schema::ddl::{
+                HISTORY_INDEX, ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere,
+            },
         },
         state,
     },
@@ -322,14 +327,20 @@ impl Filter {
         }]
     }
 
+    /// Returns `true` if a scan may pass over many rows for each one that it returns.
+    fn is_selective(&self) -> bool {
+        self.restricts_routes()
+            || self.key.is_some()
+            || self.partition.is_some()
+            || self.condition.is_some()
+            || !matches!(self.state(), StateFilter::Delivered | StateFilter::All)
+    }
+
     /// Returns how many rows of `scan` are examined. The server reads ahead to the end of the
     /// window, so a scan that stops at the row limit by itself has none.
     fn window_of(&self, scan: &Scan) -> Option<i64> {
-        let is_selective =
-            self.restricts_routes() || self.key.is_some() || self.condition.is_some();
-        let is_common = matches!(self.state(), StateFilter::Delivered | StateFilter::All);
         let window = self.window().map(|rows| rows as i64);
-        window.filter(|_| is_selective || !is_common || !scan.is_sorted)
+        window.filter(|_| self.is_selective() || !scan.is_sorted)
     }
 
     /// Returns `true` if the selected state depends on a list of the row that is empty or cannot be
@@ -361,27 +372,31 @@ impl Filter {
             }
     }
 
-    /// Returns the stage that selects the index range of `scan`.
-    fn index_stage(&self, scan: &Scan) -> Document {
+    /// Returns the condition that selects the index range of `scan`.
+    fn index_range(&self, scan: &Scan) -> Document {
         if scan.is_sorted {
-            doc! { "$match": { "$and": [&scan.base, self.time_range(scan.time_field)] } }
+            doc! { "$and": [&scan.base, self.time_range(scan.time_field)] }
         } else {
-            doc! { "$match": &scan.base }
+            scan.base.clone()
         }
+    }
+
+    fn time_order(&self, scan: &Scan) -> Document {
+        let direction = if self.newest { -1 } else { 1 };
+        doc! { scan.time_field: direction }
     }
 
     fn pipeline(&self, scan: &Scan) -> Vec<Document> {
         // Only the client can tell whether a row is unreadable, and sorting all suspects is costly.
         let is_sortable = self.state() != StateFilter::Unreadable;
-        let direction = if self.newest { -1 } else { 1 };
-        let mut order = doc! { scan.time_field: direction };
+        let mut order = self.time_order(scan);
         if !scan.is_sorted {
             // A sort in memory orders equal times differently for each limit, so pages would
             // overlap.
             order.insert("_id", 1);
         }
         let sort = is_sortable.then(|| doc! { "$sort": order });
-        let mut stages = vec![self.index_stage(scan)];
+        let mut stages = vec![doc! { "$match": self.index_range(scan) }];
         stages.extend(sort.clone().filter(|_| scan.is_sorted));
         stages.extend(self.window_of(scan).map(|rows| doc! { "$limit": rows }));
         stages.push(doc! { "$match": &scan.residual });
@@ -392,11 +407,7 @@ impl Filter {
             stages.push(doc! { "$match": { "skipped.partition": partition } });
         }
         if let Some(key) = &self.key {
-            let values = value_candidates(key);
-            let by_event = |path| doc! { format!("event.{path}"): { "$in": &values } };
-            let mut branches = Vec::from(EVENT_KEY_PATHS.map(by_event));
-            branches.push(doc! { "key": key });
-            stages.push(doc! { "$match": { "$or": branches } });
+            stages.push(doc! { "$match": has_key(key) });
         }
         if let Some(condition) = &self.condition {
             stages.push(doc! { "$match": condition });
@@ -521,46 +532,82 @@ impl MongoStore {
         filter: &Filter,
         routes: &[(RouteId, Date)],
     ) -> Result<Vec<BoxStream<'_, Result<RowMatch>>>> {
-        // Most rows that are examined for being unreadable are rejected.
-        let limit = filter
-            .max_rows()
-            .filter(|_| filter.state() != StateFilter::Unreadable);
-        let open = |scan: Scan| async move {
-            let mut cursors = vec![self.open_query(filter, &scan, limit).await?];
-            let ids = Vec::from_iter(filter.ids.iter().flat_map(|id| StoredId::candidates(id)));
-            for id_filter in ids.iter().filter_map(opaque::id_filter) {
-                // The first stage selects the ids.
-                let stages = filter.pipeline(&scan);
-                let cursor = self.aggregate_opaque(id_filter, &stages[1..]);
-                cursors.push(timed(&self.rows(), "querying rows", cursor).await?);
-            }
-            Result::<_>::Ok((scan, cursors))
-        };
-        let scans = try_join_all(filter.scans(routes).into_iter().map(open)).await?;
-        let query = Arc::new(Query {
+        let query = &Arc::new(Query {
             component: component.to_owned(),
             filter: filter.clone(),
             routes: routes.to_vec(),
         });
-        let mut streams = Vec::new();
-        for (scan, cursors) in scans {
-            for cursor in cursors {
-                let matches = Matches {
-                    store: self,
-                    query: query.clone(),
-                    scan: scan.clone(),
-                    cursor,
-                    remaining: limit,
-                    seen: HashSet::new(),
-                    has_rejected: false,
-                };
-                let rows = try_unfold(matches, |mut matches| async move {
-                    Ok(matches.next().await?.map(|row| (row, matches)))
-                });
-                streams.push(rows.boxed());
+        let open = |scan: Scan| async move {
+            let query = query.clone();
+            if scan.index != TTL_INDEX || !filter.is_selective() || filter.window().is_some() {
+                return self.open_matches(query, scan).await;
             }
+            let slices = self.slices(filter.index_range(&scan), filter);
+            let open = move |base| {
+                self.open_matches(
+                    query.clone(),
+                    Scan {
+                        base,
+                        ..scan.clone()
+                    },
+                )
+            };
+            let rows = slices.and_then(open).map_ok(select_all).try_flatten();
+            Ok(vec![rows.boxed()])
+        };
+        let scans = self.plan_scans(filter, routes).await?;
+        let streams = try_join_all(scans.into_iter().map(open)).await?;
+        Ok(streams.into_iter().flatten().collect())
+    }
+
+    /// Returns the scans of `filter`, with the key index for the finished rows if that is possible.
+    async fn plan_scans(&self, filter: &Filter, routes: &[(RouteId, Date)]) -> Result<Vec<Scan>> {
+        let mut scans = filter.scans(routes);
+        if let Some(key) = &filter.key
+            && let Some(scan) = scans.iter_mut().find(|it| it.index == TTL_INDEX)
+            && let Some(base) = self.indexed_history(key).await?
+        {
+            scan.residual = doc! { "$and": [&scan.base, &scan.residual] };
+            (scan.base, scan.index, scan.is_sorted) = (base, HISTORY_INDEX, false);
         }
-        Ok(streams)
+        Ok(scans)
+    }
+
+    /// Returns one stream for `scan`, and one for each opaque id in the filter.
+    async fn open_matches(
+        &self,
+        query: Arc<Query>,
+        scan: Scan,
+    ) -> Result<Vec<BoxStream<'_, Result<RowMatch>>>> {
+        let filter = &query.filter;
+        // Most rows that are examined for being unreadable are rejected.
+        let limit = filter
+            .max_rows()
+            .filter(|_| filter.state() != StateFilter::Unreadable);
+        let mut cursors = vec![self.open_query(filter, &scan, limit).await?];
+        let ids = Vec::from_iter(filter.ids.iter().flat_map(|id| StoredId::candidates(id)));
+        for id_filter in ids.iter().filter_map(opaque::id_filter) {
+            // The first stage selects the ids.
+            let stages = filter.pipeline(&scan);
+            let cursor = self.aggregate_opaque(id_filter, &stages[1..]);
+            cursors.push(timed(&self.rows(), "querying rows", cursor).await?);
+        }
+        let streams = cursors.into_iter().map(|cursor| {
+            let matches = Matches {
+                store: self,
+                query: query.clone(),
+                scan: scan.clone(),
+                cursor,
+                remaining: limit,
+                seen: HashSet::new(),
+                has_rejected: false,
+            };
+            let rows = try_unfold(matches, |mut matches| async move {
+                Ok(matches.next().await?.map(|row| (row, matches)))
+            });
+            rows.boxed()
+        });
+        Ok(streams.collect())
     }
 
     async fn open_query(
@@ -580,29 +627,34 @@ impl MongoStore {
         timed(&self.rows(), "querying rows", cursor).await
     }
 
-    pub(crate) async fn exceeds_window(
+    pub(crate) async fn coverage(
         &self,
         filter: &Filter,
         routes: &[(RouteId, Date)],
-    ) -> Result<bool> {
+    ) -> Result<Coverage> {
         let options = AggregateOptions::builder().max_time(filter.timeout).build();
-        for scan in filter.scans(routes) {
+        let mut coverage = Coverage::Complete;
+        for scan in self.plan_scans(filter, routes).await? {
             let Some(window) = filter.window_of(&scan) else {
                 continue;
             };
-            let stages = [
-                filter.index_stage(&scan),
+            let mut stages = vec![doc! { "$match": filter.index_range(&scan) }];
+            if scan.is_sorted {
+                stages.push(doc! { "$sort": filter.time_order(&scan) });
+            }
+            stages.extend([
                 doc! { "$skip": window },
                 doc! { "$limit": 1 },
-                doc! { "$project": { "_id": 1 } },
-            ];
+                doc! { "$project": { "_id": 0, scan.time_field: 1 } },
+            ]);
             let cursor = self.aggregate(&stages, scan.index, options.clone());
             let mut cursor = timed(&self.rows(), "querying rows", cursor).await?;
             let next = timed(&self.rows(), "reading rows", cursor.try_next()).await?;
-            if next.is_some() {
-                return Ok(true);
+            if let Some(row) = next.as_deref().map(summarize) {
+                let time = row.published_at.or(row.pending).filter(|_| scan.is_sorted);
+                coverage = coverage.max(Coverage::stopping_at(time, filter));
             }
         }
-        Ok(false)
+        Ok(coverage)
     }
 }

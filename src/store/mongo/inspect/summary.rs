@@ -4,11 +4,13 @@ use bson::{Bson, Document, RawBsonRef, RawDocument, doc};
 
 use crate::{
     model::row::Date,
-    store::{RemainingRoutes, StoredId, inspect::RowSummary, mongo::codec, state},
+    store::{
+        RemainingRoutes, StoredId,
+        inspect::RowSummary,
+        mongo::{codec, schema::ddl::EVENT_KEY_PATHS},
+        state,
+    },
 };
-
-/// Where an event stores its key, in order of precedence. Toa names the entity id `id`.
-pub(super) const EVENT_KEY_PATHS: [&str; 3] = ["key", "state._id", "state.id"];
 
 /// Returns an aggregation expression for the key of the event at the field path `event`.
 pub(crate) fn event_key_expr(event: &str) -> Bson {

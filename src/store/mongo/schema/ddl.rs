@@ -28,7 +28,11 @@ pub(crate) const DEAD_INDEX: &str = "toa_outbox_dead";
 pub(crate) const UNROUTABLE_INDEX: &str = "toa_outbox_unroutable";
 pub(crate) const UNCONFIRMED_INDEX: &str = "toa_outbox_unconfirmed";
 pub(crate) const TTL_INDEX: &str = "toa_outbox_ttl";
+pub(crate) const HISTORY_INDEX: &str = "toa_outbox_history";
 pub(crate) const ID_INDEX: &str = "_id_";
+
+/// Where an event stores its key, in order of precedence. Toa names the entity id `id`.
+pub(crate) const EVENT_KEY_PATHS: [&str; 3] = ["key", "state._id", "state.id"];
 
 /// Returns the indexes for polling. They are partial, so they are nearly empty without a backlog.
 pub(super) fn query_indexes() -> [IndexModel; 6] {
@@ -92,6 +96,19 @@ pub(crate) fn ttl_index(retention: Duration) -> IndexModel {
         .expire_after(retention)
         .build();
     index(doc! { "publishedAt": 1 }, options)
+}
+
+/// Returns the optional index of the finished rows by key. One wildcard index covers every path.
+pub(super) fn history_index() -> IndexModel {
+    let mut paths = doc! { "key": 1 };
+    for path in EVENT_KEY_PATHS {
+        paths.insert(format!("event.{path}"), 1);
+    }
+    let options = IndexOptions::builder()
+        .name(HISTORY_INDEX.to_owned())
+        .partial_filter_expression(doc! { "published": true })
+        .wildcard_projection(paths);
+    index(doc! { "$**": 1 }, options.build())
 }
 
 pub(crate) fn index(keys: Document, options: IndexOptions) -> IndexModel {

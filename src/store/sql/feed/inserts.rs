@@ -39,6 +39,9 @@ async fn after_last(table: &Table, condition: &str) -> Result<Tail> {
 
 /// Returns the rows that have appeared since the last call, in id order. Cancel safe.
 pub(crate) async fn poll(table: &Table, tail: &mut Tail) -> Result<Vec<Entry>> {
+    if table.is_emptied().await? {
+        return Ok(Vec::new());
+    }
     let sql = tail.query(&select(table));
     let records = table.poll(OPERATION, &sql, NO_PARAMS).await?;
     if let Some(is_seen) = tail.rewind_to(&records) {

@@ -14,7 +14,7 @@ use async_trait::async_trait;
 use futures::stream::{self, BoxStream};
 use tokio::time::{Instant, sleep_until};
 
-use super::{MAX_POLL_DELAY, MIN_POLL_DELAY};
+use super::{MAX_POLL_DELAY, MIN_POLL_DELAY, inserts};
 use crate::{
     error::Result,
     model::{
@@ -34,8 +34,9 @@ use crate::{
             names::{META, REGISTRY, record_name},
             rows::{
                 codec::{self, Projection, STAMP, column},
-                scan::Rows,
+                scan::{Entry, Rows},
                 table::Table,
+                tail::Tail,
             },
             schema::columns::{NEW, UNSCHEDULED},
             text::parse_document,
@@ -119,6 +120,8 @@ impl OrderedRows for SinkRows {
             read_at: 0,
             returned: BTreeMap::new(),
             delay: Duration::ZERO,
+            tail: None,
+            drained_until: None,
             bypassing: None,
             next_scan: Instant::now(),
         })
@@ -204,16 +207,47 @@ struct Feed<'a> {
     /// The rows that were returned, and that were still outstanding at the last poll.
     returned: BTreeMap<i64, Option<RowRef>>,
     delay: Duration,
+    /// Follows inserts while dead entries make polls expensive.
+    tail: Option<Tail>,
+    /// Until when only an insert is a reason for such a poll.
+    drained_until: Option<Instant>,
     /// The running scan for rows that bypass the feed, and when to start the next one.
     bypassing: Option<Rows>,
     next_scan: Instant,
 }
 
 impl Feed<'_> {
+    /// Polls, unless that is expensive and unlikely to find a row. A poll cannot start from a mark,
+    /// because later rows would overtake one that is behind it.
+    async fn poll_sparingly(&mut self) -> Result<Rows> {
+        let (table, drained_until) = (self.table, self.drained_until.take());
+        let Some(mark) = table.marked_state(NEW).await?.mark else {
+            self.tail = None;
+            return Ok(table.read_entries(self.poll().await?, Projection::Full));
+        };
+        let tail = match &mut self.tail {
+            Some(tail) => tail,
+            None => self.tail.insert(inserts::start(table).await?),
+        };
+        let has_inserts = !inserts::poll(table, tail).await?.is_empty();
+        let (mut entries, started) = (Vec::new(), Instant::now());
+        if has_inserts || drained_until != Some(mark.expires_at) {
+            entries = self.poll().await?;
+            if !self.delay.is_zero() {
+                self.delay = self.delay.max(started.elapsed() * 2);
+            }
+        } else {
+            self.delay = MAX_POLL_DELAY.min(self.delay * 2);
+            table.record_activity(false);
+        }
+        self.drained_until = entries.is_empty().then_some(mark.expires_at);
+        Ok(table.read_entries(entries, Projection::Full))
+    }
+
     /// Lists the lowest outstanding ids that were not returned yet.
     ///
     /// This must be one statement, or a row could be missed as it moves from new to routed.
-    async fn poll(&mut self) -> Result<Rows> {
+    async fn poll(&mut self) -> Result<Vec<Entry>> {
         let (table, started) = (self.table, Instant::now());
         // Each poll lists the returned rows again, so it covers several of the sink's batches.
         let limit = self.returned.len() + self.options.batch_size as usize * BATCHES_PER_POLL;
@@ -262,7 +296,7 @@ impl Feed<'_> {
             _ => MIN_POLL_DELAY,
         };
         let entries = lowest.into_iter().map(|(id, record)| (id, record.int(1)));
-        Ok(table.read_entries(entries, Projection::Full))
+        Ok(entries.collect())
     }
 
     /// Returns the next [passed rows](FeedEntry::passed_rows), if a scan is due or running.
@@ -271,10 +305,15 @@ impl Feed<'_> {
         if self.bypassing.is_none() && self.next_scan <= Instant::now() {
             self.next_scan = Instant::now() + self.options.interval;
             passed.extend(self.returned.values().flatten().cloned());
+            let scheduled = table.marked(table.scan_new()).await?;
+            let scheduled = scheduled.and_time("<=", (self.options.now)());
+            let few = table.few_outstanding().await?;
             let remote = (self.options.remote_routes)().into_iter();
             let remote = remote.map(|it| table.scan_route(&it.sink, &it.label));
-            let remote = remote.map(|scan| scan.and_time("<=", UNSCHEDULED));
-            let scheduled = table.scan_new().and_time("<=", (self.options.now)());
+            let remote = remote.map(|scan| match &few {
+                Some(rows) => scan.and_time("=", UNSCHEDULED).and(rows),
+                None => scan.and_time("<=", UNSCHEDULED),
+            });
             let rows = table.read(remote.chain([scheduled]), Projection::Summary);
             let routes = self.options.routes.clone();
             self.bypassing = Some(rows.filter(move |record| !is_queued(record, &routes)));
@@ -313,7 +352,7 @@ impl OrderedFeed for Feed<'_> {
                 Some(unread) => unread,
                 None => {
                     sleep_until(next_tick(Instant::now(), self.delay)).await;
-                    self.poll().await?
+                    self.poll_sparingly().await?
                 }
             };
             self.read_at = now_millis();

@@ -34,12 +34,12 @@ impl Table {
     pub(crate) async fn scans(&self, kind: RowFilter<'_>) -> Result<Vec<Scan>> {
         let now = self.dialect().now();
         Ok(vec![match kind {
-            RowFilter::New => self.scan_due(),
+            RowFilter::New => self.marked_due().await?,
             RowFilter::Scheduled => self.scan_state(NEW).and(format!("pending > {now}")),
-            RowFilter::Partial => self.scan_state(PARTIAL),
-            RowFilter::Dead => self.scan_state(DEAD),
-            RowFilter::DeadFor(sink) => self.scan_dead(Some(sink)),
-            RowFilter::AnyDead => self.scan_dead(None),
+            RowFilter::Partial => self.marked_state(PARTIAL).await?,
+            RowFilter::Dead => self.marked_state(DEAD).await?,
+            RowFilter::DeadFor(sink) => self.marked(self.scan_dead(Some(sink))).await?,
+            RowFilter::AnyDead => self.marked(self.scan_dead(None)).await?,
             RowFilter::OutstandingFor(sink) => {
                 let labels = self.distinct("label", Some(sink)).await?.into_iter();
                 return Ok(labels.map(|label| self.scan_route(sink, &label)).collect());
@@ -55,13 +55,13 @@ impl Table {
         } else {
             "sink, label"
         };
+        let source = self.marked_deliveries("due").await?;
         let mut values: Vec<String> = Vec::new();
         loop {
             let mut params = Params::default();
             let sql = format!(
-                "SELECT {column} FROM {} WHERE due IS NOT NULL AND {} AND {column} > {} \
+                "SELECT {column} FROM {source} WHERE due IS NOT NULL AND {} AND {column} > {} \
                  ORDER BY {order}, due LIMIT 1",
-                self.dialect().indexed(&self.deliveries(), "due"),
                 sink.map_or("TRUE".into(), |sink| format!(
                     "sink = {}",
                     params.bind(sink)
@@ -106,13 +106,13 @@ impl Table {
         max: u64,
     ) -> Result<Vec<Record>> {
         let mut params = Params::default();
+        let source = self.marked_deliveries("due").await?;
         // A replay has been due only since it was requested, however old its row is.
         let sql = format!(
             "SELECT row_id, CASE WHEN replays > 0 AND attempts = 0 THEN due ELSE {} END, \
-             CASE WHEN attempts > 0 THEN error END, label FROM {} WHERE due IS NOT NULL \
+             CASE WHEN attempts > 0 THEN error END, label FROM {source} WHERE due IS NOT NULL \
              AND sink = {} AND label {operator} {} AND {} ORDER BY label, due, row_id LIMIT {}",
             self.lookup("pending", "TRUE"),
-            self.dialect().indexed(&self.deliveries(), "due"),
             params.bind(sink),
             params.bind(label),
             self.is_live(),
@@ -203,7 +203,7 @@ impl Backlog for Table {
     async fn lane_backlog(&self, max: Option<u64>) -> Result<LaneBacklog> {
         let max = max.unwrap_or(u64::MAX);
         let mut backlog = LaneBacklog::default();
-        for scan in [self.scan_due(), self.scan_state(PARTIAL)] {
+        for scan in [self.marked_due().await?, self.marked_state(PARTIAL).await?] {
             let sql = format!(
                 "SELECT lane, count(*), min(pending), {} FROM ({}) entries GROUP BY lane",
                 self.dialect().now(),
@@ -225,7 +225,10 @@ impl Backlog for Table {
         let scheduled = self.scans(RowFilter::Scheduled).await?;
         backlog.scheduled = self.measure(&scheduled, max).await?.0;
         backlog.scheduled_truncated = backlog.scheduled >= max;
-        let published = [DEAD, FINISHED].map(|state| self.scan_state(state));
+        let published = [
+            self.marked_state(DEAD).await?,
+            self.marked_state(FINISHED).await?,
+        ];
         let max = max.min(MAX_PUBLISHED);
         backlog.published = Some(self.measure(&published, max).await?.0).filter(|rows| *rows < max);
         Ok(backlog)
@@ -277,7 +280,7 @@ impl Backlog for Table {
     }
 
     async fn count_dead(&self, sink: &str, missed: Option<&[&str]>, max: u64) -> Result<u64> {
-        let mut scan = self.scan_dead(Some(sink));
+        let mut scan = self.marked(self.scan_dead(Some(sink))).await?;
         let sql = if let Some(labels) = missed {
             let (error, labels) = (scan.params.bind(ORPHANED), scan.params.bind_all(labels));
             // Filter after the limit, which bounds the cost.
@@ -299,8 +302,11 @@ impl Backlog for Table {
     }
 
     async fn size(&self, limit: BacklogLimit) -> Result<u64> {
-        let mut scans = vec![self.scan_due()];
-        scans.extend([PARTIAL, DEAD].map(|state| self.scan_state(state)));
+        let scans = [
+            self.marked_due().await?,
+            self.marked_state(PARTIAL).await?,
+            self.marked_state(DEAD).await?,
+        ];
         let (rows, bytes) = self.measure(&scans, limit.value()).await?;
         Ok(match limit {
             BacklogLimit::Rows(_) => rows,

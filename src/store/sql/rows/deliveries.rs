@@ -168,14 +168,19 @@ impl Table {
 
     /// Returns the rows that have entries. Few scheduled or finished rows do, and none of those
     /// entries is outstanding, so they are searched only if `is_thorough`.
-    pub(crate) fn indexed_rows(&self, is_thorough: bool) -> Rows {
-        let mut scans = vec![self.scan_state(PARTIAL), self.scan_state(DEAD)];
-        if is_thorough {
-            scans.push(self.scan_new().and("not_before IS NOT NULL"));
-            scans.push(self.scan_state(FINISHED));
-        }
-        self.read(scans, Projection::Summary)
-            .matching(HAS_ENTRIES.into())
+    pub(crate) async fn indexed_rows(&self, is_thorough: bool) -> Result<Rows> {
+        let scans = if is_thorough {
+            let [partial, dead, finished] = [PARTIAL, DEAD, FINISHED].map(|it| self.scan_state(it));
+            let scheduled = self.scan_new().and("not_before IS NOT NULL");
+            vec![partial, dead, scheduled, finished]
+        } else {
+            vec![
+                self.marked_state(PARTIAL).await?,
+                self.marked_state(DEAD).await?,
+            ]
+        };
+        let rows = self.read(scans, Projection::Summary);
+        Ok(rows.matching(HAS_ENTRIES.into()))
     }
 
     /// Returns those of the next rows whose entries are missing or wrong, or `None` at the end.

@@ -30,7 +30,7 @@ impl Table {
         let (database, name, deliveries) = (&self.database, &self.name, self.deliveries());
         let mut drift = Vec::new();
 
-        let (mut rows, mut count, started) = (self.indexed_rows(true), 0, Instant::now());
+        let (mut rows, mut count, started) = (self.indexed_rows(true).await?, 0, Instant::now());
         while started.elapsed() < SCAN_TIMEOUT
             && let Some(unindexed) = self.next_unindexed(&mut rows).await?
         {
@@ -99,7 +99,7 @@ impl Table {
                     .await?;
             }
         }
-        self.reindex(self.indexed_rows(true), Duration::ZERO)
+        self.reindex(self.indexed_rows(true).await?, Duration::ZERO)
             .await?;
         if self.has_wrong_usage().await? {
             // The DDL recounts the usage, and restores the triggers that maintain it.

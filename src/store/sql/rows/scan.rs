@@ -12,6 +12,7 @@ use futures::{
 
 use super::{
     codec::{self, Projection, column},
+    mark::Mark,
     table::Table,
 };
 use crate::{
@@ -40,14 +41,16 @@ pub(crate) type Entry = (i64, i64);
 #[derive(Clone)]
 pub(crate) struct Scan {
     /// The table, followed by the `WHERE` clause.
-    source: String,
+    pub(super) source: String,
     pub(crate) params: Params,
-    order: (&'static str, &'static str),
+    pub(super) order: (&'static str, &'static str),
     /// An expression for the row's size. It is null for an entry that is to be skipped.
     size: String,
     pub(crate) is_descending: bool,
     /// The time and id after which [`Rows`] starts or continues.
     after: Option<(i64, i64)>,
+    /// Restricts an ascending scan to the times that had live entries.
+    pub(crate) mark: Option<Mark>,
 }
 
 impl Scan {
@@ -75,24 +78,59 @@ impl Scan {
         }
     }
 
+    /// Keeps the entries strictly between two pairs of a time and an id, in the scan's direction.
+    pub(crate) fn between(
+        &self,
+        dialect: Dialect,
+        [after, before]: [Option<(i64, i64)>; 2],
+    ) -> Self {
+        let operator = if self.is_descending { '>' } else { '<' };
+        let is_earlier = before.map(|it| dialect.compare(self.order, operator, it));
+        let scan = is_earlier.into_iter().fold(self.clone(), Self::and);
+        Self { after, ..scan }
+    }
+
+    /// Returns a query for the entry at `offset`. It has no size, which the index does not store.
+    pub(crate) fn select_nth(mut self, dialect: Dialect, offset: usize) -> String {
+        self.size = "NULL".into();
+        format!("{} OFFSET {offset}", self.select_page(dialect, 1))
+    }
+
+    pub(crate) fn with_mark(self, mark: Option<Mark>) -> Self {
+        let mark = mark.filter(|it| it.is_needed);
+        Self { mark, ..self }
+    }
+
     /// Returns a query for the first `limit` entries.
     pub(crate) fn select(&self, columns: &str, limit: impl TryInto<i64>) -> String {
         let ((time, id), limit) = (self.order, limit.try_into().unwrap_or(i64::MAX));
         let direction = if self.is_descending { " DESC" } else { "" };
-        format!(
-            "SELECT {columns} FROM {} ORDER BY {time}{direction}, {id}{direction} LIMIT {limit}",
-            self.source
-        )
+        let select = format!("SELECT {columns} FROM {}", self.source);
+        let order = format!("ORDER BY {time}{direction}, {id}{direction} LIMIT {limit}");
+        match &self.mark {
+            None => format!("{select} {order}"),
+            // The only plan is a nested loop, which keeps the order of the spans.
+            Some(mark) => format!(
+                "SELECT entry.* FROM {}, LATERAL ({select} AND ({time}, {id}) > (low, low_id) \
+                 AND {time} <= high {order}) entry LIMIT {limit}",
+                mark.spans(self.after),
+            ),
+        }
     }
 
     /// Like [`select_entries`](Self::select_entries), but continues after the previous page.
     fn select_page(&self, dialect: Dialect, limit: usize) -> String {
+        self.resumed(dialect).select_entries(limit)
+    }
+
+    /// Leaves out the entries up to `after`, unless the spans of a mark do that.
+    pub(super) fn resumed(&self, dialect: Dialect) -> Self {
         let operator = if self.is_descending { '<' } else { '>' };
         let is_later = self
             .after
+            .filter(|_| self.mark.is_none())
             .map(|it| dialect.compare(self.order, operator, it));
-        let page = is_later.into_iter().fold(self.clone(), Self::and);
-        page.select_entries(limit)
+        is_later.into_iter().fold(self.clone(), Self::and)
     }
 
     /// Returns a query for the id, size and time of the first `limit` entries.
@@ -114,6 +152,7 @@ impl Table {
             order: (time, "id"),
             size: "size".into(),
             after: None,
+            mark: None,
             is_descending: false,
         }
     }
@@ -128,6 +167,15 @@ impl Table {
             let condition = format!("state < {FINISHED} AND state = {state}");
             self.scan_index("due", &condition, "pending")
         }
+    }
+
+    /// Scans the finished rows of `key` by `done_at`, through the optional `index`.
+    pub(crate) fn scan_history(&self, index: &str, key: &str) -> Scan {
+        let table = self.dialect().hint(&self.name, index);
+        let mut scan = self.scan_state(FINISHED);
+        // The addition keeps PostgreSQL from choosing the index of all finished rows.
+        scan.source = format!("{table} WHERE state + 0 = {FINISHED} AND done_at IS NOT NULL");
+        scan.and_equals("msg_key", key)
     }
 
     /// Scans the rows that someone else has finished, by `done_at`.
@@ -146,12 +194,6 @@ impl Table {
         });
         scan.order.0 = "pending";
         scan
-    }
-
-    /// Scans the new rows that are due when each query runs.
-    pub(crate) fn scan_due(&self) -> Scan {
-        let now = self.dialect().now();
-        self.scan_state(NEW).and(format!("pending <= {now}"))
     }
 
     /// Scans the new rows by `not_before`.
@@ -177,6 +219,7 @@ impl Table {
             order: (time, "row_id"),
             size: self.lookup("size", row_condition),
             after: None,
+            mark: None,
             is_descending: false,
         }
     }

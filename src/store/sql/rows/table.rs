@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::{
     codec::{self, Projection, STAMP},
+    mark::Marks,
     tail::Tail,
 };
 use crate::{
@@ -40,6 +41,7 @@ pub(crate) struct Table {
     pub(crate) require_digest: bool,
     /// The position of `find_recent`.
     pub(crate) tail: Arc<tokio::sync::Mutex<Option<Tail>>>,
+    pub(super) marks: Arc<Marks>,
     /// `None` until the names of the indexes are looked up.
     hints: Arc<Mutex<Option<Hints>>>,
     /// Since when polls have succeeded without finding a new row.
@@ -53,6 +55,7 @@ impl Table {
             name: name.to_owned(),
             require_digest: options.require_digest,
             tail: Arc::default(),
+            marks: Arc::default(),
             hints: Arc::default(),
             quiet_since: Arc::default(),
         }
@@ -120,12 +123,15 @@ impl Table {
 
     /// Returns `None` if the outbox is not quiet, or if any of the combined polls has failed.
     async fn poll_combined(&self, sql: &str, params: &Params) -> Option<Vec<Record>> {
-        let is_quiet = lock(&self.quiet_since).is_some_and(|it| it.elapsed() >= QUIET_AFTER);
-        if !is_quiet || self.dialect() == Dialect::Sqlite {
+        if !self.is_quiet() || self.dialect() == Dialect::Sqlite {
             return None;
         }
         let sql = params.inline(&self.apply_hints(sql), self.dialect());
         self.database.enqueue_poll(sql).await.ok()
+    }
+
+    pub(super) fn is_quiet(&self) -> bool {
+        lock(&self.quiet_since).is_some_and(|it| it.elapsed() >= QUIET_AFTER)
     }
 
     /// Records whether a successful poll for new rows has found any.

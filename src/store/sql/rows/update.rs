@@ -218,7 +218,7 @@ impl Table {
         retention: Duration,
         limit: i64,
     ) -> Result<Vec<Record>> {
-        let scan = self.scan_state(FINISHED);
+        let scan = self.marked_state(FINISHED).await?;
         let scan = scan.and(format!("done_at < {}", self.cutoff(retention)));
         self.poll("finding expired rows", &scan.select("id", limit), NO_PARAMS)
             .await

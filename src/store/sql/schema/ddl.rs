@@ -2,7 +2,10 @@
 
 use serde_json::json;
 
-use super::section::{Section, render};
+use super::{
+    indexes::key_index_ddl,
+    section::{Section, render},
+};
 use crate::{
     error::{Error, Result},
     store::{
@@ -49,6 +52,9 @@ pub(crate) fn statements(
             let schema = inbox_schema.or(schema);
             parts.extend(Section::Inbox.ddl(migration, dialect, schema, &inbox.table));
         }
+    }
+    if options.key_index {
+        parts.extend(tables.iter().map(|it| key_index_ddl(dialect, schema, it)));
     }
     Ok(split(&parts.join("\n")))
 }

@@ -79,6 +79,21 @@ impl Index {
         }
     }
 
+    /// The optional index of the finished rows by key.
+    fn history(dialect: Dialect) -> Self {
+        Self {
+            table: "",
+            name: "history",
+            columns: "msg_key, done_at, id",
+            condition: match dialect {
+                Dialect::MySql => "",
+                Dialect::Postgres | Dialect::Sqlite => {
+                    "msg_key IS NOT NULL AND done_at IS NOT NULL"
+                }
+            },
+        }
+    }
+
     fn is_unique(&self) -> bool {
         [PRIMARY_KEY, EVENT_KEY].contains(&self.name)
     }
@@ -115,6 +130,13 @@ struct Existing {
     is_partitioned: bool,
 }
 
+impl Existing {
+    /// Returns `false` if the name would need escaping in a hint.
+    fn has_plain_name(&self) -> bool {
+        !self.name.contains(['"', '`', '$'])
+    }
+}
+
 /// Removes the differences between the ways in which people and databases write a definition.
 fn normalize(sql: &str) -> String {
     let is_noise = |c: char| c.is_whitespace() || "()\"`".contains(c);
@@ -129,6 +151,18 @@ pub(super) fn without_indexes(ddl: &str) -> String {
     };
     let statements = ddl.split_inclusive(";\n");
     statements.filter(|it| !creates_index(it)).collect()
+}
+
+/// Returns the statement with which a migration tool indexes the finished rows by key.
+pub(super) fn key_index_ddl(dialect: Dialect, schema: Option<&str>, table: &str) -> String {
+    let index = Index::history(dialect);
+    let if_missing = match dialect {
+        Dialect::MySql => "/*M! IF NOT EXISTS */",
+        Dialect::Postgres | Dialect::Sqlite => "IF NOT EXISTS",
+    };
+    let prefix = schema.map_or_else(String::new, |it| dialect.quote(it) + ".");
+    let (name, quoted, definition) = (index.name, dialect.quote(table), index.definition());
+    format!("CREATE INDEX {if_missing} {table}_{name} ON {prefix}{quoted} {definition};")
 }
 
 impl SqlDatabase {
@@ -246,8 +280,7 @@ impl SqlDatabase {
         let matches = self.find_indexes(Section::Outbox, outbox).await?;
         let hints = matches.into_iter().filter_map(|(index, existing)| {
             let table = format!("{outbox}{}", index.table);
-            // Other names would need escaping.
-            let existing = existing.filter(|it| !it.name.contains(['"', '`', '$']))?;
+            let existing = existing.filter(Existing::has_plain_name)?;
             let default = self.dialect.indexed(&table, index.name);
             Some((default, self.dialect.hint(&table, &existing.name)))
         });
@@ -262,30 +295,56 @@ impl SqlDatabase {
         table: &str,
     ) -> Result<()> {
         for (index, existing) in self.match_indexes(session, section, table).await? {
-            if existing.is_some() {
-                continue;
+            if existing.is_none() {
+                self.create_index(session, &index, table).await?;
             }
-            let table = format!("{table}{}", index.table);
-            if self.dialect == Dialect::Postgres && index.is_unique() {
-                duplicates::resolve(session, &table, index.columns).await?;
-            }
-            let (quoted, definition) = (self.dialect.quote(&table), index.definition());
-            let sql = if self.dialect == Dialect::MySql && index.name == PRIMARY_KEY {
-                format!("ALTER TABLE {quoted} ADD PRIMARY KEY {definition}")
-            } else {
-                let name = self.free_name(session, &table, index.name).await?;
-                let unique = if index.is_unique() { "UNIQUE " } else { "" };
-                format!("CREATE {unique}INDEX {name} ON {quoted} {definition}")
-            };
+        }
+        Ok(())
+    }
+
+    /// Returns the name of the index of the finished rows by key, if `table` has one.
+    pub(crate) async fn find_key_index(&self, table: &str) -> Result<Option<String>> {
+        let mut session = self.session(OPERATION, table).await?;
+        self.match_key_index(&mut session, table).await
+    }
+
+    async fn match_key_index(&self, session: &mut Session, table: &str) -> Result<Option<String>> {
+        let index = Index::history(self.dialect);
+        let mut existing = self.indexes(session, table).await?.into_iter();
+        let found = existing.find(|it| index.is_met_by(it, self.dialect) && it.has_plain_name());
+        Ok(found.map(|it| it.name))
+    }
+
+    pub(crate) async fn create_key_index(&self, table: &str) -> Result<()> {
+        let mut session = self.ddl_session("creating the key index", table).await?;
+        if self.match_key_index(&mut session, table).await?.is_none() {
+            let index = Index::history(self.dialect);
+            self.create_index(&mut session, &index, table).await?;
+        }
+        session.commit().await
+    }
+
+    async fn create_index(&self, session: &mut Session, index: &Index, table: &str) -> Result<()> {
+        let table = format!("{table}{}", index.table);
+        if self.dialect == Dialect::Postgres && index.is_unique() {
+            duplicates::resolve(session, &table, index.columns).await?;
+        }
+        let (quoted, definition) = (self.dialect.quote(&table), index.definition());
+        let sql = if self.dialect == Dialect::MySql && index.name == PRIMARY_KEY {
+            format!("ALTER TABLE {quoted} ADD PRIMARY KEY {definition}")
+        } else {
+            let name = self.free_name(session, &table, index.name).await?;
+            let unique = if index.is_unique() { "UNIQUE " } else { "" };
+            format!("CREATE {unique}INDEX {name} ON {quoted} {definition}")
+        };
+        session.script(&sql).await?;
+        // No foreign key can have referred to the outbox without its primary key.
+        if self.dialect == Dialect::Postgres && index.columns == "id" {
+            let sql = format!(
+                "ALTER TABLE {table}_deliveries ADD FOREIGN KEY (row_id) \
+                 REFERENCES {quoted} (id) ON DELETE CASCADE NOT VALID"
+            );
             session.script(&sql).await?;
-            // No foreign key can have referred to the outbox without its primary key.
-            if self.dialect == Dialect::Postgres && index.columns == "id" {
-                let sql = format!(
-                    "ALTER TABLE {table}_deliveries ADD FOREIGN KEY (row_id) \
-                     REFERENCES {quoted} (id) ON DELETE CASCADE NOT VALID"
-                );
-                session.script(&sql).await?;
-            }
         }
         Ok(())
     }

@@ -1,0 +1,172 @@
+//! Keeps the [low-water marks](super::mark) of an outbox current.
+//!
+//! A survey lists the first live entries of a range, in all lanes. It starts from the previous mark,
+//! or from the start once that has expired. The more dead entries it passes then, the later the new
+//! mark expires, so such scans take a bounded share of the time.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tokio::time::Instant;
+
+use super::{mark::Mark, scan::Scan, table::Table};
+use crate::{
+    error::Result,
+    store::{
+        BATCH_SIZE,
+        sql::{
+            connection::driver::{NO_PARAMS, list},
+            dialect::Dialect,
+            schema::columns::{DEAD, FINISHED, NEW, PARTIAL},
+        },
+    },
+    util::lock::lock,
+};
+
+const OPERATION: &str = "finding the oldest rows";
+
+/// How far a floor stays behind the server's clock, so that few transactions commit behind it.
+const MARGIN_MS: i64 = 10_000;
+
+/// A range is read from its start unless that passes this many entries.
+const MIN_ENTRIES: u32 = 5000;
+
+/// How long a mark lasts for each entry passed: about 50 times as long as passing it takes.
+const LIFETIME_PER_ENTRY: Duration = Duration::from_micros(50);
+
+/// The least time between the surveys of a range that needs its mark, and of one that does not.
+const INTERVAL: Duration = Duration::from_secs(1);
+const UNNEEDED_INTERVAL: Duration = Duration::from_secs(30);
+
+impl Table {
+    /// Gives `range` its mark, if it needs one. Add conditions that vary to the result.
+    pub(crate) async fn marked(&self, range: Scan) -> Result<Scan> {
+        let mark = self.survey(&range, None).await?;
+        Ok(range.with_mark(mark))
+    }
+
+    /// Like [`marked`](Self::marked), for a range that new rows enter at their `pending` time.
+    pub(crate) async fn marked_routed(&self, range: Scan) -> Result<Scan> {
+        let new = self.survey(&self.scan_state(NEW), None).await?;
+        let mark = self.survey(&range, new).await?;
+        Ok(range.with_mark(mark))
+    }
+
+    pub(crate) async fn marked_state(&self, state: i64) -> Result<Scan> {
+        match state {
+            PARTIAL | DEAD => self.marked_routed(self.scan_state(state)).await,
+            _ => self.marked(self.scan_state(state)).await,
+        }
+    }
+
+    /// Scans the new rows that are due when each query runs.
+    pub(crate) async fn marked_due(&self) -> Result<Scan> {
+        let is_due = format!("pending <= {}", self.dialect().now());
+        Ok(self.marked_state(NEW).await?.and(is_due))
+    }
+
+    /// Returns a condition for the deliveries of the partly delivered rows, if those are a few among
+    /// many dead entries. This stands in for a mark where deliveries are not read by time.
+    pub(crate) async fn few_outstanding(&self) -> Result<Option<String>> {
+        let partial = self.marked_state(PARTIAL).await?;
+        if partial.mark.is_none() {
+            return Ok(None);
+        }
+        let sql = partial.select("id", BATCH_SIZE);
+        let rows = self.poll(OPERATION, &sql, NO_PARAMS).await?;
+        let ids = list(rows.iter().map(|it| it.int(0)));
+        Ok((rows.len() < BATCH_SIZE as usize).then(|| format!("row_id IN ({ids})")))
+    }
+
+    /// Returns the table from which to read outstanding deliveries in the order of `index`.
+    pub(crate) async fn marked_deliveries(&self, index: &str) -> Result<String> {
+        let table = self.deliveries();
+        Ok(match self.few_outstanding().await? {
+            // The offset keeps the outer query from choosing the index.
+            Some(rows) => format!("(SELECT * FROM {table} WHERE {rows} OFFSET 0) {table}"),
+            None => self.dialect().indexed(&table, index),
+        })
+    }
+
+    /// Returns `true` if expiry has left only dead entries, and there is no recent row. The
+    /// search for the highest id would then pass them all.
+    pub(crate) async fn is_emptied(&self) -> Result<bool> {
+        if !self.is_quiet() {
+            return Ok(false);
+        }
+        let finished = self.marked_state(FINISHED).await?.mark;
+        let Some(mark) = finished.filter(|it| it.stragglers.is_empty()) else {
+            return Ok(false);
+        };
+        let recent = [NEW, PARTIAL, FINISHED].map(|state| {
+            let scan = self.scan_state(state).and_time(">=", mark.floor);
+            let scan = scan.and_time("<=", mark.floor + 2 * MARGIN_MS);
+            format!("({})", scan.select("id", 1))
+        });
+        let sql = recent.join(" UNION ALL ");
+        Ok(self.finds_nothing(&sql, NO_PARAMS).await)
+    }
+
+    /// Returns the mark of `range`. It includes `inflow`, the times at which entries may yet appear.
+    async fn survey(&self, range: &Scan, inflow: Option<Mark>) -> Result<Option<Mark>> {
+        if self.dialect() != Dialect::Postgres {
+            return Ok(None);
+        }
+        let key = range.params.inline(&range.source, self.dialect());
+        let slot = lock(&self.marks).entry(key).or_default().clone();
+        let mut slot = slot.lock().await;
+        let is_current = |mark: &Mark| {
+            mark.surveyed_at.elapsed()
+                < if mark.is_needed {
+                    INTERVAL
+                } else {
+                    UNNEEDED_INTERVAL
+                }
+        };
+        if !slot.as_ref().is_some_and(is_current) {
+            let previous = slot.clone().filter(|it| Instant::now() < it.expires_at);
+            let mut mark = self.read_mark(range.clone().with_mark(previous)).await?;
+            if let Some(inflow) = inflow {
+                mark.floor = mark.floor.min(inflow.floor);
+                mark.stragglers.extend(inflow.stragglers);
+            }
+            *slot = Some(mark);
+        }
+        Ok(slot.clone())
+    }
+
+    async fn read_mark(&self, range: Scan) -> Result<Mark> {
+        let (time, id) = range.order;
+        let table = if id == "id" {
+            self.quoted()
+        } else {
+            self.deliveries()
+        };
+        // The entries that this session has read. Unlike a duration, that does not depend on load.
+        let counter = format!(
+            "SELECT sum(pg_stat_get_xact_tuples_returned(indexrelid))::bigint FROM pg_index \
+             WHERE indrelid = ANY ('{table}'::regclass::oid \
+             || ARRAY(SELECT relid::oid FROM pg_partition_tree('{table}')))"
+        );
+        let horizon = format!("{} - {MARGIN_MS}", self.dialect().now());
+        let range = range.and(format!("{time} < {horizon}"));
+        let sql = format!(
+            "SELECT {horizon} UNION ALL {counter} UNION ALL ({}) UNION ALL {counter}",
+            range.resumed(self.dialect()).select(time, BATCH_SIZE),
+        );
+        let records = self.poll(OPERATION, &sql, &range.params).await?;
+        let values = Vec::from_iter(records.iter().map(|it| it.int(0)));
+        let [horizon, before, times @ .., after] = &values[..] else {
+            unreachable!("three parts of the query return one row each");
+        };
+        let (passed, now) = (u32::try_from(after - before).unwrap_or(0), Instant::now());
+        Ok(Mark {
+            floor: *times.get(BATCH_SIZE as usize - 1).unwrap_or(horizon),
+            stragglers: BTreeSet::from_iter(times.iter().copied()),
+            is_needed: range.mark.is_some() || passed >= MIN_ENTRIES,
+            surveyed_at: now,
+            expires_at: range
+                .mark
+                .map_or(now + LIFETIME_PER_ENTRY * passed, |it| it.expires_at),
+        })
+    }
+}
