@@ -61,9 +61,11 @@ fn in_flight_step() -> Step {
     Box::new(move || {
         let id = RowRef::any(RowId::new());
         let read = in_flight.begin_read();
-        in_flight.claim(&id, &attempts, Source::Pump(&read), true, |free| free);
+        in_flight
+            .lock()
+            .claim(&id, &attempts, Source::Pump(&read), true, |free| free);
         drop(read);
-        in_flight.mark_sent(&id, routes, RouteSet::default());
+        in_flight.lock().mark_sent(&id, routes, RouteSet::default());
         in_flight.mark_written([(&id, routes, &attempts)].into_iter(), &HashSet::new());
     })
 }

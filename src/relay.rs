@@ -48,7 +48,7 @@ use crate::{
     error::Result,
     health::instance::Instance,
     lease::{Leases, Membership, Ownership},
-    model::sink::{IssueScope, Order},
+    model::sink::IssueScope,
     operations::{Operation, Operations},
     registry::cache::RegistryCache,
     settings::Settings,
@@ -68,7 +68,7 @@ use source::{
     commit_order::CommitOrderDelivery,
     key_order::KeyOrderDelivery,
     listener::ChangeListener,
-    pump::{self, Pump},
+    pump::{self, Pump, ReadSize},
 };
 use supervisor::{Supervisor, Task};
 use upkeep::{
@@ -91,7 +91,7 @@ const MAX_LINGER: Duration = Duration::from_millis(500);
 /// How long [`Relay::run_once`] waits for lanes. Longer than the default lease.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Rows remembered for deduplication, as a multiple of `max_in_flight`.
+/// Rows remembered for deduplication, as a multiple of `max_in_flight`, or of 1,000 without it.
 const DEDUP_FACTOR: usize = 10;
 
 /// Handle to the relay's tasks. Dropping it starts a graceful shutdown in the background.
@@ -281,7 +281,8 @@ impl Relay {
         let timer = Arc::<PumpTimer>::default();
         // Outboxes share the deduplication budget. Each gets at least `max_in_flight` rows and
         // at least five completer batches.
-        let capacity = self.settings.max_in_flight as usize * (DEDUP_FACTOR / total).max(1);
+        let in_flight = self.settings.max_in_flight.unwrap_or(1000) as usize;
+        let capacity = in_flight * (DEDUP_FACTOR / total).max(1);
         let capacity = capacity.max(5 * completer::BATCH_SIZE);
         let in_flight = InFlight::new(capacity);
         let (completions, receiver) = mpsc::unbounded_channel();
@@ -291,9 +292,17 @@ impl Relay {
             routes: routes.for_sink(&worker.name),
             metrics: routes.metrics(&worker.name, self.database.capabilities().has_entities),
             completions: completions.clone(),
+            sequencer: None,
         };
         let sinks = self.dispatchers.workers.iter().map(new_handle);
-        let sinks = sinks.filter(|sink| !sink.routes.is_empty()).map(Arc::new);
+        let sinks = sinks
+            .filter(|sink| !sink.routes.is_empty())
+            .map(|mut sink| {
+                sink.sequencer = sink
+                    .worker
+                    .add_sequencer(store.outbox(), self.settings.interval);
+                Arc::new(sink)
+            });
         let sinks: Vec<Arc<SinkHandle>> = sinks.collect();
         let mut linger = (self.settings.interval / 10).min(MAX_LINGER);
         if let NewRows::Poll { max, .. } = self.database.capabilities().new_rows {
@@ -328,13 +337,7 @@ impl Relay {
             completer.run(receiver, self.drained.clone()).boxed(),
         ));
         let new_dispatcher = |sinks: Vec<Arc<SinkHandle>>| {
-            let keyed = sinks
-                .iter()
-                .filter(|it| it.worker.options.order == Order::Key);
             Arc::new(Dispatcher {
-                sequencers: keyed
-                    .map(|sink| (sink.clone(), sink.worker.add_sequencer(store.outbox())))
-                    .collect(),
                 store: store.clone(),
                 routes: routes.clone(),
                 lanes: ownership.restrict(routes_to(&sinks)),
@@ -350,7 +353,9 @@ impl Relay {
         let (ordered, sinks) = sinks
             .into_iter()
             .partition(|sink| sink.worker.options.order.has_cursor());
-        let attached = self.start_sources(new_dispatcher(sinks), new_dispatcher(ordered));
+        let read_size = ReadSize::new(&self.settings, total);
+        let attached =
+            self.start_sources(new_dispatcher(sinks), new_dispatcher(ordered), read_size);
         self.dispatchers.add(&attached.dispatcher);
         attached.dispatcher.follow(&self.registry.snapshot());
         attached
@@ -399,9 +404,10 @@ impl Relay {
         &self,
         dispatcher: Arc<Dispatcher>,
         ordered: Arc<Dispatcher>,
+        read_size: ReadSize,
     ) -> AttachedOutbox {
         let new_pump = |dispatcher: &Arc<Dispatcher>, sink: Option<&Arc<SinkHandle>>| {
-            let pump = Pump::new(dispatcher, sink, &self.operations, self.settings.batch);
+            let pump = Pump::new(dispatcher, sink, &self.operations, read_size);
             Arc::new(tokio::sync::Mutex::new(pump))
         };
         let shared_pump = (!dispatcher.sinks.is_empty()).then(|| new_pump(&dispatcher, None));
@@ -449,7 +455,8 @@ impl Relay {
         // the rows of other instances.
         let has_commit_hook = self.role == RelayRole::Embedded && capabilities.has_commit_hook;
         let dispatchers = self.dispatchers.list();
-        let is_keyed = dispatchers.iter().any(|it| !it.sequencers.is_empty());
+        let mut sinks = dispatchers.iter().flat_map(|it| &it.sinks);
+        let is_keyed = sinks.any(|sink| sink.sequencer.is_some());
         if self.settings.defer || has_commit_hook && !is_keyed {
             return;
         }

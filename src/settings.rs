@@ -77,9 +77,10 @@ pub struct Settings {
     /// [`gap`](Self::gap). Set by `TOA_OUTBOX_INTERVAL`.
     #[serde(deserialize_with = "de::duration")]
     pub interval: Duration,
-    /// Maximum rows per read, from 1 to 10,000. Defaults to 200. Set by `TOA_OUTBOX_BATCH`.
+    /// Maximum rows per read, from 1 to 10,000. Reads start at 200 rows and grow with the backlog,
+    /// to about 1 MiB and by default to 2,000 rows. Set by `TOA_OUTBOX_BATCH`.
     #[serde(deserialize_with = "de::positive")]
-    pub batch: u32,
+    pub batch: Option<u32>,
     /// How long published rows are kept. `None` keeps the outbox's current retention, which is one
     /// day for a new outbox. Set by `TOA_OUTBOX_RETENTION`.
     #[serde(deserialize_with = "de::from_str")]
@@ -87,10 +88,11 @@ pub struct Settings {
     /// Skips publishing on commit, so that only the pump delivers. Defaults to `false`.
     /// Set by `TOA_OUTBOX_DEFER`.
     pub defer: bool,
-    /// Maximum rows in flight per sink, from 1 to 100,000. Defaults to 1,000. The relay tracks up
-    /// to ten times as many row ids. Set by `TOA_OUTBOX_MAX_IN_FLIGHT`.
+    /// Maximum rows in flight per sink, from 1 to 100,000. Defaults to the sink's batch size times
+    /// its concurrency, but to at least 1,000 and at most 4,000. The relay tracks up to ten times
+    /// as many row ids. Set by `TOA_OUTBOX_MAX_IN_FLIGHT`.
     #[serde(deserialize_with = "de::positive")]
-    pub max_in_flight: u32,
+    pub max_in_flight: Option<u32>,
     /// Memory budget per sink for the rows in flight and their message bodies, in bytes, from 1 KiB
     /// to 64 GiB. Defaults to 16 MiB. A larger row is still delivered. Also limits the buffer of a
     /// [`Subscription`](crate::Subscription). Set by `TOA_OUTBOX_MAX_IN_FLIGHT_BYTES`, with a unit.
@@ -156,10 +158,10 @@ impl Default for Settings {
             amqp_key: None,
             mandatory: None,
             interval: Duration::from_secs(5),
-            batch: 200,
+            batch: None,
             retention: None,
             defer: false,
-            max_in_flight: 1000,
+            max_in_flight: None,
             max_in_flight_bytes: 16 << 20,
             heartbeat: Duration::from_secs(2),
             auto_migrate: true,
@@ -255,12 +257,12 @@ impl Settings {
             ("max_in_flight", self.max_in_flight, 1, 100_000),
             (
                 "max_connections",
-                self.max_connections,
+                Some(self.max_connections),
                 MIN_CONNECTIONS,
                 100,
             ),
         ] {
-            if !(min..=max).contains(&value) {
+            if let Some(value) = value.filter(|it| !(min..=max).contains(it)) {
                 return invalid(name, &value, &format!("an integer from {min} to {max}"));
             }
         }

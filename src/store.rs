@@ -54,7 +54,7 @@ pub(crate) use database::{
     SampledContents, StoreOptions, open_store,
 };
 pub(crate) use fetched::{
-    Defect, Fetched, Malformed, RowBatch, RowCursor, fetched_ref, row_problem,
+    Defect, Fetched, Malformed, ReadLimit, RowBatch, RowCursor, fetched_ref, row_problem,
 };
 pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref};
 pub(crate) use scan::{RoutedRows, RowClass};
@@ -101,13 +101,13 @@ pub(crate) trait Store: Backlog + Inspector + Schema {
         &self,
         lanes: &[u8],
         until: Option<i64>,
-        batch_size: u32,
+        limit: ReadLimit,
     ) -> Result<Box<dyn RowCursor>>;
 
     /// Like [`find_due`](Self::find_due), but may omit the rows that were inserted before the
     /// previous call. A caller that does not process every row must call `find_due` next.
-    async fn find_recent(&self, lanes: &[u8], batch_size: u32) -> Result<Box<dyn RowCursor>> {
-        self.find_due(lanes, None, batch_size).await
+    async fn find_recent(&self, lanes: &[u8], limit: ReadLimit) -> Result<Box<dyn RowCursor>> {
+        self.find_due(lanes, None, limit).await
     }
 
     /// Returns the rows in `lanes` with a delivery to `sink`, under one of `labels`, that is due at
@@ -121,7 +121,7 @@ pub(crate) trait Store: Backlog + Inspector + Schema {
         order: Order,
         now: i64,
         lanes: &[u8],
-        batch_size: u32,
+        limit: ReadLimit,
     ) -> Result<Box<dyn RowCursor>>;
 
     /// Returns the rows of one class, in any order.
@@ -133,8 +133,8 @@ pub(crate) trait Store: Backlog + Inspector + Schema {
         class: RowClass<'_>,
     ) -> Result<BoxStream<'a, Result<RowRef<StoredId>>>>;
 
-    /// Returns up to `limit` numbered rows of `keys` that are new, or outstanding for `sink` under
-    /// one of `labels`, sorted by key and sequence number. Replays do not count as outstanding.
+    /// Returns up to `limit` rows of `keys` with numbers above `after` that are new, or outstanding
+    /// for `sink` under one of `labels`, sorted by key and number. Replays do not count.
     ///
     /// Must read one snapshot. An ordinary read could return a row without its predecessor, if that
     /// is committed or routed behind the position of the scan.
@@ -143,6 +143,7 @@ pub(crate) trait Store: Backlog + Inspector + Schema {
         sink: &str,
         labels: &[&str],
         keys: &[Arc<str>],
+        after: i64,
         limit: u32,
     ) -> Result<Box<dyn RowCursor>>;
 

@@ -7,6 +7,7 @@ pub(crate) mod driver;
 pub(crate) mod in_flight;
 pub(super) mod limit;
 pub(super) mod pump_timer;
+pub(super) mod sendable;
 pub(super) mod sequencer;
 pub(crate) mod stats;
 pub(super) mod stream_progress;

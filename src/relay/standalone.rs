@@ -11,7 +11,8 @@ use super::pipeline::{
     completion::Completion,
     driver::Driver,
     in_flight::Attempts,
-    worker::{Job, SinkHandle, Worker},
+    sendable::Sendable,
+    worker::{JobBuilder, SinkHandle, Worker},
 };
 use crate::{
     lease::Lease,
@@ -113,9 +114,6 @@ async fn send_once(
         () = worker.driver.pause_requested() => drop(take_pause(&worker.driver)),
     }
     worker.limit.ready(true).await;
-    let Some(permit) = worker.limit.try_acquire(true, row.event.size()) else {
-        return completion;
-    };
     let (completions, mut receiver) = mpsc::unbounded_channel();
     let sink = SinkHandle {
         worker: worker.clone(),
@@ -123,10 +121,9 @@ async fn send_once(
         routes: attempts.routes,
         metrics: routes.metrics(&worker.name, true),
         completions,
+        sequencer: None,
     };
-    // If the worker has stopped, every route stays unattempted.
-    let _ = worker.jobs.send(Job {
-        ack: None,
+    let row = Sendable {
         row: row.clone(),
         attempts: attempts.clone(),
         lease: Lease {
@@ -134,12 +131,13 @@ async fn send_once(
             deadline: LeaseDeadline::Never,
             by_writer: true,
         },
-        permit,
-        sink: Arc::new(sink),
-    });
+        is_routed: false,
+    };
+    // Without room, or if the worker has stopped, every route stays unattempted.
+    JobBuilder::try_send(&Arc::new(sink), row, true);
     // The worker may send one completion per message.
-    while let Some(partial) = receiver.recv().await {
-        completion.merge(partial);
+    while let Some(parts) = receiver.recv().await {
+        parts.into_iter().for_each(|part| completion.merge(part));
     }
     completion
 }

@@ -36,7 +36,7 @@ pub(crate) fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Va
     let mut attrs: Vec<(Cow<'static, str>, Value)> = vec![
         ("specversion".into(), "1.0".into()),
         ("id".into(), message_id(message).into()),
-        ("source".into(), escape(message.component()).into()),
+        ("source".into(), (*escape(message.component())).into()),
         ("type".into(), kind.into()),
     ];
     // CloudEvents does not allow an empty subject.
@@ -102,9 +102,9 @@ pub(crate) fn delivery_kind(message: &Message) -> &'static str {
 }
 
 /// Percent-encodes `%` and everything except visible ASCII, for use in a header value.
-pub(crate) fn escape(text: &str) -> String {
+pub(crate) fn escape(text: &str) -> Cow<'_, str> {
     const RESERVED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
-    utf8_percent_encode(text, RESERVED).to_string()
+    utf8_percent_encode(text, RESERVED).into()
 }
 
 /// Like [`escape`], but keeps spaces and `%`, for header values that are already encoded.

@@ -48,6 +48,8 @@ pub struct Message {
     /// Whether the sink has commit order, so that the rest of the batch must not overtake this
     /// message. Set by the driver.
     pub(crate) is_ordered: bool,
+    /// Whether the message is one of several of its key that are sent in order.
+    pub(crate) is_in_run: bool,
     /// The consumers of the message's partition. Set by the driver.
     pub(crate) consumers: ConsumerState,
     pub(crate) position: Option<Arc<str>>,
@@ -116,6 +118,11 @@ impl Message {
 
     pub(super) fn entity_text(&self) -> Option<&str> {
         self.entity().text.as_deref()
+    }
+
+    /// Returns the key if no later message with the same result may overtake this one.
+    pub(crate) fn run_key(&self) -> Option<&str> {
+        self.is_in_run.then(|| self.key())?
     }
 
     /// Returns the key and the sequence number of a numbered row.

@@ -170,6 +170,7 @@ impl Route {
             replays: attempt.replays,
             mandatory: None,
             is_ordered: false,
+            is_in_run: false,
             consumers: ConsumerState::Unknown,
             position: None,
             deadline: deadline.clone(),

@@ -69,6 +69,7 @@ pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encodin
         replays: 0,
         mandatory: None,
         is_ordered: false,
+        is_in_run: false,
         consumers: ConsumerState::Unknown,
         position: None,
         deadline: LeaseDeadline::Never,

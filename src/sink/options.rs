@@ -30,6 +30,7 @@ pub struct SinkOptions {
     pub(crate) order: Order,
     /// Set in the default options of a sink whose user has to choose the order.
     pub(crate) requires_order: bool,
+    pub(crate) max_in_flight_per_key: Option<usize>,
     pub(crate) kind: SinkKind,
     /// How long a route stays registered while no instance serves it, if not the default.
     pub(crate) grace: Option<Duration>,
@@ -98,10 +99,10 @@ impl SinkOptions {
     /// Delivers the events of each key in commit order, and different keys concurrently.
     ///
     /// The outbox's writers must number their rows; see
-    /// [`Component::ordered`](crate::Component::ordered). A row is first sent once all earlier rows
-    /// of its key are delivered or dead-lettered, and that result is stored. A crash therefore
-    /// repeats only the latest row of a key. A failing row blocks only its key, until it is
-    /// dead-lettered. With [`RetryPolicy::forever`], it never is.
+    /// [`Component::ordered`](crate::Component::ordered). A key sends one *run* of consecutive rows
+    /// at a time, and the next once they are delivered or dead-lettered and that result is stored.
+    /// A crash therefore repeats at most one [run](Self::max_in_flight_per_key). A failing row
+    /// blocks only its key, until it is dead-lettered. With [`RetryPolicy::forever`], it never is.
     ///
     /// Replays, scheduled events and events without a key bypass the order. So do rows that have a
     /// key but no sequence number, and the sink then reports itself as degraded.
@@ -156,6 +157,20 @@ impl SinkOptions {
             order: Order::Audit,
             ..Self::default()
         }
+    }
+
+    /// Limits a run: the rows of one key that are sent before their results are stored. Applies
+    /// only to [`key_order`](Self::key_order). A zero counts as one.
+    ///
+    /// Defaults to the batch size for a sink that [keeps order](crate::Limits::keeps_order), as
+    /// Kafka, files, stdout and webhooks do, and otherwise to 1. With a higher limit, RabbitMQ or
+    /// NATS may accept a message after refusing an earlier one of its run.
+    ///
+    /// A crash repeats up to this many rows of a key: 1, 2, 3, 1, 2, 3. With 1, it repeats only the
+    /// latest: 1, 2, 2, 3.
+    pub fn max_in_flight_per_key(mut self, rows: usize) -> Self {
+        self.max_in_flight_per_key = Some(rows);
+        self
     }
 
     /// Sets the retry policy.

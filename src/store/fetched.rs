@@ -66,6 +66,21 @@ pub(crate) fn fetched_ref(fetched: &Fetched) -> Option<RowRef> {
     }
 }
 
+/// The size of the batches of a poll.
+#[derive(Clone, Copy)]
+pub(crate) struct ReadLimit {
+    pub(crate) rows: u32,
+    /// Of the payloads, unless there is only one. MongoDB cannot limit this.
+    pub(crate) bytes: usize,
+}
+
+impl ReadLimit {
+    pub(crate) fn rows(rows: u32) -> Self {
+        let bytes = 256 << 10;
+        Self { rows, bytes }
+    }
+}
+
 /// The result of a query, read in batches.
 #[async_trait]
 pub(crate) trait RowCursor: Send {
@@ -78,6 +93,9 @@ pub(crate) trait RowBatch: Send + Sync {
     /// Decodes each row when it is reached, so a waiting reader holds only the buffer. Call this
     /// once.
     fn rows(&mut self) -> Box<dyn Iterator<Item = Fetched> + Send + '_>;
+
+    /// Returns the number of rows.
+    fn len(&self) -> usize;
 
     /// Returns the size of the buffer in bytes.
     fn size(&self) -> usize;

@@ -137,10 +137,9 @@ impl SinkMetrics {
         self.completed.increment(rows as u64);
     }
 
-    /// Counts a row as in flight until the guard is dropped.
+    /// Returns a guard that counts rows as in flight until it is dropped.
     pub(crate) fn track_in_flight(&self) -> InFlightGuard {
-        self.in_flight.increment(1);
-        InFlightGuard(self.in_flight.clone())
+        InFlightGuard(self.in_flight.clone(), 0)
     }
 
     pub(crate) fn time_poll(&self) -> Timer {
@@ -185,11 +184,18 @@ impl NameMetrics {
     }
 }
 
-pub(crate) struct InFlightGuard(Gauge);
+pub(crate) struct InFlightGuard(Gauge, usize);
+
+impl InFlightGuard {
+    pub(crate) fn resize(&mut self, rows: usize) {
+        self.0.increment(rows as f64 - self.1 as f64);
+        self.1 = rows;
+    }
+}
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        self.0.decrement(1);
+        self.resize(0);
     }
 }
 

@@ -67,10 +67,10 @@ pub(super) struct Options {
     /// How often to poll for due rows; default 5s [TOA_OUTBOX_INTERVAL]
     #[arg(long, global = true, value_name = "DURATION", help_heading = RELAY, hide_short_help = true)]
     interval: Option<String>,
-    /// Maximum rows per query; default 200 [TOA_OUTBOX_BATCH]
+    /// Maximum rows per query; default 2000 [TOA_OUTBOX_BATCH]
     #[arg(long, global = true, value_name = "ROWS", help_heading = RELAY, hide_short_help = true)]
     batch: Option<String>,
-    /// Maximum rows in flight per sink; default 1000 [TOA_OUTBOX_MAX_IN_FLIGHT]
+    /// Maximum rows in flight per sink; default 1000 to 4000 [TOA_OUTBOX_MAX_IN_FLIGHT]
     #[arg(long, global = true, value_name = "ROWS", help_heading = RELAY, hide_short_help = true)]
     max_in_flight: Option<String>,
     /// Memory budget per sink for rows in flight; default 16MiB [TOA_OUTBOX_MAX_IN_FLIGHT_BYTES]

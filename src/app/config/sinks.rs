@@ -81,6 +81,8 @@ pub(super) struct SinkTable {
     filter: Option<String>,
     #[serde(deserialize_with = "variant")]
     order: Option<Order>,
+    #[serde(deserialize_with = "de::positive")]
+    max_in_flight_per_key: Option<u32>,
     #[serde(deserialize_with = "variant")]
     start: Option<Start>,
     #[serde(deserialize_with = "variant")]
@@ -277,6 +279,10 @@ impl SinkTable {
         let rate_limit = self.rate_limit.as_ref().map(|table| table.build(section));
         let (rate_limit, rate_summary) = rate_limit.transpose()?.unzip();
         options.rate_limit = rate_limit;
+        if self.max_in_flight_per_key.is_some() && order != Order::Key {
+            return Err(section.error("max_in_flight_per_key", "requires order = \"key\""));
+        }
+        options.max_in_flight_per_key = self.max_in_flight_per_key.map(|rows| rows as usize);
         options.after_outage = self.after_outage.unwrap_or_default();
         options.mandatory = target.mandatory();
         let filter = self.filter.as_deref().map(compile_filter).transpose();
@@ -288,6 +294,9 @@ impl SinkTable {
             "after_outage": options.after_outage, "encoding": target.format().encoding,
             "origin": section.location("name"),
         });
+        if let Some(rows) = self.max_in_flight_per_key {
+            summary["max_in_flight_per_key"] = rows.into();
+        }
         for (key, value) in target.summary().as_object().into_iter().flatten() {
             summary[key] = value.clone();
         }

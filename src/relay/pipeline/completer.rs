@@ -17,7 +17,6 @@ mod rejected;
 
 use std::{
     collections::{BTreeMap, HashMap},
-    mem,
     pin::pin,
     sync::Arc,
     time::Duration,
@@ -25,13 +24,13 @@ use std::{
 
 use futures::future::join_all;
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{mpsc, watch},
     time::Instant,
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    completion::{Completion, EventKey, RowOutcome},
+    completion::{Ack, Completion, EventKey, RowOutcome},
     in_flight::{Attempts, InFlight},
     pump_timer::PumpTimer,
     worker::SinkHandle,
@@ -62,9 +61,6 @@ const CONCURRENCY: usize = 2;
 /// How long a row waits for its remaining outcomes after the latest one.
 const PARTIAL_LINGER: Duration = Duration::from_millis(500);
 
-/// Linger while a sender awaits the write: just enough for it to submit its whole batch.
-const AWAITED_LINGER: Duration = Duration::from_millis(1);
-
 pub(crate) struct Completer {
     pub(crate) store: StoreRef,
     pub(crate) routes: Arc<Routes>,
@@ -86,8 +82,6 @@ struct Batch {
     ready_since: Option<Instant>,
     /// Whether a sender is waiting for one of the `ready` completions.
     is_awaited: bool,
-    /// Whether one of the `ready` completions [ends the batch](Completion::ends_batch).
-    has_ended: bool,
     /// Rows that await more outcomes, with the arrival time of the latest one.
     partial: HashMap<RowRef, (Instant, Completion)>,
     /// No later than the earliest time in `partial`, which therefore needs no scan per completion.
@@ -98,7 +92,7 @@ impl Completer {
     /// Runs until `drained` is cancelled and every completion is written.
     pub(crate) async fn run(
         mut self,
-        mut receiver: mpsc::UnboundedReceiver<Completion>,
+        mut receiver: mpsc::UnboundedReceiver<Vec<Completion>>,
         drained: CancellationToken,
     ) {
         let (mut batch, mut rejected) = (Batch::default(), RejectedQueue::default());
@@ -108,8 +102,6 @@ impl Completer {
             let is_flushing = is_drained || *self.flush_rx.borrow_and_update();
             let (partial_linger, batch_linger) = if is_flushing {
                 (Duration::ZERO, Duration::ZERO)
-            } else if batch.is_awaited {
-                (PARTIAL_LINGER, AWAITED_LINGER)
             } else {
                 (PARTIAL_LINGER, self.linger)
             };
@@ -131,7 +123,7 @@ impl Completer {
                         biased;
                         () = &mut write => break,
                         _ = receiver.recv_many(&mut buffer, BATCH_SIZE), if !receiver.is_closed() || !receiver.is_empty() => {
-                            buffer.drain(..).for_each(|completion| self.enqueue(&mut batch, completion));
+                            self.enqueue(&mut batch, buffer.drain(..).flatten());
                         }
                     }
                 }
@@ -146,7 +138,7 @@ impl Completer {
             tokio::select! {
                 biased;
                 _ = receiver.recv_many(&mut buffer, BATCH_SIZE), if !receiver.is_closed() || !receiver.is_empty() => {
-                    buffer.drain(..).for_each(|completion| self.enqueue(&mut batch, completion));
+                    self.enqueue(&mut batch, buffer.drain(..).flatten());
                 }
                 () = sleep_until_opt(deadline) => {}
                 () = drained.cancelled(), if !drained.is_cancelled() => {}
@@ -155,27 +147,31 @@ impl Completer {
         }
     }
 
-    fn enqueue(&self, batch: &mut Batch, mut completion: Completion) {
-        if !completion.holds_claim() {
-            return batch.push_ready(completion);
-        }
-        let (routes, unattempted) = (completion.attempts.routes, completion.unattempted());
-        let is_last = self
-            .in_flight
-            .mark_sent(&completion.row, routes, unattempted);
-        if !unattempted.is_empty() {
-            self.timer.wake();
-        }
-        if let Some((_, mut earlier)) = batch.partial.remove(&completion.row) {
-            earlier.merge(completion);
-            completion = earlier;
-        }
-        if is_last {
-            batch.push_ready(completion);
-        } else {
-            let (row, now) = (completion.row.clone(), Instant::now());
-            batch.partial_since.get_or_insert(now);
-            batch.partial.insert(row, (now, completion));
+    fn enqueue(&self, batch: &mut Batch, completions: impl IntoIterator<Item = Completion>) {
+        let mut claims = self.in_flight.lock();
+        for mut completion in completions {
+            if !completion.holds_claim() {
+                batch.push_ready(completion);
+                continue;
+            }
+            let (routes, unattempted) = (completion.attempts.routes, completion.unattempted());
+            let is_last = claims.mark_sent(&completion.row, routes, unattempted);
+            if !unattempted.is_empty() {
+                self.timer.wake();
+            }
+            if !batch.partial.is_empty()
+                && let Some((_, mut earlier)) = batch.partial.remove(&completion.row)
+            {
+                earlier.merge(completion);
+                completion = earlier;
+            }
+            if is_last {
+                batch.push_ready(completion);
+            } else {
+                let (row, now) = (completion.row.clone(), Instant::now());
+                batch.partial_since.get_or_insert(now);
+                batch.partial.insert(row, (now, completion));
+            }
         }
     }
 
@@ -189,7 +185,7 @@ impl Completer {
         }
         let mut refused = HashMap::new();
         for round in rounds(&completions) {
-            let updates = round.chunks(BATCH_SIZE).map(|chunk| self.complete(chunk));
+            let updates = chunks(&round).map(|chunk| self.complete(chunk));
             refused.extend(join_all(updates).await.into_iter().flatten());
             self.operation.set_error(None);
             self.operation.expect_within(Duration::ZERO);
@@ -205,10 +201,7 @@ impl Completer {
             .map(|(completion, spent)| (&completion.row, completion.outcome.routes(), spent));
         self.in_flight
             .mark_written(written, &refused.keys().cloned().collect());
-        if completions
-            .iter()
-            .any(|completion| !completion.unattempted().is_empty())
-        {
+        if completions.iter().any(|it| !it.unattempted().is_empty()) {
             // The rows now list their unattempted routes, so the per-sink pumps can find them.
             self.timer.wake();
         }
@@ -217,13 +210,12 @@ impl Completer {
             let is_oversized = refused.get(&completion.row).copied();
             let written = completion.written(is_oversized.is_some());
             // A sender that keeps an order waits for any other rejection to end.
-            if let Some(ack) = completion
-                .ack
-                .as_mut()
-                .filter(|_| is_oversized != Some(false))
+            if let Some(ack) = &completion.ack
+                && is_oversized != Some(false)
             {
-                // A retry must still hold no claim. The sender may have stopped in the meantime.
-                let _ = mem::replace(ack, oneshot::channel().0).send(written);
+                ack.record(written);
+                // A retry must still hold no claim.
+                completion.ack = is_oversized.map(|_| Ack::new(1).0);
             }
             rejected.extend(is_oversized.map(|is_oversized| Rejected {
                 completion,
@@ -302,8 +294,8 @@ impl Completer {
             || snapshot.is_fresh())
     }
 
-    /// Groups the rows by their updates on the `served` routes. Returns the groups that finish
-    /// every registered route, and the others.
+    /// Groups the rows by their updates on the `served` routes. Returns the groups of new rows that
+    /// finish every registered route, and the others.
     fn group(
         &self,
         batch: &[&Completion],
@@ -312,12 +304,19 @@ impl Completer {
     ) -> (Vec<UpdateGroup>, Vec<UpdateGroup>) {
         let (mut by_outcome, mut by_updates) = (HashMap::new(), HashMap::new());
         let mut groups: Vec<(bool, UpdateGroup)> = Vec::new();
-        for Completion { row, outcome, .. } in batch {
-            let index = by_outcome.entry(outcome).or_insert_with(|| {
+        // The cheap update comes first, so it must not finish the end of a run without its start.
+        let mut unfinished_run = None;
+        for Completion {
+            row, outcome, ack, ..
+        } in batch
+        {
+            let may_finish = !outcome.is_routed && (ack.is_none() || Some(ack) != unfinished_run);
+            let index = by_outcome.entry((outcome, may_finish)).or_insert_with(|| {
                 let outcome =
                     Some(outcome.restrict(served)).filter(|it| !it.routes().is_empty())?;
                 let mut registered = registry.routes.iter();
                 let is_finished = outcome.failures.is_empty()
+                    && may_finish
                     && registered.all(|entry| self.is_done(&outcome, &entry.route));
                 let key = (is_finished, self.route_updates(&outcome, registry));
                 Some(*by_updates.entry(key).or_insert_with_key(|(_, updates)| {
@@ -327,7 +326,9 @@ impl Completer {
                 }))
             });
             if let Some(index) = *index {
-                groups[index].1.rows.push(row.clone());
+                let (is_finished, group) = &mut groups[index];
+                group.rows.push(row.clone());
+                unfinished_run = (!*is_finished).then_some(ack).or(unfinished_run);
             }
         }
         let finished = groups.extract_if(.., |(is_finished, _)| *is_finished);
@@ -391,15 +392,40 @@ impl Completer {
 
 /// Splits `completions` into rounds that must be written in sequence. A round has each id at most
 /// once, and a single value of [`by_writer`](RowOutcome::by_writer), which affects the routing.
+///
+/// The completions of one [`Ack`] are adjacent within a round, and none precedes an earlier one.
 fn rounds(completions: &[Completion]) -> Vec<Vec<&Completion>> {
-    let (mut rounds, mut counts) = (BTreeMap::<_, Vec<_>>::new(), HashMap::<_, usize>::new());
+    let ack_id = |completion: &Completion| completion.ack.as_ref().map(Ack::id);
+    let (mut rounds, mut acks) = (BTreeMap::<_, Vec<_>>::new(), HashMap::new());
+    let mut next_rounds = HashMap::with_capacity(completions.len());
     for completion in completions {
-        let count = counts.entry(&completion.row.id).or_default();
-        let round = rounds.entry((*count, completion.outcome.by_writer));
+        let next: &mut usize = next_rounds.entry(&completion.row.id).or_default();
+        if let Some(id) = ack_id(completion) {
+            let previous = acks.entry(id).or_default();
+            *next = (*next).max(*previous);
+            *previous = *next;
+        }
+        let round = rounds.entry((*next, completion.outcome.by_writer));
         round.or_default().push(completion);
-        *count += 1;
+        *next += 1;
     }
-    rounds.into_values().collect()
+    let mut rounds = Vec::from_iter(rounds.into_values());
+    for round in &mut rounds {
+        round.sort_by_key(|it| ack_id(it));
+    }
+    rounds
+}
+
+/// Splits a round into concurrent updates. A run stays in one, or a crash could leave only its
+/// start outstanding, and the sink would end with an older row.
+fn chunks<'a>(round: &'a [&'a Completion]) -> impl Iterator<Item = &'a [&'a Completion]> {
+    let mut len = 0;
+    round.chunk_by(move |previous, next| {
+        len += 1;
+        let continues = len < BATCH_SIZE || previous.ack.is_some() && previous.ack == next.ack;
+        len *= usize::from(continues);
+        continues
+    })
 }
 
 impl Batch {
@@ -411,11 +437,10 @@ impl Batch {
         }
         self.ready_since.get_or_insert_with(Instant::now);
         self.is_awaited |= completion.ack.is_some();
-        self.has_ended |= completion.ends_batch;
         self.ready.push(completion);
     }
 
-    /// Takes up to `CONCURRENCY` batches if one is full or the linger has elapsed.
+    /// Takes up to `CONCURRENCY` batches if one is full or awaited, or the linger has elapsed.
     fn take_due(
         &mut self,
         partial_linger: Duration,
@@ -434,14 +459,13 @@ impl Batch {
         let is_due = self
             .ready_since
             .is_some_and(|since| since.elapsed() >= batch_linger);
-        if !is_due && !self.has_ended && self.ready.len() < BATCH_SIZE {
+        if !is_due && !self.is_awaited && self.ready.len() < BATCH_SIZE {
             return None;
         }
         let count = self.ready.len().min(CONCURRENCY * BATCH_SIZE);
         let completions = self.ready.drain(..count).collect();
         self.ready_since = (!self.ready.is_empty()).then(Instant::now);
         self.is_awaited = self.ready.iter().any(|completion| completion.ack.is_some());
-        self.has_ended = self.ready.iter().any(|completion| completion.ends_batch);
         Some(completions)
     }
 

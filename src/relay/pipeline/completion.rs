@@ -1,6 +1,9 @@
 //! The outcomes that a sender reports to the completer.
 
-use std::{mem, sync::Arc};
+use std::{
+    mem,
+    sync::{Arc, Mutex},
+};
 
 use tokio::sync::oneshot;
 
@@ -9,6 +12,7 @@ use crate::{
     model::{raw_event::RawEvent, row::RowRef},
     routing::routes::RouteSet,
     store::DeliveryUpdate,
+    util::lock::lock,
 };
 
 /// The part of an event that determines which routes match it.
@@ -39,14 +43,55 @@ pub(crate) struct Completion {
     /// The row's other outstanding routes to this sink, which separate completions report.
     unreported: RouteSet,
     /// Set by a sender that waits for the update to keep an order. The update is then written
-    /// without lingering. Dropped if nothing will be written.
-    pub(crate) ack: Option<oneshot::Sender<Written>>,
-    /// Whether the sender submits nothing more until this is written, so lingering is pointless.
-    pub(crate) ends_batch: bool,
+    /// without lingering.
+    pub(crate) ack: Option<Ack>,
 }
 
-/// The state of a completion's routes after its update.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Tells a sender when some completions are written. Equal to its clones only.
+#[derive(Clone)]
+pub(crate) struct Ack(Arc<Mutex<Tally>>);
+
+struct Tally {
+    unwritten: usize,
+    worst: Written,
+    sender: Option<oneshot::Sender<Written>>,
+}
+
+impl Ack {
+    /// The receiver gets the worst result once `completions` are written. It fails if one of them
+    /// never will be.
+    pub(crate) fn new(completions: usize) -> (Self, oneshot::Receiver<Written>) {
+        let (sender, receiver) = oneshot::channel();
+        let tally = Tally {
+            unwritten: completions,
+            worst: Written::Finished,
+            sender: Some(sender),
+        };
+        (Self(Arc::new(Mutex::new(tally))), receiver)
+    }
+
+    pub(super) fn record(&self, written: Written) {
+        let tally = &mut *lock(&self.0);
+        (tally.unwritten, tally.worst) = (tally.unwritten - 1, tally.worst.max(written));
+        if let Some(sender) = tally.sender.take_if(|_| tally.unwritten == 0) {
+            // The sender may have stopped in the meantime.
+            let _ = sender.send(tally.worst);
+        }
+    }
+
+    pub(super) fn id(&self) -> usize {
+        Arc::as_ptr(&self.0).addr()
+    }
+}
+
+impl PartialEq for Ack {
+    fn eq(&self, other: &Self) -> bool {
+        self.id() == other.id()
+    }
+}
+
+/// The state of a completion's routes after its update, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Written {
     /// All were delivered, dead-lettered or skipped.
     Finished,
@@ -100,7 +145,6 @@ impl Completion {
             outcome: RowOutcome::default(),
             unreported: RouteSet::default(),
             ack: None,
-            ends_batch: false,
         }
     }
 
@@ -118,6 +162,7 @@ impl Completion {
         let mut remainder = Self::new(&self.row, self.attempts.restrict(unacked));
         remainder.unreported = self.outstanding().difference(unacked);
         remainder.outcome.by_writer = self.outcome.by_writer;
+        remainder.outcome.is_routed = self.outcome.is_routed;
         remainder.outcome.event = self.outcome.event.clone();
         let mut finished = mem::replace(self, remainder);
         finished.attempts = finished
@@ -167,6 +212,8 @@ pub(crate) struct RowOutcome {
     pub(crate) failures: Vec<(usize, DeliveryUpdate)>,
     /// Whether this process wrote the row and sent it before `pending`.
     pub(crate) by_writer: bool,
+    /// Whether the row is known to list its deliveries, so that the cheap update cannot match.
+    pub(crate) is_routed: bool,
     /// `None` if the event was not decoded.
     pub(crate) event: Option<EventKey>,
 }
@@ -219,7 +266,7 @@ pub(super) mod tests {
 
     /// Makes `completion` that of a sender that keeps an order.
     pub(crate) fn awaited(mut completion: Completion) -> Completion {
-        completion.ack = Some(oneshot::channel().0);
+        completion.ack = Some(Ack::new(1).0);
         completion
     }
 
@@ -284,6 +331,15 @@ pub(super) mod tests {
         first.merge(last);
         assert_eq!(first.written(false), Written::Finished);
         assert!(!first.outcome.by_writer);
+    }
+
+    #[test]
+    fn ack_waits_for_every_completion_and_reports_the_worst() {
+        let (ack, mut written) = Ack::new(2);
+        ack.record(Written::Outstanding);
+        assert!(written.try_recv().is_err());
+        ack.record(Written::Finished);
+        assert_eq!(written.try_recv(), Ok(Written::Outstanding));
     }
 
     #[test]

@@ -10,7 +10,12 @@
 
 mod set;
 
-use std::{cell::LazyCell, collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    cell::LazyCell,
+    collections::BTreeSet,
+    sync::{Arc, MutexGuard},
+    time::Duration,
+};
 
 use futures::{FutureExt, future::select_all};
 
@@ -18,9 +23,13 @@ use super::{
     completer::route_rows,
     in_flight::{Attempts, InFlight, Source},
     pump_timer::PumpTimer,
-    sequencer::Sequencer,
+    sendable::Sendable,
+    sequencer::{
+        self,
+        keys::{Keys, Offer},
+    },
     stream_progress::StreamProgress,
-    worker::{Job, SinkHandle, Worker},
+    worker::{JobBuilder, SinkHandle, Worker},
 };
 use crate::{
     error::Result,
@@ -57,12 +66,87 @@ pub(crate) struct Dispatcher {
     pub(crate) in_flight: Arc<InFlight>,
     /// Either all sinks without a cursor, or all sinks with one (for their retries). Never a mix.
     pub(crate) sinks: Vec<Arc<SinkHandle>>,
-    /// Those of the `sinks` that have key order, each with its sequencer.
-    pub(crate) sequencers: Vec<(Arc<SinkHandle>, Arc<Sequencer>)>,
     pub(crate) interval: Duration,
     pub(crate) timer: Arc<PumpTimer>,
     pub(crate) progress: Arc<StreamProgress>,
     pub(crate) log_throttle: std::sync::Mutex<LogThrottle>,
+}
+
+/// A row that a source has yielded, and the right to send it.
+pub(crate) struct Candidate {
+    pub(crate) row: Arc<Row>,
+    remaining: RemainingRoutes,
+    leases: Vec<Lease>,
+    /// The leased routes that are due.
+    attempts: Attempts,
+}
+
+impl Candidate {
+    fn lease_for(&self, routes: RouteSet) -> Option<&Lease> {
+        let covers = |lease: &&Lease| !lease.routes.intersection(routes).is_empty();
+        self.leases.iter().find(covers)
+    }
+
+    /// Returns the due routes that `sink` sends in key order, provided that the row is numbered.
+    fn keyed_routes(&self, sink: &SinkHandle) -> RouteSet {
+        let routes = sink.routes.intersection(self.attempts.routes).iter();
+        let is_keyed = |&it: &usize| sink.sequencer.is_some() && self.attempts.get(it).replays == 0;
+        routes.filter(is_keyed).collect()
+    }
+
+    /// Returns the row's key if it goes to the sequencer of `sink`, and not to its worker.
+    fn key_for(&self, sink: &SinkHandle) -> Option<&str> {
+        let sequence = self.row.sequence.as_ref();
+        Some(
+            &sequence
+                .filter(|_| !self.keyed_routes(sink).is_empty())?
+                .key,
+        )
+    }
+}
+
+/// A sink while a batch is dispatched to it.
+///
+/// Locks are taken in the order of the sinks, each one's keys before its limit, and the in-flight
+/// rows last.
+struct Intake<'a> {
+    keys: Option<MutexGuard<'a, Keys<Sendable>>>,
+    job: JobBuilder<'a>,
+    is_available: bool,
+}
+
+impl Intake<'_> {
+    /// Adds the sink's share of the `free` routes to the job if there is room, and returns it.
+    fn admit(&mut self, candidate: &Candidate, free: RouteSet) -> RouteSet {
+        let routes = self.job.sink.routes.intersection(free);
+        let has_room = self.is_available && self.job.admission.has_room();
+        let Some(lease) = candidate.lease_for(routes).filter(|_| has_room) else {
+            return RouteSet::default();
+        };
+        self.job.push(Sendable {
+            row: candidate.row.clone(),
+            attempts: candidate.attempts.restrict(routes),
+            lease: lease.clone(),
+            is_routed: candidate.remaining != RemainingRoutes::All,
+        });
+        routes
+    }
+}
+
+/// Returns `true` if [`Dispatcher::wait_capacity`] would succeed without waiting.
+fn is_ready(intakes: &[Intake<'_>], candidate: &Candidate) -> bool {
+    let mut has_room = false;
+    for Intake { keys, job, .. } in intakes.iter().filter(|it| it.is_available) {
+        if let (Some(keys), Some(key)) = (keys, candidate.key_for(job.sink)) {
+            has_room |= keys.is_ready(key);
+        } else if candidate.lease_for(job.sink.routes).is_some() {
+            if !job.admission.has_room() && !job.admission.is_slow() {
+                return false;
+            }
+            has_room |= job.admission.has_room();
+        }
+    }
+    has_room
 }
 
 pub(crate) fn routes_to<'a>(sinks: impl IntoIterator<Item = &'a Arc<SinkHandle>>) -> RouteSet {
@@ -89,8 +173,8 @@ impl Dispatcher {
     pub(crate) fn publish(&self, row: &Arc<Row>) {
         let leases = self.leases(row);
         if !leases.is_empty() && self.in_flight.has_capacity() {
-            let attempts = self.outstanding(row, &RemainingRoutes::All, |_, _| true);
-            self.dispatch(row, &attempts, &leases, Source::Commit);
+            let candidate = self.candidate(row.clone(), RemainingRoutes::All, leases);
+            self.dispatch(&[candidate], Source::Commit);
         }
     }
 
@@ -137,9 +221,20 @@ impl Dispatcher {
         }
     }
 
-    pub(crate) fn due_attempts(&self, row: &Row, remaining: &RemainingRoutes) -> Attempts {
+    pub(crate) fn candidate(
+        &self,
+        row: Arc<Row>,
+        remaining: RemainingRoutes,
+        leases: Vec<Lease>,
+    ) -> Candidate {
         let now = LazyCell::new(|| self.registry.now());
-        self.outstanding(row, remaining, |order, due_at| order.is_due(due_at, *now))
+        let due = self.outstanding(&row, &remaining, |order, due_at| order.is_due(due_at, *now));
+        Candidate {
+            attempts: due.restrict(leased_routes(&leases)),
+            row,
+            remaining,
+            leases,
+        }
     }
 
     /// Returns the next attempt of each outstanding route that this process serves.
@@ -167,122 +262,127 @@ impl Dispatcher {
         attempts
     }
 
-    /// Returns the key-ordered sinks that `attempts` lead to, each with its sequencer and those of
-    /// the routes that are not replays.
-    fn sequencers_for(
-        &self,
-        attempts: &Attempts,
-    ) -> impl Iterator<Item = (&SinkHandle, &Sequencer, RouteSet)> {
-        self.sequencers.iter().filter_map(|(sink, sequencer)| {
-            let routes = sink.routes.intersection(attempts.routes).iter();
-            let routes: RouteSet = routes.filter(|&it| attempts.get(it).replays == 0).collect();
-            (!routes.is_empty()).then_some((&**sink, &**sequencer, routes))
-        })
-    }
-
-    /// Offers the row to the key-ordered sinks, and returns the routes that they take care of.
-    pub(crate) fn offer(&self, row: &Row, attempts: &Attempts, is_polled: bool) -> RouteSet {
-        let mut taken = RouteSet::default();
-        for (_, sequencer, routes) in self.sequencers_for(attempts) {
-            sequencer.offer(row, &self.routes.entity_fields, is_polled);
-            if row.sequence.is_some() {
-                taken = taken.union(routes);
+    /// Offers a streamed row to the key-ordered sinks only.
+    pub(crate) fn offer_streamed(&self, candidate: &Candidate) {
+        for sink in &self.sinks {
+            if let Some(sequencer) = &sink.sequencer {
+                self.offer(
+                    sink,
+                    &mut lock(&sequencer.keys),
+                    candidate,
+                    Source::Listener,
+                );
+                sequencer.offered.notify_one();
             }
         }
-        taken
     }
 
-    /// Queues a job for each route that `leases` cover, that is not already in flight, and whose
-    /// worker has a free permit. A numbered row is only offered to key-ordered sinks.
-    pub(crate) fn dispatch(
+    /// Offers a row to a key-ordered sink, and returns the routes that it takes care of. Without
+    /// capacity, a later poll finds the row.
+    fn offer(
         &self,
-        row: &Arc<Row>,
-        attempts: &Attempts,
-        leases: &[Lease],
+        sink: &SinkHandle,
+        keys: &mut Keys<Sendable>,
+        candidate: &Candidate,
         source: Source<'_>,
-    ) {
-        let is_new = !matches!(source, Source::Pump(_));
-        let attempts = attempts.restrict(leased_routes(leases));
-        let taken = self.offer(row, &attempts, !is_new);
-        let attempts = attempts.restrict(attempts.routes.difference(taken));
-        if attempts.routes.is_empty() {
-            return;
+    ) -> RouteSet {
+        let (row, routes) = (&candidate.row, candidate.keyed_routes(sink));
+        let (Some(sequencer), Some(lease)) = (&sink.sequencer, candidate.lease_for(routes)) else {
+            return routes;
+        };
+        let Some(sequence) = &row.sequence else {
+            sequencer.observe_unnumbered(row, &self.routes.entity_fields);
+            return RouteSet::default();
+        };
+        if keys.has_capacity() {
+            // The time does not matter, because only a lookup queues a row that has failed.
+            let read = (row, &candidate.remaining);
+            let load = || sequencer::load(read, sequence.number, lease, &self.routes, 0).ok();
+            let to_ref = || row.to_ref();
+            keys.offer(Offer {
+                sequence,
+                lane: row.lane,
+                // Only the owner of the lane may send it.
+                row: (!lease.by_writer).then(load).flatten(),
+                poll: match source {
+                    Source::Pump(read) => Some((read.began, &to_ref)),
+                    Source::Commit | Source::Listener => None,
+                },
+            });
         }
-        let mut permits = Vec::new();
-        let mut is_duplicate = true;
-        let acquire = |free: RouteSet| {
-            is_duplicate = false;
-            let mut claimed = RouteSet::default();
-            for sink in &self.sinks {
-                let routes = sink.routes.intersection(free);
-                let covers = |lease: &&Lease| !lease.routes.intersection(routes).is_empty();
-                let Some(lease) = leases.iter().find(covers) else {
-                    continue;
-                };
-                // Until the row is rendered, assume one body of the row's size per route.
-                let bytes = row.event.size() * (1 + routes.iter().count());
-                let worker = &sink.worker;
-                if worker.driver.is_available()
-                    && let Some(permit) = worker.limit.try_acquire(is_new, bytes)
-                {
-                    claimed = claimed.union(routes);
-                    permits.push((sink, routes, lease, permit));
+        routes
+    }
+
+    /// Dispatches the first of `candidates`, and the following ones until the source has to
+    /// [wait](Self::wait_capacity). Returns their number.
+    ///
+    /// Each sink gets one job, with the routes that are not already in flight and that it has room
+    /// for. A numbered row is only offered to key-ordered sinks.
+    pub(crate) fn dispatch(&self, candidates: &[Candidate], source: Source<'_>) -> usize {
+        let is_fresh = !matches!(source, Source::Pump(_));
+        let mut intakes = Vec::from_iter(self.sinks.iter().map(|sink| Intake {
+            is_available: sink.worker.driver.is_available(),
+            keys: sink.sequencer.as_ref().map(|it| lock(&it.keys)),
+            job: JobBuilder::new(sink, is_fresh),
+        }));
+        let (mut claims, mut count) = (self.in_flight.lock(), 0);
+        for candidate in candidates {
+            if count > 0 && !is_ready(&intakes, candidate) {
+                break;
+            }
+            count += 1;
+            let mut routes = candidate.attempts.routes;
+            for Intake { keys, job, .. } in &mut intakes {
+                if let Some(keys) = keys {
+                    routes = routes.difference(self.offer(job.sink, keys, candidate, source));
                 }
             }
-            claimed
-        };
-        let leased = leases.iter().any(|lease| !lease.by_writer);
-        self.in_flight
-            .claim(&row.to_ref(), &attempts, source, leased, acquire);
-        if is_duplicate {
-            let sinks = self.sinks_for(attempts.routes);
-            sinks.for_each(|sink| sink.metrics.deduplicated.increment(1));
-        }
-        for (sink, routes, lease, permit) in permits {
-            let result = sink.worker.jobs.send(Job {
-                row: row.clone(),
-                attempts: attempts.restrict(routes),
-                lease: lease.clone(),
-                permit,
-                sink: sink.clone(),
-                ack: None,
+            if routes.is_empty() {
+                continue;
+            }
+            let (attempts, mut is_duplicate) = (candidate.attempts.restrict(routes), true);
+            let leased = candidate.leases.iter().any(|lease| !lease.by_writer);
+            claims.claim(&candidate.row.to_ref(), &attempts, source, leased, |free| {
+                is_duplicate = false;
+                let claimed = intakes.iter_mut().map(|it| it.admit(candidate, free));
+                claimed.fold(RouteSet::default(), RouteSet::union)
             });
-            if result.is_err() {
-                // The worker has stopped. Release the claim and leave the row outstanding.
-                self.in_flight.mark_sent(&row.to_ref(), routes, routes);
+            if is_duplicate {
+                let sinks = self.sinks_for(routes);
+                sinks.for_each(|sink| sink.metrics.deduplicated.increment(1));
             }
         }
+        drop(claims);
+        // Release every lock first, because a job that cannot be sent drops its permit.
+        let jobs = Vec::from_iter(intakes.into_iter().filter_map(|it| it.job.build()));
+        jobs.into_iter().for_each(|job| job.send());
+        let sequencers = self.sinks.iter().filter_map(|sink| sink.sequencer.as_ref());
+        sequencers.for_each(|sequencer| sequencer.offered.notify_one());
+        count
     }
 
-    /// Waits until an available sink has capacity for a polled row on one of `routes`. A slow sink
-    /// blocks this only if all are slow. Returns `false` if no sink is available. Cancel safe.
-    pub(crate) async fn wait_capacity(
-        &self,
-        row: &Row,
-        attempts: &Attempts,
-        mut routes: RouteSet,
-    ) -> bool {
+    /// Waits until an available sink has capacity for a polled row. A slow sink blocks this only if
+    /// all are slow. Returns `false` if no sink is available. Cancel safe.
+    pub(crate) async fn wait_capacity(&self, candidate: &Candidate) -> bool {
         self.in_flight.wait_capacity().await;
-        let mut sequencers = Vec::new();
-        if row.sequence.is_some() {
-            for (sink, sequencer, _) in self.sequencers_for(&attempts.restrict(routes)) {
+        let (mut routes, mut sequencers) = (leased_routes(&candidate.leases), Vec::new());
+        for sink in &self.sinks {
+            if let (Some(sequencer), Some(key)) = (&sink.sequencer, candidate.key_for(sink)) {
                 routes = routes.difference(sink.routes);
-                sequencers.push((sink, sequencer));
+                sequencers.push((sink, sequencer, key));
             }
         }
         loop {
-            let available = sequencers
-                .iter()
-                .filter(|(sink, _)| sink.worker.driver.is_available());
-            let available: Vec<&Sequencer> = available.map(|(_, sequencer)| *sequencer).collect();
-            if self.any_permit_soon(routes, false).await
-                || available.iter().any(|it| it.has_capacity())
-            {
+            if self.any_permit_soon(routes, false).await {
                 return true;
             }
             let workers = self.available_workers(routes);
             let mut waits = Vec::from_iter(workers.map(|worker| worker.limit.ready(false).boxed()));
-            waits.extend(available.iter().map(|it| it.wait_capacity().boxed()));
+            for &(sink, sequencer, key) in &sequencers {
+                if sink.worker.driver.is_available() {
+                    waits.push(sequencer.wait_until(|keys| keys.is_ready(key)).boxed());
+                }
+            }
             if waits.is_empty() {
                 return false;
             }

@@ -29,7 +29,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::stats::StatsCollector;
+use super::{limit::max_rows, stats::StatsCollector};
 use crate::{
     error::BoxError,
     model::{
@@ -68,7 +68,7 @@ const PAUSED_AFTER_CANARY: &str =
 pub(crate) struct Driver {
     name: Arc<str>,
     sink: Arc<dyn DynSink>,
-    limits: Limits,
+    pub(super) limits: Limits,
     timeout: Duration,
     /// The most messages in flight to a named partition, which leaves permits for the others.
     partition_share: usize,
@@ -162,7 +162,7 @@ impl Driver {
             name: name.into(),
             limits,
             timeout,
-            partition_share: (settings.max_in_flight as usize / 2).max(1),
+            partition_share: (max_rows(settings, &limits) / 2).max(1),
             partition_bytes: settings.max_in_flight_bytes / 2,
             interval: settings.interval,
             after_outage: options.after_outage,
@@ -346,8 +346,8 @@ impl Driver {
     pub(crate) async fn acquire(&self, messages: &[impl std::borrow::Borrow<Message>]) -> Slot<'_> {
         let (name, mut changes) = (messages[0].borrow().partition(), self.changes());
         loop {
-            let prefix = &messages[..self.count_batchable(name, messages)];
-            let prefix = prefix.iter().map(|it| it.borrow());
+            let all = messages.iter().map(|it| it.borrow());
+            let prefix = all.clone().take(self.count_batchable(name, all));
             let retry_at = match self.try_acquire(name, prefix) {
                 Ok(slot) => return slot,
                 Err(Blocked::Open(until) | Blocked::RateLimited(until)) => Some(until),
@@ -361,17 +361,24 @@ impl Driver {
     }
 
     /// Returns how many of the leading `messages` may share a batch of the partition `name`.
-    fn count_batchable(&self, name: &str, messages: &[impl std::borrow::Borrow<Message>]) -> usize {
+    pub(super) fn count_batchable<'m>(
+        &self,
+        name: &str,
+        messages: impl Iterator<Item = &'m Message>,
+    ) -> usize {
         let state = lock(&self.state);
         let is_proven = |name: &str| {
             let partition = state.partitions.get(name);
             partition.is_some_and(|it| it.is_proven && it.breaker.opened_at().is_none())
         };
         // With `mandatory`, any partition may return a message, which the others would overtake.
-        let may_mix =
-            self.limits.mixes_partitions && self.mandatory != Some(true) && is_proven(name);
-        let names = messages.iter().map(|it| it.borrow().partition());
-        names
+        let may_mix = self.limits.mixes_partitions
+            && self.mandatory != Some(true)
+            // A sink keeps the order of a run only within a partition.
+            && (self.is_ordered || !self.limits.keeps_order)
+            && is_proven(name);
+        messages
+            .map(Message::partition)
             .take_while(|&it| it == name || may_mix && is_proven(it))
             .count()
     }

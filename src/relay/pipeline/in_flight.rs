@@ -16,10 +16,10 @@
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet, VecDeque},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::Instant};
 
 use crate::{
     model::row::{Row, RowRef},
@@ -196,62 +196,12 @@ impl InFlight {
         })
     }
 
-    /// Claims routes of a row and returns them.
-    ///
-    /// `acquire` receives the routes that are neither in flight nor already written, and returns
-    /// those for which it obtained a permit.
-    pub(crate) fn claim(
-        &self,
-        id: &RowRef,
-        attempts: &Attempts,
-        source: Source<'_>,
-        leased: bool,
-        acquire: impl FnOnce(RouteSet) -> RouteSet,
-    ) -> RouteSet {
-        let mut state = lock(&self.state);
-        let none = RouteSet::default();
-        match source {
-            Source::Listener if !state.accept_streamed(id) => return none,
-            Source::Pump(read) if read.started_at < state.min_valid_read => return none,
-            Source::Commit | Source::Listener | Source::Pump(_) => {}
+    /// Locks the rows, to claim or release a batch of them.
+    pub(crate) fn lock(&self) -> Claims<'_> {
+        Claims {
+            state: lock(&self.state),
+            changed: &self.changed,
         }
-        let free = match state.rows.get(id) {
-            None => attempts.routes,
-            Some(entry) if entry.is_held => none,
-            Some(entry) => {
-                let busy = entry.sending.union(entry.unwritten);
-                attempts.newer_than(&entry.written).difference(busy)
-            }
-        };
-        if free.is_empty() {
-            return none;
-        }
-        let claimed = acquire(free);
-        if claimed.is_empty() {
-            return none;
-        }
-        let State { rows, counts, .. } = &mut *state;
-        let entry = rows.entry(id.clone()).or_default();
-        counts.update(entry, |count| *count -= 1);
-        entry.sending = entry.sending.union(claimed);
-        entry.leased |= leased;
-        entry.is_streamed |= matches!(source, Source::Listener);
-        entry.is_polled = matches!(source, Source::Pump(_));
-        counts.update(entry, |count| *count += 1);
-        claimed
-    }
-
-    /// Marks `routes` as unwritten, except the `unattempted` ones, which are released. Returns
-    /// `true` if no route of the row is still being sent.
-    pub(crate) fn mark_sent(&self, id: &RowRef, routes: RouteSet, unattempted: RouteSet) -> bool {
-        let mut state = lock(&self.state);
-        let is_last = state.update(id, |entry| {
-            entry.sending = entry.sending.difference(routes);
-            entry.unwritten = entry.unwritten.union(routes.difference(unattempted));
-        });
-        drop(state);
-        self.changed.notify_waiters();
-        is_last
     }
 
     /// Records an acknowledged write, so that the given attempts cannot be claimed again.
@@ -303,6 +253,7 @@ impl InFlight {
         ReadGuard {
             in_flight: self.clone(),
             started_at,
+            began: Instant::now(),
         }
     }
 
@@ -409,6 +360,77 @@ impl InFlight {
     pub(crate) fn has_capacity(&self) -> bool {
         let counts = self.counts();
         counts.unwritten - counts.unwritten_polled < self.capacity
+    }
+}
+
+pub(crate) struct Claims<'a> {
+    state: MutexGuard<'a, State>,
+    changed: &'a Notify,
+}
+
+impl Claims<'_> {
+    /// Claims routes of a row and returns them.
+    ///
+    /// `acquire` receives the routes that are neither in flight nor already written, and returns
+    /// those for which it obtained a permit.
+    pub(crate) fn claim(
+        &mut self,
+        id: &RowRef,
+        attempts: &Attempts,
+        source: Source<'_>,
+        leased: bool,
+        acquire: impl FnOnce(RouteSet) -> RouteSet,
+    ) -> RouteSet {
+        let (state, none) = (&mut *self.state, RouteSet::default());
+        match source {
+            Source::Listener if !state.accept_streamed(id) => return none,
+            Source::Pump(read) if read.started_at < state.min_valid_read => return none,
+            Source::Commit | Source::Listener | Source::Pump(_) => {}
+        }
+        let free = match state.rows.get(id) {
+            None => attempts.routes,
+            Some(entry) if entry.is_held => none,
+            Some(entry) => {
+                let busy = entry.sending.union(entry.unwritten);
+                attempts.newer_than(&entry.written).difference(busy)
+            }
+        };
+        if free.is_empty() {
+            return none;
+        }
+        let claimed = acquire(free);
+        if claimed.is_empty() {
+            return none;
+        }
+        let State { rows, counts, .. } = state;
+        let entry = rows.entry(id.clone()).or_default();
+        counts.update(entry, |count| *count -= 1);
+        entry.sending = entry.sending.union(claimed);
+        entry.leased |= leased;
+        entry.is_streamed |= matches!(source, Source::Listener);
+        entry.is_polled = matches!(source, Source::Pump(_));
+        counts.update(entry, |count| *count += 1);
+        claimed
+    }
+
+    /// Marks `routes` as unwritten, except the `unattempted` ones, which are released. Returns
+    /// `true` if no route of the row is still being sent.
+    pub(crate) fn mark_sent(
+        &mut self,
+        id: &RowRef,
+        routes: RouteSet,
+        unattempted: RouteSet,
+    ) -> bool {
+        self.state.update(id, |entry| {
+            entry.sending = entry.sending.difference(routes);
+            entry.unwritten = entry.unwritten.union(routes.difference(unattempted));
+        })
+    }
+}
+
+impl Drop for Claims<'_> {
+    fn drop(&mut self) {
+        self.changed.notify_waiters();
     }
 }
 
@@ -528,6 +550,7 @@ impl Drop for OrderedGuard {
 pub(crate) struct ReadGuard {
     in_flight: Arc<InFlight>,
     started_at: u64,
+    pub(crate) began: Instant,
 }
 
 impl ReadGuard {

@@ -4,23 +4,27 @@
 //! therefore exceed the budget by one row, and no row is too large to be delivered.
 
 use std::{
-    sync::{Arc, Mutex},
+    ops::RangeInclusive,
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
 use tokio::{
-    sync::{Mutex as AsyncMutex, MutexGuard, Notify},
+    sync::{Mutex as AsyncMutex, MutexGuard as AsyncMutexGuard, Notify},
     time::Instant,
 };
 
-use crate::{settings::Settings, util::lock::lock};
+use crate::{settings::Settings, sink::Limits, util::lock::lock};
+
+/// The range of the default row limit.
+const DEFAULT_ROWS: RangeInclusive<usize> = 1000..=4000;
 
 /// The total time that sources wait for permits before they treat the sink as slow.
 const MAX_WAIT: Duration = Duration::from_millis(100);
 
 /// Wait budget regained per row. Sources thus always wait for a sink that handles 4000 rows per
 /// second, since rereading and updating a skipped row would cost about as much.
-const WAIT_REFILL: Duration = Duration::from_micros(250);
+pub(super) const WAIT_REFILL: Duration = Duration::from_micros(250);
 
 /// This many rows are admitted regardless of the byte budget, so that one huge row that is stuck
 /// does not block the sink.
@@ -49,23 +53,38 @@ struct State {
 }
 
 #[derive(Clone, Copy, Default)]
-struct Usage {
-    rows: usize,
-    bytes: usize,
+pub(crate) struct Usage {
+    pub(crate) rows: usize,
+    pub(crate) bytes: usize,
 }
 
-/// A permit for one in-flight row, released on drop.
+/// The locked limit, which admits the rows of one permit.
+pub(crate) struct Admission<'a> {
+    shared: &'a Arc<Shared>,
+    state: MutexGuard<'a, State>,
+    is_fresh: bool,
+    usage: Usage,
+}
+
+/// A permit for some in-flight rows, released on drop.
 pub(crate) struct Permit {
     shared: Arc<Shared>,
     is_fresh: bool,
-    bytes: usize,
+    usage: Usage,
+}
+
+/// Returns the most rows in flight to a sink. By default, they can fill all of its batches.
+pub(super) fn max_rows(settings: &Settings, limits: &Limits) -> usize {
+    let batches = limits.batch_size.saturating_mul(limits.concurrency);
+    let default = batches.clamp(*DEFAULT_ROWS.start(), *DEFAULT_ROWS.end());
+    settings.max_in_flight.map_or(default, |it| it as usize)
 }
 
 impl InFlightLimit {
-    pub(crate) fn new(settings: &Settings) -> Self {
+    pub(crate) fn new(settings: &Settings, limits: &Limits) -> Self {
         let state = Mutex::new(State {
             capacity: Usage {
-                rows: settings.max_in_flight as usize,
+                rows: max_rows(settings, limits),
                 bytes: usize::try_from(settings.max_in_flight_bytes).unwrap_or(usize::MAX),
             },
             total: Usage::default(),
@@ -80,24 +99,14 @@ impl InFlightLimit {
         }
     }
 
-    /// Admits a row that is expected to use `bytes` of memory.
-    pub(crate) fn try_acquire(&self, is_fresh: bool, bytes: usize) -> Option<Permit> {
-        let mut state = lock(&self.shared.state);
-        if !state.admits(is_fresh) {
-            return None;
-        }
-        if !state.wait_budget.is_zero() || state.is_half_free() {
-            state.wait_budget = MAX_WAIT.min(state.wait_budget + WAIT_REFILL);
-        }
-        state.update(is_fresh, |usage| {
-            usage.rows += 1;
-            usage.bytes += bytes;
-        });
-        Some(Permit {
-            shared: self.shared.clone(),
+    /// Locks the limit. No permit of the sink may be resized or dropped meanwhile.
+    pub(crate) fn lock(&self, is_fresh: bool) -> Admission<'_> {
+        Admission {
+            shared: &self.shared,
+            state: lock(&self.shared.state),
             is_fresh,
-            bytes,
-        })
+            usage: Usage::default(),
+        }
     }
 
     /// Returns `true` if a permit is available now or within the wait budget. Cancel safe.
@@ -131,13 +140,13 @@ impl InFlightLimit {
 
     /// Waits for the right to hold a large batch of rows that have no permits yet. The pumps of all
     /// outboxes take turns. Cancel safe.
-    pub(crate) async fn lock_large_read(&self) -> MutexGuard<'_, ()> {
+    pub(crate) async fn lock_large_read(&self) -> AsyncMutexGuard<'_, ()> {
         self.large_read.lock().await
     }
 
     /// Like [`lock_large_read`](Self::lock_large_read), for the lookups of a key-ordered sink. They
     /// need their own turn, because a pump keeps its turn while it waits for them.
-    pub(crate) async fn lock_lookup(&self) -> MutexGuard<'_, ()> {
+    pub(crate) async fn lock_lookup(&self) -> AsyncMutexGuard<'_, ()> {
         self.lookup.lock().await
     }
 }
@@ -161,26 +170,64 @@ impl State {
         self.total.rows <= self.capacity.rows / 2 && self.total.bytes <= self.capacity.bytes / 2
     }
 
-    fn update(&mut self, is_fresh: bool, update: impl Fn(&mut Usage)) {
-        update(&mut self.total);
-        if !is_fresh {
-            update(&mut self.backlog);
+    /// Replaces the usage `from` with `to`.
+    fn replace(&mut self, is_fresh: bool, from: Usage, to: Usage) {
+        let backlog = (!is_fresh).then_some(&mut self.backlog);
+        for usage in backlog.into_iter().chain([&mut self.total]) {
+            usage.rows = usage.rows - from.rows + to.rows;
+            usage.bytes = usage.bytes - from.bytes + to.bytes;
+        }
+    }
+}
+
+impl Usage {
+    pub(crate) fn remove(&mut self, row_bytes: usize) {
+        self.rows -= 1;
+        self.bytes -= row_bytes;
+    }
+}
+
+impl Admission<'_> {
+    pub(crate) fn has_room(&self) -> bool {
+        self.state.admits(self.is_fresh)
+    }
+
+    /// Returns `true` if sources skip the sink rather than [wait](InFlightLimit::wait_briefly).
+    pub(crate) fn is_slow(&self) -> bool {
+        self.state.wait_budget.is_zero()
+    }
+
+    /// Admits a row that is expected to use `bytes` of memory.
+    pub(super) fn admit(&mut self, bytes: usize) {
+        if !self.is_slow() || self.state.is_half_free() {
+            self.state.wait_budget = MAX_WAIT.min(self.state.wait_budget + WAIT_REFILL);
+        }
+        let before = self.usage;
+        (self.usage.rows, self.usage.bytes) = (before.rows + 1, before.bytes + bytes);
+        self.state.replace(self.is_fresh, before, self.usage);
+    }
+
+    /// Returns the permit for the admitted rows, which nothing else releases.
+    pub(super) fn into_permit(self) -> Permit {
+        Permit {
+            shared: self.shared.clone(),
+            is_fresh: self.is_fresh,
+            usage: self.usage,
         }
     }
 }
 
 impl Permit {
-    /// Replaces the estimate with the row's actual memory use.
-    pub(crate) fn resize(&mut self, bytes: usize) {
-        let previous = std::mem::replace(&mut self.bytes, bytes);
-        self.update(|usage| usage.bytes = usage.bytes - previous + bytes);
+    pub(crate) fn usage(&self) -> Usage {
+        self.usage
     }
 
-    fn update(&self, update: impl Fn(&mut Usage)) {
+    pub(crate) fn resize(&mut self, usage: Usage) {
         let mut state = lock(&self.shared.state);
         // A limit that admits polled rows also admits fresh ones, so nothing is waiting for it.
         let was_full = !state.admits(false);
-        state.update(self.is_fresh, update);
+        state.replace(self.is_fresh, self.usage, usage);
+        self.usage = usage;
         drop(state);
         if was_full {
             self.shared.released.notify_waiters();
@@ -190,10 +237,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.update(|usage| {
-            usage.rows -= 1;
-            usage.bytes -= self.bytes;
-        });
+        self.resize(Usage::default());
     }
 }
 
@@ -206,15 +250,21 @@ mod tests {
     use super::*;
 
     fn limit(max_in_flight: u32, max_in_flight_bytes: u64) -> InFlightLimit {
-        InFlightLimit::new(&Settings {
-            max_in_flight,
+        let settings = Settings {
+            max_in_flight: Some(max_in_flight),
             max_in_flight_bytes,
             ..Settings::default()
-        })
+        };
+        InFlightLimit::new(&settings, &Limits::default())
     }
 
+    /// Admits rows until the limit is full, with a permit for each.
     fn fill(limit: &InFlightLimit, is_fresh: bool, bytes: usize) -> Vec<Permit> {
-        std::iter::from_fn(|| limit.try_acquire(is_fresh, bytes)).collect()
+        Vec::from_iter(std::iter::from_fn(|| {
+            let mut admission = Some(limit.lock(is_fresh)).filter(Admission::has_room)?;
+            admission.admit(bytes);
+            Some(admission.into_permit())
+        }))
     }
 
     #[test]
@@ -233,9 +283,12 @@ mod tests {
         let mut permits = fill(&limit, false, 250);
         let mut ready = Box::pin(limit.ready(false));
         assert!((&mut ready).now_or_never().is_none());
-        permits[0].resize(10);
+        permits[0].resize(Usage { rows: 1, bytes: 10 });
         assert!(ready.now_or_never().is_some());
-        permits[0].resize(900);
+        permits[0].resize(Usage {
+            rows: 1,
+            bytes: 900,
+        });
         let mut ready = Box::pin(limit.ready(false));
         assert!((&mut ready).now_or_never().is_none());
         permits.remove(0);
@@ -249,8 +302,7 @@ mod tests {
         interval: Duration,
         rows: usize,
     ) -> (usize, Duration) {
-        let mut permits: VecDeque<Permit> =
-            std::iter::from_fn(|| limit.try_acquire(true, 1)).collect();
+        let mut permits: VecDeque<Permit> = fill(limit, true, 1).into();
         let start = Instant::now();
         for row in 0..rows {
             let release = async {
@@ -260,7 +312,7 @@ mod tests {
             if !tokio::join!(limit.wait_briefly(true), release).0 {
                 return (row, start.elapsed());
             }
-            permits.extend(limit.try_acquire(true, 1));
+            permits.extend(fill(limit, true, 1));
         }
         (rows, start.elapsed())
     }

@@ -9,90 +9,126 @@ use std::{
     time::Duration,
 };
 
-use tokio::{
-    sync::{Notify, watch},
-    time::Instant,
-};
+use tokio::{sync::Notify, time::Instant};
 
-use super::in_flight::Attempts;
+use super::{in_flight::Attempts, sendable::Sendable};
 use crate::{
     lease::Lease,
     model::{
         entity_fields::EntityFields,
-        row::{Row, RowRef, Sequence},
+        row::Row,
         sink::{HealthIssue, IssueScope},
     },
-    util::lock::lock,
+    routing::routes::Routes,
+    store::RemainingRoutes,
+    util::{clock::sleep_until_opt, lock::lock},
 };
-use keys::Keys;
+use keys::{Keys, Loaded};
 
-/// The number of keys and row ids in memory at which offers are refused.
-pub(crate) const MAX_KEYS: usize = 10_000;
+/// The size of the queued rows at which lookups stop. A sink's outboxes split it evenly, but each
+/// gets at least [`MIN_BYTES`].
+const MAX_BYTES: usize = 8 << 20;
+const MIN_BYTES: usize = 512 << 10;
+
+/// A key that makes no progress holds up a poll for one interval divided by this.
+const WAIT_DIVISOR: u32 = 5;
 
 /// How long the sink is reported as degraded after a row that lacks a sequence number.
 const DEGRADED_PERIOD: Duration = Duration::from_secs(600);
 
 const MAX_REPORTED_KEYS: usize = 5;
 
-/// A row that may be sent once its predecessors are finished.
-pub(crate) struct Sendable {
-    pub(crate) row: Arc<Row>,
-    pub(crate) attempts: Attempts,
-    /// Predates the lookup. Under a later lease, another instance may have sent the row.
-    pub(crate) lease: Lease,
-}
-
 /// The state that the sources share with the task that delivers the keys.
 pub(crate) struct Sequencer {
     outbox: String,
     pub(crate) keys: Mutex<Keys<Sendable>>,
+    /// Wakes the task.
     pub(crate) offered: Notify,
-    pub(crate) has_capacity: watch::Sender<bool>,
+    /// Wakes the sources that wait for room.
+    pub(crate) advanced: Notify,
     unnumbered_at: Mutex<Option<Instant>>,
 }
 
+/// Prepares the row with `number` for the sink that `lease` is for, or returns why none of its
+/// deliveries is due at `now`. Replays are left out, because they bypass the order.
+pub(crate) fn load(
+    (row, remaining): (&Arc<Row>, &RemainingRoutes),
+    number: i64,
+    lease: &Lease,
+    routes: &Routes,
+    now: i64,
+) -> Result<Loaded<Sendable>, String> {
+    let (mut attempts, mut error) = (Attempts::default(), None);
+    match remaining {
+        RemainingRoutes::All => attempts = Attempts::first(lease.routes),
+        RemainingRoutes::Only(deliveries) => {
+            for delivery in deliveries.iter().filter(|it| it.attempt.replays == 0) {
+                let route = routes.index_of(&delivery.route);
+                let Some(route) = route.filter(|&it| lease.routes.contains(it)) else {
+                    continue;
+                };
+                error = delivery.error.as_deref().or(error);
+                // Without an error, the time comes from the writer's clock and does not matter.
+                if delivery.error.is_none() || delivery.next_attempt_at.is_none_or(|at| at <= now) {
+                    attempts.add(route, delivery.attempt);
+                }
+            }
+        }
+    }
+    if attempts.routes.is_empty() {
+        let reason = error.unwrap_or("its deliveries are malformed");
+        return Err(format!("row {}: {reason}", row.id));
+    }
+    Ok(Loaded {
+        number,
+        bytes: row.event.size(),
+        has_failed: error.is_some(),
+        row: Sendable {
+            row: row.clone(),
+            attempts,
+            lease: lease.clone(),
+            is_routed: *remaining != RemainingRoutes::All,
+        },
+    })
+}
+
 impl Sequencer {
-    pub(super) fn new(outbox: &str) -> Self {
+    pub(super) fn new(outbox: &str, max_run: usize, interval: Duration) -> Self {
         Self {
             outbox: outbox.to_owned(),
-            keys: Mutex::default(),
+            keys: Mutex::new(Keys::new(max_run, MAX_BYTES, interval / WAIT_DIVISOR)),
             offered: Notify::new(),
-            has_capacity: watch::Sender::new(true),
+            advanced: Notify::new(),
             unnumbered_at: Mutex::default(),
         }
     }
 
-    /// Activates the row's key. Without capacity it does nothing, and a later poll finds the row.
-    pub(crate) fn offer(&self, row: &Row, fields: &EntityFields, is_polled: bool) {
-        match &row.sequence {
-            Some(sequence) if self.has_capacity() => {
-                self.activate(sequence, row.lane, is_polled.then(|| row.to_ref()).as_ref());
-            }
-            None if row.not_before.is_none() && row.event.entity_id(fields).as_null().is_none() => {
-                *lock(&self.unnumbered_at) = Some(Instant::now());
-            }
-            _ => {}
+    /// Limits the queued rows to the share of one of the sink's `outboxes`.
+    pub(super) fn share_budget(&self, outboxes: usize) {
+        lock(&self.keys).budget = MIN_BYTES.max(MAX_BYTES / outboxes);
+    }
+
+    /// Notes a row that has no number, which is an issue if it has a key.
+    pub(super) fn observe_unnumbered(&self, row: &Row, fields: &EntityFields) {
+        if row.not_before.is_none() && row.event.entity_id(fields).as_null().is_none() {
+            *lock(&self.unnumbered_at) = Some(Instant::now());
         }
     }
 
-    pub(crate) fn activate(&self, sequence: &Sequence, lane: u8, polled: Option<&RowRef>) {
-        let mut keys = lock(&self.keys);
-        keys.offer(sequence, lane, polled);
-        if keys.len() >= MAX_KEYS {
-            self.has_capacity.send_replace(false);
+    /// Waits until `condition` holds. Cancel safe.
+    pub(crate) async fn wait_until(&self, condition: impl Fn(&Keys<Sendable>) -> bool) {
+        loop {
+            // Create the future before checking, so that no notification is missed.
+            let advanced = self.advanced.notified();
+            let deadline = lock(&self.keys).wait_deadline();
+            if condition(&lock(&self.keys)) {
+                return;
+            }
+            tokio::select! {
+                () = advanced => {}
+                () = sleep_until_opt(deadline) => {}
+            }
         }
-        drop(keys);
-        self.offered.notify_one();
-    }
-
-    pub(crate) fn has_capacity(&self) -> bool {
-        *self.has_capacity.borrow()
-    }
-
-    /// Waits until offers are accepted. Cancel safe.
-    pub(crate) async fn wait_capacity(&self) {
-        // Cannot fail, because `self` owns the sender.
-        let _ = self.has_capacity.subscribe().wait_for(|it| *it).await;
     }
 
     pub(crate) fn health_issues(&self) -> Vec<HealthIssue> {

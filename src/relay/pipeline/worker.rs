@@ -26,7 +26,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{driver::Driver, limit::InFlightLimit, sequencer::Sequencer, stats::StatsCollector};
 use crate::{
     health::instance::LocalSink,
-    model::sink::IssueScope,
+    model::sink::{IssueScope, Order},
     routing::format::Renderer,
     settings::Settings,
     sink::{DynSink, options::SinkOptions},
@@ -34,13 +34,14 @@ use crate::{
     telemetry::log::LogThrottle,
     util::{clock::sleep_until_opt, lock::lock},
 };
+use job::Job;
 use queues::Queues;
 
 pub(crate) use handle::{SinkHandle, names_of};
-pub(crate) use job::Job;
+pub(crate) use job::JobBuilder;
 
-/// How many jobs are rendered before the worker attends to the sink again.
-const RECEIVE_BATCH: usize = 256;
+/// How many rows are rendered before the worker attends to the sink again.
+const RENDER_ROWS: usize = 500;
 
 /// How long a task renders rows before it lets others run. User code and expressions can be slow.
 pub(crate) const RENDER_SLICE: Duration = Duration::from_millis(50);
@@ -51,9 +52,9 @@ pub(crate) struct Worker {
     pub(crate) renderer: Renderer,
     pub(crate) driver: Driver,
     pub(crate) limit: InFlightLimit,
-    pub(crate) jobs: mpsc::UnboundedSender<Job>,
+    jobs: mpsc::UnboundedSender<Job>,
     /// One per outbox if the sink has key order. They report its blocked keys.
-    pub(crate) sequencers: Mutex<Vec<Weak<Sequencer>>>,
+    sequencers: Mutex<Vec<Weak<Sequencer>>>,
     /// Why its ordered streams are blocked. Other processes learn that from the cursors.
     blockages: Mutex<Vec<Weak<str>>>,
     log_throttle: Mutex<LogThrottle>,
@@ -77,16 +78,18 @@ impl Workers {
     ) {
         options.mandatory = options.mandatory.or(settings.mandatory);
         let (jobs, receiver) = mpsc::unbounded_channel();
+        let renderer = Renderer {
+            format: sink.format(),
+            filter: options.filter.clone(),
+            full_event: options.cursor().is_some_and(|order| order.full_event),
+        };
+        let driver = Driver::new(name, sink, &options, settings, self.stats.clone());
         let worker = Arc::new(Worker {
             name: name.into(),
-            renderer: Renderer {
-                format: sink.format(),
-                filter: options.filter.clone(),
-                full_event: options.cursor().is_some_and(|order| order.full_event),
-            },
-            driver: Driver::new(name, sink, &options, settings, self.stats.clone()),
+            limit: InFlightLimit::new(settings, &driver.limits),
+            renderer,
+            driver,
             options,
-            limit: InFlightLimit::new(settings),
             jobs,
             sequencers: Mutex::default(),
             blockages: Mutex::default(),
@@ -104,11 +107,25 @@ impl Workers {
 }
 
 impl Worker {
-    /// Creates the sequencer of a key-ordered sink for `outbox`.
-    pub(crate) fn add_sequencer(&self, outbox: &str) -> Arc<Sequencer> {
-        let sequencer = Arc::new(Sequencer::new(outbox));
-        lock(&self.sequencers).push(Arc::downgrade(&sequencer));
-        sequencer
+    /// Creates the sequencer for `outbox`, if the sink has key order.
+    pub(crate) fn add_sequencer(&self, outbox: &str, interval: Duration) -> Option<Arc<Sequencer>> {
+        if self.options.order != Order::Key {
+            return None;
+        }
+        let limits = self.driver.limits;
+        let default_run = if limits.keeps_order {
+            limits.batch_size
+        } else {
+            1
+        };
+        let max_run = self.options.max_in_flight_per_key.unwrap_or(default_run);
+        let sequencer = Arc::new(Sequencer::new(outbox, max_run.max(1), interval));
+        let mut sequencers = lock(&self.sequencers);
+        sequencers.push(Arc::downgrade(&sequencer));
+        for other in sequencers.iter().filter_map(Weak::upgrade) {
+            other.share_budget(sequencers.len());
+        }
+        Some(sequencer)
     }
 
     pub(crate) fn health_issues(&self) -> Vec<(IssueScope, Arc<str>)> {
@@ -156,8 +173,10 @@ impl Worker {
             changes.mark_unchanged();
             let wake_at =
                 queues.start_batches(jobs.is_closed(), |batch| sending.push(batch.send()));
+            queues.jobs.flush();
             let is_receiving = !jobs.is_closed() || !jobs.is_empty();
-            if !is_receiving && sending.is_empty() && queues.is_empty() {
+            let is_rendering = queues.jobs.needs_rendering();
+            if !is_receiving && !is_rendering && sending.is_empty() && queues.is_empty() {
                 return;
             }
             tokio::select! {
@@ -166,20 +185,26 @@ impl Worker {
                 () = &mut stopped, if !jobs.is_closed() => jobs.close(),
                 () = &mut monitor => {}
                 Some(finished) = sending.next() => queues.finish(finished),
-                first = jobs.recv(), if is_receiving => {
-                    let rest = std::iter::from_fn(|| jobs.try_recv().ok());
-                    let yield_at = Instant::now() + RENDER_SLICE;
-                    for job in first.into_iter().chain(rest).take(RECEIVE_BATCH) {
-                        job.start(|message, reply| queues.push(message, reply));
-                        if Instant::now() >= yield_at {
-                            yield_now().await;
-                            break;
-                        }
-                    }
+                () = yield_now(), if is_rendering => receive(&mut queues, None, &mut jobs),
+                first = jobs.recv(), if is_receiving && !is_rendering => {
+                    receive(&mut queues, first, &mut jobs);
                 }
                 _ = changes.changed() => {}
                 () = sleep_until_opt(wake_at) => {}
             }
         }
+    }
+}
+
+/// Takes `first` and the jobs that are waiting, and renders some of their rows.
+fn receive(queues: &mut Queues<'_>, first: Option<Job>, jobs: &mut mpsc::UnboundedReceiver<Job>) {
+    let rest = std::iter::from_fn(|| jobs.try_recv().ok());
+    for job in first.into_iter().chain(rest) {
+        queues.jobs.push(job);
+    }
+    let (until, mut rows) = (Instant::now() + RENDER_SLICE, 0);
+    while queues.jobs.needs_rendering() && rows < RENDER_ROWS && Instant::now() < until {
+        queues.render_next();
+        rows += 1;
     }
 }

@@ -1,16 +1,17 @@
 //! Delivers the numbered rows of one outbox to one key-ordered sink.
 //!
-//! The other sources yield rows in any order, so they only *offer* them, which activates their
-//! keys. The owner of a key's lane then [looks up](lookup) the key's first outstanding rows and
-//! hands them to the worker, each once the result of the previous one is stored.
+//! The other sources yield rows in any order, so they only *offer* them. A row that directly
+//! follows the last one of its key is queued. After an unknown head or a gap, the owner of the
+//! key's lane [looks up](lookup) its first outstanding rows. It hands the worker one *run* of
+//! consecutive rows per key, and the next once the results of that run are stored.
 //!
 //! This is safe without the lease, which only prevents duplicates: a snapshot that contains a row
 //! contains all earlier rows of its key, and a finished row becomes outstanding only as a replay.
 //!
 //! A key whose first row waits for a retry is forgotten until the pump offers that row again.
-//! Polled rows that have to wait are *parked*, which hides them from later polls. Nothing unparks
-//! them, because the owner continues with a key until it has no outstanding rows. After a crash or
-//! an operator's intervention, a periodic scan finds their keys.
+//! Polled rows behind a blocked or slow key are *parked*, which hides them from later polls.
+//! Nothing unparks them, because the owner continues with a key until it has no outstanding rows.
+//! After a crash or an operator's intervention, a periodic scan finds their keys.
 
 mod lookup;
 
@@ -21,7 +22,7 @@ use futures::{
     future::{BoxFuture, Fuse, FusedFuture},
     stream::FuturesUnordered,
 };
-use tokio::{sync::oneshot, time::sleep};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -30,20 +31,23 @@ use crate::{
     model::row::RowRef,
     operations::{Operation, Operations},
     relay::pipeline::{
-        completion::{Completion, Written},
+        completion::{Ack, Completion, Written},
         dispatcher::Dispatcher,
-        sequencer::{MAX_KEYS, Sendable, Sequencer, keys::Keys},
-        worker::{Job, SinkHandle},
+        sendable::Sendable,
+        sequencer::{
+            Sequencer,
+            keys::{Keys, SHARE_ROWS},
+        },
+        worker::{JobBuilder, SinkHandle},
     },
     store::DeliveryUpdate,
     util::{clock::LEASE_CHECK_INTERVAL, lock::lock},
 };
 use lookup::Lookup;
 
-/// The size of the queued rows at which lookups stop. A sink's outboxes split it evenly, but each
-/// gets at least [`MIN_BYTES`].
-const MAX_BYTES: usize = 8 << 20;
-const MIN_BYTES: usize = 512 << 10;
+/// The range of the number of rows that keys of unknown length share in one lookup.
+const MIN_LOOKUP_ROWS: usize = 8;
+const MAX_LOOKUP_ROWS: usize = 2000;
 
 /// The number of poll intervals between scans for waiting keys.
 const SCAN_INTERVALS: u32 = 12;
@@ -58,11 +62,12 @@ pub(crate) struct KeyOrderDelivery {
     scans: Operation,
 }
 
-/// The stored result of a row that was handed to the worker.
+/// The stored result of a run that was handed to the worker.
 struct Sent {
     key: Arc<str>,
-    number: i64,
-    row: RowRef,
+    len: usize,
+    /// The first row and its number.
+    head: (RowRef, i64),
     written: Written,
 }
 
@@ -82,12 +87,10 @@ impl KeyOrderDelivery {
         sink: &Arc<SinkHandle>,
         operations: &Operations,
     ) -> Option<Self> {
-        let mut sequencers = dispatcher.sequencers.iter();
-        let (_, sequencer) = sequencers.find(|(keyed, _)| Arc::ptr_eq(keyed, sink))?;
         Some(Self {
+            sequencer: sink.sequencer.clone()?,
             lanes: dispatcher.lanes.restrict(sink.routes),
             sink: sink.clone(),
-            sequencer: sequencer.clone(),
             dispatcher: dispatcher.clone(),
             lookups: dispatcher.add_read(operations, sink, "looking up keys in"),
             scans: dispatcher.add_read(operations, sink, "scanning for waiting keys in"),
@@ -108,7 +111,7 @@ impl KeyOrderDelivery {
 
     async fn deliver(&self, sending: &mut FuturesUnordered<BoxFuture<'static, Sent>>) {
         let (sequencer, worker) = (&*self.sequencer, &*self.sink.worker);
-        let (mut lookup, mut limit) = (pin!(Fuse::terminated()), lookup::MAX_ROWS);
+        let (mut lookup, mut limit) = (pin!(Fuse::terminated()), MAX_LOOKUP_ROWS);
         let (mut parking, mut availability) =
             (FuturesUnordered::new(), worker.driver.availability());
         loop {
@@ -118,16 +121,15 @@ impl KeyOrderDelivery {
                 if lookup.is_terminated()
                     && let Some(next) = self.next_lookup(keys, &lanes, limit)
                 {
-                    lookup.set(self.load(next).fuse());
+                    lookup.set(next.fuse());
                 }
-                let parked = keys.take_parked().into_iter();
-                parking.extend(parked.filter_map(|(lane, row)| self.park(&lanes, lane, &row)));
-                let has_capacity = keys.len() + parking.len() < MAX_KEYS;
-                sequencer
-                    .has_capacity
-                    .send_if_modified(|it| std::mem::replace(it, has_capacity) != has_capacity);
+                let parked = keys.take_parked();
+                if !parked.is_empty() {
+                    parking.push(self.park(&lanes, parked));
+                }
+                sequencer.advanced.notify_waiters();
                 let needs_lookup = keys.needs_lookup() && lookup.is_terminated();
-                (keys.peek_ready().is_some(), needs_lookup)
+                (keys.peek_run().is_some(), needs_lookup)
             };
             tokio::select! {
                 next_limit = &mut lookup => limit = next_limit,
@@ -136,7 +138,7 @@ impl KeyOrderDelivery {
                     let others = std::iter::from_fn(|| sending.next().now_or_never()?);
                     [first].into_iter().chain(others).for_each(|sent| sent.record(keys));
                 }
-                Some(_) = parking.next() => while let Some(Some(_)) = parking.next().now_or_never() {},
+                Some(rows) = parking.next() => lock(&sequencer.keys).parked(rows),
                 () = worker.limit.ready(false), if needs_permit => {}
                 () = sequencer.offered.notified() => {}
                 _ = availability.changed() => {}
@@ -145,98 +147,104 @@ impl KeyOrderDelivery {
         }
     }
 
-    /// Hands rows to the worker until it has no permit left.
+    /// Hands runs to the worker until it has no room left.
     fn send_ready(
         &self,
         keys: &mut Keys<Sendable>,
         sending: &FuturesUnordered<BoxFuture<'static, Sent>>,
     ) {
-        let sink = &self.sink;
-        while let Some(next) = keys.peek_ready() {
-            let permit = if sink.worker.driver.is_available() && next.row.lease.deadline.is_valid()
-            {
-                // Until the row is rendered, assume one body of the row's size.
-                let Some(permit) = sink.worker.limit.try_acquire(false, next.bytes * 2) else {
-                    return;
-                };
-                Some(permit)
-            } else {
-                None
-            };
-            let Some((key, next)) = keys.pop_ready() else {
-                return;
-            };
-            let Some(permit) = permit else {
-                keys.reload(key);
+        let (sink, is_available) = (&self.sink, self.sink.worker.driver.is_available());
+        let mut job = JobBuilder::new(sink, false);
+        while let Some(next) = keys.peek_run() {
+            if !is_available || !next.row.lease.deadline.is_valid() {
+                if let Some((key, _)) = keys.pop_run(|_| false) {
+                    keys.failed(key);
+                }
                 continue;
+            }
+            if !job.admission.has_room() {
+                break;
+            }
+            let head = (next.row.row.to_ref(), next.number);
+            let Some((key, len)) = keys.pop_run(|next| {
+                job.push(next.row);
+                job.admission.has_room()
+            }) else {
+                break;
             };
-            let (number, row) = (next.number, next.row.row.to_ref());
-            // Makes a rebalance wait for the row. The worker checks the lease again.
-            let guard = self.dispatcher.in_flight.track_ordered(sink.routes, 1);
-            let (ack, written) = oneshot::channel();
-            // If the worker has stopped, this drops `ack`.
-            let _ = sink.worker.jobs.send(Job {
-                row: next.row.row,
-                attempts: next.row.attempts,
-                lease: next.row.lease,
-                permit,
-                sink: sink.clone(),
-                ack: Some(ack),
-            });
+            let (ack, written) = Ack::new(len);
+            job.end_run(len, &ack);
+            // Makes a rebalance wait for the run. The worker checks the lease again.
+            let guard = self.dispatcher.in_flight.track_ordered(sink.routes, len);
             sending.push(Box::pin(async move {
                 let written = written.await.unwrap_or(Written::Outstanding);
                 drop(guard);
                 Sent {
                     key,
-                    number,
-                    row,
+                    len,
+                    head,
                     written,
                 }
             }));
         }
+        if let Some(job) = job.build() {
+            job.send();
+        }
     }
 
+    /// Returns a lookup that runs until it succeeds. `limit` applies if several keys may share it,
+    /// and the future returns the next such limit.
+    ///
     /// Keys keep waiting while the sink is unavailable or no lane is owned, as after a lease
     /// expiry.
-    fn next_lookup(&self, keys: &mut Keys<Sendable>, lanes: &Lanes, limit: u32) -> Option<Lookup> {
-        let worker = &self.sink.worker;
-        let budget = MIN_BYTES.max(MAX_BYTES / lock(&worker.sequencers).len());
-        if !keys.needs_lookup() || keys.bytes() >= budget || !worker.driver.is_available() {
-            return None;
-        }
-        if lanes.list().is_empty() {
+    fn next_lookup<'a>(
+        &'a self,
+        keys: &mut Keys<Sendable>,
+        lanes: &Lanes,
+        limit: usize,
+    ) -> Option<impl Future<Output = usize> + use<'a>> {
+        let worker = &*self.sink.worker;
+        if !keys.needs_lookup() || !worker.driver.is_available() || lanes.list().is_empty() {
             return None;
         }
         let group_of = |lane| lanes.leases(lane).pop().map(LeaseGroup);
         // Half the limit, so that keys with a single row are not truncated.
-        let (LeaseGroup(lease), keys) = keys.start_lookup(limit as usize / 2, group_of)?;
-        Some(Lookup {
-            keys,
-            lease,
-            limit,
-            max_bytes: budget / 2,
+        let selection = keys.start_lookup(limit / 2, group_of)?;
+        let shared_limit = limit.min(selection.keys.len() * SHARE_ROWS);
+        let lookup = Lookup {
+            limit: selection.room.unwrap_or(shared_limit),
+            after: selection.after,
+            keys: selection.keys,
+            lease: selection.group.0,
+            max_bytes: keys.budget / 2,
+        };
+        Some(async move {
+            let run = || async {
+                let _turn = worker.limit.lock_lookup().await;
+                lookup.run(&self.dispatcher, &worker.name).await
+            };
+            let (found, is_truncated) = self.lookups.retry(run).await;
+            let keys = &mut *lock(&self.sequencer.keys);
+            let results = lookup.keys.into_iter().zip(found);
+            let useful = results.map(|(key, found)| keys.loaded(key, found)).sum();
+            // The rows of a long or blocked key may be read in vain, so follow the useful ones.
+            let next = match selection.room {
+                Some(_) => limit,
+                None if is_truncated => 2_usize.saturating_mul(useful),
+                None => 2 * limit,
+            };
+            next.clamp(MIN_LOOKUP_ROWS, MAX_LOOKUP_ROWS)
         })
     }
 
-    /// Runs the lookup until it succeeds, and returns the limit for the next one.
-    async fn load(&self, lookup: Lookup) -> u32 {
-        let worker = &*self.sink.worker;
-        let run = || async {
-            let _turn = worker.limit.lock_lookup().await;
-            lookup.run(&self.dispatcher, &worker.name).await
-        };
-        let (found, limit) = self.lookups.retry(run).await;
-        let keys = &mut *lock(&self.sequencer.keys);
-        for (key, found) in lookup.keys.into_iter().zip(found) {
-            keys.loaded(key, found);
-        }
-        limit
-    }
-
-    fn park(&self, lanes: &Lanes, lane: u8, row: &RowRef) -> Option<oneshot::Receiver<Written>> {
-        let routes = lanes.leases(lane).pop()?.routes;
-        let completion = Completion::uniform(row, routes, &DeliveryUpdate::Parked);
-        Some(self.sink.submit_awaited(completion))
+    /// Parks those of `rows` whose lanes are still owned. The future returns the number of `rows`.
+    fn park(&self, lanes: &Lanes, rows: Vec<(u8, RowRef)>) -> impl Future<Output = usize> + use<> {
+        let completions = rows.iter().filter_map(|(lane, row)| {
+            let routes = lanes.leases(*lane).pop()?.routes;
+            Some(Completion::uniform(row, routes, &DeliveryUpdate::Parked))
+        });
+        let (written, count) = (self.sink.submit_awaited(completions.collect()), rows.len());
+        written.map(move |_| count)
     }
 
     /// Scans whenever lanes are assigned, and periodically because a former owner can park late.
@@ -266,14 +274,14 @@ impl KeyOrderDelivery {
             lock(&sequencer.keys).clear_blocked();
             return Ok(false);
         }
-        lock(&sequencer.keys).recheck_blocked();
+        lock(&sequencer.keys).recheck();
         sequencer.offered.notify_one();
         let routes = self.dispatcher.routes.ids(lanes.routes_for(&owned));
         let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
         let (store, sink) = (&self.dispatcher.store, &self.sink.worker.name);
         let mut after = Arc::from("");
         loop {
-            sequencer.wait_capacity().await;
+            sequencer.wait_until(Keys::has_capacity).await;
             let page = store.scan_keys(sink, &labels, &after).await?;
             let Some((last, _)) = page.last() else {
                 return Ok(true);
@@ -281,27 +289,26 @@ impl KeyOrderDelivery {
             after = last.key.clone();
             for (sequence, lane) in &page {
                 if let Some(lane) = lane.filter(|lane| owned.contains(lane)) {
-                    sequencer.activate(sequence, lane, None);
+                    lock(&sequencer.keys).activate(sequence, lane);
                 }
             }
+            sequencer.offered.notify_one();
         }
     }
 }
 
 impl Sent {
     fn record(self, keys: &mut Keys<Sendable>) {
+        let (row, number) = self.head;
         match self.written {
-            Written::Finished => keys.finished(self.key),
-            // The lookup tells whether the row is due again.
-            Written::Outstanding => keys.reload(self.key),
-            Written::Refused => {
-                let reason = format!(
-                    "row {}: the database rejects its update; discard the row",
-                    self.row
-                );
+            Written::Finished => keys.finished(self.key, self.len),
+            Written::Refused if self.len == 1 => {
+                let reason = format!("row {row}: the database rejects its update; discard the row");
                 // Blocks on the previous number, or every poll of the row would send it again.
-                keys.block(self.key, self.number - 1, reason);
+                keys.block(self.key, number - 1, reason);
             }
+            // The lookup tells which row is outstanding, and whether it is due again.
+            Written::Outstanding | Written::Refused => keys.failed(self.key),
         }
     }
 }

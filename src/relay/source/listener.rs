@@ -186,22 +186,24 @@ impl WatchedOutbox {
             return;
         };
         let leases = self.lanes.leases(row.lane);
-        let attempts = dispatcher.due_attempts(&row, &remaining);
+        let routes = leased_routes(&leases);
+        let candidate = dispatcher.candidate(row, remaining, leases);
+        let row = &candidate.row;
         // The writer's clock may be slightly ahead. A scheduled row may have been cancelled.
         let delay =
             u64::try_from(row.pending.saturating_sub(dispatcher.registry.now())).unwrap_or(0);
         if delay > 0 || row.not_before.is_some() {
             // A writer leaves key-ordered sinks to the lane's owner, so those need not wait.
-            dispatcher.offer(&row, &attempts.restrict(leased_routes(&leases)), false);
+            dispatcher.offer_streamed(&candidate);
             return dispatcher.timer.wake_after(Duration::from_millis(delay));
         }
-        if leases.is_empty() {
+        if routes.is_empty() {
             return;
         }
-        if !dispatcher.has_capacity_soon(leased_routes(&leases)).await {
+        if !dispatcher.has_capacity_soon(routes).await {
             return dispatcher.timer.wake_after(LAG_THRESHOLD);
         }
-        dispatcher.dispatch(&row, &attempts, &leases, Source::Listener);
+        dispatcher.dispatch(&[candidate], Source::Listener);
         self.streamed.increment(1);
     }
 }

@@ -17,16 +17,17 @@ use tokio::{
 
 use crate::{
     error::Result,
-    lease::{Lanes, leased_routes},
+    lease::Lanes,
     model::{row::RowRef, sink::IssueScope},
     operations::{Operation, Operations},
     relay::pipeline::{
-        dispatcher::{Dispatcher, routes_to},
-        in_flight::Source,
+        dispatcher::{Candidate, Dispatcher, routes_to},
+        in_flight::{ReadGuard, Source},
         worker::{SinkHandle, names_of},
     },
     routing::routes::RouteSet,
-    store::{RemainingRoutes, RowCursor},
+    settings::Settings,
+    store::{Fetched, ReadLimit, RemainingRoutes, RowBatch, RowCursor},
     util::clock::{next_tick, sleep_until_opt, ticker},
 };
 
@@ -40,12 +41,49 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// therefore take turns to hold batches above this size, one at a time per sink.
 const LARGE_BATCH_BYTES: usize = 1 << 20;
 
+/// The rows per read. It starts at the first, and grows with the backlog up to the second.
+const MIN_READ_ROWS: u32 = 200;
+const MAX_READ_ROWS: u32 = 2000;
+
+/// The most rows that are decoded ahead of the sinks, and the size at which decoding stops.
+const DECODE_ROWS: usize = 500;
+const DECODE_BYTES: usize = 512 << 10;
+
+/// Sizes the reads of one pump.
+#[derive(Clone, Copy)]
+pub(crate) struct ReadSize {
+    limit: ReadLimit,
+    max_rows: u32,
+}
+
+impl ReadSize {
+    /// Returns the initial size for one of `outboxes`, which split the bytes.
+    pub(crate) fn new(settings: &Settings, outboxes: usize) -> Self {
+        let max_rows = settings.batch.unwrap_or(MAX_READ_ROWS);
+        let mut limit = ReadLimit::rows(max_rows.min(MIN_READ_ROWS));
+        limit.bytes = limit.bytes.max(LARGE_BATCH_BYTES / outboxes);
+        Self { limit, max_rows }
+    }
+
+    /// Fits the next read to the rows of a full batch. Returns `true` if that at least doubles it.
+    fn adapt(&mut self, batch: &dyn RowBatch) -> bool {
+        let previous = self.limit.rows;
+        if batch.len() >= previous as usize || batch.size() > self.limit.bytes {
+            // Leave room for rows that are somewhat larger.
+            let fitting = self.limit.bytes * 7 / 8 * batch.len() / batch.size().max(1);
+            let fitting = u32::try_from(fitting).unwrap_or(u32::MAX);
+            self.limit.rows = fitting.max(MIN_READ_ROWS).min(self.max_rows);
+        }
+        self.limit.rows >= 2 * previous
+    }
+}
+
 pub(crate) struct Pump {
     dispatcher: Arc<Dispatcher>,
     /// The sink whose partially delivered or failed rows to poll. `None` polls new rows.
     sink: Option<Arc<str>>,
     operation: Operation,
-    batch_size: u32,
+    read_size: ReadSize,
     /// The lane at which the last poll was interrupted. Resuming there prevents starvation.
     start_lane: u8,
     /// Whether the last poll stopped early, failed or was cancelled. The next one must be full.
@@ -140,7 +178,7 @@ impl Pump {
         dispatcher: &Arc<Dispatcher>,
         sink: Option<&Arc<SinkHandle>>,
         operations: &Operations,
-        batch_size: u32,
+        read_size: ReadSize,
     ) -> Self {
         let store = &dispatcher.store;
         Self {
@@ -151,7 +189,7 @@ impl Pump {
             ),
             dispatcher: dispatcher.clone(),
             sink: sink.map(|sink| sink.worker.name.clone()),
-            batch_size,
+            read_size,
             start_lane: 0,
             is_interrupted: false,
             routing: Mutex::default(),
@@ -232,73 +270,109 @@ impl Pump {
     ///
     /// `owned` must predate the query: once it expires, another instance may deliver these rows.
     async fn dispatch(
-        &self,
+        &mut self,
         kind: PollKind,
         lanes: &[u8],
         owned: &Lanes,
     ) -> Result<(u64, Option<u8>)> {
-        let (dispatcher, mut rows) = (&self.dispatcher, 0);
-        let in_flight = &dispatcher.in_flight;
+        let (dispatcher, mut rows) = (self.dispatcher.clone(), 0);
+        let (in_flight, sinks) = (&dispatcher.in_flight, Vec::from_iter(self.sinks().cloned()));
         // Begin the reads before querying. A document that did not fit in one batch is returned
         // unchanged in the next, so each batch is attributed to the previous batch's read.
         let mut previous_read = in_flight.begin_read();
         let mut current_read = in_flight.begin_read();
         let mut batches = match kind {
             PollKind::Full => self.query_due(lanes).await?,
-            PollKind::Fast => dispatcher.store.find_recent(lanes, self.batch_size).await?,
+            PollKind::Fast => {
+                let limit = self.read_size.limit;
+                dispatcher.store.find_recent(lanes, limit).await?
+            }
         };
         let mut turn = None;
         while let Some(mut batch) = batches.next_batch().await? {
+            // A cursor keeps its batch size, so only a new one can read more.
+            let has_grown = self.read_size.adapt(&*batch) && rows == 0;
             // A slow sink may keep the poll waiting for any length of time.
             let _waiting = self.operation.suspend();
-            if turn.is_none() && batch.size() > LARGE_BATCH_BYTES {
-                turn = self.lock_large_read().now_or_never();
-                if turn.is_none() {
-                    // Wait without the batch, and then read its rows again.
-                    drop((batch, batches));
-                    turn = Some(self.lock_large_read().await);
-                    (previous_read, current_read) =
-                        (in_flight.begin_read(), in_flight.begin_read());
-                    batches = self.query_due(lanes).await?;
-                    continue;
-                }
+            let needs_turn = turn.is_none() && batch.size() > LARGE_BATCH_BYTES;
+            if needs_turn {
+                turn = lock_large_read(&sinks).now_or_never();
             }
-            let mut scheduled = Vec::new();
-            for fetched in batch.rows() {
-                // Nothing else in this loop yields while the sinks have capacity.
-                tokio::task::coop::consume_budget().await;
-                let Some((row, remaining)) = dispatcher.accept(fetched) else {
-                    continue;
-                };
-                if row.not_before.is_some() && remaining == RemainingRoutes::All {
-                    scheduled.push(row.to_ref());
-                    continue;
+            if has_grown || needs_turn && turn.is_none() {
+                // Wait without the batch, and then read its rows again.
+                drop((batch, batches));
+                if needs_turn && turn.is_none() {
+                    turn = Some(lock_large_read(&sinks).await);
                 }
-                let leases = owned.leases(row.lane);
-                let attempts = dispatcher.due_attempts(&row, &remaining);
-                let capacity = dispatcher.wait_capacity(&row, &attempts, leased_routes(&leases));
-                let has_capacity = capacity.await;
-                let is_valid = previous_read.is_valid();
-                if !has_capacity || !is_valid {
-                    // The read is too old to deduplicate against, so poll again immediately.
-                    if !is_valid {
-                        dispatcher.timer.wake();
-                    }
-                    self.route_scheduled(scheduled).await?;
-                    return Ok((rows, Some(row.lane)));
-                }
-                dispatcher.dispatch(&row, &attempts, &leases, Source::Pump(&previous_read));
-                rows += 1;
+                (previous_read, current_read) = (in_flight.begin_read(), in_flight.begin_read());
+                batches = self.query_due(lanes).await?;
+                continue;
             }
+            let (mut fetched, mut scheduled, mut stopped_at) = (batch.rows(), Vec::new(), None);
+            while stopped_at.is_none()
+                && let Some(candidates) = self.decode(&mut fetched, owned, &mut scheduled).await
+            {
+                let count = self.send(&candidates, &previous_read).await;
+                stopped_at = candidates.get(count).map(|it| it.row.lane);
+                rows += count as u64;
+            }
+            drop(fetched);
             drop(batch);
             self.route_scheduled(scheduled).await?;
+            if stopped_at.is_some() {
+                return Ok((rows, stopped_at));
+            }
             // Let the other pumps go first, and expect the next batch to be large too.
             if turn.take().is_some() {
-                turn = Some(self.lock_large_read().await);
+                turn = Some(lock_large_read(&sinks).await);
             }
             previous_read = mem::replace(&mut current_read, in_flight.begin_read());
         }
         Ok((rows, None))
+    }
+
+    /// Decodes some of `rows`, or returns `None` at their end. Sets scheduled rows aside.
+    async fn decode(
+        &self,
+        rows: &mut impl Iterator<Item = Fetched>,
+        owned: &Lanes,
+        scheduled: &mut Vec<RowRef>,
+    ) -> Option<Vec<Candidate>> {
+        let (mut candidates, mut bytes) = (Vec::new(), 0);
+        while candidates.len() < DECODE_ROWS
+            && bytes < DECODE_BYTES
+            && let Some(fetched) = rows.next()
+        {
+            // Nothing else yields while the sinks have capacity.
+            tokio::task::coop::consume_budget().await;
+            let Some((row, remaining)) = self.dispatcher.accept(fetched) else {
+                continue;
+            };
+            if row.not_before.is_some() && remaining == RemainingRoutes::All {
+                scheduled.push(row.to_ref());
+                continue;
+            }
+            bytes += row.event.size();
+            let leases = owned.leases(row.lane);
+            candidates.push(self.dispatcher.candidate(row, remaining, leases));
+        }
+        (!candidates.is_empty()).then_some(candidates)
+    }
+
+    /// Dispatches `candidates` as the sinks have room, and returns how many precede the one at
+    /// which the poll has to stop.
+    async fn send(&self, candidates: &[Candidate], read: &ReadGuard) -> usize {
+        let (dispatcher, mut sent) = (&self.dispatcher, 0);
+        while sent < candidates.len() && dispatcher.wait_capacity(&candidates[sent]).await {
+            let count = dispatcher.dispatch(&candidates[sent..], Source::Pump(read));
+            if !read.is_valid() {
+                // The read is too old to deduplicate against, so poll again immediately.
+                dispatcher.timer.wake();
+                break;
+            }
+            sent += count;
+        }
+        sent
     }
 
     /// Routes scheduled rows in the background, so that an open cancellation delays only scheduled
@@ -322,14 +396,6 @@ impl Pump {
         finished.ok().flatten().map_or(Ok(()), join)
     }
 
-    /// Takes the turn of any one sink, so that a stalled sink does not delay the others.
-    async fn lock_large_read(&self) -> MutexGuard<'_, ()> {
-        let turns = self.sinks().map(|sink| sink.worker.limit.lock_large_read());
-        let turns: Vec<_> = turns.map(Box::pin).collect();
-        // Not empty, because a pump without sinks owns no lanes.
-        select_all(turns).await.0
-    }
-
     async fn query_due(&self, lanes: &[u8]) -> Result<Box<dyn RowCursor>> {
         let dispatcher = &self.dispatcher;
         let (store, now) = (&dispatcher.store, dispatcher.registry.now());
@@ -337,19 +403,26 @@ impl Pump {
             None => {
                 let (progress, interval) = (&dispatcher.progress, dispatcher.interval);
                 let cutoff = progress.poll_cutoff(store.outbox(), now, interval);
-                store.find_due(lanes, cutoff, self.batch_size).await
+                store.find_due(lanes, cutoff, self.read_size.limit).await
             }
             Some(sink) => {
                 let owned = dispatcher.lanes.lanes().routes_for(lanes);
                 let route_ids = dispatcher.routes.ids(self.routes().intersection(owned));
                 let labels: Vec<&str> = route_ids.iter().map(|route| &*route.label).collect();
                 let order = self.sinks().next().map(|it| it.worker.options.order);
-                let (order, size) = (order.unwrap_or_default(), self.batch_size);
+                let (order, size) = (order.unwrap_or_default(), self.read_size.limit);
                 let query = store.find_due_for_sink(sink, &labels, order, now, lanes, size);
                 query.await
             }
         }
     }
+}
+
+/// Takes the turn of any one sink, so that a stalled sink does not delay the others.
+async fn lock_large_read(sinks: &[Arc<SinkHandle>]) -> MutexGuard<'_, ()> {
+    let turns = sinks.iter().map(|sink| sink.worker.limit.lock_large_read());
+    // Not empty, because a pump without sinks owns no lanes.
+    select_all(Vec::from_iter(turns.map(Box::pin))).await.0
 }
 
 async fn any_available(availability: &mut [watch::Receiver<bool>]) {

@@ -18,7 +18,7 @@ use crate::{
         worker::SinkHandle,
     },
     routing::routes::{RouteSet, Routes},
-    store::{RoutedRows, RowClass, StoreRef},
+    store::{ReadLimit, RoutedRows, RowClass, StoreRef},
     util::clock::millis,
 };
 
@@ -99,7 +99,10 @@ impl GapKeeper {
             return Ok(());
         }
         let lanes = Vec::from_iter(0..LANES);
-        let mut batches = self.store.find_due(&lanes, None, BATCH_SIZE as u32).await?;
+        let mut batches = self
+            .store
+            .find_due(&lanes, None, ReadLimit::rows(BATCH_SIZE as u32))
+            .await?;
         while let Some(mut batch) = batches.next_batch().await? {
             let rows = Vec::from_iter(batch.rows().flatten().map(|(row, _)| row.to_ref()));
             if rows.is_empty() {

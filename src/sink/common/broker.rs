@@ -1,5 +1,7 @@
 //! The headers that Kafka and NATS messages share. Neither protocol has other message properties.
 
+use std::borrow::Cow;
+
 use bson::Bson;
 
 use super::metadata;
@@ -11,20 +13,23 @@ use crate::{
 const CONTENT_TYPE: &str = "content-type";
 const METADATA_PREFIX: &str = "toa-";
 
+/// A name and a value.
+pub(in crate::sink) type Header<'a> = (Cow<'a, str>, Cow<'a, str>);
+
 /// Returns the headers of `message` as text: its own, then its content type and metadata, which
 /// those cannot override. Null values are omitted.
 ///
 /// With a `cloud_events` prefix, the CloudEvents attributes are added under it.
-pub(in crate::sink) fn headers(
-    message: &Message,
+pub(in crate::sink) fn headers<'a>(
+    message: &'a Message,
     cloud_events: Option<&str>,
-) -> Result<Vec<(String, String)>, BoxError> {
+) -> Result<Vec<Header<'a>>, BoxError> {
     let attributes = cloud_events.map(|prefix| binary_headers(message, prefix));
     let attributes = attributes.transpose()?;
-    let mut headers = Vec::new();
+    let mut headers = Vec::with_capacity(8);
     for (name, value) in attributes.as_ref().unwrap_or(message.headers()) {
         if !is_reserved(name) && !matches!(value, Bson::Null | Bson::Undefined) {
-            headers.push((name.clone(), to_text(value)?));
+            headers.push((name.clone().into(), to_text(value)?.into()));
         }
     }
     headers.push((CONTENT_TYPE.into(), message.content_type().into()));

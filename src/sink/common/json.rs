@@ -13,6 +13,7 @@ use crate::{
 pub(in crate::sink) fn limits() -> Limits {
     Limits {
         batch_size: 500,
+        keeps_order: true,
         ..Limits::default()
     }
 }

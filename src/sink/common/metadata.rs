@@ -1,5 +1,7 @@
 //! The `toa-*` headers that describe a message.
 
+use std::borrow::Cow;
+
 use crate::routing::{cloud_event::escape, message::Message};
 
 /// The headers with the key and the sequence number of a numbered row.
@@ -7,15 +9,17 @@ pub(in crate::sink) const KEY_HEADER: &str = "toa-key";
 pub(in crate::sink) const SEQUENCE_HEADER: &str = "toa-seq";
 
 /// Returns the headers as visible ASCII, for protocols without message properties.
-pub(in crate::sink) fn headers(message: &Message) -> impl Iterator<Item = (&'static str, String)> {
+pub(in crate::sink) fn headers(
+    message: &Message,
+) -> impl Iterator<Item = (&'static str, Cow<'_, str>)> {
     let numbering = message.numbering();
     let headers = [
         Some(("toa-row", escape(message.row_id()))),
         Some(("toa-label", escape(message.label()))),
         Some(("toa-component", escape(message.component()))),
-        message.rfc3339_time().map(|time| ("toa-time", time)),
+        message.rfc3339_time().map(|time| ("toa-time", time.into())),
         numbering.map(|(key, _)| (KEY_HEADER, escape(key))),
-        numbering.map(|(_, number)| (SEQUENCE_HEADER, number.to_string())),
+        numbering.map(|(_, number)| (SEQUENCE_HEADER, number.to_string().into())),
     ];
     headers.into_iter().flatten()
 }

@@ -226,6 +226,7 @@ impl HttpBuilder {
             batch_bytes: BATCH_BYTES,
             concurrency: DEFAULT_CONCURRENCY,
             timeout: Some(timeout),
+            keeps_order: true,
             reports_unroutable: false,
             ..Limits::default()
         });

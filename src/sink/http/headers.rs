@@ -99,9 +99,9 @@ pub(super) fn add_metadata(headers: &mut HeaderMap, message: &Message) -> Result
         }
     }
     let entity = String::from_utf8(Encoding::Json.encode(message.entity_id())?)?;
-    headers.insert("toa-entity", escape(&entity).try_into()?);
+    headers.insert("toa-entity", (*escape(&entity)).try_into()?);
     for (name, value) in metadata::headers(message) {
-        headers.insert(name, value.try_into()?);
+        headers.insert(name, (*value).try_into()?);
     }
     Ok(())
 }

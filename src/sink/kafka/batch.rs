@@ -3,8 +3,11 @@
 //! A broker that refuses a record also refuses the others in its request, but accepts those for
 //! other Kafka partitions. The relay's bisection would repeat the accepted ones. So a batch is sent
 //! in *rounds*, each with as many of the remaining records as [`RoundLimits`] allow.
+//!
+//! A round has only the first remaining record of each run, unless it goes through the
+//! [gapless producer](super::producer).
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::timeout;
@@ -33,7 +36,7 @@ pub(super) struct Record<'a> {
     pub(super) message: &'a Message,
     /// `None` for a tombstone.
     pub(super) value: Option<&'a [u8]>,
-    pub(super) headers: Vec<(String, String)>,
+    pub(super) headers: Vec<broker::Header<'a>>,
     /// In bytes, without framing.
     pub(super) size: usize,
 }
@@ -68,27 +71,51 @@ fn is_null(message: &Message) -> bool {
 pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
     let is_ordered = batch.iter().any(|message| message.is_ordered);
     let mut outcomes = vec![None; batch.len()];
-    let mut pending = Vec::with_capacity(batch.len());
+    let (mut pending, mut rejected_runs) = (Vec::with_capacity(batch.len()), Runs::default());
     for (index, message) in batch.iter().enumerate() {
         match Record::new(index, message, kafka) {
+            _ if rejected_runs.contains(message) => {}
             Ok(record) => pending.push(record),
-            Err(reason) => outcomes[index] = Some(Outcome::Reject(reason)),
+            Err(reason) => {
+                outcomes[index] = Some(Outcome::Reject(reason));
+                rejected_runs.insert(message);
+            }
         }
         if is_ordered && outcomes[index].is_some() {
             break;
         }
     }
     let producer = usable_producer(kafka).await?;
+    let mut seen = Runs::default();
+    let has_runs = batch.iter().any(|message| !seen.insert(message));
+    let mut gapless = if has_runs {
+        producer.gapless().await
+    } else {
+        None
+    };
+    // A broker accepts any sequence number from a producer that has not written to the partition.
+    // So the first record of each run must be acknowledged before several are in flight.
+    let mut is_known = false;
     // Without an order to keep, everything goes in one round until a record is refused.
     let mut since_refusal: Option<RoundLimits> = None;
     let mut was_refused = false;
     // The outcome of the records that have none when the rounds end.
     let mut rest = Outcome::throttled(WITHHELD, Some(Duration::ZERO));
     while !pending.is_empty() {
+        // A large record is the likeliest to be refused, which is fatal for the gapless producer.
+        let largest = pending.iter().map(|record| record.size).max();
+        let gapless_now = gapless
+            .as_deref()
+            .filter(|it| largest <= Some(it.batch_bytes()));
+        let mut eligible = pending.len();
+        if has_runs && !(is_known && gapless_now.is_some()) {
+            eligible = sort_heads_first(&mut pending);
+        }
+        is_known = gapless_now.is_some();
         let len = match &since_refusal {
             _ if is_ordered => lock(&producer.limits).round_len(&pending),
-            Some(limits) => limits.round_len(&pending),
-            None => pending.len(),
+            Some(limits) => limits.round_len(&pending[..eligible]),
+            None => eligible,
         };
         let (round, is_exclusive) = (&pending[..len], len == 1 && was_refused);
         let _locks = producer.topic_locks.acquire(round, is_exclusive).await;
@@ -96,25 +123,38 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
             rest = Outcome::throttled(LEASE_ENDED, None);
             break;
         }
-        let max_wait = kafka.config.timeout() + REPORT_GRACE;
-        let reports = timeout(max_wait, producer.produce(round)).await;
-        let reports = reports.unwrap_or_else(|_| vec![Err(Code::MessageTimedOut)]);
+        let max_wait = kafka.config.timeout();
+        let reports = match gapless_now {
+            Some(gapless) => gapless.produce(round, max_wait).await,
+            None => producer.produce(round, max_wait + REPORT_GRACE).await,
+        };
+        // The cause may be in another batch. If it is in this one, the next rounds find it.
+        let was_aborted = gapless_now.is_some_and(Producer::has_failed);
         was_refused = reports.iter().any(|it| it.is_err_and(is_refusal));
+        if was_aborted || was_refused {
+            gapless = None;
+        }
         if is_ordered {
             lock(&producer.limits).update(round, &reports);
         } else if since_refusal.is_some() || was_refused {
             let limits = since_refusal.get_or_insert_default();
             limits.update(round, &reports);
         }
-        let (mut failure, mut is_blocked) = (None, false);
+        let (mut failure, mut is_blocked, mut failed_runs) = (None, false, Runs::default());
         for (record, report) in round.iter().zip(reports) {
+            if failed_runs.contains(record.message) {
+                continue;
+            } else if report.is_err() {
+                failed_runs.insert(record.message);
+            }
             match report {
                 Ok(()) => outcomes[record.index] = Some(Outcome::Delivered),
                 Err(code) if is_refusal(code) && is_exclusive => {
                     outcomes[record.index] = Some(Outcome::Reject(rejection(record, code)));
                     is_blocked = is_ordered;
+                    rejected_runs.insert(record.message);
                 }
-                Err(code) if is_refusal(code) => {}
+                Err(code) if is_refusal(code) || was_aborted => {}
                 Err(code) => failure = failure.or(Some((record.message.destination(), code))),
             }
         }
@@ -131,10 +171,34 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
         if failure.is_some() || is_blocked {
             break;
         }
-        pending.retain(|record| outcomes[record.index].is_none());
+        pending.retain(|it| outcomes[it.index].is_none() && !rejected_runs.contains(it.message));
     }
     let or_rest = |outcome: Option<Outcome>| outcome.unwrap_or_else(|| rest.clone());
     Ok(outcomes.into_iter().map(or_rest).collect())
+}
+
+/// A set of the runs in a batch.
+#[derive(Default)]
+struct Runs<'a>(HashSet<&'a str>);
+
+impl<'a> Runs<'a> {
+    /// Adds the run of `message`, if it is in one. Returns `false` if that was present.
+    fn insert(&mut self, message: &'a Message) -> bool {
+        message.run_key().is_none_or(|key| self.0.insert(key))
+    }
+
+    fn contains(&self, message: &Message) -> bool {
+        !self.0.is_empty() && message.run_key().is_some_and(|key| self.0.contains(key))
+    }
+}
+
+/// Moves the records that follow no other one to the front, and returns their number.
+fn sort_heads_first(records: &mut Vec<Record<'_>>) -> usize {
+    let mut seen = Runs::default();
+    let followers = Vec::from_iter(records.extract_if(.., |it| !seen.insert(it.message)));
+    let heads = records.len();
+    records.extend(followers);
+    heads
 }
 
 /// Returns the current producer, or waits for its replacement.

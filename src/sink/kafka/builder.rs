@@ -29,6 +29,7 @@ const DEFAULT_LIMITS: Limits = Limits {
     // The producer times out instead, because only it can expire single messages.
     timeout: Some(Duration::MAX),
     mixes_partitions: true,
+    keeps_order: true,
     reports_unroutable: false,
 };
 

@@ -134,7 +134,9 @@ impl Monitor {
             _ => "",
         };
         let reason = format!("{error}{hint}");
-        let is_warning = level as i32 <= RDKafkaLogLevel::Warning as i32;
+        // A user cannot act on the warning about this property, because the sink sets it.
+        let is_expected = facility == "CONFWARN" && line.contains("enable.gapless.guarantee");
+        let is_warning = level as i32 <= RDKafkaLogLevel::Warning as i32 && !is_expected;
         let is_failure = match facility {
             "FAIL" | "FATAL" => !matches!(level, RDKafkaLogLevel::Debug),
             // Getting a producer id also fails as a result of any other error.

@@ -5,6 +5,9 @@
 //!
 //! A timeout or an outage keeps the producer. It then bumps its epoch, which makes the broker
 //! refuse a request that was delayed in the network.
+//!
+//! Idempotence does not keep later requests from overtaking one that the broker refuses. Runs
+//! therefore use a second, *gapless* producer, for which a refusal is fatal.
 
 use std::{
     collections::HashSet,
@@ -23,14 +26,17 @@ use rdkafka::{
     message::{DeliveryResult, Header, OwnedHeaders},
     producer::{BaseProducer, BaseRecord, Producer as _, ProducerContext, PurgeConfig},
 };
-use tokio::sync::{oneshot, watch};
+use tokio::{
+    sync::{oneshot, watch},
+    time::timeout_at,
+};
 
 use super::{
     batch::Record,
     builder::KafkaConfig,
     invalid_setting,
     monitor::Monitor,
-    properties::{Properties, create},
+    properties::{Properties, create, to_gapless},
     round::{RoundLimits, TopicLocks},
 };
 use crate::{error::Result, util::lock::lock};
@@ -40,6 +46,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The least time between two reloads, and between two producers.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The least time between two gapless producers, of which a topic may refuse every request.
+const GAPLESS_INTERVAL: Duration = Duration::from_secs(5);
+
 /// librdkafka asks for each missing topic once a second, until the producer is replaced.
 const MAX_MISSING_TOPICS: usize = 1000;
 
@@ -47,6 +56,10 @@ pub(super) type Report = Result<(), Code>;
 
 pub(super) struct Producer {
     client: BaseProducer<Context>,
+    properties: Properties,
+    created_at: Instant,
+    /// Started by the first run.
+    gapless: Mutex<Option<Arc<Producer>>>,
     /// Locked while records are enqueued, so that a purge takes all of them or none.
     is_closed: Mutex<bool>,
     /// Limits the rounds of all batches in commit order.
@@ -92,13 +105,16 @@ impl ProducerContext for Context {
 }
 
 impl Producer {
-    fn new(properties: &Properties, monitor: &Arc<Monitor>) -> Result<Arc<Self>> {
+    fn new(properties: Properties, monitor: &Arc<Monitor>) -> Result<Arc<Self>> {
         let context = Context {
             monitor: monitor.clone(),
             is_replaced: AtomicBool::new(false),
         };
         Ok(Arc::new(Self {
-            client: create(properties, context)?,
+            client: create(&properties, context)?,
+            properties,
+            created_at: Instant::now(),
+            gapless: Mutex::default(),
             is_closed: Mutex::new(false),
             limits: Mutex::default(),
             topic_locks: TopicLocks::default(),
@@ -106,19 +122,54 @@ impl Producer {
         }))
     }
 
+    /// Returns a usable gapless producer with the same credentials, unless the last one failed
+    /// soon after its start.
+    pub(super) async fn gapless(self: &Arc<Self>) -> Option<Arc<Self>> {
+        let usable = |slot: &Option<Arc<Self>>| slot.clone().filter(|it| it.is_usable());
+        if let Some(producer) = self.gapless.try_lock().ok().and_then(|it| usable(&it)) {
+            return Some(producer);
+        }
+        let this = self.clone();
+        let start = move || {
+            let mut slot = lock(&this.gapless);
+            let is_spent =
+                |it: &Arc<Self>| !it.is_usable() && it.created_at.elapsed() >= GAPLESS_INTERVAL;
+            if slot.as_ref().is_none_or(is_spent) {
+                let monitor = &this.client.context().monitor;
+                let producer = Self::new(to_gapless(&this.properties), monitor).ok()?;
+                let polled = producer.clone();
+                spawn(move || polled.drain()).ok()?;
+                *slot = Some(producer);
+            }
+            usable(&slot)
+        };
+        tokio::task::spawn_blocking(start).await.ok()?
+    }
+
+    /// Returns the size in bytes above which a record gets a request of its own.
+    pub(super) fn batch_bytes(&self) -> usize {
+        let bytes = self.properties.get("batch.size");
+        bytes.and_then(|it| it.parse().ok()).unwrap_or(usize::MAX)
+    }
+
     /// Produces `records` in order, and returns their reports. Stops after a record that cannot be
     /// enqueued, so there may be fewer reports than records.
     ///
-    /// If the future is dropped, the producer is closed.
-    pub(super) async fn produce(&self, records: &[Record<'_>]) -> Vec<Report> {
+    /// If a report takes longer than `max_wait`, or the future is dropped, the producer is closed.
+    pub(super) async fn produce(&self, records: &[Record<'_>], max_wait: Duration) -> Vec<Report> {
         let mut guard = CloseOnDrop(Some(self));
         let (receivers, error) = self.enqueue(records);
-        let mut reports = Vec::with_capacity(records.len());
-        for receiver in receivers {
-            reports.push(receiver.await.unwrap_or(Err(Code::PurgeInflight)));
+        let (deadline, mut is_complete) = (tokio::time::Instant::now() + max_wait, true);
+        let mut reports = Vec::from_iter(error.map(Err));
+        // The last report usually arrives last, so starting there saves wakeups.
+        for receiver in receivers.into_iter().rev() {
+            let report = timeout_at(deadline, receiver).await;
+            is_complete &= report.is_ok();
+            let report = report.unwrap_or(Ok(Err(Code::MessageTimedOut)));
+            reports.push(report.unwrap_or(Err(Code::PurgeInflight)));
         }
-        guard.0 = None;
-        reports.extend(error.map(Err));
+        guard.0.take_if(|_| is_complete);
+        reports.reverse();
         reports
     }
 
@@ -131,7 +182,7 @@ impl Producer {
             let (message, headers) = (record.message, &record.headers);
             let empty = OwnedHeaders::new_with_capacity(headers.len());
             let headers = headers.iter().fold(empty, |headers, (key, value)| {
-                let value = Some(value);
+                let value = Some(value.as_bytes());
                 headers.insert(Header { key, value })
             });
             let (sender, receiver) = oneshot::channel();
@@ -152,7 +203,12 @@ impl Producer {
 
     /// Returns `false` if the producer is about to be replaced.
     pub(super) fn is_usable(&self) -> bool {
-        !*lock(&self.is_closed) && self.client.client().fatal_error().is_none()
+        !*lock(&self.is_closed) && !self.has_failed()
+    }
+
+    /// Returns `true` after a fatal error.
+    pub(super) fn has_failed(&self) -> bool {
+        self.client.client().fatal_error().is_some()
     }
 
     /// Fails all records without waiting. With `close`, later ones fail too.
@@ -189,11 +245,9 @@ pub(super) fn start(
     settings: KafkaConfig,
     monitor: Arc<Monitor>,
 ) -> Result<watch::Receiver<Arc<Producer>>> {
-    let properties = settings.load()?;
-    let (current, receiver) = watch::channel(Producer::new(&properties, &monitor)?);
+    let (current, receiver) = watch::channel(Producer::new(settings.load()?, &monitor)?);
     let supervisor = Supervisor {
         settings,
-        properties,
         monitor,
         current,
     };
@@ -204,8 +258,6 @@ pub(super) fn start(
 
 struct Supervisor {
     settings: KafkaConfig,
-    /// Those of the current producer.
-    properties: Properties,
     monitor: Arc<Monitor>,
     current: watch::Sender<Arc<Producer>>,
 }
@@ -219,6 +271,8 @@ impl Supervisor {
             if self.monitor.is_disconnected() {
                 // Otherwise a shutdown or a rebalance would wait for the timeout.
                 producer.purge(false);
+                let gapless = lock(&producer.gapless).take();
+                gapless.inspect(|it| it.purge(true));
             }
             let is_spent =
                 !producer.is_usable() || lock(&producer.missing_topics).len() > MAX_MISSING_TOPICS;
@@ -227,7 +281,8 @@ impl Supervisor {
                 let error = self.reload(is_spent).err();
                 if error.is_some() && is_spent {
                     // If this fails too, the next round tries again.
-                    let _ = self.replace(self.properties.clone());
+                    let properties = self.current.borrow().properties.clone();
+                    let _ = self.replace(properties);
                 }
                 self.monitor.on_reload(error);
                 maintain_at = Instant::now() + MAINTENANCE_INTERVAL;
@@ -241,7 +296,7 @@ impl Supervisor {
     /// Reads the files, and replaces the producer if it is spent or they have changed.
     fn reload(&mut self, is_spent: bool) -> Result<()> {
         let properties = self.settings.load()?;
-        if properties != self.properties {
+        if properties != self.current.borrow().properties {
             self.replace(properties)?;
             tracing::info!("reloaded Kafka credentials");
         } else if is_spent {
@@ -251,9 +306,8 @@ impl Supervisor {
     }
 
     fn replace(&mut self, properties: Properties) -> Result<()> {
-        let producer = Producer::new(&properties, &self.monitor)?;
+        let producer = Producer::new(properties, &self.monitor)?;
         let previous = self.current.send_replace(producer);
-        self.properties = properties;
         let detached = previous.clone();
         if spawn(move || detached.drain()).is_err() {
             // Its batches end only while it is polled.
@@ -293,11 +347,10 @@ mod tests {
             settings.load().unwrap(),
             Arc::new(Monitor::new(String::new())),
         );
-        let (current, _sink) = watch::channel(Producer::new(&properties, &monitor).unwrap());
+        let (current, _sink) = watch::channel(Producer::new(properties, &monitor).unwrap());
         let supervisor = Supervisor {
             current,
             settings,
-            properties,
             monitor: monitor.clone(),
         };
         assert!(*monitor.readiness.borrow());

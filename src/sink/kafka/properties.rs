@@ -44,6 +44,17 @@ const DEFAULTS: [(&str, &str); 8] = [
     ("socket.keepalive.enable", "true"),
 ];
 
+const GAPLESS: [(&str, &str); 3] = [
+    ("enable.gapless.guarantee", "true"),
+    // The guarantee does not cover a record that expires, so the sink closes the producer instead.
+    ("message.timeout.ms", "0"),
+    ("statistics.interval.ms", "0"),
+];
+
+/// A refused request is fatal for a gapless producer, so its requests stay below the limit of most
+/// topics.
+const GAPLESS_BATCH_BYTES: usize = 128 << 10;
+
 impl KafkaConfig {
     /// Validates everything but the files.
     pub(super) fn validate(&self) -> Result<()> {
@@ -119,6 +130,15 @@ impl KafkaConfig {
         }
         Ok(properties)
     }
+}
+
+/// Returns the properties of the producer for runs.
+pub(super) fn to_gapless(properties: &Properties) -> Properties {
+    let mut properties = properties.clone();
+    properties.extend(GAPLESS.map(|(name, value)| (name.into(), value.into())));
+    let batch_bytes = properties.entry("batch.size".into());
+    batch_bytes.or_insert(GAPLESS_BATCH_BYTES.to_string());
+    properties
 }
 
 /// Creates a client. Blocks, and so does dropping the client.

@@ -44,11 +44,11 @@ impl Envelope {
         headers.insert(NATS_MESSAGE_ID, message_id(message, &fields, nonce));
         for (name, mut value) in fields {
             if self.is_cloud_events && name.starts_with(CLOUD_EVENTS_PREFIX) {
-                value = utf8_percent_encode(&value, ATTRIBUTE).to_string();
+                value = utf8_percent_encode(&value, ATTRIBUTE).to_string().into();
             } else if value.contains(['\r', '\n']) {
-                value = value.replace('\r', "%0D").replace('\n', "%0A");
+                value = value.replace('\r', "%0D").replace('\n', "%0A").into();
             }
-            headers.insert(utf8_percent_encode(&name, NAME).to_string(), value);
+            headers.insert(utf8_percent_encode(&name, NAME).to_string(), &*value);
         }
         Ok(headers)
     }
@@ -64,7 +64,7 @@ pub(super) fn is_directive(name: &str) -> bool {
 ///
 /// Row ids repeat after a failover or truncation, and across databases, and two sinks may render
 /// one row differently. The hash therefore covers the row's stamp and everything that is sent.
-fn message_id(message: &Message, headers: &[(String, String)], nonce: Option<u64>) -> String {
+fn message_id(message: &Message, headers: &[broker::Header<'_>], nonce: Option<u64>) -> String {
     let mut hash = Context::new(&SHA256);
     let mut add = |field: &[u8]| {
         hash.update(&(field.len() as u64).to_be_bytes());

@@ -12,7 +12,7 @@ use test_support::{
 
 use super::*;
 use crate::store::{
-    ConnectOptions, DatabaseRef, StoreRef, any_rows, connect::connect, database::Purpose,
+    ConnectOptions, DatabaseRef, ReadLimit, StoreRef, any_rows, connect::connect, database::Purpose,
 };
 
 #[derive(Clone)]
@@ -273,7 +273,14 @@ impl Fixture {
 
     /// Returns the sorted ids of the new rows that are due.
     pub(super) async fn due(&self) -> Vec<String> {
-        sorted(drain(self.store.find_due(&all_lanes(), None, 300).await).await)
+        sorted(
+            drain(
+                self.store
+                    .find_due(&all_lanes(), None, ReadLimit::rows(300))
+                    .await,
+            )
+            .await,
+        )
     }
 
     /// Returns the ids that match `filter`, and checks the order of each stream.

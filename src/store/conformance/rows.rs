@@ -5,7 +5,7 @@ use crate::{
     model::retention::Retention,
     settings::Settings,
     store::{
-        RelayRole, RemainingRoutes, SampledContents,
+        ReadLimit, RelayRole, RemainingRoutes, SampledContents,
         check::DriftKind,
         feed::{Insert, InsertFeed, OutboxSet},
     },
@@ -127,8 +127,14 @@ async fn similar_ids_and_keys_stay_distinct() {
             row.sequence.clone().map(|it| (it.key, it.number)),
             Some((name.into(), 1))
         );
-        let next =
-            async || drain(store.find_sequenced("a", &["*"], &[name.into()], 10).await).await;
+        let next = async || {
+            drain(
+                store
+                    .find_sequenced("a", &["*"], &[name.into()], 0, 10)
+                    .await,
+            )
+            .await
+        };
         assert_eq!(next().await, [name]);
         fixture.complete(&[name], "a", DeliveryUpdate::Parked).await;
         assert_eq!(next().await, [name]);
@@ -153,7 +159,7 @@ async fn scans_page_through_equal_times() {
 
     fixture.complete(&ids, "a", dead("400")).await;
     let rows = store
-        .find_due_for_sink("b", &["*"], Order::None, PAST, &[0], 300)
+        .find_due_for_sink("b", &["*"], Order::None, PAST, &[0], ReadLimit::rows(300))
         .await;
     assert_eq!(sorted(drain(rows).await), ids);
     let filter = Filter {
@@ -228,7 +234,7 @@ async fn sequenced_rows_have_no_gap_while_they_are_routed() {
         loop {
             let rows = fixture
                 .store
-                .find_sequenced("a", &["*"], &["k".into()], 100)
+                .find_sequenced("a", &["*"], &["k".into()], 0, 100)
                 .await;
             assert_eq!(drain(rows).await, ids);
         }
@@ -252,7 +258,11 @@ async fn batches_are_bounded_in_bytes() {
             .await;
     }
     let (mut cursor, mut read) = (
-        fixture.store.find_due(&[0], None, 100).await.unwrap(),
+        fixture
+            .store
+            .find_due(&[0], None, ReadLimit::rows(100))
+            .await
+            .unwrap(),
         Vec::new(),
     );
     while let Some(mut batch) = cursor.next_batch().await.unwrap() {
@@ -274,7 +284,11 @@ async fn batches_are_bounded_in_bytes() {
 async fn poll_reads_lazily_and_ends_while_rows_arrive() {
     let fixture = Fixture::new().await;
     let ids = fixture.fill(20).await;
-    let mut cursor = fixture.store.find_due(&[0], None, 2).await.unwrap();
+    let mut cursor = fixture
+        .store
+        .find_due(&[0], None, ReadLimit::rows(2))
+        .await
+        .unwrap();
     assert_eq!(
         cursor.next_batch().await.unwrap().unwrap().rows().count(),
         2
@@ -305,7 +319,7 @@ async fn late_commit_is_invisible_and_then_found() {
     let position = backlog_cursor(&fixture, "a").await;
     let mut ordered = cursor.feed(position, feed_options(&[route("a")], 10));
     let mut inserts = store.watch().await.unwrap();
-    let recent = async || drain(store.find_recent(&[0], 10).await).await;
+    let recent = async || drain(store.find_recent(&[0], ReadLimit::rows(10)).await).await;
     let mut receive = async |id: &str| {
         assert_eq!(recent().await, [id]);
         assert_eq!(fixture.due().await, [id]);

@@ -11,7 +11,7 @@ use crate::{
         row::{EventKind, Row},
         transition::{DeadDelivery, PendingDelivery, UpdateGroup, apply::RowState},
     },
-    store::RemainingRoutes,
+    store::{ReadLimit, RemainingRoutes},
 };
 
 const SEEDS: u64 = 3;
@@ -275,7 +275,7 @@ impl Model {
             is_due(state) && lanes.contains(&row.lane) && until.is_none_or(|it| row.pending <= it)
         });
         assert_eq!(
-            sorted(drain(store.find_due(&lanes, until, 8).await).await),
+            sorted(drain(store.find_due(&lanes, until, ReadLimit::rows(8)).await).await),
             expected
         );
         assert_eq!(list_due(store).await, self.ids(|_, state| is_due(state)));
@@ -293,7 +293,8 @@ impl Model {
             };
             let expected =
                 self.ids(|row, state| lanes.contains(&row.lane) && has_delivery(state, is_polled));
-            let rows = store.find_due_for_sink(sink, &labels, order, now, &lanes, 8);
+            let rows =
+                store.find_due_for_sink(sink, &labels, order, now, &lanes, ReadLimit::rows(8));
             assert_eq!(
                 distinct(drain(rows.await).await),
                 expected,
@@ -367,7 +368,7 @@ impl Model {
                 .map(|(_, row, _)| row.id.to_string()),
         );
         assert_eq!(
-            drain(store.find_sequenced(sink, &labels, &keys, limit).await).await,
+            drain(store.find_sequenced(sink, &labels, &keys, 0, limit).await).await,
             expected
         );
 

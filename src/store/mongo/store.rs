@@ -27,7 +27,7 @@ use crate::{
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
     store::{
-        RowClass, RowCursor, Store, StoredId,
+        ReadLimit, RowClass, RowCursor, Store, StoredId,
         feed::{InsertFeed, Position, ordered::OrderedRows},
     },
 };
@@ -58,7 +58,7 @@ impl Store for MongoStore {
         &self,
         lanes: &[u8],
         until: Option<i64>,
-        batch_size: u32,
+        limit: ReadLimit,
     ) -> Result<Box<dyn RowCursor>> {
         let until = match until {
             Some(until) => doc! { "$min": [server_now(), until] },
@@ -70,7 +70,7 @@ impl Store for MongoStore {
             "lane": lane_filter(lanes),
             "$expr": { "$lte": ["$pending", until] },
         };
-        self.poll(filter, ddl::DUE_INDEX, batch_size).await
+        self.poll(filter, ddl::DUE_INDEX, limit.rows).await
     }
 
     async fn find_due_for_sink(
@@ -80,7 +80,7 @@ impl Store for MongoStore {
         order: Order,
         now: i64,
         lanes: &[u8],
-        batch_size: u32,
+        limit: ReadLimit,
     ) -> Result<Box<dyn RowCursor>> {
         let mut delivery = doc! { "sink": sink, "label": { "$in": labels } };
         // MongoDB 8.0 derives no index bounds from `$not: { $gt: now }` inside `$elemMatch`.
@@ -94,7 +94,7 @@ impl Store for MongoStore {
             "lane": lane_filter(lanes),
             "deliveries": { "$elemMatch": delivery },
         };
-        self.poll(filter, ddl::DELIVERIES_INDEX, batch_size).await
+        self.poll(filter, ddl::DELIVERIES_INDEX, limit.rows).await
     }
 
     async fn scan(&self, class: RowClass<'_>) -> Result<Box<dyn RowCursor>> {
@@ -163,9 +163,10 @@ impl Store for MongoStore {
         sink: &str,
         labels: &[&str],
         keys: &[Arc<str>],
+        after: i64,
         limit: u32,
     ) -> Result<Box<dyn RowCursor>> {
-        Self::find_sequenced(self, sink, labels, keys, limit).await
+        Self::find_sequenced(self, sink, labels, keys, after, limit).await
     }
 
     async fn scan_keys(

@@ -24,7 +24,7 @@ use crate::{
     error::{Error, Result},
     model::{route::RouteId, row::Date},
     store::{
-        StoredId, any_rows,
+        ReadLimit, StoredId, any_rows,
         inspect::{
             Coverage, FailureStats, Filter, Inspector, MAX_UNREADABLE, RowDescription, RowMatch,
             RowSummary, SAMPLE_ROWS, ScanDepth, StateFilter, UnreadableReport, cause,
@@ -68,11 +68,15 @@ impl Inspector for Table {
     }
 
     async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
-        let routes = self.outstanding_routes().await?.into_iter();
-        let outstanding = routes.map(|route| (false, self.scan_route(&route.sink, &route.label)));
+        let mut scans = Vec::new();
+        for route in self.outstanding_routes().await? {
+            let scan = self.scan_route(&route.sink, &route.label);
+            scans.push((false, self.marked_routed(scan).await?));
+        }
+        scans.push((true, self.marked(self.scan_dead(None)).await?));
         let [name, id] = ["name", "event_id"].map(|column| self.lookup(column, "TRUE"));
         let (mut failures, mut seen) = (Vec::new(), HashSet::new());
-        for (is_dead, scan) in Vec::from_iter(outstanding.chain([(true, self.scan_dead(None))])) {
+        for (is_dead, scan) in scans {
             let sql = format!(
                 "SELECT sink, error, attempts, dead_at, {name}, {id} FROM ({}) {} WHERE error IS NOT NULL",
                 scan.select("sink, error, attempts, dead_at, row_id", max_rows),
@@ -114,8 +118,12 @@ impl Inspector for Table {
         };
         let mut is_complete = true;
         for &state in states {
-            let rows = self.read([self.marked_state(state).await?], Projection::Full);
-            let (mut rows, mut scanned) = (rows.batch_size(SAMPLE_ROWS), 0);
+            let scan = match depth {
+                ScanDepth::Sample => self.marked_state(state).await?,
+                ScanDepth::Full { .. } => self.scan_state(state),
+            };
+            let rows = self.read([scan], Projection::Full);
+            let (mut rows, mut scanned) = (rows.limit(ReadLimit::rows(SAMPLE_ROWS)), 0);
             while scanned < limit
                 && let Some(batch) = rows.next().await?
             {

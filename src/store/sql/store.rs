@@ -29,7 +29,7 @@ use crate::{
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
     store::{
-        RowClass, RowCursor, Store, StoredId,
+        ReadLimit, RowClass, RowCursor, Store, StoredId,
         feed::{InsertFeed, Position, ordered::OrderedRows},
     },
 };
@@ -38,19 +38,19 @@ use crate::{
 const KEY_PAGE_SIZE: usize = 100;
 
 impl Table {
-    /// Returns a query for `columns` of the numbered deliveries whose key meets `condition`.
+    /// Returns a query for `columns` of the numbered deliveries that meet `condition`.
     fn select_sequenced(
         &self,
         columns: &str,
+        source: &str,
         sink: &str,
         labels: &[&str],
         condition: &str,
         params: &mut Params,
     ) -> String {
         format!(
-            "SELECT msg_key, seq, {columns} FROM {} WHERE seq IS NOT NULL AND sink = {} \
-             AND msg_key {condition} AND label IN ({}) AND {} ORDER BY msg_key, seq",
-            self.dialect().indexed(&self.deliveries(), "by_key"),
+            "SELECT msg_key, seq, {columns} FROM {source} WHERE seq IS NOT NULL AND sink = {} \
+             AND {condition} AND label IN ({}) AND {} ORDER BY msg_key, seq",
             params.bind(sink),
             params.bind_all(labels),
             self.is_live(),
@@ -100,7 +100,7 @@ impl Store for Table {
         &self,
         lanes: &[u8],
         until: Option<i64>,
-        batch_size: u32,
+        limit: ReadLimit,
     ) -> Result<Box<dyn RowCursor>> {
         let mut tail = self.tail.lock().await;
         if tail.is_none() {
@@ -116,22 +116,20 @@ impl Store for Table {
             .await?
             .and_time("<=", until)
             .and(in_lanes(lanes));
-        let rows = self.read([scan], Projection::Full).batch_size(batch_size);
+        let rows = self.read([scan], Projection::Full).limit(limit).inline();
         Ok(Box::new(rows.matching(format!(
             "state + 0 = {NEW} AND pending + 0 <= {until}"
         ))))
     }
 
-    async fn find_recent(&self, lanes: &[u8], batch_size: u32) -> Result<Box<dyn RowCursor>> {
+    async fn find_recent(&self, lanes: &[u8], limit: ReadLimit) -> Result<Box<dyn RowCursor>> {
         let mut tail = self.tail.lock().await;
         if let Some(tail) = &mut *tail {
             let entries = inserts::poll(self, tail).await?;
             self.record_activity(!entries.is_empty());
             if entries.len() < tail::PAGE_SIZE {
                 let (now, lanes) = (self.dialect().now(), in_lanes(lanes));
-                let rows = self
-                    .read_entries(entries, Projection::Full)
-                    .batch_size(batch_size);
+                let rows = self.read_entries(entries, Projection::Full).limit(limit);
                 return Ok(Box::new(rows.matching(format!(
                     "state + 0 = {NEW} AND pending + 0 <= {now} AND {lanes}"
                 ))));
@@ -140,7 +138,7 @@ impl Store for Table {
         // A full poll is the faster way to catch up.
         *tail = None;
         drop(tail);
-        self.find_due(lanes, None, batch_size).await
+        self.find_due(lanes, None, limit).await
     }
 
     async fn find_due_for_sink(
@@ -150,7 +148,7 @@ impl Store for Table {
         order: Order,
         now: i64,
         lanes: &[u8],
-        batch_size: u32,
+        limit: ReadLimit,
     ) -> Result<Box<dyn RowCursor>> {
         let earliest = if order.is_due(None, now) {
             UNSCHEDULED
@@ -176,7 +174,7 @@ impl Store for Table {
                 scans.push(route.starting_at(PARKED));
             }
         }
-        let rows = self.read(scans, Projection::Full).batch_size(batch_size);
+        let rows = self.read(scans, Projection::Full).limit(limit);
         let rows = rows.side_by_side(params);
         Ok(Box::new(rows.matching(format!("state + 0 = {PARTIAL}"))))
     }
@@ -202,17 +200,19 @@ impl Store for Table {
         sink: &str,
         labels: &[&str],
         keys: &[Arc<str>],
+        after: i64,
         limit: u32,
     ) -> Result<Box<dyn RowCursor>> {
         let (mut params, labels) = (Params::default(), named(labels));
-        let keys = format!("IN ({})", params.bind_all(keys));
+        let keys = format!("msg_key IN ({}) AND seq > {after}", params.bind_all(keys));
+        let source = self.dialect().indexed(&self.deliveries(), "by_key");
         let columns = format!("row_id, {} AS bytes", self.lookup("size", "TRUE"));
         // A routed row has up to one entry per label.
         let sql = format!(
             "SELECT * FROM ({} LIMIT {}) routed UNION ALL SELECT * FROM (\
              SELECT msg_key, seq, id, size AS bytes FROM {} WHERE state = {NEW} AND seq > 0 \
-             AND msg_key {keys} AND not_before + 0 IS NULL ORDER BY msg_key, seq LIMIT {limit}) unrouted",
-            self.select_sequenced(&columns, sink, &labels, &keys, &mut params),
+             AND {keys} AND not_before + 0 IS NULL ORDER BY msg_key, seq LIMIT {limit}) unrouted",
+            self.select_sequenced(&columns, &source, sink, &labels, &keys, &mut params),
             limit as usize * labels.len(),
             self.dialect().indexed(&self.name, "by_key"),
         );
@@ -244,15 +244,10 @@ impl Store for Table {
         after: &str,
     ) -> Result<Vec<(Sequence, Option<u8>)>> {
         let (source, mut params) = (self.marked_deliveries("by_key").await?, Params::default());
-        let sql = format!(
-            "SELECT msg_key, seq, {} FROM {source} WHERE seq IS NOT NULL AND sink = {} \
-             AND msg_key > {} AND label IN ({}) AND {} ORDER BY msg_key, seq LIMIT {KEY_PAGE_SIZE}",
-            self.lookup("lane", "TRUE"),
-            params.bind(sink),
-            params.bind(after),
-            params.bind_all(labels),
-            self.is_live(),
-        );
+        let after = format!("msg_key > {}", params.bind(after));
+        let lane = self.lookup("lane", "TRUE");
+        let sql = self.select_sequenced(&lane, &source, sink, labels, &after, &mut params);
+        let sql = format!("{sql} LIMIT {KEY_PAGE_SIZE}");
         let records = self
             .poll("scanning for waiting keys", &sql, &params)
             .await?;

@@ -55,8 +55,10 @@ mod tests {
             sink.deduplicated.increment(1);
             sink.record_completed(2);
             sink.malformed.increment(1);
-            let _guard = sink.track_in_flight();
-            drop((sink.track_in_flight(), sink.time_poll()));
+            let (mut kept, mut dropped) = (sink.track_in_flight(), sink.track_in_flight());
+            kept.resize(1);
+            dropped.resize(3);
+            drop((dropped, sink.time_poll()));
             sink.unassigned.increment(1);
             sink.set_lanes(128);
             sink.retried.increment(1);

@@ -31,14 +31,15 @@ pub(super) async fn proxied() -> (Library, Proxy, TestConsumer) {
 #[store_test(mongodb, sql)]
 #[ignore = "needs RabbitMQ"]
 async fn failing_batch_does_not_block_later_rows() {
-    let fixture = library(&[]).await.with_broker().await;
+    let mut fixture = library(&[]).await.with_broker().await;
     let good = fixture.consumer("good").await;
     // The relay's fanout declaration conflicts with this topic exchange and fails.
     let admin = BrokerAdmin::connect(fixture.amqp()).await;
     admin
         .declare_exchange(&fixture.exchange("bad"), ExchangeKind::Topic)
         .await;
-    let failing = u64::from(fixture.settings.batch) * 5;
+    fixture.settings.batch = Some(200);
+    let failing = 200 * 5;
     let bad = |index| {
         with(
             event("bad", 1),
@@ -197,7 +198,7 @@ async fn rows_written_after_shutdown_are_due_immediately() {
 #[ignore = "needs RabbitMQ"]
 async fn backlog_drains_in_one_poll() {
     let mut fixture = library(&[]).await.with_broker().await.with_long_lease();
-    fixture.settings.batch = 50;
+    fixture.settings.batch = Some(50);
     fixture.settings.interval = Duration::from_secs(60);
     let rows = 5_000;
     seed(&fixture, rows).await;

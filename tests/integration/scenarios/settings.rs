@@ -72,7 +72,7 @@ fn set_defer(w: &mut TestWorld) {
 
 #[given(regex = r"^a batch size of (\d+) rows$")]
 fn set_batch(w: &mut TestWorld, rows: u32) {
-    w.settings.batch = rows;
+    w.settings.batch = Some(rows);
 }
 
 #[given(regex = r"^a retention of (\w+ s|forever)$")]

@@ -184,7 +184,7 @@ async fn poll_skips_backlog_of_throttled_sink() {
 #[store_test(mongodb, sql)]
 async fn hanging_sink_does_not_block_recovering_sink() {
     let mut fixture = library(&["hung", "back"]).await;
-    fixture.settings.max_in_flight = 4;
+    fixture.settings.max_in_flight = Some(4);
     fixture.settings.interval = Duration::from_secs(3600);
     seed(&fixture, [0; 50]).await;
     let (hung, delivered) = (Arc::<Notify>::default(), Arc::<AtomicUsize>::default());

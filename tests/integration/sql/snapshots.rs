@@ -19,7 +19,9 @@ const BUFFERS: &str = "(shared_blks_hit + shared_blks_read)";
 /// The binary's queries of the outbox and its deliveries.
 const QUERIES: &str = r#"pg_stat_statements WHERE query ~ 'FROM ("outbox"|"?outbox_deliveries)'"#;
 
-/// Surveys, and the reads of an ordered sink, may pass dead entries if they do so rarely.
+const IS_MARKED: &str = "query LIKE '%unnest%'";
+
+/// A survey that has no mark, and the reads of an ordered sink, may pass dead entries now and then.
 const IS_SURVEY: &str = "query LIKE '%pg_index%'";
 const IS_ORDERED: &str = "query LIKE '%AS stamp%'";
 
@@ -89,7 +91,7 @@ async fn observe_idle(fixture: &Fixture) {
 async fn assert_cheap(fixture: &Fixture) {
     let sql = format!(
         "SELECT {BUFFERS} / calls || ' buffers: ' || query FROM {QUERIES} \
-         AND NOT ({IS_SURVEY} OR {IS_ORDERED}) AND {BUFFERS} > calls * {MAX_BUFFERS}"
+         AND NOT ({IS_SURVEY} AND NOT {IS_MARKED} OR {IS_ORDERED}) AND {BUFFERS} > calls * {MAX_BUFFERS}"
     );
     let query = sqlx::query_scalar(AssertSqlSafe(sql));
     let costly: Vec<String> = query.fetch_all(&fixture.sql().pool).await.unwrap();
@@ -109,6 +111,7 @@ async fn idle_polls_and_status_skip_dead_entries() {
     }
     observe_idle(&fixture).await;
     assert_cheap(&fixture).await;
+    assert!(calls(&fixture, &format!("{IS_SURVEY} AND {IS_MARKED}")).await > 0);
     let expiry_polls = calls(&fixture, "query LIKE '%SELECT id FROM%done_at < (%'").await;
     assert!(calls(&fixture, IS_ORDERED).await <= expiry_polls);
     assert!(sidecar.stop().await.success());
@@ -146,6 +149,7 @@ async fn rows_behind_the_mark_are_delivered_in_order() {
     let _sidecar = fixture.start();
     fixture.wait_finished().await;
 
+    assert!(calls(&fixture, IS_MARKED).await > 0, "no mark is in use");
     late.commit().await.unwrap();
     let next = insert_old("next").replace("1000", &now_millis().to_string());
     fixture.execute(&next).await;

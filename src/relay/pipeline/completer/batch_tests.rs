@@ -49,14 +49,12 @@ async fn full_batch_does_not_linger() {
 async fn waiting_sender_ends_the_batch() {
     let mut batch = Batch::default();
     for id in ["a", "b"] {
-        let mut last = awaited(delivered(id));
-        last.ends_batch = true;
-        batch.push_ready(last);
+        batch.push_ready(awaited(delivered(id)));
     }
     batch.push_ready(delivered("c"));
     assert!(batch.is_awaited);
     assert_eq!(take(&mut batch), Some(3));
-    assert!(!batch.is_awaited && !batch.has_ended);
+    assert!(!batch.is_awaited);
 }
 
 #[tokio::test(start_paused = true)]

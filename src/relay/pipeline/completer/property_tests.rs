@@ -257,7 +257,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
             Mutation::NoTimeCheck => 0.6,
             Mutation::None | Mutation::NoAttempts => 0.4,
         });
-        let claimed = in_flight.claim(
+        let claimed = in_flight.lock().claim(
             &row.to_ref(),
             &attempts,
             Source::Pump(&read),
@@ -277,7 +277,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
             completion.record(route, update);
         }
         if !claimed.is_empty() {
-            sender.send(completion).unwrap();
+            sender.send(vec![completion]).unwrap();
         }
     }
     drained.cancel();

@@ -5,6 +5,8 @@ use futures::FutureExt;
 use mongodb::Collection;
 use test_support::{TIMEOUT, event, eventually, row, shared_mongo, unique, with};
 
+use tokio::sync::oneshot;
+
 use super::*;
 use crate::{
     Error, RowId,
@@ -77,14 +79,20 @@ async fn completer(
 }
 
 /// Claims `rows` new rows and reports them as delivered.
-fn deliver(rows: usize, in_flight: &Arc<InFlight>, sender: &mpsc::UnboundedSender<Completion>) {
+fn deliver(
+    rows: usize,
+    in_flight: &Arc<InFlight>,
+    sender: &mpsc::UnboundedSender<Vec<Completion>>,
+) {
     let attempts = Attempts::first(RouteSet::single(0));
     for _ in 0..rows {
         let (row, read) = (RowRef::any(RowId::new()), in_flight.begin_read());
-        in_flight.claim(&row, &attempts, Source::Pump(&read), true, |free| free);
+        in_flight
+            .lock()
+            .claim(&row, &attempts, Source::Pump(&read), true, |free| free);
         let mut completion = Completion::new(&row, attempts.clone());
         completion.record(0, Some(DeliveryUpdate::Delivered));
-        sender.send(completion).unwrap();
+        sender.send(vec![completion]).unwrap();
     }
 }
 
@@ -164,10 +172,12 @@ async fn stream_update_keeps_pump_claim() {
     );
     let claim = || {
         let read = in_flight.begin_read();
-        in_flight.claim(&row, &attempts, Source::Pump(&read), true, |free| free)
+        in_flight
+            .lock()
+            .claim(&row, &attempts, Source::Pump(&read), true, |free| free)
     };
 
-    let (ack, mut acked) = oneshot::channel();
+    let (ack, mut acked) = Ack::new(1);
     let mut postponed = Completion::new(&row, attempts.clone());
     let update = DeliveryUpdate::Postponed {
         attempt: Default::default(),
@@ -176,13 +186,13 @@ async fn stream_update_keeps_pump_claim() {
     };
     postponed.record(0, Some(update));
     postponed.ack = Some(ack);
-    sender.send(postponed).unwrap();
+    sender.send(vec![postponed]).unwrap();
     let first_update = updates.recv().await.unwrap();
 
     assert_eq!(claim(), attempts.routes);
     let mut delivered = Completion::new(&row, attempts.clone());
     delivered.record(0, Some(DeliveryUpdate::Delivered));
-    sender.send(delivered).unwrap();
+    sender.send(vec![delivered]).unwrap();
     in_flight.wait_until(|counts| counts.unwritten == 1).await;
 
     // The stream's update is retried if its registry snapshot expires, so release every attempt.
@@ -230,6 +240,39 @@ fn completions_of_one_id_are_written_in_sequence() {
     let ids = |round: &Vec<&Completion>| round.iter().map(|it| it.row.to_string()).collect();
     let rounds: Vec<String> = rounds(&completions).iter().map(ids).collect();
     assert_eq!(rounds, ["abc", "ab", "a"]);
+}
+
+#[test]
+fn run_is_never_written_ahead_of_its_start() {
+    let new = |id: usize, ack: Option<&Ack>| {
+        let mut completion = completion(&id.to_string(), &[]);
+        completion.ack = ack.cloned();
+        completion
+    };
+    let (run, _) = Ack::new(BATCH_SIZE + 1);
+    // The row 0 has an earlier completion, which moves it to the second round.
+    let rows = (0..=BATCH_SIZE).map(|id| new(id, Some(&run)));
+    let completions = Vec::from_iter([new(0, None)].into_iter().chain(rows));
+    let sizes = |round: &Vec<&Completion>| Vec::from_iter(chunks(round).map(<[_]>::len));
+    let rounds = Vec::from_iter(rounds(&completions).iter().map(sizes));
+    assert_eq!(rounds, [[1], [BATCH_SIZE + 1]]);
+}
+
+#[tokio::test]
+#[ignore = "needs MongoDB"]
+async fn cheap_update_finishes_only_the_start_of_a_run() {
+    let ((completer, _), (run, _)) = (completer(|store| store).await, Ack::new(3));
+    let snapshot = completer.registry.snapshot();
+    let registry = snapshot.registered_routes(completer.store.outbox(), &completer.routes);
+    let routes = (0..completer.routes.list.len()).map(|it| (it, DeliveryUpdate::Delivered));
+    let routes = Vec::from_iter(routes);
+    let rows = ["a", "b", "c"].map(|id| {
+        let mut completion = completion(id, &routes);
+        (completion.ack, completion.outcome.is_routed) = (Some(run.clone()), id == "b");
+        completion
+    });
+    let (finished, others) = completer.group(&rows.each_ref(), RouteSet::all(), &registry);
+    assert_eq!([finished[0].rows.len(), others[0].rows.len()], [1, 2]);
 }
 
 /// Marks the first route of row `x` as delivered.
@@ -339,10 +382,10 @@ async fn rejected_row_blocks_no_other_and_completes_once_it_is_allowed() {
     );
     let (sender, receiver) = mpsc::unbounded_channel();
     let [a, mut b, c, d] = ["a", "b", "c", "d"].map(|id| {
-        let (ack, acked) = oneshot::channel();
+        let (ack, acked) = Ack::new(1);
         let mut completion = completion(id, &[(1, DeliveryUpdate::Delivered)]);
         completion.ack = Some(ack);
-        sender.send(completion).unwrap();
+        sender.send(vec![completion]).unwrap();
         acked
     });
     let task = tokio::spawn(completer.run(receiver, CancellationToken::new()));
@@ -446,7 +489,7 @@ async fn unattempted_route_wakes_the_pump_before_and_after_the_update() {
     let (completer, in_flight) = completer(|store| store).await;
     let mut partial = completion("x", &[(0, DeliveryUpdate::Delivered)]);
     partial.attempts.routes.insert(1);
-    in_flight.claim(
+    in_flight.lock().claim(
         &partial.row,
         &partial.attempts,
         Source::Commit,
@@ -455,7 +498,7 @@ async fn unattempted_route_wakes_the_pump_before_and_after_the_update() {
     );
     let (mut batch, mut wakeups) = (Batch::default(), completer.timer.wakeups.subscribe());
 
-    completer.enqueue(&mut batch, partial);
+    completer.enqueue(&mut batch, [partial]);
     assert!(wakeups.borrow_and_update().has_changed());
     completer.write(batch.ready).await;
     assert!(wakeups.borrow_and_update().has_changed());

@@ -254,8 +254,13 @@ impl Partition {
         if let Some((reason, delay)) = requested_delay(outcomes) {
             return Signal::Outage(reason, Some(delay));
         }
-        let (mut signal, mut is_blocked) = (Signal::None, false);
+        let (mut signal, mut is_blocked, mut failed_run) = (Signal::None, false, None);
         for (message, outcome) in batch.iter().zip(outcomes) {
+            // What follows a failure within a run says nothing about the destination.
+            if message.run_key().is_some() && message.run_key() == failed_run {
+                continue;
+            }
+            failed_run = message.run_key().filter(|_| outcome.error().is_some());
             match outcome {
                 Outcome::Delivered | Outcome::Unroutable => {
                     let message = hash(message);

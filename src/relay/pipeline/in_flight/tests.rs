@@ -39,12 +39,16 @@ fn single(route: usize, attempts: u32) -> Attempts {
 /// Claims the free routes through a new read.
 fn claim(in_flight: &Arc<InFlight>, name: &str, attempts: &Attempts) -> RouteSet {
     let read = in_flight.begin_read();
-    in_flight.claim(&id(name), attempts, Source::Pump(&read), true, |free| free)
+    in_flight
+        .lock()
+        .claim(&id(name), attempts, Source::Pump(&read), true, |free| free)
 }
 
 fn complete(in_flight: &InFlight, name: &str, attempts: &Attempts) {
     let row = id(name);
-    in_flight.mark_sent(&row, attempts.routes, RouteSet::default());
+    in_flight
+        .lock()
+        .mark_sent(&row, attempts.routes, RouteSet::default());
     in_flight.mark_written(
         [(&row, attempts.routes, attempts)].into_iter(),
         &HashSet::new(),
@@ -58,14 +62,18 @@ fn route_is_claimed_only_once() {
     assert_eq!(claim(&in_flight, "a", &attempts), both_routes());
     assert!(claim(&in_flight, "a", &attempts).is_empty());
     let first = single(FIRST, 0);
-    assert!(!in_flight.mark_sent(&id("a"), first.routes, RouteSet::default()));
+    assert!(
+        !in_flight
+            .lock()
+            .mark_sent(&id("a"), first.routes, RouteSet::default())
+    );
     assert!(
         claim(&in_flight, "a", &attempts).is_empty(),
         "outcome not written yet"
     );
     let second = single(SECOND, 0).routes;
     assert!(
-        in_flight.mark_sent(&id("a"), second, second),
+        in_flight.lock().mark_sent(&id("a"), second, second),
         "no route is still being sent"
     );
     assert_eq!(
@@ -82,17 +90,25 @@ fn stale_read_cannot_reclaim_written_row() {
     let early_read = in_flight.begin_read();
     claim(&in_flight, "a", &first);
     complete(&in_flight, "a", &first);
-    let claim_from = |source| in_flight.claim(&id("a"), &first, source, true, |free| free);
+    let claim_from = |source| {
+        in_flight
+            .lock()
+            .claim(&id("a"), &first, source, true, |free| free)
+    };
     assert!(claim_from(Source::Pump(&early_read)).is_empty());
     // A later attempt of the same route can be claimed.
     let retry = single(FIRST, 1);
     assert_eq!(
-        in_flight.claim(&id("a"), &retry, Source::Pump(&early_read), true, |free| {
-            free
-        }),
+        in_flight
+            .lock()
+            .claim(&id("a"), &retry, Source::Pump(&early_read), true, |free| {
+                free
+            }),
         retry.routes
     );
-    in_flight.mark_sent(&id("a"), retry.routes, retry.routes);
+    in_flight
+        .lock()
+        .mark_sent(&id("a"), retry.routes, retry.routes);
     drop(early_read);
     assert!(
         lock(&in_flight.state).rows.is_empty(),
@@ -109,9 +125,12 @@ fn slow_read_is_invalidated() {
         complete(&in_flight, &name.to_string(), &first);
     }
     assert!(!slow_read.is_valid() && lock(&in_flight.state).rows.is_empty());
-    let claimed = in_flight.claim(&id("0"), &first, Source::Pump(&slow_read), true, |free| {
-        free
-    });
+    let claimed =
+        in_flight
+            .lock()
+            .claim(&id("0"), &first, Source::Pump(&slow_read), true, |free| {
+                free
+            });
     assert!(claimed.is_empty());
     assert!(in_flight.begin_read().is_valid());
 }
@@ -120,8 +139,11 @@ fn slow_read_is_invalidated() {
 fn listener_skips_polled_rows_until_fence() {
     let in_flight = InFlight::new(10);
     let first = single(FIRST, 0);
-    let claim_streamed =
-        |name: &str| in_flight.claim(&id(name), &first, Source::Listener, true, |free| free);
+    let claim_streamed = |name: &str| {
+        in_flight
+            .lock()
+            .claim(&id(name), &first, Source::Listener, true, |free| free)
+    };
     assert!(claim_streamed("a").is_empty(), "no listener is open");
     in_flight.open_listener();
     claim(&in_flight, "a", &first);
@@ -149,7 +171,11 @@ fn lagging_listener_is_refused_until_next_fence() {
         claim(&in_flight, &name.to_string(), &first);
         complete(&in_flight, &name.to_string(), &first);
     }
-    let claim_streamed = || in_flight.claim(&id("0"), &first, Source::Listener, true, |free| free);
+    let claim_streamed = || {
+        in_flight
+            .lock()
+            .claim(&id("0"), &first, Source::Listener, true, |free| free)
+    };
     assert!(lock(&in_flight.state).rows.is_empty() && claim_streamed().is_empty());
     in_flight.clear_fence();
     assert!(claim_streamed().is_empty(), "fence predates the overflow");
@@ -166,13 +192,15 @@ fn listener_and_pump_have_separate_capacity() {
     let pump_ready = || in_flight.wait_capacity().now_or_never().is_some();
     in_flight.open_listener();
     for name in ["a", "b"] {
-        in_flight.claim(&id(name), &first, Source::Listener, true, |free| free);
-        in_flight.mark_sent(&id(name), first.routes, none);
+        in_flight
+            .lock()
+            .claim(&id(name), &first, Source::Listener, true, |free| free);
+        in_flight.lock().mark_sent(&id(name), first.routes, none);
     }
     assert!(!listener_ready() && pump_ready());
     for name in ["c", "d"] {
         claim(&in_flight, name, &first);
-        in_flight.mark_sent(&id(name), first.routes, none);
+        in_flight.lock().mark_sent(&id(name), first.routes, none);
     }
     assert!(!listener_ready() && !pump_ready());
     complete(&in_flight, "a", &first);
@@ -198,7 +226,9 @@ fn leased_rows_are_counted_separately() {
     let in_flight = InFlight::new(10);
     let first = single(FIRST, 0);
     claim(&in_flight, "a", &first);
-    in_flight.claim(&id("b"), &first, Source::Commit, false, |free| free);
+    in_flight
+        .lock()
+        .claim(&id("b"), &first, Source::Commit, false, |free| free);
     let counts = |routes| {
         let counts = in_flight.counts_for(routes);
         (
@@ -212,7 +242,9 @@ fn leased_rows_are_counted_separately() {
         (counts(first.routes), counts(other)),
         ((2, 1, 0), (0, 0, 0))
     );
-    in_flight.mark_sent(&id("a"), first.routes, RouteSet::default());
+    in_flight
+        .lock()
+        .mark_sent(&id("a"), first.routes, RouteSet::default());
     let batch = in_flight.track_ordered(other, 5);
     assert_eq!(
         (counts(first.routes), counts(other)),
@@ -224,7 +256,9 @@ fn leased_rows_are_counted_separately() {
         [(&id("a"), first.routes, &first)].into_iter(),
         &HashSet::new(),
     );
-    in_flight.mark_sent(&id("b"), first.routes, first.routes);
+    in_flight
+        .lock()
+        .mark_sent(&id("b"), first.routes, first.routes);
     assert_eq!(in_flight.counts(), Counts::default());
 }
 
@@ -238,7 +272,9 @@ fn flush_waits_only_for_rows_claimed_before_it() {
     assert!(flush.as_mut().now_or_never().is_none());
 
     claim(&in_flight, "later", &first);
-    in_flight.mark_sent(&id("a"), first.routes, RouteSet::default());
+    in_flight
+        .lock()
+        .mark_sent(&id("a"), first.routes, RouteSet::default());
     assert!(flush.as_mut().now_or_never().is_none(), "not written yet");
 
     complete(&in_flight, "a", &first);

@@ -1,55 +1,97 @@
-//! Decides which row of each key may be sent next. Performs no I/O.
+//! Decides which rows of each key may be sent next. Performs no I/O.
 //!
 //! ```text
-//!  offer ─► waiting ─► loading ─► ready ⇄ sending
-//!              ▲          │                  │
-//!              └──────────┴── more to load ──┘    otherwise the key is forgotten
+//!            ┌─ the row follows the key's last ─┐
+//!  offer ────┴─► waiting ─► loading ──────────► ready ⇄ sending ─► idle
+//!                   ▲                                      │
+//!                   └───────────── more to load ───────────┘
 //! ```
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     mem,
     sync::Arc,
+    time::Duration,
 };
 
-use crate::model::row::{RowRef, Sequence};
+use tokio::time::Instant;
+
+use crate::{
+    model::row::{RowRef, Sequence},
+    relay::pipeline::limit::WAIT_REFILL,
+};
+
+/// The number of active keys and rows to park at which offers are refused. As many idle keys are
+/// remembered, and as many polled rows.
+const MAX_KEYS: usize = 10_000;
 
 /// The most blocked keys that are remembered. Others only cost more lookups, and are not reported.
 const MAX_BLOCKED: usize = 1000;
 
+/// What a lookup may queue for a key whenever it runs. Anything more must fit in half of the
+/// budget, because rows behind a slow one stay in memory, and must leave room for other keys.
+pub(crate) const SHARE_ROWS: usize = 64;
+const SHARE_BYTES: usize = 64 << 10;
+
+/// The most runs that are queued for a key, if that is more than its share.
+const MAX_RUNS: usize = 4;
+
+/// How many rows a poll may run ahead of a key's lookups.
+const MAX_LEAD: usize = 32;
+
+/// How many polls pass over the rows of a slow key before they are parked. By then, reading a row
+/// again has cost about as much as updating it.
+pub(super) const MAX_PASSES: u8 = 8;
+
 /// The keys that may have outstanding rows. `T` is a row that is ready to be sent.
 pub(crate) struct Keys<T> {
     active: HashMap<Arc<str>, ActiveKey<T>>,
+    /// The keys that have finished recently, each with its [`last`](ActiveKey::last) number.
+    idle: HashMap<Arc<str>, Option<i64>>,
+    /// When a key was last forgotten. An earlier read may yield rows that it had finished.
+    forgotten_at: Option<Instant>,
     /// The keys that need a lookup, oldest first.
     waiting: VecDeque<Arc<str>>,
     /// The keys that the last lookup did not reach. They precede `waiting`, or they could starve.
     unreached: Vec<Arc<str>>,
-    /// The keys whose next row may be sent. Each sends one row per turn.
+    /// The keys whose next run may be sent. Each sends one run per turn.
     ready: VecDeque<Arc<str>>,
     blocked: BTreeMap<Arc<str>, BlockedKey>,
     /// Polled rows that have to wait, with their lanes.
     to_park: Vec<(u8, RowRef)>,
+    /// The number of rows that were taken from `to_park`, and are not parked yet.
+    parking: usize,
     /// The total length of the `polled` lists.
     polled: usize,
     /// The total size of the `queue`s.
     bytes: usize,
+    /// The size of the `queue`s at which lookups stop.
+    pub(crate) budget: usize,
+    max_run: usize,
+    max_wait: Duration,
+    /// Until when polls wait for a key that has no room, rather than pass over its rows. Each
+    /// finished row extends this, up to `max_wait` from now.
+    wait_until: Instant,
 }
 
 struct ActiveKey<T> {
     lane: u8,
     queue: VecDeque<Loaded<T>>,
-    /// What the last lookup returned. `None` while the key is waiting or loading.
-    extent: Option<Extent>,
-    /// The highest number offered since the last lookup began.
-    offered: i64,
-    /// The rows that were polled while it was unknown whether they have to wait.
-    polled: Vec<(i64, RowRef)>,
-}
-
-#[derive(Clone, Copy)]
-struct Extent {
-    last: i64,
+    /// The number up to which every row is finished, in flight or queued, if that is known.
+    last: Option<i64>,
+    /// Whether the key needs a lookup once its queue is empty.
     has_more: bool,
+    /// The mean size of a row, if the last lookup found more rows than it could queue.
+    row_bytes: Option<usize>,
+    /// The number after which the next lookup of a long key starts. The index retains the entries
+    /// of finished rows for a while, and each lookup would otherwise pass them all.
+    after: i64,
+    /// The length of the next run. It is 1 after a failure, and doubles with each success.
+    window: usize,
+    /// The polled rows that are left to a lookup, and are parked if the key is blocked.
+    polled: Vec<(i64, RowRef)>,
+    /// The number of the latest row that a poll has passed over, and how often that went back.
+    passed: (i64, u8),
 }
 
 struct BlockedKey {
@@ -61,7 +103,19 @@ struct BlockedKey {
 pub(crate) struct Loaded<T> {
     pub(crate) number: i64,
     pub(crate) bytes: usize,
+    /// Whether a delivery of the row has failed. No later row is queued until it is finished.
+    pub(crate) has_failed: bool,
     pub(crate) row: T,
+}
+
+/// A row that a source has yielded.
+pub(crate) struct Offer<'a, T> {
+    pub(crate) sequence: &'a Sequence,
+    pub(crate) lane: u8,
+    /// `None` if only a lookup can tell whether the row may be sent.
+    pub(crate) row: Option<Loaded<T>>,
+    /// If the row was polled: when that read began, and how to refer to the row.
+    pub(crate) poll: Option<(Instant, &'a dyn Fn() -> RowRef)>,
 }
 
 /// What a lookup found for one key.
@@ -77,59 +131,158 @@ pub(crate) enum Found<T> {
     Unreached,
 }
 
-impl<T> Default for Keys<T> {
-    fn default() -> Self {
+impl<T> Found<T> {
+    pub(crate) fn nothing() -> Self {
+        Self::Rows {
+            rows: Vec::new(),
+            has_more: false,
+        }
+    }
+}
+
+/// The keys of one lookup.
+pub(crate) struct Selection<G> {
+    pub(crate) group: G,
+    pub(crate) keys: Vec<Arc<str>>,
+    /// Set if the only key is known to be long: how many of its rows there is room for.
+    pub(crate) room: Option<usize>,
+    /// The number up to which the rows are known to be finished.
+    pub(crate) after: i64,
+}
+
+impl<T> ActiveKey<T> {
+    /// Returns `true` if another polled row may be left to a lookup, while all keys have `total`.
+    fn may_lead(&self, total: usize) -> bool {
+        self.polled.is_empty() || self.polled.len() < MAX_LEAD && total < MAX_KEYS
+    }
+
+    fn capacity(&self) -> usize {
+        SHARE_ROWS.max(self.window.saturating_mul(MAX_RUNS))
+    }
+}
+
+impl<T> Keys<T> {
+    pub(crate) fn new(max_run: usize, budget: usize, max_wait: Duration) -> Self {
         Self {
             active: HashMap::new(),
+            idle: HashMap::new(),
+            forgotten_at: None,
             waiting: VecDeque::new(),
             unreached: Vec::new(),
             ready: VecDeque::new(),
             blocked: BTreeMap::new(),
             to_park: Vec::new(),
+            parking: 0,
             polled: 0,
             bytes: 0,
+            budget,
+            max_run,
+            max_wait,
+            wait_until: Instant::now(),
         }
     }
-}
 
-impl<T> Keys<T> {
-    /// Notes that a row may be outstanding. Pass its id if it was polled, so that it can be parked.
-    pub(crate) fn offer(&mut self, sequence: &Sequence, lane: u8, polled: Option<&RowRef>) {
-        let (name, number) = (&sequence.key, sequence.number);
-        if !self.active.contains_key(name) {
-            if self.blocked.get(name).is_some_and(|it| it.number < number) {
-                return self.to_park.extend(polled.map(|id| (lane, id.clone())));
+    /// Returns `true` if more keys and rows to park may be held.
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.active.len() + self.to_park.len() + self.parking < MAX_KEYS
+    }
+
+    /// Returns `true` if a poll should offer its next row of the key `name` now.
+    pub(crate) fn is_ready(&self, name: &str) -> bool {
+        let is_open =
+            |key: &ActiveKey<T>| key.queue.len() < key.capacity() && key.may_lead(self.polled);
+        let has_room = self.has_room() && self.active.get(name).is_none_or(is_open);
+        self.has_capacity() && (has_room || self.wait_deadline().is_none())
+    }
+
+    /// Returns `None` if the keys progress too slowly for a poll to wait for them.
+    pub(crate) fn wait_deadline(&self) -> Option<Instant> {
+        Some(self.wait_until).filter(|&until| Instant::now() < until)
+    }
+
+    /// Returns `true` if an offered row no larger than a key's share fits.
+    fn has_room(&self) -> bool {
+        self.bytes + SHARE_BYTES <= self.budget / 2
+    }
+
+    /// Queues the row if it directly follows the last one of its key. Otherwise the key is looked
+    /// up.
+    pub(crate) fn offer(&mut self, offer: Offer<'_, T>) {
+        let Offer { lane, poll, .. } = offer;
+        let (name, number) = (&offer.sequence.key, offer.sequence.number);
+        let is_new = !self.active.contains_key(name);
+        let mut last = None;
+        if is_new {
+            let blocked = self.blocked.get(name).map(|it| it.number);
+            if blocked.is_some_and(|head| head < number) {
+                return self.to_park.extend(poll.map(|(_, id)| (lane, id())));
             }
-            self.waiting.push_back(name.clone());
+            // Nothing precedes the number 1, but a stale read may yield that row again.
+            let is_fresh = poll.is_some_and(|(read_at, _)| Some(read_at) > self.forgotten_at);
+            let start = (is_fresh && blocked.is_none()).then_some(0);
+            last = self.idle.remove(name).unwrap_or(start);
+            if self.active.is_empty() {
+                self.wait_until = Instant::now() + self.max_wait;
+            }
         }
         let key = self.active.entry(name.clone()).or_insert(ActiveKey {
             lane,
             queue: VecDeque::new(),
-            extent: None,
-            offered: 0,
+            last,
+            has_more: false,
+            row_bytes: None,
+            after: 0,
+            window: self.max_run,
             polled: Vec::new(),
+            passed: (0, 0),
         });
-        key.offered = key.offered.max(number);
-        match (polled, key.extent) {
-            (Some(id), None) => {
-                key.polled.push((number, id.clone()));
-                self.polled += 1;
-            }
-            (Some(id), Some(extent)) if extent.has_more && extent.last < number => {
-                self.to_park.push((lane, id.clone()));
-            }
-            _ => {}
+        let is_next = key.last == Some(number - 1) && key.queue.len() < key.capacity();
+        let fits = |row: &Loaded<T>| !row.has_failed && self.bytes + row.bytes <= self.budget / 2;
+        if let Some(row) = offer.row.filter(|row| is_next && fits(row)) {
+            (key.last, self.bytes) = (Some(number), self.bytes + row.bytes);
+            key.queue.push_back(row);
+            return self.ready.extend(is_new.then(|| name.clone()));
+        }
+        key.has_more = true;
+        if is_new {
+            key.last = None;
+            self.waiting.push_back(name.clone());
+        }
+        let Some((_, id)) = poll.filter(|_| key.last.is_none_or(|last| last < number)) else {
+            return;
+        };
+        if key.may_lead(self.polled) {
+            key.polled.push((number, id()));
+            self.polled += 1;
+            return;
+        }
+        let (previous, passes) = key.passed;
+        key.passed = (number, passes.saturating_add((number <= previous).into()));
+        if key.passed.1 >= MAX_PASSES {
+            self.to_park.push((lane, id()));
         }
     }
 
+    /// Makes a key look up its rows.
+    pub(crate) fn activate(&mut self, sequence: &Sequence, lane: u8) {
+        self.offer(Offer {
+            sequence,
+            lane,
+            row: None,
+            poll: None,
+        });
+    }
+
     /// Activates the blocked keys, whose first rows an operator may have deleted or discarded.
-    pub(crate) fn recheck_blocked(&mut self) {
+    /// Forgets the idle ones, whose numbers a restore may have reset.
+    pub(crate) fn recheck(&mut self) {
+        self.forget_idle();
         let heads = self.blocked.iter().map(|(key, blocked)| {
             let (key, number) = (key.clone(), blocked.number);
             (Sequence { key, number }, blocked.lane)
         });
         for (head, lane) in heads.collect::<Vec<_>>() {
-            self.offer(&head, lane, None);
+            self.activate(&head, lane);
         }
     }
 
@@ -137,17 +290,18 @@ impl<T> Keys<T> {
         self.blocked.clear();
     }
 
-    /// Takes up to `max` waiting keys of one group. Each must be passed to
-    /// [`loaded`](Self::loaded).
+    /// Takes a waiting key that is known to be long, or else up to `max` of one group. Each must be
+    /// passed to [`loaded`](Self::loaded).
     ///
     /// `group_of` returns the group of a lane, or `None` to forget the keys in it.
     pub(crate) fn start_lookup<G: PartialEq>(
         &mut self,
         max: usize,
         group_of: impl Fn(u8) -> Option<G>,
-    ) -> Option<(G, Vec<Arc<str>>)> {
-        let (mut selected, mut names) = (None, Vec::new());
-        while names.is_empty() && self.needs_lookup() {
+    ) -> Option<Selection<G>> {
+        let mut selection: Option<Selection<G>> = None;
+        let free = SHARE_BYTES.max((self.budget / 2).saturating_sub(self.bytes));
+        while selection.is_none() && self.needs_lookup() && self.bytes < self.budget {
             let mut candidates = mem::take(&mut self.unreached);
             if candidates.is_empty() {
                 candidates.extend(self.waiting.drain(..max.min(self.waiting.len())));
@@ -156,86 +310,149 @@ impl<T> Keys<T> {
                 let Some(key) = self.active.get_mut(&name) else {
                     continue;
                 };
-                let Some(group) = group_of(key.lane) else {
-                    self.blocked.remove(&name);
-                    self.forget(&name);
-                    continue;
-                };
-                if names.len() < max && selected.as_ref().is_none_or(|it| *it == group) {
-                    (selected, key.offered) = (Some(group), 0);
-                    names.push(name);
-                } else {
+                let room = key.row_bytes.map(|it| (free / it).clamp(1, key.capacity()));
+                let is_full =
+                    |it: &Selection<G>| it.keys.len() >= max || it.room.or(room).is_some();
+                if selection.as_ref().is_some_and(is_full) {
                     self.unreached.push(name);
+                    continue;
                 }
+                match (group_of(key.lane), &mut selection) {
+                    (None, _) => {
+                        self.blocked.remove(&name);
+                        self.forget(&name);
+                        continue;
+                    }
+                    (Some(group), None) => {
+                        let (keys, after) = (vec![name], key.after);
+                        selection = Some(Selection {
+                            group,
+                            keys,
+                            room,
+                            after,
+                        });
+                    }
+                    (Some(group), Some(it)) if it.group == group => it.keys.push(name),
+                    (Some(_), Some(_)) => {
+                        self.unreached.push(name);
+                        continue;
+                    }
+                }
+                key.has_more = false;
             }
         }
-        Some((selected?, names))
+        selection
     }
 
-    pub(crate) fn loaded(&mut self, name: Arc<str>, found: Found<T>) {
+    /// Queues as many of the rows as there is room for, and returns their number.
+    pub(crate) fn loaded(&mut self, name: Arc<str>, found: Found<T>) -> usize {
+        let (rows, has_more) = match found {
+            Found::Rows { rows, has_more } => (rows, has_more),
+            Found::Blocked { number, reason } => {
+                self.block(name, number, reason);
+                return 1;
+            }
+            Found::Unreached => {
+                self.unreached.push(name);
+                return 0;
+            }
+        };
         let Some(key) = self.active.get_mut(&name) else {
-            return;
+            return 0;
         };
-        let (last, has_more) = match &found {
-            Found::Unreached => return self.unreached.push(name),
-            Found::Blocked { number, .. } => (*number, true),
-            Found::Rows { rows, has_more } => (rows.last().map_or(0, |it| it.number), *has_more),
-        };
-        key.extent = Some(Extent { last, has_more });
-        self.polled -= key.polled.len();
-        let polled = mem::take(&mut key.polled).into_iter();
-        let behind = polled.filter(|(number, _)| has_more && last < *number);
-        self.to_park.extend(behind.map(|(_, id)| (key.lane, id)));
-        match found {
-            Found::Rows { rows, .. } => {
-                // A key stays reported as blocked while its first row is retried.
-                let head = rows.first().map(|row| row.number);
-                if self.blocked.get(&name).map(|it| it.number) != head {
-                    self.blocked.remove(&name);
-                }
-                self.bytes += rows.iter().map(|row| row.bytes).sum::<usize>();
-                key.queue = rows.into();
-                self.advance(name);
-            }
-            Found::Blocked { number, reason } => self.block(name, number, reason),
-            Found::Unreached => {}
+        // A key stays reported as blocked while its first row is retried.
+        if self.blocked.get(&name).map(|it| it.number) != rows.first().map(|row| row.number) {
+            self.blocked.remove(&name);
         }
+        let (found, mut bytes) = (rows.len(), 0);
+        for row in rows {
+            let (len, total) = (key.queue.len(), bytes + row.bytes);
+            let is_share = len == 0 || len < SHARE_ROWS && total <= SHARE_BYTES;
+            if !is_share && (len >= key.capacity() || self.bytes + total > self.budget / 2) {
+                break;
+            }
+            let has_failed = row.has_failed;
+            (key.last, bytes) = ((!has_failed).then_some(row.number), total);
+            key.queue.push_back(row);
+            if has_failed {
+                key.has_more = true;
+                break;
+            }
+        }
+        let (queued, noted) = (key.queue.len(), key.polled.len());
+        let is_long = has_more || queued < found;
+        // End with a lookup from the start, which finds rows that a restore has brought back.
+        key.has_more |= is_long || key.after > 0;
+        key.row_bytes = (is_long && queued > 0).then(|| bytes.div_ceil(queued).max(1));
+        key.polled.retain(|(number, _)| Some(*number) > key.last);
+        self.polled -= noted - key.polled.len();
+        self.bytes += bytes;
+        self.advance(name);
+        queued
     }
 
-    /// Returns the row that [`pop_ready`](Self::pop_ready) would return.
-    pub(crate) fn peek_ready(&self) -> Option<&Loaded<T>> {
+    /// Returns the first row of the run that [`pop_run`](Self::pop_run) would take.
+    pub(crate) fn peek_run(&self) -> Option<&Loaded<T>> {
         self.active.get(self.ready.front()?)?.queue.front()
     }
 
-    /// Takes the next row to send. Its key does nothing until it is passed to
-    /// [`finished`](Self::finished), [`reload`](Self::reload) or [`block`](Self::block).
-    pub(crate) fn pop_ready(&mut self) -> Option<(Arc<str>, Loaded<T>)> {
+    /// Passes the rows of the next run to `send`, which returns `false` to end the run early.
+    /// Returns the key and the number of rows.
+    ///
+    /// The key does nothing until it is passed to [`finished`](Self::finished),
+    /// [`failed`](Self::failed) or [`block`](Self::block).
+    pub(crate) fn pop_run(
+        &mut self,
+        mut send: impl FnMut(Loaded<T>) -> bool,
+    ) -> Option<(Arc<str>, usize)> {
         let name = self.ready.pop_front()?;
-        let row = self.active.get_mut(&name)?.queue.pop_front()?;
-        self.bytes -= row.bytes;
-        Some((name, row))
+        let (key, mut len) = (self.active.get_mut(&name)?, 0);
+        while let Some(row) = key.queue.pop_front() {
+            (len, self.bytes) = (len + 1, self.bytes - row.bytes);
+            if !send(row) || len == key.window {
+                break;
+            }
+        }
+        Some((name, len))
     }
 
-    /// Continues with the key. Call this only once it is stored that its row is not outstanding.
-    pub(crate) fn finished(&mut self, name: Arc<str>) {
+    /// Continues with the key. Call this only once it is stored that the `len` rows of its run are
+    /// not outstanding.
+    pub(crate) fn finished(&mut self, name: Arc<str>, len: usize) {
+        let (now, refill) = (Instant::now(), WAIT_REFILL.mul_f64(len as f64));
+        self.wait_until = (self.wait_until.max(now) + refill).min(now + self.max_wait);
+        if let Some(key) = self.active.get_mut(&name) {
+            key.window = key.window.saturating_mul(2).min(self.max_run);
+        }
         self.blocked.remove(&name);
         self.advance(name);
     }
 
-    /// Drops the key's queued rows and looks it up again.
-    pub(crate) fn reload(&mut self, name: Arc<str>) {
+    /// Looks the key up again, because a row of its run is still outstanding.
+    pub(crate) fn failed(&mut self, name: Arc<str>) {
         if let Some(key) = self.active.get_mut(&name) {
-            self.bytes -= key.queue.drain(..).map(|row| row.bytes).sum::<usize>();
-            key.extent = None;
+            key.window = 1;
+        }
+        self.reload(name, 0);
+    }
+
+    /// Drops the key's queued rows and looks it up again.
+    fn reload(&mut self, name: Arc<str>, after: i64) {
+        if let Some(key) = self.active.get_mut(&name) {
+            let queue = mem::take(&mut key.queue);
+            self.bytes -= queue.iter().map(|row| row.bytes).sum::<usize>();
+            (key.last, key.after) = (None, after);
             self.waiting.push_back(name);
         }
     }
 
     /// Forgets the key until the row with `number` is offered again.
     pub(crate) fn block(&mut self, name: Arc<str>, number: i64, reason: String) {
-        let Some(lane) = self.forget(&name) else {
+        let Some(ActiveKey { lane, polled, .. }) = self.forget(&name) else {
             return;
         };
+        let behind = polled.into_iter().filter(|(it, _)| number < *it);
+        self.to_park.extend(behind.map(|(_, id)| (lane, id)));
         if self.blocked.len() < MAX_BLOCKED || self.blocked.contains_key(&name) {
             let blocked = BlockedKey {
                 lane,
@@ -250,40 +467,51 @@ impl<T> Keys<T> {
         let Some(key) = self.active.get(&name) else {
             return;
         };
-        let is_incomplete = |extent: Extent| extent.has_more || extent.last < key.offered;
         if !key.queue.is_empty() {
             self.ready.push_back(name);
-        } else if key.extent.is_none_or(is_incomplete) {
-            self.reload(name);
-        } else {
-            self.forget(&name);
+        } else if key.has_more {
+            let after = key.last.filter(|_| key.row_bytes.is_some());
+            self.reload(name, after.unwrap_or(0));
+        } else if let Some(key) = self.remove(&name) {
+            if self.idle.len() >= MAX_KEYS {
+                self.forget_idle();
+            }
+            self.idle.insert(name, key.last);
         }
     }
 
-    /// Deactivates the key and returns its lane.
-    fn forget(&mut self, name: &str) -> Option<u8> {
+    fn remove(&mut self, name: &str) -> Option<ActiveKey<T>> {
         let key = self.active.remove(name)?;
         self.bytes -= key.queue.iter().map(|row| row.bytes).sum::<usize>();
         self.polled -= key.polled.len();
-        Some(key.lane)
+        Some(key)
     }
 
+    fn forget(&mut self, name: &str) -> Option<ActiveKey<T>> {
+        self.forgotten_at = Some(Instant::now());
+        self.remove(name)
+    }
+
+    fn forget_idle(&mut self) {
+        if !self.idle.is_empty() {
+            self.forgotten_at = Some(Instant::now());
+            self.idle.clear();
+        }
+    }
+
+    /// Returns the rows to park. They count towards the capacity until they are
+    /// [`parked`](Self::parked).
     pub(crate) fn take_parked(&mut self) -> Vec<(u8, RowRef)> {
+        self.parking += self.to_park.len();
         mem::take(&mut self.to_park)
+    }
+
+    pub(crate) fn parked(&mut self, rows: usize) {
+        self.parking -= rows;
     }
 
     pub(crate) fn needs_lookup(&self) -> bool {
         !self.waiting.is_empty() || !self.unreached.is_empty()
-    }
-
-    /// Returns the number of keys and row ids that are held.
-    pub(crate) fn len(&self) -> usize {
-        self.active.len() + self.polled + self.to_park.len()
-    }
-
-    /// Returns the size of the queued rows.
-    pub(crate) fn bytes(&self) -> usize {
-        self.bytes
     }
 
     /// Returns the blocked keys in sorted order, each with the reason.

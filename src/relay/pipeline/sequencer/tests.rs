@@ -1,14 +1,18 @@
 //! Runs [`Keys`] against a simulated outbox, with random interleavings, failures and crashes.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use super::keys::{Found, Keys, Loaded};
+use tokio::time::{Instant, advance};
+
+use super::keys::{Found, Keys, Loaded, MAX_PASSES, Offer, SHARE_ROWS};
 use crate::model::row::{RowId, RowRef, Sequence};
 
 const KEYS: usize = 4;
-const SEEDS: u64 = 300;
+const SEEDS: u64 = 1000;
+const BUDGET: usize = 1 << 20;
+const MAX_WAIT: Duration = Duration::from_secs(1);
 
 /// A precaution that the simulated relay omits.
 #[derive(Clone, Copy, PartialEq)]
@@ -19,6 +23,8 @@ enum Mutation {
     TornRead,
     /// Never scans for keys with parked rows.
     NoScan,
+    /// Trusts a poll that began before a key was forgotten.
+    StaleRead,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -39,14 +45,17 @@ enum State {
 struct Simulation {
     rng: StdRng,
     mutation: Option<Mutation>,
+    max_run: usize,
     /// By key, then by sequence number minus one.
     rows: [Vec<State>; KEYS],
     /// The highest number that the sink has accepted, by key.
     received: [usize; KEYS],
     keys: Keys<()>,
+    /// When the poll in progress began, and the keys and numbers that it has read.
+    poll: Option<(Instant, Vec<(usize, usize)>)>,
     lookup: Vec<(Arc<str>, Found<()>)>,
-    /// Results that are not stored yet: the key, the number and the new state.
-    results: VecDeque<(usize, usize, State)>,
+    /// Results that are not stored yet: the key, its run and the new states of a prefix of it.
+    results: VecDeque<(usize, Vec<usize>, Vec<State>)>,
     /// Survives a crash, like a request that is already on its way.
     parks: Vec<RowRef>,
 }
@@ -55,25 +64,69 @@ fn name(key: usize) -> Arc<str> {
     key.to_string().into()
 }
 
+fn loaded(number: usize) -> Loaded<()> {
+    Loaded {
+        number: number as i64,
+        bytes: 1,
+        has_failed: false,
+        row: (),
+    }
+}
+
+/// Offers a row. `read_at` is when its poll began, if it was polled.
+fn offer(keys: &mut Keys<()>, key: usize, number: usize, read_at: Option<Instant>) {
+    let id = || RowRef::any(RowId::Text(format!("{key} {number}")));
+    let (key, row) = (name(key), loaded(number));
+    let number = row.number;
+    keys.offer(Offer {
+        sequence: &Sequence { key, number },
+        lane: 0,
+        row: Some(row),
+        poll: read_at.map(|at| (at, &id as _)),
+    });
+}
+
+fn pop_run(keys: &mut Keys<()>) -> Option<(Arc<str>, Vec<usize>)> {
+    let mut run = Vec::new();
+    let (key, _) = keys.pop_run(|row| {
+        run.push(row.number as usize);
+        true
+    })?;
+    Some((key, run))
+}
+
 impl Simulation {
     fn run(seed: u64, mutation: Option<Mutation>) -> Result<(), Violation> {
+        let max_run = [1, 3][seed as usize % 2];
         let mut simulation = Self {
+            max_run,
+            poll: None,
             rng: StdRng::seed_from_u64(seed),
             mutation,
             rows: Default::default(),
             received: [0; KEYS],
-            keys: Keys::default(),
+            keys: Keys::new(max_run, BUDGET, Duration::ZERO),
             lookup: Vec::new(),
             results: VecDeque::new(),
             parks: Vec::new(),
         };
-        (0..400).try_for_each(|_| simulation.step(true))?;
-        (0..4000).try_for_each(|_| simulation.step(false))?;
-        let mut rows = simulation.rows.iter().flatten();
-        if rows.any(|state| *state != State::Delivered) {
-            return Err(Violation::Stranded);
+        (0..200).try_for_each(|_| simulation.step(true))?;
+        simulation.crash();
+        for _ in 0..4000 {
+            let mut rows = simulation.rows.iter().flatten();
+            if rows.all(|state| *state == State::Delivered) {
+                return Ok(());
+            }
+            simulation.step(false)?;
         }
-        Ok(())
+        Err(Violation::Stranded)
+    }
+
+    fn crash(&mut self) {
+        self.keys = Keys::new(self.max_run, BUDGET, Duration::ZERO);
+        self.poll = None;
+        self.lookup.clear();
+        self.results.clear();
     }
 
     fn step(&mut self, has_faults: bool) -> Result<(), Violation> {
@@ -82,16 +135,12 @@ impl Simulation {
             0..8 if has_faults => {
                 self.rows[key].push(State::Due);
                 if self.rng.random() {
-                    self.offer(key, self.rows[key].len(), false);
+                    offer(&mut self.keys, key, self.rows[key].len(), None);
                 }
             }
-            8 if has_faults => {
-                self.keys = Keys::default();
-                self.lookup.clear();
-                self.results.clear();
-            }
+            8 if has_faults => self.crash(),
             9 if self.mutation != Some(Mutation::NoScan) => self.scan(),
-            10..13 => self.poll(key),
+            10..13 => self.poll(),
             13..15 => self.park(),
             15..22 => self.look_up(),
             22..32 => return self.send(has_faults),
@@ -101,25 +150,31 @@ impl Simulation {
         Ok(())
     }
 
-    fn offer(&mut self, key: usize, number: usize, is_polled: bool) {
-        let id = RowRef::any(RowId::Text(format!("{key} {number}")));
-        let (key, number) = (name(key), number as i64);
-        let sequence = Sequence { key, number };
-        self.keys.offer(&sequence, 0, is_polled.then_some(&id));
-    }
-
-    /// Ends the key's backoff at random, and offers its due rows in reverse order.
-    fn poll(&mut self, key: usize) {
-        for index in (0..self.rows[key].len()).rev() {
-            if self.rows[key][index] == State::BackingOff && self.rng.random() {
-                self.rows[key][index] = State::Due;
+    /// Reads the due rows, after ending backoffs at random. Or offers those that it read earlier,
+    /// in either direction.
+    fn poll(&mut self) {
+        let Some((mut read_at, mut due)) = self.poll.take() else {
+            let mut due = Vec::new();
+            for (key, rows) in self.rows.iter_mut().enumerate() {
+                for (number, state) in (1..).zip(rows) {
+                    if *state == State::BackingOff && self.rng.random() {
+                        *state = State::Due;
+                    }
+                    due.extend((*state == State::Due).then_some((key, number)));
+                }
             }
-            if self.rows[key][index] == State::Due {
-                self.offer(key, index + 1, true);
-            }
+            self.poll = Some((Instant::now(), due));
+            return;
+        };
+        if self.rng.random() {
+            due.reverse();
         }
-        let parked = self.keys.take_parked().into_iter();
-        self.parks.extend(parked.map(|(_, id)| id));
+        if self.mutation == Some(Mutation::StaleRead) {
+            read_at = Instant::now() + MAX_WAIT;
+        }
+        for (key, number) in due {
+            offer(&mut self.keys, key, number, Some(read_at));
+        }
     }
 
     fn park(&mut self) {
@@ -130,13 +185,17 @@ impl Simulation {
                 self.rows[key][number - 1] = State::Parked;
             }
         }
+        let parked = self.keys.take_parked();
+        self.keys.parked(parked.len());
+        self.parks.extend(parked.into_iter().map(|(_, id)| id));
     }
 
     fn scan(&mut self) {
-        self.keys.recheck_blocked();
+        self.keys.recheck();
         for key in 0..KEYS {
             if let Some(index) = self.rows[key].iter().position(|it| *it == State::Parked) {
-                self.offer(key, index + 1, false);
+                let (key, number) = (name(key), index as i64 + 1);
+                self.keys.activate(&Sequence { key, number }, 0);
             }
         }
     }
@@ -147,66 +206,75 @@ impl Simulation {
             for (key, found) in self.lookup.drain(..) {
                 self.keys.loaded(key, found);
             }
-        } else if let Some(((), keys)) = self.keys.start_lookup(3, |_| Some(())) {
-            let found = keys.into_iter().map(|key| (key.clone(), self.read(&key)));
+        } else if let Some(lookup) = self.keys.start_lookup(3, |_| Some(())) {
+            let found = lookup
+                .keys
+                .into_iter()
+                .map(|key| (key.clone(), self.read(&key, lookup.after)));
             self.lookup = found.collect();
         }
     }
 
-    fn read(&mut self, key: &str) -> Found<()> {
+    fn read(&mut self, key: &str, after: i64) -> Found<()> {
         if self.rng.random_ratio(1, 8) {
             return Found::Unreached;
         }
         let is_torn = self.mutation == Some(Mutation::TornRead) && self.rng.random_ratio(1, 20);
-        let rows = (1..).zip(&self.rows[key.parse::<usize>().unwrap()]);
+        let rows = (1..)
+            .zip(&self.rows[key.parse::<usize>().unwrap()])
+            .skip(after as usize);
         let outstanding = rows.filter(|(_, state)| **state != State::Delivered);
         let outstanding = Vec::from_iter(outstanding.skip(is_torn.into()));
         if let Some(&(number, State::BackingOff)) = outstanding.first() {
-            let reason = String::new();
+            let (number, reason) = (number as i64, String::new());
             return Found::Blocked { number, reason };
         }
-        let rows = outstanding.iter().take(3).map(|&(number, _)| Loaded {
-            number,
-            bytes: 1,
-            row: (),
-        });
+        let rows = outstanding
+            .iter()
+            .take(4)
+            .map(|&(number, _)| loaded(number));
         Found::Rows {
             rows: rows.collect(),
-            has_more: outstanding.len() > 3,
+            has_more: outstanding.len() > 4,
         }
     }
 
     fn send(&mut self, has_faults: bool) -> Result<(), Violation> {
-        let Some((name, row)) = self.keys.pop_ready() else {
+        let Some((name, run)) = pop_run(&mut self.keys) else {
             return Ok(());
         };
-        let (key, number): (usize, _) = (name.parse().unwrap(), row.number as usize);
-        if number > self.received[key] + 1 {
-            return Err(Violation::Overtake);
-        } else if number < self.received[key] {
-            return Err(Violation::LateRepeat);
+        let (key, mut states): (usize, _) = (name.parse().unwrap(), Vec::new());
+        for &number in &run {
+            if number > self.received[key] + 1 {
+                return Err(Violation::Overtake);
+            } else if number + self.max_run <= self.received[key] {
+                return Err(Violation::LateRepeat);
+            }
+            if has_faults && self.rng.random_ratio(1, 5) {
+                states.push(State::BackingOff);
+                break;
+            }
+            self.received[key] = self.received[key].max(number);
+            states.push(State::Delivered);
         }
-        if has_faults && self.rng.random_ratio(1, 5) {
-            self.results.push_back((key, number, State::BackingOff));
-            return Ok(());
+        if self.mutation == Some(Mutation::EarlyAck) && !states.contains(&State::BackingOff) {
+            self.keys.finished(name, run.len());
         }
-        self.received[key] = number;
-        self.results.push_back((key, number, State::Delivered));
-        if self.mutation == Some(Mutation::EarlyAck) {
-            self.keys.finished(name);
-        }
+        self.results.push_back((key, run, states));
         Ok(())
     }
 
     fn store_result(&mut self) {
-        let Some((key, number, state)) = self.results.pop_front() else {
+        let Some((key, run, states)) = self.results.pop_front() else {
             return;
         };
-        self.rows[key][number - 1] = state;
-        if state != State::Delivered {
-            self.keys.reload(name(key));
+        for (number, state) in run.iter().zip(&states) {
+            self.rows[key][number - 1] = *state;
+        }
+        if states.contains(&State::BackingOff) {
+            self.keys.failed(name(key));
         } else if self.mutation != Some(Mutation::EarlyAck) {
-            self.keys.finished(name(key));
+            self.keys.finished(name(key), run.len());
         }
     }
 }
@@ -224,6 +292,7 @@ fn simulation_detects_each_missing_precaution() {
         (Mutation::EarlyAck, Violation::LateRepeat),
         (Mutation::TornRead, Violation::Overtake),
         (Mutation::NoScan, Violation::Stranded),
+        (Mutation::StaleRead, Violation::LateRepeat),
     ] {
         let is_detected = |seed| Simulation::run(seed, Some(mutation)) == Err(violation);
         assert!((0..SEEDS).any(is_detected), "{violation:?}");
@@ -233,20 +302,71 @@ fn simulation_detects_each_missing_precaution() {
 /// Neither a poll nor a scan helps here, so a forgotten row would wait for the next one.
 #[test]
 fn row_offered_during_a_lookup_causes_another() {
-    let mut keys = Keys::<()>::default();
-    let row = |number| Sequence {
-        key: name(0),
-        number,
-    };
-    let none = || Found::Rows {
-        rows: Vec::new(),
-        has_more: false,
-    };
-    keys.offer(&row(1), 0, None);
+    let mut keys = Keys::new(1, BUDGET, MAX_WAIT);
+    offer(&mut keys, 0, 1, None);
     assert!(keys.start_lookup(1, |_| Some(())).is_some());
-    keys.offer(&row(2), 0, None);
-    keys.loaded(name(0), none());
+    offer(&mut keys, 0, 2, None);
+    keys.loaded(name(0), Found::nothing());
     assert!(keys.start_lookup(1, |_| Some(())).is_some());
-    keys.loaded(name(0), none());
-    assert_eq!((keys.len(), keys.needs_lookup()), (0, false));
+    keys.loaded(name(0), Found::nothing());
+    assert!(!keys.needs_lookup());
+}
+
+#[test]
+fn only_an_unknown_head_or_a_gap_needs_a_lookup() {
+    let (mut keys, read_at) = (Keys::new(10, BUDGET, MAX_WAIT), Some(Instant::now()));
+    for run in [vec![1, 2, 3], vec![4]] {
+        run.iter().for_each(|&it| offer(&mut keys, 0, it, read_at));
+        assert_eq!(pop_run(&mut keys), Some((name(0), run.clone())));
+        keys.finished(name(0), run.len());
+        assert!(!keys.needs_lookup());
+    }
+    offer(&mut keys, 0, 6, read_at);
+    offer(&mut keys, 1, 2, read_at);
+    assert_eq!(pop_run(&mut keys), None);
+    assert_eq!(keys.start_lookup(9, |_| Some(())).unwrap().keys.len(), 2);
+}
+
+#[test]
+fn key_sends_single_rows_after_a_failure() {
+    let mut keys = Keys::new(4, BUDGET, MAX_WAIT);
+    offer(&mut keys, 0, 1, Some(Instant::now()));
+    pop_run(&mut keys);
+    keys.failed(name(0));
+    keys.start_lookup(1, |_| Some(()));
+    let (rows, has_more) = ((1..=11).map(loaded).collect(), false);
+    keys.loaded(name(0), Found::Rows { rows, has_more });
+    let lengths = std::iter::from_fn(|| {
+        let (key, run) = pop_run(&mut keys)?;
+        keys.finished(key, run.len());
+        Some(run.len())
+    });
+    assert_eq!(Vec::from_iter(lengths), [1, 2, 4, 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn poll_waits_for_a_full_key_only_while_keys_progress() {
+    let (mut keys, read_at) = (Keys::new(1, BUDGET, MAX_WAIT), Some(Instant::now()));
+    (1..=SHARE_ROWS).for_each(|number| offer(&mut keys, 0, number, read_at));
+    assert!(!keys.is_ready("0") && keys.is_ready("1"));
+
+    advance(MAX_WAIT).await;
+    assert!(keys.is_ready("0"));
+    for pass in 0..=MAX_PASSES {
+        (100..200).for_each(|number| offer(&mut keys, 0, number, read_at));
+        assert_eq!(keys.take_parked().is_empty(), pass < MAX_PASSES);
+    }
+
+    let (key, run) = pop_run(&mut keys).unwrap();
+    keys.finished(key, run.len());
+    assert!(!keys.is_ready("0"));
+}
+
+#[test]
+fn long_keys_leave_room_for_new_ones() {
+    let (mut keys, read_at) = (Keys::new(1, BUDGET, Duration::ZERO), Some(Instant::now()));
+    for key in 0..500 {
+        (2..100).for_each(|number| offer(&mut keys, key, number, read_at));
+    }
+    assert!(keys.is_ready("new"));
 }

@@ -12,8 +12,9 @@ use crate::{
         row::{Row, RowId, now_millis},
     },
     relay::pipeline::{
-        completion::{Completion, Written},
+        completion::{Ack, Completion, Written},
         in_flight::Attempts,
+        sequencer::Sequencer,
     },
     routing::{
         message::Message,
@@ -35,7 +36,9 @@ pub(crate) struct SinkHandle {
     /// The subset of `all_routes` that leads to this sink.
     pub(crate) routes: RouteSet,
     pub(crate) metrics: SinkMetrics,
-    pub(crate) completions: mpsc::UnboundedSender<Completion>,
+    pub(crate) completions: mpsc::UnboundedSender<Vec<Completion>>,
+    /// Set if the sink has key order.
+    pub(crate) sequencer: Option<Arc<Sequencer>>,
 }
 
 /// What a sink's routes make of a row.
@@ -96,12 +99,24 @@ impl SinkHandle {
         rendered
     }
 
-    /// Submits the completion of a sender that keeps an order, and so waits for the update.
-    pub(crate) fn submit_awaited(&self, mut completion: Completion) -> oneshot::Receiver<Written> {
-        let (ack, written) = oneshot::channel();
-        completion.ack = Some(ack);
-        // The completer outlives its senders.
-        let _ = self.completions.send(completion);
+    pub(super) fn submit(&self, completions: Vec<Completion>) {
+        if !completions.is_empty() {
+            // The completer outlives its senders.
+            let _ = self.completions.send(completions);
+        }
+    }
+
+    /// Submits the completions of a sender that keeps an order, and so waits for their updates.
+    /// The receiver fails if there are none.
+    pub(crate) fn submit_awaited(
+        &self,
+        mut completions: Vec<Completion>,
+    ) -> oneshot::Receiver<Written> {
+        let (ack, written) = Ack::new(completions.len());
+        for completion in &mut completions {
+            completion.ack = Some(ack.clone());
+        }
+        self.submit(completions);
         written
     }
 

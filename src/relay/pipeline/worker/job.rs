@@ -1,141 +1,301 @@
-//! A row on its way through a worker, from rendering to its last outcome.
+//! Batches of rows on their way through a worker, from rendering to their last outcome.
+//!
+//! A job has one permit, and its outcomes reach the completer together if they arrive together. A
+//! row that is slow holds up no other, because the permit shrinks as rows finish.
 
-use std::sync::{Arc, Mutex};
+use std::{collections::VecDeque, mem, sync::Arc};
 
-use tokio::sync::oneshot;
+use slab::Slab;
 
-use super::handle::SinkHandle;
+use super::handle::{RenderedRow, SinkHandle};
 use crate::{
-    lease::Lease,
-    model::row::{Row, RowId},
     relay::pipeline::{
-        completion::{Completion, EventKey, Written},
-        in_flight::Attempts,
-        limit::Permit,
+        completion::{Ack, Completion, EventKey},
+        limit::{Admission, Permit, Usage},
+        sendable::Sendable,
     },
     routing::{message::Message, routes::RouteSet},
     sink::Outcome,
     store::DeliveryUpdate,
     telemetry::metrics::InFlightGuard,
-    util::lock::lock,
 };
 
+/// Rows of one outbox for one sink.
 pub(crate) struct Job {
-    pub(crate) row: Arc<Row>,
-    pub(crate) attempts: Attempts,
-    pub(crate) lease: Lease,
-    pub(crate) permit: Permit,
-    pub(crate) sink: Arc<SinkHandle>,
-    /// See [`Completion::ack`]. All outcomes of the job are then written in one update.
-    pub(crate) ack: Option<oneshot::Sender<Written>>,
-}
-
-/// Where the outcome of a message goes.
-pub(super) struct Reply {
-    job: Arc<ActiveJob>,
-    routes: RouteSet,
-}
-
-impl Reply {
-    pub(super) fn send(self, message: &Message, outcome: &Outcome) {
-        self.job.record(self.routes, message, outcome);
-    }
-}
-
-/// A job whose messages are queued or in flight. The last outcome drops it.
-struct ActiveJob {
-    row: RowId,
     sink: Arc<SinkHandle>,
-    progress: Mutex<Progress>,
-    _gauge: InFlightGuard,
+    /// The rows that are not rendered yet. Neighbours that share an [`Ack`] form a *run*, whose
+    /// messages are sent in order.
+    rows: VecDeque<(Sendable, Option<Ack>)>,
+    permit: Permit,
 }
 
-struct Progress {
-    /// The outcomes that the completer has yet to receive.
-    completion: Completion,
-    /// The routes that still await an outcome.
-    unacked: RouteSet,
-    permit: Option<Permit>,
+/// Collects the rows of a job, and meanwhile locks the sink's limit.
+pub(crate) struct JobBuilder<'a> {
+    pub(crate) sink: &'a Arc<SinkHandle>,
+    pub(crate) admission: Admission<'a>,
+    rows: VecDeque<(Sendable, Option<Ack>)>,
 }
 
-impl ActiveJob {
-    /// Records the outcome of the message for `routes`.
-    fn record(&self, routes: RouteSet, message: &Message, outcome: &Outcome) {
-        let partition = message.partition();
-        let progress = &mut *lock(&self.progress);
-        for (index, route) in routes.iter().enumerate() {
-            let attempt = progress.completion.attempts.get(route);
-            let event = progress.completion.outcome.event.as_ref();
-            let name = event.and_then(EventKey::name);
-            // The routes share one message.
-            if index == 0 {
-                self.sink
-                    .record_metrics(&self.row, name, route, attempt, outcome);
-            }
-            let update = self
-                .sink
-                .resolve(&self.row, name, route, partition, attempt, outcome);
-            progress.completion.record(route, update);
+impl<'a> JobBuilder<'a> {
+    pub(crate) fn new(sink: &'a Arc<SinkHandle>, is_fresh: bool) -> Self {
+        Self {
+            admission: sink.worker.limit.lock(is_fresh),
+            rows: VecDeque::new(),
+            sink,
         }
-        progress.unacked = progress.unacked.difference(routes);
-        self.submit(progress);
     }
 
-    /// Submits the outcomes so far, so that one slow message does not delay recording the others.
-    fn submit(&self, progress: &mut Progress) {
-        if progress.unacked.is_empty() {
-            progress.permit = None;
-        } else if progress.completion.ack.is_some() {
-            return;
+    /// Sends a job with only `row`. Returns `false` if the sink has no room for it.
+    pub(crate) fn try_send(sink: &'a Arc<SinkHandle>, row: Sendable, is_fresh: bool) -> bool {
+        let mut job = Self::new(sink, is_fresh);
+        if job.admission.has_room() {
+            job.push(row);
         }
-        let completion = progress.completion.split(progress.unacked);
-        // The completer outlives the workers.
-        let _ = self.sink.completions.send(completion);
+        job.build().map(Job::send).is_some()
+    }
+
+    /// Adds a row. The caller must check that the limit [has room](Admission::has_room).
+    pub(crate) fn push(&mut self, row: Sendable) {
+        self.admission.admit(row.estimated_bytes());
+        self.rows.push_back((row, None));
+    }
+
+    /// Makes the last `len` rows a run.
+    pub(crate) fn end_run(&mut self, len: usize, ack: &Ack) {
+        for (_, own) in self.rows.iter_mut().rev().take(len) {
+            *own = Some(ack.clone());
+        }
+    }
+
+    /// Returns `None` if there are no rows.
+    pub(crate) fn build(self) -> Option<Job> {
+        (!self.rows.is_empty()).then(|| Job {
+            sink: self.sink.clone(),
+            rows: self.rows,
+            permit: self.admission.into_permit(),
+        })
     }
 }
 
 impl Job {
-    /// Renders the row and passes its messages to `enqueue`.
-    pub(super) fn start(mut self, mut enqueue: impl FnMut(Message, Reply)) {
-        let mut completion = Completion::new(&self.row.to_ref(), self.attempts.clone());
-        completion.ack = self.ack.take();
-        let (row, sink) = (&self.row, &*self.sink);
-        completion.outcome.by_writer = self.lease.by_writer;
-        completion.outcome.event = Some(EventKey::new(&row.event));
-        let rendered = sink.render(row, &self.attempts, &self.lease.deadline);
-        completion.outcome.done = rendered.unmatched;
-        for route in rendered.filtered.iter() {
-            let attempt = self.attempts.get(route);
-            completion.record(route, Some(DeliveryUpdate::Filtered { attempt }));
+    /// Queues the job. If the worker has stopped, its rows are reported as unattempted.
+    pub(crate) fn send(self) {
+        let sink = self.sink.clone();
+        if let Err(unsent) = sink.worker.jobs.send(self) {
+            let rows = unsent.0.rows.into_iter();
+            sink.submit(Vec::from_iter(rows.map(|(row, ack)| start(&row, ack))));
         }
-        for (route, error) in rendered.failed {
-            let (name, attempt) = (row.event.name().map(|it| &**it), self.attempts.get(route));
-            let outcome = Outcome::unrenderable(row, error.to_string());
-            let update = sink.resolve(&row.id, name, route, "", attempt, &outcome);
-            completion.record(route, update);
+    }
+
+    fn is_next_in_run(&self, ack: &Option<Ack>) -> bool {
+        ack.is_some() && self.rows.front().is_some_and(|(_, next)| next == ack)
+    }
+}
+
+/// Returns the completion of a row that has no outcome yet.
+fn start(row: &Sendable, ack: Option<Ack>) -> Completion {
+    let mut completion = Completion::new(&row.row.to_ref(), row.attempts.clone());
+    completion.ack = ack;
+    completion.outcome.by_writer = row.lease.by_writer;
+    completion.outcome.is_routed = row.is_routed;
+    completion.outcome.event = Some(EventKey::new(&row.row.event));
+    completion
+}
+
+/// Where the outcome of a message goes.
+pub(super) struct Reply {
+    row: usize,
+    routes: RouteSet,
+}
+
+/// Messages that must be sent in this order.
+pub(super) type Run = VecDeque<(Message, Reply)>;
+
+/// The jobs that a worker has received and not finished.
+#[derive(Default)]
+pub(super) struct Jobs {
+    jobs: Slab<ActiveJob>,
+    rows: Slab<ActiveRow>,
+    /// The jobs that have rows to render, oldest first.
+    unrendered: VecDeque<usize>,
+    /// The messages so far of a run whose next row is to be rendered.
+    run: Option<Run>,
+    /// The jobs that need a [`flush`](Self::flush).
+    changed: Vec<usize>,
+}
+
+struct ActiveJob {
+    job: Job,
+    /// Of the rows that are not finished.
+    usage: Usage,
+    gauge: InFlightGuard,
+    completions: Vec<Completion>,
+}
+
+struct ActiveRow {
+    job: usize,
+    /// The outcomes that the completer has yet to receive.
+    completion: Completion,
+    /// The routes that still await an outcome.
+    unacked: RouteSet,
+    bytes: usize,
+}
+
+impl Jobs {
+    pub(super) fn push(&mut self, job: Job) {
+        let index = self.jobs.insert(ActiveJob {
+            usage: job.permit.usage(),
+            gauge: job.sink.metrics.track_in_flight(),
+            completions: Vec::new(),
+            job,
+        });
+        self.unrendered.push_back(index);
+    }
+
+    pub(super) fn needs_rendering(&self) -> bool {
+        !self.unrendered.is_empty()
+    }
+
+    /// Renders the next row. Passes each message that starts a run, or is in none, to `enqueue`
+    /// with the messages that must follow it.
+    pub(super) fn render_next(&mut self, mut enqueue: impl FnMut((Message, Reply), Run)) {
+        let Some(&index) = self.unrendered.front() else {
+            return;
+        };
+        let ActiveJob { job, usage, .. } = &mut self.jobs[index];
+        let Some((row, ack)) = job.rows.pop_front() else {
+            return;
+        };
+        let mut rendered = job
+            .sink
+            .render(&row.row, &row.attempts, &row.lease.deadline);
+        if !rendered.failed.is_empty() {
+            while job.is_next_in_run(&ack)
+                && let Some((follower, _)) = job.rows.pop_front()
+            {
+                usage.remove(follower.estimated_bytes());
+            }
+            // A failure counts only for the head of a key, which this row will be later.
+            if self.run.is_some() {
+                rendered = RenderedRow::default();
+            }
         }
-        let messages = rendered.messages;
-        let sizes = messages.iter().map(|(_, message)| message.size());
-        self.permit.resize(sizes.sum());
+        let has_follower = job.is_next_in_run(&ack);
+        if job.rows.is_empty() {
+            self.unrendered.pop_front();
+        }
+        let messages = mem::take(&mut rendered.messages);
+        let bytes = messages.iter().map(|(_, message)| message.size()).sum();
+        usage.bytes = usage.bytes - row.estimated_bytes() + bytes;
         let routes = messages.iter().map(|(routes, _)| *routes);
         let unacked = routes.fold(RouteSet::default(), RouteSet::union);
+        let mut completion = start(&row, ack);
+        record_unsent(&job.sink, &row, rendered, &mut completion);
         let should_submit = unacked.is_empty() || !completion.outcome.failures.is_empty();
-        let job = Arc::new(ActiveJob {
-            row: row.id.clone(),
-            _gauge: sink.metrics.track_in_flight(),
-            sink: self.sink,
-            progress: Mutex::new(Progress {
-                completion,
-                unacked,
-                permit: Some(self.permit),
-            }),
+        let row = self.rows.insert(ActiveRow {
+            job: index,
+            completion,
+            unacked,
+            bytes,
         });
+        self.mark_changed(index);
         if should_submit {
-            job.submit(&mut lock(&job.progress));
+            self.submit(row);
         }
-        for (routes, message) in messages {
-            let job = job.clone();
-            enqueue(message, Reply { job, routes });
+        let messages = messages.into_iter();
+        let messages = messages.map(|(routes, message)| (message, Reply { row, routes }));
+        let Some(mut run) = self.run.take().or_else(|| has_follower.then(Run::new)) else {
+            return messages.for_each(|message| enqueue(message, Run::new()));
+        };
+        run.extend(messages);
+        if has_follower {
+            self.run = Some(run);
+            return;
         }
+        run.iter_mut().for_each(|it| it.0.is_in_run = true);
+        if let Some(head) = run.pop_front() {
+            enqueue(head, run);
+        }
+    }
+
+    pub(super) fn record(&mut self, reply: Reply, message: &Message, outcome: &Outcome) {
+        let ActiveRow {
+            job, completion, ..
+        } = &mut self.rows[reply.row];
+        let (sink, row) = (&self.jobs[*job].job.sink, &message.row);
+        let name = row.event.name().map(|it| &**it);
+        for (index, route) in reply.routes.iter().enumerate() {
+            let attempt = completion.attempts.get(route);
+            // The routes share one message.
+            if index == 0 {
+                sink.record_metrics(&row.id, name, route, attempt, outcome);
+            }
+            let update = sink.resolve(&row.id, name, route, message.partition(), attempt, outcome);
+            completion.record(route, update);
+        }
+        self.release(reply);
+    }
+
+    /// Stops waiting for the outcome of a message. Without one, it stays outstanding.
+    pub(super) fn release(&mut self, reply: Reply) {
+        let row = &mut self.rows[reply.row];
+        row.unacked = row.unacked.difference(reply.routes);
+        self.submit(reply.row);
+    }
+
+    /// Submits the outcomes so far, so that one slow message does not delay recording the others.
+    /// A row whose sender waits is submitted once, with all of them.
+    fn submit(&mut self, index: usize) {
+        let row = &mut self.rows[index];
+        let job = row.job;
+        let active = &mut self.jobs[job];
+        if row.unacked.is_empty() {
+            active.usage.remove(row.bytes);
+            active.completions.push(self.rows.remove(index).completion);
+        } else if row.completion.ack.is_none() {
+            active.completions.push(row.completion.split(row.unacked));
+        }
+        self.mark_changed(job);
+    }
+
+    fn mark_changed(&mut self, job: usize) {
+        if self.changed.last() != Some(&job) {
+            self.changed.push(job);
+        }
+    }
+
+    /// Updates the permits, and hands the submitted outcomes to the completers.
+    pub(super) fn flush(&mut self) {
+        self.changed.sort_unstable();
+        self.changed.dedup();
+        for index in self.changed.drain(..) {
+            let active = &mut self.jobs[index];
+            active.job.permit.resize(active.usage);
+            active.gauge.resize(active.usage.rows);
+            active.job.sink.submit(mem::take(&mut active.completions));
+            if active.usage.rows == 0 {
+                self.jobs.remove(index);
+            }
+        }
+    }
+}
+
+/// Records the outcomes of the routes that have no message.
+fn record_unsent(
+    sink: &SinkHandle,
+    Sendable { row, attempts, .. }: &Sendable,
+    rendered: RenderedRow,
+    completion: &mut Completion,
+) {
+    completion.outcome.done = rendered.unmatched;
+    for route in rendered.filtered.iter() {
+        let attempt = attempts.get(route);
+        completion.record(route, Some(DeliveryUpdate::Filtered { attempt }));
+    }
+    for (route, error) in rendered.failed {
+        let (name, attempt) = (row.event.name().map(|it| &**it), attempts.get(route));
+        let outcome = Outcome::unrenderable(row, error.to_string());
+        let update = sink.resolve(&row.id, name, route, "", attempt, &outcome);
+        completion.record(route, update);
     }
 }

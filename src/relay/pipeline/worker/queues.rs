@@ -2,16 +2,20 @@
 //!
 //! A queued message holds one of the sink's permits, so it stays only while the sink is making
 //! progress. Otherwise it is *deferred*: it goes back to the outbox without using an attempt.
+//!
+//! The messages of a run wait as one entry. Those that do not fit in its batch are queued again
+//! once that has succeeded. After a failure, the rest of the run gets no outcome.
 
 use std::{
     cmp::Reverse,
     collections::{HashMap, VecDeque},
+    iter::once,
     time::Duration,
 };
 
 use tokio::time::Instant;
 
-use super::job::Reply;
+use super::job::{Jobs, Reply, Run};
 use crate::{
     relay::pipeline::driver::{BatchResult, Blocked, Driver, Slot, requested_delay},
     routing::message::Message,
@@ -37,33 +41,42 @@ const SLOW: &str = "not sent: the destination is slow or unresponsive";
 struct Entry {
     message: Message,
     reply: Reply,
+    /// The messages that must follow this one.
+    followers: Run,
+    /// How many of the messages, including the first, may share a batch.
+    len: usize,
     queued_at: Instant,
 }
 
 pub(super) struct Batch<'a> {
     slot: Slot<'a>,
+    contents: Contents,
+}
+
+struct Contents {
     messages: Vec<Message>,
     replies: Vec<Reply>,
+    /// For each entry, how many of its messages the batch has, and the others.
+    entries: Vec<(usize, Run)>,
 }
 
 pub(super) struct FinishedBatch {
     result: BatchResult,
-    messages: Vec<Message>,
-    replies: Vec<Reply>,
+    contents: Contents,
 }
 
 impl Batch<'_> {
     pub(super) async fn send(mut self) -> FinishedBatch {
         FinishedBatch {
-            result: self.slot.send(&mut self.messages).await,
-            messages: self.messages,
-            replies: self.replies,
+            result: self.slot.send(&mut self.contents.messages).await,
+            contents: self.contents,
         }
     }
 }
 
 pub(super) struct Queues<'a> {
     driver: &'a Driver,
+    pub(super) jobs: Jobs,
     by_partition: HashMap<String, Queue>,
     check_leases_at: Instant,
     /// The number of messages in the batches that have started and not finished.
@@ -77,6 +90,7 @@ impl<'a> Queues<'a> {
     pub(super) fn new(driver: &'a Driver) -> Self {
         Self {
             driver,
+            jobs: Jobs::default(),
             by_partition: HashMap::new(),
             check_leases_at: Instant::now(),
             in_flight: 0,
@@ -87,20 +101,33 @@ impl<'a> Queues<'a> {
         self.by_partition.is_empty()
     }
 
-    pub(super) fn push(&mut self, message: Message, reply: Reply) {
-        let entry = Entry::new(message, reply);
-        self.queue_for(&entry.message).push_back(entry);
+    /// Renders the next row of the jobs, and queues its messages.
+    pub(super) fn render_next(&mut self) {
+        self.jobs.render_next(|head, followers| {
+            let entry = Entry::new(head, followers, self.driver);
+            match self.by_partition.get_mut(entry.message.partition()) {
+                Some(queue) => queue.0.push_back(entry),
+                None => {
+                    let partition = entry.message.partition().to_owned();
+                    self.by_partition.insert(partition, Queue([entry].into()));
+                }
+            }
+        });
     }
 
-    fn queue_for(&mut self, message: &Message) -> &mut VecDeque<Entry> {
-        let partition = message.partition().to_owned();
-        &mut self.by_partition.entry(partition).or_default().0
+    /// Queues messages that were in a batch, or had to wait for one, ahead of the others.
+    fn requeue(&mut self, mut run: Run) {
+        if let Some(head) = run.pop_front() {
+            let queue = self.by_partition.entry(head.0.partition().to_owned());
+            let entry = Entry::new(head, run, self.driver);
+            queue.or_default().0.push_front(entry);
+        }
     }
 
     /// Returns all queued messages to the outbox.
     pub(super) fn clear(&mut self) {
         for (_, mut queue) in self.by_partition.drain() {
-            queue.defer(LEASE_EXPIRED, None);
+            queue.defer(&mut self.jobs, LEASE_EXPIRED, None);
         }
     }
 
@@ -114,7 +141,7 @@ impl<'a> Queues<'a> {
         if self.check_leases_at <= now {
             self.check_leases_at = now + LEASE_CHECK_INTERVAL;
             let queues = self.by_partition.values_mut();
-            queues.for_each(Queue::release_expired);
+            queues.for_each(|queue| queue.release_expired(&mut self.jobs));
         }
         let mut wake_at = self.check_leases_at;
         // Oldest first, because the partitions compete for the rate limit.
@@ -123,11 +150,12 @@ impl<'a> Queues<'a> {
         for (partition, queue) in queues {
             let is_busy = self.in_flight >= BUSY_MESSAGES;
             let mut start = |batch: Batch<'a>| {
-                self.in_flight += batch.messages.len();
+                self.in_flight += batch.contents.messages.len();
                 start(batch);
             };
+            let (driver, jobs) = (self.driver, &mut self.jobs);
             let retry_at =
-                queue.start_batches(self.driver, partition, is_stopping, is_busy, &mut start);
+                queue.start_batches(driver, jobs, partition, is_stopping, is_busy, &mut start);
             wake_at = wake_at.min(retry_at.unwrap_or(wake_at));
         }
         self.by_partition.retain(|_, queue| !queue.0.is_empty());
@@ -135,49 +163,87 @@ impl<'a> Queues<'a> {
     }
 
     /// Reports the outcomes of a batch, or queues its messages again for bisection.
-    pub(super) fn finish(&mut self, batch: FinishedBatch) {
-        self.in_flight -= batch.messages.len();
-        let entries = batch.messages.into_iter().zip(batch.replies);
-        match batch.result {
-            BatchResult::Outcomes(outcomes) => {
-                // The breaker waits for a delay that covers the batch, so its rows need no update.
-                let is_batch_delayed = requested_delay(&outcomes).is_some();
-                for ((message, reply), mut outcome) in entries.zip(outcomes) {
-                    if let Outcome::Throttled { retry_after, .. } = &mut outcome {
-                        let deferral = self.driver.deferral(message.partition());
-                        let needs_update = deferral.is_some() || !is_batch_delayed;
-                        *retry_after = retry_after.or(deferral).filter(|_| needs_update);
-                    }
-                    reply.send(&message, &outcome);
+    pub(super) fn finish(&mut self, FinishedBatch { result, contents }: FinishedBatch) {
+        let Contents {
+            messages,
+            replies,
+            entries,
+        } = contents;
+        self.in_flight -= messages.len();
+        let outcomes = self.outcomes(result, &messages);
+        let mut sent = messages.into_iter().zip(replies);
+        let Some(outcomes) = outcomes else {
+            for (len, mut run) in entries.into_iter().rev() {
+                let messages = sent.by_ref().rev().take(len);
+                messages.for_each(|message| run.push_front(message));
+                self.requeue(run);
+            }
+            return;
+        };
+        let mut sent = sent.zip(outcomes);
+        for (len, rest) in entries {
+            let mut has_failed = false;
+            for ((message, reply), outcome) in sent.by_ref().take(len) {
+                if has_failed {
+                    self.jobs.release(reply);
+                } else {
+                    has_failed = outcome.error().is_some();
+                    self.jobs.record(reply, &message, &outcome);
                 }
             }
-            BatchResult::Overloaded(reason) => {
-                for (message, reply) in entries {
-                    let deferral = self.driver.deferral(message.partition());
-                    reply.send(&message, &Outcome::throttled(&reason, deferral));
-                }
-            }
-            BatchResult::Bisect => {
-                for (message, reply) in entries.rev() {
-                    let entry = Entry::new(message, reply);
-                    self.queue_for(&entry.message).push_front(entry);
-                }
-            }
-            BatchResult::Aborted => {
-                let outcome = Outcome::throttled(LEASE_EXPIRED, None);
-                entries.for_each(|(message, reply)| reply.send(&message, &outcome));
+            if has_failed {
+                rest.into_iter().for_each(|it| self.jobs.release(it.1));
+            } else {
+                self.requeue(rest);
             }
         }
+    }
+
+    /// Returns the outcome of each message of a batch, or `None` if it is to be bisected.
+    fn outcomes(&self, result: BatchResult, messages: &[Message]) -> Option<Vec<Outcome>> {
+        let mut outcomes = match result {
+            BatchResult::Outcomes(outcomes) => outcomes,
+            BatchResult::Overloaded(reason) => vec![Outcome::throttled(reason, None)],
+            BatchResult::Bisect => return None,
+            BatchResult::Aborted => {
+                return Some(vec![
+                    Outcome::throttled(LEASE_EXPIRED, None);
+                    messages.len()
+                ]);
+            }
+        };
+        // The breaker waits for a delay that covers the batch, so its rows need no update.
+        let is_batch_delayed = requested_delay(&outcomes).is_some();
+        for (message, outcome) in messages.iter().zip(&mut outcomes) {
+            if let Outcome::Throttled { retry_after, .. } = outcome {
+                let deferral = self.driver.deferral(message.partition());
+                let needs_update = deferral.is_some() || !is_batch_delayed;
+                *retry_after = retry_after.or(deferral).filter(|_| needs_update);
+            }
+        }
+        Some(outcomes)
     }
 }
 
 impl Entry {
-    fn new(message: Message, reply: Reply) -> Self {
-        Self {
+    fn new((message, reply): (Message, Reply), followers: Run, driver: &Driver) -> Self {
+        let mut entry = Self {
+            len: 1 + followers.len(),
+            queued_at: Instant::now(),
             message,
             reply,
-            queued_at: Instant::now(),
+            followers,
+        };
+        if entry.len > 1 {
+            entry.len = driver.count_batchable(entry.message.partition(), entry.messages());
         }
+        entry
+    }
+
+    /// Returns the messages that may share a batch.
+    fn messages(&self) -> impl Iterator<Item = &Message> {
+        let followers = self.followers.iter().map(|(message, _)| message);
+        once(&self.message).chain(followers).take(self.len)
     }
 }
 
@@ -186,6 +252,7 @@ impl Queue {
     fn start_batches<'a>(
         &mut self,
         driver: &'a Driver,
+        jobs: &mut Jobs,
         partition: &str,
         is_stopping: bool,
         is_busy: bool,
@@ -195,7 +262,8 @@ impl Queue {
         loop {
             let queued_at = self.0.front()?.queued_at;
             let fill_until = queued_at + FILL_DELAY;
-            if is_busy && now < fill_until && driver.can_fill_batch(partition, self.0.len()) {
+            let queued = || self.0.iter().map(|entry| entry.len).sum();
+            if is_busy && now < fill_until && driver.can_fill_batch(partition, queued()) {
                 return Some(fill_until);
             }
             if driver.needs_probe(partition) {
@@ -206,28 +274,23 @@ impl Queue {
             }
             let head = &self.0.front()?.message;
             if !head.deadline.is_valid() {
-                self.release_expired();
+                self.release_expired(jobs);
                 continue;
             }
             // Keep retries apart, so that a poison message does not fail new messages again.
             let fits = |message: &&Message| {
                 (message.attempt > 1) == (head.attempt > 1) && message.deadline.is_valid()
             };
-            let others = self.0.iter().skip(1).map(|entry| &entry.message);
-            let messages = std::iter::once(head).chain(others.take_while(fits));
+            let others = self.0.iter().flat_map(Entry::messages).skip(1);
+            let messages = once(head).chain(others.take_while(fits));
             let fallback = match driver.try_acquire(partition, messages) {
                 Ok(slot) => {
-                    let entries = self.0.drain(..slot.size);
-                    let (messages, replies) = entries.map(|it| (it.message, it.reply)).unzip();
-                    start(Batch {
-                        slot,
-                        messages,
-                        replies,
-                    });
+                    let contents = self.take(slot.size);
+                    start(Batch { slot, contents });
                     continue;
                 }
                 Err(Blocked::RateLimited(_)) if is_stopping => {
-                    self.defer(UNAVAILABLE, None);
+                    self.defer(jobs, UNAVAILABLE, None);
                     return None;
                 }
                 Err(Blocked::RateLimited(until)) => return Some(until),
@@ -243,8 +306,29 @@ impl Queue {
             };
             let reason = driver.last_error(partition);
             let reason = reason.as_deref().unwrap_or(fallback);
-            self.defer(reason, driver.deferral(partition));
+            self.defer(jobs, reason, driver.deferral(partition));
         }
+    }
+
+    /// Removes the first `size` messages that may share a batch.
+    fn take(&mut self, size: usize) -> Contents {
+        let mut contents = Contents {
+            messages: Vec::with_capacity(size),
+            replies: Vec::with_capacity(size),
+            entries: Vec::new(),
+        };
+        while contents.messages.len() < size
+            && let Some(mut entry) = self.0.pop_front()
+        {
+            let len = entry.len.min(size - contents.messages.len());
+            let followers = entry.followers.drain(..len - 1);
+            for (message, reply) in once((entry.message, entry.reply)).chain(followers) {
+                contents.messages.push(message);
+                contents.replies.push(reply);
+            }
+            contents.entries.push((len, entry.followers));
+        }
+        contents
     }
 
     /// Sorts the messages by how likely they are to succeed, which selects the probe and the
@@ -265,18 +349,22 @@ impl Queue {
         });
     }
 
-    fn defer(&mut self, reason: &str, delay: Option<Duration>) {
+    fn defer(&mut self, jobs: &mut Jobs, reason: &str, delay: Option<Duration>) {
         let outcome = Outcome::throttled(reason, delay);
-        self.0
-            .drain(..)
-            .for_each(|it| it.reply.send(&it.message, &outcome));
+        for entry in self.0.drain(..) {
+            jobs.record(entry.reply, &entry.message, &outcome);
+            entry
+                .followers
+                .into_iter()
+                .for_each(|it| jobs.release(it.1));
+        }
     }
 
     /// Releases the messages whose lease has ended, since another instance may now deliver them.
-    fn release_expired(&mut self) {
+    fn release_expired(&mut self, jobs: &mut Jobs) {
         let entries = self.0.drain(..);
         let (valid, expired) = entries.partition(|entry| entry.message.deadline.is_valid());
         self.0 = valid;
-        Self(expired).defer(LEASE_EXPIRED, None);
+        Self(expired).defer(jobs, LEASE_EXPIRED, None);
     }
 }

@@ -1,9 +1,8 @@
 //! Tests of the delivery policy in virtual time, through a real worker and driver.
 
-#[cfg(test)]
-pub(crate) mod overload;
-#[cfg(test)]
-pub(crate) mod simulation;
+mod overload;
+mod runs;
+mod simulation;
 
 use std::{
     sync::{

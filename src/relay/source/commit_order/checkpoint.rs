@@ -3,7 +3,6 @@
 use std::{collections::VecDeque, mem::take, time::Duration};
 
 use bson::Bson;
-use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
 use super::{Owner, StopReason, check_saved, item::Item};
@@ -139,14 +138,11 @@ impl Checkpoint {
 
 impl Owner<'_> {
     /// Sends completions to the completer and waits until they are written.
-    async fn complete(&self, mut completions: Vec<Completion>) -> Result<(), StopReason> {
-        if let Some(last) = completions.last_mut() {
-            last.ends_batch = true;
+    async fn complete(&self, completions: Vec<Completion>) -> Result<(), StopReason> {
+        if completions.is_empty() {
+            return Ok(());
         }
-        let acks = completions
-            .into_iter()
-            .map(|it| self.stream.sink.submit_awaited(it));
-        let result = try_join_all(acks).await;
+        let result = self.stream.sink.submit_awaited(completions).await;
         result.map(drop).map_err(|_| StopReason::Cancelled)
     }
 

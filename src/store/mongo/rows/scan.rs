@@ -177,6 +177,10 @@ impl RowBatch for Batch {
         Box::new(documents(&self.raw).map(|raw| self.store.decode(raw)))
     }
 
+    fn len(&self) -> usize {
+        documents(&self.raw).count()
+    }
+
     fn size(&self) -> usize {
         self.raw.as_raw_document().as_bytes().len()
     }

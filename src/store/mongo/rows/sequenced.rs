@@ -28,12 +28,13 @@ impl MongoStore {
         sink: &str,
         labels: &[&str],
         keys: &[Arc<str>],
+        after: i64,
         limit: u32,
     ) -> Result<Box<dyn RowCursor>> {
         let collection = &self.rows();
         let keys = doc! { "$in": Vec::from_iter(keys.iter().map(|key| &**key)) };
         // Each clause is a complete index range, so that the server merges them without sorting.
-        let (mut new, mut routed) = (is_sequenced(keys.clone()), is_sequenced(keys));
+        let (mut new, mut routed) = (is_sequenced(keys.clone(), after), is_sequenced(keys, after));
         new.insert("deliveries.sink", bson::Bson::Null);
         routed.insert("deliveries", has_delivery(sink, labels));
         let filter = doc! { "$or": [new, routed] };
@@ -55,7 +56,7 @@ impl MongoStore {
         after: &str,
     ) -> Result<Vec<(Sequence, Option<u8>)>> {
         let collection = &self.rows();
-        let mut filter = is_sequenced(doc! { "$gt": after });
+        let mut filter = is_sequenced(doc! { "$gt": after }, 0);
         filter.insert("deliveries", has_delivery(sink, labels));
         let query = with_hint(Some(KEYS_INDEX), |hint| {
             let options = FindOptions::builder().hint(hint).build();
@@ -72,10 +73,11 @@ impl MongoStore {
     }
 }
 
-fn is_sequenced(mut key: Document) -> Document {
+fn is_sequenced(mut key: Document, after: i64) -> Document {
     // These types compare equal to a string, but are not valid keys.
     key.insert("$not", doc! { "$type": ["array", "symbol"] });
-    let filter = doc! { "published": false, "key": key, "seq": { "$gt": 0 }, "notBefore": null };
+    let filter =
+        doc! { "published": false, "key": key, "seq": { "$gt": after }, "notBefore": null };
     codec::exclude_toa_managed(filter)
 }
 

@@ -411,7 +411,7 @@ where
     usize: sqlx::ColumnIndex<R>,
     i64: sqlx::Decode<'a, R::Database>,
 {
-    let to_value = |column| {
+    let to_value = |column| -> sqlx::Result<Value> {
         let raw = row.try_get_raw(column)?;
         // MySQL's sums are decimals.
         let is_integer = |name: &str| name.contains("INT") || name == "DECIMAL";
@@ -424,10 +424,11 @@ where
             text.map_or_else(|error| Value::Bytes(error.into_bytes()), Value::Text)
         })
     };
-    (0..row.len())
-        .map(to_value)
-        .collect::<Result<_, _>>()
-        .map(Record)
+    let mut values = Vec::with_capacity(row.len());
+    for column in 0..row.len() {
+        values.push(to_value(column)?);
+    }
+    Ok(Record(values))
 }
 
 #[cfg(test)]

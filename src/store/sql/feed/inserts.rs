@@ -17,7 +17,7 @@ use crate::{
                 codec::{Projection, column},
                 scan::{Entry, Rows},
                 table::Table,
-                tail::Tail,
+                tail::{MAX_GAPS, Tail},
             },
         },
     },
@@ -28,6 +28,12 @@ const OPERATION: &str = "polling for new rows";
 /// Returns the position after the last row.
 pub(crate) async fn start(table: &Table) -> Result<Tail> {
     after_last(table, "TRUE").await
+}
+
+/// Like [`start`], but early enough to notice the ids of the latest open transactions.
+pub(crate) async fn start_early(table: &Table) -> Result<Tail> {
+    let id = table.max_id().await?.saturating_sub(MAX_GAPS as i64);
+    after_last(table, &format!("id <= {id}")).await
 }
 
 async fn after_last(table: &Table, condition: &str) -> Result<Tail> {

@@ -227,7 +227,7 @@ impl Feed<'_> {
         };
         let tail = match &mut self.tail {
             Some(tail) => tail,
-            None => self.tail.insert(inserts::start(table).await?),
+            None => self.tail.insert(inserts::start_early(table).await?),
         };
         let has_inserts = !inserts::poll(table, tail).await?.is_empty();
         let (mut entries, started) = (Vec::new(), Instant::now());

@@ -69,6 +69,11 @@ pub(crate) mod column {
 
 impl Projection {
     pub(crate) fn columns(self, dialect: Dialect) -> String {
+        self.columns_within(dialect, MAX_BYTES)
+    }
+
+    /// Like [`columns`](Self::columns), but omits the content of a row above `max_bytes`.
+    pub(super) fn columns_within(self, dialect: Dialect, max_bytes: usize) -> String {
         let state = if self == Self::Inserted {
             "0, NULL, NULL"
         } else {
@@ -87,7 +92,7 @@ impl Projection {
             dialect.cast("headers", "text"),
             dialect.select_bytes("payload_bytes"),
         ]
-        .map(|value| format!("CASE WHEN size <= {MAX_BYTES} THEN {value} END"));
+        .map(|value| format!("CASE WHEN size <= {max_bytes} THEN {value} END"));
         format!(
             "{summary}, {payload}, {headers}, substr(digest, 1, 65), \
              substr({}, 1, 256), {bytes}",

@@ -1,6 +1,7 @@
 //! Reads rows in two steps: a page of ids and sizes from an index, then batches of rows by id.
 //!
-//! That bounds each batch in bytes, and no snapshot is held while the reader waits for a sink.
+//! That bounds each batch in bytes, and no snapshot is held while the reader waits for a sink. A
+//! poll for new rows reads the small ones in the first step.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -18,7 +19,7 @@ use super::{
 use crate::{
     error::Result,
     store::{
-        BATCH_SIZE, Fetched, RoutedRows, RowBatch, RowClass, RowCursor,
+        BATCH_SIZE, Fetched, ReadLimit, RoutedRows, RowBatch, RowClass, RowCursor,
         sql::{
             connection::driver::{NO_PARAMS, Params, Record, list},
             dialect::Dialect,
@@ -30,9 +31,6 @@ use crate::{
 /// The condition that a row has entries. A finished one does only if a message was unroutable.
 pub(super) const HAS_ENTRIES: &str =
     "delivery IS NOT NULL AND (state + 0 < 3 OR delivery LIKE '%partition%')";
-
-/// The most payload bytes in a batch, unless it has a single row.
-const BATCH_BYTES: i64 = 256 << 10;
 
 /// A row's id and size.
 pub(crate) type Entry = (i64, i64);
@@ -266,7 +264,8 @@ impl Table {
             shared_params: None,
             listed: VecDeque::new(),
             projection,
-            batch_size: BATCH_SIZE as usize,
+            limit: ReadLimit::rows(BATCH_SIZE as u32),
+            is_inline: false,
             condition: "TRUE".into(),
             predicate: Box::new(|_| true),
         }
@@ -341,15 +340,23 @@ pub(crate) struct Rows {
     shared_params: Option<Params>,
     listed: VecDeque<Entry>,
     projection: Projection,
-    batch_size: usize,
+    limit: ReadLimit,
+    /// Whether pages include their [small rows](Self::inline).
+    is_inline: bool,
     condition: String,
     predicate: Box<dyn Fn(&Record) -> bool + Send + Sync>,
 }
 
 impl Rows {
-    pub(crate) fn batch_size(self, batch_size: u32) -> Self {
+    pub(crate) fn limit(self, limit: ReadLimit) -> Self {
+        Self { limit, ..self }
+    }
+
+    /// Reads the small rows of a page together with its ids. The scans must be over the outbox
+    /// itself, by `pending`, and imply the [condition](Self::matching).
+    pub(crate) fn inline(self) -> Self {
         Self {
-            batch_size: batch_size as usize,
+            is_inline: true,
             ..self
         }
     }
@@ -380,36 +387,62 @@ impl Rows {
 
     /// Returns the next rows, or `None` at the end. May return no rows.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<Record>>> {
+        // Only the next batch may use these, because later ones must be more recent.
+        let mut by_id = HashMap::new();
         while self.listed.is_empty() {
             if self.scans.is_empty() {
                 return Ok(None);
+            } else if self.is_inline {
+                by_id = self.read_page().await?;
+            } else {
+                self.list_page().await?;
             }
-            self.list_page().await?;
         }
         let mut bytes = 0;
-        let fitting = self
-            .listed
-            .iter()
-            .take(self.batch_size)
-            .take_while(|(_, size)| {
-                bytes += size;
-                bytes <= BATCH_BYTES || self.projection == Projection::Summary
-            });
+        let fitting = self.listed.iter().take(self.limit.rows as usize);
+        let fitting = fitting.take_while(|(_, size)| {
+            bytes += size.unsigned_abs();
+            bytes <= self.limit.bytes as u64 || self.projection == Projection::Summary
+        });
         let count = fitting.count().max(1);
         let ids = Vec::from_iter(self.listed.drain(..count).map(|(id, _)| id));
-        let (table, dialect) = (&self.table, self.table.dialect());
-        let sql = format!(
-            "SELECT {} FROM {} WHERE id IN ({}) AND {}",
-            self.projection.columns(dialect),
-            dialect.by_primary_key(&table.name),
-            list(&ids),
-            self.condition,
-        );
-        let records = table.fetch("reading rows", &sql, NO_PARAMS).await?;
-        let by_id = records.into_iter().map(|it| (it.int(column::ID), it));
-        let mut by_id: HashMap<_, _> = by_id.collect();
+        let unread = Vec::from_iter(ids.iter().filter(|id| !by_id.contains_key(id)));
+        if !unread.is_empty() {
+            let (table, dialect) = (&self.table, self.table.dialect());
+            let sql = format!(
+                "SELECT {} FROM {} WHERE id IN ({}) AND {}",
+                self.projection.columns(dialect),
+                dialect.by_primary_key(&table.name),
+                list(unread),
+                self.condition,
+            );
+            let records = table.fetch("reading rows", &sql, NO_PARAMS).await?;
+            by_id.extend(records.into_iter().map(|it| (it.int(column::ID), it)));
+        }
         let records = ids.iter().filter_map(|id| by_id.remove(id));
         Ok(Some(records.filter(&self.predicate).collect()))
+    }
+
+    /// Lists the next entries, and returns those of their rows that are small, by id.
+    async fn read_page(&mut self) -> Result<HashMap<i64, Record>> {
+        let Some(mut scan) = self.scans.pop_front() else {
+            return Ok(HashMap::new());
+        };
+        let (dialect, ReadLimit { rows, bytes }) = (self.table.dialect(), self.limit);
+        // Rows differ in size, so each may have twice its share.
+        let max_bytes = 2 * bytes / rows as usize;
+        let columns = self.projection.columns_within(dialect, max_bytes);
+        let sql = scan.resumed(dialect).select(&columns, rows);
+        let records = self.table.fetch("reading rows", &sql, &scan.params).await?;
+        if let Some(last) = records.get(rows as usize - 1) {
+            scan.after = Some((last.int(column::PENDING), last.int(column::ID)));
+            self.scans.push_front(scan);
+        }
+        let entry = |it: &Record| Some((it.int(column::ID), it.int_opt(column::SIZE)?));
+        self.listed.extend(records.iter().filter_map(entry));
+        let records = records.into_iter();
+        let small = records.filter(|it| it.count(column::SIZE) <= max_bytes as u64);
+        Ok(small.map(|it| (it.int(column::ID), it)).collect())
     }
 
     /// Lists the next entries. There must be a scan left.
@@ -469,6 +502,10 @@ struct Batch {
 impl RowBatch for Batch {
     fn rows(&mut self) -> Box<dyn Iterator<Item = Fetched> + Send + '_> {
         Box::new(self.records.drain(..).map(|it| self.table.decode(it)))
+    }
+
+    fn len(&self) -> usize {
+        self.records.len()
     }
 
     fn size(&self) -> usize {

@@ -1,8 +1,8 @@
 //! Keeps the [low-water marks](super::mark) of an outbox current.
 //!
-//! A survey lists the first live entries of a range, in all lanes. It starts from the previous mark,
-//! or from the start once that has expired. The more dead entries it passes then, the later the new
-//! mark expires, so such scans take a bounded share of the time.
+//! A survey lists the first live entries of a range, in all lanes. It starts from the previous
+//! mark, or from the start once that has expired. The more dead entries it passes then, the later
+//! the new mark expires, so such scans take a bounded share of the time.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -64,8 +64,8 @@ impl Table {
         Ok(self.marked_state(NEW).await?.and(is_due))
     }
 
-    /// Returns a condition for the deliveries of the partly delivered rows, if those are a few among
-    /// many dead entries. This stands in for a mark where deliveries are not read by time.
+    /// Returns a condition for the deliveries of the partly delivered rows, if those are a few
+    /// among many dead entries. This stands in for a mark where deliveries are not read by time.
     pub(crate) async fn few_outstanding(&self) -> Result<Option<String>> {
         let partial = self.marked_state(PARTIAL).await?;
         if partial.mark.is_none() {
@@ -106,7 +106,8 @@ impl Table {
         Ok(self.finds_nothing(&sql, NO_PARAMS).await)
     }
 
-    /// Returns the mark of `range`. It includes `inflow`, the times at which entries may yet appear.
+    /// Returns the mark of `range`. It includes `inflow`, the times at which entries may yet
+    /// appear.
     async fn survey(&self, range: &Scan, inflow: Option<Mark>) -> Result<Option<Mark>> {
         if self.dialect() != Dialect::Postgres {
             return Ok(None);
@@ -147,11 +148,17 @@ impl Table {
              WHERE indrelid = ANY ('{table}'::regclass::oid \
              || ARRAY(SELECT relid::oid FROM pg_partition_tree('{table}')))"
         );
+        // Finished rows expire in order, so the first has no others to hold back.
+        let limit = if time == "done_at" {
+            1
+        } else {
+            BATCH_SIZE as usize
+        };
         let horizon = format!("{} - {MARGIN_MS}", self.dialect().now());
         let range = range.and(format!("{time} < {horizon}"));
         let sql = format!(
             "SELECT {horizon} UNION ALL {counter} UNION ALL ({}) UNION ALL {counter}",
-            range.resumed(self.dialect()).select(time, BATCH_SIZE),
+            range.resumed(self.dialect()).select(time, limit),
         );
         let records = self.poll(OPERATION, &sql, &range.params).await?;
         let values = Vec::from_iter(records.iter().map(|it| it.int(0)));
@@ -160,7 +167,7 @@ impl Table {
         };
         let (passed, now) = (u32::try_from(after - before).unwrap_or(0), Instant::now());
         Ok(Mark {
-            floor: *times.get(BATCH_SIZE as usize - 1).unwrap_or(horizon),
+            floor: *times.get(limit - 1).unwrap_or(horizon),
             stragglers: BTreeSet::from_iter(times.iter().copied()),
             is_needed: range.mark.is_some() || passed >= MIN_ENTRIES,
             surveyed_at: now,

@@ -12,7 +12,7 @@ use crate::store::sql::connection::driver::{Record, list};
 pub(crate) const PAGE_SIZE: usize = 5000;
 
 /// How many skipped ids are checked again, and for how long.
-const MAX_GAPS: usize = 256;
+pub(crate) const MAX_GAPS: usize = 256;
 const GAP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]

@@ -104,7 +104,7 @@ async fn blocked_broker_does_not_block_writes() {
     fixture.settings.shutdown_timeout = Duration::from_secs(3);
     // Must not elapse before the broker reports that it is blocking.
     fixture.settings.confirm_timeout = Duration::from_secs(5);
-    fixture.settings.max_in_flight = 200;
+    fixture.settings.max_in_flight = Some(200);
     let consumer = TestConsumer::queue(&rabbit.uri(), &fixture.exchange("created")).await;
     let outbox = fixture.open().await;
     commit(&outbox, 10, |_| doc! {}).await;

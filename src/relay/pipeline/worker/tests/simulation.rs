@@ -26,9 +26,11 @@ use crate::{
     },
     relay::{
         pipeline::{
+            completion::{Ack, Completion},
             driver::Driver,
             in_flight::Attempts,
-            worker::{Job, SinkHandle, Worker, Workers},
+            sendable::Sendable,
+            worker::{JobBuilder, SinkHandle, Worker, Workers},
         },
         standalone,
     },
@@ -334,42 +336,62 @@ impl Simulation {
         false
     }
 
-    fn offer(self: &Arc<Self>, row: usize, is_fresh: bool) {
-        let Some(permit) = self.worker.limit.try_acquire(is_fresh, 0) else {
-            return;
+    fn handle(&self) -> (Arc<SinkHandle>, mpsc::UnboundedReceiver<Vec<Completion>>) {
+        let (completions, receiver) = mpsc::unbounded_channel();
+        let sink = SinkHandle {
+            worker: self.worker.clone(),
+            all_routes: self.routes.clone(),
+            routes: RouteSet::single(0),
+            metrics: self.routes.metrics("hook", true),
+            completions,
+            sequencer: None,
         };
-        let state = &mut lock(&self.rows)[row];
-        state.is_claimed = true;
-        let (mut attempts, routes) = (Attempts::default(), RouteSet::single(0));
-        let attempt = Attempt {
-            replays: 0,
-            attempts: state.attempts,
-        };
+        (Arc::new(sink), receiver)
+    }
+
+    fn sendable(&self, row: usize, failures: u32, is_fresh: bool) -> Sendable {
+        let (mut attempts, mut attempt) = (Attempts::default(), Attempt::default());
+        attempt.attempts = failures;
         attempts.add(0, attempt);
-        let (completions, mut receiver) = mpsc::unbounded_channel();
-        let job = Job {
-            ack: None,
+        Sendable {
             row: new_row(row),
             attempts,
             lease: Lease {
-                routes,
+                routes: RouteSet::single(0),
                 deadline: LeaseDeadline::Shared(self.lease.clone()),
                 by_writer: is_fresh,
             },
-            permit,
-            sink: Arc::new(SinkHandle {
-                worker: self.worker.clone(),
-                all_routes: self.routes.clone(),
-                routes,
-                metrics: self.routes.metrics("hook", true),
-                completions,
-            }),
-        };
-        assert!(self.worker.jobs.send(job).is_ok(), "the worker has stopped");
+            is_routed: false,
+        }
+    }
+
+    /// Sends the rows as one run, without storing them. Returns those that are recorded as
+    /// delivered, in the order of their completions.
+    pub(super) async fn send_run(&self, rows: Range<usize>) -> Vec<usize> {
+        let (sink, mut receiver) = self.handle();
+        let (mut job, len) = (JobBuilder::new(&sink, false), rows.len());
+        rows.for_each(|row| job.push(self.sendable(row, 0, false)));
+        job.end_run(len, &Ack::new(len).0);
+        job.build().unwrap().send();
+        drop(sink);
+        let mut delivered = Vec::new();
+        while let Some(completions) = receiver.recv().await {
+            let done = completions.iter().filter(|it| it.outcome.done.contains(0));
+            delivered.extend(done.map(|it| it.row.to_string().parse::<usize>().unwrap()));
+        }
+        delivered
+    }
+
+    fn offer(self: &Arc<Self>, row: usize, is_fresh: bool) {
+        let state = &mut lock(&self.rows)[row];
+        let ((sink, mut receiver), sendable) =
+            (self.handle(), self.sendable(row, state.attempts, is_fresh));
+        assert!(!self.worker.has_stopped(), "the worker has stopped");
+        state.is_claimed = JobBuilder::try_send(&sink, sendable, is_fresh);
         let this = self.clone();
         tokio::spawn(async move {
             // A job that ends without a completion leaves its row claimed, which fails the test.
-            let Some(completion) = receiver.recv().await else {
+            let Some(completion) = receiver.recv().await.and_then(|mut it| it.pop()) else {
                 return;
             };
             let mut outcome = completion.outcome;

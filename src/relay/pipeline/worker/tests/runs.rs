@@ -1,0 +1,61 @@
+//! A run is sent one batch at a time, and ends at its first failure.
+
+use std::time::Duration;
+
+use super::simulation::{Call, Response, Setup, Simulation};
+use crate::sink::{BatchError, Outcome};
+
+const LATENCY: Duration = Duration::from_millis(10);
+
+/// Accepts every row but `refused`.
+fn refuse(refused: usize) -> impl Fn(&Call) -> Response {
+    move |call| {
+        let outcome = |&row| match row {
+            _ if row == refused => Outcome::Reject("invalid".into()),
+            _ => Outcome::Delivered,
+        };
+        (LATENCY, Ok(call.rows.iter().map(outcome).collect()))
+    }
+}
+
+/// Returns the rows of each call, none of which may overlap the previous one.
+fn batches(simulation: &Simulation) -> Vec<Vec<usize>> {
+    let calls = simulation.calls();
+    assert!(calls.is_sorted_by(|a, b| a.at + LATENCY <= b.at));
+    calls.into_iter().map(|call| call.rows).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_behind_a_failure_is_recorded_or_sent() {
+    let simulation = Setup::new(3, 8).start(refuse(4));
+    assert_eq!(simulation.send_run(0..9).await, [0, 1, 2, 3]);
+    assert_eq!(batches(&simulation), [[0, 1, 2], [3, 4, 5]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn bisection_keeps_the_order() {
+    let simulation = Setup::new(8, 8).start(|call| {
+        if call.rows.contains(&5) {
+            (LATENCY, Err(BatchError::failed("HTTP 500")))
+        } else {
+            refuse(5)(call)
+        }
+    });
+    assert_eq!(simulation.send_run(0..8).await, [0, 1, 2, 3, 4]);
+    let mut accepted = batches(&simulation);
+    accepted.retain(|rows| !rows.contains(&5));
+    assert_eq!(accepted.concat(), [0, 1, 2, 3, 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_spans_partitions_only_if_the_sink_promises_no_order() {
+    for (keeps_order, calls) in [(true, 4), (false, 1)] {
+        let mut setup = Setup::new(8, 8).partition(|row| ["a", "b"][row % 2]);
+        (setup.limits.mixes_partitions, setup.limits.keeps_order) = (true, keeps_order);
+        let simulation = setup.start(refuse(usize::MAX));
+        // Partitions are mixed only after each has succeeded.
+        simulation.send_run(0..2).await;
+        assert_eq!(simulation.send_run(2..6).await, [2, 3, 4, 5]);
+        assert_eq!(batches(&simulation).len(), 2 + calls);
+    }
+}
