@@ -71,7 +71,7 @@ fn is_null(message: &Message) -> bool {
 pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
     let is_ordered = batch.iter().any(|message| message.is_ordered);
     let mut outcomes = vec![None; batch.len()];
-    let (mut pending, mut rejected_runs) = (Vec::with_capacity(batch.len()), Runs::default());
+    let (mut pending, mut rejected_runs) = (Vec::with_capacity(batch.len()), RunKeys::default());
     for (index, message) in batch.iter().enumerate() {
         match Record::new(index, message, kafka) {
             _ if rejected_runs.contains(message) => {}
@@ -86,12 +86,12 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
         }
     }
     let producer = usable_producer(kafka).await?;
-    let mut seen = Runs::default();
-    let has_runs = batch.iter().any(|message| !seen.insert(message));
-    let mut gapless = if has_runs {
-        producer.gapless().await
-    } else {
-        None
+    let runs = batch.chunk_by(|a, b| a.run_key().is_some() && a.run_key() == b.run_key());
+    let longest_run = runs.map(<[_]>::len).max().unwrap_or(0);
+    // Two records take two rounds with either producer.
+    let mut gapless = match longest_run {
+        ..=2 => None,
+        _ => producer.gapless().await,
     };
     // A broker accepts any sequence number from a producer that has not written to the partition.
     // So the first record of each run must be acknowledged before several are in flight.
@@ -103,15 +103,16 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
     let mut rest = Outcome::throttled(WITHHELD, Some(Duration::ZERO));
     while !pending.is_empty() {
         // A large record is the likeliest to be refused, which is fatal for the gapless producer.
-        let largest = pending.iter().map(|record| record.size).max();
-        let gapless_now = gapless
-            .as_deref()
-            .filter(|it| largest <= Some(it.batch_bytes()));
-        let mut eligible = pending.len();
-        if has_runs && !(is_known && gapless_now.is_some()) {
-            eligible = sort_heads_first(&mut pending);
-        }
-        is_known = gapless_now.is_some();
+        let max_size = gapless.as_ref().map(|it| it.batch_bytes());
+        let is_small = |record: &Record<'_>| Some(record.size) <= max_size;
+        let eligible = match pending.iter().take_while(|it| is_small(it)).count() {
+            _ if longest_run == 1 => pending.len(),
+            small @ 1.. if is_known => small,
+            _ => sort_heads_first(&mut pending),
+        };
+        let are_small = pending[..eligible].iter().all(is_small);
+        let gapless_now = gapless.as_deref().filter(|_| are_small);
+        is_known |= gapless_now.is_some();
         let len = match &since_refusal {
             _ if is_ordered => lock(&producer.limits).round_len(&pending),
             Some(limits) => limits.round_len(&pending[..eligible]),
@@ -140,7 +141,7 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
             let limits = since_refusal.get_or_insert_default();
             limits.update(round, &reports);
         }
-        let (mut failure, mut is_blocked, mut failed_runs) = (None, false, Runs::default());
+        let (mut failure, mut is_blocked, mut failed_runs) = (None, false, RunKeys::default());
         for (record, report) in round.iter().zip(reports) {
             if failed_runs.contains(record.message) {
                 continue;
@@ -177,11 +178,11 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
     Ok(outcomes.into_iter().map(or_rest).collect())
 }
 
-/// A set of the runs in a batch.
+/// The keys of some of the runs in a batch.
 #[derive(Default)]
-struct Runs<'a>(HashSet<&'a str>);
+struct RunKeys<'a>(HashSet<&'a str>);
 
-impl<'a> Runs<'a> {
+impl<'a> RunKeys<'a> {
     /// Adds the run of `message`, if it is in one. Returns `false` if that was present.
     fn insert(&mut self, message: &'a Message) -> bool {
         message.run_key().is_none_or(|key| self.0.insert(key))
@@ -194,7 +195,7 @@ impl<'a> Runs<'a> {
 
 /// Moves the records that follow no other one to the front, and returns their number.
 fn sort_heads_first(records: &mut Vec<Record<'_>>) -> usize {
-    let mut seen = Runs::default();
+    let mut seen = RunKeys::default();
     let followers = Vec::from_iter(records.extract_if(.., |it| !seen.insert(it.message)));
     let heads = records.len();
     records.extend(followers);

@@ -155,6 +155,16 @@ impl Monitor {
         }
     }
 
+    pub(super) fn on_gapless_error(&self, error: &Error) {
+        let (brokers, reason) = (&*self.brokers, error.to_string());
+        lock(&self.state)
+            .log_throttle
+            .log_similar(&reason, |count| {
+                let problem = "cannot start the producer for runs; keys send one event at a time";
+                tracing::warn!(brokers, reason, count, "{problem}");
+            });
+    }
+
     /// Returns for how long and why no broker has been accepting messages.
     pub(super) fn failure(&self) -> Option<(Duration, Option<String>)> {
         let state = lock(&self.state);

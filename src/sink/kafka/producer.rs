@@ -136,10 +136,11 @@ impl Producer {
                 |it: &Arc<Self>| !it.is_usable() && it.created_at.elapsed() >= GAPLESS_INTERVAL;
             if slot.as_ref().is_none_or(is_spent) {
                 let monitor = &this.client.context().monitor;
-                let producer = Self::new(to_gapless(&this.properties), monitor).ok()?;
-                let polled = producer.clone();
-                spawn(move || polled.drain()).ok()?;
-                *slot = Some(producer);
+                let started = Self::new(to_gapless(&this.properties), monitor).and_then(|it| {
+                    let polled = it.clone();
+                    spawn(move || polled.drain()).map(|()| it)
+                });
+                *slot = started.map_err(|it| monitor.on_gapless_error(&it)).ok();
             }
             usable(&slot)
         };
@@ -251,8 +252,7 @@ pub(super) fn start(
         monitor,
         current,
     };
-    spawn(move || supervisor.run())
-        .map_err(|error| invalid_setting("brokers", format!("cannot start a thread: {error}")))?;
+    spawn(move || supervisor.run())?;
     Ok(receiver)
 }
 
@@ -324,9 +324,10 @@ impl Drop for Supervisor {
     }
 }
 
-fn spawn(task: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
+fn spawn(task: impl FnOnce() + Send + 'static) -> Result<()> {
     let builder = thread::Builder::new().name("kafka".into());
-    builder.spawn(task).map(drop)
+    let started = builder.spawn(task).map(drop);
+    started.map_err(|error| invalid_setting("brokers", format!("cannot start a thread: {error}")))
 }
 
 fn code(error: &KafkaError) -> Code {

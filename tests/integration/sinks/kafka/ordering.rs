@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use bson::{Bson, Document};
-use test_support::{TIMEOUT, kafka::shared, store_test, unique};
+use bson::{Bson, Document, doc};
+use test_support::{TIMEOUT, kafka::shared, store_test, unique, with};
 use toa_outbox::{BatchError, Format, Kafka, Message, Outcome, Sink, Template};
 
 use super::{events, numbers, sorted_numbers, start, topic_of, with_sink};
@@ -84,6 +84,31 @@ async fn alternating_topics_share_batches_and_keep_their_order() {
         let records = kafka.wait_for(&topic_of(&fixture, name), 1000).await;
         assert_eq!(numbers(&records), Vec::from_iter((first..2000).step_by(2)));
     }
+}
+
+#[store_test(mongodb, nightly)]
+async fn run_shares_requests_around_large_records() {
+    let kafka = shared().await;
+    // With a request per message, this would take two minutes.
+    let keys = "order = 'key'\nretry = 'backoff'\nproperties = { 'linger.ms' = 300 }";
+    let fixture = with_sink(&kafka.brokers(), keys).await;
+    let topic = topic_of(&fixture, "placed");
+    let limit = [("max.message.bytes", "150000")];
+    kafka.create_topic_with(&topic, 1, &limit).await;
+    let _sidecar = start(&fixture).await;
+    let rows = (0..450).map(|n| {
+        let padding = match n {
+            390 => 140_000,
+            400 => 160_000,
+            _ => 0,
+        };
+        let fields = doc! { "lane": 3, "key": "k", "seq": n as i64 + 1 };
+        with(numbered("placed", "k", n, padding), fields)
+    });
+    fixture.insert_all(rows.collect()).await;
+    let records = kafka.wait_for(&topic, 449).await;
+    assert_eq!(numbers(&records), Vec::from_iter((0..400).chain(401..450)));
+    fixture.wait_dead(1).await;
 }
 
 /// Dead-letters the message 0 if it fails, or if it takes longer than `patience`.
