@@ -278,6 +278,20 @@ impl Driver {
         partition.is_some_and(|it| it.messages > 0 && messages < it.batch_size)
     }
 
+    /// Returns how many more messages the batches of the partition `name` may hold.
+    pub(super) fn room(&self, name: &str) -> usize {
+        let state = lock(&self.state);
+        let partition = state.partitions.get(name);
+        self.room_beside(name, partition.map_or(0, |it| it.messages))
+    }
+
+    fn room_beside(&self, name: &str, messages: usize) -> usize {
+        match name {
+            WHOLE_SINK => usize::MAX,
+            _ => self.partition_share.saturating_sub(messages),
+        }
+    }
+
     /// Reserves a slot in the partition `name` for as many of the leading `messages` as fit in one
     /// batch. They must be allowed to share one, and there must be at least one.
     pub(crate) fn try_acquire<'m>(
@@ -302,10 +316,8 @@ impl Driver {
         let Some(&head) = messages.peek() else {
             return Err(Blocked::Busy(partition.progress_at));
         };
-        let mut capacity = partition.capacity(head);
-        if name != WHOLE_SINK {
-            capacity = capacity.min(self.partition_share.saturating_sub(partition.messages));
-        }
+        let room = self.room_beside(name, partition.messages);
+        let capacity = partition.capacity(head).min(room);
         if capacity == 0 || partition.concurrency.in_flight() >= self.limits.concurrency {
             return Err(Blocked::Busy(partition.progress_at));
         }
@@ -645,6 +657,13 @@ impl Driver {
 }
 
 impl Slot<'_> {
+    /// Counts the `followers` that wait for this batch towards the share of its partition.
+    pub(super) fn hold(&mut self, followers: usize) {
+        let mut state = lock(&self.driver.state);
+        state.partitions.entry(&self.partition).messages += followers;
+        self.ticket.followers += followers;
+    }
+
     /// Sends `batch`, which must be the first [`size`](Self::size) of the offered messages.
     ///
     /// If the future is dropped, the messages count as undelivered.

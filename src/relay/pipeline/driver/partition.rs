@@ -36,7 +36,7 @@ pub(super) struct Partition {
     /// The current limit, at most `max_batch_size`.
     pub(super) batch_size: usize,
     max_batch_size: usize,
-    /// The number of messages in flight.
+    /// The number of messages in flight, and of those that wait for them in a run.
     pub(super) messages: usize,
     /// The memory that the messages in flight use, in bytes.
     pub(super) memory: u64,
@@ -58,6 +58,8 @@ pub(super) struct Ticket {
     /// The breaker's generation.
     generation: u64,
     pub(super) request: Request,
+    /// The messages that wait for this batch, because they continue its runs.
+    pub(super) followers: usize,
 }
 
 /// The change in the destination's health that a batch result indicates.
@@ -134,6 +136,7 @@ impl Partition {
         Ticket {
             generation: self.breaker.admit(messages),
             request: self.concurrency.begin(now),
+            followers: 0,
         }
     }
 
@@ -141,7 +144,7 @@ impl Partition {
     pub(super) fn end(&mut self, ticket: &Ticket, messages: usize, now: Instant) -> bool {
         self.progress_at = now;
         self.concurrency.end();
-        self.messages -= messages;
+        self.messages -= messages + ticket.followers;
         self.breaker.release(ticket.generation, messages)
     }
 

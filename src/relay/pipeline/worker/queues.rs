@@ -281,11 +281,19 @@ impl Queue {
             let fits = |message: &&Message| {
                 (message.attempt > 1) == (head.attempt > 1) && message.deadline.is_valid()
             };
-            let others = self.0.iter().flat_map(Entry::messages).skip(1);
+            // A run holds its permits even if only its first message is in the batch.
+            let mut room = driver.room(partition);
+            let entries = self.0.iter().take_while(|entry| {
+                let has_room = room > 0;
+                room = room.saturating_sub(1 + entry.followers.len());
+                has_room
+            });
+            let others = entries.flat_map(Entry::messages).skip(1);
             let messages = once(head).chain(others.take_while(fits));
             let fallback = match driver.try_acquire(partition, messages) {
-                Ok(slot) => {
+                Ok(mut slot) => {
                     let contents = self.take(slot.size);
+                    slot.hold(contents.entries.iter().map(|(_, rest)| rest.len()).sum());
                     start(Batch { slot, contents });
                     continue;
                 }

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use super::simulation::{Call, Response, Setup, Simulation};
+use futures::{FutureExt, future::join_all};
+use tokio::time::timeout;
+
+use super::simulation::{Call, DAY, Response, Setup, Simulation};
 use crate::sink::{BatchError, Outcome};
 
 const LATENCY: Duration = Duration::from_millis(10);
@@ -58,4 +61,17 @@ async fn batch_spans_partitions_only_if_the_sink_promises_no_order() {
         assert_eq!(simulation.send_run(2..6).await, [2, 3, 4, 5]);
         assert_eq!(batches(&simulation).len(), 2 + calls);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn runs_behind_a_hanging_partition_leave_permits_to_the_others() {
+    let setup = Setup::new(500, 8).timeout(Duration::MAX);
+    let setup = setup.partition(|row| if row % 500 == 0 { "hanging" } else { "other" });
+    let simulation = setup.start(|call| (DAY, refuse(usize::MAX)(call).1));
+    // Together, these runs take all the permits for a backlog.
+    let runs = (0..3000).step_by(500);
+    let runs = join_all(runs.map(|start| simulation.send_run(start..start + 500)));
+    assert!(timeout(Duration::from_secs(5), runs).await.is_err());
+    let ready = simulation.worker.limit.ready(false);
+    assert!(ready.now_or_never().is_some());
 }
