@@ -30,7 +30,7 @@ use keys::{Keys, Loaded};
 const MAX_BYTES: usize = 8 << 20;
 const MIN_BYTES: usize = 512 << 10;
 
-/// A key that makes no progress holds up a poll for one interval divided by this.
+/// Keys that make no progress hold up a poll for at most one interval divided by this.
 const WAIT_DIVISOR: u32 = 5;
 
 /// How long the sink is reported as degraded after a row that lacks a sequence number.

@@ -15,14 +15,14 @@
 
 mod lookup;
 
-use std::{pin::pin, sync::Arc};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, StreamExt,
     future::{BoxFuture, Fuse, FusedFuture},
     stream::FuturesUnordered,
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -51,6 +51,10 @@ const MAX_LOOKUP_ROWS: usize = 2000;
 
 /// The number of poll intervals between scans for waiting keys.
 const SCAN_INTERVALS: u32 = 12;
+
+/// The pause after a scan lasts at least this many times as long as its queries, which may have
+/// passed the dead entries of a long history.
+const SCAN_PAUSE_FACTOR: u32 = 10;
 
 /// The task that looks up, sends and parks the rows of one [`Sequencer`].
 pub(crate) struct KeyOrderDelivery {
@@ -256,8 +260,9 @@ impl KeyOrderDelivery {
             let scan = async {
                 let result = self.scan().await;
                 self.scans.set_error(result.as_ref().err());
-                let is_done = result.unwrap_or(false);
-                sleep(interval * if is_done { SCAN_INTERVALS } else { 1 }).await;
+                let pause =
+                    |busy: Duration| (interval * SCAN_INTERVALS).max(busy * SCAN_PAUSE_FACTOR);
+                sleep(result.ok().flatten().map_or(interval, pause)).await;
             };
             tokio::select! {
                 () = scan => {}
@@ -266,25 +271,28 @@ impl KeyOrderDelivery {
         }
     }
 
-    /// Activates the keys of all routed rows in the owned lanes. Returns `false` if there are none.
-    async fn scan(&self) -> Result<bool> {
+    /// Activates the keys of all routed rows in the owned lanes. Returns how long the queries took,
+    /// or `None` if no lane is owned.
+    async fn scan(&self) -> Result<Option<Duration>> {
         let (sequencer, lanes) = (&*self.sequencer, self.lanes.lanes());
         let owned = lanes.list();
         if owned.is_empty() {
             lock(&sequencer.keys).clear_blocked();
-            return Ok(false);
+            return Ok(None);
         }
         lock(&sequencer.keys).recheck();
         sequencer.offered.notify_one();
         let routes = self.dispatcher.routes.ids(lanes.routes_for(&owned));
         let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
         let (store, sink) = (&self.dispatcher.store, &self.sink.worker.name);
-        let mut after = Arc::from("");
+        let (mut after, mut busy) = (Arc::from(""), Duration::ZERO);
         loop {
             sequencer.wait_until(Keys::has_capacity).await;
+            let started = Instant::now();
             let page = store.scan_keys(sink, &labels, &after).await?;
+            busy += started.elapsed();
             let Some((last, _)) = page.last() else {
-                return Ok(true);
+                return Ok(Some(busy));
             };
             after = last.key.clone();
             for (sequence, lane) in &page {
@@ -301,7 +309,7 @@ impl Sent {
     fn record(self, keys: &mut Keys<Sendable>) {
         let (row, number) = self.head;
         match self.written {
-            Written::Finished => keys.finished(self.key, self.len),
+            Written::Finished => keys.finished(self.key),
             Written::Refused if self.len == 1 => {
                 let reason = format!("row {row}: the database rejects its update; discard the row");
                 // Blocks on the previous number, or every poll of the row would send it again.

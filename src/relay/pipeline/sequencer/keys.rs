@@ -39,6 +39,9 @@ const MAX_RUNS: usize = 4;
 /// How many rows a poll may run ahead of a key's lookups.
 const MAX_LEAD: usize = 32;
 
+/// The part of the longest wait that a poll grants to the first active key, for its lookup.
+const FIRST_WAIT_DIVISOR: u32 = 10;
+
 /// How many polls pass over the rows of a slow key before they are parked. By then, reading a row
 /// again has cost about as much as updating it.
 pub(super) const MAX_PASSES: u8 = 8;
@@ -70,7 +73,7 @@ pub(crate) struct Keys<T> {
     max_run: usize,
     max_wait: Duration,
     /// Until when polls wait for a key that has no room, rather than pass over its rows. Each
-    /// finished row extends this, up to `max_wait` from now.
+    /// queued row extends this, up to `max_wait` from now.
     wait_until: Instant,
 }
 
@@ -191,7 +194,8 @@ impl<T> Keys<T> {
     pub(crate) fn is_ready(&self, name: &str) -> bool {
         let is_open =
             |key: &ActiveKey<T>| key.queue.len() < key.capacity() && key.may_lead(self.polled);
-        let has_room = self.has_room() && self.active.get(name).is_none_or(is_open);
+        let has_bytes = self.bytes + SHARE_BYTES <= self.budget / 2;
+        let has_room = has_bytes && self.active.get(name).is_none_or(is_open);
         self.has_capacity() && (has_room || self.wait_deadline().is_none())
     }
 
@@ -200,9 +204,10 @@ impl<T> Keys<T> {
         Some(self.wait_until).filter(|&until| Instant::now() < until)
     }
 
-    /// Returns `true` if an offered row no larger than a key's share fits.
-    fn has_room(&self) -> bool {
-        self.bytes + SHARE_BYTES <= self.budget / 2
+    /// Lets polls wait for as long as a fast sink would take for `rows`.
+    fn extend_wait(&mut self, rows: usize) {
+        let (now, refill) = (Instant::now(), WAIT_REFILL.mul_f64(rows as f64));
+        self.wait_until = (self.wait_until.max(now) + refill).min(now + self.max_wait);
     }
 
     /// Queues the row if it directly follows the last one of its key. Otherwise the key is looked
@@ -222,7 +227,8 @@ impl<T> Keys<T> {
             let start = (is_fresh && blocked.is_none()).then_some(0);
             last = self.idle.remove(name).unwrap_or(start);
             if self.active.is_empty() {
-                self.wait_until = Instant::now() + self.max_wait;
+                let until = Instant::now() + self.max_wait / FIRST_WAIT_DIVISOR;
+                self.wait_until = self.wait_until.max(until);
             }
         }
         let key = self.active.entry(name.clone()).or_insert(ActiveKey {
@@ -241,6 +247,7 @@ impl<T> Keys<T> {
         if let Some(row) = offer.row.filter(|row| is_next && fits(row)) {
             (key.last, self.bytes) = (Some(number), self.bytes + row.bytes);
             key.queue.push_back(row);
+            self.extend_wait(1);
             return self.ready.extend(is_new.then(|| name.clone()));
         }
         key.has_more = true;
@@ -387,6 +394,7 @@ impl<T> Keys<T> {
         key.polled.retain(|(number, _)| Some(*number) > key.last);
         self.polled -= noted - key.polled.len();
         self.bytes += bytes;
+        self.extend_wait(queued);
         self.advance(name);
         queued
     }
@@ -416,11 +424,9 @@ impl<T> Keys<T> {
         Some((name, len))
     }
 
-    /// Continues with the key. Call this only once it is stored that the `len` rows of its run are
-    /// not outstanding.
-    pub(crate) fn finished(&mut self, name: Arc<str>, len: usize) {
-        let (now, refill) = (Instant::now(), WAIT_REFILL.mul_f64(len as f64));
-        self.wait_until = (self.wait_until.max(now) + refill).min(now + self.max_wait);
+    /// Continues with the key. Call this only once it is stored that the rows of its run are not
+    /// outstanding.
+    pub(crate) fn finished(&mut self, name: Arc<str>) {
         if let Some(key) = self.active.get_mut(&name) {
             key.window = key.window.saturating_mul(2).min(self.max_run);
         }

@@ -258,7 +258,7 @@ impl Simulation {
             states.push(State::Delivered);
         }
         if self.mutation == Some(Mutation::EarlyAck) && !states.contains(&State::BackingOff) {
-            self.keys.finished(name, run.len());
+            self.keys.finished(name);
         }
         self.results.push_back((key, run, states));
         Ok(())
@@ -274,7 +274,7 @@ impl Simulation {
         if states.contains(&State::BackingOff) {
             self.keys.failed(name(key));
         } else if self.mutation != Some(Mutation::EarlyAck) {
-            self.keys.finished(name(key), run.len());
+            self.keys.finished(name(key));
         }
     }
 }
@@ -318,7 +318,7 @@ fn only_an_unknown_head_or_a_gap_needs_a_lookup() {
     for run in [vec![1, 2, 3], vec![4]] {
         run.iter().for_each(|&it| offer(&mut keys, 0, it, read_at));
         assert_eq!(pop_run(&mut keys), Some((name(0), run.clone())));
-        keys.finished(name(0), run.len());
+        keys.finished(name(0));
         assert!(!keys.needs_lookup());
     }
     offer(&mut keys, 0, 6, read_at);
@@ -338,7 +338,7 @@ fn key_sends_single_rows_after_a_failure() {
     keys.loaded(name(0), Found::Rows { rows, has_more });
     let lengths = std::iter::from_fn(|| {
         let (key, run) = pop_run(&mut keys)?;
-        keys.finished(key, run.len());
+        keys.finished(key);
         Some(run.len())
     });
     assert_eq!(Vec::from_iter(lengths), [1, 2, 4, 4]);
@@ -357,9 +357,22 @@ async fn poll_waits_for_a_full_key_only_while_keys_progress() {
         assert_eq!(keys.take_parked().is_empty(), pass < MAX_PASSES);
     }
 
-    let (key, run) = pop_run(&mut keys).unwrap();
-    keys.finished(key, run.len());
+    let (key, _) = pop_run(&mut keys).unwrap();
+    keys.finished(key);
+    offer(&mut keys, 0, SHARE_ROWS + 1, read_at);
     assert!(!keys.is_ready("0"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn poll_waits_in_proportion_to_the_queued_rows() {
+    for (count, expected) in [(1, MAX_WAIT / 8), (100, MAX_WAIT)] {
+        let (mut keys, read_at) = (Keys::new(1, BUDGET, MAX_WAIT), Some(Instant::now()));
+        for key in 0..count {
+            (1..=SHARE_ROWS).for_each(|number| offer(&mut keys, key, number, read_at));
+        }
+        let wait = keys.wait_deadline().unwrap() - Instant::now();
+        assert!((expected / 2..=expected).contains(&wait), "{wait:?}");
+    }
 }
 
 #[test]
