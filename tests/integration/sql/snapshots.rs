@@ -37,6 +37,9 @@ async fn start() -> (SqlServer, Fixture, Transaction<'static, Any>) {
     fixture.add_sink("commit", "order = 'commit'");
     fixture.run("init --ordered").await;
     fixture.execute("CREATE EXTENSION pg_stat_statements").await;
+    // A user's columns must not capture the names in the queries that use a mark.
+    let columns = "ALTER TABLE outbox ADD low bigint, ADD low_id bigint, ADD high bigint";
+    fixture.execute(columns).await;
     let sidecar = fixture.start();
     fixture.insert_sql("first").await;
     fixture.wait_finished().await;

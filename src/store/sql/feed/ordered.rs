@@ -219,11 +219,11 @@ struct Feed<'a> {
 impl Feed<'_> {
     /// Polls, unless that is expensive and unlikely to find a row. A poll cannot start from a mark,
     /// because later rows would overtake one that is behind it.
-    async fn poll_sparingly(&mut self) -> Result<Rows> {
+    async fn poll_sparingly(&mut self) -> Result<Vec<Entry>> {
         let (table, drained_until) = (self.table, self.drained_until.take());
         let Some(mark) = table.marked_state(NEW).await?.mark else {
             self.tail = None;
-            return Ok(table.read_entries(self.poll().await?, Projection::Full));
+            return self.poll().await;
         };
         let tail = match &mut self.tail {
             Some(tail) => tail,
@@ -241,7 +241,7 @@ impl Feed<'_> {
             table.record_activity(false);
         }
         self.drained_until = entries.is_empty().then_some(mark.expires_at);
-        Ok(table.read_entries(entries, Projection::Full))
+        Ok(entries)
     }
 
     /// Lists the lowest outstanding ids that were not returned yet.
@@ -352,7 +352,8 @@ impl OrderedFeed for Feed<'_> {
                 Some(unread) => unread,
                 None => {
                     sleep_until(next_tick(Instant::now(), self.delay)).await;
-                    self.poll_sparingly().await?
+                    let entries = self.poll_sparingly().await?;
+                    self.table.read_entries(entries, Projection::Full)
                 }
             };
             self.read_at = now_millis();

@@ -109,8 +109,8 @@ impl Scan {
             None => format!("{select} {order}"),
             // The only plan is a nested loop, which keeps the order of the spans.
             Some(mark) => format!(
-                "SELECT entry.* FROM {}, LATERAL ({select} AND ({time}, {id}) > (low, low_id) \
-                 AND {time} <= high {order}) entry LIMIT {limit}",
+                "SELECT entry.* FROM {}, LATERAL ({select} AND ({time}, {id}) > \
+                 (span.low, span.low_id) AND {time} <= span.high {order}) entry LIMIT {limit}",
                 mark.spans(self.after),
             ),
         }
