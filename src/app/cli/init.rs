@@ -61,8 +61,8 @@ pub(super) struct Init {
     /// On SQL databases, also create or repair the triggers that use them
     #[arg(long)]
     ordered: bool,
-    /// Also index the finished rows by key, which speeds up searches for a key. On PostgreSQL and
-    /// SQLite, writers wait while the index is built
+    /// Also index the finished rows by key, which speeds up searches for a key. On SQLite,
+    /// writers wait while the index is built
     #[arg(long)]
     key_index: bool,
     /// Print the SQL statements for a migration tool instead of running them. They are separated

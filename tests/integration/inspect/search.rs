@@ -6,7 +6,7 @@ use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
 use futures::TryStreamExt;
 use test_support::{
     Fixture, event, now_millis, row,
-    sql::{Engine, SqlServer},
+    sql::{Client, Engine, SqlServer},
     state, store_test, with,
 };
 
@@ -50,6 +50,55 @@ async fn key_index_is_created_once_and_passes_check() {
         let create = format!("CREATE INDEX {outbox}_history_2 ON {outbox} (lane)");
         fixture.execute(&create).await;
     }
+}
+
+/// An open transaction that has written to the outbox keeps the build waiting.
+#[store_test(postgres, gate)]
+async fn key_index_is_built_beside_writers_and_after_an_interruption() {
+    let fixture = Fixture::new().await;
+    let outbox = &fixture.outbox;
+    fixture.run(&["init", outbox]).await;
+    let writer = Client::connect(Engine::Postgres, &fixture.url).await;
+    let mut writer = writer.unwrap();
+    let write = format!("BEGIN; LOCK {outbox} IN ROW EXCLUSIVE MODE");
+    writer.execute(&write).await.unwrap();
+
+    let init = tokio::spawn(fixture.try_run(&["init", outbox, "--key-index"]));
+    let build = "pg_stat_progress_create_index WHERE datname = current_database() \
+        AND phase = 'waiting for writers before build'";
+    fixture.wait_count_sql(build, 1).await;
+    fixture.insert_sql("during").await;
+    let interrupt = format!("DO $$ BEGIN PERFORM pg_cancel_backend(pid) FROM {build}; END $$");
+    fixture.execute(&interrupt).await;
+    assert_ne!(init.await.unwrap().code, Some(0));
+    writer.execute("COMMIT").await.unwrap();
+
+    add_key_index(&fixture).await;
+    let indexes = "pg_index WHERE indexrelid::regclass::text LIKE '%history%'";
+    assert_eq!(fixture.count_sql(indexes).await, 1);
+    let valid = format!("{indexes} AND indisvalid");
+    assert_eq!(fixture.count_sql(&valid).await, 1);
+}
+
+#[store_test(postgres, gate)]
+async fn key_index_covers_each_partition_once() {
+    let fixture = Fixture::new().await;
+    let outbox = &fixture.outbox;
+    fixture.run(&["init", outbox]).await;
+    let partition = format!(
+        r#"ALTER TABLE {outbox} RENAME TO template;
+        CREATE TABLE {outbox} (LIKE template INCLUDING ALL EXCLUDING INDEXES, PRIMARY KEY (id))
+            PARTITION BY RANGE (id);
+        CREATE SCHEMA "Old rows";
+        CREATE TABLE "Old rows"."Part" PARTITION OF {outbox} FOR VALUES FROM (0) TO (10);
+        CREATE TABLE rest PARTITION OF {outbox} DEFAULT;
+        DROP TABLE template, {outbox}_deliveries;
+        CREATE UNIQUE INDEX ON {outbox} (event_id, id)"#
+    );
+    fixture.execute(&partition).await;
+    add_key_index(&fixture).await;
+    let indexes = "pg_indexes WHERE indexdef LIKE '%(msg_key, done_at, id)%'";
+    assert_eq!(fixture.count_sql(indexes).await, 3);
 }
 
 #[store_test(mongodb)]

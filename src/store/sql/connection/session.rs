@@ -4,7 +4,7 @@
 //! [settings](super::settings), then the statement with its values as literals. That is one
 //! transaction and one round trip, and it leaves nothing behind in the session of a pooler.
 
-use std::panic::resume_unwind;
+use std::{panic::resume_unwind, time::Duration};
 
 use tokio::time::timeout;
 
@@ -27,6 +27,7 @@ pub(crate) struct Session {
     dialect: Dialect,
     /// What has to precede a request that is not in a transaction, if anything.
     prelude: Option<String>,
+    timeout: Duration,
     is_in_transaction: bool,
     is_altered: bool,
     operation: &'static str,
@@ -57,6 +58,7 @@ impl SqlDatabase {
             checkout: Some(checkout),
             dialect: self.dialect,
             prelude,
+            timeout: REQUEST_TIMEOUT,
             is_in_transaction: false,
             is_altered: false,
             operation,
@@ -82,6 +84,13 @@ impl Session {
     /// Runs any number of statements without parameters.
     pub(crate) async fn script(&mut self, sql: &str) -> Result<()> {
         self.request(sql, NO_PARAMS).await.map(drop)
+    }
+
+    /// Runs a statement that cannot be part of a transaction, for as long as it takes. Our settings
+    /// do not apply to it, so its names must be qualified.
+    pub(crate) async fn run_alone(mut self, sql: &str) -> Result<()> {
+        (self.prelude, self.timeout) = (None, Duration::MAX);
+        self.script(sql).await
     }
 
     /// Runs `queries`, which have no parameters, in one round trip. Returns the rows of each.
@@ -137,9 +146,10 @@ impl Session {
             statement.sql = format!("{prelude}; {}", statement.sql);
         }
         let is_clean = !self.is_in_transaction && !self.is_altered;
+        let limit = self.timeout;
         let task = tokio::spawn(async move {
             checkout.is_reusable = false;
-            let result = send(&mut checkout, statement).await;
+            let result = send(&mut checkout, statement, limit).await;
             let failure = result.as_ref().err().map(SqlFailure::of_any);
             checkout.is_reusable =
                 is_clean && failure.is_none_or(|it| it.is_some_and(SqlFailure::keeps_connection));
@@ -157,11 +167,15 @@ impl Session {
     }
 }
 
-async fn send(checkout: &mut Checkout, statement: Statement) -> Result<Output, BoxError> {
+async fn send(
+    checkout: &mut Checkout,
+    statement: Statement,
+    limit: Duration,
+) -> Result<Output, BoxError> {
     let physical = checkout.physical();
     if let Some(files) = &physical.files {
         files.verify()?;
     }
-    let result = timeout(REQUEST_TIMEOUT, physical.connection().send(statement)).await;
-    Ok(result.map_err(|_| timed_out(format!("no response within {REQUEST_TIMEOUT:?}")))??)
+    let result = timeout(limit, physical.connection().send(statement)).await;
+    Ok(result.map_err(|_| timed_out(format!("no response within {limit:?}")))??)
 }

@@ -16,6 +16,7 @@ use crate::{
 };
 
 const OPERATION: &str = "reading the indexes";
+const CREATE_KEY_INDEX: &str = "creating the key index";
 
 /// Pairs of a [hint](Dialect::indexed) with the default name of an index, and one with its real
 /// name.
@@ -316,12 +317,52 @@ impl SqlDatabase {
     }
 
     pub(crate) async fn create_key_index(&self, table: &str) -> Result<()> {
-        let mut session = self.ddl_session("creating the key index", table).await?;
+        if self.dialect == Dialect::Postgres && self.find_key_index(table).await?.is_none() {
+            self.create_key_index_concurrently(table).await?;
+        }
+        // On a partitioned table, this only attaches the indexes of the partitions.
+        let mut session = self.ddl_session(CREATE_KEY_INDEX, table).await?;
         if self.match_key_index(&mut session, table).await?.is_none() {
             let index = Index::history(self.dialect);
             self.create_index(&mut session, &index, table).await?;
         }
         session.commit().await
+    }
+
+    /// Indexes the table, or each of its partitions, without blocking writers. Replaces the invalid
+    /// index that an interrupted build leaves behind.
+    async fn create_key_index_concurrently(&self, table: &str) -> Result<()> {
+        let index = Index::history(self.dialect);
+        let mut params = Params::default();
+        let (root, columns) = (params.bind(table), index.columns);
+        // Each table, its invalid index, and a nullable flag for a partition.
+        let sql = format!(
+            "SELECT format('%s.%I', relnamespace::regnamespace, relname), \
+             (SELECT min(format('%s.%I', i.relnamespace::regnamespace, i.relname)) \
+             FROM pg_index JOIN pg_class i ON i.oid = indexrelid WHERE indrelid = t.oid \
+             AND NOT indisvalid AND strpos(pg_get_indexdef(i.oid), '({columns})') > 0), \
+             CASE WHEN relispartition THEN 'y' END FROM pg_class t WHERE relkind = 'r' AND oid IN \
+             (SELECT to_regclass({root}) UNION SELECT relid FROM pg_partition_tree(to_regclass({root})))"
+        );
+        let start = || self.session(CREATE_KEY_INDEX, table);
+        for record in self.query(OPERATION, table, &sql, &params).await? {
+            if let Some(invalid) = record.text(1) {
+                let sql = format!("DROP INDEX CONCURRENTLY IF EXISTS {invalid}");
+                start().await?.run_alone(&sql).await?;
+            }
+            let (mut session, leaf) = (start().await?, record.text(0).unwrap_or(table));
+            if self.match_key_index(&mut session, leaf).await?.is_none() {
+                // The server names the index of a partition.
+                let name = match record.text(2) {
+                    Some(_) => String::new(),
+                    None => self.free_name(&mut session, table, index.name).await?,
+                };
+                let definition = index.definition();
+                let sql = format!("CREATE INDEX CONCURRENTLY {name} ON {leaf} {definition}");
+                session.run_alone(&sql).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn create_index(&self, session: &mut Session, index: &Index, table: &str) -> Result<()> {
