@@ -54,7 +54,7 @@ use partition::{Signal, Ticket};
 use partitions::Partitions;
 use suspects::Cause;
 
-pub(crate) use partition::requested_delay;
+pub(crate) use partition::{Load, requested_delay};
 
 /// The partition of a sink that has no others. While its breaker is open, no rows are read.
 const WHOLE_SINK: &str = "";
@@ -70,10 +70,9 @@ pub(crate) struct Driver {
     sink: Arc<dyn DynSink>,
     pub(super) limits: Limits,
     timeout: Duration,
-    /// The most messages in flight to a named partition, which leaves permits for the others.
-    partition_share: usize,
-    /// The same limit in bytes. It does not apply to the only message in flight.
-    partition_bytes: u64,
+    /// The most that is in flight to a named partition, which leaves permits for the others. The
+    /// last run may exceed it, and so may the only message.
+    partition_share: Load,
     /// The poll interval, which is also the longest backoff.
     interval: Duration,
     after_outage: AfterOutage,
@@ -120,8 +119,6 @@ pub(crate) struct Slot<'a> {
     partition: String,
     /// How many of the offered messages the batch consists of.
     pub(crate) size: usize,
-    /// The memory that these messages use, in bytes.
-    memory: u64,
     ticket: Ticket,
     has_ended: bool,
     aborts: watch::Receiver<()>,
@@ -162,8 +159,10 @@ impl Driver {
             name: name.into(),
             limits,
             timeout,
-            partition_share: (max_rows(settings, &limits) / 2).max(1),
-            partition_bytes: settings.max_in_flight_bytes / 2,
+            partition_share: Load {
+                messages: (max_rows(settings, &limits) / 2).max(1),
+                bytes: settings.max_in_flight_bytes / 2,
+            },
             interval: settings.interval,
             after_outage: options.after_outage,
             mandatory: options.mandatory,
@@ -275,29 +274,18 @@ impl Driver {
     pub(super) fn can_fill_batch(&self, name: &str, messages: usize) -> bool {
         let state = lock(&self.state);
         let partition = state.partitions.get(name).filter(|_| name != WHOLE_SINK);
-        partition.is_some_and(|it| it.messages > 0 && messages < it.batch_size)
-    }
-
-    /// Returns how many more messages the batches of the partition `name` may hold.
-    pub(super) fn room(&self, name: &str) -> usize {
-        let state = lock(&self.state);
-        let partition = state.partitions.get(name);
-        self.room_beside(name, partition.map_or(0, |it| it.messages))
-    }
-
-    fn room_beside(&self, name: &str, messages: usize) -> usize {
-        match name {
-            WHOLE_SINK => usize::MAX,
-            _ => self.partition_share.saturating_sub(messages),
-        }
+        partition.is_some_and(|it| it.load.messages > 0 && messages < it.batch_size)
     }
 
     /// Reserves a slot in the partition `name` for as many of the leading `messages` as fit in one
     /// batch. They must be allowed to share one, and there must be at least one.
+    ///
+    /// Each message comes with what it takes of the partition's share. The first message of a run
+    /// stands for all of it, because even those that are not in the batch keep their permits.
     pub(crate) fn try_acquire<'m>(
         &self,
         name: &str,
-        messages: impl Iterator<Item = &'m Message>,
+        messages: impl Iterator<Item = (&'m Message, Load)>,
     ) -> Result<Slot<'_>, Blocked> {
         let (mut state, now) = (lock(&self.state), Instant::now());
         if self.is_suspended() {
@@ -313,27 +301,27 @@ impl Driver {
             return Err(Blocked::Open(until));
         }
         let mut messages = messages.peekable();
-        let Some(&head) = messages.peek() else {
+        let Some(&(head, _)) = messages.peek() else {
             return Err(Blocked::Busy(partition.progress_at));
         };
-        let room = self.room_beside(name, partition.messages);
-        let capacity = partition.capacity(head).min(room);
+        let capacity = partition.capacity(head);
         if capacity == 0 || partition.concurrency.in_flight() >= self.limits.concurrency {
             return Err(Blocked::Busy(partition.progress_at));
         }
-        let (mut size, mut bytes, mut memory) = (0, 0, 0);
-        for message in messages.take(capacity) {
-            let needed = partition.memory + memory + message.size() as u64;
-            if name != WHOLE_SINK && partition.messages + size > 0 && needed > self.partition_bytes
-            {
+        let (mut size, mut bytes, mut load) = (0, 0, Load::default());
+        for (message, added) in messages.take(capacity) {
+            let used = partition.load + load;
+            let is_full = used.messages >= self.partition_share.messages
+                || used.messages > 0
+                    && used.bytes + message.size() as u64 > self.partition_share.bytes;
+            if name != WHOLE_SINK && added.messages > 0 && is_full {
                 break;
             }
             let is_too_large = bytes + message.body().len() > self.limits.batch_bytes;
             if size > 0 && (is_too_large || partition.is_suspect(message)) {
                 break;
             }
-            (size, bytes) = (size + 1, bytes + message.body().len());
-            memory += message.size() as u64;
+            (size, bytes, load) = (size + 1, bytes + message.body().len(), load + added);
         }
         if size == 0 {
             return Err(Blocked::Busy(partition.progress_at));
@@ -342,13 +330,11 @@ impl Driver {
             let reserved = window.reserve(now, bytes as u64);
             reserved.map_err(Blocked::RateLimited)?;
         }
-        partition.memory += memory;
         Ok(Slot {
             driver: self,
             partition: name.to_owned(),
             size,
-            memory,
-            ticket: partition.begin(head, size, now),
+            ticket: partition.begin(head, size, load, now),
             has_ended: false,
             aborts: self.aborts.subscribe(),
         })
@@ -360,7 +346,7 @@ impl Driver {
         loop {
             let all = messages.iter().map(|it| it.borrow());
             let prefix = all.clone().take(self.count_batchable(name, all));
-            let retry_at = match self.try_acquire(name, prefix) {
+            let retry_at = match self.try_acquire(name, prefix.map(|it| (it, Load::of([it])))) {
                 Ok(slot) => return slot,
                 Err(Blocked::Open(until) | Blocked::RateLimited(until)) => Some(until),
                 Err(Blocked::Suspended | Blocked::Busy(_)) => None,
@@ -657,13 +643,6 @@ impl Driver {
 }
 
 impl Slot<'_> {
-    /// Counts the `followers` that wait for this batch towards the share of its partition.
-    pub(super) fn hold(&mut self, followers: usize) {
-        let mut state = lock(&self.driver.state);
-        state.partitions.entry(&self.partition).messages += followers;
-        self.ticket.followers += followers;
-    }
-
     /// Sends `batch`, which must be the first [`size`](Self::size) of the offered messages.
     ///
     /// If the future is dropped, the messages count as undelivered.
@@ -710,7 +689,6 @@ impl Slot<'_> {
         let state = &mut *lock(&driver.state);
         let partition = state.partitions.entry(name);
         self.has_ended = true;
-        partition.memory -= self.memory;
         let is_current = partition.end(&self.ticket, self.size, now);
         let (request, limit) = (&self.ticket.request, partition.concurrency.limit());
         let (is_timeout, timeout) = (result.is_none(), driver.timeout);
@@ -799,7 +777,6 @@ impl Drop for Slot<'_> {
         if !self.has_ended {
             let mut state = lock(&self.driver.state);
             let partition = state.partitions.entry(&self.partition);
-            partition.memory -= self.memory;
             partition.end(&self.ticket, self.size, Instant::now());
         }
         self.driver.notify();

@@ -2,6 +2,7 @@
 
 use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    ops::Add,
     time::Duration,
 };
 
@@ -36,10 +37,8 @@ pub(super) struct Partition {
     /// The current limit, at most `max_batch_size`.
     pub(super) batch_size: usize,
     max_batch_size: usize,
-    /// The number of messages in flight, and of those that wait for them in a run.
-    pub(super) messages: usize,
-    /// The memory that the messages in flight use, in bytes.
-    pub(super) memory: u64,
+    /// The messages in flight, and those that wait for them in a run.
+    pub(super) load: Load,
     /// When the last batch ended, or the partition stopped being idle.
     pub(super) progress_at: Instant,
     /// Whether the breaker is open for an outage, as opposed to one request to slow down.
@@ -58,8 +57,35 @@ pub(super) struct Ticket {
     /// The breaker's generation.
     generation: u64,
     pub(super) request: Request,
-    /// The messages that wait for this batch, because they continue its runs.
-    pub(super) followers: usize,
+    load: Load,
+}
+
+/// A number of messages, and the memory that they use.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Load {
+    pub(super) messages: usize,
+    pub(super) bytes: u64,
+}
+
+impl Load {
+    pub(crate) fn of<'a>(messages: impl IntoIterator<Item = &'a Message>) -> Self {
+        let loads = messages.into_iter().map(|it| Self {
+            messages: 1,
+            bytes: it.size() as u64,
+        });
+        loads.fold(Self::default(), Add::add)
+    }
+}
+
+impl Add for Load {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            messages: self.messages + other.messages,
+            bytes: self.bytes + other.bytes,
+        }
+    }
 }
 
 /// The change in the destination's health that a batch result indicates.
@@ -86,8 +112,7 @@ impl Partition {
             is_probe_doubtful: false,
             batch_size: limits.batch_size,
             max_batch_size: limits.batch_size,
-            messages: 0,
-            memory: 0,
+            load: Load::default(),
             progress_at: now,
             is_outage: false,
             is_proven: false,
@@ -127,16 +152,22 @@ impl Partition {
     }
 
     /// Counts a batch that starts with `head` as in flight.
-    pub(super) fn begin(&mut self, head: &Message, messages: usize, now: Instant) -> Ticket {
+    pub(super) fn begin(
+        &mut self,
+        head: &Message,
+        messages: usize,
+        load: Load,
+        now: Instant,
+    ) -> Ticket {
         if self.concurrency.in_flight() == 0 {
             self.progress_at = now;
         }
         self.is_probe_doubtful = self.breaker.opened_at().is_some() && self.has_failed(head);
-        self.messages += messages;
+        self.load = self.load + load;
         Ticket {
             generation: self.breaker.admit(messages),
             request: self.concurrency.begin(now),
-            followers: 0,
+            load,
         }
     }
 
@@ -144,7 +175,8 @@ impl Partition {
     pub(super) fn end(&mut self, ticket: &Ticket, messages: usize, now: Instant) -> bool {
         self.progress_at = now;
         self.concurrency.end();
-        self.messages -= messages + ticket.followers;
+        self.load.messages -= ticket.load.messages;
+        self.load.bytes -= ticket.load.bytes;
         self.breaker.release(ticket.generation, messages)
     }
 

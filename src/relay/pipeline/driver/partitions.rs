@@ -118,7 +118,8 @@ mod tests {
     fn busy_and_failing_partitions_outlast_eviction() {
         let (second, now) = (Duration::from_secs(1), Instant::now());
         let mut partitions = Partitions::new("sink", Limits::default(), second, second);
-        partitions.entry("busy").begin(&message("a", "{}"), 1, now);
+        let busy = partitions.entry("busy");
+        busy.begin(&message("a", "{}"), 1, Default::default(), now);
         partitions.entry("failing").open(now, None);
         for index in 0..MAX_PARTITIONS * 3 {
             partitions.entry(&index.to_string());

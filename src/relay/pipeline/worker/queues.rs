@@ -9,7 +9,7 @@
 use std::{
     cmp::Reverse,
     collections::{HashMap, VecDeque},
-    iter::once,
+    iter::{once, repeat},
     time::Duration,
 };
 
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::job::{Jobs, Reply, Run};
 use crate::{
-    relay::pipeline::driver::{BatchResult, Blocked, Driver, Slot, requested_delay},
+    relay::pipeline::driver::{BatchResult, Blocked, Driver, Load, Slot, requested_delay},
     routing::message::Message,
     sink::Outcome,
     util::clock::LEASE_CHECK_INTERVAL,
@@ -45,6 +45,8 @@ struct Entry {
     followers: Run,
     /// How many of the messages, including the first, may share a batch.
     len: usize,
+    /// Of the message and its followers.
+    load: Load,
     queued_at: Instant,
 }
 
@@ -229,6 +231,7 @@ impl Entry {
     fn new((message, reply): (Message, Reply), followers: Run, driver: &Driver) -> Self {
         let mut entry = Self {
             len: 1 + followers.len(),
+            load: Load::of(once(&message).chain(followers.iter().map(|it| &it.0))),
             queued_at: Instant::now(),
             message,
             reply,
@@ -278,22 +281,17 @@ impl Queue {
                 continue;
             }
             // Keep retries apart, so that a poison message does not fail new messages again.
-            let fits = |message: &&Message| {
+            let fits = |(message, _): &(&Message, Load)| {
                 (message.attempt > 1) == (head.attempt > 1) && message.deadline.is_valid()
             };
-            // A run holds its permits even if only its first message is in the batch.
-            let mut room = driver.room(partition);
-            let entries = self.0.iter().take_while(|entry| {
-                let has_room = room > 0;
-                room = room.saturating_sub(1 + entry.followers.len());
-                has_room
+            let mut messages = self.0.iter().flat_map(|entry| {
+                let loads = once(entry.load).chain(repeat(Load::default()));
+                entry.messages().zip(loads)
             });
-            let others = entries.flat_map(Entry::messages).skip(1);
-            let messages = once(head).chain(others.take_while(fits));
+            let messages = messages.next().into_iter().chain(messages.take_while(fits));
             let fallback = match driver.try_acquire(partition, messages) {
-                Ok(mut slot) => {
+                Ok(slot) => {
                     let contents = self.take(slot.size);
-                    slot.hold(contents.entries.iter().map(|(_, rest)| rest.len()).sum());
                     start(Batch { slot, contents });
                     continue;
                 }

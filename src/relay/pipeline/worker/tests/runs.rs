@@ -65,13 +65,16 @@ async fn batch_spans_partitions_only_if_the_sink_promises_no_order() {
 
 #[tokio::test(start_paused = true)]
 async fn runs_behind_a_hanging_partition_leave_permits_to_the_others() {
-    let setup = Setup::new(500, 8).timeout(Duration::MAX);
-    let setup = setup.partition(|row| if row % 500 == 0 { "hanging" } else { "other" });
-    let simulation = setup.start(|call| (DAY, refuse(usize::MAX)(call).1));
-    // Together, these runs take all the permits for a backlog.
-    let runs = (0..3000).step_by(500);
-    let runs = join_all(runs.map(|start| simulation.send_run(start..start + 500)));
-    assert!(timeout(Duration::from_secs(5), runs).await.is_err());
-    let ready = simulation.worker.limit.ready(false);
-    assert!(ready.now_or_never().is_some());
+    // Together, the runs take all the permits for a backlog, by their rows or by their bytes.
+    for (len, row_bytes) in [(500, 0), (10, 128 << 10)] {
+        let setup = Setup::new(500, 8).timeout(Duration::MAX);
+        let mut setup = setup.partition(|row| if row % 500 == 0 { "hanging" } else { "other" });
+        setup.payload.insert("text", "x".repeat(row_bytes));
+        let simulation = setup.start(|call| (DAY, refuse(usize::MAX)(call).1));
+        let runs = (0..5000).step_by(500);
+        let runs = join_all(runs.map(|start| simulation.send_run(start..start + len)));
+        assert!(timeout(Duration::from_secs(5), runs).await.is_err());
+        let ready = simulation.worker.limit.ready(false);
+        assert!(ready.now_or_never().is_some(), "runs of {len}");
+    }
 }

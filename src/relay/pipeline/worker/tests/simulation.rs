@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use bson::doc;
+use bson::Document;
 use tokio::{
     sync::{mpsc, watch},
     task::coop::unconstrained,
@@ -70,6 +70,7 @@ pub(super) struct Setup {
     pub(crate) options: SinkOptions,
     pub(crate) partition: fn(usize) -> &'static str,
     pub(super) readiness: Option<watch::Receiver<bool>>,
+    pub(super) payload: Document,
 }
 
 struct ScriptedSink {
@@ -80,7 +81,7 @@ struct ScriptedSink {
 }
 
 /// Returns a row that is newer than those with a lower index.
-fn new_row(index: usize) -> Arc<Row> {
+fn new_row(index: usize, setup: &Setup) -> Arc<Row> {
     Arc::new(Row {
         id: RowId::Text(index.to_string()),
         lane: 0,
@@ -88,7 +89,7 @@ fn new_row(index: usize) -> Arc<Row> {
         sequence: None,
         not_before: None,
         stamp: None,
-        event: Change::created(doc! {}).into(),
+        event: Change::created(setup.payload.clone()).into(),
     })
 }
 
@@ -156,6 +157,7 @@ impl Setup {
             options: SinkOptions::new(),
             partition: |_| "",
             readiness: None,
+            payload: Document::new(),
         }
     }
 
@@ -354,7 +356,7 @@ impl Simulation {
         attempt.attempts = failures;
         attempts.add(0, attempt);
         Sendable {
-            row: new_row(row),
+            row: new_row(row, &self.sink.setup),
             attempts,
             lease: Lease {
                 routes: RouteSet::single(0),
@@ -433,6 +435,7 @@ impl Simulation {
     /// Delivers a row as a write to a standalone server does, without storing it.
     pub(super) async fn deliver_inline(&self, row: usize, limit: Duration) -> Result<(), String> {
         let (workers, deadline) = ([self.worker.clone()], Instant::now() + limit);
-        standalone::deliver(&workers, &self.routes, &new_row(row), deadline).await
+        let row = new_row(row, &self.sink.setup);
+        standalone::deliver(&workers, &self.routes, &row, deadline).await
     }
 }
