@@ -226,7 +226,10 @@ fn find_issue(
         | IssueScope::Outbox(_)
         | IssueScope::Results(_)
         | IssueScope::Coordination => is_outstanding,
-        IssueScope::Maintenance(_) | IssueScope::Auxiliary | IssueScope::Unattached(_) => false,
+        IssueScope::Maintenance(_)
+        | IssueScope::Auxiliary
+        | IssueScope::Unattached(_)
+        | IssueScope::Throughput => false,
         IssueScope::Sharding(_) | IssueScope::Order | IssueScope::Key | IssueScope::Unnumbered => {
             false
         }

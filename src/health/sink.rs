@@ -330,6 +330,10 @@ pub(super) fn reported(sink: &str, scope: &IssueScope, reason: &str) -> Issue {
                 "bind a queue, then resend the dropped messages: `toa-outbox replay --sink {sink} --state skipped --reason unroutable`"
             ),
         ),
+        IssueScope::Throughput => (
+            IssueKind::Broker,
+            "fix the cause; delivery is slower until then",
+        ),
         IssueScope::Order => (
             IssueKind::OrderLost,
             "check whether the destination needs repair, and size the oplog for the longest outage; this warning ends 24 hours after commit order is restored",

@@ -78,7 +78,7 @@ fn report(sink: &mut SinkStatus, scope: IssueScope) {
 type Change = fn(&mut SinkStatus);
 
 /// Each change to an idle sink of `pots`, and the state that it causes, in ascending order.
-const CASES: [(Change, SinkState); 18] = [
+const CASES: [(Change, SinkState); 19] = [
     (|_| {}, Healthy),
     (|sink| set_age(sink, 30), Healthy),
     (|sink| sink.declarations = 2, Healthy),
@@ -98,6 +98,7 @@ const CASES: [(Change, SinkState); 18] = [
     (|sink| sink.silent.push("a".into()), Degraded),
     (|sink| orphan(sink, true), Degraded),
     (|sink| report(sink, IssueScope::Key), Degraded),
+    (|sink| report(sink, IssueScope::Throughput), Degraded),
     (|sink| orphan(sink, false), Down),
     (|sink| report(sink, IssueScope::Sink), Down),
     (|sink| report(sink, IssueScope::Outbox("pots".into())), Down),

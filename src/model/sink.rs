@@ -114,6 +114,8 @@ pub(crate) enum IssueScope {
     Partition(String),
     /// One partition, whose messages the destination drops because it has no recipient.
     Dropping(String),
+    /// The throughput of a sink that still delivers everything.
+    Throughput,
     /// The order of delivery, which fell back from commit order to id order.
     Order,
     /// A key of a key-ordered sink, whose first row cannot be delivered.

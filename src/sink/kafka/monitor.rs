@@ -15,7 +15,10 @@ use serde::Deserialize;
 use tokio::sync::watch;
 
 use crate::{
-    error::Error, model::sink::HealthIssue, telemetry::log::LogThrottle, util::lock::lock,
+    error::Error,
+    model::sink::{HealthIssue, IssueScope},
+    telemetry::log::LogThrottle,
+    util::lock::lock,
 };
 
 /// How long an outage lasts before it is reported, and before the messages in flight are given up.
@@ -27,6 +30,9 @@ const MAX_SILENCE: Duration = Duration::from_millis(1250);
 
 /// `statistics.interval.ms`, in microseconds.
 const SAMPLE_MICROS: i64 = 500_000;
+
+/// How long a failed start of the gapless producer is reported. Only a run tries again.
+const GAPLESS_ERROR_TTL: Duration = Duration::from_secs(30);
 
 const NO_RESPONSE: &str = "no broker responds";
 
@@ -71,6 +77,7 @@ struct State {
     last_error: Option<String>,
     is_reload_requested: bool,
     reload_error: Option<String>,
+    gapless_error: Option<(Instant, String)>,
     log_throttle: LogThrottle,
 }
 
@@ -155,14 +162,14 @@ impl Monitor {
         }
     }
 
-    pub(super) fn on_gapless_error(&self, error: &Error) {
-        let (brokers, reason) = (&*self.brokers, error.to_string());
-        lock(&self.state)
-            .log_throttle
-            .log_similar(&reason, |count| {
-                let problem = "cannot start the producer for runs; keys send one event at a time";
-                tracing::warn!(brokers, reason, count, "{problem}");
-            });
+    pub(super) fn on_gapless_start(&self, error: Option<&Error>) {
+        let (brokers, state) = (&*self.brokers, &mut *lock(&self.state));
+        let problem = "cannot start the producer for runs, so keys send one event at a time";
+        state.gapless_error = error.map(|error| (Instant::now(), format!("{problem}: {error}")));
+        if let Some((_, reason)) = &state.gapless_error {
+            let log = |count| tracing::warn!(brokers, count, "{reason}");
+            state.log_throttle.log_similar(reason, log);
+        }
     }
 
     /// Returns for how long and why no broker has been accepting messages.
@@ -185,9 +192,13 @@ impl Monitor {
     }
 
     pub(super) fn health_issues(&self) -> Vec<HealthIssue> {
-        let reload_error = lock(&self.state).reload_error.clone();
-        let issues = self.outage().into_iter().chain(reload_error);
-        issues.map(HealthIssue::new).collect()
+        let (outage, state) = (self.outage(), lock(&self.state));
+        let gapless = state.gapless_error.clone();
+        let gapless = gapless.filter(|(at, _)| at.elapsed() < GAPLESS_ERROR_TTL);
+        let scope = IssueScope::Throughput;
+        let gapless = gapless.map(|(_, reason)| HealthIssue { scope, reason });
+        let issues = outage.into_iter().chain(state.reload_error.clone());
+        issues.map(HealthIssue::new).chain(gapless).collect()
     }
 
     pub(super) fn request_reload(&self) {

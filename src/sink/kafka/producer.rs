@@ -57,15 +57,21 @@ pub(super) type Report = Result<(), Code>;
 pub(super) struct Producer {
     client: BaseProducer<Context>,
     properties: Properties,
-    created_at: Instant,
-    /// Started by the first run.
-    gapless: Mutex<Option<Arc<Producer>>>,
+    gapless: Mutex<GaplessSlot>,
     /// Locked while records are enqueued, so that a purge takes all of them or none.
     is_closed: Mutex<bool>,
     /// Limits the rounds of all batches in commit order.
     pub(super) limits: Mutex<RoundLimits>,
     pub(super) topic_locks: TopicLocks,
     pub(super) missing_topics: Mutex<HashSet<String>>,
+}
+
+/// The gapless producer, which the first run starts.
+#[derive(Default)]
+struct GaplessSlot {
+    producer: Option<Arc<Producer>>,
+    /// The last attempt to start one.
+    started_at: Option<Instant>,
 }
 
 struct Context {
@@ -113,7 +119,6 @@ impl Producer {
         Ok(Arc::new(Self {
             client: create(&properties, context)?,
             properties,
-            created_at: Instant::now(),
             gapless: Mutex::default(),
             is_closed: Mutex::new(false),
             limits: Mutex::default(),
@@ -123,24 +128,26 @@ impl Producer {
     }
 
     /// Returns a usable gapless producer with the same credentials, unless the last one failed
-    /// soon after its start.
+    /// at or soon after its start.
     pub(super) async fn gapless(self: &Arc<Self>) -> Option<Arc<Self>> {
-        let usable = |slot: &Option<Arc<Self>>| slot.clone().filter(|it| it.is_usable());
+        let usable = |slot: &GaplessSlot| slot.producer.clone().filter(|it| it.is_usable());
         if let Some(producer) = self.gapless.try_lock().ok().and_then(|it| usable(&it)) {
             return Some(producer);
         }
         let this = self.clone();
         let start = move || {
             let mut slot = lock(&this.gapless);
-            let is_spent =
-                |it: &Arc<Self>| !it.is_usable() && it.created_at.elapsed() >= GAPLESS_INTERVAL;
-            if slot.as_ref().is_none_or(is_spent) {
+            let is_due = slot
+                .started_at
+                .is_none_or(|at| at.elapsed() >= GAPLESS_INTERVAL);
+            if is_due && usable(&slot).is_none() {
                 let monitor = &this.client.context().monitor;
                 let started = Self::new(to_gapless(&this.properties), monitor).and_then(|it| {
                     let polled = it.clone();
                     spawn(move || polled.drain()).map(|()| it)
                 });
-                *slot = started.map_err(|it| monitor.on_gapless_error(&it)).ok();
+                monitor.on_gapless_start(started.as_ref().err());
+                (slot.producer, slot.started_at) = (started.ok(), Some(Instant::now()));
             }
             usable(&slot)
         };
@@ -271,7 +278,7 @@ impl Supervisor {
             if self.monitor.is_disconnected() {
                 // Otherwise a shutdown or a rebalance would wait for the timeout.
                 producer.purge(false);
-                let gapless = lock(&producer.gapless).take();
+                let gapless = std::mem::take(&mut *lock(&producer.gapless)).producer;
                 gapless.inspect(|it| it.purge(true));
             }
             let is_spent =
@@ -338,17 +345,32 @@ fn code(error: &KafkaError) -> Code {
 mod tests {
     use super::*;
 
-    #[test]
-    fn stopped_thread_is_an_outage() {
+    fn unconnected() -> (KafkaConfig, Arc<Monitor>, Arc<Producer>) {
         let settings = KafkaConfig {
             brokers: vec!["127.0.0.1:1".into()],
             ..KafkaConfig::default()
         };
-        let (properties, monitor) = (
-            settings.load().unwrap(),
-            Arc::new(Monitor::new(String::new())),
-        );
-        let (current, _sink) = watch::channel(Producer::new(properties, &monitor).unwrap());
+        let monitor = Arc::new(Monitor::new(String::new()));
+        let producer = Producer::new(settings.load().unwrap(), &monitor).unwrap();
+        (settings, monitor, producer)
+    }
+
+    #[tokio::test]
+    async fn gapless_producer_that_cannot_start_is_an_issue_until_one_starts() {
+        let (settings, monitor, mut producer) = unconnected();
+        let is_reported = || format!("{:?}", monitor.health_issues()).contains("producer for runs");
+        let properties = &mut Arc::get_mut(&mut producer).unwrap().properties;
+        properties.insert("unknown".into(), "1".into());
+        assert!(producer.gapless().await.is_none() && is_reported());
+
+        let successor = Producer::new(settings.load().unwrap(), &monitor).unwrap();
+        assert!(successor.gapless().await.is_some() && !is_reported());
+    }
+
+    #[test]
+    fn stopped_thread_is_an_outage() {
+        let (settings, monitor, producer) = unconnected();
+        let (current, _sink) = watch::channel(producer);
         let supervisor = Supervisor {
             current,
             settings,
