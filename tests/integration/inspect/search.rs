@@ -68,6 +68,8 @@ async fn key_index_is_built_beside_writers_and_after_an_interruption() {
         AND phase = 'waiting for writers before build'";
     fixture.wait_count_sql(build, 1).await;
     fixture.insert_sql("during").await;
+    let second = format!("init {outbox} --key-index");
+    fixture.assert_fails(&second, "is still building").await;
     let interrupt = format!("DO $$ BEGIN PERFORM pg_cancel_backend(pid) FROM {build}; END $$");
     fixture.execute(&interrupt).await;
     assert_ne!(init.await.unwrap().code, Some(0));
@@ -78,6 +80,21 @@ async fn key_index_is_built_beside_writers_and_after_an_interruption() {
     assert_eq!(fixture.count_sql(indexes).await, 1);
     let valid = format!("{indexes} AND indisvalid");
     assert_eq!(fixture.count_sql(&valid).await, 1);
+}
+
+#[store_test(postgres, gate)]
+async fn key_index_leaves_an_invalid_index_of_the_user() {
+    let fixture = Fixture::new().await;
+    let outbox = &fixture.outbox;
+    fixture.run(&["init", outbox]).await;
+    let invalid = format!(
+        "CREATE INDEX theirs ON {outbox} (msg_key, done_at, id); \
+         UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'theirs'::regclass"
+    );
+    fixture.execute(&invalid).await;
+    add_key_index(&fixture).await;
+    let indexes = "pg_indexes WHERE indexdef LIKE '%(msg_key, done_at, id)%'";
+    assert_eq!(fixture.count_sql(indexes).await, 2);
 }
 
 #[store_test(postgres, gate)]

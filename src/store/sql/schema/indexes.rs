@@ -325,37 +325,54 @@ impl SqlDatabase {
         if self.match_key_index(&mut session, table).await?.is_none() {
             let index = Index::history(self.dialect);
             self.create_index(&mut session, &index, table).await?;
+            if self.match_key_index(&mut session, table).await?.is_none() {
+                return Err(self.unsupported(format!(
+                    "a partition of {table} has an invalid index on ({}); drop that index, then \
+                     run this command again",
+                    index.columns
+                )));
+            }
         }
         session.commit().await
     }
 
     /// Indexes the table, or each of its partitions, without blocking writers. Replaces the invalid
-    /// index that an interrupted build leaves behind.
+    /// index that an interrupted build leaves behind, which it tells from a user's by its name.
     async fn create_key_index_concurrently(&self, table: &str) -> Result<()> {
         let index = Index::history(self.dialect);
         let mut params = Params::default();
-        let (root, columns) = (params.bind(table), index.columns);
-        // Each table, its invalid index, and a nullable flag for a partition.
+        let (root, suffix, columns) = (params.bind(table), index.name, index.columns);
+        // Each table, its invalid index, the OID of a partition, and who is building an index.
         let sql = format!(
             "SELECT format('%s.%I', relnamespace::regnamespace, relname), \
              (SELECT min(format('%s.%I', i.relnamespace::regnamespace, i.relname)) \
              FROM pg_index JOIN pg_class i ON i.oid = indexrelid WHERE indrelid = t.oid \
-             AND NOT indisvalid AND strpos(pg_get_indexdef(i.oid), '({columns})') > 0), \
-             CASE WHEN relispartition THEN 'y' END FROM pg_class t WHERE relkind = 'r' AND oid IN \
+             AND NOT indisvalid AND rtrim(i.relname, '_0123456789') = '{table}_{suffix}' \
+             AND strpos(pg_get_indexdef(i.oid), '({columns})') > 0), \
+             CASE WHEN relispartition THEN oid::text END, \
+             (SELECT min(pid)::text FROM pg_stat_progress_create_index JOIN pg_locks USING (pid) \
+             WHERE datname = current_database() AND relation = t.oid) \
+             FROM pg_class t WHERE relkind = 'r' AND oid IN \
              (SELECT to_regclass({root}) UNION SELECT relid FROM pg_partition_tree(to_regclass({root})))"
         );
         let start = || self.session(CREATE_KEY_INDEX, table);
         for record in self.query(OPERATION, table, &sql, &params).await? {
+            let leaf = record.text(0).unwrap_or(table);
+            if let Some(pid) = record.text(3) {
+                return Err(self.unsupported(format!(
+                    "server process {pid} is still building an index on {leaf}; wait for it, or \
+                     end it with `SELECT pg_cancel_backend({pid})`, then run this command again"
+                )));
+            }
             if let Some(invalid) = record.text(1) {
                 let sql = format!("DROP INDEX CONCURRENTLY IF EXISTS {invalid}");
                 start().await?.run_alone(&sql).await?;
             }
-            let (mut session, leaf) = (start().await?, record.text(0).unwrap_or(table));
+            let mut session = start().await?;
             if self.match_key_index(&mut session, leaf).await?.is_none() {
-                // The server names the index of a partition.
                 let name = match record.text(2) {
-                    Some(_) => String::new(),
-                    None => self.free_name(&mut session, table, index.name).await?,
+                    Some(oid) => format!("{table}_{suffix}_{oid}"),
+                    None => self.free_name(&mut session, table, suffix).await?,
                 };
                 let definition = index.definition();
                 let sql = format!("CREATE INDEX CONCURRENTLY {name} ON {leaf} {definition}");
