@@ -280,6 +280,8 @@ pub(crate) struct RegisteredRoute {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegisteredRoutes {
     pub(crate) routes: Vec<RegisteredRoute>,
+    /// Routes that are no longer registered, but that rows may still list.
+    pub(crate) removed: Vec<RouteId>,
     /// The sinks with expired routes, which miss the rows that are routed now.
     pub(crate) expired: Vec<String>,
     pub(crate) read_at: i64,

@@ -303,8 +303,10 @@ impl RegistrySnapshot {
                 });
             }
         }
+        let removed = records.iter().flat_map(|sink| &sink.removed);
         RegisteredRoutes {
             routes,
+            removed: removed.map(|entry| entry.route.clone()).collect(),
             expired: self.sinks_with_gaps(outbox),
             read_at: self.read_at,
         }

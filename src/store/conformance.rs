@@ -77,6 +77,7 @@ fn registry(sinks: &[&str]) -> RegisteredRoutes {
     });
     RegisteredRoutes {
         routes: routes.collect(),
+        removed: Vec::new(),
         expired: Vec::new(),
         read_at: FUTURE,
     }

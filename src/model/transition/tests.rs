@@ -15,6 +15,7 @@ fn registry() -> RegisteredRoutes {
     });
     RegisteredRoutes {
         routes: routes.into(),
+        removed: Vec::new(),
         expired: vec!["former".into()],
         read_at: 1000,
     }

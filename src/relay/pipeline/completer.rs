@@ -40,7 +40,7 @@ use crate::{
     model::{
         route::RouteId,
         row::{EventKind, RowRef},
-        transition::{RegisteredRoute, Transition, UpdateGroup},
+        transition::{Transition, UpdateGroup},
     },
     operations::Operation,
     registry::cache::RegistryCache,
@@ -372,8 +372,11 @@ impl Completer {
         let Some(EventKey::Named(name)) = &outcome.event else {
             return updates;
         };
-        // The delivery is listed under each of the sink's patterns that selects the event.
-        for RegisteredRoute { route, .. } in &registrations.routes {
+        // The delivery is listed under each of the sink's patterns that selects the event. An entry
+        // that stayed under a removed one would be sent again or dead-lettered by its cleanup.
+        let registered = registrations.routes.iter().map(|entry| &entry.route);
+        let removed = registrations.removed.iter();
+        for route in registered.chain(removed.filter(|it| matches_name(it, name))) {
             if updates.iter().any(|(id, _)| id == route) {
                 continue;
             }

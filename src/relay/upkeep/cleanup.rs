@@ -1,6 +1,6 @@
 //! Updates the rows of routes that are new, changed, expired or removed.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use crate::{
     error::Result,
@@ -156,27 +156,46 @@ pub(super) async fn dead_letter_missed(
     store.apply(rows, &transition).await
 }
 
-/// Deletes a removed route from one batch of rows and returns their number. Returns `None` if no
-/// rows remain or the route was registered again.
+/// Deletes a removed route from one batch of rows. Hands each delivery to those of the sink's
+/// remaining patterns that select it, and cancels it if there are none.
+///
+/// Returns `false` if no rows remain or the route was registered again.
 pub(crate) async fn release_route(
     store: &StoreRef,
     route: &RouteId,
     registry: &Registry,
-) -> Result<Option<u64>> {
-    let rows = store.first_ids(RowClass::OutstandingOn(route)).await?;
-    let mut snapshot = registry.load().await?;
-    snapshot.include(store.outbox());
-    if rows.is_empty() || snapshot.registration(store.outbox(), route).is_some() {
-        return Ok(None);
+) -> Result<bool> {
+    let ids = store.first_ids(RowClass::OutstandingOn(route)).await?;
+    if ids.is_empty() {
+        return Ok(false);
     }
-    let transition = Transition::Cancel {
-        route,
-        read_at: snapshot.read_at,
-    };
-    store
-        .apply_stored(&any_rows(rows), &transition)
-        .await
-        .map(Some)
+    let rows = store.summaries(&ids).await?;
+    let (outbox, mut snapshot) = (store.outbox(), registry.load().await?);
+    snapshot.include(outbox);
+    if snapshot.registration(outbox, route).is_some() {
+        return Ok(false);
+    }
+    // Rows can share an id. A pattern that one of them does not need sends nothing for it.
+    let mut carriers = HashMap::<_, BTreeSet<_>>::new();
+    for row in rows {
+        let to = snapshot.carriers(outbox, route, row.name.as_deref());
+        carriers.entry(row.id).or_default().extend(to);
+    }
+    let mut groups = HashMap::<_, Vec<_>>::new();
+    for id in ids {
+        let to = Vec::from_iter(carriers.get(&id.to_string()).into_iter().flatten().cloned());
+        groups.entry(to).or_default().push(RowRef::any(id));
+    }
+    for (to, rows) in &groups {
+        let transition = if to.is_empty() {
+            let read_at = snapshot.read_at;
+            Transition::Cancel { route, read_at }
+        } else {
+            Transition::Reassign { from: route, to }
+        };
+        store.apply_stored(rows, &transition).await?;
+    }
+    Ok(true)
 }
 
 /// Marks the sink's dead letters that are older than `cutoff` as skipped.

@@ -38,6 +38,8 @@ struct Registered {
     /// Those that this instance serves.
     own: BTreeSet<RouteId>,
     others: BTreeSet<RouteId>,
+    /// Those that an operator has removed, and that rows may still list.
+    removed: BTreeSet<RouteId>,
     /// When the latest of its own patterns was registered, if it has any.
     since: Option<Date>,
 }
@@ -82,6 +84,9 @@ impl Handover {
             .iter()
             .filter(|it| *it.sink == *self.sink.worker.name);
         let mut registered = Registered::default();
+        let removed = records.clone().flat_map(|record| &record.removed);
+        let removed = removed.filter(|entry| entry.by_operator);
+        registered.removed = removed.map(|entry| entry.route.clone()).collect();
         for entry in records.flat_map(|record| &record.routes) {
             let is_named = entry.route.kind() == EventKind::Named;
             if served.contains(&entry.route) {
@@ -112,7 +117,7 @@ impl Handover {
     async fn take_over(&self, registered: &Registered) {
         let has_others = registered
             .others
-            .iter()
+            .union(&registered.removed)
             .any(|it| it.kind() == EventKind::Named);
         let Some(since) = registered.since.filter(|_| has_others) else {
             return;
@@ -133,7 +138,7 @@ impl Handover {
     }
 
     async fn try_reassign(&self, registered: &Registered) -> Result<()> {
-        for from in &registered.others {
+        for from in registered.others.union(&registered.removed) {
             // Keep the entry under `from`, for the instances that may still have that pattern.
             let to = Vec::from_iter(registered.own.iter().chain([from]).cloned());
             reassign_route(&self.dispatcher.store, from, &to).await?;

@@ -297,10 +297,7 @@ impl RegistryMaintainer {
             .iter()
             .filter(|removed| removed.age > PROPAGATION_DELAY)
         {
-            let release = async || {
-                let released = release_route(store, &removed.route, registry).await?;
-                Ok(released.is_some())
-            };
+            let release = || release_route(store, &removed.route, registry);
             let is_done = if removed.by_operator {
                 repeat_until(deadline, release).await
             } else {

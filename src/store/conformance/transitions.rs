@@ -96,6 +96,7 @@ impl Arguments {
             });
         let registry = RegisteredRoutes {
             routes: registered.collect(),
+            removed: Vec::new(),
             expired: vec!["expired".into()],
             read_at: if rng.random_bool(0.1) { PAST } else { FUTURE },
         };

@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 
+use bson::{DateTime, Document};
 use serde_json::Value;
-use test_support::{Fixture, OUTBOX, Reply, Sidecar, TIMEOUT, eventually, store_test};
+use test_support::{Fixture, OUTBOX, Reply, Sidecar, TIMEOUT, eventually, state, store_test};
 
 use super::{ORDERS, keyed, numbered};
 
@@ -188,4 +189,61 @@ async fn dead_letters_are_replayed_to_the_current_pattern() {
     })
     .await;
     assert_received(&fixture, &["none"], &placed).await;
+}
+
+/// Narrows `sink` to `placed`, and removes its former pattern, whose label is `*`.
+async fn remove_wide_pattern(fixture: &mut Fixture, sink: &str) {
+    for events in ["shop.orders.*", "shop.orders.placed"] {
+        configure(fixture, &[sink], events);
+        assert!(start(fixture).await.stop().await.success());
+    }
+    let remove = format!("sinks remove {sink} --events shop.orders.*");
+    fixture.run(&remove).await;
+}
+
+/// An entry that stayed behind would be handed to the remaining pattern, and sent again.
+#[store_test(mongodb, sql)]
+async fn delivery_finishes_a_row_that_the_removal_has_yet_to_reach() {
+    let mut fixture = fixture().await;
+    remove_wide_pattern(&mut fixture, "none").await;
+    let rows = vec![keyed("0", "placed", "0", 1)];
+    let both = state::outstanding_fields(["none/*", "none/*:placed"]);
+    let placed = fixture.insert_with(rows, both).await;
+    let sidecar = start(&fixture).await;
+    assert_received(&fixture, &["none"], &placed).await;
+    assert!(sidecar.stop().await.success());
+    assert_eq!(fixture.outstanding().await, []);
+}
+
+#[store_test(mongodb, sql)]
+async fn interrupted_removal_cancels_only_what_no_pattern_selects() {
+    let mut fixture = fixture().await;
+    remove_wide_pattern(&mut fixture, "none").await;
+    let rows = ["placed", "paid"].map(|name| keyed(name, name, "0", 1));
+    let wide = state::outstanding_fields(["none/*"]);
+    let ids = fixture.insert_with(rows.into(), wide).await;
+    // A relay takes over a minute after the removal.
+    let backdate = |record: &mut Document| {
+        for tombstone in record.get_array_mut("removed").unwrap() {
+            let tombstone = tombstone.as_document_mut().unwrap();
+            tombstone.insert("at", DateTime::from_millis(0));
+        }
+    };
+    let id = fixture.registration_id("none");
+    fixture.store.edit_record(&id, &backdate).await;
+    let _sidecar = start(&fixture).await;
+    fixture.wait_published().await;
+    assert_eq!(fixture.received("none"), ids[..1]);
+}
+
+#[store_test(mongodb, sql)]
+async fn interrupted_removal_keeps_key_order() {
+    let mut fixture = fixture().await;
+    remove_wide_pattern(&mut fixture, "key").await;
+    let mut placed = emit(&fixture, "placed", 0..4).await;
+    let wide = |row: &mut Document| row.extend(state::outstanding_fields(["key/*"]));
+    fixture.edit_rows(&wide).await;
+    placed.extend(emit(&fixture, "placed", 4..8).await);
+    let _sidecar = start(&fixture).await;
+    assert_received(&fixture, &["key"], &placed).await;
 }

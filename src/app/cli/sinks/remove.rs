@@ -207,9 +207,14 @@ async fn remove(outboxes: &Outboxes, args: &RemoveArgs) -> Result<Vec<RemovalRep
     }
     args.check_confirmed(&reports)?;
     let registry = Registry::new(database);
-    // Mark all routes as removed before updating rows, so that no instance adds them back.
+    // Mark all routes as removed before updating rows, so that no instance adds them back. A
+    // discovered route would vanish with its selector, so its tombstone comes first. A declaration
+    // comes last, because the selectors would take its place.
+    for (sink, routes) in targets.iter().filter(|it| !it.0.is_declared()) {
+        registry.remove(sink, routes).await?;
+    }
     registry.remove_selectors(name, &selectors).await?;
-    for (sink, routes) in &targets {
+    for (sink, routes) in targets.iter().filter(|it| it.0.is_declared()) {
         registry.remove(sink, routes).await?;
     }
     release(database, &targets, args).await?;
@@ -258,18 +263,12 @@ async fn release(
     args: &RemoveArgs,
 ) -> Result<()> {
     let (registry, name) = (Registry::new(database), args.name.as_str());
-    let current = registry.load().await?;
     for (sink, routes) in targets {
         let Some(store) = &store_with_rows(database, sink).await? else {
             continue;
         };
-        let kept = current.routes_to(&sink.outbox, name);
         for route in routes {
-            cleanup::reassign_route(store, route, &kept).await?;
-            while cleanup::release_route(store, route, &registry)
-                .await?
-                .is_some()
-            {}
+            while cleanup::release_route(store, route, &registry).await? {}
         }
         if args.discard_dead {
             cleanup::prune_dead(store, name, Date(i64::MAX), SkipCause::Discarded).await?;

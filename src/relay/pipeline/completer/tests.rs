@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use super::*;
 use crate::{
     Error, RowId,
+    model::transition::RegisteredRoute,
     registry::Registry,
     relay::{
         pipeline::{

@@ -156,6 +156,7 @@ impl Generator {
         });
         RegisteredRoutes {
             routes: routes.collect(),
+            removed: Vec::new(),
             expired: Vec::new(),
             // A snapshot from the future stays fresh however slowly the test runs.
             read_at: self.pick(&[
