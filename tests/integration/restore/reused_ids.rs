@@ -4,7 +4,9 @@ use std::{process::Stdio, time::Duration};
 
 use bson::{Bson, Document, Uuid, doc, oid::ObjectId};
 use test_support::{
-    Fixture, OUTBOX, Reply, TIMEOUT, event, eventually, now_millis, store_test, with,
+    Fixture, OUTBOX, Reply, TIMEOUT, event, eventually, now_millis,
+    sql::{Client, Engine},
+    store_test, with,
 };
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
@@ -146,18 +148,46 @@ async fn tail_follows_ids_that_went_back() {
     timeout(TIMEOUT, read).await.expect("the new row");
 }
 
-#[store_test(postgres, gate)]
-async fn partitioned_table_delivers_both_rows_of_one_event_id() {
+async fn partitioned_fixture() -> Fixture {
     let fixture = new_fixture().await;
     let partition = "ALTER TABLE orders_outbox RENAME TO template;
         CREATE TABLE orders_outbox (LIKE template INCLUDING ALL EXCLUDING INDEXES, PRIMARY KEY (id))
             PARTITION BY HASH (id);
         CREATE TABLE part PARTITION OF orders_outbox FOR VALUES WITH (MODULUS 1, REMAINDER 0);
         DROP TABLE template, orders_outbox_deliveries;
-        CREATE UNIQUE INDEX orders_outbox_by_event ON orders_outbox (event_id, id);
-        INSERT INTO orders_outbox (event_id, name, payload)
-            VALUES ('1', 'first', '1'), ('1', 'second', '2'), ('1', 'rejected', '3')";
-    fixture.sql().execute(partition).await;
+        CREATE UNIQUE INDEX orders_outbox_by_event ON orders_outbox (event_id, id)";
+    fixture.execute(partition).await;
+    fixture
+}
+
+#[store_test(postgres, gate)]
+async fn partitioned_table_numbers_keys() {
+    let fixture = partitioned_fixture().await;
+    fixture.run(&["init", OUTBOX, "--ordered"]).await;
+    for table in [OUTBOX, "part"] {
+        let insert = format!("INSERT INTO {table} (name, msg_key, payload) VALUES ('a', 'k', '1')");
+        fixture.execute(&insert).await;
+    }
+    assert_eq!(fixture.count_sql("orders_outbox WHERE seq = 2").await, 1);
+    let fixture = fixture.with_sink("keyed", "order = 'key'");
+    let _sidecar = fixture.start();
+    fixture.wait_distinct("keyed", 2).await;
+
+    let other = "CREATE TABLE other (msg_key text, seq bigint, lane smallint);
+        CREATE TRIGGER number BEFORE INSERT ON other
+            FOR EACH ROW EXECUTE FUNCTION toa_outbox_number_orders_outbox();
+        INSERT INTO other VALUES ('k', NULL, 0)";
+    let client = Client::connect(Engine::Postgres, &fixture.url).await;
+    let error = client.unwrap().execute(other).await.unwrap_err();
+    assert!(error.to_string().contains("only for the table"), "{error}");
+}
+
+#[store_test(postgres, gate)]
+async fn partitioned_table_delivers_both_rows_of_one_event_id() {
+    let fixture = partitioned_fixture().await;
+    let insert = "INSERT INTO orders_outbox (event_id, name, payload)
+        VALUES ('1', 'first', '1'), ('1', 'second', '2'), ('1', 'rejected', '3')";
+    fixture.execute(insert).await;
     let output = fixture.run(&["init", OUTBOX]).await;
     let hook = &fixture.hook;
     hook.respond_with(|request| match request.header("toa-label") {

@@ -143,7 +143,7 @@ BEGIN
         CREATE OR REPLACE FUNCTION {schema}toa_outbox_number_{table}() RETURNS trigger
         LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
         BEGIN
-            IF TG_RELID <> %L::regclass THEN
+            IF (%L::regclass IN (TG_RELID::regclass, pg_partition_root(TG_RELID))) IS NOT TRUE THEN
                 RAISE 'this trigger function is only for the table {table}';
             END IF;
             INSERT INTO %s AS counter (msg_key, seq, lane) VALUES (NEW.msg_key, 1, NEW.lane)
