@@ -11,7 +11,7 @@ use crate::{
 };
 
 const MISSING_ROW_ID: &str = "it has no row id (`message_id` in RabbitMQ, `toa-row` in Kafka and \
-    NATS); check that toa-outbox sent it";
+    NATS); check that toa-outbox sent it, or pass a message of Toa as a `ToaMessage`";
 const MISSING_LABEL: &str = "it has no label (`type` in RabbitMQ, `toa-label` in Kafka and NATS); \
     check that toa-outbox sent it";
 
@@ -56,6 +56,41 @@ impl InboxMessage for lapin::BasicProperties {
 
     fn label(&self) -> Option<Cow<'_, str>> {
         self.kind().as_ref().map(|label| label.as_str().into())
+    }
+}
+
+/// The body of a message in [Toa's envelope](crate::Envelope::Toa), from Toa or from a relay.
+///
+/// Toa sets no AMQP properties that identify a message, so an inbox recognizes it by its `id`.
+///
+/// ```
+/// use toa_outbox::ToaMessage;
+///
+/// let body = br#"{ "id": "5d1c6b2f3e0a5c7d9b8e4f6a1c2d3e4f", "payload": { "hot": true } }"#;
+/// let message: ToaMessage<serde_json::Value> = serde_json::from_slice(body).unwrap();
+/// assert_eq!(message.payload["hot"], true);
+/// ```
+#[derive(Clone, Debug, serde::Deserialize)]
+#[non_exhaustive]
+pub struct ToaMessage<T> {
+    /// The same for every copy of the message: 32 hexadecimal digits.
+    pub id: String,
+    /// The event's payload.
+    pub payload: T,
+}
+
+/// The id covers the component and the event, so the label is always `toa`.
+impl<T> InboxMessage for ToaMessage<T> {
+    fn component(&self) -> Option<Cow<'_, str>> {
+        None
+    }
+
+    fn row_id(&self) -> Option<Cow<'_, str>> {
+        Some(self.id.as_str().into())
+    }
+
+    fn label(&self) -> Option<Cow<'_, str>> {
+        Some("toa".into())
     }
 }
 

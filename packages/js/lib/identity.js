@@ -17,6 +17,10 @@ const IDENTITY_FIELDS = [
   CLOUD_EVENT_HEADERS,
 ]
 
+/** Marks a RabbitMQ message whose body is the envelope of the Toa framework: `{ id, payload }`. */
+const TOA_ENVELOPE_HEADER = 'toa.io/amqp'
+const TOA_ID = /^[0-9a-f]{32}$/
+
 class MissingId extends TypeError {
   name = 'MissingId'
 }
@@ -27,7 +31,7 @@ function recordId(consumer, message) {
     throw new TypeError("The consumer name must be a non-empty string without '/', such as 'billing'")
   }
   const [row, label, component] = readIdentity(message)
-  if (!isNonEmptyString(row)) throw missingIdError(consumer, 'id', 'message_id in RabbitMQ, toa-row in Kafka and NATS, row in a webhook')
+  if (!isNonEmptyString(row)) throw missingIdError(consumer, 'id', 'message_id in RabbitMQ, toa-row in Kafka and NATS, row in a webhook, id in the body of a Toa message')
   if (!isIdSegment(label)) throw missingIdError(consumer, 'label', 'type in RabbitMQ, toa-label in Kafka and NATS, label in a webhook')
   // The component is optional in hand-built identities.
   return `${consumer}/${component ?? ''}/${label}/${row}`
@@ -35,6 +39,9 @@ function recordId(consumer, message) {
 
 /** Returns the row id, label and component, or nothing if they are missing or wrongly encoded. */
 function readIdentity(message) {
+  const toaId = readToaId(message)
+  // Toa's id covers the component and the event.
+  if (toaId) return [toaId, 'toa']
   const properties = Object(message?.properties ?? message)
   const headers = Array.isArray(properties) ? properties : (properties.headers ?? properties.header)
   // The properties come first, because an event may carry the headers of the message that caused it.
@@ -52,6 +59,20 @@ function readIdentity(message) {
     if (!(error instanceof URIError)) throw error
   }
   return []
+}
+
+/** Returns the id in Toa's envelope, given that envelope or an `amqplib` message that has one. */
+function readToaId(message) {
+  let body = message
+  if (message?.properties?.headers?.[TOA_ENVELOPE_HEADER] != null) {
+    try {
+      body = JSON.parse(message.content)
+    } catch {
+      return undefined
+    }
+  }
+  const isEnvelope = typeof body?.id === 'string' && TOA_ID.test(body.id) && 'payload' in body && !('row' in body)
+  return isEnvelope ? body.id : undefined
 }
 
 /** Returns a field's value. The last of a repeated header wins. */

@@ -29,6 +29,8 @@ export type InboxMessage =
   | { subject: string; headers?: NatsHeaders; header?: NatsHeaders }
   /** An element of a webhook body, or an identity you construct yourself. */
   | { row: string | { toHexString(): string }; label: string; component?: string }
+  /** The body of a message of the Toa framework, which `comq` passes as the first argument. */
+  | { id: string; payload: unknown }
   /** A CloudEvent. */
   | { toarow: string; toalabel: string; source?: string }
   /** The headers of a single-message webhook request. */

@@ -52,3 +52,16 @@ test('RabbitMQ properties win over forwarded headers', () => {
 test('a whole webhook batch throws MissingId', () => {
   assert.throws(() => recordId('billing', [{ row: '7', label: 'placed' }]), MissingId)
 })
+
+test('a Toa message has the key of its id, whoever sent it', () => {
+  const body = { payload: { id: 'pot' }, id: '5d1c6b2f3e0a5c7d9b8e4f6a1c2d3e4f' }
+  const [content, headers] = [Buffer.from(JSON.stringify(body)), { 'toa.io/amqp': '0' }]
+  const fromToa = { content, properties: { headers } }
+  const fromRelay = { content, properties: { headers, messageId: '7', type: 'created' } }
+  for (const message of [body, fromToa, fromRelay]) assert.equal(recordId('mail', message), `mail//toa/${body.id}`)
+
+  const withoutId = { content: Buffer.from('{"payload":{}}'), properties: { headers } }
+  for (const message of [withoutId, fromToa.properties, { content, properties: {} }, { id: body.id }, { id: '7', payload: 1 }]) {
+    assert.throws(() => recordId('mail', message), (error) => error instanceof MissingId && /Toa/.test(error.message))
+  }
+})

@@ -1,5 +1,6 @@
 """The shapes of Kafka and NATS messages. tests/consumers/brokers has the real clients."""
 
+import json
 import unittest
 from collections import namedtuple
 from types import SimpleNamespace
@@ -54,3 +55,22 @@ class IdentityTest(unittest.TestCase):
     def test_rabbitmq_properties_win_over_forwarded_headers(self):
         properties = SimpleNamespace(message_id="7", type="billed", app_id="shop.bills", headers=dict(HEADERS))
         self.assertEqual(record_id("mail", properties), "mail/shop.bills/billed/7")
+
+    def test_toa_message_has_key_of_its_id_whoever_sent_it(self):
+        envelope = {"payload": {"id": "pot"}, "id": "5d1c6b2f3e0a5c7d9b8e4f6a1c2d3e4f"}
+        body, headers = json.dumps(envelope).encode(), {"toa.io/amqp": "0"}
+        properties = SimpleNamespace(message_id=None, headers=headers)
+        for client, message in {
+            "pika": envelope,
+            "aio-pika": SimpleNamespace(body=body, message_id=None, headers=headers),
+            "aiormq": SimpleNamespace(body=body, header=SimpleNamespace(properties=properties)),
+            "from a relay": SimpleNamespace(body=body, message_id="7", type="created", headers=headers),
+        }.items():
+            with self.subTest(client):
+                self.assertEqual(record_id("mail", message), f"mail//toa/{envelope['id']}")
+
+        without_id = SimpleNamespace(body=b'{"payload": {}}', message_id=None, headers=headers)
+        without_header = SimpleNamespace(body=body, message_id=None, headers={})
+        for message in (without_id, without_header, properties, {"id": envelope["id"]}, {"id": "7", "payload": 1}):
+            with self.subTest(message), self.assertRaisesRegex(MissingId, "Toa"):
+                record_id("mail", message)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import unquote
@@ -21,6 +23,10 @@ _IDENTITY_FIELDS = (
     ("message_id", "type", "app_id"),  # RabbitMQ
 )
 
+# Marks a RabbitMQ message whose body is the envelope of the Toa framework: `{id, payload}`.
+_TOA_ENVELOPE_HEADER = "toa.io/amqp"
+_TOA_ID = re.compile("[0-9a-f]{32}")
+
 
 class MissingId(ValueError):
     """The message has no id or label, so toa-outbox did not send it. Retrying cannot help."""
@@ -32,7 +38,8 @@ def record_id(consumer: str, message: Any) -> str:
         raise ValueError('The consumer name must be a non-empty string without "/", such as "billing".')
     row, label, component = _identity(message)
     if not row or not isinstance(row, str):
-        raise _missing_id(consumer, "id", "message_id in RabbitMQ, toa-row in Kafka and NATS, row in a webhook")
+        location = "message_id in RabbitMQ, toa-row in Kafka and NATS, row in a webhook, id in the body of a Toa message"
+        raise _missing_id(consumer, "id", location)
     if not _is_id_segment(label):
         raise _missing_id(consumer, "label", "type in RabbitMQ, toa-label in Kafka and NATS, label in a webhook")
     return f"{consumer}/{component or ''}/{label}/{row}"
@@ -40,6 +47,8 @@ def record_id(consumer: str, message: Any) -> str:
 
 def _identity(message: Any) -> tuple[Any, Any, Any]:
     """Returns the message's row id, label and optional component."""
+    if toa_id := _toa_id(message):
+        return toa_id, "toa", None  # the id covers the component and the event
     fields = _fields(message)
     names = next((names for names in _IDENTITY_FIELDS if fields.get(names[0]) is not None), _IDENTITY_FIELDS[-1])
     row, label, component = (fields.get(name) for name in names)
@@ -53,6 +62,21 @@ def _identity(message: Any) -> tuple[Any, Any, Any]:
     if isinstance(row, UUID) or type(row).__name__ == "ObjectId":  # bson may not be installed
         row = str(row)
     return row, label, component
+
+
+def _toa_id(message: Any) -> str | None:
+    """Returns the id in Toa's envelope, given that envelope or a RabbitMQ message that has one."""
+    properties = getattr(getattr(message, "header", None), "properties", message)  # aiormq
+    headers, body = getattr(properties, "headers", None), message
+    if isinstance(headers, Mapping) and _TOA_ENVELOPE_HEADER in headers:
+        try:
+            body = json.loads(getattr(message, "body", ""))
+        except (TypeError, ValueError):
+            return None
+    if not isinstance(body, Mapping) or "payload" not in body or "row" in body:
+        return None
+    toa_id = body.get("id")
+    return toa_id if isinstance(toa_id, str) and _TOA_ID.fullmatch(toa_id) else None
 
 
 def _fields(message: Any) -> Mapping[str, Any]:
