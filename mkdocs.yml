@@ -64,7 +64,7 @@ nav:
       - Metrics: reference/metrics.md
       - Row format: reference/row-format.md
       - Limitations: reference/limitations.md
-      - Toa compatibility: reference/toa.md
+      - Working with Toa: reference/toa.md
       - Changelog: reference/changelog.md
   - Internals:
       - Architecture: internals/architecture.md

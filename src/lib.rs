@@ -111,7 +111,7 @@ mod util;
 pub use client::sql::{SqlDatabase, SqlInbox, SqlOutbox};
 pub use client::{
     builder::Builder,
-    dedup::InboxMessage,
+    dedup::{InboxMessage, ToaMessage},
     event::{Cancellation, Event},
     health::HealthReport,
     subscription::{Subscription, SubscriptionEvent},
@@ -136,8 +136,8 @@ pub use model::{
 };
 pub use relay::ShutdownReport;
 pub use routing::{
-    component::Component, encoding::Encoding, format::Format, label::Label, message::Message,
-    redact::Redact, template::Template,
+    component::Component, encoding::Encoding, envelope::Envelope, format::Format, label::Label,
+    message::Message, redact::Redact, template::Template,
 };
 pub use settings::Settings;
 #[cfg(feature = "amqp")]

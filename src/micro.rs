@@ -78,6 +78,8 @@ fn row(event: &EventData) -> Row {
         sequence: None,
         not_before: None,
         stamp: None,
+        is_toa_managed: false,
+        trail: Vec::new(),
         event: RawEvent::encode(event).expect("the sample is valid BSON"),
     }
 }

@@ -180,6 +180,8 @@ impl RegistrySnapshot {
             self.add_report(&document);
             let issues = cursors::parse_issues(&document).unwrap_or_default();
             self.issues.extend(issues);
+            let toa_row = document.get("toaRow").cloned();
+            self.toa_rows.extend(id.cloned().zip(toa_row));
             if Phase::of(&document) == Phase::Snapshot {
                 self.snapshot_cursors.extend(id.cloned());
             }

@@ -6,6 +6,7 @@ pub(crate) mod cel;
 pub(crate) mod cloud_event;
 pub(crate) mod component;
 pub(crate) mod encoding;
+pub(crate) mod envelope;
 pub(crate) mod format;
 pub(crate) mod label;
 pub(crate) mod message;

@@ -54,7 +54,8 @@ pub(crate) use database::{
     SampledContents, StoreOptions, open_store,
 };
 pub(crate) use fetched::{
-    Defect, Fetched, Malformed, ReadLimit, RowBatch, RowCursor, fetched_ref, row_problem,
+    Defect, Fetched, Malformed, ReadLimit, RowBatch, RowCursor, fetched_ref, is_toa_managed,
+    row_problem,
 };
 pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref};
 pub(crate) use scan::{RoutedRows, RowClass};
@@ -86,8 +87,8 @@ pub(crate) trait Store: Backlog + Inspector + Schema {
     /// Returns the name under which the registry knows the outbox.
     fn outbox(&self) -> &str;
 
-    /// Returns `true` if a row without a digest is malformed.
-    fn requires_digest(&self) -> bool;
+    /// Returns the options that decide how rows are decoded.
+    fn options(&self) -> StoreOptions;
 
     /// Returns `true` if the outbox exists and has a row in any state.
     async fn has_rows(&self) -> Result<bool>;

@@ -197,6 +197,9 @@ impl Delivery {
             SkipCause::BeforeStart => "the row predates the sink or its current `events`",
             SkipCause::Filtered => FILTER_UNMET,
             SkipCause::Unconfirmed => "another pump or a person marked the row as finished",
+            SkipCause::ToaManaged => {
+                "the row records no deliveries; only commit and audit sinks get it, from their cursors"
+            }
         };
         let reason = skipped.cause.as_str();
         let attempt = Attempt {

@@ -230,9 +230,11 @@ fn find_issue(
         | IssueScope::Auxiliary
         | IssueScope::Unattached(_)
         | IssueScope::Throughput => false,
-        IssueScope::Sharding(_) | IssueScope::Order | IssueScope::Key | IssueScope::Unnumbered => {
-            false
-        }
+        IssueScope::Sharding(_)
+        | IssueScope::Order
+        | IssueScope::Deleted
+        | IssueScope::Key
+        | IssueScope::Unnumbered => false,
         IssueScope::Partition(name) | IssueScope::Dropping(name) => Some(&**name) == partition,
     })?;
     Some(issue.reason.clone())

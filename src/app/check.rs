@@ -127,6 +127,7 @@ impl Inspection {
             outbox: outbox.name().to_owned(),
             wording: database.capabilities().wording,
             ordered_across_shards: None,
+            toa_conflicts: Vec::new(),
             drift: Vec::new(),
             is_at_risk: observed.any(|it| it.name == outbox.name() && !it.hazards.is_empty()),
             writers: None,
@@ -139,6 +140,14 @@ impl Inspection {
             if database.capabilities().is_sharded {
                 probe.ordered_across_shards =
                     config.ordered_sink(&outbox.component, &self.registry)?;
+            }
+            if store.toa_outbox().await?.is_some() {
+                let sinks = config
+                    .sinks
+                    .iter()
+                    .filter(|it| !it.options.order.has_cursor());
+                let sinks = sinks.filter(|it| !outbox.routes.ids_for_sink(&it.name).is_empty());
+                probe.toa_conflicts = sinks.map(|it| it.name.clone()).collect();
             }
             let stored = outbox.retention(&self.registry).await;
             let expected = stored.map(|stored| config.settings.retention.unwrap_or(stored));

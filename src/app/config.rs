@@ -15,6 +15,7 @@ use tokio::sync::OnceCell;
 
 use crate::{
     error::{Error, Result},
+    model::row::EventKind,
     registry::RegistrySnapshot,
     routing::{
         component::{Component, Origin},
@@ -22,7 +23,7 @@ use crate::{
         selector::{Selector, build_routes},
     },
     settings::{Settings, env, layer::Layer, section::Section},
-    sink::default_selector,
+    sink::{DEFAULT_SINK, default_selector},
     store::{DatabaseRef, RelayRole},
 };
 use component::{ComponentTable, Source};
@@ -138,6 +139,30 @@ impl Config {
             component = component.entity_fields(self.process.entity_fields.clone());
         }
         build_routes(&component, &aliases, self.selectors())
+    }
+
+    /// Fails if an event of a component that was taken over from Toa would not reach Toa's
+    /// receivers, unless its `TOA_EVENTS_*` variable says that nothing consumes it.
+    pub(crate) fn check_takeovers(&self) -> Result<()> {
+        let sinks = self.sinks.iter();
+        let sinks = sinks.filter(|sink| sink.target.format().envelope.is_toa(true));
+        let sinks = Vec::from_iter(sinks.map(|sink| (&*sink.name, &sink.selector)));
+        for component in self.components.iter().filter(|it| it.was_taken_over) {
+            let sent = build_routes(component, &[], sinks.iter().copied())?.list;
+            let consumed = self.labels.routes(DEFAULT_SINK, component, &[]);
+            let labels = consumed.iter().filter(|it| it.kind() == EventKind::Change);
+            let unsent = labels.filter(|it| sent.iter().all(|route| route.id.label != it.label));
+            let unsent = Vec::from_iter(unsent.map(|it| &*it.label));
+            if !unsent.is_empty() {
+                let problem = format!(
+                    "Toa's receivers would lose the events {unsent:?}; set `amqp`, or select them \
+                     in the `events` of a RabbitMQ sink that has Toa's envelope"
+                );
+                let component = component.id();
+                return Err(Error::Component { component, problem });
+            }
+        }
+        Ok(())
     }
 
     /// Returns a sink with commit or audit order that is configured or registered for `component`.

@@ -462,6 +462,8 @@ impl Outbox {
             sequence: None,
             not_before,
             stamp: None,
+            is_toa_managed: false,
+            trail: Vec::new(),
             event,
         })
     }

@@ -1,6 +1,6 @@
 //! Observations that only operator commands make, because they are slow or need a configuration.
 
-use super::{Report, error, warning};
+use super::{Report, error, sink::toa_conflict, warning};
 use crate::{
     error::Error,
     model::{
@@ -74,6 +74,8 @@ pub(crate) struct OutboxProbe {
     pub(crate) wording: Wording,
     /// A sink with commit or audit order, if the database is a sharded cluster.
     pub(crate) ordered_across_shards: Option<String>,
+    /// The configured sinks that have no cursor, if Toa manages the outbox.
+    pub(crate) toa_conflicts: Vec<String>,
     pub(crate) drift: Vec<Drift>,
     /// Whether the outbox has a hazard, which its own rules report.
     pub(crate) is_at_risk: bool,
@@ -245,7 +247,8 @@ fn assess_broker(sink: &str, nodes: &[NodeStatus], report: &mut Report) {
 impl OutboxProbe {
     fn assess(&self, report: &mut Report) {
         let (name, outbox) = (&self.name, &self.outbox);
-        let mut issues = Vec::new();
+        let conflicts = self.toa_conflicts.iter();
+        let mut issues = Vec::from_iter(conflicts.map(|sink| toa_conflict(sink, outbox)));
         if let Some(sink) = &self.ordered_across_shards {
             issues.push(warning(
                 IssueKind::Sharding,
@@ -345,11 +348,6 @@ impl UnreadableProbe {
                 &unreadable.altered,
                 "were modified after they were written",
                 "; they will not be sent, so restore or delete them",
-            ),
-            issue(
-                &unreadable.toa_managed,
-                "can only be delivered by Toa",
-                "; let Toa publish them, or take them over as docs/reference/toa.md describes",
             ),
         ];
         issues.into_iter().flatten()

@@ -16,6 +16,7 @@ use crate::{
     },
     util::clock::{format_millis, format_secs},
 };
+use status::ToaRows;
 pub(crate) use status::{
     MAX_COUNT, OrphanedRoute, OutboxCounts, Scope, SinkCounts, SinkStatus, is_truncated,
 };
@@ -90,6 +91,7 @@ impl SinkStatus {
             report.add(self.unconfirmed_issue());
         }
         let age = self.oldest.as_ref().map_or(0, |oldest| oldest.age.max(0));
+        self.assess_toa(Duration::from_millis(age.unsigned_abs()), report);
         let is_old = Duration::from_millis(age.unsigned_abs()) > LAG_AGE;
         // The backlog of a sink that cannot send needs no further explanation.
         if (is_old || self.outstanding_more)
@@ -101,6 +103,35 @@ impl SinkStatus {
                 format!("lagging: {count} rows and {} behind", format_millis(age)),
                 "inspect the oldest row with `toa-outbox show ID`; if rows move but too slowly, raise the sink's `concurrency` or add instances",
             ));
+        }
+    }
+
+    /// `age` is that of the oldest outstanding row.
+    fn assess_toa(&self, age: Duration, report: &mut Report) {
+        match self.toa {
+            ToaRows::None => {}
+            ToaRows::Unreadable => report.add(toa_conflict(&self.sink, &self.outbox)),
+            ToaRows::Missed(rows) => report.add(self.issue(
+                IssueKind::ToaManaged,
+                format!(
+                    "{} rows were published by Toa, and not to this sink",
+                    at_least(rows, is_truncated(rows))
+                ),
+                "keep Toa from publishing; this warning ends when those rows expire",
+            )),
+            ToaRows::Expiring(retention) if age * 2 > retention => {
+                let cause = format!(
+                    "it is {} behind, and Toa deletes its rows after {}, even if they are undelivered",
+                    format_secs(age.as_secs()),
+                    format_secs(retention.as_secs())
+                );
+                let remedy = "get the sink to catch up, or raise Toa's `outbox.retention`";
+                report.add(Issue {
+                    severity: Severity::Error,
+                    ..self.issue(IssueKind::RowsAtRisk, cause, remedy)
+                });
+            }
+            ToaRows::Expiring(_) => {}
         }
     }
 
@@ -298,6 +329,20 @@ fn of_sink(sink: &str, kind: IssueKind, cause: String, remedy: impl Into<String>
     }
 }
 
+/// Creates the error of a sink without a cursor in an outbox that Toa manages.
+pub(super) fn toa_conflict(sink: &str, outbox: &str) -> Issue {
+    let cause = "Toa manages rows of this outbox, and they are not delivered to this sink";
+    let remedy = "to run beside Toa, use a sink with `order = \"commit\"`; to take over, set \
+                  `toa_events`, and leave no row that waits for another destination of Toa; see \
+                  docs/reference/toa.md";
+    Issue {
+        severity: Severity::Error,
+        subject: format!("sink {sink} of {outbox}"),
+        outbox: Some(outbox.to_owned()),
+        ..of_sink(sink, IssueKind::ToaManaged, cause.into(), remedy)
+    }
+}
+
 fn paused(sink: &str, pause: &Pause) -> Issue {
     let mut cause = format!("paused: {}", pause.reason);
     if let Some(seconds) = pause.retry_after_seconds {
@@ -338,6 +383,10 @@ pub(super) fn reported(sink: &str, scope: &IssueScope, reason: &str) -> Issue {
             IssueKind::OrderLost,
             "check whether the destination needs repair, and size the oplog for the longest outage; this warning ends 24 hours after commit order is restored",
         ),
+        IssueScope::Deleted => (
+            IssueKind::RowsAtRisk,
+            "repair the destination from the entities, and raise Toa's `outbox.retention`; this error ends after 24 hours",
+        ),
         IssueScope::Unnumbered => (
             IssueKind::Unnumbered,
             "this warning ends ten minutes after the last such row",
@@ -353,6 +402,8 @@ pub(super) fn reported(sink: &str, scope: &IssueScope, reason: &str) -> Issue {
     // Many labels have no consumer on purpose. If one is expected, `Unroutable` counts its losses.
     if kind == IssueKind::Dropping || *scope == IssueScope::Auxiliary {
         issue.severity = Severity::Note;
+    } else if kind == IssueKind::RowsAtRisk {
+        issue.severity = Severity::Error;
     }
     issue
 }

@@ -66,6 +66,11 @@ impl EntityFields {
         }
     }
 
+    /// Returns the names that Toa uses.
+    pub(crate) fn toa() -> Self {
+        Self::new("id", "VERSION", "DELETED")
+    }
+
     /// Parses the [`Display`](fmt::Display) format. Returns `None` if the names are invalid.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let names: Vec<String> = text.split_whitespace().map(str::to_owned).collect();

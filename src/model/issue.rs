@@ -56,6 +56,8 @@ pub(crate) enum IssueKind {
     Unroutable,
     /// Someone else finished rows that the sink should have had.
     Unconfirmed,
+    /// Toa manages rows that the sink cannot read, because it has no cursor.
+    ToaManaged,
     KeyBlocked,
     Unnumbered,
     OrderLost,

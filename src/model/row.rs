@@ -157,6 +157,10 @@ pub(crate) struct Row {
     /// Set by a store that does not [derive](Stamp::derive) the stamp from `pending` and `lane`.
     pub(crate) stamp: Option<Stamp>,
     pub(crate) event: RawEvent,
+    /// Whether Toa delivers and finishes the row, so that we must not modify it.
+    pub(crate) is_toa_managed: bool,
+    /// The calls and events that led Toa to write the row. Toa detects cycles by them.
+    pub(crate) trail: Vec<String>,
 }
 
 /// The maximum length of an ordering key, in bytes.

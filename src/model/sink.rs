@@ -118,6 +118,8 @@ pub(crate) enum IssueScope {
     Throughput,
     /// The order of delivery, which fell back from commit order to id order.
     Order,
+    /// The rows of Toa that were deleted before an ordered sink had them.
+    Deleted,
     /// A key of a key-ordered sink, whose first row cannot be delivered.
     Key,
     /// The rows that a key-ordered sink delivers in no order, because they lack a sequence number.

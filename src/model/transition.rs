@@ -202,6 +202,8 @@ pub(crate) enum SkipCause {
     Filtered,
     /// Someone else finished the row. This is derived from the row, and never stored.
     Unconfirmed,
+    /// Toa finished the row, which therefore records no delivery. Never stored either.
+    ToaManaged,
 }
 
 impl SkipCause {
@@ -224,6 +226,7 @@ impl SkipCause {
             Self::BeforeStart => "before start",
             Self::Filtered => "filtered",
             Self::Unconfirmed => "unconfirmed",
+            Self::ToaManaged => "managed by Toa",
         }
     }
 }

@@ -11,6 +11,8 @@
 //!   token,     // the resume token; if absent, the stream opens at `start`
 //!   failure,   // { row, stamp, count, error, since } of the row that blocks the sink
 //!   orderLoss, // { at, reason, recoveredAt } of the last fallback to id order
+//!   toaRow,    // the highest id among the delivered rows of Toa, to measure the lag
+//!   deleted,   // { rows, at } of Toa's rows that were deleted before they were delivered
 //!   at }       // the time of the last save
 //! ```
 //!
@@ -20,17 +22,17 @@
 mod order_loss;
 mod watermarks;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bson::{Bson, Document, Timestamp, doc};
 
-use super::{HealthIssue, Registry, encode_pause, get_date, pause_id};
+use super::{HealthIssue, Registry, RegistrySnapshot, encode_pause, get_date, pause_id};
 use crate::{
     error::Result,
     model::{
         pause::Pause,
         route::RouteId,
-        row::{Date, RowRef},
+        row::{Date, RowId, RowRef},
         sink::IssueScope,
     },
     store::{
@@ -46,6 +48,9 @@ use crate::{
 
 use order_loss::OrderLoss;
 pub(crate) use watermarks::Watermarks;
+
+/// How long lost order and lost rows are still reported once the sink has recovered.
+const REPORT_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
 const PAUSE_REASON: &str = "commit order was lost with the change stream history; resuming \
                             delivers the outstanding rows in id order, then returns to commit order";
@@ -86,7 +91,7 @@ impl SinkCursor {
     pub(crate) async fn create(&self, start: Start) -> Result<()> {
         let phase = match start {
             Start::Existing => Phase::Snapshot,
-            Start::Now | Start::At(_) => Phase::Stream,
+            Start::Now | Start::Since(_) | Start::At(_) => Phase::Stream,
         };
         let mut cursor =
             doc! { "_id": &self.id, "epoch": 0_i64, "version": 0_i64, "phase": phase.as_str() };
@@ -98,10 +103,15 @@ impl SinkCursor {
                 return Err(error);
             }
             let time = match start {
-                Start::At(time) => time,
+                Start::Since(time) | Start::At(time) => time,
                 Start::Existing | Start::Now => log.next_start().await?,
             };
             cursor.insert("start", time);
+            if matches!(start, Start::Now | Start::Since(_))
+                && self.store.toa_outbox().await?.is_some()
+            {
+                cursor.insert("toaRow", log.max_id(self.store.outbox()).await?);
+            }
         }
         // The write is durable, so later reads see every row committed before `start`. Unlike an
         // upsert, it does not conflict with the batches of a running snapshot.
@@ -247,7 +257,10 @@ impl SinkCursor {
         if !self.write(cursor).await? {
             return Ok(None);
         }
-        let has_backlog = log.has_queued(outbox, &self.sink, routes).await?;
+        // Toa's rows do not record who has had them, so all that remain are delivered again.
+        let has_backlog = cursor.toa_row.take().is_some()
+            || self.store.toa_outbox().await?.is_some()
+            || log.has_queued(outbox, &self.sink, routes).await?;
         (cursor.phase, cursor.max_id) = if needs_snapshot {
             (Phase::Snapshot, None)
         } else if has_backlog {
@@ -302,6 +315,8 @@ impl SinkCursor {
             ("token", cursor.token.clone()),
             ("failure", cursor.failure.clone().map(Bson::from)),
             ("orderLoss", order_loss.map(Bson::from)),
+            ("toaRow", cursor.toa_row.as_ref().map(id::to_bson)),
+            ("deleted", cursor.deleted.clone().map(Bson::from)),
             ("at", Some(Date::now().into())),
         ] {
             match value {
@@ -320,7 +335,9 @@ pub(crate) enum Start {
     Existing,
     /// With future commits, in the `stream` phase.
     Now,
-    /// At a cluster time from [`Watermarks::start`], in the `stream` phase.
+    /// Like `Now`, but as of an earlier cluster time.
+    Since(Timestamp),
+    /// At a cluster time before the first row, from [`Watermarks::start`], in the `stream` phase.
     At(Timestamp),
 }
 
@@ -345,6 +362,8 @@ pub(crate) struct Cursor {
     token: Option<Bson>,
     pub(crate) failure: Option<Document>,
     pub(crate) order_loss: Option<OrderLoss>,
+    pub(crate) toa_row: Option<RowId>,
+    deleted: Option<Document>,
     /// The document as the owner last read or wrote it.
     stored: Document,
 }
@@ -366,8 +385,19 @@ impl Cursor {
             token: document.get("token").cloned(),
             failure: document.get_document("failure").ok().cloned(),
             order_loss: OrderLoss::parse(document),
+            toa_row: (document.get("toaRow").cloned())
+                .and_then(|id| StoredId::from_bson(id).into_valid()),
+            deleted: document.get_document("deleted").ok().cloned(),
             stored: document.clone(),
         }
+    }
+
+    /// Adds `rows` of Toa that were deleted before the sink had them, for the next save.
+    pub(crate) fn record_deleted(&mut self, rows: i64) {
+        let now = Date::now();
+        let earlier = self.deleted.as_ref().and_then(|it| parse_deleted(it, now));
+        let rows = rows + earlier.map_or(0, |(rows, _)| rows);
+        self.deleted = Some(doc! { "rows": rows, "at": now });
     }
 
     /// Returns `true` if no owner has ever saved the cursor.
@@ -400,6 +430,21 @@ impl Cursor {
     }
 }
 
+/// Returns the number of deleted rows and the time of the last one, if they are still reported.
+fn parse_deleted(deleted: &Document, now: Date) -> Option<(i64, Date)> {
+    let at = get_date(deleted, "at").filter(|at| now.duration_since(*at) < REPORT_PERIOD)?;
+    Some((deleted.get_i64("rows").ok()?, at))
+}
+
+impl RegistrySnapshot {
+    /// Returns the highest id among the rows of Toa that the ordered `sink` has had or skipped.
+    pub(crate) fn last_toa_row(&self, outbox: &str, sink: &str) -> Option<&Bson> {
+        let id = cursor_id(outbox, sink);
+        let mut cursors = self.toa_rows.iter();
+        cursors.find(|(it, _)| *it == id).map(|(_, row)| row)
+    }
+}
+
 fn is_failure_of(failure: &Document, row: &RowRef) -> bool {
     failure.get("row") == Some(&id::to_bson(&row.id))
         && failure.get_i64("stamp").ok() == row.stamp.map(|it| it.0)
@@ -428,5 +473,11 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         let reason = loss.describe(outbox, get_date(document, "now")?)?;
         Some(issue(IssueScope::Order, reason, Some(loss.at)))
     });
-    Some(blocked.into_iter().chain(lost).collect())
+    let deleted = document.get_document("deleted").ok().and_then(|deleted| {
+        let (rows, at) = parse_deleted(deleted, get_date(document, "now")?)?;
+        let reason =
+            format!("{rows} rows of Toa were deleted from {outbox} before they were delivered");
+        Some(issue(IssueScope::Deleted, reason, Some(at)))
+    });
+    Some(blocked.into_iter().chain(lost).chain(deleted).collect())
 }

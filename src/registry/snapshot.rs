@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use bson::Document;
+use bson::{Bson, Document};
 
 use super::{
     ConsumerHistory, HealthIssue, RENEW_INTERVAL, RegistrationRequest, millis,
@@ -140,6 +140,8 @@ pub(crate) struct RegistrySnapshot {
     pub(crate) issues: Vec<HealthIssue>,
     /// The ids of the cursors that are in the `snapshot` phase.
     pub(super) snapshot_cursors: Vec<Document>,
+    /// The id and the `toaRow` of each cursor that has one.
+    pub(super) toa_rows: Vec<(Document, Bson)>,
     /// The sink and the instance of each current health report.
     pub(super) reports: BTreeSet<(String, String)>,
     /// The server's time at the read, in Unix milliseconds.

@@ -252,9 +252,10 @@ impl Attacher {
             );
             return Ok(());
         }
-        store
-            .ensure_schema(settings.auto_migrate, self.role)
-            .await?;
+        // Toa would drop our indexes again, and ordered sinks need none.
+        let may_migrate = settings.auto_migrate
+            && (self.role == RelayRole::Embedded || store.toa_outbox().await?.is_none());
+        store.ensure_schema(may_migrate, self.role).await?;
         let manifest = registry.attach(store, snapshot, author, settings).await?;
         if is_discovered && manifest.name != Some(id) {
             let problem = "it was renamed while it was being attached";

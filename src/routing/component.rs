@@ -41,6 +41,7 @@ pub struct Component {
     labels: Vec<Label>,
     pub(crate) integrity: bool,
     pub(crate) ordered: bool,
+    pub(crate) was_taken_over: bool,
     pub(crate) redactions: Vec<Redact>,
     pub(crate) origin: Origin,
 }
@@ -73,6 +74,7 @@ impl Component {
             labels: Label::defaults().into(),
             integrity: false,
             ordered: false,
+            was_taken_over: false,
             redactions: Vec::new(),
             origin: Origin::Declared {
                 expressions: String::new(),
@@ -111,6 +113,32 @@ impl Component {
     pub fn labels(mut self, labels: impl IntoIterator<Item = Label>) -> Self {
         self.labels = labels.into_iter().collect();
         self
+    }
+
+    /// Takes the component over from the [Toa](https://github.com/toa-io/toa) framework.
+    ///
+    /// - The entity fields become `id`, `VERSION` and `DELETED`.
+    /// - The labels become Toa's `created`, `updated`, `deleted` and `sync`, and `custom_events`.
+    ///   As in Toa, a deletion is also `updated`. A custom event replaces the label of its name.
+    /// - RabbitMQ sinks send [Toa's envelope](crate::Envelope::Toa), unless they have another.
+    /// - Rows that wait only for Toa's `events` destination are delivered and finished.
+    ///
+    /// `custom_events` must have a label for **every** event that the Toa component defines. Rows
+    /// do not name their events, so one that is left out is never published.
+    ///
+    /// ```
+    /// use toa_outbox::{Component, Label};
+    ///
+    /// let boiled = Label::new("boiled").when(|change| Ok(change.state.get_bool("hot")?));
+    /// let pots = Component::new("tea", "pots").take_over_from_toa([boiled]);
+    /// ```
+    pub fn take_over_from_toa(mut self, custom_events: impl IntoIterator<Item = Label>) -> Self {
+        let custom = Vec::from_iter(custom_events);
+        let mut labels = Vec::from(Label::toa_defaults());
+        labels.retain(|label| custom.iter().all(|it| it.name() != label.name()));
+        labels.extend(custom);
+        self.was_taken_over = true;
+        self.entity_fields(EntityFields::toa()).labels(labels)
     }
 
     /// Numbers the events of each key in commit order, which sinks with
@@ -211,6 +239,7 @@ impl Component {
             "entity_fields": self.fields().to_string(),
             "integrity": self.integrity,
             "labels": self.label_names(),
+            "taken_over_from_toa": self.was_taken_over,
         })
     }
 
@@ -222,7 +251,7 @@ impl Component {
         &self.entity_fields
     }
 
-    pub(super) fn label_names(&self) -> Vec<&str> {
+    pub(crate) fn label_names(&self) -> Vec<&str> {
         self.labels.iter().map(Label::name).collect()
     }
 
@@ -354,6 +383,7 @@ impl Component {
             namespace_len: self.namespace.len(),
             label: label.into(),
             entity_fields: self.entity_fields.clone(),
+            was_taken_over: self.was_taken_over,
         }
     }
 

@@ -62,6 +62,10 @@ impl Encoding {
         }
     }
 
+    pub(crate) fn is_json(self) -> bool {
+        self.content_type() == Self::Json.content_type()
+    }
+
     pub(crate) fn encode(self, value: &Bson) -> Result<Vec<u8>, BoxError> {
         self.encode_raw(to_raw(value)?.as_raw_bson_ref())
     }

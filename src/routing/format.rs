@@ -6,6 +6,7 @@ use bson::{Bson, Document};
 
 use super::{
     encoding::{Encoding, to_text},
+    envelope::Envelope,
     message::Message,
     routes::short_digest,
     template::Template,
@@ -41,6 +42,7 @@ pub struct Format {
     pub(crate) routing_key: Option<Template>,
     pub(crate) headers: Vec<(String, Template)>,
     pub(crate) encoding: Encoding,
+    pub(crate) envelope: Envelope,
 }
 
 impl Format {
@@ -179,6 +181,7 @@ impl Renderer {
             routing_key,
             headers,
             encoding,
+            envelope,
         } = &self.format;
         let destination = destination.as_ref().map(Template::outline);
         let settings = (
@@ -187,6 +190,7 @@ impl Renderer {
             routing_key.as_ref().map(Template::outline),
             BTreeSet::from_iter(headers.iter().map(|(name, _)| name)),
             *encoding,
+            *envelope == Envelope::Toa,
         );
         (settings != Default::default()).then(|| short_digest(&format!("{settings:?}")))
     }

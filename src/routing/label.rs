@@ -91,6 +91,12 @@ impl Label {
         [Self::created(), Self::updated(), Self::deleted()]
     }
 
+    /// Returns the events that Toa raises for every component. Its `updated` includes deletions.
+    pub(crate) fn toa_defaults() -> [Self; 4] {
+        let updated = Self::built_in("updated", |event, _| event.has_origin());
+        [Self::created(), updated, Self::deleted(), Self::sync()]
+    }
+
     /// Publishes only the changes for which `condition` returns `true`.
     pub fn when(
         mut self,

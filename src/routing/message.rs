@@ -36,6 +36,8 @@ pub struct Message {
     /// Whether the body is the whole event instead of the payload.
     pub(crate) is_full_event: bool,
     pub(crate) encoding: Encoding,
+    /// Whether the body is wrapped in [Toa's envelope](crate::Envelope::Toa).
+    pub(crate) has_toa_envelope: bool,
     pub(crate) message_type: Arc<MessageType>,
     pub(crate) address: Address,
     /// The sink's [partition](crate::Sink::partition), unless that is the destination.
@@ -276,6 +278,8 @@ pub(crate) struct MessageType {
     pub(crate) namespace_len: usize,
     pub(crate) label: Arc<str>,
     pub(crate) entity_fields: EntityFields,
+    /// Whether the component was taken over from Toa.
+    pub(crate) was_taken_over: bool,
 }
 
 impl MessageType {
@@ -284,6 +288,15 @@ impl MessageType {
             label: label.clone(),
             ..self.clone()
         }
+    }
+
+    /// Returns the type for a row of Toa, whose entity fields are Toa's unless others are set.
+    pub(super) fn for_toa_row(&self) -> Self {
+        let mut message_type = self.clone();
+        if self.entity_fields == EntityFields::default() {
+            message_type.entity_fields = EntityFields::toa();
+        }
+        message_type
     }
 
     pub(crate) fn namespace(&self) -> &str {

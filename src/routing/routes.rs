@@ -18,6 +18,7 @@ use crate::{
         transition::Attempt,
     },
     routing::{
+        envelope,
         format::{Address, Renderer},
         label::{Label, pattern},
         message::{Message, MessageType},
@@ -107,10 +108,12 @@ impl Route {
     }
 
     pub(crate) fn matches(&self, event: &RawEvent) -> Result<bool, BoxError> {
+        self.matches_with(event, &self.message_type.entity_fields)
+    }
+
+    fn matches_with(&self, event: &RawEvent, fields: &EntityFields) -> Result<bool, BoxError> {
         match (event.kind(), &self.label) {
-            (EventKind::Change, Some(label)) => {
-                label.matches(event, &self.message_type.entity_fields)
-            }
+            (EventKind::Change, Some(label)) => label.matches(event, fields),
             _ => Ok(self.event_name(event).is_some()),
         }
     }
@@ -133,11 +136,14 @@ impl Route {
         attempt: Attempt,
         deadline: &LeaseDeadline,
     ) -> Result<Rendering, BoxError> {
-        if !self.matches(&row.event)? {
+        let for_toa = row.is_toa_managed.then(|| self.message_type.for_toa_row());
+        let for_toa = for_toa.map(Arc::new);
+        let message_type = for_toa.as_ref().unwrap_or(&self.message_type);
+        let fields = &message_type.entity_fields;
+        if !self.matches_with(&row.event, fields)? {
             return Ok(Rendering::Unmatched);
         }
         let (full_event, encoding) = (renderer.full_event, renderer.format.encoding);
-        let fields = &self.message_type.entity_fields;
         let payload = match (row.event.kind(), &self.label) {
             (EventKind::Change, Some(label)) if !full_event => {
                 label.render_payload(&row.event, fields)?
@@ -159,9 +165,10 @@ impl Route {
             body,
             is_full_event: full_event,
             encoding,
+            has_toa_envelope: renderer.format.envelope.is_toa(message_type.was_taken_over),
             message_type: match row.event.name() {
-                None => self.message_type.clone(),
-                Some(name) => Arc::new(self.message_type.with_label(name)),
+                None => message_type.clone(),
+                Some(name) => Arc::new(message_type.with_label(name)),
             },
             address: Address::default(),
             partition: None,
@@ -182,6 +189,9 @@ impl Route {
             return Ok(Rendering::Filtered);
         }
         message.address = renderer.format.address(&message)?;
+        if message.has_toa_envelope {
+            message.body = envelope::wrap(&message)?;
+        }
         Ok(Rendering::Message(message))
     }
 

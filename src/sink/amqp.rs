@@ -40,7 +40,10 @@ use super::{
 use crate::{
     error::Result,
     model::{retry::RetryPolicy, sink::HealthIssue},
-    routing::{encoding::Encoding, format::Format, message::Message, template::Template},
+    routing::{
+        encoding::Encoding, envelope::Envelope, format::Format, message::Message,
+        template::Template,
+    },
     settings::Settings,
     telemetry::metrics::ConnectionMetrics,
     util::task::spawn,
@@ -182,6 +185,13 @@ impl Amqp {
     #[must_use]
     pub fn encoding(mut self, encoding: Encoding) -> Self {
         self.addressing.format.encoding = encoding;
+        self
+    }
+
+    /// Sets what the payload is wrapped in. Defaults to [`Envelope::Auto`].
+    #[must_use]
+    pub fn envelope(mut self, envelope: Envelope) -> Self {
+        self.addressing.format.envelope = envelope;
         self
     }
 

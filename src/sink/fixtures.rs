@@ -52,6 +52,8 @@ pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encodin
         sequence: None,
         not_before: None,
         stamp: None,
+        is_toa_managed: false,
+        trail: Vec::new(),
         event: Change::created(doc! { "_id": 7 }).into(),
     };
     Message {
@@ -59,6 +61,7 @@ pub(in crate::sink) fn encoded_message(row: &str, body: &[u8], encoding: Encodin
         row: Arc::new(row),
         payload: None,
         body: body.to_vec().into(),
+        has_toa_envelope: false,
         is_full_event: false,
         message_type: Arc::new(route),
         encoding,

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use async_trait::async_trait;
+use bson::Bson;
 use serde::{Serialize, Serializer};
 
 use super::{StoredId, evidence::UnconfirmedRow};
@@ -43,8 +44,28 @@ pub(crate) trait Backlog: Send + Sync {
     /// `since`. Reads no others.
     async fn find_unconfirmed(&self, since: Date, max: u64) -> Result<Vec<UnconfirmedRow>>;
 
+    /// Returns `None` unless Toa manages the newest row, and the outbox was not taken over.
+    async fn toa_outbox(&self) -> Result<Option<ToaOutbox>> {
+        Ok(None)
+    }
+
+    /// Summarizes the rows that Toa manages, published or not, among the first `max` whose ids
+    /// follow `after`. Their age counts from when they were due or, if earlier, published.
+    async fn toa_stats(&self, _after: Option<&Bson>, _max: u64) -> Result<BacklogStats> {
+        Ok(BacklogStats::default())
+    }
+
     /// Measures unpublished and dead-lettered rows in the unit of `limit`, stopping at the limit.
     async fn size(&self, limit: BacklogLimit) -> Result<u64>;
+}
+
+/// An outbox that Toa writes and relays.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ToaOutbox {
+    /// How long after Toa has published a row the server deletes it, if that is known.
+    pub(crate) retention: Option<Duration>,
+    /// Toa drops them whenever it starts.
+    pub(crate) has_our_indexes: bool,
 }
 
 /// A class of unfinished rows. Each is served by an index.
@@ -67,6 +88,8 @@ pub(crate) enum RowFilter<'a> {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BacklogStats {
     pub(crate) rows: u64,
+    /// The rows that Toa manages. The other fields leave them out.
+    pub(crate) toa_rows: u64,
     /// The number of deliveries to the queried sink that are being retried.
     pub(crate) failed: u64,
     /// `true` if the row limit was reached, so `failed` is a lower bound.
@@ -91,6 +114,7 @@ fn as_seconds<S: Serializer>(millis: &i64, serializer: S) -> Result<S::Ok, S::Er
 impl BacklogStats {
     pub(crate) fn merge(&mut self, other: Self) {
         self.rows += other.rows;
+        self.toa_rows += other.toa_rows;
         self.failed += other.failed;
         self.failed_truncated |= other.failed_truncated;
         self.error = self.error.take().or(other.error);

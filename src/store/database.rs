@@ -153,12 +153,15 @@ pub(crate) struct StoreOptions {
     pub(crate) require_digest: bool,
     /// How long a new row may be reserved for its writer. It counts as backlog meanwhile.
     pub(crate) gap: Duration,
+    /// Whether the rows that wait only for Toa's events are ours to deliver and finish.
+    pub(crate) takes_over: bool,
 }
 
 /// Returns a handle to the outbox of `component`, for a process that does not write it.
 pub(crate) fn open_store(database: &DatabaseRef, component: &Component) -> StoreRef {
     let options = StoreOptions {
         require_digest: component.integrity,
+        takes_over: component.was_taken_over,
         ..StoreOptions::default()
     };
     database.store(&component.outbox_name(), options)

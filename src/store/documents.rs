@@ -49,6 +49,8 @@ pub(super) const REGISTRY_FIELDS: &[&str] = &[
     "health",
     "failure",
     "orderLoss",
+    "toaRow",
+    "deleted",
 ];
 
 /// The kind and the `_id` of a document.

@@ -25,7 +25,9 @@ pub(crate) struct Evidence {
     /// The routes that were still outstanding when someone else finished the row.
     pub(super) abandoned: Vec<RouteId>,
     /// When the row was first finished or, if that was not recorded, when it was due.
-    pub(super) finished_at: Date,
+    pub(crate) finished_at: Date,
+    /// Whether Toa manages the row, which then records no delivery.
+    pub(crate) is_toa_managed: bool,
 }
 
 impl Evidence {
@@ -39,12 +41,14 @@ impl Evidence {
             listed: Vec::from_iter(state::LISTS.into_iter().flat_map(routes)),
             abandoned: routes("deliveries").filter(|_| is_published).collect(),
             finished_at: first.map(Date::from).or(time).unwrap_or(Date(0)),
+            is_toa_managed: false,
         }
     }
 
     /// Returns why `route`, registered at `since`, has not had the row although no list says so.
     pub(crate) fn skip_cause(&self, route: &RouteId, since: Date) -> Option<SkipCause> {
         match &self.routed {
+            _ if self.is_toa_managed && !self.is_new => Some(SkipCause::ToaManaged),
             _ if self.abandoned.contains(route) => Some(SkipCause::Unconfirmed),
             _ if self.is_new || self.listed.contains(route) => None,
             Some(routed) if routed.contains(&route.fingerprint()) => None,

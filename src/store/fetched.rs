@@ -28,6 +28,7 @@ pub(crate) struct Malformed {
     pub(crate) id: String,
     pub(crate) problem: String,
     pub(crate) defect: Defect,
+    pub(crate) is_toa_managed: bool,
     /// `None` if the id is invalid.
     pub(crate) row: Option<RowRef>,
     /// The position at which the row blocks its key, if it has one.
@@ -54,8 +55,6 @@ pub(crate) enum Defect {
     Invalid,
     /// The event does not match its digest.
     Altered,
-    /// The row is valid, but lists destinations that only Toa serves.
-    ToaManaged,
 }
 
 /// Refers to a row, even if it is malformed. Returns `None` if its id is invalid.
@@ -63,6 +62,14 @@ pub(crate) fn fetched_ref(fetched: &Fetched) -> Option<RowRef> {
     match fetched {
         Ok((row, _)) => Some(row.to_ref()),
         Err(malformed) => malformed.row.clone(),
+    }
+}
+
+/// Returns `true` if Toa manages a row, even if it is malformed.
+pub(crate) fn is_toa_managed(fetched: &Fetched) -> bool {
+    match fetched {
+        Ok((row, _)) => row.is_toa_managed,
+        Err(malformed) => malformed.is_toa_managed,
     }
 }
 

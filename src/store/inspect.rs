@@ -210,7 +210,7 @@ impl RowSummary {
                 cause,
                 partition: None,
                 at: match cause {
-                    SkipCause::Unconfirmed => self.evidence.finished_at,
+                    SkipCause::Unconfirmed | SkipCause::ToaManaged => self.evidence.finished_at,
                     _ => since,
                 },
             });

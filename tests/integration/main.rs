@@ -23,4 +23,5 @@ mod scenarios;
 mod setup;
 mod sinks;
 mod sql;
+mod toa;
 mod writing;

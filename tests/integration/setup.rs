@@ -10,7 +10,6 @@ mod sql_errors;
 mod sql_privileges;
 mod startup;
 mod tables;
-mod toa;
 
 use tempfile::TempDir;
 use test_support::{CliOutput, ReplicaSet, shared};

@@ -35,14 +35,6 @@ pub(super) enum Step {
 }
 
 impl Step {
-    fn unconfirmed(row: &RowMatch) -> Self {
-        if row.is_toa_managed {
-            Self::Skip(SkipReason::ToaManaged)
-        } else {
-            Self::Unconfirmed
-        }
-    }
-
     pub(super) fn discards_outstanding(&self) -> bool {
         matches!(self, Self::DiscardOutstanding | Self::DiscardRow)
     }
@@ -100,10 +92,17 @@ pub(super) async fn select_steps(
     registry: &RegistrySnapshot,
     terms: &Terms,
 ) -> Result<Vec<(RouteId, Step)>> {
-    if operation == Operation::Discard {
-        return Ok(discard_steps(filter, outbox, row, registry, terms));
+    let mut steps = match operation {
+        Operation::Discard => discard_steps(filter, outbox, row, registry, terms),
+        Operation::Replay => replay_steps(filter, row, registry),
+    };
+    if row.is_toa_managed {
+        let refuse = |(route, _)| (route, Step::Skip(SkipReason::ToaManaged));
+        return Ok(steps.into_iter().map(refuse).collect());
     }
-    let mut steps = replay_steps(filter, row, registry);
+    if operation == Operation::Discard {
+        return Ok(steps);
+    }
     drop_empty_resends(&mut steps, outbox, row).await?;
     // An id alone resends nothing that was delivered if a skipped delivery can be replayed.
     let is_skipped = |step: &Step| matches!(step, Step::Unskip | Step::Unconfirmed);
@@ -186,7 +185,7 @@ fn discard_steps(
         RouteState::Skipped(skipped) => {
             let step = match skipped.cause {
                 SkipCause::Unroutable => Step::DiscardUnroutable,
-                SkipCause::Unconfirmed => Step::unconfirmed(stored),
+                SkipCause::Unconfirmed | SkipCause::ToaManaged => Step::Unconfirmed,
                 _ => return None,
             };
             (selects(StateFilter::Skipped) && filter.matches_skipped(row, skipped)).then_some(step)
@@ -197,11 +196,6 @@ fn discard_steps(
         .iter()
         .filter_map(|&route| Some((route.clone(), step(route)?)));
     let mut steps: Vec<_> = steps.collect();
-    if let Some(problem) = stored.problem.as_ref().filter(|_| stored.is_toa_managed) {
-        let unreadable = || Step::Skip(SkipReason::Unreadable(problem.clone()));
-        steps.iter_mut().for_each(|(_, step)| *step = unreadable());
-        return steps;
-    }
     if !(is_unreadable || is_scheduled && filter.sink.is_none()) {
         return steps;
     }
@@ -285,7 +279,7 @@ fn replay_steps(
             let is_selected = selects(StateFilter::Skipped) && may_reopen;
             let step = match skipped.cause {
                 _ if !is_carried(route) => Step::Skip(SkipReason::Orphaned),
-                SkipCause::Unconfirmed => Step::unconfirmed(stored),
+                SkipCause::Unconfirmed => Step::Unconfirmed,
                 _ => Step::Unskip,
             };
             (is_selected && filter.matches_skipped(row, skipped)).then_some(step)

@@ -166,10 +166,12 @@ impl Options {
         Ok(config)
     }
 
-    /// Like [`load_config`](Self::load_config), but also requires the sinks' credential files.
+    /// Like [`load_config`](Self::load_config), but also requires the sinks' credential files,
+    /// and sinks for the events that were taken over from Toa.
     pub(super) fn load_relay_config(&self) -> Result<Config, Error> {
         let config = self.load_config()?;
         validate_files(&config.sinks, &config.layer)?;
+        config.check_takeovers()?;
         Ok(config)
     }
 

@@ -48,6 +48,7 @@ pub(super) async fn run(options: &Options) -> CliResult {
     log::init(&config.process);
     let result = async {
         config.require_sink()?;
+        config.check_takeovers()?;
         start(&config, listen(&config).await?, &mut signals, sighup).await
     };
     match result.await {

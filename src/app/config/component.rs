@@ -37,6 +37,7 @@ pub(super) struct ComponentTable {
     integrity: bool,
     labels: Option<Vec<String>>,
     label: Vec<LabelTable>,
+    toa_events: Option<Vec<String>>,
 }
 
 #[derive(Default, Deserialize, Serialize)]
@@ -100,21 +101,56 @@ impl ComponentTable {
     fn build(&self, section: &Section<'_>, default_fields: &EntityFields) -> Result<Component> {
         section.require("namespace", &self.namespace)?;
         section.require("name", &self.name)?;
-        let fields = self.entity_fields.as_ref().unwrap_or(default_fields);
-        let mut component = Component::new(self.namespace.clone(), self.name.clone())
-            .entity_fields(fields.clone())
-            .integrity(self.integrity);
+        let custom = self.label.iter().enumerate();
+        let custom = custom.map(|(index, table)| table.build(&section.element("label", index)));
+        let custom = custom.collect::<Result<Vec<_>>>()?;
+        let mut component = Component::new(&self.namespace, &self.name).integrity(self.integrity);
+        component = match &self.toa_events {
+            Some(events) => self.take_over(component, events, custom, section)?,
+            None => component
+                .entity_fields(default_fields.clone())
+                .labels([self.system_labels(section)?, custom].concat()),
+        };
+        if let Some(fields) = self.entity_fields.clone() {
+            component = component.entity_fields(fields);
+        }
         if let Some(name) = self.collection.clone() {
             component = component.collection(name);
         }
         if let Some(name) = self.outbox.clone() {
             component = component.outbox(name);
         }
-        let mut labels = self.system_labels(section)?;
-        for (index, table) in self.label.iter().enumerate() {
-            labels.push(table.build(&section.element("label", index))?);
+        Ok(component)
+    }
+
+    /// Takes `component` over from Toa, provided that its labels are exactly the listed `events`.
+    fn take_over(
+        &self,
+        component: Component,
+        events: &[String],
+        custom: Vec<Label>,
+        section: &Section<'_>,
+    ) -> Result<Component> {
+        section.check_exclusive("toa_events", "labels")?;
+        let component = component.take_over_from_toa(custom);
+        let labels = component.label_names();
+        if let Some(name) = events.iter().find(|it| !labels.contains(&it.as_str())) {
+            let problem = format!(
+                "the event {name:?} would be lost, because its JavaScript cannot run here; declare \
+                 its condition and payload in a [[component.label]] table"
+            );
+            return Err(section.error("toa_events", problem));
         }
-        Ok(component.labels(labels))
+        let is_missing = |label: &&&str| events.iter().all(|name| name != **label);
+        let missing = Vec::from_iter(labels.iter().filter(is_missing));
+        if !missing.is_empty() {
+            let problem = format!(
+                "the list is incomplete, it lacks {missing:?}; list Toa's built-in events and \
+                 every event in the component's manifest and `events` folder"
+            );
+            return Err(section.error("toa_events", problem));
+        }
+        Ok(component)
     }
 
     fn system_labels(&self, section: &Section<'_>) -> Result<Vec<Label>> {

@@ -135,6 +135,7 @@ impl Builder<Database> {
         };
         let options = StoreOptions {
             gap: self.settings.gap(),
+            takes_over: self.component.was_taken_over,
             ..StoreOptions::default()
         };
         let store =

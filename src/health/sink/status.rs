@@ -1,6 +1,9 @@
 //! What is observed about a sink in one outbox: its registration, its instances and its rows.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use serde::Serialize;
 
@@ -83,6 +86,21 @@ pub(crate) struct SinkStatus {
     pub(crate) unroutable: BTreeMap<String, u64>,
     /// The rows that someone else finished, although the sink should have had them.
     pub(crate) unconfirmed: u64,
+    #[serde(skip)]
+    pub(crate) toa: ToaRows,
+}
+
+/// What the rows that Toa manages mean for a sink.
+#[derive(Clone, Copy, Default)]
+pub(crate) enum ToaRows {
+    #[default]
+    None,
+    /// The sink follows them with its cursor, and the server deletes them after this time.
+    Expiring(Duration),
+    /// There are some, and the sink has no cursor.
+    Unreadable,
+    /// The sink has no cursor, and Toa has published this many since it was registered.
+    Missed(u64),
 }
 
 /// Whether a sink is registered for the outbox by name, or for all discovered outboxes.
@@ -112,6 +130,7 @@ pub(crate) struct SinkCounts {
     pub(crate) missed: u64,
     pub(crate) unroutable: BTreeMap<String, u64>,
     pub(crate) unconfirmed: u64,
+    pub(crate) toa: ToaRows,
 }
 
 /// The rows of one outbox.
@@ -131,39 +150,45 @@ impl OutboxCounts {
         max: u64,
     ) -> Result<Self> {
         let mut total = store.stats(RowFilter::New, max).await?;
-        let partial = store.stats(RowFilter::Partial, max).await?;
+        let toa = store.toa_outbox().await?;
+        // Each of the other counts would scan all the rows that Toa retains.
+        let is_indexed = toa.is_none_or(|it| it.has_our_indexes);
+        let mut partial = BacklogStats::default();
+        if is_indexed {
+            partial = store.stats(RowFilter::Partial, max).await?;
+        }
         let routes = sinks.iter().flat_map(|sink| &sink.routes);
         let unconfirmed = match routes.map(|it| it.since).min() {
-            Some(since) => store.find_unconfirmed(since, MAX_COUNT).await?,
-            None => Vec::new(),
+            Some(since) if toa.is_none() => store.find_unconfirmed(since, MAX_COUNT).await?,
+            _ => Vec::new(),
         };
         let mut counts = Vec::new();
         for sink in sinks {
-            let mut outstanding = if partial.rows == 0 {
-                BacklogStats::default()
-            } else {
-                let filter = RowFilter::OutstandingFor(&sink.sink);
-                store.stats(filter, MAX_COUNT).await?
-            };
+            let mut count = SinkCounts::default();
+            if is_indexed {
+                count = SinkCounts::load_routed(store, registry, sink, partial.rows > 0).await?;
+            }
             // A row without `deliveries` is outstanding for every registered sink.
             if !sink.is_removed() {
-                outstanding.merge(total.clone());
+                count.outstanding.merge(total.clone());
             }
-            let dead = store.count_dead(&sink.sink, None, MAX_COUNT).await?;
-            let mut missed = 0;
-            if dead > 0 && !sink.is_removed() {
-                let labels = Vec::from_iter(sink.routes.iter().map(|it| &*it.route.label));
-                let count = store.count_dead(&sink.sink, Some(&labels), MAX_COUNT);
-                missed = count.await?;
-            }
-            let unroutable = count_unroutable(store, registry, sink).await?;
-            counts.push(SinkCounts {
-                outstanding,
-                dead,
-                missed,
-                unroutable,
-                unconfirmed: count_unconfirmed(&unconfirmed, sink),
-            });
+            count.unconfirmed = count_skipped(&unconfirmed, sink, SkipCause::Unconfirmed);
+            count.toa = match (
+                toa,
+                count_skipped(&unconfirmed, sink, SkipCause::ToaManaged),
+            ) {
+                (Some(toa), _) if sink.has_cursor() => {
+                    let after = registry.last_toa_row(&sink.outbox, &sink.sink);
+                    let rows = store.toa_stats(after, MAX_COUNT).await?;
+                    count.outstanding.merge(rows);
+                    toa.retention.map_or(ToaRows::None, ToaRows::Expiring)
+                }
+                _ if sink.has_cursor() => ToaRows::None,
+                _ if toa.is_some() || total.toa_rows > 0 => ToaRows::Unreadable,
+                (_, 0) => ToaRows::None,
+                (_, rows) => ToaRows::Missed(rows),
+            };
+            counts.push(count);
         }
         total.merge(partial);
         Ok(Self {
@@ -173,11 +198,37 @@ impl OutboxCounts {
     }
 }
 
-fn count_unconfirmed(rows: &[UnconfirmedRow], sink: &SinkRecord) -> u64 {
+impl SinkCounts {
+    /// Counts the rows that list `sink`. `has_partial` tells whether any row lists a delivery.
+    async fn load_routed(
+        store: &StoreRef,
+        registry: &RegistrySnapshot,
+        sink: &SinkRecord,
+        has_partial: bool,
+    ) -> Result<Self> {
+        let mut counts = Self::default();
+        if has_partial {
+            let filter = RowFilter::OutstandingFor(&sink.sink);
+            counts.outstanding = store.stats(filter, MAX_COUNT).await?;
+        }
+        counts.dead = store.count_dead(&sink.sink, None, MAX_COUNT).await?;
+        if counts.dead > 0 && !sink.is_removed() {
+            let labels = Vec::from_iter(sink.routes.iter().map(|it| &*it.route.label));
+            counts.missed = store
+                .count_dead(&sink.sink, Some(&labels), MAX_COUNT)
+                .await?;
+        }
+        counts.unroutable = count_unroutable(store, registry, sink).await?;
+        Ok(counts)
+    }
+}
+
+/// Counts the `rows` that `sink` should have had, and has missed for `cause`.
+fn count_skipped(rows: &[UnconfirmedRow], sink: &SinkRecord, cause: SkipCause) -> u64 {
     let is_missed = |row: &&UnconfirmedRow| {
         sink.routes.iter().any(|Registration { route, since, .. }| {
-            let cause = row.evidence.skip_cause(route, *since);
-            cause == Some(SkipCause::Unconfirmed)
+            row.evidence.skip_cause(route, *since) == Some(cause)
+                && (cause != SkipCause::ToaManaged || row.evidence.finished_at >= *since)
                 && match &row.name {
                     Some(name) => matches_name(route, name),
                     None => route.kind() == EventKind::Change,
@@ -282,6 +333,7 @@ impl SinkStatus {
             missed: counts.missed,
             unroutable: counts.unroutable,
             unconfirmed: counts.unconfirmed,
+            toa: counts.toa,
         }
     }
 

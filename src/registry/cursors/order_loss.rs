@@ -1,13 +1,9 @@
 //! The record that an ordered sink had to fall back to id order.
 
-use std::time::Duration;
-
 use bson::{Document, doc};
 
+use super::REPORT_PERIOD;
 use crate::{model::row::Date, registry::get_date, store::sanitize_error};
-
-/// How long a loss is still reported after the sink has returned to commit order.
-const REPORT_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Clone, Debug)]
 pub(crate) struct OrderLoss {

@@ -83,7 +83,7 @@ impl Watermarks {
     /// Returns where the cursor of `sink` begins in a discovered outbox.
     pub(crate) async fn start(&self, outbox: &str, sink: &str, starts_now: bool) -> Result<Start> {
         if starts_now {
-            return Ok(Start::At(self.opened_at));
+            return Ok(Start::Since(self.opened_at));
         }
         let operation = "reading the watermark of an ordered sink";
         let (stored, _) = self

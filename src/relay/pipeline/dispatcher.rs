@@ -45,7 +45,7 @@ use crate::{
         cache::{RegistryCache, omit_window},
     },
     routing::routes::{RouteSet, Routes},
-    store::{Defect, Fetched, Malformed, RemainingRoutes, StoreRef},
+    store::{Fetched, Malformed, RemainingRoutes, StoreRef},
     telemetry::log::LogThrottle,
     util::{
         clock::{BootInstant, LeaseDeadline},
@@ -444,27 +444,18 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Returns the row and its remaining routes, or reports it as malformed.
+    /// Returns the row and its remaining routes, or reports it as malformed. Ignores a row of Toa,
+    /// which cannot record a result, and which the health report covers.
     pub(crate) fn accept(&self, fetched: Fetched) -> Option<(Arc<Row>, RemainingRoutes)> {
-        fetched.inspect_err(|it| self.report_malformed(it)).ok()
+        let accepted = fetched.inspect_err(|it| self.report_malformed(it)).ok();
+        accepted.filter(|(row, _)| !row.is_toa_managed)
     }
 
     pub(crate) fn report_malformed(&self, malformed: &Malformed) {
         for sink in &self.sinks {
             sink.metrics.malformed.increment(1);
         }
-        let mut log_throttle = lock(&self.log_throttle);
-        if malformed.defect == Defect::ToaManaged {
-            // Toa writes every row this way, so throttle the log per outbox and not per row.
-            return log_throttle.log(self.store.outbox(), |count| {
-                tracing::warn!(
-                    outbox = self.store.name(),
-                    count,
-                    "{malformed}; such rows are left untouched; docs/reference/toa.md describes how to take them over"
-                );
-            });
-        }
-        log_throttle.log(&malformed.id, |count| {
+        lock(&self.log_throttle).log(&malformed.id, |count| {
             tracing::error!(
                 outbox = self.store.name(),
                 count,

@@ -12,6 +12,8 @@
 //!   A label that the owner does not serve is delivered the same way by another instance.
 //! - **Scheduled rows** bypass the cursor. Once one is due, the reader's scan finds it and the
 //!   owner routes it, unless another sink has done so. The pump then delivers it.
+//! - **Rows that Toa manages** cannot record a result, so only the cursor tracks them. They are
+//!   delivered even if Toa has published them, and are never dead-lettered or left to a pump.
 //! - **One owner.** The cursor is [leased](crate::lease) to one instance. Leases do not
 //!   overlap, and a rebalance waits until what was sent is recorded. If there are two owners
 //!   anyway, the cursor's epoch lets only the newer one save.
@@ -25,7 +27,10 @@ mod policy;
 mod reader;
 mod recovery;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -43,6 +48,7 @@ use crate::{
     util::clock::{LEASE_CHECK_INTERVAL, LeaseDeadline},
 };
 use delivery::DeliveryLoop;
+use item::Item;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -157,8 +163,13 @@ impl CommitOrderDelivery {
         &self.sink.worker.driver
     }
 
-    fn policy(&self) -> &RetryPolicy {
-        &self.sink.worker.options.retry
+    fn policy(&self, item: &Item) -> &RetryPolicy {
+        static FOREVER: LazyLock<RetryPolicy> = LazyLock::new(RetryPolicy::forever);
+        if item.is_toa_managed {
+            &FOREVER
+        } else {
+            &self.sink.worker.options.retry
+        }
     }
 
     fn routes(&self) -> &Routes {

@@ -211,7 +211,7 @@ impl Gauges {
             // No other part of the relay notices that events go missing.
             if matches!(
                 issue.kind,
-                IssueKind::SourceDetached | IssueKind::RowsAtRisk
+                IssueKind::SourceDetached | IssueKind::RowsAtRisk | IssueKind::ToaManaged
             ) {
                 self.log_throttle
                     .log(&issue.cause, |count| tracing::error!(count, "{issue}"));

@@ -8,6 +8,7 @@ use crate::{
     error::BoxError,
     routing::{
         cloud_event::binary_headers,
+        envelope::Envelope,
         format::{EVENT_NAME, Format},
         message::Message,
         template::Template,
@@ -17,6 +18,9 @@ use crate::{
 
 /// <https://github.com/knative-extensions/eventing-rabbitmq/blob/main/cloudevents-protocol-spec/spec.md>
 const CLOUD_EVENTS_PREFIX: &str = "ce-";
+
+/// Without this header, a Toa receiver takes the whole body for the payload.
+const TOA_HEADER: &str = "toa.io/amqp";
 
 /// The type of a RabbitMQ exchange, which determines how it routes messages to queues.
 #[derive(
@@ -65,8 +69,12 @@ pub(super) struct Addressing {
 impl Default for Addressing {
     fn default() -> Self {
         Self {
-            // Toa's convention: one exchange per event.
-            format: Format::default().destination(Template::built_in(EVENT_NAME)),
+            format: Format {
+                // Toa's convention: one exchange per event.
+                destination: Some(Template::built_in(EVENT_NAME)),
+                envelope: Envelope::Auto,
+                ..Format::default()
+            },
             exchange_type: ExchangeType::default(),
             priority: None,
             expiration: None,
@@ -110,6 +118,9 @@ impl Addressing {
         if let Some(sequence) = &message.row.sequence {
             headers.insert(KEY_HEADER, &*sequence.key);
             headers.insert(SEQUENCE_HEADER, sequence.number);
+        }
+        if message.has_toa_envelope {
+            headers.insert(TOA_HEADER, "0");
         }
         Ok(headers)
     }

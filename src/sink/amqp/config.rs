@@ -19,6 +19,7 @@ use crate::{
     model::{extended_json, issue::IssueKind},
     routing::{
         encoding::Encoding,
+        envelope::Envelope,
         format::{EVENT_NAME, Format},
         message::Message,
         template::Template,
@@ -47,6 +48,8 @@ pub(in crate::sink) struct AmqpTable {
     expiration: Option<String>,
     #[serde(deserialize_with = "de::variant")]
     encoding: Option<Encoding>,
+    #[serde(deserialize_with = "de::variant")]
+    envelope: Option<Envelope>,
     cloud_events: bool,
     mandatory: Option<bool>,
     #[serde(rename = "<tls>")]
@@ -88,6 +91,7 @@ impl Target for Broker {
             "exchange_type": self.addressing.exchange_type, "routing_key": table.routing_key,
             "headers": table.headers, "priority": table.priority, "expiration": table.expiration,
             "cloud_events": table.cloud_events, "mandatory": self.mandatory(),
+            "envelope": self.addressing.format.envelope,
             "concurrency": table.batching.concurrency, "batch_size": table.batching.batch_size,
             "timeout": table.batching.timeout.map(|timeout| format_duration(timeout).to_string()),
         })
@@ -153,6 +157,10 @@ impl AmqpTable {
         };
         addressing.format.headers = self.headers.compile(section)?;
         addressing.format.encoding = self.encoding.unwrap_or_default();
+        addressing.format.envelope = self.envelope.unwrap_or(addressing.format.envelope);
+        if self.envelope == Some(Envelope::Toa) && !addressing.format.encoding.is_json() {
+            return Err(section.error("encoding", "envelope = \"toa\" requires JSON"));
+        }
         match self.exchange.as_deref() {
             Some("") => return Err(section.error("exchange", "it is empty")),
             Some(name) if name.starts_with("amq.") => {

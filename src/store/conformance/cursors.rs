@@ -166,10 +166,7 @@ async fn lookups_see_the_latest_state() {
             .unwrap()
     };
     assert!(matches!(reload("missing", "a").await, StoredRow::Deleted));
-    assert!(matches!(
-        reload("new", "a").await,
-        StoredRow::Unpublished(_)
-    ));
+    assert!(matches!(reload("new", "a").await, StoredRow::Unfinished(_)));
     assert!(matches!(
         reload("published", "a").await,
         StoredRow::Published

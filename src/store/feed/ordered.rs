@@ -19,7 +19,8 @@ pub(crate) const SNAPSHOT_OPERATION: &str = "snapshotting rows for an ordered si
 /// The rows of one outbox, as one ordered sink sees them.
 #[async_trait]
 pub(crate) trait OrderedRows: Send + Sync {
-    /// Returns the [queued](Unsent::Queued) rows after `start`, in delivery order.
+    /// Returns the rows after `start` that are [queued](Unsent::Queued) or that Toa manages, in
+    /// delivery order.
     fn feed<'a>(&'a self, start: FeedStart, options: FeedOptions<'a>) -> Box<dyn OrderedFeed + 'a>;
 
     /// Returns batches of ids, each small enough for one transaction. An id may occur twice.
@@ -161,6 +162,8 @@ pub(crate) struct FeedEntry {
     /// When `row` was seen to exist and not to be discarded, if that is known. In Unix milliseconds
     /// by the local clock.
     pub(crate) read_at: Option<i64>,
+    /// Whether the entry stands for a row of Toa that was deleted before it could be read.
+    pub(crate) is_deleted_toa_row: bool,
     /// The resume token after this entry, if the feed has positions.
     pub(crate) token: Option<Bson>,
     /// Due rows that may be outstanding, but that neither this entry nor a later one returns:
@@ -188,7 +191,8 @@ pub(crate) enum StoredRow {
     /// It was routed before the sink was registered, so its state says nothing about the sink.
     Unrouted,
     Published,
-    Unpublished(Fetched),
+    /// It is unpublished, or Toa manages it.
+    Unfinished(Fetched),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -52,8 +52,6 @@ pub(crate) struct UnreadableReport {
     pub(crate) malformed: InvalidRows,
     /// Rows whose event does not match its digest.
     pub(crate) altered: InvalidRows,
-    /// Rows that only Toa can deliver.
-    pub(crate) toa_managed: InvalidRows,
     /// The id of a row that has no `notBefore`, but is due too late to count as backlog. Such rows
     /// exist only where writers set `pending`, and only a [full](ScanDepth::Full) scan finds them.
     pub(crate) postdated: Option<String>,
@@ -63,15 +61,11 @@ pub(crate) struct UnreadableReport {
 
 impl UnreadableReport {
     pub(crate) fn count(&self) -> u64 {
-        self.malformed.rows + self.altered.rows + self.toa_managed.rows
+        self.malformed.rows + self.altered.rows
     }
 
     pub(crate) fn examples_mut(&mut self) -> impl Iterator<Item = &mut String> {
-        let classes = [
-            &mut self.malformed,
-            &mut self.altered,
-            &mut self.toa_managed,
-        ];
+        let classes = [&mut self.malformed, &mut self.altered];
         classes.into_iter().flat_map(|class| &mut class.examples)
     }
 
@@ -79,7 +73,6 @@ impl UnreadableReport {
         let class = match diagnosis.defect {
             Defect::Invalid => &mut self.malformed,
             Defect::Altered => &mut self.altered,
-            Defect::ToaManaged => &mut self.toa_managed,
         };
         class.add(diagnosis.message);
     }

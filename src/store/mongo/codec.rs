@@ -7,6 +7,7 @@ use bson::{
     spec::BinarySubtype,
 };
 
+use super::rows::toa;
 pub(crate) use crate::store::state::get_i64;
 use crate::{
     error::Result,
@@ -17,33 +18,21 @@ use crate::{
         row::{Date, MAX_KEY_LEN, Row, RowRef, Sequence, Stamp},
     },
     store::{
-        Defect, Fetched, Malformed, StoredId,
+        Defect, Fetched, Malformed, StoreOptions, StoredId,
         evidence::Evidence,
         fetched::{DIGEST_MISMATCH, DIGEST_MISSING, NOT_UTF8},
         id, state,
     },
 };
 
-/// The array in which newer versions of Toa list the destinations that still need a row.
-pub(super) const OUTSTANDING_FIELD: &str = "outstanding";
-
-/// Returns `true` if the row lists Toa's destinations. We do not serve them, so marking the row as
-/// published would lose the event.
-pub(crate) fn is_toa_managed(raw: &RawDocument) -> bool {
-    raw.get_array(OUTSTANDING_FIELD).is_ok()
-}
-
-/// Restricts a filter to the rows that we may modify. Every update of rows goes through this.
-pub(crate) fn exclude_toa_managed(mut filter: Document) -> Document {
-    let not_array = bson::doc! { "$not": { "$type": "array" } };
-    filter.insert(OUTSTANDING_FIELD, not_array);
-    filter
-}
-
 pub(crate) fn read_evidence(raw: &RawDocument) -> Evidence {
     let published_at = raw.get_datetime("publishedAt").ok().map(Date::from);
     let time = published_at.or(get_i64(raw, "pending").map(Date));
-    Evidence::parse(raw, raw.get_bool("published").unwrap_or(false), time)
+    let is_published = raw.get_bool("published").unwrap_or(false);
+    let mut evidence = Evidence::parse(raw, is_published, time);
+    // A takeover leaves the rows that Toa has finished to Toa.
+    evidence.is_toa_managed = toa::is_managed(raw, false);
+    evidence
 }
 
 pub(super) const DIGEST_FIELD: &str = "digest";
@@ -87,7 +76,8 @@ pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
 }
 
 /// Decodes a row, and verifies its digest if it has one.
-pub(crate) fn decode(raw: &RawDocument, require_digest: bool) -> Fetched {
+pub(crate) fn decode(raw: &RawDocument, options: StoreOptions) -> Fetched {
+    let is_toa_managed = toa::is_managed(raw, options.takes_over);
     let malformed = |defect, problem: &str| {
         Box::new(Malformed {
             id: display_field(raw, "_id").unwrap_or_else(|| "without _id".into()),
@@ -96,15 +86,12 @@ pub(crate) fn decode(raw: &RawDocument, require_digest: bool) -> Fetched {
                 .map_or(NOT_UTF8, |()| problem)
                 .into(),
             defect,
+            is_toa_managed,
             row: read_ref(raw),
             sequence: read_sequence(raw),
         })
     };
     let invalid = |problem: &str| malformed(Defect::Invalid, problem);
-    if is_toa_managed(raw) {
-        let problem = "it has an `outstanding` array of Toa destinations";
-        return Err(malformed(Defect::ToaManaged, problem));
-    }
     let pending = get_i64(raw, "pending").ok_or_else(|| invalid("pending is not a number"))?;
     let not_before = decode_not_before(raw, pending).map_err(invalid)?;
     let sequence = decode_sequence(raw).map_err(invalid)?;
@@ -118,9 +105,13 @@ pub(crate) fn decode(raw: &RawDocument, require_digest: bool) -> Fetched {
         not_before,
         stamp: None,
         event: decode_event(raw).map_err(|problem| invalid(&problem))?,
+        is_toa_managed,
+        trail: read_trail(raw),
     };
     let problem = match raw.get(DIGEST_FIELD) {
-        Ok(None | Some(RawBsonRef::Null)) if require_digest => return Err(invalid(DIGEST_MISSING)),
+        Ok(None | Some(RawBsonRef::Null)) if options.require_digest => {
+            return Err(invalid(DIGEST_MISSING));
+        }
         Ok(None | Some(RawBsonRef::Null)) => None,
         Ok(Some(RawBsonRef::Binary(digest))) if has_digest(&row.event, digest.bytes) => None,
         Ok(Some(RawBsonRef::String(EVENT_REMOVED))) => {
@@ -133,6 +124,11 @@ pub(crate) fn decode(raw: &RawDocument, require_digest: bool) -> Fetched {
     }
     let remaining = state::parse_remaining(raw).map_err(invalid)?;
     Ok((Arc::new(row), remaining))
+}
+
+fn read_trail(raw: &RawDocument) -> Vec<String> {
+    let hops = raw.get_array("trail").into_iter().flatten();
+    Vec::from_iter(hops.filter_map(|hop| Some(hop.ok()?.as_str()?.to_owned())))
 }
 
 fn has_digest(event: &RawEvent, digest: &[u8]) -> bool {
@@ -258,7 +254,9 @@ mod tests {
     use bson::{doc, oid::ObjectId};
 
     fn decode(raw: &RawDocument) -> Result<Row, Box<Malformed>> {
-        Ok(Arc::unwrap_or_clone(super::decode(raw, false)?.0))
+        Ok(Arc::unwrap_or_clone(
+            super::decode(raw, StoreOptions::default())?.0,
+        ))
     }
 
     fn decode_doc(document: Document) -> Result<Row, String> {
@@ -288,6 +286,8 @@ mod tests {
             sequence: None,
             not_before: None,
             stamp: None,
+            is_toa_managed: false,
+            trail: Vec::new(),
             event: RawEvent::from(Change {
                 input: "in".into(),
                 trailers: doc! { "t": [1] }.into(),
@@ -425,6 +425,8 @@ mod tests {
             sequence: None,
             not_before: None,
             stamp: None,
+            is_toa_managed: false,
+            trail: Vec::new(),
             event: RawEvent::from(Change {
                 input: "in".into(),
                 ..Change::changed(doc! { "a": 1, "b": 1 }, doc! { "a": 2 })

@@ -32,9 +32,7 @@ const MIN_HORIZON: Duration = Duration::from_secs(60);
 pub(crate) struct MongoStore {
     pub(super) db: MongoDatabase,
     pub(super) collection: Arc<str>,
-    pub(super) require_digest: bool,
-    /// How far ahead `pending` may be in a row that counts as backlog.
-    pub(super) horizon: Duration,
+    pub(super) options: StoreOptions,
     /// Detected before the first row update.
     pub(super) is_mongos: Arc<OnceCell<bool>>,
     /// Set for good once the outbox is seen with an unsupported shard key.
@@ -60,8 +58,7 @@ impl MongoStore {
         Self {
             db,
             collection: collection.into(),
-            require_digest: false,
-            horizon: MIN_HORIZON,
+            options: StoreOptions::default(),
             is_mongos: Arc::default(),
             has_ambiguous_ids: Arc::default(),
             index_names: Arc::default(),
@@ -85,9 +82,13 @@ impl MongoStore {
     }
 
     pub(crate) fn with_options(mut self, options: StoreOptions) -> Self {
-        self.require_digest = options.require_digest;
-        self.horizon = MIN_HORIZON.saturating_add(options.gap);
+        self.options = options;
         self
+    }
+
+    /// Returns how far ahead `pending` may be in a row that counts as backlog.
+    pub(super) fn horizon(&self) -> Duration {
+        MIN_HORIZON.saturating_add(self.options.gap)
     }
 
     #[cfg(test)]
@@ -97,7 +98,7 @@ impl MongoStore {
     }
 
     pub(super) fn decode(&self, raw: &RawDocument) -> Fetched {
-        codec::decode(raw, self.require_digest)
+        codec::decode(raw, self.options)
     }
 
     pub(super) async fn aggregate(

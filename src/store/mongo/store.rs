@@ -27,7 +27,7 @@ use crate::{
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
     store::{
-        ReadLimit, RowClass, RowCursor, Store, StoredId,
+        ReadLimit, RowClass, RowCursor, Store, StoreOptions, StoredId,
         feed::{InsertFeed, Position, ordered::OrderedRows},
     },
 };
@@ -42,8 +42,8 @@ impl Store for MongoStore {
         &self.collection
     }
 
-    fn requires_digest(&self) -> bool {
-        self.require_digest
+    fn options(&self) -> StoreOptions {
+        self.options
     }
 
     async fn has_rows(&self) -> Result<bool> {
@@ -70,6 +70,7 @@ impl Store for MongoStore {
             "lane": lane_filter(lanes),
             "$expr": { "$lte": ["$pending", until] },
         };
+        let filter = self.exclude_toa_managed(filter);
         self.poll(filter, ddl::DUE_INDEX, limit.rows).await
     }
 
@@ -181,6 +182,7 @@ impl Store for MongoStore {
 
 impl MongoStore {
     async fn update_rows(&self, update: RowUpdate) -> Result<u64> {
+        let update = update.exclude_toa_managed(self.options.takes_over);
         #[cfg(test)]
         let update = match &self.interceptor {
             Some(interceptor) => interceptor(update).await,

@@ -29,7 +29,7 @@ use crate::{
         transition::{PARKED, RegisteredRoutes, Transition, UpdateGroup},
     },
     store::{
-        ReadLimit, RowClass, RowCursor, Store, StoredId,
+        ReadLimit, RowClass, RowCursor, Store, StoreOptions, StoredId,
         feed::{InsertFeed, Position, ordered::OrderedRows},
     },
 };
@@ -85,8 +85,8 @@ impl Store for Table {
         &self.name
     }
 
-    fn requires_digest(&self) -> bool {
-        self.require_digest
+    fn options(&self) -> StoreOptions {
+        self.options
     }
 
     async fn has_rows(&self) -> Result<bool> {

@@ -18,6 +18,8 @@ fn row(name: &str) -> Row {
         sequence: None,
         not_before: None,
         stamp: None,
+        is_toa_managed: false,
+        trail: Vec::new(),
         event: Change::created(bson::Document::new()).into(),
     }
 }

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use super::{Owner, StopReason, check_saved, item::Item};
 use crate::{
     error::Result,
-    model::row::RowRef,
+    model::row::{RowId, RowRef},
     registry::cursors::Cursor,
     relay::pipeline::{completion::Completion, in_flight::OrderedGuard},
     store::{
@@ -47,6 +47,10 @@ pub(super) struct Checkpoint {
     phase: Option<Phase>,
     row: Option<RowRef>,
     token: Option<Bson>,
+    /// The highest id among the finished rows of Toa.
+    toa_row: Option<RowId>,
+    /// The number of Toa's rows that were deleted before they were delivered.
+    lost: i64,
     /// Make a rebalance wait until the outcomes of the requests are recorded.
     guards: Vec<OrderedGuard>,
 }
@@ -69,7 +73,10 @@ impl Checkpoint {
             self.completions
                 .extend(item.to_completion(&owner.stream.sink));
             self.passed_rows.append(&mut item.passed_rows);
+            self.lost += i64::from(item.is_lost);
             if is_leading {
+                let toa_row = item.row.as_ref().filter(|_| item.is_toa_managed);
+                self.toa_row = self.toa_row.take().max(toa_row.map(|row| row.id.clone()));
                 self.phase = Some(item.phase);
                 self.row = item.row.take().or(self.row.take());
                 self.token = item.token.take().or(self.token.take());
@@ -107,6 +114,18 @@ impl Checkpoint {
             owner.stream.dispatcher.route_scheduled(&scheduled).await?;
             owner.reschedule(&this.passed_rows).await?;
         }
+        cursor.toa_row = cursor.toa_row.take().max(this.toa_row);
+        if this.lost > 0 {
+            let (stream, rows) = (owner.stream, this.lost);
+            let (outbox, sink) = (stream.dispatcher.store.name(), stream.driver().name());
+            tracing::error!(
+                outbox,
+                sink,
+                rows,
+                "rows of Toa were deleted before they were delivered"
+            );
+            cursor.record_deleted(rows);
+        }
         let phase = this.phase.unwrap_or(cursor.phase);
         let (age, has_row) = (last_save.at.elapsed(), this.row.is_some());
         let is_due = match (phase, &this.token) {
@@ -115,7 +134,7 @@ impl Checkpoint {
             (Phase::Stream, None) => has_row && (last_save.has_failure || age >= FENCE_INTERVAL),
             (Phase::Snapshot | Phase::Backlog, None) => has_row,
         };
-        if !is_due && phase == cursor.phase {
+        if !is_due && this.lost == 0 && phase == cursor.phase {
             return Ok(());
         }
         (cursor.phase, last_save.at) = (phase, Instant::now());

@@ -21,10 +21,13 @@ use super::{
 };
 use crate::{
     error::Result,
-    model::row::{Date, RowRef, now_millis},
+    model::{
+        row::{Date, RowRef, now_millis},
+        sink::ConsumerState,
+    },
     registry::cursors::Cursor,
     relay::pipeline::driver::BatchResult,
-    routing::{message::Message, routes::RouteSet},
+    routing::message::Message,
     sink::Outcome,
     store::{Attempt, feed::ordered::StoredRow},
     telemetry::log::LogThrottle,
@@ -278,7 +281,7 @@ impl<'a> DeliveryLoop<'a> {
         let started_at = Instant::now();
         self.retry_requests.mark_unchanged();
         let (outcomes, is_refused) = match slot.send(&mut batch).await {
-            BatchResult::Outcomes(outcomes) => (outcomes, false),
+            BatchResult::Outcomes(outcomes) => (keep_toa_messages(&batch, outcomes), false),
             BatchResult::Overloaded(reason) => (vec![Outcome::throttled(reason, None)], true),
             BatchResult::Bisect => return Ok(false),
             BatchResult::Aborted => return Err(StopReason::Cancelled),
@@ -326,7 +329,8 @@ impl<'a> DeliveryLoop<'a> {
                     .sink
                     .record_metrics(&row.id, name, route, attempt, outcome);
             }
-            let is_dead = matches!(outcome, Outcome::Reject(_)) && stream.policy().dead_letters();
+            let is_dead =
+                matches!(outcome, Outcome::Reject(_)) && stream.policy(item).dead_letters();
             if is_dead || outcome.error().is_none() {
                 item.finish(offset, attempt, outcome);
             } else {
@@ -346,14 +350,17 @@ impl<'a> DeliveryLoop<'a> {
     ) -> Result<bool, StopReason> {
         let (stream, driver) = (self.owner.stream, self.owner.stream.driver());
         let interval = stream.dispatcher.interval;
-        let has_neighbour = self.queue.get(1).is_some_and(|it| it.blocked.is_none());
+        // A rejected neighbour has to make way for the next, which a row of Toa cannot.
+        let is_testable = |item: &Item| item.blocked.is_none() && !item.is_toa_managed;
+        let has_neighbour = self.queue.get(1).is_some_and(is_testable);
+        let Some(retry) = self.queue.front().map(|head| stream.policy(head)) else {
+            return Ok(false);
+        };
         let Some(Stall { policy, since, .. }) = self.stall() else {
             return Ok(false);
         };
         let decision = match outcome {
-            _ if is_refused
-                && policy.on_refusal(has_neighbour, stream.policy(), since.elapsed()) =>
-            {
+            _ if is_refused && policy.on_refusal(has_neighbour, retry, since.elapsed()) => {
                 Decision::Continue
             }
             Outcome::Pause { .. } => {
@@ -368,7 +375,7 @@ impl<'a> DeliveryLoop<'a> {
                 Decision::Retry(retry_after.unwrap_or(deferral.unwrap_or_default().min(interval)))
             }
             _ if policy.step == Step::Neighbour => policy.on_neighbour(outcome),
-            _ => policy.on_head_failure(outcome, has_neighbour, stream.policy(), interval),
+            _ => policy.on_head_failure(outcome, has_neighbour, retry, interval),
         };
         let (attempts, reason) = (policy.failures.saturating_sub(1), outcome.error());
         match (decision, reason) {
@@ -450,7 +457,7 @@ impl<'a> DeliveryLoop<'a> {
             None => stall.row.clone(),
         };
         let has_changed = match stream.cursors.rows.reload(&row, &routes).await? {
-            StoredRow::Unpublished(row) => {
+            StoredRow::Unfinished(row) => {
                 let token = head.token.clone();
                 head.update(stream.build_item(head.phase, row, token, &self.owner.deadline))
             }
@@ -463,7 +470,7 @@ impl<'a> DeliveryLoop<'a> {
                     row = %stall.row,
                     "the row that blocked ordered delivery was deleted, skipping it"
                 );
-                head.update(empty)
+                head.delete()
             }
         };
         let now = Instant::now();
@@ -490,7 +497,10 @@ impl<'a> DeliveryLoop<'a> {
             item.checked_at = Some(now);
             let Some(row) = &item.row else { continue };
             let routes = match existing.get(&row.id).filter(|it| row.matches(&it.0)) {
-                None => RouteSet::all(),
+                None => {
+                    has_changed |= item.delete();
+                    continue;
+                }
                 Some((_, discarded)) if discarded.is_empty() => continue,
                 Some((_, discarded)) => {
                     let routes = discarded.iter();
@@ -510,4 +520,17 @@ impl<'a> DeliveryLoop<'a> {
     fn created_at(&self) -> Option<i64> {
         self.queue.front()?.created_at
     }
+}
+
+/// Retries the unroutable messages that would otherwise be recorded and reported as dropped, if
+/// they come from rows of Toa, which can record nothing.
+fn keep_toa_messages(batch: &[Message], mut outcomes: Vec<Outcome>) -> Vec<Outcome> {
+    for (message, outcome) in batch.iter().zip(&mut outcomes) {
+        let is_expected = message.consumers == ConsumerState::Known && message.mandatory.is_none();
+        if *outcome == Outcome::Unroutable && is_expected && message.row.is_toa_managed {
+            let reason = "its queue is no longer bound; bind one, or set `mandatory = false`";
+            *outcome = Outcome::Retry(reason.into());
+        }
+    }
+    outcomes
 }

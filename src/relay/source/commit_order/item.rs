@@ -20,6 +20,10 @@ pub(super) struct Item {
     pub(super) phase: Phase,
     /// `None` if the item only reports stream progress.
     pub(super) row: Option<RowRef>,
+    /// Whether Toa manages the row, so that only the cursor records its delivery.
+    pub(super) is_toa_managed: bool,
+    /// Whether it was a row of Toa, and was deleted before the sink had it.
+    pub(super) is_lost: bool,
     /// The resume token after this item. `None` in the backlog phase.
     pub(super) token: Option<Bson>,
     /// Messages not yet delivered, each with the routes it covers.
@@ -51,6 +55,8 @@ impl Item {
             created_at: row.as_ref().and_then(|row| row.id.timestamp_millis()),
             checked_at: None,
             row,
+            is_toa_managed: false,
+            is_lost: false,
             token,
             unsent: Vec::new(),
             results: Vec::new(),
@@ -92,6 +98,13 @@ impl Item {
         self.blocked.take().is_some() || self.unsent.len() < before
     }
 
+    /// Drops all messages, because the row was deleted. Returns `true` if any was left to send.
+    pub(super) fn delete(&mut self) -> bool {
+        let has_changed = self.discard(RouteSet::all());
+        self.is_lost |= self.is_toa_managed && has_changed;
+        has_changed
+    }
+
     /// Takes the messages from `current`, a later read of the same row, except for routes that
     /// already have a result. Returns `true` if the messages have changed.
     pub(super) fn update(&mut self, mut current: Self) -> bool {
@@ -107,6 +120,7 @@ impl Item {
         self.filtered = current.filtered.difference(finished);
         let has_changed = self.blocked != current.blocked || !self.bodies().eq(current.bodies());
         (self.unsent, self.blocked) = (current.unsent, current.blocked);
+        self.is_toa_managed |= current.is_toa_managed;
         self.row = current.row.or(self.row.take());
         self.event = current.event.or(self.event.take());
         has_changed
@@ -118,7 +132,8 @@ impl Item {
 
     pub(super) fn to_completion(&self, sink: &SinkHandle) -> Option<Completion> {
         let has_results = !self.results.is_empty() || !self.filtered.is_empty();
-        let row = self.row.as_ref().filter(|_| has_results)?;
+        let row = self.row.as_ref();
+        let row = row.filter(|_| has_results && !self.is_toa_managed)?;
         let mut completion = Completion::new(row, Attempts::default());
         completion.outcome.event = self.event.clone();
         for (route, attempt, result) in &self.results {

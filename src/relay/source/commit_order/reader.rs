@@ -16,9 +16,9 @@ use crate::{
     relay::pipeline::{completion::EventKey, in_flight::Attempts, worker::RENDER_SLICE},
     sink::Outcome,
     store::{
-        Attempt, Defect, Fetched,
+        Attempt, Fetched,
         feed::ordered::{FeedOptions, Phase, token_position},
-        fetched_ref,
+        fetched_ref, is_toa_managed,
     },
     util::clock::LeaseDeadline,
 };
@@ -71,7 +71,10 @@ impl CommitOrderDelivery {
                     checked_at: entry.read_at,
                     ..self.build_item(entry.phase, row, entry.token, &deadline)
                 },
-                None => Item::new(entry.phase, None, entry.token),
+                None => Item {
+                    is_lost: entry.is_deleted_toa_row,
+                    ..Item::new(entry.phase, None, entry.token)
+                },
             };
             if items.send(item).await.is_err() {
                 return Ok(());
@@ -87,13 +90,12 @@ impl CommitOrderDelivery {
         deadline: &LeaseDeadline,
     ) -> Item {
         let mut item = Item::new(phase, fetched_ref(&fetched), token);
-        let (metrics, dead_letters) = (&self.sink.metrics, self.policy().dead_letters());
+        item.is_toa_managed = is_toa_managed(&fetched);
+        let (metrics, dead_letters) = (&self.sink.metrics, self.policy(&item).dead_letters());
         let (row, remaining) = match fetched {
             Ok(decoded) => decoded,
             // Skip the row. The scan finds it once it is fixed, unless its id is unsupported.
-            Err(malformed)
-                if dead_letters || item.row.is_none() || malformed.defect == Defect::ToaManaged =>
-            {
+            Err(malformed) if dead_letters || item.row.is_none() => {
                 self.dispatcher.report_malformed(&malformed);
                 return item;
             }

@@ -13,7 +13,7 @@ use super::pacing::Pacer;
 use crate::{
     error::{Error, Result},
     store::{
-        Fetched, Store,
+        Fetched, Store, StoreOptions,
         feed::{
             Insert, InsertFeed, OutboxSet, Position,
             change_stream::{ChangeSource, ChangeStream, InsertEvent},
@@ -23,6 +23,7 @@ use crate::{
             collection::MongoStore,
             connection::{clients::MongoDatabase, request::primary, server::Hello},
             inspect::summary::{event_key_expr, summarize},
+            rows::toa,
             schema::catalog::OUTBOX_PATTERN,
         },
     },
@@ -49,7 +50,7 @@ pub(crate) struct InsertStream {
     /// Set if the stream uses the application's connection pool.
     pacer: Option<Pacer>,
     /// Applies to the rows of the [`InsertFeed`].
-    require_digest: bool,
+    options: StoreOptions,
     /// Set once the server has ended the stream because the collection was dropped or renamed.
     pub(crate) is_closed: bool,
 }
@@ -92,7 +93,7 @@ impl InsertStream {
         let filter = doc! { "fullDocument.published": false };
         let rows = store.stream_rows();
         Ok(Self {
-            require_digest: store.require_digest,
+            options: store.options,
             ..Self::open_with(&store.db, rows.watch(), vec![inserts(filter)]).await?
         })
     }
@@ -110,10 +111,13 @@ impl InsertStream {
             Some(token) => rows.watch().resume_after(token),
             None => rows.watch().start_at_operation_time(start),
         };
+        let mut fields =
+            doc! { "_id": 1, "lane": 1, "pending": 1, "notBefore": 1, "deliveries": 1 };
+        fields.extend(toa::projection());
         let pointer = doc! { "$project": {
             "clusterTime": 1,
             "size": { "$bsonSize": "$fullDocument" },
-            "fullDocument": { "_id": 1, "lane": 1, "pending": 1, "notBefore": 1, "deliveries": 1 },
+            "fullDocument": fields,
         } };
         Self::open_with(&store.db, stream, vec![inserts(filter), pointer]).await
     }
@@ -141,7 +145,7 @@ impl InsertStream {
             stream: stream.with_type(),
             database: name,
             pacer,
-            require_digest: false,
+            options: StoreOptions::default(),
             is_closed: false,
         })
     }
@@ -201,7 +205,7 @@ impl InsertFeed for InsertStream {
         Ok(event.and_then(|event| {
             let raw = event.document()?;
             Some(Insert {
-                row: codec::decode(raw, self.require_digest),
+                row: codec::decode(raw, self.options),
                 position: to_position(event.cluster_time()?),
                 outbox: event.outbox()?.to_owned(),
                 summary: summarize(raw),
@@ -238,7 +242,7 @@ impl InsertEvent for ChangeEvent {
     }
 
     fn row(&self, outbox: &dyn Store) -> Option<Fetched> {
-        Some(codec::decode(self.document()?, outbox.requires_digest()))
+        Some(codec::decode(self.document()?, outbox.options()))
     }
 
     fn cluster_time(&self) -> Option<Timestamp> {

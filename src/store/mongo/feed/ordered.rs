@@ -36,7 +36,10 @@ use crate::{
             codec,
             codec::ref_projection,
             connection::request::{fetch_all, start_transaction, timed},
-            rows::update::{RowUpdate, is_one_of},
+            rows::{
+                toa,
+                update::{RowUpdate, is_one_of},
+            },
         },
         state,
     },
@@ -94,7 +97,8 @@ impl OrderedRows for SinkRows {
                 session.abort_transaction().await?;
                 return Ok(None);
             }
-            let RowUpdate { filter, update } = RowUpdate::new(rows, transition);
+            let RowUpdate { filter, update } = RowUpdate::new(rows, transition)
+                .exclude_toa_managed(self.outbox.options.takes_over);
             let request = collection.update_many(filter, update);
             let count = request.session(&mut session).await?.matched_count;
             session.commit_transaction().await?;
@@ -116,9 +120,12 @@ impl OrderedRows for SinkRows {
         let raw = timed(&self.cursors(), READ_OPERATION, query).await?;
         Ok(match raw {
             None => StoredRow::Deleted,
+            Some(raw) if self.outbox.is_toa_managed(&raw) => {
+                StoredRow::Unfinished(self.outbox.decode(&raw))
+            }
             Some(raw) if !state::was_routed_to(&raw, routes) => StoredRow::Unrouted,
             Some(raw) if matches!(raw.get_bool("published"), Ok(true)) => StoredRow::Published,
-            Some(raw) => StoredRow::Unpublished(self.outbox.decode(&raw)),
+            Some(raw) => StoredRow::Unfinished(self.outbox.decode(&raw)),
         })
     }
 
@@ -161,6 +168,7 @@ impl OrderedFeed for Feed<'_> {
                 .as_ref()
                 .map(|rows| self.store.outbox.decode(rows.current())),
             read_at: None,
+            is_deleted_toa_row: false,
             token: None,
             passed_rows: Vec::new(),
         })
@@ -247,6 +255,8 @@ impl Feed<'_> {
             phase: self.start.phase,
             row,
             read_at: is_checked.then_some(pointer.read_at),
+            is_deleted_toa_row: stored.is_none()
+                && inserted.is_some_and(|raw| toa::is_managed(raw, false)),
             token: pointer.token,
             passed_rows: reached.map(|(rows, _)| rows).unwrap_or_default(),
         })

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use backon::Retryable;
-use bson::{Document, RawDocument, RawDocumentBuf, doc};
+use bson::{Bson, Document, RawDocument, RawDocumentBuf, doc};
 use futures::{StreamExt, TryStreamExt, future::ready};
 use mongodb::{
     Collection, Cursor as Rows,
@@ -22,7 +22,10 @@ use crate::{
             codec::ref_projection,
             collection::MongoStore,
             connection::request::{fetch_all, timed, timed_with},
-            rows::update::{has_entry, is_one_of},
+            rows::{
+                toa,
+                update::{has_entry, is_one_of},
+            },
         },
     },
     util::backoff::retry_delays,
@@ -73,7 +76,7 @@ impl SinkRows {
     pub(super) fn scan_retained(&self, class: Retained<'_>) -> IdScan<'_> {
         let Retained::Lacking { routes, skips_new } = class else {
             let expiring = doc! { "published": true, "publishedAt": { "$type": "date" } };
-            let expiring = codec::exclude_toa_managed(expiring);
+            let expiring = self.outbox.exclude_toa_managed(expiring);
             // `$$NOW` is fixed for the cursor, so it does not return renewed rows again.
             let is_stale = doc! { "$expr": { "$lt": ["$publishedAt", "$$NOW"] } };
             let stale = doc! { "$and": [expiring, is_stale] };
@@ -89,22 +92,24 @@ impl SinkRows {
             excluded.push(doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } });
         }
         let remaining = (doc! { "$nor": excluded }, doc! { "_id": 1 });
-        self.scan_ids(vec![published, remaining])
+        let ours = |(filter, sort)| (self.outbox.exclude_toa_managed(filter), sort);
+        self.scan_ids(vec![ours(published), ours(remaining)])
     }
 
-    /// Returns the sink's outstanding rows without `nextAttemptAt` in `_id` order, from the last
-    /// delivered row to `max_id`, both inclusive. The bounds use `min` and `$expr` because a plain
-    /// range filter matches ids of only one BSON type.
+    /// Returns Toa's rows and the sink's outstanding rows without `nextAttemptAt` in `_id` order,
+    /// from the last delivered row to `max_id`, both inclusive. The bounds use `min` and `$expr`
+    /// because a plain range filter matches ids of only one BSON type.
     pub(super) async fn read_backlog(
         &self,
         start: &FeedStart,
         batch_size: u32,
     ) -> Result<Rows<RawDocumentBuf>> {
         let collection = &self.outbox.rows();
-        let mut filter = doc! {
+        let is_queued = doc! {
             "published": false,
             "$or": [{ "deliveries": { "$elemMatch": { "sink": &self.sink, "nextAttemptAt": null } } }, { "deliveries": null }],
         };
+        let mut filter = doc! { "$or": [is_queued, toa::is_written_by_toa()] };
         if let Some(max_id) = &start.max_id {
             filter.insert("$expr", doc! { "$lte": ["$_id", { "$literal": max_id }] });
         }
@@ -135,11 +140,14 @@ impl SinkRows {
             doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 }, "pending": is_due },
             doc! { "lane": 1, "pending": 1 },
         );
+        // Lets the server use Toa's index of the unpublished rows, once Toa has dropped ours.
+        let any_lane = doc! { "$gte": Bson::MinKey };
         let explicit = (
-            doc! { "published": false, "deliveries": self.unscheduled_filter(routes) },
+            doc! { "published": false, "deliveries": self.unscheduled_filter(routes), "lane": any_lane },
             doc! {},
         );
-        self.scan_ids(vec![implicit, explicit])
+        let ours = |(filter, sort)| (self.outbox.exclude_toa_managed(filter), sort);
+        self.scan_ids(vec![ours(implicit), ours(explicit)])
     }
 
     pub(super) async fn filter_rows(
@@ -161,7 +169,7 @@ impl SinkRows {
         };
         let collection = &self.outbox.rows();
         filter.extend(is_one_of(&stored_refs(rows)));
-        let query = collection.find(codec::exclude_toa_managed(filter));
+        let query = collection.find(self.outbox.exclude_toa_managed(filter));
         let query = query.read_concern(ReadConcern::majority());
         let query = query.projection(ref_projection());
         let rows = fetch_all(&self.cursors(), READ_OPERATION, query).await?;

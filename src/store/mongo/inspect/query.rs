@@ -36,7 +36,7 @@ use crate::{
             codec,
             collection::MongoStore,
             connection::request::timed,
-            rows::{opaque, update::has_entry},
+            rows::{opaque, toa, update::has_entry},
             schema::ddl::{
                 HISTORY_INDEX, ID_INDEX, TTL_INDEX, UNCONFIRMED_INDEX, finished_elsewhere,
             },
@@ -177,6 +177,7 @@ impl Filter {
                     SkipCause::BeforeStart,
                     doc! { "routed": { "$ne": route.fingerprint() } },
                 ),
+                (SkipCause::ToaManaged, toa::is_written_by_toa()),
                 (SkipCause::Unconfirmed, doc! { "routed": null }),
                 (
                     SkipCause::Unconfirmed,
@@ -515,7 +516,7 @@ impl MongoStore {
                 id: codec::read_id(raw, "_id").unwrap_or_else(|| StoredId::from_bson(Bson::Null)),
                 stamp: codec::read_stamp(raw),
             },
-            is_toa_managed: codec::is_toa_managed(raw),
+            is_toa_managed: self.is_toa_managed(raw),
             has_sink: false,
             kind: if row.name.is_some() && !has_state {
                 EventKind::Named

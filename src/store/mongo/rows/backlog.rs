@@ -14,7 +14,7 @@ use mongodb::{
     options::{AggregateOptions, FindOneOptions, Hint},
 };
 
-use super::update::distinct_deliveries;
+use super::{toa, update::distinct_deliveries};
 use crate::{
     error::{MAX_TIME_EXPIRED, Result, code},
     model::{
@@ -25,7 +25,7 @@ use crate::{
     },
     store::{
         StoredId,
-        backlog::{Backlog, BacklogStats, LaneBacklog, OldestRow, RowFilter},
+        backlog::{Backlog, BacklogStats, LaneBacklog, OldestRow, RowFilter, ToaOutbox},
         evidence::{FINISHED_ELSEWHERE_AT, UnconfirmedRow},
         mongo::{
             codec,
@@ -91,19 +91,10 @@ const NEVER: i64 = i64::MAX / 2;
 impl Backlog for MongoStore {
     async fn stats(&self, kind: RowFilter<'_>, max: u64) -> Result<BacklogStats> {
         let query = async {
-            let totals = self
-                .aggregate_totals(kind, max, stats_group(kind), None)
-                .await?;
-            let (first, now) = (totals.get_document("first").ok(), get_i64(&totals, "now"));
-            let (rows, failed) = (get_u64(&totals, "rows"), get_u64(&totals, "failed"));
-            let mut stats = BacklogStats {
-                rows,
-                failed,
-                failed_truncated: failed > 0 && rows >= max,
-                error: totals.get_str("error").ok().map(str::to_owned),
-                oldest: first.and_then(|first| OldestRow::from_row(first, "id", now)),
-            };
-            if rows >= max && matches!(kind, RowFilter::New) {
+            let group = stats_group(kind, &self.is_toa_managed_expr());
+            let totals = self.aggregate_totals(kind, max, group, None).await?;
+            let (mut stats, now) = (read_stats(&totals, max), get_i64(&totals, "now"));
+            if stats.rows >= max && matches!(kind, RowFilter::New) {
                 let oldest = stats.oldest.into_iter().chain(self.find_oldest(now).await?);
                 stats.oldest = oldest.min_by_key(|oldest| oldest.since);
             }
@@ -232,6 +223,7 @@ impl Backlog for MongoStore {
             FINISHED_ELSEWHERE_AT: 1, "name": { "$cond": [is_change, null, "$event.name"] },
         };
         fields.extend(LISTS.map(|list| (list.to_owned(), Bson::from(1))));
+        fields.extend(toa::projection());
         let stages = [
             doc! { "$match": filter },
             limit_stage(max),
@@ -244,6 +236,30 @@ impl Backlog for MongoStore {
             evidence: codec::read_evidence(raw),
         };
         Ok(rows.iter().map(parse).collect())
+    }
+
+    async fn toa_outbox(&self) -> Result<Option<ToaOutbox>> {
+        self.read_toa_outbox().await
+    }
+
+    async fn toa_stats(&self, after: Option<&Bson>, max: u64) -> Result<BacklogStats> {
+        let range = after.map(|id| doc! { "_id": { "$gt": id } });
+        let published_at =
+            doc! { "$convert": { "input": "$publishedAt", "to": "long", "onError": null } };
+        let stages = [
+            doc! { "$match": range.unwrap_or_default() },
+            doc! { "$sort": { "_id": 1 } },
+            limit_stage(max),
+            doc! { "$match": { "$expr": self.is_toa_managed_expr() } },
+            doc! { "$project": { "pending": { "$min": [pending_expr(), published_at] } } },
+            doc! { "$group": stats_group(RowFilter::New, &doc! { "$literal": false }) },
+        ];
+        let query = self.aggregate(&stages, ddl::ID_INDEX, Default::default());
+        let groups = fetch_all(&self.rows(), "counting the rows of Toa", query).await?;
+        Ok(groups
+            .first()
+            .map(|it| read_stats(it, max))
+            .unwrap_or_default())
     }
 
     async fn size(&self, limit: BacklogLimit) -> Result<u64> {
@@ -275,7 +291,7 @@ impl MongoStore {
         let hello = self.database().run_command(doc! { "hello": 1 }).await?;
         let now = hello.get_datetime("localTime");
         let now = now.map_or_else(|_| now_millis(), |now| now.timestamp_millis());
-        let after_horizon = doc! { "$gt": now.saturating_add(millis(self.horizon)) };
+        let after_horizon = doc! { "$gt": now.saturating_add(millis(self.horizon())) };
         let after_now = doc! { "$gt": DateTime::from_millis(now) };
         // Matches every lane. Without it, the server derives no bounds for `pending`.
         filter.insert("lane", doc! { "$gte": Bson::MinKey });
@@ -369,10 +385,27 @@ impl LaneBacklog {
     }
 }
 
-/// Returns the `$group` of [`BacklogStats`]. Only the backlog of one sink has failures.
-fn stats_group(kind: RowFilter<'_>) -> Document {
-    let mut group =
-        doc! { "_id": null, "rows": { "$sum": 1_i64 }, "now": { "$first": server_now() } };
+fn read_stats(totals: &RawDocument, max: u64) -> BacklogStats {
+    let (first, now) = (totals.get_document("first").ok(), get_i64(totals, "now"));
+    let [rows, toa_rows, failed] = ["rows", "toa", "failed"].map(|field| get_u64(totals, field));
+    BacklogStats {
+        rows: rows - toa_rows,
+        toa_rows,
+        failed,
+        failed_truncated: failed > 0 && rows >= max,
+        error: totals.get_str("error").ok().map(str::to_owned),
+        oldest: first.and_then(|first| OldestRow::from_row(first, "id", now)),
+    }
+}
+
+/// Returns the `$group` that [`read_stats`] reads. Only the backlog of one sink has failures.
+fn stats_group(kind: RowFilter<'_>, is_toa_managed: &Document) -> Document {
+    let mut group = doc! {
+        "_id": null,
+        "rows": { "$sum": 1_i64 },
+        "toa": { "$sum": { "$cond": [is_toa_managed, 1_i64, 0_i64] } },
+        "now": { "$first": server_now() },
+    };
     let mut due_at = pending_expr();
     if let RowFilter::OutstandingFor(sink) = kind {
         let entries = doc! { "$filter": {
@@ -391,6 +424,7 @@ fn stats_group(kind: RowFilter<'_>) -> Document {
             "error": { "$max": { "$max": { "$map": { "input": failed, "in": "$$this.error" } } } },
         });
     }
+    let due_at = doc! { "$cond": [is_toa_managed, NEVER, due_at] };
     group.insert(
         "first",
         doc! { "$min": { "pending": due_at, "id": "$_id" } },

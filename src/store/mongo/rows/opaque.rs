@@ -59,8 +59,9 @@ impl MongoStore {
     pub(crate) async fn update_opaque(
         &self,
         mut id_filter: RawDocumentBuf,
-        RowUpdate { mut filter, update }: RowUpdate,
+        update: RowUpdate,
     ) -> Result<u64> {
+        let RowUpdate { mut filter, update } = update.exclude_toa_managed(self.options.takes_over);
         let database = &self.database();
         let request = async {
             // These two select the row by its stand-in id.

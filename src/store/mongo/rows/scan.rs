@@ -39,7 +39,7 @@ impl MongoStore {
         projection: Option<Document>,
     ) -> Result<RawBatchCursor> {
         let unrouted = || doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } };
-        let updatable = |filter| update::exclude_full(codec::exclude_toa_managed(filter));
+        let updatable = |filter| update::exclude_full(self.exclude_toa_managed(filter));
         let is_refs = projection.is_some();
         let mut options = FindOptions::builder().projection(projection).build();
         let (filter, index, operation) = match class {

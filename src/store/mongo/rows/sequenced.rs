@@ -34,7 +34,8 @@ impl MongoStore {
         let collection = &self.rows();
         let keys = doc! { "$in": Vec::from_iter(keys.iter().map(|key| &**key)) };
         // Each clause is a complete index range, so that the server merges them without sorting.
-        let (mut new, mut routed) = (is_sequenced(keys.clone(), after), is_sequenced(keys, after));
+        let mut new = self.exclude_toa_managed(is_sequenced(keys, after));
+        let mut routed = new.clone();
         new.insert("deliveries.sink", bson::Bson::Null);
         routed.insert("deliveries", has_delivery(sink, labels));
         let filter = doc! { "$or": [new, routed] };
@@ -56,7 +57,7 @@ impl MongoStore {
         after: &str,
     ) -> Result<Vec<(Sequence, Option<u8>)>> {
         let collection = &self.rows();
-        let mut filter = is_sequenced(doc! { "$gt": after }, 0);
+        let mut filter = self.exclude_toa_managed(is_sequenced(doc! { "$gt": after }, 0));
         filter.insert("deliveries", has_delivery(sink, labels));
         let query = with_hint(Some(KEYS_INDEX), |hint| {
             let options = FindOptions::builder().hint(hint).build();
@@ -76,9 +77,7 @@ impl MongoStore {
 fn is_sequenced(mut key: Document, after: i64) -> Document {
     // These types compare equal to a string, but are not valid keys.
     key.insert("$not", doc! { "$type": ["array", "symbol"] });
-    let filter =
-        doc! { "published": false, "key": key, "seq": { "$gt": after }, "notBefore": null };
-    codec::exclude_toa_managed(filter)
+    doc! { "published": false, "key": key, "seq": { "$gt": after }, "notBefore": null }
 }
 
 fn has_delivery(sink: &str, labels: &[&str]) -> Document {

@@ -71,7 +71,7 @@ impl RowUpdate {
             filter = exclude_full(filter);
         }
         Self {
-            filter: codec::exclude_toa_managed(filter),
+            filter,
             update: to_update(transition),
         }
     }

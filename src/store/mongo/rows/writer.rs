@@ -153,7 +153,7 @@ impl MongoStore {
             "notBefore": { "$type": "date" },
             "$expr": { "$gt": ["$notBefore", { "$add": ["$$NOW", millis(margin)] }] },
         };
-        let request = collection.delete_one(codec::exclude_toa_managed(filter));
+        let request = collection.delete_one(self.exclude_toa_managed(filter));
         let result = request.session(session).await;
         let result = result.map_err(|error| self.error("cancelling a scheduled row", error))?;
         Ok(result.deleted_count > 0)

@@ -88,7 +88,7 @@ impl MongoStore {
     }
 
     /// Like [`indexes`](Self::indexes), but returns none if the user may not list them.
-    pub(super) async fn visible_indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
+    pub(crate) async fn visible_indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
         match self.indexes().await {
             Err(error) if code(&error) == Some(UNAUTHORIZED) => Ok(Vec::new()),
             result => result,
@@ -111,13 +111,23 @@ impl MongoStore {
         if collection.validator() != Some(&ddl::validator()) {
             drift.push(SchemaDrift::Validator);
         }
+        // Toa owns the schema of its outbox, and drops our indexes. Ordered sinks need none.
+        let has_toa_index = indexes.iter().any(|it| name(it) == Some(ddl::TOA_INDEX));
+        match self.is_newest_toa_managed().await? {
+            Some(true) => drift.retain(|it| matches!(it, SchemaDrift::IndexConflict(_))),
+            // All of Toa's rows may have expired.
+            None if has_toa_index => {
+                drift.retain(|it| !matches!(it, SchemaDrift::Index(_) | SchemaDrift::Validator));
+            }
+            _ => {}
+        }
         Ok(drift)
     }
 }
 
 /// Returns the query indexes that have no equivalent in `existing`. Names are not compared, because
 /// the server refuses to create an equivalent index under a second name.
-pub(super) fn missing_indexes(existing: &[IndexModel]) -> impl Iterator<Item = IndexModel> {
+pub(crate) fn missing_indexes(existing: &[IndexModel]) -> impl Iterator<Item = IndexModel> {
     let expected = ddl::query_indexes().into_iter();
     expected.filter(move |expected| find_equivalent(existing, expected).is_none())
 }
@@ -169,7 +179,7 @@ fn is_equivalent(index: &IndexModel, expected: &IndexModel) -> bool {
 }
 
 /// Returns the name and the expiry of each TTL index on `publishedAt`.
-pub(super) fn ttl_indexes(indexes: &[IndexModel]) -> impl Iterator<Item = (String, Duration)> {
+pub(crate) fn ttl_indexes(indexes: &[IndexModel]) -> impl Iterator<Item = (String, Duration)> {
     let indexes = indexes.iter();
     let indexes = indexes.filter(|index| index.keys.contains_key("publishedAt"));
     indexes.filter_map(|index| {

@@ -183,7 +183,7 @@ impl OrderedRows for SinkRows {
                 StoredRow::Unrouted
             }
             Some(it) if codec::is_published(&it) => StoredRow::Published,
-            Some(it) => StoredRow::Unpublished(self.table.decode(it)),
+            Some(it) => StoredRow::Unfinished(self.table.decode(it)),
         })
     }
 
@@ -335,6 +335,7 @@ impl OrderedFeed for Feed<'_> {
             phase: Phase::Stream,
             row: None,
             read_at: None,
+            is_deleted_toa_row: false,
             token: None,
             passed_rows: Vec::new(),
         };

@@ -171,6 +171,7 @@ pub(crate) fn decode(mut record: Record, dialect: Dialect, require_digest: bool)
             } else {
                 Defect::Invalid
             },
+            is_toa_managed: false,
             row: read_ref(&record),
             sequence: read_sequence(&record),
         })
@@ -248,6 +249,8 @@ fn try_decode(
         sequence: sequence.filter(|_| not_before.is_none()),
         not_before,
         stamp,
+        is_toa_managed: false,
+        trail: Vec::new(),
         event: RawEvent::named(name, key, payload, headers)?,
     };
     let remaining = state::parse_remaining(&read_delivery(record))?;

@@ -38,7 +38,7 @@ pub(crate) struct Table {
     pub(crate) database: SqlDatabase,
     /// Validated and unqualified.
     pub(crate) name: String,
-    pub(crate) require_digest: bool,
+    pub(crate) options: StoreOptions,
     /// The position of `find_recent`.
     pub(crate) tail: Arc<tokio::sync::Mutex<Option<Tail>>>,
     pub(super) marks: Arc<Marks>,
@@ -53,7 +53,7 @@ impl Table {
         Self {
             database: database.clone(),
             name: name.to_owned(),
-            require_digest: options.require_digest,
+            options,
             tail: Arc::default(),
             marks: Arc::default(),
             hints: Arc::default(),
@@ -208,7 +208,7 @@ impl Table {
 
     /// Decodes a record that was read with its payload.
     pub(crate) fn decode(&self, record: Record) -> Fetched {
-        codec::decode(record, self.dialect(), self.require_digest)
+        codec::decode(record, self.dialect(), self.options.require_digest)
     }
 }
 

@@ -89,6 +89,8 @@ fn new_row(index: usize, setup: &Setup) -> Arc<Row> {
         sequence: None,
         not_before: None,
         stamp: None,
+        is_toa_managed: false,
+        trail: Vec::new(),
         event: Change::created(setup.payload.clone()).into(),
     })
 }

@@ -1,0 +1,125 @@
+//! The rows that the Toa framework manages.
+//!
+//! Toa lists the destinations that still need a row in its `outstanding` array, and sets
+//! `published` once that is empty. Finishing such a row would take it from those destinations, so
+//! we never modify it. Only ordered sinks deliver it, and only their cursors record that.
+//!
+//! In an outbox that was [taken over](crate::store::StoreOptions::takes_over), a row that waits for
+//! nothing but Toa's events is ours, and our first update removes its array.
+
+use bson::{Bson, Document, RawBsonRef, RawDocument, doc};
+use mongodb::options::{AggregateOptions, UpdateModifications};
+
+use super::update::RowUpdate;
+use crate::{
+    error::Result,
+    store::{
+        backlog::ToaOutbox,
+        mongo::{
+            collection::MongoStore,
+            connection::request::{fetch_all, timed},
+            schema::{ddl, drift},
+        },
+    },
+};
+
+const OUTSTANDING: &str = "outstanding";
+
+/// Toa's destination for the events of a component.
+const EVENTS: &str = "events";
+
+/// Returns `true` if Toa manages the row.
+pub(crate) fn is_managed(raw: &RawDocument, takes_over: bool) -> bool {
+    raw.get_array(OUTSTANDING).is_ok_and(|destinations| {
+        let mut destinations = destinations.into_iter().peekable();
+        let is_ours = takes_over
+            && destinations.peek().is_some()
+            && destinations.all(|it| matches!(it, Ok(RawBsonRef::String(EVENTS))));
+        !is_ours
+    })
+}
+
+/// Matches the rows that Toa wrote, unless we have updated them.
+pub(crate) fn is_written_by_toa() -> Document {
+    doc! { OUTSTANDING: { "$type": "array" } }
+}
+
+/// Returns the fields that [`is_managed`] needs.
+pub(crate) fn projection() -> Document {
+    doc! { OUTSTANDING: 1 }
+}
+
+impl RowUpdate {
+    /// Restricts the update to the rows that we may modify. Every update goes through this.
+    pub(crate) fn exclude_toa_managed(mut self, takes_over: bool) -> Self {
+        self.filter = exclude_managed(self.filter, takes_over);
+        let unset = |fields: Bson| doc! { "$unset": fields };
+        match &mut self.update {
+            _ if !takes_over => {}
+            UpdateModifications::Pipeline(stages) => stages.push(unset(OUTSTANDING.into())),
+            UpdateModifications::Document(update) => update.extend(unset(projection().into())),
+            _ => {}
+        }
+        self
+    }
+}
+
+fn exclude_managed(mut filter: Document, takes_over: bool) -> Document {
+    let is_ours = if takes_over {
+        doc! { "$not": { "$elemMatch": { "$ne": EVENTS } }, "$ne": [] }
+    } else {
+        doc! { "$not": { "$type": "array" } }
+    };
+    filter.insert(OUTSTANDING, is_ours);
+    filter
+}
+
+impl MongoStore {
+    pub(crate) fn is_toa_managed(&self, raw: &RawDocument) -> bool {
+        is_managed(raw, self.options.takes_over)
+    }
+
+    /// Restricts a filter to the rows that we may modify.
+    pub(crate) fn exclude_toa_managed(&self, filter: Document) -> Document {
+        exclude_managed(filter, self.options.takes_over)
+    }
+
+    /// Returns [`is_toa_managed`](Self::is_toa_managed) as an aggregation expression.
+    pub(crate) fn is_toa_managed_expr(&self) -> Document {
+        let field = format!("${OUTSTANDING}");
+        let has_others = doc! { "$not": [{ "$setEquals": [&field, [EVENTS]] }] };
+        let is_managed = if self.options.takes_over {
+            Bson::from(has_others)
+        } else {
+            Bson::from(true)
+        };
+        doc! { "$cond": [{ "$isArray": field }, is_managed, false] }
+    }
+
+    /// Returns whether Toa manages the newest row, or `None` if there is no row.
+    pub(crate) async fn is_newest_toa_managed(&self) -> Result<Option<bool>> {
+        if self.options.takes_over {
+            return Ok(Some(false));
+        }
+        let stages = [
+            doc! { "$sort": { "_id": -1 } },
+            doc! { "$limit": 1 },
+            doc! { "$project": projection() },
+        ];
+        let query = self.aggregate(&stages, ddl::ID_INDEX, AggregateOptions::default());
+        let rows = fetch_all(&self.rows(), "reading the newest row", query).await?;
+        Ok(rows.first().map(|raw| self.is_toa_managed(raw)))
+    }
+
+    pub(crate) async fn read_toa_outbox(&self) -> Result<Option<ToaOutbox>> {
+        if self.is_newest_toa_managed().await? != Some(true) {
+            return Ok(None);
+        }
+        let indexes = timed(&self.rows(), "listing indexes", self.visible_indexes()).await?;
+        let expiries = drift::ttl_indexes(&indexes).map(|(_, expiry)| expiry);
+        Ok(Some(ToaOutbox {
+            retention: expiries.min(),
+            has_our_indexes: drift::missing_indexes(&indexes).next().is_none(),
+        }))
+    }
+}
