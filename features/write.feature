@@ -178,11 +178,23 @@ Feature: Write
       Then "changed" arrives as { "origin": { "_id": "blue", "temperature": 20, "_version": 7 }, "state": { "_id": "blue", "temperature": 100, "_version": 8 }, "trailers": { "alarm": "whistle" }, "input": null }
       And the pot "blue" is stored as { "_id": "blue", "temperature": 100, "_version": 8 }
 
+    Scenario: Trailers reach the labels when the row is read back from the database
+      Given delivery is deferred to the pump
+      And the pot "blue" is stored as { "_version": 7 }
+      When the pot "blue" is transitioned to { "lid": true } with the trailers { "alarm": "whistle" }
+      Then "changed" arrives as { "origin": { "_id": "blue", "_version": 7 }, "state": { "_id": "blue", "lid": true, "_version": 8 }, "trailers": { "alarm": "whistle" }, "input": null }
+
     Scenario: Assign carries the state before and after, and no trailers
       Given the pot "blue" is stored as { "temperature": 20, "_version": 7 }
       When the pot "blue" is assigned { "$mul": { "temperature": 5 } } with the input { "by": "ann" }
       Then "changed" arrives as { "origin": { "_id": "blue", "temperature": 20, "_version": 7 }, "state": { "_id": "blue", "temperature": 100, "_version": 8 }, "trailers": null, "input": { "by": "ann" } }
       And the pot "blue" is stored as { "_id": "blue", "temperature": 100, "_version": 8 }
+
+    Scenario: Assign returns the state that the server computed
+      Given the pot "blue" is stored as { "temperature": 20, "lid": true, "_version": 7 }
+      When the pot "blue" is assigned { "$mul": { "temperature": 5 } }
+      Then the operation returned { "_id": "blue", "temperature": 100, "lid": true, "_version": 8 }
+      And the pot "blue" is stored as { "_id": "blue", "temperature": 100, "lid": true, "_version": 8 }
 
     Scenario: Terminate marks the pot deleted and keeps it
       Given the pot "blue" is stored as { "temperature": 20, "_version": 7 }
@@ -273,8 +285,11 @@ Feature: Write
       Given the broker <fault>
       When the pot "blue" is created
       Then the pot "blue" is stored as { "_id": "blue", "_version": 1 }
+      And there is 1 row
+      And the row is not marked published
       When the broker recovers
       Then "created" arrives for the pot "blue"
+      And every row is marked published
 
       Examples:
         | fault            |

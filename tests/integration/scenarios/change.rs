@@ -105,7 +105,7 @@ async fn assign(w: &mut TestWorld, pot: String, update: String, input: String, f
     let result = match w.service().await {
         Instance::Mongo(outbox) => {
             let future = outbox.assign(doc! { "_id": pot }, update, json::or_null(&input));
-            future.await.map(drop)
+            future.await.map(|state| w.returned = Some(state))
         }
         Instance::Sql(sql) => {
             let fields = update.get_document("$set").expect("a `$set` update");
@@ -122,6 +122,12 @@ async fn terminate(w: &mut TestWorld, pot: String, fails: String) {
         Instance::Sql(sql) => sql.update("deleted", &pot, doc! { "_deleted": true }).await,
     };
     w.check_result(result, &fails);
+}
+
+#[then(regex = r"^the operation returned (\{.*\})$")]
+fn assert_returned(w: &mut TestWorld, expected: String) {
+    let state = w.returned.take().expect("an earlier assignment");
+    assert_eq!(json::relaxed(state), json::value(&expected));
 }
 
 #[then(regex = r"^the error contains: (.+)$")]

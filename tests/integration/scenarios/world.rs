@@ -67,6 +67,8 @@ pub struct TestWorld {
     pub write_window: (i64, i64),
     pub task: Option<JoinHandle<()>>,
 
+    /// The state that the last `assign` returned.
+    pub returned: Option<Document>,
     /// Error message from the last step that expected to fail.
     pub error: Option<String>,
     /// Message most recently matched by a step.
@@ -133,6 +135,7 @@ impl TestWorld {
             seeds: HashMap::new(),
             write_window: (0, 0),
             task: None,
+            returned: None,
             error: None,
             delivery: None,
             shutdown_report: None,
