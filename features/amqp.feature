@@ -7,7 +7,7 @@ Feature: AMQP
 
   Rule: Exchanges
 
-    Scenario: The default exchange is a durable fanout named after the component and label
+    Scenario: By default, an exchange is a durable fanout named after the component and label
       When the pot "blue" is created
       Then the row of the pot "blue" is marked published
       And "tea.pots.created" is a durable fanout exchange without arguments
@@ -21,21 +21,21 @@ Feature: AMQP
 
     # Only an entity change can have several labels.
     @mongodb
-    Scenario: An exchange of the wrong type blocks only its own messages
+    Scenario: An exchange that refuses messages blocks only its own messages
       Given a pots component with the labels created and sync
-      And "tea.pots.sync" already exists as a direct exchange
+      And "tea.pots.sync" already exists as an internal exchange
       And a consumer of the label created
       When the pot "blue" is created
       Then "created" arrives for the pot "blue"
       And the row of the pot "blue" has only amqp/sync outstanding
       When the pot "green" is created
       Then "created" arrives for the pot "green"
-      When the exchange "tea.pots.sync" is deleted
+      When the exchange "tea.pots.sync" is replaced with an ordinary one
       Then every row is marked published
 
     @sql
-    Scenario: An exchange of the wrong type blocks only the events of its name
-      Given "tea.pots.deleted" already exists as a direct exchange
+    Scenario: An exchange that refuses messages blocks only the events of its name
+      Given "tea.pots.deleted" already exists as an internal exchange
       And a consumer of the label created
       When the pot "blue" is created
       And the pot "blue" is terminated
@@ -43,7 +43,7 @@ Feature: AMQP
       And the row of the pot "blue" has only amqp/deleted outstanding
       When the pot "green" is created
       Then "created" arrives for the pot "green"
-      When the exchange "tea.pots.deleted" is deleted
+      When the exchange "tea.pots.deleted" is replaced with an ordinary one
       Then every row is marked published
 
   Rule: Message properties

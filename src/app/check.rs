@@ -220,6 +220,7 @@ impl Inspection {
             nodes,
             destinations: Vec::from_iter(names),
             prefixes: Vec::from_iter(prefixes),
+            consumed: &self.registry.consumers(&sink.name).consumed,
         };
         sink.target.check(&check).await
     }

@@ -63,14 +63,15 @@ pub(crate) struct Prefix {
     pub(crate) is_whole: bool,
 }
 
+#[derive(Clone)]
 enum Segment {
     Literal(String),
     Namespace,
     Name,
     Label,
     #[cfg(feature = "cel")]
-    Expression(Expression),
-    Function(Box<TemplateFn>),
+    Expression(Arc<Expression>),
+    Function(Arc<TemplateFn>),
 }
 
 impl Template {
@@ -79,7 +80,7 @@ impl Template {
         function: impl Fn(&Message) -> Result<T, BoxError> + Send + Sync + 'static,
     ) -> Self {
         let function = move |message: &Message| function(message).map(Into::into);
-        Self::new(vec![Segment::Function(Box::new(function))])
+        Self::new(vec![Segment::Function(Arc::new(function))])
     }
 
     /// Creates a template that yields `text` unchanged, even if it contains braces.
@@ -103,6 +104,15 @@ impl Template {
     pub(crate) fn named(mut self, setting: &'static str) -> Self {
         self.setting = Some(setting);
         self
+    }
+
+    /// Returns a template that yields `text`, followed by this one's text.
+    pub(crate) fn prefixed(&self, text: &str) -> Self {
+        let prefix = [Segment::Literal(text.into())];
+        Self {
+            segments: prefix.iter().chain(&*self.segments).cloned().collect(),
+            setting: self.setting,
+        }
     }
 
     /// Rejects an expression without braces, which would otherwise be sent as a literal.
@@ -235,7 +245,9 @@ impl Segment {
             "name" => Ok(Self::Name),
             "label" => Ok(Self::Label),
             #[cfg(feature = "cel")]
-            _ => Expression::parse(source).map(Self::Expression),
+            _ => Expression::parse(source)
+                .map(Arc::new)
+                .map(Self::Expression),
             #[cfg(not(feature = "cel"))]
             _ => Err(format!(
                 "expected {{namespace}}, {{name}} or {{label}}; for {{{source}}}, enable the `cel` \

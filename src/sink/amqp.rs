@@ -1,10 +1,12 @@
-//! The AMQP 0-9-1 sink, which publishes to durable exchanges with publisher confirms.
+//! The AMQP 0-9-1 sink, which publishes to exchanges with publisher confirms.
 //!
-//! Each exchange is a partition. A batch has a channel to itself, so every confirm, return and
-//! channel error on it belongs to that batch. See [`isolation`] for connection errors.
+//! Each exchange is a partition, and so is each queue of the default exchange. A batch has a
+//! channel to itself, so every confirm, return and channel error on it belongs to that batch. See
+//! [`isolation`] for connection errors.
 //!
-//! An exchange that has had a consumer is never created again: it would come back without bindings
-//! and drop every message. Its messages wait until someone else declares it and binds a queue.
+//! An exchange that exists is used as it is. A missing one is created, unless it has had a
+//! consumer: it would come back without bindings and drop every message. Its messages wait until
+//! someone else declares it and binds a queue.
 //!
 //! lapin's automatic recovery is not used. When a connection ends, its unconfirmed messages count
 //! as undelivered and a new [`Session`](session::Session) starts.
@@ -138,16 +140,22 @@ impl Amqp {
     }
 
     /// Sets the exchange. Defaults to `{namespace}.{name}.{label}`.
+    ///
+    /// An exchange that exists is used as it is. The literal empty name is the default exchange,
+    /// which needs a queue as the [`routing_key`](Self::routing_key).
     #[must_use]
     pub fn exchange(mut self, template: Template) -> Self {
         self.addressing.set_exchange(template);
         self
     }
 
-    /// Sets the type of the exchanges. Defaults to [`ExchangeType::Fanout`].
+    /// Sets the type for creating a missing exchange. Defaults to [`ExchangeType::Fanout`].
+    ///
+    /// With a [`routing_key`](Self::routing_key) there is no default, and messages wait until
+    /// someone else declares the exchange.
     #[must_use]
     pub fn exchange_type(mut self, exchange_type: ExchangeType) -> Self {
-        self.addressing.exchange_type = exchange_type;
+        self.addressing.exchange_type = Some(exchange_type);
         self
     }
 
@@ -252,7 +260,7 @@ impl Sink for Amqp {
     }
 
     fn format(&self) -> Format {
-        self.addressing.format.clone()
+        self.addressing.message_format()
     }
 
     fn default_options(&self) -> SinkOptions {

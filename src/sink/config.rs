@@ -3,7 +3,7 @@
 //! A kind is a folder with a [`Table`] for its keys, and the [`Target`] that is built from it. To
 //! add one, list its table in [`KINDS`].
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use async_trait::async_trait;
 use config::{Map, Value as RawValue};
@@ -203,6 +203,8 @@ pub(crate) struct Check<'a> {
     /// What the other destinations start with.
     #[cfg_attr(not(feature = "broker"), expect(dead_code))]
     pub(crate) prefixes: Vec<String>,
+    /// The destinations that have had a consumer.
+    pub(crate) consumed: &'a BTreeSet<String>,
 }
 
 /// Parses the template that `key` is set to, if any.

@@ -107,6 +107,7 @@ impl Config {
                 nodes: &[],
                 destinations: Vec::new(),
                 prefixes: Vec::new(),
+                consumed: &registry.consumers(DEFAULT_SINK).consumed,
             };
             vec![Probe::Sink(assumed.target.check(&check).await?)]
         } else if !has_sinks {

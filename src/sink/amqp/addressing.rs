@@ -22,15 +22,19 @@ const CLOUD_EVENTS_PREFIX: &str = "ce-";
 /// Without this header, a Toa receiver takes the whole body for the payload.
 const TOA_HEADER: &str = "toa.io/amqp";
 
+/// Precedes the queue in the destination of a message to the default exchange, so that each queue
+/// is a partition. `amq.default` is that exchange's name in permissions, and no other can have it.
+pub(super) const QUEUE_PREFIX: &str = "amq.default/";
+
+pub(super) const NO_QUEUE_NAME: &str =
+    "the default exchange routes by queue name; set `routing_key` to the queue";
+
 /// The type of a RabbitMQ exchange, which determines how it routes messages to queues.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Deserialize, serde::Serialize,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum ExchangeType {
-    /// Routes every message to every bound queue. The default.
-    #[default]
+    /// Routes every message to every bound queue.
     Fanout,
     /// Routes by routing key pattern.
     Topic,
@@ -59,7 +63,10 @@ impl fmt::Display for ExchangeType {
 pub(super) struct Addressing {
     /// Its destination is the exchange.
     pub(super) format: Format,
-    pub(super) exchange_type: ExchangeType,
+    /// The type that the user has set, if any.
+    pub(super) exchange_type: Option<ExchangeType>,
+    /// The destination if the exchange is the default one.
+    pub(super) queue: Template,
     pub(super) priority: Option<Template>,
     /// Evaluates to milliseconds.
     pub(super) expiration: Option<Template>,
@@ -75,7 +82,8 @@ impl Default for Addressing {
                 envelope: Envelope::Auto,
                 ..Format::default()
             },
-            exchange_type: ExchangeType::default(),
+            exchange_type: None,
+            queue: Template::from_fn(|_| Err::<Bson, _>(NO_QUEUE_NAME.into())),
             priority: None,
             expiration: None,
             cloud_events: false,
@@ -91,7 +99,45 @@ impl Addressing {
     /// Makes a null key an error. As an empty key it would match no binding, and be dropped.
     pub(super) fn set_routing_key(&mut self, template: Template) {
         let template = template.named("routing_key");
+        self.queue = template.prefixed(QUEUE_PREFIX);
         self.format.routing_key = Some(Template::from_fn(move |message| template.render(message)));
+    }
+
+    /// Returns `true` only for a literal empty name. One that an event yields is an error.
+    pub(super) fn is_default_exchange(&self) -> bool {
+        let exchange = self.format.destination.as_ref();
+        exchange.and_then(Template::as_literal) == Some("")
+    }
+
+    /// Returns the format in which the relay renders messages.
+    pub(super) fn message_format(&self) -> Format {
+        let mut format = self.format.clone();
+        if self.is_default_exchange() {
+            format.destination = Some(self.queue.clone());
+        }
+        format
+    }
+
+    /// Returns the name of the exchange that `message` is published to.
+    pub(super) fn exchange<'a>(&self, message: &'a Message) -> &'a str {
+        if self.is_default_exchange() {
+            ""
+        } else {
+            message.destination()
+        }
+    }
+
+    /// Returns the type for a missing exchange. A routing key leaves it open: a fanout would ignore
+    /// the key, and any other guess could make the declaration of the exchange's owner fail.
+    pub(super) fn assumed_type(&self) -> Option<ExchangeType> {
+        let has_key = self.format.routing_key.is_some();
+        self.exchange_type
+            .or((!has_key).then_some(ExchangeType::Fanout))
+    }
+
+    /// Returns `true` if a destination may route some messages and return others.
+    pub(super) fn is_selective(&self) -> bool {
+        !self.is_default_exchange() && self.assumed_type() != Some(ExchangeType::Fanout)
     }
 
     pub(super) fn priority(&self, message: &Message) -> Result<Option<u8>, String> {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{
     Amqp, ExchangeType,
-    addressing::{Addressing, to_integer},
+    addressing::{Addressing, NO_QUEUE_NAME, to_integer},
     connection::Node,
     probe,
 };
@@ -88,7 +88,7 @@ impl Target for Broker {
         json!({
             "to": Vec::from_iter(uris.map(|uri| mask_uris(uri))).join(" "),
             "exchange": table.exchange.as_deref().unwrap_or(EVENT_NAME),
-            "exchange_type": self.addressing.exchange_type, "routing_key": table.routing_key,
+            "exchange_type": self.addressing.assumed_type(), "routing_key": table.routing_key,
             "headers": table.headers, "priority": table.priority, "expiration": table.expiration,
             "cloud_events": table.cloud_events, "mandatory": self.mandatory(),
             "envelope": self.addressing.format.envelope,
@@ -98,7 +98,7 @@ impl Target for Broker {
     }
 
     fn format(&self) -> Format {
-        self.addressing.format.clone()
+        self.addressing.message_format()
     }
 
     fn mandatory(&self) -> Option<bool> {
@@ -121,7 +121,7 @@ impl Target for Broker {
             "content_type": message.content_type(),
             "timestamp": message.timestamp(),
             "delivery_mode": 2,
-            "exchange_type": self.addressing.exchange_type,
+            "exchange_type": self.addressing.assumed_type(),
             "routing_key": message.routing_key().unwrap_or_default(),
             "priority": self.addressing.priority(message).unwrap_or_default(),
             "expiration": self.addressing.expiration(message).unwrap_or_default(),
@@ -143,7 +143,7 @@ impl Target for Broker {
             let finding = Finding::error(IssueKind::Broker, "broker", cause, remedy);
             return Ok(vec![finding]);
         }
-        probe::check_exchanges(&self.settings, self.addressing.exchange_type, check).await
+        probe::check_destinations(&self.settings, &self.addressing, check).await
     }
 }
 
@@ -151,7 +151,7 @@ impl AmqpTable {
     /// Compiles the templates and validates constant values.
     fn addressing(&self, section: &Section<'_>) -> Result<Addressing> {
         let mut addressing = Addressing {
-            exchange_type: self.exchange_type.unwrap_or_default(),
+            exchange_type: self.exchange_type,
             cloud_events: self.cloud_events,
             ..Addressing::default()
         };
@@ -161,24 +161,18 @@ impl AmqpTable {
         if self.envelope == Some(Envelope::Toa) && !addressing.format.encoding.is_json() {
             return Err(section.error("encoding", "envelope = \"toa\" requires JSON"));
         }
-        match self.exchange.as_deref() {
-            Some("") => return Err(section.error("exchange", "it is empty")),
-            Some(name) if name.starts_with("amq.") => {
-                let problem = "the prefix `amq.` is reserved by the broker";
-                return Err(section.error("exchange", problem));
-            }
-            _ => {}
-        }
         if let Some(exchange) = template(section, "exchange", self.exchange.as_deref())? {
             addressing.set_exchange(exchange);
         }
         if let Some(key) = template(section, "routing_key", self.routing_key.as_deref())? {
-            if addressing.exchange_type == ExchangeType::Fanout {
+            if addressing.exchange_type == Some(ExchangeType::Fanout) {
                 let problem =
                     "a fanout exchange ignores routing keys; set exchange_type = \"topic\"";
                 return Err(section.error("routing_key", problem));
             }
             addressing.set_routing_key(key);
+        } else if addressing.is_default_exchange() {
+            return Err(section.error("exchange", NO_QUEUE_NAME));
         }
         let parse = |key: &str, source: &Option<String>| {
             let template = source.as_deref().map(Template::parse).transpose();

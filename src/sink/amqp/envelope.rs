@@ -56,8 +56,11 @@ impl Envelope {
     }
 
     /// Fails if the name exceeds 255 bytes.
-    pub(super) fn exchange(message: &Message) -> Result<ShortString, String> {
-        short("the exchange", message.destination())
+    pub(super) fn exchange(
+        addressing: &Addressing,
+        message: &Message,
+    ) -> Result<ShortString, String> {
+        short("the exchange", addressing.exchange(message))
     }
 
     /// Fails if a name exceeds 255 bytes, or the headers are invalid or do not fit in one frame.

@@ -1,23 +1,27 @@
-//! Read-only checks of brokers and exchanges.
+//! Read-only checks of brokers, exchanges and queues.
 
 use std::time::Duration;
 
 use futures::future::join_all;
 use lapin::{
-    ErrorKind,
-    protocol::{AMQPErrorKind, AMQPSoftError},
-    types::ShortString,
+    Channel, ErrorKind,
+    options::QueueDeclareOptions,
+    protocol::{
+        AMQPErrorKind,
+        AMQPSoftError::{NOTFOUND, RESOURCELOCKED},
+    },
+    types::{FieldTable, ShortString},
 };
 
 use super::{
-    ExchangeType,
+    addressing::{Addressing, QUEUE_PREFIX},
     connection::Node,
-    exchange::{declare, declare_hint},
+    exchange::{creation_type, find},
     session::Session,
 };
 use crate::{
     error::Result,
-    model::issue::IssueKind,
+    model::issue::{Issue, IssueKind, Severity},
     settings::Settings,
     sink::{
         common::connect::ConnectFailure,
@@ -28,11 +32,10 @@ use crate::{
 
 const DECLARE_TIMEOUT: Duration = Duration::from_secs(20);
 
-enum ExchangeStatus {
-    Compatible,
-    /// The exchange will be declared on the first publish.
+enum Presence {
+    Exists,
     Missing,
-    /// The exchange has a different type or properties, or the user lacks permission.
+    /// The name is invalid, or the user may not ask.
     Refused(String),
 }
 
@@ -61,82 +64,128 @@ pub(super) async fn check_nodes(settings: &Settings) -> Result<Vec<NodeStatus>> 
         .collect())
 }
 
-/// Checks the exchanges on the first reachable node, up to the first connection error. Fails on
-/// invalid settings.
-pub(super) async fn check_exchanges(
+/// Looks for the exchanges, or the queues of the default exchange, on the first reachable node, up
+/// to the first connection error. Fails on invalid settings.
+pub(super) async fn check_destinations(
     settings: &Settings,
-    exchange_type: ExchangeType,
+    addressing: &Addressing,
     check: &Check<'_>,
 ) -> Result<Vec<Finding>> {
     let Some(node) = check.nodes.iter().position(NodeStatus::is_reachable) else {
         return Ok(Vec::new());
     };
-    let session = Session::open(&Node::from_settings(settings)?[node]).await;
-    let (mut findings, mut valid, mut missing, sink) = (Vec::new(), 0, 0, check.sink);
-    for name in &check.destinations {
-        let status = match &session {
-            Ok(session) => check_exchange(session, name, exchange_type).await,
+    let mut session = Session::open(&Node::from_settings(settings)?[node]).await;
+    let (mut findings, mut found, mut missing, sink) = (Vec::new(), 0, 0, check.sink);
+    let is_queue = addressing.is_default_exchange();
+    let (noun, prefix) = if is_queue {
+        ("queue", QUEUE_PREFIX)
+    } else {
+        ("exchange", "")
+    };
+    for destination in &check.destinations {
+        let name = destination.strip_prefix(prefix).unwrap_or(destination);
+        let presence = match &mut session {
+            Ok(session) => look_up(session, name, is_queue).await,
             Err(failure) => Err(failure.to_string()),
         };
-        let subject = format!("exchange {name}");
-        match status {
-            Ok(ExchangeStatus::Compatible) => valid += 1,
-            Ok(ExchangeStatus::Missing) => missing += 1,
-            Ok(ExchangeStatus::Refused(reason)) => findings.push(Finding::error(
-                IssueKind::Destination,
-                subject,
-                format!("{reason} (sink {sink})"),
-                declare_hint(exchange_type, &reason),
-            )),
+        let subject = format!("{noun} {name}");
+        let (severity, cause, remedy) = match presence {
+            Ok(Presence::Exists) => {
+                found += 1;
+                continue;
+            }
+            Ok(Presence::Missing) if is_queue => (
+                Severity::Warning,
+                "it does not exist, so its messages are unroutable".into(),
+                "declare it",
+            ),
+            Ok(Presence::Missing) if check.consumed.contains(name) => (
+                Severity::Error,
+                "it has had a consumer, but no longer exists".into(),
+                "declare it and bind its queues, or run `toa-outbox sinks forget` if its \
+                 consumers are gone for good",
+            ),
+            Ok(Presence::Missing) => {
+                let Err(remedy) = creation_type(addressing, name) else {
+                    missing += 1;
+                    continue;
+                };
+                (Severity::Error, "it does not exist".into(), remedy)
+            }
+            // Publishing to a queue needs no permission on it.
+            Ok(Presence::Refused(_)) if is_queue => continue,
+            Ok(Presence::Refused(reason)) => (
+                Severity::Error,
+                reason,
+                "check its name, and this user's permissions on it",
+            ),
             Err(reason) => {
                 let cause = format!("failed to inspect it: {reason} (sink {sink})");
                 let (kind, remedy) = (IssueKind::Unobservable, "run the check again");
                 findings.push(Finding::error(kind, subject, cause, remedy));
                 break;
             }
-        }
+        };
+        let cause = format!("{cause} (sink {sink})");
+        let issue = Issue::new(IssueKind::Destination, severity, subject, cause, remedy);
+        findings.push(Finding::Issue(issue));
     }
     if let Ok(session) = session {
         session.close().await;
     }
-    findings.extend((valid + missing > 0).then(|| Finding::Passed {
-        subject: "exchanges".into(),
-        message: format!(
-            "{valid} exist and are compatible, {missing} will be declared on first publish (sink {sink})"
-        ),
+    findings.extend((found + missing > 0).then(|| Finding::Passed {
+        subject: format!("{noun}s"),
+        message: if is_queue {
+            format!("{found} exist (sink {sink})")
+        } else {
+            format!("{found} exist, {missing} will be declared on first publish (sink {sink})")
+        },
     }));
     Ok(findings)
 }
 
-/// Checks an exchange without creating it. Fails on a connection error or timeout.
-async fn check_exchange(
-    session: &Session,
-    name: &str,
-    exchange_type: ExchangeType,
-) -> Result<ExchangeStatus, String> {
+/// Looks for an exchange or a queue without creating it. Fails on a connection error or timeout.
+async fn look_up(session: &mut Session, name: &str, is_queue: bool) -> Result<Presence, String> {
     let Ok(name) = ShortString::try_new(name) else {
-        return Ok(ExchangeStatus::Refused(
-            "exchange name exceeds the AMQP limit of 255 bytes".into(),
-        ));
+        let reason = "the name exceeds the AMQP limit of 255 bytes";
+        return Ok(Presence::Refused(reason.into()));
     };
-    let declared = async {
-        // A refused declaration closes the channel, so use one channel per exchange.
-        let channel = session.connection.create_channel().await?;
-        // The passive declaration checks existence. The second one compares the properties.
-        declare(&channel, name.clone(), exchange_type, true).await?;
-        declare(&channel, name, exchange_type, false).await
+    let answer = async {
+        let channel = open_channel(session).await?;
+        let result = if is_queue {
+            let options = QueueDeclareOptions::default().passive();
+            let queue = channel.queue_declare(name, options, FieldTable::default());
+            queue.await.map(drop)
+        } else {
+            find(&channel, name).await
+        };
+        let Err(error) = result else {
+            session.put_channel(channel);
+            return Ok(Presence::Exists);
+        };
+        let ErrorKind::ProtocolError(reply) = error.kind() else {
+            return Err(error.to_string());
+        };
+        match reply.kind() {
+            AMQPErrorKind::Soft(NOTFOUND) => Ok(Presence::Missing),
+            // The queue is exclusive to another connection.
+            AMQPErrorKind::Soft(RESOURCELOCKED) => Ok(Presence::Exists),
+            AMQPErrorKind::Soft(_) => Ok(Presence::Refused(reply.get_message().to_string())),
+            AMQPErrorKind::Hard(_) => Err(error.to_string()),
+        }
     };
-    let error = match tokio::time::timeout(DECLARE_TIMEOUT, declared).await {
-        Ok(Ok(())) => return Ok(ExchangeStatus::Compatible),
-        Ok(Err(error)) => error,
-        Err(_) => return Err(format!("timed out after {}s", DECLARE_TIMEOUT.as_secs())),
-    };
-    let ErrorKind::ProtocolError(reply) = error.kind() else {
-        return Err(error.to_string());
-    };
-    match reply.kind() {
-        AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND) => Ok(ExchangeStatus::Missing),
-        AMQPErrorKind::Soft(_) => Ok(ExchangeStatus::Refused(reply.get_message().to_string())),
-        AMQPErrorKind::Hard(_) => Err(error.to_string()),
+    let answer = tokio::time::timeout(DECLARE_TIMEOUT, answer).await;
+    answer.map_err(|_| format!("timed out after {}s", DECLARE_TIMEOUT.as_secs()))?
+}
+
+/// Reconnects if no channel id is left, since each refusal uses one up.
+async fn open_channel(session: &mut Session) -> Result<Channel, String> {
+    if let Ok(channel) = session.take_channel().await {
+        return Ok(channel);
     }
+    session.close().await;
+    let reopened = Session::open(&session.node).await;
+    *session = reopened.map_err(|failure| failure.to_string())?;
+    let channel = session.take_channel().await;
+    channel.map_err(|error| error.to_string())
 }

@@ -23,10 +23,10 @@ use lapin::{
 use tokio::time::timeout;
 
 use super::{
-    ExchangeType, Shared,
+    Shared,
     addressing::Addressing,
     envelope::Envelope,
-    exchange::{declare, declare_hint, is_exchange_error},
+    exchange::{create, creation_hint, creation_type, find, is_exchange_error},
     session::Session,
 };
 use crate::{
@@ -112,7 +112,7 @@ impl Shared {
                     }
                     if run[0].mandatory != Some(false) {
                         self.unrouted
-                            .observe(exchange, addressing.exchange_type, outcomes);
+                            .observe(exchange, addressing.is_selective(), outcomes);
                     }
                 }
                 return Ok(outcomes);
@@ -168,8 +168,8 @@ impl Shared {
         addressing: &Addressing,
         batch: &[Message],
     ) -> Result<Vec<Outcome>, PublishError> {
-        let (first, kind) = (batch[0].destination(), addressing.exchange_type);
-        let exchanges = batch.iter().map(Envelope::exchange);
+        let first = batch[0].destination();
+        let exchanges = batch.iter().map(|it| Envelope::exchange(addressing, it));
         let exchanges: Vec<ShortString> = match exchanges.collect() {
             Ok(exchanges) => exchanges,
             Err(reason) if batch.iter().all(|it| it.destination() == first) => {
@@ -192,12 +192,20 @@ impl Shared {
             .reserve()
             .await
             .ok_or(PublishError::ConnectionLost)?;
-        let channel = self.open_channel(session).await?;
-        for (index, exchange) in exchanges.iter().enumerate() {
-            if index == 0 || *exchange != exchanges[index - 1] {
-                self.declare(session, &channel, exchange, kind, &batch[index])
+        let mut channel = self.open_channel(session).await?;
+        for (index, (message, exchange)) in batch.iter().zip(&exchanges).enumerate() {
+            let name = message.destination();
+            let is_repeat = index > 0 && name == batch[index - 1].destination();
+            if is_repeat || lock(&self.exchanges).is_declared(name) {
+                continue;
+            }
+            // The default exchange always exists, and the broker refuses to be asked about it.
+            if !addressing.is_default_exchange() {
+                channel = self
+                    .declare(session, channel, addressing, exchange, message.consumers)
                     .await?;
             }
+            lock(&self.exchanges).record_declared(name);
         }
 
         let sent_at = Instant::now();
@@ -238,7 +246,7 @@ impl Shared {
         } else {
             return Err(classify(session, None).await);
         }
-        Ok(self.outcomes(kind, batch, &responses))
+        Ok(self.outcomes(addressing, batch, &responses))
     }
 
     /// Returns `None` if the confirm timeout elapses or the session is aborted first.
@@ -269,43 +277,45 @@ impl Shared {
         )))
     }
 
+    /// Creates the exchange if it is missing and may be created. Returns an open channel.
     async fn declare(
         &self,
         session: &Session,
-        channel: &Channel,
+        mut channel: Channel,
+        addressing: &Addressing,
         exchange: &ShortString,
-        kind: ExchangeType,
-        message: &Message,
-    ) -> Result<(), PublishError> {
-        let name = message.destination();
-        if lock(&self.exchanges).is_declared(name) {
-            return Ok(());
+        consumers: ConsumerState,
+    ) -> Result<Channel, PublishError> {
+        let name = exchange.as_str();
+        let must_exist = lock(&self.exchanges).must_exist(name, consumers);
+        let is_postponed = lock(&self.exchanges).take_postponed(name) && !must_exist;
+        if !is_postponed {
+            match self
+                .request(session, find(&channel, exchange.clone()))
+                .await
+            {
+                Ok(()) => return Ok(channel),
+                Err(PublishError::Missing(_)) if !must_exist => {}
+                Err(PublishError::ChannelClosed(text)) => {
+                    return Err(PublishError::Unavailable(text));
+                }
+                Err(failure) => return Err(failure),
+            }
         }
-        let must_exist = lock(&self.exchanges).must_exist(name, message.consumers);
-        let declared = async {
-            if must_exist {
-                declare(channel, exchange.clone(), kind, true).await?;
-            }
-            declare(channel, exchange.clone(), kind, false).await?;
-            // RabbitMQ confirms but ignores a declaration while the exchange is being deleted.
-            declare(channel, exchange.clone(), kind, true).await
-        };
-        let failure = match self.within_timeout(session, declared).await {
-            Some(Ok(())) => {
-                lock(&self.exchanges).record_declared(name);
-                return Ok(());
-            }
-            Some(Err(error)) => classify(session, Some(&error)).await,
-            None if session.is_open() => {
-                return Err(PublishError::Unavailable(
-                    "timed out declaring the exchange".into(),
-                ));
-            }
-            None => classify(session, None).await,
+        let kind = creation_type(addressing, name).map_err(|remedy| {
+            PublishError::Unavailable(format!("the exchange does not exist; {remedy}"))
+        })?;
+        if !is_postponed {
+            let opened = self.open_channel(session).await;
+            channel = opened.inspect_err(|_| lock(&self.exchanges).postpone_creation(name))?;
+        }
+        let created = self.request(session, create(&channel, exchange.clone(), kind));
+        let Err(failure) = created.await else {
+            return Ok(channel);
         };
         Err(match failure {
             // The broker ignored the declaration. A later attempt may still create the exchange.
-            PublishError::Missing(_) if !must_exist => {
+            PublishError::Missing(_) => {
                 lock(&self.exchanges).record_ignored(name);
                 PublishError::Unavailable("the exchange is being deleted".into())
             }
@@ -314,17 +324,30 @@ impl Shared {
                 if text.contains(&format!("exchange type '{kind}'")) =>
             {
                 self.isolation.isolate(name);
-                PublishError::Unavailable(declare_hint(kind, &text))
+                PublishError::Unavailable(creation_hint(kind, &text))
             }
             // The hint goes first, because stored errors are truncated.
             PublishError::Unavailable(text) | PublishError::ChannelClosed(text) => {
-                PublishError::Unavailable(format!(
-                    "{}; broker error: {text}",
-                    declare_hint(kind, &text)
-                ))
+                PublishError::Unavailable(format!("{}; {text}", creation_hint(kind, &text)))
             }
             failure => failure,
         })
+    }
+
+    /// Waits for the broker's answer to a declaration.
+    async fn request(
+        &self,
+        session: &Session,
+        declaration: impl Future<Output = lapin::Result<()>>,
+    ) -> Result<(), PublishError> {
+        match self.within_timeout(session, declaration).await {
+            Some(Ok(())) => Ok(()),
+            Some(Err(error)) => Err(classify(session, Some(&error)).await),
+            None if session.is_open() => Err(PublishError::Unavailable(
+                "timed out declaring the exchange".into(),
+            )),
+            None => Err(classify(session, None).await),
+        }
     }
 
     async fn wait_for_confirms<F: Future<Output = lapin::Result<Confirmation>>>(
@@ -359,7 +382,7 @@ impl Shared {
     /// confirmed. Until then, a confirm that carries a return may have left its own one pending.
     fn outcomes(
         &self,
-        kind: ExchangeType,
+        addressing: &Addressing,
         batch: &[Message],
         responses: &[Response],
     ) -> Vec<Outcome> {
@@ -383,8 +406,8 @@ impl Shared {
             let is_returned = returns.iter().any(|it| is_return_of(it, message));
             outcomes[*index] = Some(match response {
                 _ if is_returned && !is_kept(message) => Outcome::Unroutable,
-                // A fanout that returns one message returns all of them.
-                _ if is_returned && kind == ExchangeType::Fanout => {
+                // The destination's other messages would be returned too.
+                _ if is_returned && !addressing.is_selective() => {
                     retry_later("it has no queue (returned by the broker)")
                 }
                 // Counting an attempt keeps its retries apart from messages with other keys.

@@ -6,7 +6,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::ExchangeType;
 use crate::{
     model::sink::{HealthIssue, IssueScope},
     sink::Outcome,
@@ -30,15 +29,14 @@ struct State {
 
 impl Unrouted {
     /// Records the outcomes of a batch for `exchange`.
-    pub(super) fn observe(&self, exchange: &str, kind: ExchangeType, outcomes: &[Outcome]) {
+    pub(super) fn observe(&self, exchange: &str, is_selective: bool, outcomes: &[Outcome]) {
         let (state, now) = (&mut *lock(&self.0), Instant::now());
         if outcomes.contains(&Outcome::Unroutable) {
-            let (reason, until) = match kind {
-                ExchangeType::Fanout => ("it has no queue", now),
-                _ => (
-                    "it has no queue for some routing keys or headers",
-                    now + MIN_REPORT_TIME,
-                ),
+            let (reason, until) = if is_selective {
+                let reason = "it has no queue for some routing keys or headers";
+                (reason, now + MIN_REPORT_TIME)
+            } else {
+                ("it has no queue", now)
             };
             let previous = state.issues.insert(exchange.to_owned(), (reason, until));
             if previous.is_none() {
@@ -78,15 +76,15 @@ mod tests {
 
     #[test]
     fn delivery_clears_the_issue_of_a_fanout_only() {
-        for (exchange_type, remaining) in [(ExchangeType::Fanout, 0), (ExchangeType::Topic, 1)] {
+        for (is_selective, remaining) in [(false, 0), (true, 1)] {
             let unrouted = Unrouted::default();
             unrouted.observe(
                 "tea",
-                exchange_type,
+                is_selective,
                 &[Outcome::Delivered, Outcome::Unroutable],
             );
             assert_eq!(unrouted.health_issues().len(), 1);
-            unrouted.observe("tea", exchange_type, &[Outcome::Delivered]);
+            unrouted.observe("tea", is_selective, &[Outcome::Delivered]);
             assert_eq!(unrouted.health_issues().len(), remaining);
         }
     }

@@ -290,10 +290,9 @@ encoding = 1 => encoding | expected one of
 cloud_events = "maybe" => cloud_events | a boolean
 headers = "hunter2" => headers | a map
 exchange = "{namespace}.{lable}" => `sink[0].exchange` (toa-outbox.toml line 4) | unknown variable lable | label
-exchange = "" => `sink[0].exchange` (toa-outbox.toml line 4) | it is empty
-exchange = "amq.{name}" => sink[0].exchange | reserved by the broker
+exchange = "" => `sink[0].exchange` (toa-outbox.toml line 4) | set `routing_key`
 exchange_type = "topics" => exchange_type | `topic` | `x-consistent-hash`
-routing_key = "pots" => routing_key | fanout
+exchange_type = "fanout"\nrouting_key = "pots" => routing_key | fanout
 expiration = 60000 => expiration | a duration
 headers = { token = "{hunter2}" } => headers.token | CEL
 routing_key = "pots.{stat.colour}" => routing_key | unknown variable stat

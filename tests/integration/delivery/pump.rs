@@ -9,7 +9,6 @@ use std::{
 };
 
 use bson::doc;
-use lapin::ExchangeKind;
 use test_support::{
     BrokerAdmin, Proxy, TIMEOUT, TestConsumer, event, eventually, now_millis, row, shared_rabbit,
     store_test, with,
@@ -33,11 +32,8 @@ pub(super) async fn proxied() -> (Library, Proxy, TestConsumer) {
 async fn failing_batch_does_not_block_later_rows() {
     let mut fixture = library(&[]).await.with_broker().await;
     let good = fixture.consumer("good").await;
-    // The relay's fanout declaration conflicts with this topic exchange and fails.
     let admin = BrokerAdmin::connect(fixture.amqp()).await;
-    admin
-        .declare_exchange(&fixture.exchange("bad"), ExchangeKind::Topic)
-        .await;
+    admin.declare_internal(&fixture.exchange("bad")).await;
     fixture.settings.batch = Some(200);
     let failing = 200 * 5;
     let bad = |index| {

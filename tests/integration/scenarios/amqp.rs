@@ -3,12 +3,18 @@
 use cucumber::{gherkin::Step, given, then, when};
 use lapin::{
     BasicProperties, ExchangeKind,
-    options::{ExchangeDeclareOptions, ExchangeDeleteOptions},
+    options::ExchangeDeclareOptions,
     types::{AMQPValue, FieldTable},
 };
 use serde_json::Value;
+use test_support::BrokerAdmin;
 
-use super::{consumer::channel, json, row::find_row, world::TestWorld};
+use super::{
+    consumer::channel,
+    json,
+    row::find_row,
+    world::{TestWorld, rabbit},
+};
 
 async fn declare(name: &str, kind: ExchangeKind, passive: bool) -> Result<(), lapin::Error> {
     let options = ExchangeDeclareOptions {
@@ -34,22 +40,20 @@ async fn assert_fanout(w: &mut TestWorld, name: String) {
         .expect("exchange should be a durable fanout");
 }
 
-#[given(regex = r#"^"(\S+)" already exists as a direct exchange$"#)]
-async fn declare_direct(w: &mut TestWorld, name: String) {
-    declare(&w.qualify(&name), ExchangeKind::Direct, false)
-        .await
-        .unwrap();
+#[given(regex = r#"^"(\S+)" already exists as an internal exchange$"#)]
+async fn declare_internal(w: &mut TestWorld, name: String) {
+    admin().await.declare_internal(&w.qualify(&name)).await;
 }
 
-#[when(regex = r#"^the exchange "(\S+)" is deleted$"#)]
-async fn delete_exchange(w: &mut TestWorld, name: String) {
-    let name = w.qualify(&name);
-    let options = ExchangeDeleteOptions::default();
-    channel()
-        .await
-        .exchange_delete(name.as_str().into(), options)
-        .await
-        .unwrap();
+#[when(regex = r#"^the exchange "(\S+)" is replaced with an ordinary one$"#)]
+async fn replace_exchange(w: &mut TestWorld, name: String) {
+    let (admin, name) = (admin().await, w.qualify(&name));
+    admin.delete_exchange(&name).await;
+    admin.declare_fanout(&name).await;
+}
+
+async fn admin() -> BrokerAdmin {
+    BrokerAdmin::connect(&rabbit().await.uri()).await
 }
 
 #[then("the message has these properties:")]

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bson::{Binary, Bson, DateTime, Document, doc, spec::BinarySubtype};
-use lapin::ExchangeKind;
 use rustix::time::ClockId;
 use test_support::{
     BrokerAdmin, CliOutput, ClockOffset, EVENT, Fixture, Mongo, TIMEOUT, event, eventually,
@@ -67,7 +66,7 @@ async fn healthy_setup_passes() {
     assert_finding(&output, "ok", "indexes, validator and rows are valid", "");
     // No run may declare an exchange.
     for output in [output, check(&fixture, 0).await] {
-        let text = "0 exist and are compatible, 3 will be declared on first publish";
+        let text = "0 exist, 3 will be declared on first publish";
         assert_finding(&output, "ok", text, "");
     }
 }
@@ -168,15 +167,40 @@ async fn reports_altered_rows() {
 
 /// Only the exchanges of entity labels are known before an event exists.
 #[store_test(mongodb)]
-async fn reports_wrong_exchange_type() {
-    let fixture = with_broker().await;
+async fn reports_exchanges_that_will_not_be_created() {
+    let mut fixture = with_broker().await;
     let admin = BrokerAdmin::connect(fixture.amqp()).await;
-    let exchange = fixture.exchange("created");
-    admin.declare_exchange(&exchange, ExchangeKind::Topic).await;
+    admin.declare_fanout(&fixture.exchange("created")).await;
+    // Each missing exchange uses up a channel id.
+    let uri = format!("{}?channel_max=1", fixture.amqp());
+    fixture.settings.insert("AMQP", uri);
+    let text = "1 exist, 2 will be declared";
+    assert_finding(&check(&fixture, 0).await, "ok", text, "");
+
+    let sink = "[[sink]]\nname = 'amqp'\nkind = 'amqp'\n";
+    fixture.config = format!("{sink}routing_key = 'a'");
     let output = check(&fixture, 1).await;
-    assert_finding(&output, "error", &exchange, "durable fanout");
-    let text = "0 exist and are compatible, 2 will be declared";
-    assert_finding(&output, "ok", text, "");
+    let exchange = fixture.exchange("updated");
+    assert_finding(&output, "error", &exchange, "set `exchange_type`");
+    assert_finding(&output, "ok", "1 exist, 0 will be declared", "");
+
+    fixture.config = format!("{sink}exchange = 'amq.topics'");
+    assert_finding(&check(&fixture, 1).await, "error", "amq.topics", "reserved");
+}
+
+#[store_test(mongodb)]
+async fn reports_missing_queue_of_the_default_exchange() {
+    let mut fixture = with_broker().await;
+    let admin = BrokerAdmin::connect(fixture.amqp()).await;
+    let queue = fixture.exchange("created");
+    admin.declare_queue(&queue, Default::default()).await;
+    fixture.config = "[[sink]]\nname = 'amqp'\nkind = 'amqp'\nexchange = ''\n\
+                      routing_key = '{namespace}.{name}.{label}'"
+        .into();
+    let output = check(&fixture, 0).await;
+    let missing = format!("queue {}", fixture.exchange("updated"));
+    assert_finding(&output, "warning", &missing, "declare it");
+    assert_finding(&output, "ok", "queues: 1 exist", "");
 }
 
 #[store_test(mongodb, sql)]

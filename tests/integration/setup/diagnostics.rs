@@ -7,10 +7,9 @@
 use std::{fs, net::TcpListener, path::Path, process::Stdio};
 
 use bson::doc;
-use lapin::ExchangeKind;
 use test_support::{
-    BrokerAdmin, CertAuthority, CliOutput, EVENT, Fixture, Mongo, Rabbit, ReplicaSet, TIMEOUT,
-    eventually, shared_mongo, shared_rabbit, store_test,
+    CertAuthority, CliOutput, EVENT, Fixture, Mongo, Rabbit, ReplicaSet, TIMEOUT, eventually,
+    shared_mongo, shared_rabbit, store_test,
 };
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
@@ -218,16 +217,13 @@ async fn broker_errors_are_actionable() {
 
 #[store_test(mongodb, sql)]
 #[ignore = "needs RabbitMQ"]
-async fn wrong_exchange_type_is_logged_with_hint() {
-    let fixture = Fixture::new().await.with_broker().await;
-    let admin = BrokerAdmin::connect(fixture.amqp()).await;
+async fn missing_exchange_of_unknown_type_is_logged_with_hint() {
+    let mut fixture = Fixture::new().await.with_broker().await;
+    fixture.config = "[[sink]]\nname = 'amqp'\nkind = 'amqp'\nrouting_key = 'a'".into();
     let exchange = fixture.exchange(EVENT);
-    admin
-        .declare_exchange(&exchange, ExchangeKind::Direct)
-        .await;
     fixture.write(1).await;
     let sidecar = fixture.start();
-    let parts = ["PRECONDITION_FAILED", "durable fanout", "set exchange_type"];
+    let parts = ["does not exist", "set `exchange_type`"];
     let has_hint = |line: &String| parts.iter().all(|part| line.contains(part));
     eventually(TIMEOUT, "the hint is logged", async || {
         sidecar.logs(&exchange).iter().any(has_hint)

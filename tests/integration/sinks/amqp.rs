@@ -2,7 +2,9 @@
 
 mod brokers;
 mod connection;
+mod default_exchange;
 mod exchanges;
+mod existing;
 mod isolation;
 mod outage;
 mod returns;
@@ -13,8 +15,10 @@ use std::time::Duration;
 
 use bson::{Document, doc};
 use futures::{StreamExt, stream};
+use lapin::types::{AMQPValue, FieldTable};
 use test_support::{
-    Progress, Proxy, Rabbit, TIMEOUT, TestConsumer, eventually, is_soak, row, with,
+    BrokerAdmin, Fixture, Progress, Proxy, Rabbit, TIMEOUT, TestConsumer, eventually, is_soak, row,
+    with,
 };
 use toa_outbox::{Amqp, Label};
 
@@ -31,6 +35,29 @@ async fn on_shared_broker() -> Library {
 
 async fn on_broker(uri: &str) -> Library {
     Library::new().await.with_broker_at(uri).await
+}
+
+/// Returns a fixture whose default sink has the keys `options`, and its broker's administrator.
+async fn with_sink(options: &str) -> (Fixture, BrokerAdmin) {
+    let mut fixture = Fixture::new().await.with_long_lease().with_broker().await;
+    fixture.store.create_groups(&["amqp"]).await;
+    fixture.config = format!("[[sink]]\nname = 'amqp'\nkind = 'amqp'\n{options}");
+    let admin = BrokerAdmin::connect(fixture.amqp()).await;
+    (fixture, admin)
+}
+
+/// Returns the arguments of a declaration or a binding.
+fn table(entries: &[(&str, &str)]) -> FieldTable {
+    let mut table = FieldTable::default();
+    for &(name, value) in entries {
+        table.insert(name.into(), AMQPValue::LongString(value.into()));
+    }
+    table
+}
+
+async fn wait_depth(admin: &BrokerAdmin, queue: &str, depth: u32) {
+    let what = format!("the queue has {depth} messages");
+    eventually(TIMEOUT, &what, async || admin.depth(queue).await >= depth).await;
 }
 
 fn proxy_uri(proxy: &Proxy) -> String {

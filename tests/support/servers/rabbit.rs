@@ -127,6 +127,19 @@ impl Rabbit {
         self.uri().replace("%2f", &name)
     }
 
+    /// Creates a user whose only permission is to write to what `pattern` matches. Returns its URI.
+    pub async fn create_writer(&self, pattern: &str) -> String {
+        let name = unique("user");
+        let create = format!(
+            r#"U = <<"{name}">>, None = <<"^$">>,
+            ok = rabbit_auth_backend_internal:add_user(U, <<"guest">>, U),
+            ok = rabbit_auth_backend_internal:set_permissions(
+                U, <<"/">>, None, <<"{pattern}">>, None, U)."#
+        );
+        self.ctl(&["eval", &create]).await.expect("a user");
+        self.uri().replacen("guest", &name, 1)
+    }
+
     pub fn port(&self) -> u16 {
         self.port
     }

@@ -47,7 +47,32 @@ impl BrokerAdmin {
             durable: true,
             ..Default::default()
         };
-        let arguments = FieldTable::default();
+        self.declare_with(exchange, kind, options, FieldTable::default())
+            .await;
+    }
+
+    /// Declares an exchange that refuses every message.
+    pub async fn declare_internal(&self, exchange: &str) {
+        let options = ExchangeDeclareOptions {
+            internal: true,
+            ..Default::default()
+        };
+        self.declare_with(
+            exchange,
+            ExchangeKind::Fanout,
+            options,
+            FieldTable::default(),
+        )
+        .await;
+    }
+
+    pub async fn declare_with(
+        &self,
+        exchange: &str,
+        kind: ExchangeKind,
+        options: ExchangeDeclareOptions,
+        arguments: FieldTable,
+    ) {
         self.channel
             .exchange_declare(exchange.into(), kind, options, arguments)
             .await
@@ -108,21 +133,33 @@ impl BrokerAdmin {
     ) -> String {
         self.declare_exchange(exchange, kind).await;
         let queue = unique("queue");
+        self.declare_queue(&queue, arguments).await;
+        self.bind(&queue, exchange, key, FieldTable::default())
+            .await;
+        queue
+    }
+
+    /// Declares a durable queue, which only the default exchange routes to.
+    pub async fn declare_queue(&self, queue: &str, arguments: FieldTable) {
         let durable = QueueDeclareOptions::durable();
         self.channel
-            .queue_declare(queue.as_str().into(), durable, arguments)
+            .queue_declare(queue.into(), durable, arguments)
             .await
             .unwrap();
-        let no_args = FieldTable::default();
-        let bind = self.channel.queue_bind(
-            queue.as_str().into(),
-            exchange.into(),
-            key.into(),
-            QueueBindOptions::default(),
-            no_args,
-        );
-        bind.await.unwrap();
-        queue
+    }
+
+    pub async fn bind(&self, queue: &str, exchange: &str, key: &str, arguments: FieldTable) {
+        let options = QueueBindOptions::default();
+        self.channel
+            .queue_bind(
+                queue.into(),
+                exchange.into(),
+                key.into(),
+                options,
+                arguments,
+            )
+            .await
+            .unwrap();
     }
 
     /// Returns the number of ready messages in a queue.

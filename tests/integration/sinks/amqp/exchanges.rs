@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bson::{Document, doc};
-use lapin::ExchangeKind;
 use test_support::{
     BrokerAdmin, EVENT, Fixture, Sidecar, TIMEOUT, eventually, row, shared_rabbit, store_test,
 };
@@ -170,9 +169,8 @@ async fn check_and_show_report_unbound_exchange() {
 #[ignore = "needs RabbitMQ"]
 async fn failing_exchange_is_reported_and_isolated() {
     let (fixture, admin) = with_broker(500).await;
-    // The sink expects a fanout exchange.
     let exchange = fixture.exchange("paid");
-    admin.declare_exchange(&exchange, ExchangeKind::Topic).await;
+    admin.declare_internal(&exchange).await;
     let healthy = fixture.consumer(EVENT).await;
     fixture.emit("paid", 50).await;
     fixture.write(50).await;
@@ -183,12 +181,13 @@ async fn failing_exchange_is_reported_and_isolated() {
     sidecar.wait_page("/readyz", 200, &exchange).await;
     let line = sidecar.wait_for_log("delivery failed, backing off").await;
     assert!(
-        line.contains(&exchange) && line.contains("durable fanout"),
+        line.contains(&exchange) && line.contains("internal exchange"),
         "{line}"
     );
-    wait_status(&fixture, &[&exchange, "durable fanout"]).await;
+    wait_status(&fixture, &[&exchange, "internal exchange"]).await;
 
     admin.delete_exchange(&exchange).await;
+    admin.declare_fanout(&exchange).await;
     fixture.wait_published().await;
     wait_gauge(&sidecar, &gauge, 0).await;
     assert!(sidecar.stop().await.success());

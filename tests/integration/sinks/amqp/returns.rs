@@ -1,7 +1,6 @@
 //! Messages that the broker returns or nacks stay outstanding, without affecting other messages.
 
 use bson::doc;
-use lapin::ExchangeKind;
 use test_support::{
     BrokerAdmin, EVENT, TIMEOUT, TestConsumer, eventually, exclusive_rabbit, memory, store_test,
 };
@@ -151,10 +150,10 @@ async fn errors_leak_no_channels_or_memory() {
     let rabbit = exclusive_rabbit().await;
     let mut fixture = on_broker(&rabbit.uri()).await;
     route_labels(&mut fixture, &["home", "wrong"]);
-    // The relay's fanout declaration conflicts with this exchange and closes a channel each time.
+    // Each publish to this exchange closes a channel.
     let admin = BrokerAdmin::connect(&rabbit.uri()).await;
     let wrong = fixture.exchange("wrong");
-    admin.declare_exchange(&wrong, ExchangeKind::Topic).await;
+    admin.declare_internal(&wrong).await;
     let queue = TestConsumer::queue(&rabbit.uri(), &fixture.exchange("home")).await;
     let (rows, failing) = (soak_or(5_000, 1_000_000), soak_or(50, 10_000));
     let chunk = soak_or(5_000, 20_000);

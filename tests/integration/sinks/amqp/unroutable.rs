@@ -1,11 +1,12 @@
 //! Messages that reach no queue, and exchanges that the broker has lost.
 
-use test_support::{BrokerAdmin, EVENT, Fixture, Sidecar, TIMEOUT, eventually, store_test};
+use test_support::{BrokerAdmin, EVENT, Fixture, Sidecar, store_test};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
 
+use super::wait_depth;
 use crate::sinks::wait_output;
 
 const UNROUTABLE: &str = "--state skipped --reason unroutable";
@@ -19,11 +20,6 @@ async fn with_broker() -> (Fixture, BrokerAdmin, String) {
     fixture.config += &format!("[[sink]]\nname = 'amqp'\nkind = 'amqp'\nexchange = '{exchange}'\n");
     let admin = BrokerAdmin::connect(fixture.amqp()).await;
     (fixture, admin, exchange)
-}
-
-async fn wait_depth(admin: &BrokerAdmin, queue: &str, depth: u32) {
-    let what = format!("the queue has {depth} messages");
-    eventually(TIMEOUT, &what, async || admin.depth(queue).await >= depth).await;
 }
 
 /// Returns the sum of the series of a metric.
