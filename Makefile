@@ -2,7 +2,8 @@
 
 support := tests/support/scripts
 
-# The Cargo features that are off by default.
+# The Cargo features that are off by default, except `mongodb-cloud-auth`. It adds about 30 crates,
+# so only `test-features` builds it.
 optional := kafka,nats,opentelemetry
 
 .PHONY: help demo test test-gate test-all test-suite test-doc test-features test-downstream build-tests \
@@ -66,6 +67,7 @@ test-doc:
 
 test-features: lint-features
 	cargo test --quiet --test integration cli::
+	cargo test --quiet --features mongodb-cloud-auth --test integration cloud_identity -- --include-ignored
 	cargo demo --events 20
 
 downstream := --manifest-path tests/downstream/Cargo.toml
@@ -121,6 +123,7 @@ lint-features:
 	@! cargo tree --no-default-features --features sidecar,postgres --edges normal --prefix none | grep '^mongodb ' || { echo 'only the mongodb feature may depend on the MongoDB driver'; exit 1; }
 	cargo clippy --no-default-features --features sqlite,kafka -- -D warnings
 	cargo clippy --no-default-features --features sqlite,nats,cel -- -D warnings
+	cargo clippy --no-default-features --features mongodb-cloud-auth -- -D warnings
 	cargo clippy --no-default-features -- -D warnings
 	cargo clippy --lib --bins --benches -- -D warnings
 

@@ -52,6 +52,7 @@
 //! - `nats`: the NATS JetStream sink, `Nats`.
 //! - `cel`: CEL expressions in a [`Template`].
 //! - `mongodb` (default): [`Outbox`] and [`Inbox`], and the MongoDB driver.
+//! - `mongodb-cloud-auth`: `MONGODB-AWS` and, in the binary, `MONGODB-OIDC` on Azure and GCP.
 //! - `postgres`, `mysql`, `sqlite` (default): `SqlOutbox` and `SqlInbox` for these databases.
 //! - `opentelemetry`: propagates the current trace context through events.
 //!

@@ -2,5 +2,7 @@
 
 pub(super) mod clients;
 pub(crate) mod connector;
+#[cfg(feature = "mongodb-cloud-auth")]
+mod metadata;
 pub(super) mod request;
 pub(crate) mod server;

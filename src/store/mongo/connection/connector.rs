@@ -21,12 +21,45 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const INVALID_URL: &str = "expected a connection string such as \
     mongodb://user:password@host/?replicaSet=rs0, with user and password percent-encoded";
 
+const NO_CLOUD_AUTH: &str = "this build cannot log in with a cloud identity; use a released \
+    binary, or build with `--features mongodb-cloud-auth`";
+
+/// A service's URL may ask for compression, which is optional. The driver is built without it, and
+/// would refuse these.
+const IGNORED_OPTIONS: [&str; 2] = ["compressors", "zlibCompressionLevel"];
+
 pub(crate) fn validate_url(url: &str) -> Result<(), ConnectError> {
+    parse_url(url).map(drop)
+}
+
+fn parse_url(url: &str) -> Result<ConnectionString, ConnectError> {
     // The driver's errors about the part before the options may quote the password.
     let (base, options) = url.split_once('?').unwrap_or((url, ""));
     let without_options = ConnectionString::parse(base);
-    match ConnectionString::parse(url) {
-        Ok(_) => check_delimiters(url).map_err(|problem| ConnectError::InvalidUrl(problem.into())),
+    let is_used = |option: &&str| {
+        let name = option.split('=').next().unwrap_or_default();
+        !IGNORED_OPTIONS
+            .iter()
+            .any(|it| it.eq_ignore_ascii_case(name))
+    };
+    let used = Vec::from_iter(options.split('&').filter(is_used)).join("&");
+    let parsed = if used.is_empty() {
+        without_options.clone()
+    } else {
+        ConnectionString::parse(format!("{base}?{used}"))
+    };
+    match parsed {
+        Ok(parsed) if !cfg!(feature = "mongodb-cloud-auth") && needs_metadata(&parsed) => {
+            Err(ConnectError::InvalidUrl(NO_CLOUD_AUTH.into()))
+        }
+        Ok(parsed) => match check_delimiters(url) {
+            Ok(()) => Ok(parsed),
+            Err(problem) => Err(ConnectError::InvalidUrl(problem.into())),
+        },
+        // The driver names its own feature for MONGODB-AWS.
+        Err(error) if error.kind.to_string().contains("aws-auth") => {
+            Err(ConnectError::InvalidUrl(NO_CLOUD_AUTH.into()))
+        }
         Err(error) if without_options.is_ok() && !options.contains('@') => {
             Err(to_connect_error(error))
         }
@@ -34,12 +67,24 @@ pub(crate) fn validate_url(url: &str) -> Result<(), ConnectError> {
     }
 }
 
+/// Returns `true` if the OIDC token comes from a metadata service. On Kubernetes it is a file, which
+/// the driver reads in every build.
+fn needs_metadata(url: &ConnectionString) -> bool {
+    let credential = url.credential.as_ref();
+    let properties = credential.and_then(|it| it.mechanism_properties.as_ref());
+    properties.is_some_and(|it| matches!(it.get_str("ENVIRONMENT"), Ok("azure" | "gcp")))
+}
+
 pub(crate) async fn connect(
     url: &str,
     options: &ConnectOptions,
 ) -> Result<MongoDatabase, ConnectError> {
-    validate_url(url)?;
+    let url = parse_url(url)?;
     let mut client_options = ClientOptions::parse(url).await.map_err(to_connect_error)?;
+    #[cfg(feature = "mongodb-cloud-auth")]
+    if let Some(credential) = &mut client_options.credential {
+        super::metadata::provide_tokens(credential);
+    }
     if options.purpose == Purpose::FailFast {
         client_options
             .server_selection_timeout
