@@ -8,7 +8,10 @@ mod sql;
 use std::{borrow::Cow, error::Error as StdError, ops::Deref, path::PathBuf};
 
 #[cfg(feature = "mongodb")]
-pub(crate) use mongo::{DUPLICATE_KEY, MAX_TIME_EXPIRED, NAMESPACE_NOT_FOUND, UNAUTHORIZED, code};
+pub(crate) use mongo::{
+    DUPLICATE_KEY, MAX_TIME_EXPIRED, NAMESPACE_EXISTS, NAMESPACE_NOT_FOUND, code,
+    describe as describe_driver, is_refused, is_unauthorized,
+};
 #[cfg(feature = "sql")]
 pub(crate) use sql::{ConnectionError, IgnoredUpdate, SqlFailure};
 
@@ -84,7 +87,7 @@ pub enum Error {
 
     /// A driver operation in the transaction body failed.
     #[cfg(feature = "mongodb")]
-    #[error("transaction body failed: {}", .0.kind)]
+    #[error("transaction body failed: {}", describe_driver(.0))]
     Driver(#[source] Box<mongodb::error::Error>),
 
     /// The transaction body aborted with an application error. See [`Error::abort`].
@@ -95,7 +98,7 @@ pub enum Error {
     #[cfg(feature = "mongodb")]
     #[error(
         "commit on {collection}: outcome unknown after {seconds} s: {}; read the entity to check whether it committed",
-        .source.kind
+        describe_driver(.source)
     )]
     OutcomeUnknown {
         /// The outbox or inbox collection, as `<database>.<collection>`.
@@ -301,10 +304,19 @@ impl Error {
             return true;
         }
         #[cfg(feature = "mongodb")]
-        if self.has_code(UNAUTHORIZED) {
+        if self.mongo_source().is_some_and(is_unauthorized) {
             return true;
         }
         false
+    }
+
+    /// Returns `true` if the server does not permit or does not support the request.
+    pub(crate) fn is_refused(&self) -> bool {
+        #[cfg(feature = "mongodb")]
+        if self.mongo_source().is_some_and(is_refused) {
+            return true;
+        }
+        self.is_unauthorized()
     }
 
     /// Returns `true` if a write failed permanently because a document is too large or invalid.

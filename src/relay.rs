@@ -463,7 +463,7 @@ impl Relay {
         let source = match capabilities.new_rows {
             NewRows::Stream(source) => source,
             NewRows::Poll { min, max } => {
-                return self.dispatchers.start_polling(PollRange { min, max });
+                return self.dispatchers.set_polling(Some(PollRange { min, max }));
             }
         };
         let listener = ChangeListener {

@@ -59,7 +59,7 @@ pub(crate) use fetched::{
 };
 pub(crate) use id::{StoredId, any_rows, decode_ref, encode_ref};
 pub(crate) use scan::{RoutedRows, RowClass};
-pub(crate) use schema::{DdlOptions, FinishedRows, Hazard, InitOptions, Schema};
+pub(crate) use schema::{DdlOptions, FinishedRows, Hazard, InitOptions, Schema, try_set_retention};
 pub(crate) use state::{
     Attempt, DeliveryUpdate, RegisteredRoutes, RemainingRoutes, sanitize_error,
 };

@@ -25,9 +25,10 @@ use crate::{
         findings::{Finding, NodeStatus},
     },
     store::{
-        DatabaseRef,
+        DatabaseRef, NewRows,
         check::{Drift, DriftKind},
         documents::REGISTRY_COLLECTION,
+        feed::OutboxSet,
         inspect::ScanDepth,
     },
 };
@@ -64,6 +65,13 @@ pub(crate) async fn inspect(
     }];
     if inspection.is_reachable {
         inspection.load(database, config, only, &mut probes).await?;
+        if !config.settings.defer
+            && !inspection.is_service(config)
+            && let NewRows::Stream(source) = database.capabilities().new_rows
+            && let Err(error) = source.open(&OutboxSet::All, &[]).await
+        {
+            probes.push(Probe::NoStream(error));
+        }
     }
     for outbox in &inspection.outboxes {
         let probe = inspection.probe_outbox(database, config, outbox).await;
@@ -225,6 +233,15 @@ impl Inspection {
         sink.target.check(&check).await
     }
 
+    /// Returns `true` for the settings of a service. Without a file, a sidecar would have nothing
+    /// to relay.
+    fn is_service(&self, config: &Config) -> bool {
+        let is_embedded = |name| self.registry.outbox(name).is_some_and(|it| it.embedded);
+        config.file.is_none()
+            && !self.outboxes.is_empty()
+            && self.outboxes.iter().all(|it| is_embedded(it.name()))
+    }
+
     /// Runs those [startup checks](crate::relay::attach::check) that depend on the database.
     pub(super) async fn startup_failures(
         &self,
@@ -232,7 +249,6 @@ impl Inspection {
         database: &DatabaseRef,
     ) -> Vec<StartupFailure> {
         let (outboxes, snapshot) = (&self.outboxes, &self.registry);
-        let is_embedded = |name| snapshot.outbox(name).is_some_and(|it| it.embedded);
         let checked = outboxes.iter().map(|outbox| {
             let ordered_sink = config.ordered_sink(&outbox.component, snapshot);
             CheckedOutbox {
@@ -247,10 +263,7 @@ impl Inspection {
             settings: &config.settings,
             snapshot,
             role: config.role(),
-            // Without a file, a sidecar would have nothing to relay.
-            is_service: config.file.is_none()
-                && !outboxes.is_empty()
-                && outboxes.iter().all(|it| is_embedded(it.name())),
+            is_service: self.is_service(config),
             sinks: Vec::from_iter(config.sinks.iter().map(|it| (&*it.name, &it.options))),
             outboxes: checked.collect(),
         };

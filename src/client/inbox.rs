@@ -14,7 +14,7 @@ use crate::{
         dedup::{InboxMessage, dedup_key},
         outbox::commit::{Session, TransactionContext, run_transaction, start_session},
     },
-    error::{AsStdError, Error, NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
+    error::{AsStdError, Error, NAMESPACE_NOT_FOUND, Result, code, is_refused},
     store::mongo::connection::server::Hello,
 };
 
@@ -94,7 +94,7 @@ impl Inbox {
             // Keep a custom retention period.
             Err(error) if code(&error) == Some(INDEX_OPTIONS_CONFLICT) => {}
             // An administrator may have created the index.
-            Err(error) if code(&error) == Some(UNAUTHORIZED) => inbox.require_ttl_index().await?,
+            Err(error) if is_refused(&error) => inbox.require_ttl_index().await?,
             Err(error) => return Err(store_error(error)),
             Ok(_) => {}
         }
@@ -109,7 +109,7 @@ impl Inbox {
         };
         let indexes = match indexes.await {
             Ok(indexes) => indexes,
-            Err(error) if matches!(code(&error), Some(UNAUTHORIZED | NAMESPACE_NOT_FOUND)) => {
+            Err(error) if is_refused(&error) || code(&error) == Some(NAMESPACE_NOT_FOUND) => {
                 Vec::new()
             }
             Err(error) => return Err(Error::store("opening an inbox", self.namespace(), error)),
@@ -125,7 +125,7 @@ impl Inbox {
         Err(Error::Unsupported {
             database: self.records.namespace().db,
             problem: format!(
-                "not authorized to create the inbox's TTL index; ask an administrator to run: \
+                "cannot create the inbox's TTL index; ask an administrator to run: \
                  db.getCollection('{}').createIndex({{ at: 1 }}, {{ expireAfterSeconds: {} }}); \
                  if the index exists, grant this user the listIndexes privilege",
                 self.records.name(),

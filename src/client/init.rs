@@ -7,15 +7,17 @@ use crate::{
     model::retention::Retention,
     registry::{Author, Registry},
     store::{
-        Schema,
         mongo::{MongoDatabase, MongoStore},
+        try_set_retention,
     },
 };
 
 /// Creates an outbox collection with its indexes and a validator that rejects malformed rows.
 ///
-/// This is idempotent. It needs the `createIndex` and `collMod` privileges, and write access to
-/// `outbox_sinks`, where it stores the outbox's name, retention and format version.
+/// This is idempotent. It stores the outbox's name, retention and format version in `outbox_sinks`.
+/// The role `readWrite` is enough, except that an existing collection gets the validator only with
+/// the `collMod` privilege. A validator or retention that the server refuses is logged as a warning.
+/// A validator that the collection already has is kept.
 ///
 /// `retention` sets how long published rows are kept. `None` keeps the current retention, or uses
 /// one day for a new outbox; if the outbox has published rows but no known retention, they stay.
@@ -45,7 +47,7 @@ pub async fn init(
     let author = Author::Init { name, is_chosen };
     let manifest = registry.write_manifest(&store, &snapshot, author, retention);
     match manifest.await?.retention() {
-        Some(retention) => store.set_retention(retention).await,
+        Some(retention) => try_set_retention(&store, retention).await,
         None => Ok(()),
     }
 }

@@ -29,6 +29,8 @@ pub(crate) enum Probe {
         subject: String,
         error: Error,
     },
+    /// The change stream that a sidecar listens to cannot be opened.
+    NoStream(Error),
     /// The database has no collection that is named like an outbox.
     NoOutbox {
         database: String,
@@ -114,6 +116,12 @@ impl Probe {
                 }
             },
             Self::Failed { subject, error } => report.add(unobservable(subject, error)),
+            Self::NoStream(cause) => report.add(warning(
+                IssueKind::Database,
+                "change stream",
+                cause.to_string(),
+                "a relay polls instead, and `tail` is unavailable",
+            )),
             Self::Unreadable(probe) => {
                 for issue in probe.issues() {
                     report.add_in(&probe.outbox, issue);

@@ -96,12 +96,6 @@ impl SinkCursor {
         let mut cursor =
             doc! { "_id": &self.id, "epoch": 0_i64, "version": 0_i64, "phase": phase.as_str() };
         if let Some(log) = self.log() {
-            // Fail early, because rows would pile up for a sink that cannot read its stream.
-            if let Some(error) = self.store.watch().await.err()
-                && error.is_unauthorized()
-            {
-                return Err(error);
-            }
             let time = match start {
                 Start::Since(time) | Start::At(time) => time,
                 Start::Existing | Start::Now => log.next_start().await?,

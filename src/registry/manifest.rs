@@ -28,6 +28,7 @@ use crate::{
     store::{
         DEFAULT_RETENTION, FinishedRows, SampledContents, Store,
         migration::{LATEST, Migration},
+        try_set_retention,
     },
 };
 
@@ -461,17 +462,7 @@ impl Registry {
                 "the outbox had finished rows but no manifest, so none of its rows expire; to \
                  adopt it, run `toa-outbox init {outbox} --retention DURATION`"
             ),
-            Some(retention) if settings.auto_migrate => {
-                match store.set_retention(retention).await {
-                    Err(error) if error.is_unauthorized() => tracing::warn!(
-                        outbox,
-                        %error,
-                        "not authorized to apply the retention; ask an administrator to run \
-                         `toa-outbox init {outbox}`"
-                    ),
-                    result => result?,
-                }
-            }
+            Some(retention) if settings.auto_migrate => try_set_retention(store, retention).await?,
             Some(_) => {}
         }
         Ok(manifest)

@@ -5,7 +5,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::{
-    RelayRole,
+    RelayRole, Store,
     check::{Drift, Writers},
     migration,
 };
@@ -82,6 +82,23 @@ pub(crate) trait Schema: Send + Sync {
     /// repair.
     async fn repair_index(&self, _pause: Duration) -> Result<usize> {
         Ok(0)
+    }
+}
+
+/// Like [`Schema::set_retention`], but only warns if the server refuses. `check` and running relays
+/// report the difference.
+pub(crate) async fn try_set_retention(store: &dyn Store, retention: Retention) -> Result<()> {
+    match store.set_retention(retention).await {
+        Err(error) if error.is_refused() => {
+            let outbox = store.outbox();
+            tracing::warn!(
+                outbox,
+                %error,
+                "cannot apply the retention; ask an administrator to run `toa-outbox init {outbox}`"
+            );
+            Ok(())
+        }
+        result => result,
     }
 }
 

@@ -5,6 +5,8 @@ mod diagnostics;
 mod indexes;
 mod init;
 mod mongodb_privileges;
+mod mongodb_servers;
+mod mongodb_validators;
 mod quickstart;
 mod sql_errors;
 mod sql_privileges;

@@ -345,7 +345,7 @@ impl Init {
         let manifest = written.await?;
         let retention = manifest.retention();
         if let Some(retention) = retention {
-            store.set_retention(retention).await?;
+            store::try_set_retention(&*store, retention).await?;
         }
         let name = manifest.name.unwrap_or_else(|| component.id());
         let kept = format_retention(retention, outbox_name);
@@ -433,7 +433,7 @@ impl Init {
         let mut warnings: Vec<_> = drift
             .iter()
             .flatten()
-            .filter(|drift| matches!(drift.kind, DriftKind::Unmanaged | DriftKind::Broken))
+            .filter(|drift| !matches!(drift.kind, DriftKind::Missing | DriftKind::Stale))
             .map(|drift| format!("{}; {}", drift.message, drift.remedy))
             .collect();
         if self.ordered && self.from.source.is_some() {

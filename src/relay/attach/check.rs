@@ -1,8 +1,8 @@
 //! The conditions under which a relay starts. Testing them changes nothing.
 //!
 //! There is one function per scope: [`Database::check_relay`](crate::store::Database::check_relay),
-//! [`orders`], [`routes`] and [`outbox`]. A starting relay stops at their first failure, and a
-//! [`DryRun`] lists them all, so a new check belongs in one of them.
+//! [`orders`], [`streams`], [`routes`] and [`outbox`]. A starting relay stops at their first
+//! failure, and a [`DryRun`] lists them all, so a new check belongs in one of them.
 
 use super::registration;
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
     routing::{component::Component, routes::Routes},
     settings::Settings,
     sink::options::SinkOptions,
-    store::{DatabaseRef, RelayRole, StoreRef},
+    store::{DatabaseRef, RelayRole, StoreRef, feed::OutboxSet},
 };
 
 /// Fails with the first of `failures`.
@@ -67,7 +67,39 @@ pub(super) async fn outbox(
     {
         failures.push((IssueKind::Sharding, error));
     }
+    // Rows would pile up for a sink that cannot read its stream.
+    if let Some(sink) = ordered_sink
+        && database.capabilities().commit_log.is_some()
+        && let Err(error) = store.watch().await
+    {
+        if error.is_unauthorized() {
+            failures.push((IssueKind::Privileges, error));
+        } else if !error.is_outage() {
+            failures.push((IssueKind::Database, no_stream(database, sink, &error)));
+        }
+    }
     failures
+}
+
+/// Fails if the server has no change streams for the ordered `sink` of a discovering relay, which
+/// registers before it checks any [`outbox`]. A privilege can be granted per outbox.
+pub(super) async fn streams(database: &DatabaseRef, sink: &str) -> Result<()> {
+    if let Some(log) = database.capabilities().commit_log
+        && let Err(error) = log.open(&OutboxSet::All, &[]).await
+        && !error.is_unauthorized()
+        && !error.is_outage()
+    {
+        return Err(no_stream(database, sink, &error));
+    }
+    Ok(())
+}
+
+fn no_stream(database: &DatabaseRef, sink: &str, refusal: &Error) -> Error {
+    let problem = format!(
+        "sink {sink} has commit or audit order, which needs change streams, but the server refuses \
+         them: {refusal}; enable them, or use order = \"key\""
+    );
+    Error::unsupported(database.name(), problem)
 }
 
 /// A sidecar that is checked instead of started.
@@ -102,6 +134,12 @@ impl DryRun<'_> {
         if let Err(error) = orders(&self.requests(), self.snapshot) {
             shared.push((IssueKind::OrderConflict, error));
         }
+        let ordered = self.sinks.iter().find(|(_, it)| it.order.has_cursor());
+        if let Some((sink, _)) = ordered.filter(|_| role == RelayRole::Discovering)
+            && let Err(error) = streams(self.database, sink).await
+        {
+            shared.push((IssueKind::Database, error));
+        }
         let mut all = Vec::from_iter(shared.into_iter().map(|(kind, error)| (None, kind, error)));
         for checked in &self.outboxes {
             for (kind, error) in self.outbox_failures(checked).await {
@@ -134,16 +172,9 @@ impl DryRun<'_> {
             failures.push((IssueKind::Unattached, error));
         }
         failures.extend(outbox(self.database, store, self.role, ordered_sink).await);
-        // The rest stands in for the steps that write: migrating, and creating a cursor. With an
-        // existing cursor, the relay would start without the privilege but deliver nothing.
+        // This stands in for migrating, which writes.
         if let Err(error) = store.ensure_schema(false, self.role).await {
             failures.push((IssueKind::Schema, error));
-        }
-        if ordered_sink.is_some()
-            && let Err(error) = store.watch().await
-            && error.is_unauthorized()
-        {
-            failures.push((IssueKind::Privileges, error));
         }
         failures
     }

@@ -101,6 +101,9 @@ impl Discovery {
         let workers = attacher.workers.iter();
         let ordered = workers.filter(|it| it.options.order.has_cursor());
         let ordered: Vec<_> = ordered.map(|sink| sink.name.clone()).collect();
+        if let Some(sink) = ordered.first() {
+            check::streams(&database, sink).await?;
+        }
         attacher.watermarks = Watermarks::open(&database, ordered).await?;
         // An unreadable outbox keeps its backlog, even for a sink that starts now.
         let mut found = self.find(attacher).await?;

@@ -2,7 +2,8 @@
 //!
 //! The change stream only reduces latency, so it keeps no resume token. It always opens at the
 //! current time, and the pumps find earlier rows. After any error (lost history, an event over
-//! 16 MB, an election, a timeout) it reopens, at most once per second.
+//! 16 MB, an election, a timeout) it reopens, at most once per second. While the server refuses
+//! to open it, the pumps run fast polls instead.
 //!
 //! The stream also yields rows that a pump has already delivered, so the in-flight set must
 //! remember them. A *fence* is a cluster time after those rows' commits. Once the stream passes
@@ -21,22 +22,26 @@ use tokio::{
 };
 
 use crate::{
-    error::Result,
+    error::{Error, Result},
     lease::{Lanes, leased_routes},
     operations::Operation,
     relay::pipeline::{
         dispatcher::{Dispatcher, Dispatchers},
         in_flight::Source,
+        pump_timer::PollRange,
         stream_progress::LAG_THRESHOLD,
     },
     store::feed::{
         OutboxSet,
-        change_stream::{ChangeSource, InsertEvent, has_passed},
+        change_stream::{ChangeSource, InsertEvent, POLL_INTERVAL, has_passed},
     },
     telemetry::{metrics, metrics::Counter},
 };
 
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often to find out whether a refused stream has been permitted.
+const REFUSED_INTERVAL: Duration = Duration::from_secs(5);
 
 const FENCE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -78,10 +83,19 @@ impl ChangeListener {
         let guard = ListenGuard(self.dispatchers.clone());
         let result = self.listen(&lanes).await;
         drop(guard);
-        if let Err(error) = result {
-            self.operation.fail(&error, "; polling covers the gap");
-            metrics::record_reopen();
-            tokio::time::sleep_until(reopen_at).await;
+        match result {
+            Ok(None) => {}
+            Ok(Some(refusal)) => {
+                let (min, max) = (POLL_INTERVAL, POLL_INTERVAL);
+                self.dispatchers.set_polling(Some(PollRange { min, max }));
+                self.operation.fail(&refusal, "; polling instead");
+                tokio::time::sleep(REFUSED_INTERVAL).await;
+            }
+            Err(error) => {
+                self.operation.fail(&error, "; polling covers the gap");
+                metrics::record_reopen();
+                tokio::time::sleep_until(reopen_at).await;
+            }
         }
     }
 
@@ -91,8 +105,9 @@ impl ChangeListener {
         Vec::from_iter(lanes.collect::<BTreeSet<u8>>())
     }
 
-    /// Dispatches inserts until the lane assignment changes or the stream fails.
-    async fn listen(&mut self, lanes: &[u8]) -> Result<()> {
+    /// Dispatches inserts until the lane assignment changes or the stream fails. Returns the
+    /// server's refusal if it does not open the stream at all.
+    async fn listen(&mut self, lanes: &[u8]) -> Result<Option<Error>> {
         let outboxes = self.dispatchers.list().into_iter().map(|dispatcher| {
             let outbox = WatchedOutbox {
                 lanes: dispatcher.lanes.lanes(),
@@ -107,7 +122,11 @@ impl ChangeListener {
         } else {
             OutboxSet::Only(outboxes.keys().cloned().collect())
         };
-        let mut stream = self.source.open(&watched, lanes).await?;
+        let mut stream = match self.source.open(&watched, lanes).await {
+            Err(error) if !error.is_outage() => return Ok(Some(error)),
+            result => result?,
+        };
+        self.dispatchers.set_polling(None);
         tracing::debug!(lanes = lanes.len(), "change stream opened");
         // The pumps find the rows committed before the stream opened.
         self.dispatchers.progress.mark_caught_up();
@@ -119,7 +138,7 @@ impl ChangeListener {
             let event = tokio::select! {
                 biased;
                 // Also resolves if the sender is dropped, in which case no lanes are owned.
-                _ = self.assigned.changed() => return Ok(()),
+                _ = self.assigned.changed() => return Ok(None),
                 event = stream.next() => event?,
             };
             if std::mem::take(&mut is_first) {

@@ -1,5 +1,7 @@
 //! The interface of databases that push committed rows to the relay.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use bson::Timestamp;
 
@@ -8,6 +10,9 @@ use crate::{
     error::Result,
     store::{Fetched, Store},
 };
+
+/// The time between the polls for new rows that replace a change stream.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[async_trait]
 pub(crate) trait ChangeSource: Send + Sync {

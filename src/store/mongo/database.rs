@@ -1,6 +1,6 @@
 //! A MongoDB database: its topology, its outboxes and the user's privileges.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc};
 
 use async_trait::async_trait;
 use bson::doc;
@@ -13,7 +13,7 @@ use super::{
     schema::{catalog, sharding},
 };
 use crate::{
-    error::{Error, Result},
+    error::{Error, Result, describe_driver},
     model::{issue::IssueKind, row::now_millis},
     routing::naming::Naming,
     settings::Settings,
@@ -21,12 +21,9 @@ use crate::{
         Capabilities, ConnectError, ConnectOptions, Database, DatabaseRef, NameFilter, NewRows,
         RelayRole, SampledContents, StoreOptions, StoreRef,
         check::{ClockSkew, ServerReport, Wording},
-        feed::{InsertFeed, OutboxSet},
+        feed::{InsertFeed, OutboxSet, change_stream::POLL_INTERVAL},
     },
 };
-
-/// The time between polls for new rows behind `mongos`.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl MongoDatabase {
     pub(crate) fn shared(database: &mongodb::Database) -> DatabaseRef {
@@ -97,7 +94,7 @@ impl Database for MongoDatabase {
         Ok(ids.into_iter().filter_map(with_former).collect())
     }
 
-    async fn check_relay(&self, settings: &Settings, role: RelayRole) -> Vec<(IssueKind, Error)> {
+    async fn check_relay(&self, _: &Settings, role: RelayRole) -> Vec<(IssueKind, Error)> {
         let hello = match self.topology().await {
             Ok(hello) => hello,
             Err(error) => return vec![(IssueKind::Database, error)],
@@ -127,19 +124,6 @@ impl Database for MongoDatabase {
         let mut privileges = vec![documents::check_access(&self.database()).await];
         if role != RelayRole::Embedded && self.is_sharded() {
             privileges.push(sharding::check_access(&self.database()).await);
-        } else if role != RelayRole::Embedded && !settings.defer {
-            // Open the change stream that a sidecar listens to.
-            match InsertStream::open(self, &OutboxSet::All, &[])
-                .await
-                .map(drop)
-            {
-                Err(error) if error.is_unauthorized() => {
-                    let problem = format!("{error}, or set TOA_OUTBOX_DEFER=1 to rely on polling");
-                    privileges.push(Err(Error::unsupported(self.name(), problem)));
-                }
-                Err(error) if failures.is_empty() => failures.push((IssueKind::Database, error)),
-                _ => {}
-            }
         }
         let denied = privileges.into_iter().filter_map(Result::err);
         failures.extend(denied.map(|error| (IssueKind::Privileges, error)));
@@ -152,8 +136,7 @@ impl Database for MongoDatabase {
 
     async fn ping(&self) -> Result<(), String> {
         let result = self.database().run_command(doc! { "ping": 1 }).await;
-        // Use only the kind: the full error includes the raw server reply.
-        result.map(drop).map_err(|error| error.kind.to_string())
+        result.map(drop).map_err(|error| describe_driver(&error))
     }
 
     async fn reconnect(&self, url: &str, options: &ConnectOptions) -> Result<(), ConnectError> {

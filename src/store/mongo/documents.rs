@@ -22,7 +22,7 @@ use super::{
     schema::{access, access::WriteKind, ddl},
 };
 use crate::{
-    error::{Error, Result},
+    error::{Error, Result, describe_driver},
     lease::{
         group::{GroupStore, codec::RequestError},
         protocol::{Request, Response},
@@ -259,7 +259,7 @@ impl GroupStore for MongoDatabase {
         let command = commands::command(GROUPS_COLLECTION, group, request, timeout);
         match self.database().run_command(command).await {
             Ok(reply) => commands::parse_response(request, &reply),
-            Err(error) => Err(RequestError::Failed(error.kind.to_string())),
+            Err(error) => Err(RequestError::Failed(describe_driver(&error))),
         }
     }
 

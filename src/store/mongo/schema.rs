@@ -9,6 +9,7 @@ mod hazards;
 mod install;
 mod retention;
 pub(super) mod sharding;
+mod validation;
 
 use async_trait::async_trait;
 

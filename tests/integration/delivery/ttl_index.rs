@@ -75,7 +75,8 @@ async fn refused_ttl_change_is_an_issue_until_it_succeeds() {
         ("dropIndexes", None),
         ("createIndexes", Some(minute)),
     ] {
-        let data = doc! { "failCommands": [command], "errorCode": 13 };
+        // Without `collMod` alone, the index is rebuilt.
+        let data = doc! { "failCommands": [command, "dropIndexes"], "errorCode": 13 };
         set.fail_command(doc! { "mode": "alwaysOn", "data": data })
             .await;
         fixture.settings.retention = Some(ttl.map_or(Retention::Forever, Retention::For));

@@ -68,7 +68,10 @@ async fn capped_or_expiring_collection_is_an_error() {
         "clusteredIndex": { "key": { "_id": 1 }, "unique": true },
         "expireAfterSeconds": 60,
     };
-    for (create, remedy) in [(capped, "uncapped"), (clustered, "collMod")] {
+    for (create, remedy) in [
+        (capped, "uncapped"),
+        (clustered, r#"expireAfterSeconds: "off""#),
+    ] {
         let rows = fixture.collection();
         rows.drop().await.unwrap();
         database.run_command(create).await.unwrap();

@@ -29,8 +29,8 @@ async fn broken_outbox_does_not_block_others() {
     let fixture = new_fixture().await.with_sink("hook", "");
     let bad = fixture.sibling("bad_outbox");
     bad.write(1).await;
-    // Conflicts with the relay's TTL index: same name, different keys.
-    let options = IndexOptions::builder().name("toa_outbox_ttl".to_owned());
+    // Conflicts with the index of the relay's polls: same name, different keys.
+    let options = IndexOptions::builder().name("toa_outbox_due".to_owned());
     let index = IndexModel::builder().keys(doc! { "elsewhere": 1 });
     let index = index.options(options.build()).build();
     bad.collection().create_index(index).await.unwrap();
@@ -48,7 +48,7 @@ async fn broken_outbox_does_not_block_others() {
         status.text().contains("cannot attach bad_outbox")
     };
     eventually(TIMEOUT, "`status` has the cause", is_in_status).await;
-    bad.collection().drop_index("toa_outbox_ttl").await.unwrap();
+    bad.collection().drop_index("toa_outbox_due").await.unwrap();
     bad.wait_published().await;
     eventually(TIMEOUT, "the issue ends", async || !is_in_status().await).await;
     let attached = "toa_outbox_failed_outboxes 0\n";

@@ -198,7 +198,6 @@ async fn relay_waits_for_the_server_and_follows_new_credentials() {
 async fn missing_privilege_is_named() {
     let admin = with_role(admin().await).await;
     for (action, collection) in [
-        ("changeStream", ""),
         ("listCollections", ""),
         ("find", ""),
         ("insert", "outbox_members"),
@@ -217,6 +216,56 @@ async fn missing_privilege_is_named() {
         }
         assert!(sidecar.logs(PASSWORD).is_empty());
     }
+}
+
+#[store_test(mongodb)]
+async fn sidecar_polls_until_change_streams_are_granted() {
+    let admin = with_role(admin().await).await.init().await;
+    let fixture = user_without(&admin, "relay", "changeStream", "").await;
+    fixture.write(1).await;
+    let sidecar = fixture.start();
+    let line = sidecar.wait_for_log("polling instead").await;
+    assert!(line.contains("privileges find, changeStream"), "{line}");
+    assert!(!line.contains("pipeline"), "{line}");
+    fixture.wait_published().await;
+
+    grant(&admin, "relay", "", &["changeStream"]).await;
+    eventually(TIMEOUT, "the warning ends", async || {
+        let (status, page) = sidecar.get("/readyz").await;
+        status == 200 && !page.contains("polling instead")
+    })
+    .await;
+}
+
+#[store_test(mongodb)]
+async fn read_write_role_is_sufficient() {
+    let fixture = create_user(&admin().await, "service", "readWrite").await;
+    // A new collection gets its validator when it is created.
+    let created = fixture.sibling("new_outbox");
+    let output = created.run("init new_outbox").await;
+    assert!(!output.text().contains("validator"), "{output:?}");
+    assert!(created.collection().insert_one(doc! {}).await.is_err());
+
+    fixture.write(1).await;
+    let options = "--ordered --key-index --clear-embedded --name tea.pots";
+    for retention in ["1h", "forever", "2h", "3h"] {
+        let init = format!("init {OUTBOX} {options} --retention {retention}");
+        let output = fixture.run(&init).await;
+        assert_finding(&output, "warning", "validator is missing", "collMod");
+        assert_eq!(output.stdout.matches("warning").count(), 1, "{output:?}");
+        assert!(!output.text().contains("bsonType"), "{output:?}");
+    }
+    let fixture = fixture.with("RETENTION", "4h");
+    let sidecar = fixture.start().ready().await;
+    fixture.wait_published().await;
+    fixture.run("status").await;
+    let output = fixture.run("check --component tea.pots").await;
+    assert!(!output.stdout.contains("retention"), "{output:?}");
+    assert_eq!(sidecar.logs(UNAUTHORIZED), [""; 0]);
+
+    let validator = doc! { "lane": { "$gte": 0 } };
+    run_command(&fixture, doc! { "collMod": OUTBOX, "validator": validator }).await;
+    fixture.run("check").await.line("has its own validator");
 }
 
 #[store_test(mongodb)]
@@ -273,7 +322,7 @@ async fn ordered_sink_requires_change_stream_privilege() {
     assert!(sidecar.stop().await.success());
 }
 
-/// MongoDB quotes the command in its error, so the error text differs every time.
+/// MongoDB quotes the command in its error, so its own text differs every time.
 #[store_test(mongodb)]
 async fn repeated_authorization_errors_are_throttled() {
     let admin = with_role(admin().await).await.with("HEARTBEAT", 300);
@@ -424,12 +473,13 @@ async fn reports_missing_privileges() {
     let mut fixture = user_with(&admin, "limited", &privileges).await;
     let (output, name) = (check(&fixture).await, &admin.name);
     for expected in [
-        format!("find, changeStream) on {name}"),
         format!("find, update on {name}.{OUTBOX}"),
         format!("find, insert, update on {name}.outbox_members"),
     ] {
         assert_finding(&output, "error", &expected, "grantPrivilegesToRole");
     }
+    let text = format!("find, changeStream) on {name}");
+    assert_finding(&output, "warning", &text, "grantPrivilegesToRole");
 
     // Neither a deferring sidecar nor a service watches the database.
     let deferred = check(&fixture.clone().with("DEFER", 1)).await;

@@ -25,10 +25,9 @@ struct Inner {
 
 impl Inner {
     fn update_polling(&self) {
-        let Some(range) = self.polling else { return };
-        let range = range.shared_by(self.dispatchers.len());
+        let range = self.polling.map(|it| it.shared_by(self.dispatchers.len()));
         for dispatcher in &self.dispatchers {
-            dispatcher.timer.polling.send_replace(Some(range));
+            dispatcher.timer.polling.send_replace(range);
         }
     }
 }
@@ -50,10 +49,10 @@ impl Dispatchers {
         inner.update_polling();
     }
 
-    /// Enables fast polls, also in outboxes attached later.
-    pub(crate) fn start_polling(&self, range: PollRange) {
+    /// Enables or disables fast polls, also in outboxes attached later.
+    pub(crate) fn set_polling(&self, range: Option<PollRange>) {
         let mut inner = lock(&self.inner);
-        inner.polling = Some(range);
+        inner.polling = range;
         inner.update_polling();
     }
 

@@ -31,6 +31,9 @@ pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(25);
 /// `BadValue`, which the server returns if a hinted index does not exist.
 pub(crate) const BAD_HINT: i32 = 2;
 
+/// `NoQueryExecutionPlans`, which a server with `notablescan` returns instead of scanning.
+const NO_PLAN: i32 = 291;
+
 /// Returns an expression for the server's time in Unix milliseconds.
 pub(crate) fn server_now() -> Document {
     doc! { "$toLong": "$$NOW" }
@@ -120,13 +123,20 @@ pub(crate) async fn run_update(
 }
 
 /// Runs a query with a hint for the named index, or without one if that index does not exist.
+/// If the server forbids collection scans, scans the `_id` index instead.
 pub(crate) async fn with_hint<T, Fut: IntoFuture<Output = Result<T, DriverError>>>(
     index: Option<&str>,
     query: impl Fn(Option<Hint>) -> Fut,
 ) -> Result<T, DriverError> {
-    match query(index.map(|name| Hint::Name(name.into()))).await {
-        Err(error) if code(&error) == Some(BAD_HINT) => query(None).await,
-        result => result,
+    let mut hint = index.map(|name| Hint::Name(name.into()));
+    loop {
+        hint = match (query(hint.clone()).await, hint) {
+            (Err(error), Some(Hint::Name(_))) if code(&error) == Some(BAD_HINT) => None,
+            (Err(error), None) if code(&error) == Some(NO_PLAN) => {
+                Some(Hint::Keys(doc! { "_id": 1 }))
+            }
+            (result, _) => return result,
+        };
     }
 }
 

@@ -172,7 +172,11 @@ fn parse_reply(request: &Request, reply: &Document) -> Result<Response, String> 
                 Some(error) if matches!(error.get_i32("code"), Ok(DUPLICATE_KEY)) => {
                     Ok(Response::Unmatched)
                 }
-                Some(error) => Err(format!("failed to create the group: {error}")),
+                // The other fields can quote a validator.
+                Some(error) => Err(format!(
+                    "failed to create the group: {}",
+                    error.get_str("errmsg").unwrap_or_default()
+                )),
             }
         }
         // All other requests use `findAndModify`.

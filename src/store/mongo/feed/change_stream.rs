@@ -11,7 +11,7 @@ use mongodb::{
 
 use super::pacing::Pacer;
 use crate::{
-    error::{Error, Result},
+    error::{Error, Result, is_unauthorized},
     store::{
         Fetched, Store, StoreOptions,
         feed::{
@@ -137,10 +137,15 @@ impl InsertStream {
             .read_concern(ReadConcern::majority())
             .selection_criteria(primary());
         let result = tokio::time::timeout(READ_TIMEOUT, request).await;
-        let operation = "opening the change stream (privileges find, changeStream)";
-        let stream = result
-            .map_err(|_| Error::store("opening the change stream", &name, timeout_error()))?
-            .map_err(|error| Error::store(operation, &name, error))?;
+        let stream = result.unwrap_or_else(|_| Err(timeout_error()));
+        let stream = stream.map_err(|error| {
+            let operation = if is_unauthorized(&error) {
+                "opening the change stream (privileges find, changeStream)"
+            } else {
+                "opening the change stream"
+            };
+            Error::store(operation, &name, error)
+        })?;
         Ok(Self {
             stream: stream.with_type(),
             database: name,

@@ -111,7 +111,7 @@ impl MongoStore {
         let name = self.index_name(index);
         let is_unhinted = AtomicBool::new(false);
         let query = with_hint(Some(name.as_str()), |hint| {
-            is_unhinted.store(hint.is_none(), Ordering::Relaxed);
+            is_unhinted.fetch_or(hint.is_none(), Ordering::Relaxed);
             let options = FindOptions::builder().hint(hint).build();
             let rows = collection.find(filter.clone()).with_options(options);
             let rows = rows.batch_size(batch_size);

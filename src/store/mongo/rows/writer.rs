@@ -10,7 +10,7 @@ use mongodb::{
 
 use super::update;
 use crate::{
-    error::{Error, Result, UNAUTHORIZED},
+    error::{Error, Result},
     model::row::{RowId, RowRef, Sequence, random_lane},
     store::{
         Fetched,
@@ -35,9 +35,6 @@ const DEFAULT_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The server looks for expired transactions every half lifetime, and at least this often.
 const MAX_ABORT_INTERVAL: Duration = Duration::from_secs(60);
-
-/// `Unauthorized`, `CommandNotFound`, `InvalidOptions`, `CommandNotSupported`, `AtlasError`.
-const UNAVAILABLE_CODES: [i32; 5] = [UNAUTHORIZED, 59, 72, 115, 8000];
 
 impl MongoStore {
     /// Increments the counter of `key` in the transaction, and returns the number and the lane.
@@ -132,7 +129,7 @@ impl MongoStore {
                 let seconds = limit.as_i64().or(limit.as_i32().map(i64::from))?;
                 u64::try_from(seconds).ok()
             }),
-            Err(error) if UNAVAILABLE_CODES.iter().any(|&code| error.has_code(code)) => None,
+            Err(error) if error.is_refused() => None,
             Err(error) => return Err(error),
         };
         let lifetime = seconds.map_or(DEFAULT_LIFETIME, Duration::from_secs);

@@ -6,10 +6,7 @@
 use bson::{Document, doc};
 use mongodb::Database;
 
-use crate::{
-    error::{Result, UNAUTHORIZED},
-    store::mongo::connection::request::timed,
-};
+use crate::{error::Result, store::mongo::connection::request::timed};
 
 #[derive(Clone, Copy)]
 pub(crate) enum WriteKind {
@@ -36,7 +33,7 @@ pub(crate) async fn check(database: &Database, collection: &str, write: WriteKin
     let explain = database.run_command(doc! { "explain": command, "verbosity": "queryPlanner" });
     let collection = database.collection::<Document>(collection);
     match timed(&collection, operation, explain).await {
-        Err(error) if error.has_code(UNAUTHORIZED) => Err(error),
+        Err(error) if error.is_unauthorized() => Err(error),
         // For example, the database may not exist yet.
         _ => Ok(()),
     }

@@ -60,7 +60,8 @@ impl CollectionInfo {
     }
 
     pub(super) fn validator(&self) -> Option<&Document> {
-        self.options.get_document("validator").ok()
+        let validator = self.options.get_document("validator").ok();
+        validator.filter(|it| !it.is_empty())
     }
 }
 
@@ -108,9 +109,15 @@ pub(crate) fn outbox_filter() -> Document {
     doc! { "name": { "$regex": OUTBOX_PATTERN }, "type": "collection" }
 }
 
-/// Returns why a collection is not an outbox, if it holds other documents.
+/// Returns why a collection is not an outbox, if it holds other documents or cannot hold rows.
 pub(super) async fn check_foreign(database: &Database, name: &str) -> Result<Option<String>> {
     let collections = list_collections(database, doc! { "name": name }).await?;
+    let has_option = |key| collections.iter().any(|it| it.options.contains_key(key));
+    if has_option("viewOn") || has_option("timeseries") {
+        let reason = "it is a view or a time series, which transactions cannot write to; choose \
+                      another name";
+        return Ok(Some(reason.into()));
+    }
     match sample_contents(database, name).await? {
         SampledContents::Foreign(missing) if !collections.iter().any(is_initialized) => {
             Ok(Some(SampledContents::describe_foreign(&missing)))

@@ -19,7 +19,7 @@ use mongodb::{
 
 use super::ddl::KEYS_INDEX;
 use crate::{
-    error::Result,
+    error::{NAMESPACE_EXISTS, Result},
     store::{
         BATCH_SIZE,
         check::{Drift, DriftKind},
@@ -39,8 +39,6 @@ const OPERATION: &str = "comparing the key counters with the rows";
 /// An outbox without counters is unordered if this many of its newest rows are unnumbered, and so
 /// are all outstanding ones.
 const SAMPLE_SIZE: i64 = 20;
-
-const NAMESPACE_EXISTS: i32 = 48;
 
 const CONCURRENCY: usize = 8;
 

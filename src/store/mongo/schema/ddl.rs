@@ -13,7 +13,7 @@ use crate::{
         row::{MAX_KEY_LEN, MAX_NAME_LEN, NOT_IN_NAME},
         transition::SkipCause,
     },
-    store::{evidence::FINISHED_ELSEWHERE_AT, mongo::codec::REQUIRED_FIELDS},
+    store::{evidence::FINISHED_ELSEWHERE_AT, mongo::codec::REQUIRED_FIELDS, state::LISTS},
 };
 
 /// A MongoDB error code.
@@ -217,7 +217,16 @@ fn is_not_due_early() -> Document {
     doc! { "$cond": [is_scheduled, is_valid, true] }
 }
 
-/// Returns `true` for any version of the outbox validator.
+/// Returns the fields that the relay adds to a row.
+pub(super) fn relay_fields() -> Vec<&'static str> {
+    [
+        &["publishedAt", "routed", FINISHED_ELSEWHERE_AT][..],
+        &LISTS,
+    ]
+    .concat()
+}
+
+/// Returns `true` for a validator that admits only rows, whoever wrote it.
 pub(super) fn is_outbox_validator(validator: &Document) -> bool {
     let schema = validator.get_document("$jsonSchema");
     let required = schema.and_then(|schema| schema.get_array("required"));

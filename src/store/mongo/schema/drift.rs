@@ -8,7 +8,7 @@ use mongodb::{IndexModel, error::Error as DriverError};
 
 use super::{catalog::CollectionInfo, ddl};
 use crate::{
-    error::{NAMESPACE_NOT_FOUND, Result, UNAUTHORIZED, code},
+    error::{NAMESPACE_NOT_FOUND, Result, code, is_refused},
     model::retention::Retention,
     store::{
         check::{Drift, DriftKind},
@@ -23,6 +23,8 @@ pub(crate) enum SchemaDrift {
     Collection,
     #[error("index {0} is missing, so polls may scan the whole collection")]
     Index(String),
+    #[error("index {0} is hidden, so polls may scan the whole collection")]
+    HiddenIndex(String),
     /// Queries hint indexes by name, and a partial index returns only the rows that it covers.
     #[error("index {0} has a different definition, so polls would miss rows")]
     IndexConflict(String),
@@ -38,8 +40,24 @@ pub(crate) enum SchemaDrift {
         expiry.as_secs()
     )]
     ForeignTtl { name: String, expiry: Duration },
-    #[error("the validator is missing or different, so malformed rows may be accepted")]
+    #[error("the validator is missing, so malformed rows may be accepted")]
     Validator,
+    #[error("validation is off or only warns, so malformed rows may be accepted")]
+    ValidationOff,
+    #[error(
+        "the collection has its own validator, which is left unchanged and may accept malformed \
+         rows{}",
+        if *is_tried { "" } else { "; whether it accepts the relay's updates is not known yet" }
+    )]
+    ForeignValidator { is_tried: bool },
+    /// Holds the names of the states.
+    #[error("the validator rejects rows that are {0}, so the relay cannot record its results")]
+    Obstruction(String),
+    #[error(
+        "the collection has a default collation, so ids, keys, sinks and labels that it compares \
+         as equal are taken for the same"
+    )]
+    Collation,
 }
 
 impl SchemaDrift {
@@ -53,7 +71,25 @@ impl SchemaDrift {
             Self::IndexConflict(name) => {
                 format!("run db.{collection}.dropIndex({name:?}), then: {init}")
             }
-            _ => format!("run: {init}"),
+            Self::HiddenIndex(name) => format!("run db.{collection}.unhideIndex({name:?})"),
+            Self::Validator => format!("run, with the collMod privilege: {init}"),
+            Self::ValidationOff => format!(
+                "unless that is intended, run db.runCommand({{ collMod: {collection:?}, \
+                 validationLevel: \"moderate\", validationAction: \"error\" }}), then: {init}"
+            ),
+            Self::ForeignValidator { .. } => format!(
+                "to use ours instead, run db.runCommand({{ collMod: {collection:?}, validator: \
+                 {{}} }}), then: {init}"
+            ),
+            Self::Obstruction(_) => format!(
+                "make it accept published: true and the fields {}; see \
+                 docs/stores/mongodb.md",
+                ddl::relay_fields().join(", ")
+            ),
+            Self::Collation => {
+                "make them differ by more than it ignores, or use an outbox without one".into()
+            }
+            Self::Collection | Self::Index(_) | Self::Retention { .. } => format!("run: {init}"),
         }
     }
 
@@ -61,10 +97,15 @@ impl SchemaDrift {
         Drift {
             kind: match self {
                 Self::Collection => DriftKind::Missing,
-                Self::Index(_) | Self::IndexConflict(_) => DriftKind::Broken,
+                Self::Index(_)
+                | Self::HiddenIndex(_)
+                | Self::IndexConflict(_)
+                | Self::Obstruction(_) => DriftKind::Broken,
                 Self::Retention { .. } => DriftKind::Retention,
-                Self::ForeignTtl { .. } => DriftKind::Unmanaged,
-                Self::Validator => DriftKind::Validator,
+                Self::ForeignTtl { .. } | Self::Collation => DriftKind::Unmanaged,
+                Self::Validator | Self::ValidationOff | Self::ForeignValidator { .. } => {
+                    DriftKind::Validator
+                }
             },
             message: self.to_string(),
             remedy: self.remedy(collection),
@@ -90,7 +131,7 @@ impl MongoStore {
     /// Like [`indexes`](Self::indexes), but returns none if the user may not list them.
     pub(crate) async fn visible_indexes(&self) -> Result<Vec<IndexModel>, DriverError> {
         match self.indexes().await {
-            Err(error) if code(&error) == Some(UNAUTHORIZED) => Ok(Vec::new()),
+            Err(error) if is_refused(&error) => Ok(Vec::new()),
             result => result,
         }
     }
@@ -108,8 +149,9 @@ impl MongoStore {
         let mut drift: Vec<_> = index_drift(&indexes)
             .chain(ttl_drift(&indexes, retention))
             .collect();
-        if collection.validator() != Some(&ddl::validator()) {
-            drift.push(SchemaDrift::Validator);
+        drift.extend(self.validator_drift(&collection).await?);
+        if collection.options.contains_key("collation") {
+            drift.push(SchemaDrift::Collation);
         }
         // Toa owns the schema of its outbox, and drops our indexes. Ordered sinks need none.
         let has_toa_index = indexes.iter().any(|it| name(it) == Some(ddl::TOA_INDEX));
@@ -136,27 +178,38 @@ pub(crate) fn missing_indexes(existing: &[IndexModel]) -> impl Iterator<Item = I
 pub(crate) fn real_name(existing: &[IndexModel], default: &str) -> Option<String> {
     let mut expected = ddl::query_indexes().into_iter();
     let expected = expected.find(|index| name(index) == Some(default))?;
-    name(find_equivalent(existing, &expected)?).map(str::to_owned)
+    let index = find_equivalent(existing, &expected).filter(|it| !is_hidden(it))?;
+    name(index).map(str::to_owned)
 }
 
-/// Reports each query index that is missing, or whose name is taken by a different index.
+/// Reports each query index that is missing or hidden, or whose name is taken by a different index.
 pub(super) fn index_drift(existing: &[IndexModel]) -> impl Iterator<Item = SchemaDrift> {
     ddl::query_indexes()
         .into_iter()
         .filter_map(move |expected| {
             let default = name(&expected)?.to_owned();
             match existing.iter().find(|index| name(index) == Some(&default)) {
-                Some(index) if is_equivalent(index, &expected) => None,
                 // Queries would use it even if there is an equivalent.
-                Some(_) => Some(SchemaDrift::IndexConflict(default)),
-                None if find_equivalent(existing, &expected).is_some() => None,
-                None => Some(SchemaDrift::Index(default)),
+                Some(index) if !is_equivalent(index, &expected) => {
+                    Some(SchemaDrift::IndexConflict(default))
+                }
+                _ => match find_equivalent(existing, &expected) {
+                    Some(index) if is_hidden(index) => {
+                        Some(SchemaDrift::HiddenIndex(name(index)?.to_owned()))
+                    }
+                    Some(_) => None,
+                    None => Some(SchemaDrift::Index(default)),
+                },
             }
         })
 }
 
 fn name(index: &IndexModel) -> Option<&str> {
     index.options.as_ref()?.name.as_deref()
+}
+
+fn is_hidden(index: &IndexModel) -> bool {
+    index.options.as_ref().and_then(|it| it.hidden) == Some(true)
 }
 
 fn find_equivalent<'a>(
@@ -174,7 +227,6 @@ fn is_equivalent(index: &IndexModel, expected: &IndexModel) -> bool {
     index.keys.keys().eq(expected.keys.keys())
         && index.keys.values().all(is_ascending)
         && filter(index) == filter(expected)
-        && options.hidden != Some(true)
         && options.unique != Some(true)
 }
 

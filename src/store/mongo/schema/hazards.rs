@@ -15,8 +15,8 @@ impl MongoStore {
     pub(super) async fn find_hazards(&self) -> Result<Vec<Hazard>> {
         let (rows, name) = (&self.rows(), &*self.collection);
         let collection = self.collection_info();
-        let collection = if_authorized(timed(rows, "listing collections", collection).await)?;
-        let indexes = if_authorized(timed(rows, "listing indexes", self.indexes()).await)?;
+        let collection = unless_refused(timed(rows, "listing collections", collection).await)?;
+        let indexes = unless_refused(timed(rows, "listing indexes", self.indexes()).await)?;
         let mut hazards = Vec::from_iter(collection.and_then(|it| of_options(&it.options, name)));
         hazards.extend(indexes.iter().filter_map(|index| of_index(index, name)));
         Ok(hazards)
@@ -24,9 +24,9 @@ impl MongoStore {
 }
 
 /// A relay does not need these privileges. `check` reports that they are missing.
-fn if_authorized<T: Default>(result: Result<T>) -> Result<T> {
+fn unless_refused<T: Default>(result: Result<T>) -> Result<T> {
     match result {
-        Err(error) if error.is_unauthorized() => Ok(T::default()),
+        Err(error) if error.is_refused() => Ok(T::default()),
         result => result,
     }
 }

@@ -1,15 +1,14 @@
 //! Installs an outbox's indexes and validator. Never runs inside a transaction.
 
-use bson::doc;
 use mongodb::{
     IndexModel,
     error::Error as DriverError,
     options::{CommitQuorum, CreateIndexOptions},
 };
 
-use super::{catalog, ddl::validator, drift, drift::SchemaDrift};
+use super::{catalog, drift, drift::SchemaDrift};
 use crate::{
-    error::{Result, UNAUTHORIZED, code},
+    error::Result,
     store::mongo::{collection::MongoStore, connection::server::Hello},
 };
 
@@ -21,10 +20,17 @@ impl MongoStore {
             let problem = format!("{collection} cannot become an outbox: {reason}");
             return Err(self.unsupported(problem));
         }
-        let to_error = |error| self.error("initializing the outbox collection", error);
         self.check_index_conflicts().await?;
-        self.create_missing_indexes().await.map_err(to_error)?;
-        self.install_validator().await.map_err(to_error)
+        match self.install_validator().await {
+            Err(error) if error.is_refused() => tracing::warn!(
+                outbox = self.namespace(),
+                %error,
+                "continuing without the validator"
+            ),
+            result => result?,
+        }
+        let result = self.create_missing_indexes().await;
+        result.map_err(|error| self.error("initializing the outbox collection", error))
     }
 
     pub(crate) async fn ensure_schema(&self, may_migrate: bool) -> Result<()> {
@@ -35,13 +41,13 @@ impl MongoStore {
         if result.is_err() {
             self.check_index_conflicts().await?;
         }
-        match result {
-            Ok(()) => Ok(()),
-            Err(error) if code(&error) == Some(UNAUTHORIZED) => {
+        let operation = "creating the outbox collection and its indexes";
+        match result.map_err(|error| self.error(operation, error)) {
+            Err(error) if error.is_refused() => {
                 tracing::warn!(
                     outbox = self.namespace(),
                     %error,
-                    "not authorized to create the outbox or update its indexes; \
+                    "cannot create the outbox or update its indexes; \
                      ask an administrator to run `toa-outbox init --database {} {}`, \
                      or set TOA_OUTBOX_AUTO_MIGRATE=0 to skip this step",
                     self.db.name(),
@@ -49,7 +55,7 @@ impl MongoStore {
                 );
                 Ok(())
             }
-            Err(error) => Err(self.error("creating the outbox collection and its indexes", error)),
+            result => result,
         }
     }
 
@@ -92,16 +98,5 @@ impl MongoStore {
         // Creating an index creates its collection.
         let request = collection.create_indexes(missing).with_options(options);
         request.await.map(drop)
-    }
-
-    async fn install_validator(&self) -> Result<(), DriverError> {
-        let command = doc! {
-            "collMod": &*self.collection,
-            "validator": validator(),
-            // Allow updates of existing invalid rows, or one of them would fail a whole batch.
-            "validationLevel": "moderate",
-            "validationAction": "error",
-        };
-        self.database().run_command(command).await.map(|_| ())
     }
 }

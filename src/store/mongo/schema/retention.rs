@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bson::doc;
-use mongodb::error::Error as DriverError;
+use mongodb::{error::Error as DriverError, options::FindOneOptions};
 
 use super::{
     ddl::{INDEX_NOT_FOUND, TTL_INDEX, ttl_index},
@@ -11,9 +11,12 @@ use super::{
     drift::SchemaDrift,
 };
 use crate::{
-    error::{Result, code},
+    error::{Result, code, is_refused},
     model::retention::Retention,
-    store::{FinishedRows, mongo::collection::MongoStore},
+    store::{
+        FinishedRows,
+        mongo::{collection::MongoStore, connection::request::with_hint},
+    },
 };
 
 /// A MongoDB error code.
@@ -33,8 +36,12 @@ impl MongoStore {
         {
             return Ok(FinishedRows::Expiring(retention));
         }
-        let query = collection.find_one(doc! { "published": true });
-        let query = query.projection(doc! { "_id": 1 }).max_time(SCAN_TIMEOUT);
+        let query = with_hint(None, |hint| {
+            let options = FindOneOptions::builder().hint(hint).build();
+            let query = collection.find_one(doc! { "published": true });
+            let query = query.with_options(options).projection(doc! { "_id": 1 });
+            query.max_time(SCAN_TIMEOUT)
+        });
         match query
             .await
             .map_err(|error| self.error("looking for finished rows", error))
@@ -71,15 +78,24 @@ impl MongoStore {
                 (Retention::Forever, Retention::For(expiry)) => {
                     self.create_indexes(vec![ttl_index(expiry)]).await?;
                 }
-                (Retention::For(_), Retention::For(expiry)) => {
-                    let seconds = i64::try_from(expiry.as_secs()).unwrap_or(i64::MAX);
-                    let index = doc! { "name": TTL_INDEX, "expireAfterSeconds": seconds };
-                    let command = doc! { "collMod": &*self.collection, "index": index };
-                    self.database().run_command(command).await?;
-                }
+                (Retention::For(_), Retention::For(expiry)) => self.change_expiry(expiry).await?,
             }
         }
         Ok(())
+    }
+
+    /// The role `readWrite` lacks `collMod`, but can rebuild the index. No row expires meanwhile.
+    async fn change_expiry(&self, expiry: Duration) -> Result<(), DriverError> {
+        let seconds = i64::try_from(expiry.as_secs()).unwrap_or(i64::MAX);
+        let index = doc! { "name": TTL_INDEX, "expireAfterSeconds": seconds };
+        let command = doc! { "collMod": &*self.collection, "index": index };
+        match self.database().run_command(command).await {
+            Err(error) if is_refused(&error) => {
+                self.drop_ttl_index().await?;
+                self.create_indexes(vec![ttl_index(expiry)]).await
+            }
+            result => result.map(drop),
+        }
     }
 
     async fn drop_ttl_index(&self) -> Result<(), DriverError> {

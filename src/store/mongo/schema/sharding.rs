@@ -9,7 +9,7 @@ use bson::{Document, doc};
 use mongodb::Database;
 
 use crate::{
-    error::{Error, Result, UNAUTHORIZED},
+    error::{Error, Result},
     store::mongo::{
         collection::MongoStore,
         connection::{
@@ -34,7 +34,7 @@ async fn shard_key(database: &Database, namespace: &str) -> Result<Option<Docume
     let query = catalog.find_one(doc! { "_id": namespace, "unsplittable": { "$ne": true } });
     match timed(&catalog, "reading the shard key", query).await {
         Ok(entry) => Ok(entry.map(|it| it.get_document("key").cloned().unwrap_or_default())),
-        Err(error) if error.has_code(UNAUTHORIZED) => Err(Error::Unsupported {
+        Err(error) if error.is_unauthorized() => Err(Error::Unsupported {
             database: database.name().to_owned(),
             problem: "shard keys cannot be checked without privilege find on config.collections; \
                       run db.grantRolesToUser(USER, [{ role: \"read\", db: \"config\" }])"
