@@ -16,8 +16,8 @@ use crate::{
 ///
 /// This is idempotent. It stores the outbox's name, retention and format version in `outbox_sinks`.
 /// The role `readWrite` is enough, except that an existing collection gets the validator only with
-/// the `collMod` privilege. A validator or retention that the server refuses is logged as a warning.
-/// A validator that the collection already has is kept.
+/// the `collMod` privilege. A validator or retention that the server refuses is logged as a
+/// warning. A validator that the collection already has is kept.
 ///
 /// `retention` sets how long published rows are kept. `None` keeps the current retention, or uses
 /// one day for a new outbox; if the outbox has published rows but no known retention, they stay.

@@ -67,8 +67,8 @@ fn parse_url(url: &str) -> Result<ConnectionString, ConnectError> {
     }
 }
 
-/// Returns `true` if the OIDC token comes from a metadata service. On Kubernetes it is a file, which
-/// the driver reads in every build.
+/// Returns `true` if the OIDC token comes from a metadata service. On Kubernetes it is a file,
+/// which the driver reads in every build.
 fn needs_metadata(url: &ConnectionString) -> bool {
     let credential = url.credential.as_ref();
     let properties = credential.and_then(|it| it.mechanism_properties.as_ref());
