@@ -45,6 +45,7 @@ fn idle_sink(outbox: &str) -> SinkStatus {
         missed: 0,
         unroutable: [].into(),
         unconfirmed: 0,
+        toa: Default::default(),
     }
 }
 

@@ -16,11 +16,11 @@ mod addressing;
 pub(super) mod config;
 mod connection;
 mod connector;
-mod envelope;
 mod exchange;
 mod isolation;
 #[cfg(feature = "cli")]
 mod probe;
+mod properties;
 mod publish;
 mod session;
 mod tls;

@@ -25,8 +25,8 @@ use tokio::time::timeout;
 use super::{
     Shared,
     addressing::Addressing,
-    envelope::Envelope,
     exchange::{create, creation_hint, creation_type, find, is_exchange_error},
+    properties::PublishArgs,
     session::Session,
 };
 use crate::{
@@ -169,7 +169,7 @@ impl Shared {
         batch: &[Message],
     ) -> Result<Vec<Outcome>, PublishError> {
         let first = batch[0].destination();
-        let exchanges = batch.iter().map(|it| Envelope::exchange(addressing, it));
+        let exchanges = batch.iter().map(|it| PublishArgs::exchange(addressing, it));
         let exchanges: Vec<ShortString> = match exchanges.collect() {
             Ok(exchanges) => exchanges,
             Err(reason) if batch.iter().all(|it| it.destination() == first) => {
@@ -178,11 +178,11 @@ impl Shared {
             Err(reason) => return Err(PublishError::Invalid(reason)),
         };
         let frame_max = session.frame_max();
-        let envelopes = batch
+        let args = batch
             .iter()
-            .map(|it| Envelope::new(addressing, it, frame_max));
-        let envelopes: Vec<Envelope> = match envelopes.collect() {
-            Ok(envelopes) => envelopes,
+            .map(|it| PublishArgs::new(addressing, it, frame_max));
+        let args: Vec<PublishArgs> = match args.collect() {
+            Ok(args) => args,
             Err(outcome) if batch.len() == 1 => return Ok(vec![outcome]),
             Err(outcome) => {
                 return Err(PublishError::Invalid(outcome.error().unwrap_or("").into()));
@@ -210,8 +210,8 @@ impl Shared {
 
         let sent_at = Instant::now();
         let mut publishes = Vec::with_capacity(batch.len());
-        for (index, ((message, exchange), Envelope { key, properties })) in
-            batch.iter().zip(exchanges).zip(envelopes).enumerate()
+        for (index, ((message, exchange), PublishArgs { key, properties })) in
+            batch.iter().zip(exchanges).zip(args).enumerate()
         {
             if !message.deadline.is_valid() {
                 continue;

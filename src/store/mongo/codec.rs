@@ -7,7 +7,6 @@ use bson::{
     spec::BinarySubtype,
 };
 
-use super::rows::toa;
 pub(crate) use crate::store::state::get_i64;
 use crate::{
     error::Result,
@@ -25,13 +24,30 @@ use crate::{
     },
 };
 
+/// The array in which Toa lists the destinations that still need a row.
+pub(super) const OUTSTANDING: &str = "outstanding";
+
+/// Toa's destination for the events of a component.
+pub(super) const EVENTS: &str = "events";
+
+/// Returns `true` if [Toa manages](super::rows::toa) the row.
+pub(crate) fn is_toa_managed(raw: &RawDocument, takes_over: bool) -> bool {
+    raw.get_array(OUTSTANDING).is_ok_and(|destinations| {
+        let mut destinations = destinations.into_iter().peekable();
+        let is_ours = takes_over
+            && destinations.peek().is_some()
+            && destinations.all(|it| matches!(it, Ok(RawBsonRef::String(EVENTS))));
+        !is_ours
+    })
+}
+
 pub(crate) fn read_evidence(raw: &RawDocument) -> Evidence {
     let published_at = raw.get_datetime("publishedAt").ok().map(Date::from);
     let time = published_at.or(get_i64(raw, "pending").map(Date));
     let is_published = raw.get_bool("published").unwrap_or(false);
     let mut evidence = Evidence::parse(raw, is_published, time);
     // A takeover leaves the rows that Toa has finished to Toa.
-    evidence.is_toa_managed = toa::is_managed(raw, false);
+    evidence.is_toa_managed = is_toa_managed(raw, false);
     evidence
 }
 
@@ -77,7 +93,7 @@ pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
 
 /// Decodes a row, and verifies its digest if it has one.
 pub(crate) fn decode(raw: &RawDocument, options: StoreOptions) -> Fetched {
-    let is_toa_managed = toa::is_managed(raw, options.takes_over);
+    let is_toa_managed = is_toa_managed(raw, options.takes_over);
     let malformed = |defect, problem: &str| {
         Box::new(Malformed {
             id: display_field(raw, "_id").unwrap_or_else(|| "without _id".into()),

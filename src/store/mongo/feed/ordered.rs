@@ -36,10 +36,7 @@ use crate::{
             codec,
             codec::ref_projection,
             connection::request::{fetch_all, start_transaction, timed},
-            rows::{
-                toa,
-                update::{RowUpdate, is_one_of},
-            },
+            rows::update::{RowUpdate, is_one_of},
         },
         state,
     },
@@ -256,7 +253,7 @@ impl Feed<'_> {
             row,
             read_at: is_checked.then_some(pointer.read_at),
             is_deleted_toa_row: stored.is_none()
-                && inserted.is_some_and(|raw| toa::is_managed(raw, false)),
+                && inserted.is_some_and(|raw| codec::is_toa_managed(raw, false)),
             token: pointer.token,
             passed_rows: reached.map(|(rows, _)| rows).unwrap_or_default(),
         })

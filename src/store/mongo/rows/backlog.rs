@@ -52,9 +52,16 @@ const SAMPLE_SIZE: u64 = 1000;
 impl RowFilter<'_> {
     /// Ignores the schedule, so it does not tell `New` from `Scheduled`.
     pub(crate) fn filter(self) -> Document {
+        // Matches every lane. Without it, the server derives no bounds for `pending`, and cannot
+        // fall back on Toa's index.
+        let lane = doc! { "$gte": Bson::MinKey };
         match self {
-            Self::New | Self::Scheduled => doc! { "published": false, "deliveries": null },
-            Self::Partial => doc! { "published": false, "deliveries": { "$exists": true } },
+            Self::New | Self::Scheduled => {
+                doc! { "published": false, "deliveries": null, "lane": lane }
+            }
+            Self::Partial => {
+                doc! { "published": false, "deliveries": { "$exists": true }, "lane": lane }
+            }
             Self::OutstandingFor(sink) => {
                 doc! { "published": false, "deliveries": { "$elemMatch": { "sink": sink } } }
             }
@@ -293,8 +300,6 @@ impl MongoStore {
         let now = now.map_or_else(|_| now_millis(), |now| now.timestamp_millis());
         let after_horizon = doc! { "$gt": now.saturating_add(millis(self.horizon())) };
         let after_now = doc! { "$gt": DateTime::from_millis(now) };
-        // Matches every lane. Without it, the server derives no bounds for `pending`.
-        filter.insert("lane", doc! { "$gte": Bson::MinKey });
         filter.extend(match kind {
             RowFilter::Scheduled => doc! {
                 "pending": { "$gt": now },

@@ -7,7 +7,7 @@
 //! In an outbox that was [taken over](crate::store::StoreOptions::takes_over), a row that waits for
 //! nothing but Toa's events is ours, and our first update removes its array.
 
-use bson::{Bson, Document, RawBsonRef, RawDocument, doc};
+use bson::{Bson, Document, RawDocument, doc};
 use mongodb::options::{AggregateOptions, UpdateModifications};
 
 use super::update::RowUpdate;
@@ -16,6 +16,7 @@ use crate::{
     store::{
         backlog::ToaOutbox,
         mongo::{
+            codec::{self, EVENTS, OUTSTANDING},
             collection::MongoStore,
             connection::request::{fetch_all, timed},
             schema::{ddl, drift},
@@ -23,28 +24,12 @@ use crate::{
     },
 };
 
-const OUTSTANDING: &str = "outstanding";
-
-/// Toa's destination for the events of a component.
-const EVENTS: &str = "events";
-
-/// Returns `true` if Toa manages the row.
-pub(crate) fn is_managed(raw: &RawDocument, takes_over: bool) -> bool {
-    raw.get_array(OUTSTANDING).is_ok_and(|destinations| {
-        let mut destinations = destinations.into_iter().peekable();
-        let is_ours = takes_over
-            && destinations.peek().is_some()
-            && destinations.all(|it| matches!(it, Ok(RawBsonRef::String(EVENTS))));
-        !is_ours
-    })
-}
-
 /// Matches the rows that Toa wrote, unless we have updated them.
 pub(crate) fn is_written_by_toa() -> Document {
     doc! { OUTSTANDING: { "$type": "array" } }
 }
 
-/// Returns the fields that [`is_managed`] needs.
+/// Returns the fields that [`codec::is_toa_managed`] needs.
 pub(crate) fn projection() -> Document {
     doc! { OUTSTANDING: 1 }
 }
@@ -76,7 +61,7 @@ fn exclude_managed(mut filter: Document, takes_over: bool) -> Document {
 
 impl MongoStore {
     pub(crate) fn is_toa_managed(&self, raw: &RawDocument) -> bool {
-        is_managed(raw, self.options.takes_over)
+        codec::is_toa_managed(raw, self.options.takes_over)
     }
 
     /// Restricts a filter to the rows that we may modify.

@@ -216,7 +216,7 @@ fn parse(raw: &RawDocument) -> RowState {
         },
         pending: codec::get_i64(raw, "pending"),
         not_before: date("notBefore"),
-        is_toa_managed: crate::store::mongo::rows::toa::is_managed(raw, false),
+        is_toa_managed: codec::is_toa_managed(raw, false),
         has_malformed_dead: raw.get_bool("dead").is_ok(),
         is_published: raw.get_bool("published").unwrap(),
         deliveries: match parse_remaining(raw).unwrap() {

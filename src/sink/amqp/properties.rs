@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// What is published with the body of a message.
-pub(super) struct Envelope {
+pub(super) struct PublishArgs {
     pub(super) key: ShortString,
     pub(super) properties: BasicProperties,
 }
@@ -33,7 +33,7 @@ const MAX_STREAM_FILTER_BYTES: usize = 4096;
 /// Frame bytes reserved for properties other than headers: five short strings and a few numbers.
 const FRAME_OVERHEAD: usize = 2048;
 
-impl Envelope {
+impl PublishArgs {
     /// The error is the outcome of a message that cannot be sent.
     pub(super) fn new(
         addressing: &Addressing,
@@ -43,16 +43,14 @@ impl Envelope {
         let failed = |reason| Outcome::unrenderable(&message.row, reason);
         let priority = addressing.priority(message).map_err(failed)?;
         let expiration = addressing.expiration(message).map_err(failed)?;
-        let mut envelope = Self::encode(addressing, message, frame_max).map_err(Outcome::Reject)?;
+        let mut args = Self::encode(addressing, message, frame_max).map_err(Outcome::Reject)?;
         if let Some(priority) = priority {
-            envelope.properties = envelope.properties.with_priority(priority);
+            args.properties = args.properties.with_priority(priority);
         }
         if let Some(millis) = expiration {
-            envelope.properties = envelope
-                .properties
-                .with_expiration(millis.to_string().into());
+            args.properties = args.properties.with_expiration(millis.to_string().into());
         }
-        Ok(envelope)
+        Ok(args)
     }
 
     /// Fails if the name exceeds 255 bytes.
