@@ -135,7 +135,7 @@ impl Inspection {
             outbox: outbox.name().to_owned(),
             wording: database.capabilities().wording,
             ordered_across_shards: None,
-            toa_conflicts: Vec::new(),
+            toa_conflicts: None,
             drift: Vec::new(),
             is_at_risk: observed.any(|it| it.name == outbox.name() && !it.hazards.is_empty()),
             writers: None,
@@ -155,7 +155,7 @@ impl Inspection {
                     .iter()
                     .filter(|it| !it.options.order.has_cursor());
                 let sinks = sinks.filter(|it| !outbox.routes.ids_for_sink(&it.name).is_empty());
-                probe.toa_conflicts = sinks.map(|it| it.name.clone()).collect();
+                probe.toa_conflicts = Some(sinks.map(|it| it.name.clone()).collect());
             }
             let stored = outbox.retention(&self.registry).await;
             let expected = stored.map(|stored| config.settings.retention.unwrap_or(stored));

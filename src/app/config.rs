@@ -145,7 +145,7 @@ impl Config {
     /// receivers, unless its `TOA_EVENTS_*` variable says that nothing consumes it.
     pub(crate) fn check_takeovers(&self) -> Result<()> {
         let sinks = self.sinks.iter();
-        let sinks = sinks.filter(|sink| sink.target.format().envelope.is_toa(true));
+        let sinks = sinks.filter(|sink| sink.target.format().reaches_toa());
         let sinks = Vec::from_iter(sinks.map(|sink| (&*sink.name, &sink.selector)));
         for component in self.components.iter().filter(|it| it.was_taken_over) {
             let sent = build_routes(component, &[], sinks.iter().copied())?.list;
@@ -156,7 +156,8 @@ impl Config {
             if !unsent.is_empty() {
                 let problem = format!(
                     "Toa's receivers would lose the events {unsent:?}; set `amqp`, or select them \
-                     in the `events` of a RabbitMQ sink that has Toa's envelope"
+                     in the `events` of a RabbitMQ sink that has Toa's envelope and the \
+                     default `exchange`"
                 );
                 let component = component.id();
                 return Err(Error::Component { component, problem });

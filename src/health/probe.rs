@@ -76,8 +76,8 @@ pub(crate) struct OutboxProbe {
     pub(crate) wording: Wording,
     /// A sink with commit or audit order, if the database is a sharded cluster.
     pub(crate) ordered_across_shards: Option<String>,
-    /// The configured sinks that have no cursor, if Toa manages the outbox.
-    pub(crate) toa_conflicts: Vec<String>,
+    /// The configured sinks that have no cursor, or `None` unless Toa manages the outbox.
+    pub(crate) toa_conflicts: Option<Vec<String>>,
     pub(crate) drift: Vec<Drift>,
     /// Whether the outbox has a hazard, which its own rules report.
     pub(crate) is_at_risk: bool,
@@ -255,7 +255,7 @@ fn assess_broker(sink: &str, nodes: &[NodeStatus], report: &mut Report) {
 impl OutboxProbe {
     fn assess(&self, report: &mut Report) {
         let (name, outbox) = (&self.name, &self.outbox);
-        let conflicts = self.toa_conflicts.iter();
+        let conflicts = self.toa_conflicts.iter().flatten();
         let mut issues = Vec::from_iter(conflicts.map(|sink| toa_conflict(sink, outbox)));
         if let Some(sink) = &self.ordered_across_shards {
             issues.push(warning(
@@ -318,7 +318,11 @@ impl OutboxProbe {
         }
         issues.extend(self.error.iter().map(|cause| unobservable(name, cause)));
         if issues.is_empty() && !self.is_at_risk {
-            report.pass(name, self.wording.valid_outbox);
+            let verdict = match self.toa_conflicts {
+                Some(_) => "Toa manages its rows and indexes",
+                None => self.wording.valid_outbox,
+            };
+            report.pass(name, verdict);
         }
         for issue in issues {
             report.add_in(outbox, issue);

@@ -218,11 +218,13 @@ impl SinkStatus {
         };
         if !self.is_served {
             let count = at_least(self.outstanding, self.outstanding_more);
+            let outcome = match self.toa {
+                ToaRows::Expiring(_) => "will expire with Toa's retention".to_owned(),
+                _ => format!("will be dead-lettered in {remaining}"),
+            };
             return self.issue(
                 IssueKind::Unserved,
-                format!(
-                    "no instance serves this sink; {count} outstanding rows will be dead-lettered in {remaining}"
-                ),
+                format!("no instance serves this sink; {count} outstanding rows {outcome}"),
                 format!(
                     "start a relay that serves this sink or, to cancel those deliveries, run `{remove} --yes`{alternative}"
                 ),
@@ -332,7 +334,8 @@ fn of_sink(sink: &str, kind: IssueKind, cause: String, remedy: impl Into<String>
 /// Creates the error of a sink without a cursor in an outbox that Toa manages.
 pub(super) fn toa_conflict(sink: &str, outbox: &str) -> Issue {
     let cause = "Toa manages rows of this outbox, and they are not delivered to this sink";
-    let remedy = "to run beside Toa, use a sink with `order = \"commit\"`; to take over, set \
+    let remedy = "to run beside Toa, replace it with a sink that has `order = \"commit\"` and \
+                  another destination than Toa's exchanges; to take over, set \
                   `toa_events`, and leave no row that waits for another destination of Toa; see \
                   docs/reference/toa.md";
     Issue {

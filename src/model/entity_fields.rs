@@ -2,10 +2,17 @@
 
 use std::{borrow::Cow, fmt};
 
-use bson::Document;
+use bson::{Document, RawDocument};
 
 /// MongoDB's primary key.
 const PRIMARY_KEY: &str = "_id";
+
+/// The names that the Toa framework uses.
+pub(crate) static TOA_FIELDS: EntityFields = EntityFields {
+    id: Cow::Borrowed("id"),
+    version: Cow::Borrowed("VERSION"),
+    deleted: Cow::Borrowed("DELETED"),
+};
 
 /// The names of an entity's identity, version and deletion fields.
 ///
@@ -17,6 +24,9 @@ const PRIMARY_KEY: &str = "_id";
 ///
 /// The entity helpers store and look up entities by `_id`, whatever the identity field is. If an
 /// entity lacks that field, their events carry its `_id` under that name instead.
+///
+/// With the defaults, an entity that has `VERSION` and no `_id` is taken for one of the Toa
+/// framework, and its events are read with `id`, `VERSION` and `DELETED`.
 ///
 /// ```
 /// use toa_outbox::{Component, EntityFields};
@@ -66,9 +76,15 @@ impl EntityFields {
         }
     }
 
-    /// Returns the names that Toa uses.
-    pub(crate) fn toa() -> Self {
-        Self::new("id", "VERSION", "DELETED")
+    /// Returns the names that apply to `entity`. Unless others were set, those are Toa's for an
+    /// entity in Toa's shape, whether or not Toa still manages its row.
+    pub(crate) fn of(&self, entity: &RawDocument) -> &Self {
+        let has = |field: &str| matches!(entity.get(field), Ok(Some(_)));
+        if !has(PRIMARY_KEY) && has(&TOA_FIELDS.version) && *self == Self::default() {
+            &TOA_FIELDS
+        } else {
+            self
+        }
     }
 
     /// Parses the [`Display`](fmt::Display) format. Returns `None` if the names are invalid.

@@ -185,7 +185,7 @@ impl RawEvent {
     /// Returns the identity of the changed entity or the key of a named event, or null.
     pub(crate) fn entity_id(&self, names: &EntityFields) -> Bson {
         let id = match self.change_field("state") {
-            Some(state) => get(state, &names.id),
+            Some(state) => get(state, &names.of(state).id),
             None => self.key(),
         };
         // The conversion cannot fail, because the event was validated.
@@ -257,7 +257,9 @@ impl RawEvent {
     /// Returns `true` if the new state has a deletion field that is not null or `false`.
     pub(crate) fn is_deleted(&self, names: &EntityFields) -> bool {
         let state = self.change_field("state");
-        let flag = state.map_or(RawBsonRef::Null, |state| get(state, &names.deleted));
+        let flag = state.map_or(RawBsonRef::Null, |state| {
+            get(state, &names.of(state).deleted)
+        });
         !matches!(flag, RawBsonRef::Null | RawBsonRef::Boolean(false))
     }
 

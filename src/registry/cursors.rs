@@ -228,6 +228,24 @@ impl SinkCursor {
         Ok(true)
     }
 
+    /// Moves a cursor back to the first row that it passed as Toa's, and that was taken over since.
+    ///
+    /// Such a row is outstanding again, because it records no delivery. A pump would repeat it out
+    /// of order, and leave the sink with a stale state.
+    pub(crate) async fn rewind(&self, cursor: &mut Cursor, routes: &[RouteId]) -> Result<()> {
+        if let (Some(log), Some(last)) = (self.log(), &cursor.toa_row)
+            && let Some(first) = log.first_queued(&*self.store, &self.sink, routes).await?
+            && matches!(first, RowId::Text(_))
+            && first <= *last
+        {
+            if cursor.phase == Phase::Stream {
+                (cursor.phase, cursor.max_id) = (Phase::Backlog, Some(id::to_bson(last)));
+            }
+            cursor.row = Some(id::to_bson(&first));
+        }
+        Ok(())
+    }
+
     /// Resets and saves a cursor whose feed has lost its history, so that it delivers what is
     /// outstanding on `routes` in id order, and then streams from now. If that breaks the order,
     /// also records the `reason`, and pauses a sink that `pauses_on_loss`.
@@ -251,10 +269,17 @@ impl SinkCursor {
         if !self.write(cursor).await? {
             return Ok(None);
         }
+        let toa_row = cursor.toa_row.take();
+        if let Some(row) = toa_row.clone().map(RowRef::any)
+            && self.rows.find_existing(&[row]).await?.is_empty()
+        {
+            // Later rows may have expired too, and nothing is left to count them by.
+            cursor.record_deleted(0);
+        }
         // Toa's rows do not record who has had them, so all that remain are delivered again.
-        let has_backlog = cursor.toa_row.take().is_some()
+        let has_backlog = toa_row.is_some()
             || self.store.toa_outbox().await?.is_some()
-            || log.has_queued(outbox, &self.sink, routes).await?;
+            || (log.first_queued(&*self.store, &self.sink, routes).await?).is_some();
         (cursor.phase, cursor.max_id) = if needs_snapshot {
             (Phase::Snapshot, None)
         } else if has_backlog {
@@ -386,7 +411,8 @@ impl Cursor {
         }
     }
 
-    /// Adds `rows` of Toa that were deleted before the sink had them, for the next save.
+    /// Adds `rows` of Toa that were deleted before the sink had them, for the next save. Zero
+    /// stands for an unknown number.
     pub(crate) fn record_deleted(&mut self, rows: i64) {
         let now = Date::now();
         let earlier = self.deleted.as_ref().and_then(|it| parse_deleted(it, now));
@@ -469,8 +495,11 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
     });
     let deleted = document.get_document("deleted").ok().and_then(|deleted| {
         let (rows, at) = parse_deleted(deleted, get_date(document, "now")?)?;
-        let reason =
-            format!("{rows} rows of Toa were deleted from {outbox} before they were delivered");
+        let rows = match rows {
+            0 => "rows of Toa may have been".to_owned(),
+            rows => format!("{rows} rows of Toa were"),
+        };
+        let reason = format!("{rows} deleted from {outbox} before they were delivered");
         Some(issue(IssueScope::Deleted, reason, Some(at)))
     });
     Some(blocked.into_iter().chain(lost).chain(deleted).collect())

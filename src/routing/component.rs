@@ -4,7 +4,11 @@ use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use crate::{
     error::{Error, Result},
-    model::{entity_fields::EntityFields, route::NAMED_PREFIX, row::event_name_error},
+    model::{
+        entity_fields::{EntityFields, TOA_FIELDS},
+        route::NAMED_PREFIX,
+        row::event_name_error,
+    },
     routing::{
         label::{
             Label,
@@ -138,7 +142,7 @@ impl Component {
         labels.retain(|label| custom.iter().all(|it| it.name() != label.name()));
         labels.extend(custom);
         self.was_taken_over = true;
-        self.entity_fields(EntityFields::toa()).labels(labels)
+        self.entity_fields(TOA_FIELDS.clone()).labels(labels)
     }
 
     /// Numbers the events of each key in commit order, which sinks with

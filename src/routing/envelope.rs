@@ -29,16 +29,15 @@ pub enum Envelope {
     ///
     /// Rendering fails for a binary payload, and for an [`Encoding`](crate::Encoding) that is not JSON.
     Toa,
-    /// [`Toa`](Self::Toa) for a component that was
-    /// [taken over from Toa](crate::Component::take_over_from_toa), and [`None`](Self::None) for
-    /// any other.
+    /// [`Toa`](Self::Toa) for a row that Toa manages, and for a component that was
+    /// [taken over from Toa](crate::Component::take_over_from_toa). Otherwise [`None`](Self::None).
     Auto,
 }
 
 impl Envelope {
-    /// Returns `true` if a component that `was_taken_over`, or another one, gets Toa's envelope.
-    pub(crate) fn is_toa(self, was_taken_over: bool) -> bool {
-        self == Self::Toa || self == Self::Auto && was_taken_over
+    /// Returns `true` if an event gets Toa's envelope, given whether it `is_from_toa`.
+    pub(crate) fn is_toa(self, is_from_toa: bool) -> bool {
+        self == Self::Toa || self == Self::Auto && is_from_toa
     }
 }
 

@@ -71,6 +71,12 @@ impl Format {
         self
     }
 
+    /// Returns `true` if Toa's receivers get the events of a component that was taken over.
+    pub(crate) fn reaches_toa(&self) -> bool {
+        let destination = self.destination.as_ref().map(Template::outline);
+        self.envelope.is_toa(true) && destination.is_some_and(|it| it == EVENT_NAME)
+    }
+
     pub(super) fn address(&self, message: &Message) -> Result<Address, BoxError> {
         let mut address = Address::default();
         if let Some(template) = &self.destination {

@@ -290,15 +290,6 @@ impl MessageType {
         }
     }
 
-    /// Returns the type for a row of Toa, whose entity fields are Toa's unless others are set.
-    pub(super) fn for_toa_row(&self) -> Self {
-        let mut message_type = self.clone();
-        if self.entity_fields == EntityFields::default() {
-            message_type.entity_fields = EntityFields::toa();
-        }
-        message_type
-    }
-
     pub(crate) fn namespace(&self) -> &str {
         &self.component[..self.namespace_len]
     }

@@ -108,12 +108,10 @@ impl Route {
     }
 
     pub(crate) fn matches(&self, event: &RawEvent) -> Result<bool, BoxError> {
-        self.matches_with(event, &self.message_type.entity_fields)
-    }
-
-    fn matches_with(&self, event: &RawEvent, fields: &EntityFields) -> Result<bool, BoxError> {
         match (event.kind(), &self.label) {
-            (EventKind::Change, Some(label)) => label.matches(event, fields),
+            (EventKind::Change, Some(label)) => {
+                label.matches(event, &self.message_type.entity_fields)
+            }
             _ => Ok(self.event_name(event).is_some()),
         }
     }
@@ -136,14 +134,11 @@ impl Route {
         attempt: Attempt,
         deadline: &LeaseDeadline,
     ) -> Result<Rendering, BoxError> {
-        let for_toa = row.is_toa_managed.then(|| self.message_type.for_toa_row());
-        let for_toa = for_toa.map(Arc::new);
-        let message_type = for_toa.as_ref().unwrap_or(&self.message_type);
-        let fields = &message_type.entity_fields;
-        if !self.matches_with(&row.event, fields)? {
+        if !self.matches(&row.event)? {
             return Ok(Rendering::Unmatched);
         }
         let (full_event, encoding) = (renderer.full_event, renderer.format.encoding);
+        let fields = &self.message_type.entity_fields;
         let payload = match (row.event.kind(), &self.label) {
             (EventKind::Change, Some(label)) if !full_event => {
                 label.render_payload(&row.event, fields)?
@@ -165,10 +160,13 @@ impl Route {
             body,
             is_full_event: full_event,
             encoding,
-            has_toa_envelope: renderer.format.envelope.is_toa(message_type.was_taken_over),
+            has_toa_envelope: renderer
+                .format
+                .envelope
+                .is_toa(row.is_toa_managed || self.message_type.was_taken_over),
             message_type: match row.event.name() {
-                None => message_type.clone(),
-                Some(name) => Arc::new(message_type.with_label(name)),
+                None => self.message_type.clone(),
+                Some(name) => Arc::new(self.message_type.with_label(name)),
             },
             address: Address::default(),
             partition: None,

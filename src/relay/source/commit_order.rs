@@ -232,6 +232,8 @@ impl Owner<'_> {
                 cursor = self.take_over().await?;
             }
             self.wait_for_operator(&cursor).await?;
+            let routes = self.stream.routes().ids(self.stream.sink.routes);
+            self.stream.cursors.rewind(&mut cursor, &routes).await?;
             match DeliveryLoop::new(self, &mut cursor, log_throttle)
                 .run()
                 .await

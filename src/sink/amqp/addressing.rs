@@ -167,6 +167,9 @@ impl Addressing {
         }
         if message.has_toa_envelope {
             headers.insert(TOA_HEADER, "0");
+        } else {
+            // An event may carry the headers of the message that caused it.
+            headers.remove(TOA_HEADER);
         }
         Ok(headers)
     }
@@ -225,7 +228,7 @@ mod tests {
 
     #[test]
     fn only_the_row_sets_ordering_headers() {
-        let forged = doc! { "toa-key": "forged", "toa-seq": 99 };
+        let forged = doc! { "toa-key": "forged", "toa-seq": 99, "toa.io/amqp": "0" };
         assert_eq!(headers(message("a", "{}"), false, forged.clone()), doc! {});
         let expected = doc! { "toa-key": "order 7", "toa-seq": 3_i64 };
         assert_eq!(

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use super::addressing::QUEUE_PREFIX;
 use crate::{
     model::sink::{HealthIssue, IssueScope},
     sink::Outcome,
@@ -35,8 +36,14 @@ impl Unrouted {
             let (reason, until) = if is_selective {
                 let reason = "it has no queue for some routing keys or headers";
                 (reason, now + MIN_REPORT_TIME)
-            } else {
+            } else if exchange.starts_with(QUEUE_PREFIX) {
                 ("it has no queue", now)
+            } else {
+                // An existing exchange need not be the fanout that the sink assumes.
+                (
+                    "it has no queue (or only some that need a `routing_key`)",
+                    now,
+                )
             };
             let previous = state.issues.insert(exchange.to_owned(), (reason, until));
             if previous.is_none() {

@@ -9,8 +9,12 @@ use futures::stream::BoxStream;
 use super::change_stream::ChangeSource;
 use crate::{
     error::{Error, Result},
-    model::{route::RouteId, row::RowRef, transition::Transition},
-    store::{Fetched, StoredId},
+    model::{
+        route::RouteId,
+        row::{RowId, RowRef},
+        transition::Transition,
+    },
+    store::{Fetched, Store, StoredId},
 };
 
 pub(crate) const SAVE_OPERATION: &str = "saving the cursor of an ordered sink";
@@ -57,8 +61,14 @@ pub(crate) trait CommitLog: ChangeSource {
     /// Returns the highest durable id in `outbox`.
     async fn max_id(&self, outbox: &str) -> Result<Option<Bson>>;
 
-    /// Returns `true` if `outbox` has a row that is [queued](Unsent::Queued) on `routes` of `sink`.
-    async fn has_queued(&self, outbox: &str, sink: &str, routes: &[RouteId]) -> Result<bool>;
+    /// Returns the id of a row that is [queued](Unsent::Queued) on `routes` of `sink`, if there is
+    /// one. That is the lowest of the string ids, which Toa uses, if there are any.
+    async fn first_queued(
+        &self,
+        outbox: &dyn Store,
+        sink: &str,
+        routes: &[RouteId],
+    ) -> Result<Option<RowId>>;
 
     /// Durably increments the `epoch` of a cursor without reading it first. Returns the new
     /// document, or `None` if it is missing.

@@ -160,6 +160,19 @@ async fn malformed_row_blocks_until_it_is_given_up() {
     fixture.wait_received("hook", &ids).await;
 }
 
+/// As after a takeover by another relay, or after an operator has given up on it for another sink.
+#[store_test(mongodb)]
+async fn row_that_toa_no_longer_manages_keeps_its_entity_fields() {
+    let fixture = toa_fixture().await.with_sink("hook", COMMIT);
+    let mut deletion = lifetime("pot").remove(2);
+    deletion.remove("outstanding");
+    let ids = fixture.insert_all(vec![deletion]).await;
+    let _sidecar = fixture.start();
+    fixture.wait_received("hook", &ids).await;
+    let message = fixture.messages("hook").remove(0);
+    assert_eq!([&message["label"], &message["entity"]], ["deleted", "pot"]);
+}
+
 #[store_test(mongodb)]
 async fn lag_near_the_retention_and_expired_rows_are_errors() {
     let fixture = toa_fixture().await.with_sink("hook", COMMIT);
@@ -214,6 +227,36 @@ async fn published_rows_are_delivered_after_lost_history() {
     let _sidecar = fixture.start();
     fixture.wait_received("hook", &missed).await;
     wait_issue(&fixture, "hook", "order_lost", "").await;
+    fixture.run("check").await;
+}
+
+#[store_test(mongodb)]
+async fn rows_that_expire_with_the_history_are_an_error() {
+    let fixture = toa_fixture().await.with_sink("hook", COMMIT);
+    let sidecar = fixture.start().ready().await;
+    let first = create(&fixture, &["first"]).await;
+    fixture.wait_received("hook", &first).await;
+    wait_idle(&fixture, "hook").await;
+    sidecar.stop().await;
+
+    create(&fixture, &["expired"]).await;
+    fixture.collection().delete_many(doc! {}).await.unwrap();
+    state::invalidate_cursor(&fixture.collection(), "hook").await;
+    let _sidecar = fixture.start();
+    wait_issue(&fixture, "hook", "rows_at_risk", "may have been deleted").await;
+}
+
+#[store_test(mongodb)]
+async fn relay_adds_no_index_and_no_expiry() {
+    let fixture = Fixture::empty().await.sibling("tea_pots_outbox");
+    let fixture = fixture.with("RETENTION", "5s").with_sink("hook", COMMIT);
+    let ids = create(&fixture, &["pot"]).await;
+    let sidecar = fixture.start();
+    fixture.wait_received("hook", &ids).await;
+    wait_idle(&fixture, "hook").await;
+    let indexes = fixture.collection().list_index_names().await.unwrap();
+    assert_eq!(indexes, ["_id_"]);
+    assert_eq!(sidecar.logs("toa-outbox init"), [""; 0]);
 }
 
 #[store_test(mongodb)]
@@ -235,6 +278,8 @@ async fn unbound_queue_blocks_an_ordered_rabbitmq_sink() {
     wait_issue(&fixture, "amqp", "sink_failing", "no longer bound").await;
     let messages = Comq::bind(&fixture, &["created"], 1).await.receive().await;
     assert_eq!(messages[0]["id"], ids[0]);
+    // Toa's receivers can tell that this is a duplicate.
+    assert_eq!(messages[0]["body"]["id"], messages[0]["toaId"]);
 }
 
 #[store_test(mongodb)]

@@ -54,6 +54,7 @@ async fn polling_survives_loss_of_own_indexes() {
 #[store_test(mongodb)]
 async fn toa_indexes_survive_every_retention_setting() {
     let fixture = toa_fixture().await;
+    write_created(&fixture, 1).await;
     let before = indexes(&fixture).await;
     for retention in [None, Some("3600"), Some("60"), Some("forever")] {
         let mut fixture = fixture.clone();

@@ -92,6 +92,7 @@ async fn incomplete_list_is_refused_before_any_row_is_finished() {
             r#"lose the events ["boiled"]"#,
         ),
         (sink("envelope = 'none'"), "would lose the events"),
+        (sink("exchange = 'audit.{label}'"), "would lose the events"),
     ] {
         let mut fixture = fixture.clone();
         fixture.config = config;
@@ -119,8 +120,9 @@ async fn forgotten_event_can_be_replayed() {
     sidecar.stop().await;
 
     let _sidecar = fixture.start().ready().await;
+    let replay = "replay --sink amqp --event boiled --state skipped --limit 0 --reason";
     fixture
-        .run("replay --sink amqp --event boiled --state skipped --limit 0")
+        .run(&Vec::from_iter(replay.split(' ').chain(["before start"])))
         .await;
     boiled.wait_for(1, TIMEOUT).await;
 }
@@ -146,14 +148,25 @@ async fn rows_for_other_destinations_stay_with_toa() {
     let issue = wait_issue(&fixture, "amqp", "toa_managed", "Toa manages").await;
     assert_eq!(issue["severity"], "error");
 
-    let waiting = doc! { "published": false, "outstanding": { "$exists": true } };
-    let (rows, release) = (
-        fixture.collection(),
-        doc! { "$set": { "outstanding": ["events"] } },
-    );
-    rows.update_many(waiting, release).await.unwrap();
-    created.wait_for(3, TIMEOUT).await;
-    wait_idle(&fixture, "amqp").await;
+    let now = bson::DateTime::now();
+    for (outstanding, fields) in [
+        (doc! { "$eq": "events" }, doc! { "outstanding": ["events"] }),
+        (
+            doc! { "$exists": true, "$ne": "events" },
+            doc! { "outstanding": [], "published": true, "publishedAt": now },
+        ),
+    ] {
+        let (rows, filter) = (
+            fixture.collection(),
+            doc! { "published": false, "outstanding": outstanding },
+        );
+        rows.update_many(filter, doc! { "$set": fields })
+            .await
+            .unwrap();
+    }
+    fixture.wait_published().await;
+    created.wait_for(2, TIMEOUT).await;
+    fixture.run("check").await;
 }
 
 #[store_test(mongodb)]
@@ -167,6 +180,29 @@ async fn ordered_sink_gets_both_history_and_backlog() {
     ids.extend(fixture.insert_all(lifetime("live")).await);
     fixture.wait_published().await;
     assert_eq!(fixture.received("hook"), ids);
+}
+
+#[store_test(mongodb)]
+async fn sink_that_ran_beside_toa_repeats_the_backlog_in_order() {
+    let fixture = guide_fixture().await.with_long_lease();
+    let sink = fixture.sink("hook", "order = 'commit'\nevents = ['*.updated']");
+    let update = |version| toa_row(Some(pot("pot", version - 1, 20)), pot("pot", version, 20));
+    let mut expected = fixture.insert_all(vec![update(1)]).await;
+    settle(&fixture).await;
+    let backlog = fixture.insert_all((2..20).map(update).collect()).await;
+    let mut beside = fixture.clone();
+    beside.settings.remove("AMQP");
+    beside.config = fixture.declaration("") + &sink;
+    let sidecar = beside.start();
+    fixture.wait_received("hook", &backlog).await;
+    wait_idle(&beside, "hook").await;
+    sidecar.stop().await;
+
+    let last = fixture.insert(update(20)).await;
+    let _sidecar = fixture.start_with(&(guide() + &sink));
+    fixture.wait_published().await;
+    expected.extend([&backlog[..], &backlog, &[last]].concat());
+    assert_eq!(fixture.received("hook"), expected);
 }
 
 #[store_test(mongodb)]

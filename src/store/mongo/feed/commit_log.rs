@@ -7,8 +7,9 @@ use mongodb::options::{ReadConcern, ReturnDocument};
 use super::sink_rows::{SinkRows, retry_transient};
 use crate::{
     error::Result,
-    model::route::RouteId,
+    model::{route::RouteId, row::RowId},
     store::{
+        Store,
         feed::ordered::{CommitLog, Phase, SAVE_OPERATION, Unsent},
         mongo::{
             codec,
@@ -49,19 +50,21 @@ impl CommitLog for MongoDatabase {
             .find_map(|row| Some(codec::stored_id(row)?.to_bson())))
     }
 
-    async fn has_queued(&self, outbox: &str, sink: &str, routes: &[RouteId]) -> Result<bool> {
-        let store = SinkRows::new(&MongoStore::open(self.clone(), outbox), sink);
+    async fn first_queued(
+        &self,
+        outbox: &dyn Store,
+        sink: &str,
+        routes: &[RouteId],
+    ) -> Result<Option<RowId>> {
+        let outbox = MongoStore::open(self.clone(), outbox.outbox()).with_options(outbox.options());
+        let (store, mut first) = (SinkRows::new(&outbox, sink), None);
         let mut scan = store.scan_outstanding(routes, i64::MAX);
         while let Some(rows) = scan.next_batch(codec::read_ref).await? {
-            if !store
-                .filter_rows(&rows, Unsent::Queued(routes))
-                .await?
-                .is_empty()
-            {
-                return Ok(true);
-            }
+            let queued = store.filter_rows(&rows, Unsent::Queued(routes)).await?;
+            let ids = queued.into_iter().map(|row| row.id).chain(first);
+            first = ids.min_by_key(|id| (!matches!(id, RowId::Text(_)), id.clone()));
         }
-        Ok(false)
+        Ok(first)
     }
 
     async fn increment_epoch(

@@ -17,6 +17,10 @@ use crate::{
 
 impl MongoStore {
     pub(crate) async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
+        // Toa's rows record no failures, and all of them would be scanned.
+        if (self.read_toa_outbox().await?).is_some_and(|it| !it.has_our_indexes) {
+            return Ok(Vec::new());
+        }
         let query = async {
             let mut failures = Vec::new();
             for (kind, field) in [

@@ -132,8 +132,12 @@ impl MongoStore {
     /// Remembers the name under which the definition of `index` exists, or reports it as missing.
     async fn resolve_index(&self, index: &str) {
         let existing = timed(&self.rows(), "listing indexes", self.indexes()).await;
-        if let Some(name) = drift::real_name(&existing.unwrap_or_default(), index) {
+        let existing = existing.unwrap_or_default();
+        if let Some(name) = drift::real_name(&existing, index) {
             lock(&self.index_names).insert(index.to_owned(), name);
+            return;
+        }
+        if self.has_toa_schema(&existing).await.unwrap_or(false) {
             return;
         }
         lock(&self.log_throttle).log(index, |count| {

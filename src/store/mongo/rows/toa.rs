@@ -8,7 +8,10 @@
 //! nothing but Toa's events is ours, and our first update removes its array.
 
 use bson::{Bson, Document, RawDocument, doc};
-use mongodb::options::{AggregateOptions, UpdateModifications};
+use mongodb::{
+    IndexModel,
+    options::{AggregateOptions, UpdateModifications},
+};
 
 use super::update::RowUpdate;
 use crate::{
@@ -82,7 +85,7 @@ impl MongoStore {
     }
 
     /// Returns whether Toa manages the newest row, or `None` if there is no row.
-    pub(crate) async fn is_newest_toa_managed(&self) -> Result<Option<bool>> {
+    async fn is_newest_toa_managed(&self) -> Result<Option<bool>> {
         if self.options.takes_over {
             return Ok(Some(false));
         }
@@ -94,6 +97,13 @@ impl MongoStore {
         let query = self.aggregate(&stages, ddl::ID_INDEX, AggregateOptions::default());
         let rows = fetch_all(&self.rows(), "reading the newest row", query).await?;
         Ok(rows.first().map(|raw| self.is_toa_managed(raw)))
+    }
+
+    /// Returns `true` if Toa owns the schema of the outbox, which has `indexes`, and drops ours.
+    pub(crate) async fn has_toa_schema(&self, indexes: &[IndexModel]) -> Result<bool> {
+        let is_newest = self.is_newest_toa_managed().await?;
+        // All of Toa's rows may have expired.
+        Ok(is_newest.unwrap_or_else(|| drift::has_index(indexes, ddl::TOA_INDEX)))
     }
 
     pub(crate) async fn read_toa_outbox(&self) -> Result<Option<ToaOutbox>> {

@@ -32,7 +32,7 @@ pub(crate) const HISTORY_INDEX: &str = "toa_outbox_history";
 pub(crate) const ID_INDEX: &str = "_id_";
 
 /// Toa's index of the unpublished rows, by `lane` and `pending`.
-pub(super) const TOA_INDEX: &str = "outbox_pending";
+pub(crate) const TOA_INDEX: &str = "outbox_pending";
 
 /// Where an event stores its key, in order of precedence. Toa names the entity id `id`.
 pub(crate) const EVENT_KEY_PATHS: [&str; 3] = ["key", "state._id", "state.id"];

@@ -153,15 +153,9 @@ impl MongoStore {
         if collection.options.contains_key("collation") {
             drift.push(SchemaDrift::Collation);
         }
-        // Toa owns the schema of its outbox, and drops our indexes. Ordered sinks need none.
-        let has_toa_index = indexes.iter().any(|it| name(it) == Some(ddl::TOA_INDEX));
-        match self.is_newest_toa_managed().await? {
-            Some(true) => drift.retain(|it| matches!(it, SchemaDrift::IndexConflict(_))),
-            // All of Toa's rows may have expired.
-            None if has_toa_index => {
-                drift.retain(|it| !matches!(it, SchemaDrift::Index(_) | SchemaDrift::Validator));
-            }
-            _ => {}
+        if self.has_toa_schema(&indexes).await? {
+            // Ordered sinks need nothing of ours, and Toa's TTL index is as it should be.
+            drift.retain(|it| matches!(it, SchemaDrift::IndexConflict(_) | SchemaDrift::Collation));
         }
         Ok(drift)
     }
@@ -202,6 +196,10 @@ pub(super) fn index_drift(existing: &[IndexModel]) -> impl Iterator<Item = Schem
                 },
             }
         })
+}
+
+pub(crate) fn has_index(existing: &[IndexModel], expected: &str) -> bool {
+    existing.iter().any(|index| name(index) == Some(expected))
 }
 
 fn name(index: &IndexModel) -> Option<&str> {

@@ -53,6 +53,10 @@ impl MongoStore {
     }
 
     pub(super) async fn update_ttl_index(&self, retention: Retention) -> Result<()> {
+        // The retention of Toa's rows is Toa's to decide.
+        if self.read_toa_outbox().await?.is_some() {
+            return Ok(());
+        }
         let result = match self.try_update_ttl_index(retention).await {
             // Another process concurrently created the index with a different retention.
             Err(error) if code(&error) == Some(INDEX_OPTIONS_CONFLICT) => {
