@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use bson::DateTime;
-use test_support::{Reply, id, state, store_test, with};
+use test_support::{Reply, state, store_test, with};
 
 use super::*;
 
@@ -74,7 +74,7 @@ async fn kafka_gets_every_row_across_a_kill() {
     })
     .await;
     for (index, (record, row)) in records.iter().zip(&written).enumerate() {
-        assert_eq!(record.header("toa-row"), Some(&*id(row)));
+        assert_eq!(record.header("toa-row"), Some(&*test_support::id(row)));
         let label = ["created", "updated", "deleted"][index % 3];
         assert_eq!(record.header("toa-label"), Some(label));
         assert_eq!(record.key, Some(format!("pot{}", index / 3)));
@@ -337,10 +337,7 @@ async fn recurring_work_does_not_scan_the_rows_that_toa_retains() {
     let of_outbox = doc! { "ns": format!("{}.{}", fixture.name, fixture.outbox) };
     fixture.run("status").await;
     // The gauges read the newest row, as `status` did.
-    let newest = with(
-        of_outbox.clone(),
-        doc! { "command.pipeline.0.$sort._id": -1 },
-    );
+    let newest = with(of_outbox.clone(), doc! { "command.sort._id": -1 });
     eventually(TIMEOUT, "the gauges are updated twice", async || {
         profile.count_documents(newest.clone()).await.unwrap() > 2
     })

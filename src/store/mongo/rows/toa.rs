@@ -8,10 +8,7 @@
 //! nothing but Toa's events is ours, and our first update removes its array.
 
 use bson::{Bson, Document, RawDocument, doc};
-use mongodb::{
-    IndexModel,
-    options::{AggregateOptions, UpdateModifications},
-};
+use mongodb::{IndexModel, options::UpdateModifications};
 
 use super::update::RowUpdate;
 use crate::{
@@ -21,7 +18,7 @@ use crate::{
         mongo::{
             codec::{self, EVENTS, OUTSTANDING},
             collection::MongoStore,
-            connection::request::{fetch_all, timed},
+            connection::request::timed,
             schema::{ddl, drift},
         },
     },
@@ -89,14 +86,15 @@ impl MongoStore {
         if self.options.takes_over {
             return Ok(Some(false));
         }
-        let stages = [
-            doc! { "$sort": { "_id": -1 } },
-            doc! { "$limit": 1 },
-            doc! { "$project": projection() },
-        ];
-        let query = self.aggregate(&stages, ddl::ID_INDEX, AggregateOptions::default());
-        let rows = fetch_all(&self.rows(), "reading the newest row", query).await?;
-        Ok(rows.first().map(|raw| self.is_toa_managed(raw)))
+        let rows = &self.rows();
+        let query = rows.find_one(doc! {}).sort(doc! { "_id": -1 });
+        let row = timed(
+            rows,
+            "reading the newest row",
+            query.projection(projection()),
+        )
+        .await?;
+        Ok(row.map(|raw| self.is_toa_managed(&raw)))
     }
 
     /// Returns `true` if Toa owns the schema of the outbox, which has `indexes`, and drops ours.
