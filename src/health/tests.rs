@@ -18,6 +18,7 @@ fn idle_sink(outbox: &str) -> SinkStatus {
     SinkStatus {
         sink: "hook".into(),
         outbox: outbox.into(),
+        component: outbox.into(),
         kind: "sink",
         order: Order::None,
         scope: Scope::Declared,

@@ -269,6 +269,13 @@ impl RegistrySnapshot {
         self.manifest(outbox)?.name.as_ref()
     }
 
+    /// Returns the stored or derived name of `outbox`, or else `outbox` itself.
+    pub(crate) fn name_of(&self, outbox: &str) -> String {
+        let derived = || self.derived_names(outbox).into_iter().next();
+        let name = self.stored_name(outbox).cloned().or_else(derived);
+        name.unwrap_or_else(|| outbox.to_owned())
+    }
+
     /// Maps the id of a collection to the outbox that it is or was.
     pub(crate) fn outboxes_by_id(&self) -> HashMap<&str, &str> {
         let outboxes = self.outboxes.iter();

@@ -41,6 +41,8 @@ pub(crate) fn is_truncated(count: u64) -> bool {
 pub(crate) struct SinkStatus {
     pub(crate) sink: String,
     pub(crate) outbox: String,
+    /// The name of the outbox, such as `shop.orders`.
+    pub(crate) component: String,
     pub(crate) kind: &'static str,
     pub(crate) order: Order,
     pub(crate) scope: Scope,
@@ -302,6 +304,7 @@ impl SinkStatus {
         Self {
             sink: sink.sink.clone(),
             outbox: sink.outbox.clone(),
+            component: snapshot.name_of(&sink.outbox),
             kind: sink.kind.name(),
             order: sink.order,
             scope: if sink.is_declared() {
