@@ -3,10 +3,13 @@
 use std::time::Duration;
 
 use super::{DELIVERY_GOES_ON, RESUMES, Report, error, sink::reported, warning};
-use crate::model::{
-    issue::{Issue, IssueKind, Severity},
-    lane::LANES,
-    sink::IssueScope,
+use crate::{
+    model::{
+        issue::{Issue, IssueKind, Severity},
+        lane::LANES,
+        sink::IssueScope,
+    },
+    util::clock::format_secs,
 };
 
 const WAIT: &str = "wait; if it lasts, read the log";
@@ -51,7 +54,10 @@ impl Instance {
         }
         self.sinks.iter().for_each(|sink| sink.assess(report));
         if let Some((duration, reason)) = &self.outage {
-            let cause = format!("unreachable for {} s: {reason}", duration.as_secs());
+            let cause = format!(
+                "unreachable for {}: {reason}",
+                format_secs(duration.as_secs())
+            );
             report.add(error(IssueKind::Database, self.database, cause, RESUMES));
         } else {
             report.pass(self.database, "reachable");

@@ -4,6 +4,7 @@ use super::{Observations, Report, error, warning};
 use crate::{
     lease::group::snapshot::Group,
     model::issue::{Issue, IssueKind},
+    util::text::plural,
 };
 
 pub(super) fn assess(observed: &Observations, report: &mut Report) {
@@ -38,7 +39,7 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
             (0, instances) => report.add(error(
                 IssueKind::NoRelay,
                 subject,
-                format!("none of the {instances} instances is alive, so no rows are delivered"),
+                format!("no instance is alive ({instances} registered), so no rows are delivered"),
                 "start a relay, or read its log if one is already running",
             )),
             _ => {}
@@ -90,5 +91,6 @@ fn assess_group(sink: &str, group: &Group, report: &mut Report) {
         });
     }
     let (members, alive) = (group.state.members.len(), group.live_count());
-    report.pass(subject, format!("{alive} of {members} instances are alive"));
+    let members = plural(members, "instance");
+    report.pass(subject, format!("{alive} of {members} alive"));
 }

@@ -13,6 +13,10 @@ use crate::{
         check::{Drift, DriftKind, ServerReport, Wording, Writers},
         inspect::{InvalidRows, MAX_UNREADABLE, UnreadableReport},
     },
+    util::{
+        clock::format_secs,
+        text::{at_least, counted},
+    },
 };
 
 const WAITING: &str = "until then, its rows are not delivered from here";
@@ -184,7 +188,10 @@ fn assess_server(kind: &str, server: &ServerReport, report: &mut Report) {
         report.add(warning(
             IssueKind::OldSnapshot,
             kind,
-            format!("process {process} has held a snapshot for {seconds}s"),
+            format!(
+                "process {process} has held a snapshot for {}",
+                format_secs(*seconds)
+            ),
             "end its transaction; until then, vacuum cannot clean up and polls get slower",
         ));
     }
@@ -314,10 +321,11 @@ impl OutboxProbe {
         }
         for (route, count) in &self.unknown_routes {
             let RouteId { sink, label } = route;
+            let rows = counted(count, "row is", "rows are");
             issues.push(error(
                 IssueKind::UnknownRoute,
                 name,
-                format!("{count} rows are outstanding for unknown route {route}"),
+                format!("{rows} outstanding for unknown route {route}"),
                 format!(
                     "run a relay that serves this route, or drop the deliveries with `toa-outbox sinks remove {sink} --outbox {outbox} --route '{label}'`"
                 ),
@@ -340,17 +348,17 @@ impl OutboxProbe {
 impl UnreadableProbe {
     fn issues(&self) -> impl Iterator<Item = Issue> {
         let (name, component, unreadable) = (&self.name, &self.component, &self.report);
-        let issue = |invalid: &InvalidRows, problem: &str, remedy: &str| {
+        let issue = |invalid: &InvalidRows, [one, many]: [&str; 2], remedy: &str| {
             let count = match invalid.rows {
                 0 => return None,
                 rows if unreadable.is_complete => rows.to_string(),
-                rows => format!("at least {}", rows.min(MAX_UNREADABLE)),
+                rows => at_least(rows.min(MAX_UNREADABLE), true),
             };
             let examples = invalid.examples.join("; ");
             Some(error(
                 IssueKind::UnreadableRows,
                 name,
-                format!("{count} rows {problem}, such as {examples}"),
+                format!("{}, such as {examples}", counted(count, one, many)),
                 format!(
                     "list them with `toa-outbox list --state unreadable --component {component}`{remedy}"
                 ),
@@ -360,12 +368,15 @@ impl UnreadableProbe {
         let issues = [
             issue(
                 &unreadable.malformed,
-                "are malformed",
+                ["row is malformed", "rows are malformed"],
                 &format!(", {fix_malformed}; `discard` takes the same filter"),
             ),
             issue(
                 &unreadable.altered,
-                "were modified after they were written",
+                [
+                    "row was modified after it was written",
+                    "rows were modified after they were written",
+                ],
                 "; they will not be sent, so restore or delete them",
             ),
         ];

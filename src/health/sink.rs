@@ -14,7 +14,10 @@ use crate::{
         sink::IssueScope,
         transition::ORPHANED,
     },
-    util::clock::{format_millis, format_secs},
+    util::{
+        clock::{format_millis, format_secs},
+        text::{at_least, counted, plural},
+    },
 };
 use status::ToaRows;
 pub(crate) use status::{
@@ -65,9 +68,10 @@ impl SinkStatus {
         if self.retrying > 0 {
             let error = self.error.as_deref().unwrap_or("no error was recorded");
             let count = at_least(self.retrying, self.retrying_more);
+            let failed = counted(count, "delivery failed and is", "deliveries failed and are");
             report.add(self.issue(
                 IssueKind::Retrying,
-                format!("{count} deliveries failed and are being retried: {error}"),
+                format!("{failed} being retried: {error}"),
                 "fix the cause; retries continue automatically",
             ));
         }
@@ -78,7 +82,7 @@ impl SinkStatus {
             let count = at_least(self.dead - self.missed, self.dead_more);
             report.add(self.issue(
                 IssueKind::DeadLetters,
-                format!("{count} deliveries are dead-lettered"),
+                counted(count, "delivery is", "deliveries are") + " dead-lettered",
                 format!(
                     "list them with `toa-outbox list --state dead --sink {name}`, fix the cause, then replay or discard them"
                 ),
@@ -97,7 +101,7 @@ impl SinkStatus {
         if (is_old || self.outstanding_more)
             && report.of_sink(name, Some(&self.outbox)).0 < SinkState::Down
         {
-            let count = at_least(self.outstanding, self.outstanding_more);
+            let rows = plural(at_least(self.outstanding, self.outstanding_more), "row");
             let is_explained = self.reported.iter().any(|it| {
                 use IssueScope::{Key, Partition, Throughput};
                 matches!(it.scope, Key | Partition(_) | Throughput)
@@ -107,7 +111,7 @@ impl SinkStatus {
             } else {
                 "inspect the oldest row with `toa-outbox show ID`; if rows move but too slowly, raise the sink's `concurrency` or add instances"
             };
-            let cause = format!("lagging: {count} rows and {} behind", format_millis(age));
+            let cause = format!("lagging: {rows} and {} behind", format_millis(age));
             report.add(self.issue(IssueKind::Lagging, cause, remedy));
         }
     }
@@ -120,8 +124,8 @@ impl SinkStatus {
             ToaRows::Missed(rows) => report.add(self.issue(
                 IssueKind::ToaManaged,
                 format!(
-                    "{} rows were published by Toa, and not to this sink",
-                    at_least(rows, is_truncated(rows))
+                    "{} published by Toa, and not to this sink",
+                    counted(at_least(rows, is_truncated(rows)), "row was", "rows were")
                 ),
                 "keep Toa from publishing; this warning ends when those rows expire",
             )),
@@ -153,10 +157,13 @@ impl SinkStatus {
     fn missed_issue(&self) -> Issue {
         let (name, outbox) = (&self.sink, &self.outbox);
         let count = at_least(self.missed, self.dead_more);
+        let count = counted(count, "delivery was", "deliveries were");
         let approval = approval_option(self.missed);
         self.issue(
             IssueKind::Missed,
-            format!("{count} deliveries were missed and dead-lettered, because no instance ran the sink for too long"),
+            format!(
+                "{count} missed and dead-lettered, because no instance ran the sink for too long"
+            ),
             format!(
                 "send them with `toa-outbox replay --sink {name} --component {outbox} --state dead \
                  --reason '{ORPHANED}' --limit 0{approval}`, or `discard` them with that filter"
@@ -177,7 +184,11 @@ impl SinkStatus {
         let approval = approval_option(rows);
         let issue = self.issue(
             IssueKind::Unroutable,
-            format!("{count} messages{target} were unroutable and have reached no consumer"),
+            counted(
+                count,
+                &format!("message{target} was unroutable and has reached no consumer"),
+                &format!("messages{target} were unroutable and have reached no consumer"),
+            ),
             format!(
                 "once a queue is bound, and before their rows expire, run `toa-outbox replay {filter}{approval}`; \
                  or `discard` them with that filter; `mandatory = false` silences this issue"
@@ -191,6 +202,7 @@ impl SinkStatus {
 
     fn unconfirmed_issue(&self) -> Issue {
         let count = at_least(self.unconfirmed, is_truncated(self.unconfirmed));
+        let count = counted(count, "row was", "rows were");
         let filter = format!(
             "--component {} --sink {} --state skipped --reason unconfirmed --limit 0",
             self.outbox, self.sink
@@ -199,7 +211,7 @@ impl SinkStatus {
         self.issue(
             IssueKind::Unconfirmed,
             format!(
-                "{count} rows were marked as finished by another pump or by hand, with no record of a delivery to this sink"
+                "{count} marked as finished by another pump or by hand, with no record of a delivery to this sink"
             ),
             format!(
                 "stop whatever finishes them and, before they expire, run `toa-outbox replay {filter}{approval}`; \
@@ -224,13 +236,14 @@ impl SinkStatus {
         };
         if !self.is_served {
             let count = at_least(self.outstanding, self.outstanding_more);
+            let rows = plural(count, "outstanding row");
             let outcome = match self.toa {
                 ToaRows::Expiring(_) => "will expire with Toa's retention".to_owned(),
                 _ => format!("will be dead-lettered in {remaining}"),
             };
             return self.issue(
                 IssueKind::Unserved,
-                format!("no instance serves this sink; {count} outstanding rows {outcome}"),
+                format!("no instance serves this sink; {rows} {outcome}"),
                 format!(
                     "start a relay that serves this sink or, to cancel those deliveries, run `{remove} --yes`{alternative}"
                 ),
@@ -428,9 +441,4 @@ fn approval_option(rows: u64) -> &'static str {
     } else {
         ""
     }
-}
-
-fn at_least(count: u64, is_truncated: bool) -> String {
-    let suffix = if is_truncated { " or more" } else { "" };
-    format!("{count}{suffix}")
 }

@@ -8,7 +8,7 @@ use super::{
     auth::Session,
     form::{Fields, url},
     rows::row_key,
-    view::{View, badge, empty_state, format_attempts, relative_time, table},
+    view::{View, badge, empty_state, relative_time, table},
 };
 use crate::{
     admin::{
@@ -20,6 +20,7 @@ use crate::{
     },
     error::Result,
     model::transition::SkipCause,
+    util::text::plural,
 };
 
 /// The rows that match an id. There is usually one.
@@ -165,7 +166,7 @@ fn delivery_cells(delivery: &Delivery, actions: Markup) -> Vec<Markup> {
         html! { (delivery.route.label) },
         html! {
             (badge(kind, delivery.state.as_str()))
-            @if delivery.attempt.attempts > 0 { " after " (format_attempts(delivery.attempt.attempts)) }
+            @if delivery.attempt.attempts > 0 { " after " (plural(delivery.attempt.attempts, "attempt")) }
         },
         html! {
             @match (delivery.ended(), delivery.next_attempt_at) {

@@ -10,7 +10,7 @@ use super::{
     auth::Session,
     form::{Fields, hidden_inputs, url},
     search::Search,
-    view::{View, badge, empty_state, format_attempts, format_count, relative_time, table},
+    view::{View, badge, empty_state, format_count, relative_time, table},
 };
 use crate::{
     admin::{
@@ -24,6 +24,7 @@ use crate::{
         DeadDelivery, MONGODB,
         inspect::{Filter, RowMatch, RowSummary, SCAN_WINDOW, StateFilter, query::FinalState},
     },
+    util::text::plural,
 };
 
 pub(super) struct Rows {
@@ -260,7 +261,7 @@ impl Rows {
                 key_cell(&item.row),
                 html! { (item.component) },
                 html! { (route) },
-                html! { (relative_time(dead.at)) ", after " (format_attempts(dead.attempt.attempts)) },
+                html! { (relative_time(dead.at)) ", after " (plural(dead.attempt.attempts, "attempt")) },
                 html! { (dead.error) },
             ]
         };

@@ -252,13 +252,6 @@ pub(super) fn relative_time(date: Date) -> Markup {
     }
 }
 
-pub(super) fn format_attempts(number: u32) -> String {
-    match number {
-        1 => "1 attempt".into(),
-        number => format!("{number} attempts"),
-    }
-}
-
 pub(super) fn badge(kind: &str, text: &str) -> Markup {
     html! { span class={ "badge " (kind) } { (text) } }
 }

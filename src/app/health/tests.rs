@@ -114,7 +114,7 @@ async fn live_but_not_ready_at_startup() {
         "{response}"
     );
     let has_age = |seconds: u64| {
-        let line = format!("mongodb: failed: unreachable for {seconds} s: not checked yet\n");
+        let line = format!("mongodb: failed: unreachable for {seconds}s: not checked yet\n");
         response.contains(&line)
     };
     assert!((0..=started.elapsed().as_secs()).any(has_age), "{response}");

@@ -102,7 +102,7 @@ async fn sink_with_dead_letters_is_not_healthy() {
     let browser = Browser::start().await;
     for path in ["/", "/sinks"] {
         browser.open(&console.page(path)).await;
-        browser.wait_for("deliveries are dead-lettered").await;
+        browser.wait_for("1 delivery is dead-lettered").await;
         let text = browser.text().await;
         assert!(!text.contains("healthy"), "{text}");
     }
@@ -111,7 +111,7 @@ async fn sink_with_dead_letters_is_not_healthy() {
     other.write(1).await;
     other.wait_published().await;
     browser.wait_for("healthy").await;
-    browser.wait_for("deliveries are dead-lettered").await;
+    browser.wait_for("1 delivery is dead-lettered").await;
 }
 
 #[store_test(mongodb, sqlite, nightly)]
@@ -156,7 +156,7 @@ async fn discard_affects_only_selected_deliveries() {
     let dead = state::dead_fields(["shop/created", "shop/deleted"]);
     console.insert(with(row(doc! {}), dead)).await;
     let browser = console.sign_in(WRITE_TOKEN).await;
-    browser.wait_for("deliveries are dead-lettered").await;
+    browser.wait_for(" dead-lettered").await;
     browser.open(&console.page("/rows?state=dead")).await;
     let script = "[...document.querySelectorAll('tr')]
         .find((row) => row.innerText.includes('shop/created')).querySelector('input').click()";

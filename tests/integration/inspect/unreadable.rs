@@ -105,6 +105,6 @@ async fn integrity_reports_rows_without_digest() {
     let problem = entries[0]["problem"].as_str().unwrap();
     assert!(problem.contains("integrity = true"), "{entries:?}");
     let check = fixture.try_run("check").await.assert_code(1);
-    let line = check.line("rows are malformed");
+    let line = check.line("1 row is malformed");
     assert!(line.contains("row bare: "), "{check:?}");
 }

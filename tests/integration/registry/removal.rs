@@ -221,7 +221,7 @@ async fn suggested_removal_affects_only_that_collection() {
     cups.register("hook/boiled").await;
     let remove = format!("sinks remove hook --outbox {OUTBOX} --route 'boiled'");
     let check = fixture.try_run("check").await;
-    let line = check.line("1 rows are outstanding for unknown route hook/boiled");
+    let line = check.line("1 row is outstanding for unknown route hook/boiled");
     assert!(line.contains(&remove), "{check:?}");
     let removed = fixture.run(&(remove.replace('\'', "") + " --yes")).await;
     removed.line("1 outstanding rows will be dropped");

@@ -120,7 +120,7 @@ async fn reports_unreadable_rows_and_unknown_routes() {
     }
     fixture.insert_all(rows).await;
     let output = check(&fixture, 1).await;
-    let text = "1 rows are outstanding for unknown route hook/boiled";
+    let text = "1 row is outstanding for unknown route hook/boiled";
     assert_finding(&output, "error", text, "serves this route");
     if fixture.store.is_mongo() {
         for hint in ["list --state unreadable", "row stray: lane"] {
@@ -142,7 +142,7 @@ async fn reports_published_rows_that_never_expire() {
     for output in [before, check(&fixture, 1).await] {
         let cause = "row text: published is true but it has neither a publishedAt date";
         for hint in ["list --state unreadable", cause] {
-            assert_finding(&output, "error", "1 rows are malformed", hint);
+            assert_finding(&output, "error", "1 row is malformed", hint);
         }
     }
 }
@@ -160,7 +160,7 @@ async fn reports_altered_rows() {
     fixture.insert(altered).await;
     let output = check(&fixture, 1).await;
     for hint in ["list --state unreadable", "row altered: "] {
-        let text = "1 rows were modified after they were written";
+        let text = "1 row was modified after it was written";
         assert_finding(&output, "error", text, hint);
     }
 }
@@ -235,7 +235,7 @@ async fn broker_is_optional_when_sinks_exist() {
     let _relay = fixture.start();
     let output = eventually(TIMEOUT, "an instance is alive", async || {
         let output = fixture.unconfigured().try_run("check").await;
-        let is_alive = output.stdout.contains("1 of 1 instances are alive");
+        let is_alive = output.stdout.contains("1 of 1 instance alive");
         // The instance may join its group before it has attached the outbox.
         let is_idle = output.stdout.contains("none is able to deliver");
         (is_alive && !is_idle).then_some(output)
@@ -273,7 +273,7 @@ async fn reports_standalone_server() {
 async fn reports_dead_instances() {
     let fixture = initialized().await;
     insert_group(&fixture, &["gone"], &["hook/*"]).await;
-    let text = "none of the 1 instances is alive";
+    let text = "no instance is alive (1 registered)";
     assert_finding(&check(&fixture, 1).await, "error", text, "start a relay");
 }
 
@@ -285,8 +285,7 @@ async fn reports_live_instance() {
     let service = builder.open().await.unwrap();
     eventually(TIMEOUT, "the service has joined the group", async || {
         let report = library.try_run("check").await.stdout;
-        let is_alive =
-            report.contains("ok: group") && report.contains("1 of 1 instances are alive");
+        let is_alive = report.contains("ok: group") && report.contains("1 of 1 instance alive");
         is_alive.then_some(()).ok_or(report)
     })
     .await;
@@ -300,7 +299,7 @@ async fn warns_about_unresponsive_instance() {
     let output = check(&fixture, 0).await;
     let text = "gone has stopped sending heartbeats, so its lanes are not polled";
     assert_finding(&output, "warning", text, "within three heartbeats");
-    assert_finding(&output, "ok", "1 of 2 instances are alive", "");
+    assert_finding(&output, "ok", "1 of 2 instances alive", "");
 }
 
 /// SQLite has no clock of its own.

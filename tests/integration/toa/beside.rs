@@ -316,7 +316,7 @@ async fn other_sinks_are_errors_and_change_nothing() {
         &fixture,
         "plain",
         "toa_managed",
-        "1 rows were published by Toa",
+        "1 row was published by Toa",
     )
     .await;
 }

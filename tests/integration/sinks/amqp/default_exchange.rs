@@ -35,7 +35,9 @@ async fn missing_queue_is_unroutable_under_its_own_name() {
     wait_status(&fixture, &[&issue]).await;
     let status = fixture.try_run("status").await.stdout;
     assert!(
-        !status.contains(&format!("{never} were unroutable")),
+        ["was", "were"]
+            .iter()
+            .all(|verb| !status.contains(&format!("{never} {verb} unroutable"))),
         "{status}"
     );
     assert!(!status.contains(&format!("amq.default/{good}")), "{status}");

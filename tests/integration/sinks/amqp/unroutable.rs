@@ -80,7 +80,10 @@ async fn forgotten_consumer_releases_the_messages_of_a_lost_exchange() {
 /// Waits until `status` reports `count` unroutable messages as an issue, and returns that line.
 async fn wait_issue(fixture: &Fixture, count: usize) -> String {
     let exchange = fixture.exchange(EVENT);
-    let text = format!("{count} messages to {exchange} were unroutable");
+    let text = match count {
+        1 => format!("1 message to {exchange} was unroutable"),
+        _ => format!("{count} messages to {exchange} were unroutable"),
+    };
     let status = wait_output(fixture, "status", &[&[&text]]).await;
     let line = status.lines().rfind(|line| line.contains(&text));
     line.unwrap().to_owned()
@@ -88,7 +91,7 @@ async fn wait_issue(fixture: &Fixture, count: usize) -> String {
 
 async fn assert_no_issue(fixture: &Fixture) {
     let status = fixture.try_run("status").await;
-    assert!(!status.stdout.contains("were unroutable"), "{status:?}");
+    assert!(!status.stdout.contains("reached no consumer"), "{status:?}");
 }
 
 #[store_test(mongodb, sql)]
