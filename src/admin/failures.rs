@@ -132,6 +132,7 @@ fn blocking_reasons(sink: &SinkStatus, is_masked: bool) -> Vec<(LikelyCause, Fai
         labels: sink.events.clone(),
         since,
         last: None,
+        next_attempt: None,
         row: sink.oldest.as_ref().map(|oldest| oldest.row.clone()),
     };
     let paused = paused.map(|it| (LikelyCause::Paused, reason(it)));
@@ -190,6 +191,7 @@ mod tests {
             labels: ["created".to_owned()].into(),
             since: at.map(|(first, _)| Date(first)),
             last: at.map(|(_, last)| Date(last)),
+            next_attempt: None,
             row: Some("x".into()),
         }
     }

@@ -57,8 +57,13 @@ pub(crate) struct OutboxBacklog {
     pub(crate) scheduled_more: bool,
     /// How long the oldest row has been due. Negative if it is not due yet.
     pub(crate) oldest_seconds: Option<i64>,
-    /// An estimate. `None` if a count was truncated.
-    pub(crate) published: Option<u64>,
+    /// Rows with a dead letter for any sink.
+    pub(crate) dead: u64,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) dead_more: bool,
+    /// Retained rows that every sink has received or skipped, which includes discarded ones. An
+    /// estimate, or `None` if a count was truncated.
+    pub(crate) finished: Option<u64>,
     /// The instances that serve the outbox, for any sink.
     pub(crate) instances: usize,
     pub(crate) alive: usize,
@@ -242,7 +247,9 @@ impl OutboxBacklog {
             scheduled: backlog.scheduled,
             scheduled_more: backlog.scheduled_truncated,
             oldest_seconds: backlog.oldest.map(|millis| millis / 1000),
-            published: backlog.published,
+            dead: backlog.dead,
+            dead_more: backlog.dead_truncated,
+            finished: backlog.finished,
             instances,
             alive,
             owners: owners.collect(),

@@ -140,9 +140,12 @@ pub(crate) struct LaneBacklog {
     /// Milliseconds since the oldest row became due. Negative if not yet due.
     pub(crate) oldest: Option<i64>,
     pub(crate) by_lane: BTreeMap<u8, u64>,
-    /// Derived from collection metadata, which can be off after a server crash. `None` if
-    /// a count was capped.
-    pub(crate) published: Option<u64>,
+    /// Rows with a dead letter. Those that are outstanding on another route are also `unpublished`.
+    pub(crate) dead: u64,
+    pub(crate) dead_truncated: bool,
+    /// Rows with nothing outstanding or dead. MongoDB derives this from collection metadata, which
+    /// can be off after a server crash. `None` if a count was capped.
+    pub(crate) finished: Option<u64>,
 }
 
 #[cfg(test)]

@@ -141,7 +141,7 @@ fn format_kinds(issues: &[Issue]) -> String {
     Vec::from_iter(kinds).join(",")
 }
 
-const COMPONENT_COLUMNS: [Column<OutboxBacklog>; 7] = [
+const COMPONENT_COLUMNS: [Column<OutboxBacklog>; 8] = [
     ("COMPONENT", |outbox| {
         let flag = if outbox.embedded { " (embedded)" } else { "" };
         format!("{}{flag}", outbox.component)
@@ -150,7 +150,8 @@ const COMPONENT_COLUMNS: [Column<OutboxBacklog>; 7] = [
     ("DUE", |outbox| outbox.due.to_string()),
     ("OLDEST", |outbox| or_dash(outbox.format_oldest())),
     ("SCHEDULED", |outbox| outbox.scheduled.to_string()),
-    ("PUBLISHED", |outbox| or_dash(outbox.published)),
+    ("DEAD", |outbox| format_count(outbox.dead, outbox.dead_more)),
+    ("FINISHED", |outbox| or_dash(outbox.finished)),
     ("INSTANCES", |outbox| match outbox.instances {
         _ if outbox.is_incompatible => "incompatible version".into(),
         0 => "none".into(),

@@ -72,7 +72,7 @@ impl View for Overview {
             @if outboxes.is_empty() {
                 (empty_state("No outboxes yet. One appears when a service writes its first row."))
             } @else {
-                (table(&["Outbox", "Unpublished", "Oldest", "Published", "Instances"], outboxes.iter().map(outbox_cells)))
+                (table(&["Outbox", "Unpublished", "Oldest", "Dead", "Finished", "Instances"], outboxes.iter().map(outbox_cells)))
             }
             @let instances = instance_statuses(outboxes);
             @if !instances.is_empty() {
@@ -190,7 +190,8 @@ fn outbox_cells(outbox: &OutboxBacklog) -> Vec<Markup> {
             @if outbox.scheduled > 0 { " and " a href=(rows_url("scheduled")) { (format_count(outbox.scheduled, outbox.scheduled_more)) " scheduled" } }
         },
         html! { (outbox.format_oldest().unwrap_or_else(|| "-".into())) },
-        html! { a href=(rows_url("delivered")) { (outbox.published.map_or_else(|| "view".into(), |rows| format_count(rows, false))) } },
+        html! { a href=(rows_url("dead")) { (format_count(outbox.dead, outbox.dead_more)) } },
+        html! { a href=(rows_url("delivered")) { (outbox.finished.map_or_else(|| "view".into(), |rows| format_count(rows, false))) } },
         match (outbox.alive, outbox.instances) {
             _ if outbox.is_incompatible => badge("warn", "incompatible version"),
             (_, 0) => badge("bad", "none"),

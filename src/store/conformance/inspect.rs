@@ -187,14 +187,16 @@ async fn reports_summarize_the_rows() {
             backlog.unpublished,
             backlog.due,
             backlog.scheduled,
-            backlog.published
+            backlog.dead,
+            backlog.finished
         ),
-        (4, 4, 1, Some(4))
+        (4, 4, 1, 2, Some(3))
     );
     assert!(!backlog.is_truncated && backlog.oldest >= Some(middle.0 - PAST));
     assert_eq!(Vec::from_iter(backlog.by_lane), [(0, 3), (1, 1)]);
     let capped = store.lane_backlog(Some(1)).await.unwrap();
-    assert!(capped.is_truncated && capped.scheduled_truncated && capped.published.is_none());
+    assert!(capped.is_truncated && capped.scheduled_truncated && capped.finished.is_none());
+    assert!(capped.dead_truncated);
 
     let oldest = store
         .stats(RowFilter::New, 1)
@@ -236,6 +238,8 @@ async fn reports_summarize_the_rows() {
             ("a", "503", false, 1)
         ]
     );
+    let is_due_again = failures.iter().map(|it| it.next_attempt.is_some());
+    assert_eq!(Vec::from_iter(is_due_again), [false, false, true]);
     assert_eq!(sorted(&failures[0].labels), ["boiled", "poured"]);
     assert!((failures[0].since.unwrap()..=failures[0].last.unwrap()).contains(&middle));
 

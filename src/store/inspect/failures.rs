@@ -34,6 +34,9 @@ pub(crate) struct FailureStats {
     /// The time of the earliest dead letter, or the start of the sink's outage.
     pub(crate) since: Option<Date>,
     pub(crate) last: Option<Date>,
+    /// When the first of the deliveries is due again. `None` for dead letters.
+    #[serde(rename = "nextAttemptAt")]
+    pub(crate) next_attempt: Option<Date>,
     /// The id of an example row.
     pub(crate) row: Option<String>,
 }
@@ -50,6 +53,8 @@ impl FailureStats {
         self.labels.extend(added);
         self.since = self.since.into_iter().chain(other.since).min();
         self.last = self.last.max(other.last);
+        let attempts = self.next_attempt.into_iter().chain(other.next_attempt);
+        self.next_attempt = attempts.min();
     }
 
     fn sort_key(&self) -> impl Ord {

@@ -18,11 +18,11 @@ use super::{
         codec::{Projection, column},
         table::Table,
     },
-    schema::columns::{DEAD, FINISHED, NEW, PARTIAL},
+    schema::columns::{DEAD, FINISHED, NEW, PARTIAL, UNSCHEDULED},
 };
 use crate::{
     error::{Error, Result},
-    model::{route::RouteId, row::Date},
+    model::{route::RouteId, row::Date, transition::PARKED},
     store::{
         ReadLimit, StoredId, any_rows,
         inspect::{
@@ -78,8 +78,8 @@ impl Inspector for Table {
         let (mut failures, mut seen) = (Vec::new(), HashSet::new());
         for (is_dead, scan) in scans {
             let sql = format!(
-                "SELECT sink, error, attempts, dead_at, {name}, {id} FROM ({}) {} WHERE error IS NOT NULL",
-                scan.select("sink, error, attempts, dead_at, row_id", max_rows),
+                "SELECT sink, error, attempts, dead_at, {name}, {id}, due FROM ({}) {} WHERE error IS NOT NULL",
+                scan.select("sink, error, attempts, dead_at, due, row_id", max_rows),
                 self.deliveries(),
             );
             for record in self
@@ -93,6 +93,8 @@ impl Inspector for Table {
                 }
                 let error = super::text::decode(&text(1));
                 let dead_at = record.int_opt(3).map(Date);
+                let due = record.int_opt(6);
+                let due = due.filter(|due| ![UNSCHEDULED, PARKED].contains(due));
                 failures.push(FailureStats {
                     sink: text(0),
                     cause: cause::of(&error),
@@ -103,6 +105,7 @@ impl Inspector for Table {
                     labels: [text(4)].into(),
                     since: dead_at,
                     last: dead_at,
+                    next_attempt: due.map(Date),
                     row: Some(text(5)),
                 });
             }

@@ -4,7 +4,7 @@ use bson::{Document, RawDocument, doc};
 
 use crate::{
     error::Result,
-    model::{route::RouteId, row::Date},
+    model::{route::RouteId, row::Date, transition::PARKED},
     store::{
         backlog::RowFilter,
         inspect::{FailureStats, MAX_LABELS, cause, group_by_cause},
@@ -59,6 +59,7 @@ fn pipeline(field: &str, max_rows: u64) -> Vec<Document> {
             "labels": { "$addToSet": { "label": path("label"), "name": "$event.name" } },
             "first": { "$min": path("at") },
             "last": { "$max": path("at") },
+            "next": { "$min": path("nextAttemptAt") },
             "row": { "$first": "$_id" },
         } },
         doc! { "$set": { "labels": { "$slice": ["$labels", MAX_LABELS as i64] } } },
@@ -81,6 +82,7 @@ impl FailureStats {
                     .to_string(),
             )
         });
+        let next_attempt = codec::get_i64(group, "next").filter(|&at| at != PARKED);
         let get_date = |field| group.get_datetime(field).ok().map(Date::from);
         Some(Self {
             sink: sink.to_owned(),
@@ -92,6 +94,7 @@ impl FailureStats {
             labels: labels.collect(),
             since: get_date("first"),
             last: get_date("last"),
+            next_attempt: next_attempt.map(Date),
             row: codec::display_field(group, "row"),
         })
     }

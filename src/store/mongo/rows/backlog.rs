@@ -146,6 +146,8 @@ impl Backlog for MongoStore {
             "now": { "$first": server_now() },
         } };
         let stages: Vec<Document> = max.map(limit_stage).into_iter().chain([by_lane]).collect();
+        // Toa's rows have no dead letters, and all of them would be scanned.
+        let has_dead_index = self.toa_outbox().await?.is_none_or(|it| it.has_our_indexes);
         let query = async {
             let (mut backlog, mut is_complete, mut server_time) = (LaneBacklog::default(), true, 0);
             for kind in [RowFilter::New, RowFilter::Partial] {
@@ -163,10 +165,20 @@ impl Backlog for MongoStore {
             backlog.scheduled = get_u64(&scheduled.await?, "rows");
             backlog.scheduled_truncated = backlog.scheduled >= max;
             backlog.is_truncated = !is_complete;
-            if is_complete && !backlog.scheduled_truncated {
+            let mut only_dead = 0;
+            if has_dead_index {
+                let is_only_dead =
+                    doc! { "$cond": [{ "$eq": ["$published", true] }, 1_i64, 0_i64] };
+                let group = doc! { "_id": null, "rows": { "$sum": 1_i64 }, "only": { "$sum": is_only_dead } };
+                let dead = self.aggregate_totals(RowFilter::AnyDead, max, group, None);
+                let dead = dead.await?;
+                (backlog.dead, only_dead) = (get_u64(&dead, "rows"), get_u64(&dead, "only"));
+                backlog.dead_truncated = backlog.dead >= max;
+            }
+            if is_complete && !backlog.scheduled_truncated && !backlog.dead_truncated {
                 let total = self.rows().estimated_document_count().await?;
-                let unpublished = backlog.unpublished + backlog.scheduled;
-                backlog.published = Some(total.saturating_sub(unpublished));
+                let unfinished = backlog.unpublished + backlog.scheduled + only_dead;
+                backlog.finished = Some(total.saturating_sub(unfinished));
             }
             if !is_complete && let Some(oldest) = self.find_oldest(server_time).await? {
                 backlog.oldest = backlog.oldest.max(Some(oldest.age));

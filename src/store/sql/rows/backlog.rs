@@ -27,7 +27,7 @@ use crate::{
 const OPERATION: &str = "reading backlog statistics";
 
 /// Finished rows are not counted beyond this.
-const MAX_PUBLISHED: u64 = 1_000_000;
+const MAX_FINISHED: u64 = 1_000_000;
 
 impl Table {
     /// Returns the scans that cover a class of rows. Those of deliveries can repeat a row.
@@ -225,12 +225,15 @@ impl Backlog for Table {
         let scheduled = self.scans(RowFilter::Scheduled).await?;
         backlog.scheduled = self.measure(&scheduled, max).await?.0;
         backlog.scheduled_truncated = backlog.scheduled >= max;
-        let published = [
-            self.marked_state(DEAD).await?,
-            self.marked_state(FINISHED).await?,
-        ];
-        let max = max.min(MAX_PUBLISHED);
-        backlog.published = Some(self.measure(&published, max).await?.0).filter(|rows| *rows < max);
+        let dead = self.marked(self.scan_dead(None)).await?;
+        let sql = format!(
+            "SELECT count(DISTINCT row_id), count(*) FROM ({}) entries",
+            dead.select("row_id", max)
+        );
+        let dead = self.fetch_one(OPERATION, &sql, &dead.params).await?;
+        (backlog.dead, backlog.dead_truncated) = (dead.count(0), dead.count(1) >= max);
+        let (finished, max) = ([self.marked_state(FINISHED).await?], max.min(MAX_FINISHED));
+        backlog.finished = Some(self.measure(&finished, max).await?.0).filter(|rows| *rows < max);
         Ok(backlog)
     }
 
