@@ -105,6 +105,10 @@ END
 echo "The prebuilt binary for \`toa-outbox\`, installed as its optional dependency." >"$work/npm/README.md"
 npm_pack "$work/npm" "$native"
 cp -RP packages/js "$work/js"
+# Not in the checkout's package.json, because `npm ci` fails if a version is not in the registry.
+for binary in toa-outbox-{darwin,linux}-{arm64,x64}; do
+    (cd "$work/js" && npm pkg set "optionalDependencies.$binary=$version")
+done
 npm_pack "$work/js" "$portable"
 
 # PyPI: the platform wheel is the pure-Python wheel plus the binary.

@@ -12,6 +12,10 @@ cd "$work"
 
 tar -xzf "$out"/native/*.tar.gz --strip-components 1
 npm install --prefix . --offline --no-audit --no-fund --loglevel error "$out"/{native,portable}/*.tgz >/dev/null
+if ! grep -q "\"$(basename node_modules/toa-outbox-*)\":" node_modules/toa-outbox/package.json; then
+    echo 'check.sh: the npm package does not depend on the package with the binary' >&2
+    exit 1
+fi
 python3 -m venv venv
 venv/bin/pip install --quiet --disable-pip-version-check "$out"/native/*.whl
 venv/bin/python -c 'import toa_outbox'

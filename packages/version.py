@@ -11,7 +11,7 @@ ROOT = pathlib.Path(__file__).resolve().parents[1]
 PATTERNS = {
     "Cargo.toml": r'^version = "(.*)"',
     "Cargo.lock": r'^name = "toa-outbox"\nversion = "(.*)"',
-    "packages/js/package.json": r'^ +"(?:version|toa-outbox-.*)": "(.*)"',
+    "packages/js/package.json": r'^ +"version": "(.*)"',
     "packages/python/pyproject.toml": r'^version = "(.*)"',
     "examples/deploy/helm/Chart.yaml": r"^(?:version|appVersion): (.*)",
 }

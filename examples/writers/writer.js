@@ -4,7 +4,7 @@
 // Creates COUNT teapots, then boils the first. Each change commits together with its event. The URI
 // must include the database, as in mongodb://localhost/tea?replicaSet=rs0.
 //
-// Setup: npm install --install-links ./packages/js mongodb
+// Setup: npm install "$(npm pack --silent ./packages/js)" mongodb
 
 const { MongoClient } = require('mongodb')
 const { Outbox } = require('toa-outbox')

@@ -2,9 +2,9 @@
 
 const assert = require('node:assert/strict')
 const { execFileSync } = require('node:child_process')
-const { cpSync, mkdtempSync, rmSync, writeFileSync } = require('node:fs')
+const { lstatSync, mkdtempSync, readFileSync, rmSync, writeFileSync } = require('node:fs')
 const { tmpdir } = require('node:os')
-const { basename, join } = require('node:path')
+const { join } = require('node:path')
 const { test } = require('node:test')
 
 const toa = require('toa-outbox')
@@ -26,11 +26,14 @@ test('ESM and CommonJS exports match', async () => {
   assert.deepEqual({ ...(await import('toa-outbox/sql')) }, require('toa-outbox/sql'))
 })
 
-test('toa-outbox/sql runs and compiles with no other package installed', (t) => {
+test('installed as the README says, toa-outbox/sql runs and compiles with no other package', (t) => {
   const project = mkdtempSync(join(tmpdir(), 'toa-outbox-'))
   t.after(() => rmSync(project, { recursive: true }))
-  const filter = (path) => basename(path) !== 'node_modules'
-  cpSync(root, join(project, 'node_modules/toa-outbox'), { recursive: true, filter })
+  const [install] = readFileSync(join(root, 'README.md'), 'utf8').match(/^npm install .*/m)
+  const env = { PATH: process.env.PATH, HOME: project, CHECKOUT: join(root, '../..'), npm_config_offline: 'true' }
+  writeFileSync(join(project, 'package.json'), '{}')
+  execFileSync('sh', ['-ec', `${install}; npm install; npm ci`], { cwd: project, env })
+  assert.ok(lstatSync(join(project, 'node_modules/toa-outbox')).isDirectory(), 'a link would not find the peer dependencies')
   const run = (...args) => execFileSync(process.execPath, args, { cwd: project, env: {}, stdio: 'inherit' })
   writeFileSync(join(project, 'main.mts'), "export { emit, emitted, verify } from 'toa-outbox/sql'")
   run(tsc, '--strict', '--module', 'nodenext', '--lib', 'es2022', 'main.mts')

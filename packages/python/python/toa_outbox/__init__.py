@@ -39,7 +39,7 @@ else:
             if (error.name or "").partition(".")[0] not in ("bson", "pymongo"):
                 raise
             raise ImportError(
-                f"toa_outbox.{name} is for MongoDB and needs pymongo 4.17 or later: pip install 'toa-outbox[mongodb]'. "
+                f"toa_outbox.{name} is for MongoDB and needs pymongo 4.17 or later: pip install 'pymongo>=4.17'. "
                 "For PostgreSQL, MySQL and SQLite, use toa_outbox.sql."
             ) from error
 

@@ -50,10 +50,10 @@ class Sync(Database, unittest.TestCase):
         self.assertRaisesRegex(TypeError, "without await", AsyncInbox().prune, self.admin)
         self.assertRaisesRegex(TypeError, "without await", reset_async, self.admin)
 
-    def test_mongodb_api_names_the_missing_extra(self):
+    def test_mongodb_api_names_the_missing_driver(self):
         self.assertIsNone(sys.modules["pymongo"])
         for name in "Outbox", "AsyncInbox", "EventId":
-            self.assertRaisesRegex(ImportError, r"pip install 'toa-outbox\[mongodb\]'", getattr, toa_outbox, name)
+            self.assertRaisesRegex(ImportError, "pip install 'pymongo>=", getattr, toa_outbox, name)
 
     def test_helpers_borrow_from_an_engine(self):
         engine = self.engine()
