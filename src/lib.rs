@@ -157,7 +157,7 @@ pub use sink::{
     stdout::Stdout,
 };
 
-/// Compiles the examples in the README and `docs/` as doctests.
+/// Compiles the examples in `docs/` as doctests.
 #[cfg(all(doctest, feature = "http", feature = "mongodb"))]
 mod documentation {
     macro_rules! pages {
@@ -166,7 +166,6 @@ mod documentation {
         };
     }
     pages! {
-        Readme: "../README.md",
         Routing: "../docs/guides/routing.md",
         Rust: "../docs/guides/rust.md",
         Handlers: "../docs/sinks/files-and-handlers.md",

@@ -18,7 +18,7 @@ const read = (...path) => readFileSync(join(root, ...path), 'utf8')
 const [service, consumer] = read('README.md').match(/(?<=```js\n)import .*?(?=```)/gs).filter((snippet) => snippet.includes('MongoClient'))
 
 test('the docs contain the README snippets', () => {
-  for (const [page, ...snippets] of [['README.md', service], ['docs/guides/writing.md', service], ['docs/guides/consuming.md', consumer]]) {
+  for (const [page, ...snippets] of [['docs/guides/writing.md', service], ['docs/guides/consuming.md', consumer]]) {
     for (const snippet of snippets) assert.ok(read('../..', page).includes(snippet), `${page} differs from the package README`)
   }
 })

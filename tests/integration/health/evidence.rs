@@ -167,33 +167,28 @@ async fn unmatched_pattern_is_an_issue_on_every_surface() {
     .await;
 }
 
-/// Returns the README's first code block in `language` after `heading`.
-fn readme_block(heading: &str, language: &str) -> &'static str {
-    let readme = include_str!("../../../README.md");
-    let (_, section) = readme.split_once(heading).unwrap();
-    let (_, block) = section.split_once(&format!("```{language}\n")).unwrap();
-    block.split_once("```").unwrap().0
-}
-
 #[store_test(sql, gate)]
-async fn readme_sql_and_webhook_examples_combine() {
-    const SQL: &str = "### With a SQL database";
+async fn sql_quickstart_and_webhook_example_combine() {
+    let quickstart = include_str!("../../../docs/start/sql.md");
+    let line = |start: &str| quickstart.lines().find(|it| it.starts_with(start)).unwrap();
+    let webhooks = include_str!("../../../docs/sinks/webhooks.md");
+    let (_, sink) = webhooks.split_once("```toml\n").unwrap();
+    let (sink, _) = sink.split_once("```").unwrap();
     let mut fixture = Fixture::empty()
         .await
         .sibling("outbox")
         .with_default_timers();
-    let url = fixture.hook.url("/partner");
-    fixture.config = readme_block("### A webhook", "toml")
-        .replace("https://partner.example/hooks", &url)
-        .replace("${PARTNER_TOKEN}", "token");
-    let (init, _) = readme_block(SQL, "sh").split_once('#').unwrap();
-    let init = init.replace("--store postgres://localhost/shop", "");
-    fixture.run(init.split_once(' ').unwrap().1).await;
+    let url = fixture.hook.url("/hook");
+    fixture.config = sink
+        .replace("https://hooks.example/orders", &url)
+        .replace("${HOOK_TOKEN}", "token");
+    let (_, init) = line("toa-outbox init").split_once(' ').unwrap();
+    fixture.run(init).await;
     let _sidecar = fixture.start();
-    fixture.execute(readme_block(SQL, "sql")).await;
+    fixture.execute(line("INSERT")).await;
     fixture.wait_finished().await;
-    assert_eq!(fixture.distinct("partner"), 1);
-    wait_state(&fixture, "partner", "healthy").await;
+    assert_eq!(fixture.distinct("hook"), 1);
+    wait_state(&fixture, "hook", "healthy").await;
 }
 
 #[store_test(mongodb, sql, gate)]

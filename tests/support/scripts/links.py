@@ -1,4 +1,7 @@
-"""Checks that relative links in the documentation point to existing files and headings."""
+"""Checks that relative links in the documentation point to existing files and headings.
+
+Also checks that the README stays short.
+"""
 
 import pathlib
 import re
@@ -29,4 +32,6 @@ for page in PAGES:
             broken.append(f"{page.relative_to(ROOT)}: missing file: {link}")
         elif anchor and anchor not in anchors(target):
             broken.append(f"{page.relative_to(ROOT)}: missing heading: {link}")
+if (words := len((ROOT / "README.md").read_text().split())) >= 900:
+    broken.append(f"README.md: {words} words, but it must stay under 900; move details to docs/")
 sys.exit("\n".join(broken) or None)
