@@ -36,14 +36,7 @@ use target::Target;
 
 /// A transactional outbox for MongoDB, PostgreSQL, MySQL and SQLite.
 #[derive(Parser)]
-#[command(
-    version,
-    about,
-    after_help = "Exit codes:
-  0  success, including Ctrl-C for long-running commands
-  1  the command failed, or `check` found an error
-  2  invalid arguments or configuration"
-)]
+#[command(version, about)]
 struct Cli {
     #[command(flatten)]
     options: Options,

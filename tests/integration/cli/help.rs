@@ -8,6 +8,17 @@ async fn cli(args: &[&str]) -> CliOutput {
 }
 
 #[tokio::test]
+async fn help_starts_and_ends_with_a_first_command() {
+    for args in [&["--help"][..], &["-h"], &[]] {
+        let help = cli(args).await.text();
+        let lines = Vec::from_iter(help.trim().lines());
+        let is_hint = |line: &&str| line.contains("Run `toa-outbox demo`");
+        assert!(lines[..5].iter().any(is_hint), "{help}");
+        assert!(lines.last().is_some_and(is_hint), "{help}");
+    }
+}
+
+#[tokio::test]
 async fn help_has_examples_and_exit_codes() {
     let help = cli(&["--help"]).await.assert_code(0);
     assert!(help.stdout.contains("Exit codes:"), "{help:?}");
