@@ -97,7 +97,7 @@ pub enum Error {
     /// The commit was not acknowledged before the timeout. If it succeeded, its rows are delivered.
     #[cfg(feature = "mongodb")]
     #[error(
-        "commit on {collection}: outcome unknown after {seconds} s: {}; read the entity to check whether it committed",
+        "commit on {collection}: outcome unknown after {seconds}s: {}; read the entity to check whether it committed",
         describe_driver(.source)
     )]
     OutcomeUnknown {
@@ -180,7 +180,7 @@ pub enum Error {
 
     /// Inline publishing on a standalone server failed. The state change is not rolled back.
     #[error(
-        "event of {component} was not published within {seconds} s: {reason}; the state change was saved, but a standalone server stores no row to retry"
+        "event of {component} was not published within {seconds}s: {reason}; the state change was saved, but a standalone server stores no row to retry"
     )]
     NotPublished {
         /// The component, as `<namespace>.<name>`.

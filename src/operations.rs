@@ -17,7 +17,7 @@ use crate::{
     error::{Error, Result},
     model::sink::IssueScope,
     telemetry::log::LogThrottle,
-    util::{backoff::retry_delays, lock::lock},
+    util::{backoff::retry_delays, clock::format_duration, lock::lock},
 };
 
 /// An operation is stalled once its progress is this late. Longer than a MongoDB election.
@@ -168,8 +168,8 @@ impl Record {
     fn failure(&self) -> Option<String> {
         let state = lock(&self.state);
         let stalled = || {
-            let seconds = STALL_TIMEOUT.as_secs();
-            format!("{} has made no progress for over {seconds}s", self.name)
+            let timeout = format_duration(STALL_TIMEOUT);
+            format!("{} has made no progress for over {timeout}", self.name)
         };
         let is_stalled = state.delay() > STALL_TIMEOUT;
         state.error.clone().or_else(|| is_stalled.then(stalled))

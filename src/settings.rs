@@ -10,7 +10,6 @@ mod uri;
 use std::{collections::HashMap, fmt, path::PathBuf, time::Duration};
 
 use bytesize::ByteSize;
-use humantime::format_duration;
 use serde::Deserialize;
 
 use crate::{
@@ -19,6 +18,7 @@ use crate::{
         backlog_limit::{self, BacklogLimit},
         retention::{self, Retention},
     },
+    util::{clock::format_duration, text::plural},
 };
 use layer::Layer;
 
@@ -184,7 +184,7 @@ impl fmt::Debug for Settings {
             .field("store", &self.store.as_ref().map(|_| "…"))
             .field("database", &self.database)
             .field("max_connections", &self.max_connections)
-            .field("amqp", &format_args!("{} nodes", self.amqp.len()))
+            .field("amqp", &format_args!("{}", plural(self.amqp.len(), "node")))
             .field("amqp_file", &self.amqp_file)
             .field("amqp_ca", &self.amqp_ca)
             .field("amqp_cert", &self.amqp_cert)

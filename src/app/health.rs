@@ -39,7 +39,10 @@ use crate::{
     relay::pipeline::worker::Worker,
     store::DatabaseRef,
     telemetry::{log::Escaped, metrics::process},
-    util::{clock::ticker, lock::lock},
+    util::{
+        clock::{format_duration, ticker},
+        lock::lock,
+    },
 };
 
 // The interval plus the timeout must stay below 10 s, the target for detecting an outage.
@@ -215,7 +218,12 @@ pub(crate) async fn ping_loop(database: &DatabaseRef, health: &Health) {
     loop {
         tick.tick().await;
         let result = timeout(PING_TIMEOUT, database.ping()).await;
-        let timed_out = |_| Err(format!("ping timed out after {} s", PING_TIMEOUT.as_secs()));
+        let timed_out = |_| {
+            Err(format!(
+                "ping timed out after {}",
+                format_duration(PING_TIMEOUT)
+            ))
+        };
         health.set_database(result.unwrap_or_else(timed_out));
     }
 }

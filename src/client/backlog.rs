@@ -15,7 +15,7 @@ use crate::{
     model::{backlog_limit::BacklogLimit, sink::IssueScope},
     operations::{Operation, Operations},
     store::StoreRef,
-    util::lock::lock,
+    util::{clock::format_duration, lock::lock},
 };
 
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -87,7 +87,7 @@ impl BacklogLimiter {
         let written_before = lock(&self.estimate).written;
         let count = self.store.size(self.limit);
         let backlog = timeout(COUNT_TIMEOUT, count).await.unwrap_or_else(|_| {
-            let cause = format!("timed out after {COUNT_TIMEOUT:?}");
+            let cause = format!("timed out after {}", format_duration(COUNT_TIMEOUT));
             Err(Error::store(
                 "counting the backlog",
                 self.store.name(),

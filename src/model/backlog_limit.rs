@@ -4,7 +4,10 @@ use std::{fmt, str::FromStr};
 
 use bytesize::ByteSize;
 
-use crate::error::{Error, Result};
+use crate::{
+    error::{Error, Result},
+    util::text::plural,
+};
 
 /// The maximum backlog size. See [`Settings::backlog_limit`](crate::Settings::backlog_limit).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +34,7 @@ impl BacklogLimit {
 
     pub(crate) fn describe(self) -> String {
         match self {
-            Self::Rows(_) => format!("{self} rows"),
+            Self::Rows(rows) => plural(rows, "row"),
             Self::Bytes(_) => self.to_string(),
         }
     }

@@ -2,7 +2,10 @@
 
 use std::{fmt, str::FromStr, time::Duration};
 
-use crate::error::{Error, Result};
+use crate::{
+    error::{Error, Result},
+    util::clock::format_duration,
+};
 
 /// How long published rows are kept. See [`Settings::retention`](crate::Settings::retention).
 ///
@@ -37,6 +40,14 @@ impl Retention {
                 duration.subsec_nanos() == 0 && (1..=MAX_SECONDS).contains(&duration.as_secs())
             }
             Self::Forever => true,
+        }
+    }
+
+    /// Formats it for a person, such as `7 days`. `Display` gives the stored form, in seconds.
+    pub(crate) fn describe(self) -> String {
+        match self {
+            Self::For(duration) => format_duration(duration),
+            Self::Forever => FOREVER.into(),
         }
     }
 }

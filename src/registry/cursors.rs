@@ -44,6 +44,7 @@ use crate::{
         },
         id, sanitize_error,
     },
+    util::text::counted,
 };
 
 use order_loss::OrderLoss;
@@ -497,9 +498,9 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         let (rows, at) = parse_deleted(deleted, get_date(document, "now")?)?;
         let rows = match rows {
             0 => "rows of Toa may have been".to_owned(),
-            rows => format!("{rows} rows of Toa were"),
+            rows => counted(rows, "row of Toa was", "rows of Toa were"),
         };
-        let reason = format!("{rows} deleted from {outbox} before they were delivered");
+        let reason = format!("{rows} deleted from {outbox} before delivery");
         Some(issue(IssueScope::Deleted, reason, Some(at)))
     });
     Some(blocked.into_iter().chain(lost).chain(deleted).collect())

@@ -70,7 +70,7 @@ mod tests {
     #[tokio::test]
     async fn full_backlog_counts_no_attempt() {
         let handler: Handler = Box::new(|_| {
-            let limit = "1 rows".into();
+            let limit = "1 row".into();
             async move { Err(BoxError::from(Error::BacklogFull { limit })) }.boxed()
         });
         let consumer = Consumer {

@@ -12,6 +12,10 @@ use std::{
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::watch;
 
+use super::text::plural;
+
+const DAY_SECS: u64 = 86_400;
+
 #[cfg(target_os = "linux")]
 const CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(target_os = "linux"))]
@@ -150,15 +154,27 @@ impl SharedDeadline {
     }
 }
 
-/// Formats a duration with at most two units, such as `2h 1m`.
-pub(crate) fn format_millis(millis: i64) -> String {
-    let seconds = millis / 1000;
-    match seconds.abs() {
-        0..60 => format!("{seconds}s"),
-        60..3600 => format!("{}m {}s", seconds / 60, (seconds % 60).abs()),
-        3600..86_400 => format!("{}h {}m", seconds / 3600, (seconds / 60 % 60).abs()),
-        _ => format!("{}d {}h", seconds / 86_400, (seconds / 3600 % 24).abs()),
+/// Formats a duration exactly, such as `7 days` or `1h 30m`. The result is valid as a setting.
+pub(crate) fn format_duration(duration: Duration) -> String {
+    let days = duration.as_secs() / DAY_SECS;
+    let rest = duration - Duration::from_secs(days * DAY_SECS);
+    let time = humantime::format_duration(rest);
+    match days {
+        0 => time.to_string(),
+        _ if rest.is_zero() => plural(days, "day"),
+        _ => format!("{} {time}", plural(days, "day")),
     }
+}
+
+/// Formats a measured duration, rounded down to two units and to whole seconds, such as `2h 1m`.
+pub(crate) fn format_millis(millis: i64) -> String {
+    let seconds = u64::try_from(millis / 1000).unwrap_or(0);
+    let precision = match seconds {
+        0..3600 => 1,
+        3600..DAY_SECS => 60,
+        _ => 3600,
+    };
+    format_duration(Duration::from_secs(seconds - seconds % precision))
 }
 
 pub(crate) fn format_secs(seconds: impl TryInto<i64>) -> String {
@@ -214,7 +230,25 @@ mod tests {
         assert_eq!(format_millis(999), "0s");
         assert_eq!(format_millis(61_000), "1m 1s");
         assert_eq!(format_millis(7_260_000), "2h 1m");
-        assert_eq!(format_millis(90_000_000), "1d 1h");
-        assert_eq!(format_secs(61_u64), "1m 1s");
+        assert_eq!(format_millis(90_000_000), "1 day 1h");
+        assert_eq!(format_secs(7 * DAY_SECS + 61), "7 days");
+        assert_eq!(format_secs(3601), "1h");
+    }
+
+    #[test]
+    fn exact_durations_are_valid_input() {
+        for text in [
+            "0s",
+            "250ms",
+            "1h 30m",
+            "1 day",
+            "400 days",
+            "2 days 1s 5ms",
+        ] {
+            assert_eq!(
+                format_duration(humantime::parse_duration(text).unwrap()),
+                text
+            );
+        }
     }
 }

@@ -92,8 +92,9 @@ async function updateTtl(db, collection, expireAfterSeconds) {
   } catch (error) {
     if (error.code !== UNAUTHORIZED) throw error
     const index = `{ keyPattern: { at: 1 }, expireAfterSeconds: ${expireAfterSeconds} }`
+    const days = expireAfterSeconds / SECONDS_PER_DAY
     process.emitWarning(
-      `Not authorized to change the inbox retention to ${expireAfterSeconds / SECONDS_PER_DAY} days. ` +
+      `Not authorized to change the inbox retention to ${days} ${days === 1 ? 'day' : 'days'}. ` +
         `Ask an administrator to run this in database ${db.databaseName}: ` +
         `db.runCommand({ collMod: '${collection}', index: ${index} })`
     )

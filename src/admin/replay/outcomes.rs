@@ -10,6 +10,7 @@ use crate::{
     admin::{Terms, limits::POLL_INTERVAL},
     error::{Error, Result},
     store::inspect::{RouteState, RowSummary},
+    util::clock::format_duration,
 };
 
 /// The number of rows polled per query.
@@ -108,7 +109,8 @@ pub(super) async fn await_canary(
                 continue;
             }
             None => format!(
-                "was not delivered within {timeout:?}; check `{}` and the relay's log",
+                "was not delivered within {}; check `{}` and the relay's log",
+                format_duration(timeout),
                 terms.status
             ),
         };

@@ -1,11 +1,13 @@
 //! The `config` command: prints the effective settings and their origins, with secrets masked.
 
 use bytesize::ByteSize;
-use humantime::format_duration;
 use serde_json::{Map, Value, json};
 
 use super::{failure::CliResult, options::Options, output::Output};
-use crate::app::config::{Config, mask_uris};
+use crate::{
+    app::config::{Config, mask_uris},
+    util::clock::format_duration,
+};
 
 pub(super) fn run(options: &Options) -> CliResult {
     let mut output = Output::new(options.json);
@@ -55,8 +57,8 @@ fn summarize(config: &Config) -> Value {
     let (settings, process) = (&config.settings, &config.process);
     let tokens = process.console_tokens.iter();
     let masked = |text: Option<&str>| json!(text.map(mask_uris));
-    let duration = |duration| json!(format_duration(duration).to_string());
-    let retention = settings.retention.map(|retention| retention.to_string());
+    let duration = |duration| json!(format_duration(duration));
+    let retention = settings.retention.map(|retention| retention.describe());
     let log_format = if process.json_logs { "json" } else { "text" };
     let values = [
         ("store", masked(settings.store.as_deref())),

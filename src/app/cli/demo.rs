@@ -27,6 +27,7 @@ use crate::{
     app::config::{Config, Token},
     model::retry::RetryPolicy,
     settings::layer::Layer,
+    util::text::plural,
 };
 use incident::Incident;
 use shop::Shop;
@@ -103,7 +104,8 @@ async fn run_demo(count: Option<usize>, options: &Options) -> Result<()> {
     let (delivered, missing) = (warehouse.delivered(), warehouse.missing());
     if missing > 0 {
         print(&format!(
-            "\nStopped with {missing} events undelivered. Run the demo again to start over."
+            "\nStopped with {} undelivered. Run the demo again to start over.",
+            plural(missing, "event")
         ))?;
     } else {
         print(&format!(

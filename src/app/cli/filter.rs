@@ -11,6 +11,7 @@ use crate::{
     app::parse,
     model::row::Date,
     store::inspect::{Filter, StateFilter, query::Progress},
+    util::text::plural,
 };
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,7 +25,7 @@ pub(super) async fn with_progress<T>(progress: &Progress, search: impl Future<Ou
             Err(_) if progress.rows() == reported => {}
             Err(_) => {
                 reported = progress.rows();
-                print_stderr(&format!("searched {reported} rows so far"));
+                print_stderr(&format!("searched {} so far", plural(reported, "row")));
             }
         }
     }

@@ -32,6 +32,7 @@ use crate::{
         copy_trigger::{CopyTrigger, CopyTriggers},
         migration::{self, LATEST, MIGRATIONS, Migration},
     },
+    util::clock::format_duration,
 };
 
 /// Separates printed statements. Drizzle splits a migration at the arrow, and the first two dashes
@@ -475,7 +476,7 @@ impl Init {
 
 fn format_retention(retention: Option<Retention>, outbox: &str) -> String {
     match retention {
-        Some(Retention::For(time)) => format!("for {}", humantime::format_duration(time)),
+        Some(Retention::For(time)) => format!("for {}", format_duration(time)),
         Some(Retention::Forever) => "forever".to_owned(),
         None => format!("until you run `toa-outbox init {outbox} --retention DURATION`"),
     }

@@ -4,7 +4,6 @@
 use std::{sync::Arc, time::Duration};
 
 use config::{Map, Value as RawValue};
-use humantime::format_duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -30,6 +29,7 @@ use crate::{
         default_selector, name_error,
         options::{AfterOutage, SinkOptions},
     },
+    util::clock::format_duration,
 };
 
 /// The kind of the default sink.
@@ -140,7 +140,7 @@ impl RateLimitTable {
         let limit = RateLimit::per(per)
             .requests(self.requests.map_or(u64::MAX, u64::from))
             .bytes(self.bytes.unwrap_or(u64::MAX));
-        let per = format_duration(per).to_string();
+        let per = format_duration(per);
         let summary = json!({ "requests": self.requests, "bytes": self.bytes, "per": per });
         Ok((limit, summary))
     }

@@ -22,7 +22,7 @@ use crate::{
         issue::{Issue, SinkState},
         pause::Pause,
     },
-    util::clock::format_millis,
+    util::clock::{format_millis, format_secs},
 };
 
 pub(super) const NO_SINKS: &str =
@@ -81,7 +81,7 @@ fn resume_form(name: &str, pause: &Pause, session: &Session) -> Markup {
     html! {
         p { "Paused " (relative_time(pause.since)) ": " (pause.reason) }
         @if let Some(seconds) = pause.retry_after_seconds {
-            p { "The destination asked to retry after " (seconds) " s." }
+            p { "The destination asked to retry after " (format_secs(seconds)) "." }
         }
         @if session.can_write {
             form action="/review" {

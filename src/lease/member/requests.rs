@@ -14,7 +14,7 @@ use crate::{
         protocol::{Request, Response, Timing},
     },
     operations::Operation,
-    util::clock::BootInstant,
+    util::clock::{BootInstant, format_duration},
 };
 
 pub(super) struct RequestRunner {
@@ -73,7 +73,10 @@ impl RequestRunner {
             let response = store.execute_request(&group, &request, timeout);
             let outcome = match tokio::time::timeout(timeout, response).await {
                 Ok(outcome) => outcome,
-                Err(_) => Err(RequestError::Failed(format!("timed out after {timeout:?}"))),
+                Err(_) => Err(RequestError::Failed(format!(
+                    "timed out after {}",
+                    format_duration(timeout)
+                ))),
             };
             FinishedRequest {
                 id,

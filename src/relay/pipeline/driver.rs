@@ -48,7 +48,10 @@ use crate::{
         options::{AfterOutage, SinkOptions},
     },
     telemetry::{log::LogThrottle, metrics},
-    util::{clock::sleep_until_opt, lock::lock},
+    util::{
+        clock::{format_duration, sleep_until_opt},
+        lock::lock,
+    },
 };
 use breaker::CircuitState;
 use consumers::Consumers;
@@ -457,7 +460,10 @@ impl Driver {
                 sink,
                 partition,
                 reason,
-                ?retry_in,
+                retry_in = format_duration(Duration::new(
+                    retry_in.as_secs(),
+                    retry_in.subsec_millis() * 1_000_000
+                )),
                 count,
                 "delivery failed, backing off"
             );
@@ -700,7 +706,8 @@ impl Slot<'_> {
         let (is_timeout, timeout) = (result.is_none(), driver.timeout);
         let timed_out = || {
             Err(BatchError::Overloaded(format!(
-                "timed out after {timeout:?}"
+                "timed out after {}",
+                format_duration(timeout)
             )))
         };
         let result = result.unwrap_or_else(timed_out);

@@ -4,7 +4,6 @@ use std::{path::PathBuf, sync::Arc};
 
 use async_trait::async_trait;
 use bson::Bson;
-use humantime::format_duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -31,6 +30,7 @@ use crate::{
         config::{Check, Context, Table, Target, template},
         findings::{Finding, NodeStatus},
     },
+    util::clock::format_duration,
 };
 
 #[derive(Default, Deserialize)]
@@ -93,7 +93,7 @@ impl Target for Broker {
             "cloud_events": table.cloud_events, "mandatory": self.mandatory(),
             "envelope": self.addressing.format.envelope,
             "concurrency": table.batching.concurrency, "batch_size": table.batching.batch_size,
-            "timeout": table.batching.timeout.map(|timeout| format_duration(timeout).to_string()),
+            "timeout": table.batching.timeout.map(format_duration),
         })
     }
 

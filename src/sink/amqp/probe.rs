@@ -28,6 +28,7 @@ use crate::{
         config::Check,
         findings::{Finding, NodeState, NodeStatus},
     },
+    util::clock::format_duration,
 };
 
 const DECLARE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -175,7 +176,7 @@ async fn look_up(session: &mut Session, name: &str, is_queue: bool) -> Result<Pr
         }
     };
     let answer = tokio::time::timeout(DECLARE_TIMEOUT, answer).await;
-    answer.map_err(|_| format!("timed out after {}s", DECLARE_TIMEOUT.as_secs()))?
+    answer.map_err(|_| format!("timed out after {}", format_duration(DECLARE_TIMEOUT)))?
 }
 
 /// Reconnects if no channel id is left, since each refusal uses one up.

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use humantime::format_duration;
 use serde_json::{Value, json};
 
 use super::{
@@ -18,6 +17,7 @@ use crate::{
         DynSink,
         config::{Context, Table, Target, check_pairs},
     },
+    util::clock::format_duration,
 };
 
 impl Table for HttpConfig {
@@ -65,7 +65,7 @@ impl Target for HttpBuilder {
         json!({
             "to": address.ok(), "cloud_events": config.cloud_events,
             "concurrency": batching.concurrency, "batch_size": batching.batch_size,
-            "timeout": batching.timeout.map(|timeout| format_duration(timeout).to_string()),
+            "timeout": batching.timeout.map(format_duration),
         })
     }
 

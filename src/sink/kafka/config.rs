@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, sync::Arc};
 use async_trait::async_trait;
 use config::{Map, Value as RawValue, ValueKind};
 use futures::future::join_all;
-use humantime::format_duration;
 use rdkafka::producer::{BaseProducer, DefaultProducerContext};
 use serde_json::{Value, json};
 
@@ -27,6 +26,7 @@ use crate::{
         config::{Check, Context, Table, Target, template},
         findings::{Finding, NodeStatus},
     },
+    util::clock::format_duration,
 };
 
 impl Table for KafkaConfig {
@@ -125,7 +125,7 @@ impl Target for KafkaBuilder {
             "tombstones": config.tombstones, "properties": properties, "tls": config.uses_tls(),
             "sasl_mechanism": config.sasl_mechanism,
             "concurrency": limits.concurrency, "batch_size": limits.batch_size,
-            "timeout": format_duration(config.timeout()).to_string(),
+            "timeout": format_duration(config.timeout()),
         });
         if config.uses_oauth() {
             summary["oauth"] = config.oauth.summary();

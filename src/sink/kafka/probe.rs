@@ -21,6 +21,7 @@ use crate::{
     error::Result,
     model::issue::{Issue, IssueKind, Severity},
     sink::findings::{Finding, NodeState},
+    util::clock::format_duration,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,7 +48,9 @@ pub(super) async fn check_node(settings: &KafkaConfig, address: &str) -> NodeSta
         let cause = match monitor.failure() {
             None => break NodeState::Up,
             Some((elapsed, Some(error))) if elapsed > TIMEOUT_WITH_ERROR => error,
-            Some((elapsed, None)) if elapsed > TIMEOUT => format!("no response in {TIMEOUT:?}"),
+            Some((elapsed, None)) if elapsed > TIMEOUT => {
+                format!("no response in {}", format_duration(TIMEOUT))
+            }
             Some(_) => {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use humantime::format_duration;
 use serde_json::{Value, json};
 
 use super::{
@@ -20,6 +19,7 @@ use crate::{
         config::{Check, Context, Table, Target, check_pairs, template},
         findings::{Finding, NodeStatus},
     },
+    util::clock::format_duration,
 };
 
 impl Table for NatsConfig {
@@ -69,7 +69,7 @@ impl Target for NatsBuilder {
             "subject": config.subject.as_deref().unwrap_or(DEFAULT_SUBJECT),
             "headers": config.content.headers, "cloud_events": config.cloud_events,
             "concurrency": limits.concurrency, "batch_size": limits.batch_size,
-            "timeout": format_duration(config.timeout()).to_string(),
+            "timeout": format_duration(config.timeout()),
         })
     }
 

@@ -265,7 +265,7 @@ name = "mq"\nurl_file = "nowhere" => `sink[0].url_file` (toa-outbox.toml line 4)
 name = "mq"\nurl_file = "secret" => `sink[0].url_file` (toa-outbox.toml line 4) | scheme must be amqp or amqps
 name = "mq"\nurl = "amqps://a"\nca = "nowhere" => `sink[0].ca` (toa-outbox.toml line 5) | PEM file
 name = "mq"\nurl = "amqps://a"\ncert = "secret" => `sink[0].cert` (toa-outbox.toml line 5) | also set the matching private key
-name = "mq"\nurl = "amqp://a"\ntimeout = "2d" => `sink[0].timeout` (toa-outbox.toml line 5) | from 1ms to 1day
+name = "mq"\nurl = "amqp://a"\ntimeout = "2d" => `sink[0].timeout` (toa-outbox.toml line 5) | from 1ms to 1 day
 name = "mq"\nurl = "amqp://a"\nconcurrency = 0 => sink[0].concurrency | positive integer
 name = "mq"\nurl = "amqp://a"\nmax_attempts = 3 => sink[0].max_attempts | retries forever | change `retry`
 name = "mq"\nurl = "amqp://a"\npath = "x" => sink[0].path | requires kind = "file"

@@ -66,7 +66,7 @@ async fn named_event_is_reported_by_name() {
         (format!("/row?id={id}"), ">order-7</a>"),
         (
             format!("/review?action=replay&dead_letter={selection}"),
-            "1 dead letters",
+            "1 dead letter",
         ),
     ] {
         eventually(TIMEOUT, &path, async || {

@@ -61,10 +61,7 @@ async fn visitor_resolves_the_incident() {
     browser.click("Retry now …").await;
     browser.click("Retry now").await;
     let verdict = read("Resolved: ").await;
-    assert_eq!(
-        verdict,
-        "all 60 events were delivered, in order for each key."
-    );
+    assert_eq!(verdict, "60 events were delivered, in order for each key.");
 
     browser
         .open(&format!("{console}rows?state=all&key=order-1004"))

@@ -33,7 +33,7 @@ async fn sink_can_be_paused_and_resumed() {
     browser.wait_for("waiting to be resumed").await;
     browser.click("View sink").await;
     browser.click("Resume …").await;
-    browser.wait_for("outstanding rows will resume").await;
+    browser.wait_for(" will resume").await;
     browser.click("Resume").await;
     browser.wait_for("sink resumed").await;
     console.wait_published().await;

@@ -82,7 +82,7 @@ async fn bulk_action_applies_every_filter_on_screen() {
     assert!(!ids[1..].iter().any(|id| text.contains(id)), "{text}");
 
     browser.click("Discard all matching …").await;
-    browser.wait_for("1 dead letters will be discarded").await;
+    browser.wait_for("1 dead letter will be discarded").await;
     // A relative age would select more rows by the time of the confirmation.
     let script = "document.querySelector('main [name=older_than]') === null";
     assert_eq!(browser.eval(script).await, Some(Value::Bool(true)));

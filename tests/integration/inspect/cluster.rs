@@ -65,7 +65,7 @@ async fn commands_use_labels_registered_by_instances() {
     let rejected = vec![change("rejected", 1)];
     pots.insert_dead(rejected, "hook/created").await;
     let output = fixture.run("replay rejected --sink amqp").await;
-    output.line("replayed 1 rows");
+    output.line("replayed 1 row");
     boiled.wait_for(3, TIMEOUT).await;
     // The command returns before the relays have recorded the deliveries.
     eventually(TIMEOUT, "the replay is recorded", async || {

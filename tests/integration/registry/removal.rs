@@ -140,7 +140,7 @@ async fn removing_orphaned_sink_releases_its_rows() {
     let line = check.line("no instance serves this sink; 30 outstanding rows");
     let hint = format!("sinks remove till --outbox {} --yes", library.outbox);
     assert!(line.contains(&hint), "{check:?}");
-    assert!(line.contains("dead-lettered in 6d 23h"), "{line}");
+    assert!(line.contains("dead-lettered in 6 days 23h"), "{line}");
 
     let served = library.try_run("sinks remove ledger --yes").await;
     assert!(served.assert_code(1).stderr.contains("is served by"));
@@ -224,7 +224,7 @@ async fn suggested_removal_affects_only_that_collection() {
     let line = check.line("1 row is outstanding for unknown route hook/boiled");
     assert!(line.contains(&remove), "{check:?}");
     let removed = fixture.run(&(remove.replace('\'', "") + " --yes")).await;
-    removed.line("1 outstanding rows will be dropped");
+    removed.line("1 outstanding row will be dropped");
     fixture.wait_published().await;
     assert_eq!(fixture.rows().await.len(), 1);
     assert_eq!(cups.unpublished().await, 1);

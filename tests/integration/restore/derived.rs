@@ -67,7 +67,7 @@ async fn stale_entries_are_ignored() {
     let late = status.iter().find(|it| it["sink"] == "late");
     assert_eq!(late.unwrap()["outstanding"], 0, "{status:#?}");
 
-    fixture.run("check").await.line("rows that are gone");
+    fixture.run("check").await.line(" gone, which are ignored");
     let fixture = fixture.init().await;
     assert_eq!(fixture.count_sql("orders_outbox_deliveries").await, 0);
 }

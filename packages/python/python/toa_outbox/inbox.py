@@ -209,8 +209,9 @@ def _warn_if_unauthorized(records: Collection[Any] | AsyncCollection[Any], secon
     except OperationFailure as error:
         if error.code != _UNAUTHORIZED:
             raise
+        days = seconds / 86_400
         warnings.warn(
-            f"Not authorized to change the inbox retention to {seconds / 86_400:g} days. "
+            f"Not authorized to change the inbox retention to {days:g} {'day' if days == 1 else 'days'}. "
             f"Ask an administrator to run this in database {records.database.name}: "
             f"db.runCommand({{ collMod: '{records.name}', "
             f"index: {{ keyPattern: {{ at: 1 }}, expireAfterSeconds: {seconds} }} }}).",

@@ -17,6 +17,7 @@ use crate::{
     },
     app::{config::Config, outboxes::Outboxes},
     store::inspect::{Filter, StateFilter},
+    util::text::{counted, plural},
 };
 
 /// How long the relay may make no progress.
@@ -78,14 +79,15 @@ impl<'a> Incident<'a> {
             ..
         } = self;
         let delivered = events - dead - retrying - waiting;
+        let events = plural(events, "order event");
         format!(
-            "A shop committed {events} order events, each in one transaction with its order. The relay
+            "A shop committed {events}, each in one transaction with its order. The relay
 sends them to a warehouse's webhook, in order for each key. The warehouse had a bad deploy:
 
-  {delivered:>3} were delivered.
-  {dead:>3} were rejected with HTTP 422 and are dead letters, which are never retried.
-  {retrying:>3} failed with HTTP 500, and their next attempt is hours away.
-  {waiting:>3} wait behind those, because a failing event blocks its key.
+  {delivered:>3} delivered
+  {dead:>3} rejected with HTTP 422; such dead letters are never retried
+  {retrying:>3} failed with HTTP 500; the next attempt is hours away
+  {waiting:>3} waiting, because a failing event blocks its key
 
 The warehouse is fixed now, and nothing is lost.\n"
         )
@@ -143,11 +145,11 @@ Waiting for you. Press Ctrl-C to stop.\n"
     }
 
     fn verdict(&self) -> String {
-        let events = self.events;
+        let events = counted(self.events, "event was", "events were");
         match self.warehouse.borrow().out_of_order {
-            0 => format!("Resolved: all {events} events were delivered, in order for each key."),
+            0 => format!("Resolved: {events} delivered, in order for each key."),
             early => format!(
-                "Resolved: all {events} events were delivered, but {early} overtook an earlier \
+                "Resolved: {events} delivered, but {early} overtook an earlier \
                  event. Discarding an event unblocks its key."
             ),
         }
@@ -163,7 +165,7 @@ async fn wait_for_zero(remaining: impl AsyncFn() -> Result<usize>) -> Result<()>
             count if count < lowest => (lowest, last_progress) = (count, Instant::now()),
             count if last_progress.elapsed() > STALL_TIMEOUT => {
                 let remedy = "if you use an HTTP proxy, set NO_PROXY=127.0.0.1";
-                return Err(format!("{count} events did not arrive; {remedy}").into());
+                return Err(format!("{} did not arrive; {remedy}", plural(count, "event")).into());
             }
             _ => {}
         }

@@ -28,6 +28,7 @@ use crate::{
     relay::upkeep::cleanup,
     routing::routes::matches_name,
     store::{DatabaseRef, RemainingRoutes, StoreRef, backlog::BacklogStats},
+    util::text::plural,
 };
 
 #[derive(Args)]
@@ -103,7 +104,8 @@ pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
 
 fn format_removal(report: &RemovalReport, args: &RemoveArgs) -> String {
     let outstanding = format_count(report.outstanding, report.outstanding_more);
-    let dead = format_count(report.dead, report.dead_more);
+    let outstanding = plural(outstanding, "outstanding row");
+    let dead = plural(format_count(report.dead, report.dead_more), "dead letter");
     // The count covers all of the sink's routes.
     let qualifier = if args.label.is_some() || args.events.is_some() {
         "at most "
@@ -121,7 +123,7 @@ fn format_removal(report: &RemovalReport, args: &RemoveArgs) -> String {
         "kept"
     };
     format!(
-        "{} of {}: {part}{would}removed, deliveries of {qualifier}{outstanding} outstanding rows {will}dropped, {dead} dead letters {would}{action}",
+        "{} of {}: {part}{would}removed, deliveries of {qualifier}{outstanding} {will}dropped, {dead} {would}{action}",
         report.sink, report.outbox
     )
 }
@@ -316,7 +318,8 @@ impl RemoveArgs {
         let rows: u64 = reports.iter().map(|report| report.outstanding).sum();
         if rows > 0 && !self.yes {
             let expected = format!(
-                "at least {rows} outstanding rows would never be sent to this sink; pass --yes to confirm"
+                "at least {} would never be sent to this sink; pass --yes to confirm",
+                plural(rows, "outstanding row")
             );
             return Err(invalid_arg("sink", &self.name, expected));
         }

@@ -13,6 +13,7 @@ use super::breaker::MIN_BACKOFF;
 use crate::{
     routing::message::Message,
     sink::{BatchError, DynSink, Outcome},
+    util::text::plural,
 };
 
 /// Upper bound for a delay that a sink requests.
@@ -34,8 +35,11 @@ pub(super) async fn call(
 
 fn validate(batch: &[Message], mut outcomes: Vec<Outcome>) -> Result<Vec<Outcome>, BatchError> {
     if outcomes.len() != batch.len() {
-        let (actual, expected) = (outcomes.len(), batch.len());
-        let reason = format!("the sink returned {actual} outcomes for {expected} messages");
+        let (actual, expected) = (
+            plural(outcomes.len(), "outcome"),
+            plural(batch.len(), "message"),
+        );
+        let reason = format!("the sink returned {actual} for {expected}");
         return Err(BatchError::Failed(reason));
     }
     for outcome in &mut outcomes {

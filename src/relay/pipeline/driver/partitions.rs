@@ -9,6 +9,7 @@ use crate::{
     model::sink::{HealthIssue, IssueScope},
     sink::Limits,
     telemetry::metrics,
+    util::text::plural,
 };
 
 /// From this many partitions, idle ones are evicted. One that returns starts with a closed breaker.
@@ -99,7 +100,7 @@ impl Partitions {
                 scope: IssueScope::Partition(name.clone()),
                 reason: match omitted {
                     1.. if index + 1 == MAX_ISSUES => {
-                        format!("{name} and {omitted} others: {reason}")
+                        format!("{name} and {}: {reason}", plural(omitted, "other"))
                     }
                     _ => format!("{name}: {reason}"),
                 },

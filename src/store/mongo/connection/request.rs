@@ -16,7 +16,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 
 use crate::{
     error::{Error, Result, code},
-    util::clock::millis,
+    util::clock::{format_duration, millis},
 };
 
 /// The client-side timeout of one request. The server ends a read once its connection is closed.
@@ -164,7 +164,8 @@ pub(crate) async fn timed_with<T>(
     request: impl IntoFuture<Output = Result<T, DriverError>>,
 ) -> Result<T> {
     let result = tokio::time::timeout(timeout, request).await;
-    let timeout_error = || DriverError::custom(format!("timed out after {}s", timeout.as_secs()));
+    let timeout_error =
+        || DriverError::custom(format!("timed out after {}", format_duration(timeout)));
     result
         .unwrap_or_else(|_| Err(timeout_error()))
         .map_err(|error| Error::store(operation, collection.namespace().to_string(), error))

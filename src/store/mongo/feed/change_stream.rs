@@ -27,6 +27,7 @@ use crate::{
             schema::catalog::OUTBOX_PATTERN,
         },
     },
+    util::clock::format_duration,
 };
 
 /// How long the server holds an idle `getMore`, and so how soon an empty result arrives.
@@ -297,8 +298,8 @@ async fn read_clock(database: &Database) -> Result<(Timestamp, Hello)> {
 
 /// Returns the error for a stream that responds but has not advanced for `duration`.
 pub(super) fn stalled_error(store: &MongoStore, duration: Duration) -> Error {
-    let seconds = duration.as_secs();
-    let message = format!("it has not advanced for {seconds}s; check that every shard is up");
+    let duration = format_duration(Duration::from_secs(duration.as_secs()));
+    let message = format!("it has not advanced for {duration}; check that every shard is up");
     Error::store(
         READ_OPERATION,
         store.db.name(),
@@ -307,9 +308,9 @@ pub(super) fn stalled_error(store: &MongoStore, duration: Duration) -> Error {
 }
 
 fn timeout_error() -> DriverError {
-    let seconds = READ_TIMEOUT.as_secs();
+    let timeout = format_duration(READ_TIMEOUT);
     DriverError::custom(format!(
-        "timed out after {seconds}s; check that the primary, or every shard, is up"
+        "timed out after {timeout}; check that the primary, or every shard, is up"
     ))
 }
 

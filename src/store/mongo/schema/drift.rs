@@ -14,6 +14,7 @@ use crate::{
         check::{Drift, DriftKind},
         mongo::collection::MongoStore,
     },
+    util::clock::format_duration,
 };
 
 /// A difference between an outbox and its expected schema.
@@ -28,7 +29,7 @@ pub(crate) enum SchemaDrift {
     /// Queries hint indexes by name, and a partial index returns only the rows that it covers.
     #[error("index {0} has a different definition, so polls would miss rows")]
     IndexConflict(String),
-    #[error("the retention of published rows is {actual}, expected {expected}")]
+    #[error("the retention of published rows is {}, expected {}", actual.describe(), expected.describe())]
     Retention {
         actual: Retention,
         expected: Retention,
@@ -36,8 +37,8 @@ pub(crate) enum SchemaDrift {
     /// A TTL index that we did not create, and therefore never modify.
     #[error(
         "the TTL index {name} was not created by toa-outbox and is left unchanged: it deletes rows \
-         {} s after their publishedAt, regardless of the retention setting",
-        expiry.as_secs()
+         {} after their publishedAt, regardless of the retention setting",
+        format_duration(*expiry)
     )]
     ForeignTtl { name: String, expiry: Duration },
     #[error("the validator is missing, so malformed rows may be accepted")]

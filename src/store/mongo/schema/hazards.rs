@@ -9,6 +9,7 @@ use crate::{
         Hazard,
         mongo::{collection::MongoStore, connection::request::timed},
     },
+    util::clock::format_duration,
 };
 
 impl MongoStore {
@@ -59,7 +60,10 @@ fn of_options(options: &Document, collection: &str) -> Option<Hazard> {
 /// Only finished rows have a `publishedAt`. `published: true` also matches dead letters.
 fn of_index(index: &IndexModel, collection: &str) -> Option<Hazard> {
     let options = index.options.as_ref()?;
-    let (name, seconds) = (options.name.as_ref()?, options.expire_after?.as_secs());
+    let (name, expiry) = (
+        options.name.as_ref()?,
+        format_duration(options.expire_after?),
+    );
     let field = index.keys.keys().next()?;
     let filter = options.partial_filter_expression.as_ref();
     let condition = filter.and_then(|filter| filter.get_document("publishedAt").ok());
@@ -71,7 +75,7 @@ fn of_index(index: &IndexModel, collection: &str) -> Option<Hazard> {
     }
     Some(Hazard {
         cause: format!(
-            "the TTL index {name} can delete undelivered rows {seconds}s after their {field}"
+            "the TTL index {name} can delete undelivered rows {expiry} after their {field}"
         ),
         remedy: format!(
             "run db.getCollection({collection:?}).dropIndex({name:?}); the `retention` setting \

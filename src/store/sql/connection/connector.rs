@@ -20,7 +20,7 @@ use super::{
 use crate::{
     error::{BoxError, ConnectionError},
     store::sql::dialect::Dialect,
-    util::lock::lock,
+    util::{clock::format_duration, lock::lock},
 };
 
 /// The time allowed for each host.
@@ -120,7 +120,12 @@ impl Connector {
             Dialect::Postgres | Dialect::MySql => CONNECT_TIMEOUT,
         };
         let result = timeout(limit, handshake).await;
-        result.unwrap_or_else(|_| Err(timed_out(format!("timed out after {limit:?}"))))
+        result.unwrap_or_else(|_| {
+            Err(timed_out(format!(
+                "timed out after {}",
+                format_duration(limit)
+            )))
+        })
     }
 
     async fn greet(

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::{file::DatabaseFile, handle::SqlDatabase};
 use crate::{
     error::{Error, Result},
-    util::file_lock::FileLock,
+    util::{clock::format_duration, file_lock::FileLock},
 };
 
 /// The delay between attempts to take the lock.
@@ -43,7 +43,7 @@ impl SqlDatabase {
         let path = self.lock_path(file)?;
         let (started, mut result) = (Instant::now(), FileLock::try_acquire(&path));
         if matches!(result, Err(TryLockError::WouldBlock)) {
-            tracing::info!(lock = %path.display(), ?timeout, "waiting for another relay to stop");
+            tracing::info!(lock = %path.display(), timeout = format_duration(timeout), "waiting for another relay to stop");
         }
         while matches!(result, Err(TryLockError::WouldBlock)) && started.elapsed() < timeout {
             sleep(RETRY_DELAY).await;

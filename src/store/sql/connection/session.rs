@@ -18,6 +18,7 @@ use super::{
 use crate::{
     error::{BoxError, Error, Result, SqlFailure},
     store::sql::dialect::Dialect,
+    util::clock::format_duration,
 };
 
 /// A connection whose requests time out. Dropping it rolls back its transaction.
@@ -177,5 +178,6 @@ async fn send(
         files.verify()?;
     }
     let result = timeout(limit, physical.connection().send(statement)).await;
-    Ok(result.map_err(|_| timed_out(format!("no response within {limit:?}")))??)
+    Ok(result
+        .map_err(|_| timed_out(format!("no response within {}", format_duration(limit))))??)
 }

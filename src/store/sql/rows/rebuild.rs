@@ -22,6 +22,7 @@ use crate::{
             schema::{columns::FINISHED, section::Section},
         },
     },
+    util::text::{at_least, counted, plural},
 };
 
 impl Table {
@@ -37,8 +38,9 @@ impl Table {
             count += unindexed.len();
         }
         if count > 0 {
+            let rows = plural(at_least(count, started.elapsed() >= SCAN_TIMEOUT), "row");
             let message = format!(
-                "{deliveries} has missing or wrong entries for {count} rows, so their deliveries \
+                "{deliveries} has missing or wrong entries for {rows}, whose deliveries \
                  are neither sent nor counted"
             );
             drift.push(Drift::repairable(DriftKind::Broken, message, name));
@@ -51,9 +53,9 @@ impl Table {
             count += stale.len();
         }
         if count > 0 {
-            let message = format!(
-                "{deliveries} has entries for {count} rows that are gone, which are ignored"
-            );
+            let count = at_least(count, started.elapsed() >= SCAN_TIMEOUT);
+            let rows = counted(count, "row that is", "rows that are");
+            let message = format!("{deliveries} has entries for {rows} gone, which are ignored");
             drift.push(Drift::repairable(DriftKind::Stale, message, name));
         }
 

@@ -30,7 +30,11 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use tokio::{runtime::Handle, time::timeout};
 
 use super::variable::Variable;
-use crate::{error::BoxError, telemetry::log::LogThrottle, util::lock::lock};
+use crate::{
+    error::BoxError,
+    telemetry::log::LogThrottle,
+    util::{clock::format_duration, lock::lock},
+};
 
 /// Bounds an export with its retries, and a gRPC connection attempt.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -87,7 +91,7 @@ impl trace::SpanExporter for Exporter {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(OTelSdkError::InternalFailure(error))) => error,
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("timed out after {:?}", self.timeout),
+            Err(_) => format!("timed out after {}", format_duration(self.timeout)),
         };
         let error = lock(&self.network_error).take().unwrap_or(error);
         lock(&self.log_throttle).log_similar(&error, |count| {
