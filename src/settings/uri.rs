@@ -34,16 +34,31 @@ fn mask_uri(text: &str) -> String {
     let Some((scheme, rest)) = text.split_once("://") else {
         return text.to_owned();
     };
-    // Split at the last `@`, because a password can contain an unescaped one.
-    let (credentials, rest) = match rest.rsplit_once('@') {
-        Some((_, rest)) => ("…@", rest),
+    // Split at the last `@` before the query, because a password can contain an unescaped one.
+    let query_start = rest.find('?').filter(|&at| is_query(rest.split_at(at)));
+    let base = &rest[..query_start.unwrap_or(rest.len())];
+    let (credentials, rest) = match base.rfind('@').filter(|_| !base.starts_with('/')) {
+        Some(at) => ("…@", &rest[at + 1..]),
         None => ("", rest),
     };
-    let (host, query) = match rest.split_once('?') {
-        Some((host, query)) => (host, format!("?{}", mask_query(query))),
-        None => (rest, String::new()),
+    // If that `@` was in the query after all, the remaining parameters start with `&`.
+    match rest.find(['?', '&']).map(|at| rest.split_at(at + 1)) {
+        Some((host, query)) => format!("{scheme}://{credentials}{host}{}", mask_query(query)),
+        None => format!("{scheme}://{credentials}{rest}"),
+    }
+}
+
+/// Returns `true` if a `?` follows hosts and a path and starts a parameter, so that it is not part
+/// of a password.
+fn is_query((before, after): (&str, &str)) -> bool {
+    let is_host = |host: &str| {
+        let port = host.rsplit_once(':').filter(|_| !host.ends_with(']'));
+        port.is_none_or(|(_, port)| port.parse::<u16>().is_ok())
     };
-    format!("{scheme}://{credentials}{host}{query}")
+    let address = before.rsplit('@').next().unwrap_or_default();
+    let hosts = address.split_once('/').map(|(hosts, _)| hosts);
+    hosts.is_some_and(|hosts| hosts.split(',').all(is_host))
+        && after.split('@').next().is_some_and(|it| it.contains('='))
 }
 
 fn mask_query(query: &str) -> String {
@@ -80,6 +95,19 @@ mod tests {
             ),
             ("amqp://me:hunter2@a amqp://b/v", "amqp://…@a amqp://b/v"),
             ("mongodb://me:hun ter2@db", "mongodb://…@db"),
+            ("mongodb://me:hun/t?e=r2@db", "mongodb://…@db"),
+            (
+                "postgres://db:5/tea?user=me@corp&password=hunter2",
+                "postgres://db:5/tea?user=…&password=…",
+            ),
+            (
+                "postgres://db?user=me@corp&password=hunter2",
+                "postgres://…@corp&password=…",
+            ),
+            (
+                "sqlite:///home/me@corp/tea.db",
+                "sqlite:///home/me@corp/tea.db",
+            ),
             ("5000 ms", "5000 ms"),
         ] {
             assert_eq!(mask_uris(text), expected);

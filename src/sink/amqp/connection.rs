@@ -13,6 +13,7 @@ use lapin::{
     protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError},
     uri::{AMQPScheme, AMQPUri},
 };
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::ClientConfig;
 use tokio::net::{TcpSocket, lookup_host};
 use tracing::Dispatch;
@@ -29,7 +30,7 @@ use crate::{
         },
     },
     sink::common::connect::{ConnectFailure, connect_any},
-    util::lock::lock,
+    util::{clock::format_duration, lock::lock},
 };
 
 /// Covers DNS, TCP, TLS and the AMQP handshake together.
@@ -139,7 +140,7 @@ impl Node {
             Ok(Ok(connection)) => Ok((connection, socket)),
             Ok(Err(error)) => Err(describe_error(&error, self)),
             Err(_) => Err(ConnectFailure::new(
-                format!("timed out after {}s", CONNECT_TIMEOUT.as_secs()),
+                format!("timed out after {}", format_duration(CONNECT_TIMEOUT)),
                 "check that the port in the broker URI serves AMQP (over TLS, for amqps)",
             )),
         }
@@ -187,13 +188,19 @@ fn is_secure(uri: &AMQPUri) -> bool {
 
 /// Formats a URI without credentials.
 fn address(uri: &AMQPUri) -> String {
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
     let authority = &uri.authority;
     let host = if authority.host.contains(':') {
         format!("[{}]", authority.host)
     } else {
         authority.host.clone()
     };
-    format!("{}://{host}:{}/{}", uri.scheme, authority.port, uri.vhost)
+    // A URI without a path selects the default vhost, whereas `/` selects the one named "".
+    let path = match &*uri.vhost {
+        "/" => String::new(),
+        vhost => format!("/{}", utf8_percent_encode(vhost, RESERVED)),
+    };
+    format!("{}://{host}:{}{path}", uri.scheme, authority.port)
 }
 
 fn describe_error(error: &lapin::Error, node: &Node) -> ConnectFailure {
@@ -322,6 +329,21 @@ mod tests {
         let uri = parse("amqps://me:secret@host:5671/v").unwrap();
         assert_eq!(address(&uri), "amqps://host:5671/v");
         assert_eq!(uri.query.heartbeat, Some(HEARTBEAT_SECS));
+    }
+
+    #[test]
+    fn address_selects_the_same_vhost() {
+        for (path, expected) in [
+            ("", ""),
+            ("/%2f", ""),
+            ("/", "/"),
+            ("/my-shop", "/my-shop"),
+            ("/%2fa%20b%40", "/%2Fa%20b%40"),
+        ] {
+            let uri = parse(&format!("amqp://me:secret@host{path}")).unwrap();
+            assert_eq!(address(&uri), format!("amqp://host:5672{expected}"));
+            assert_eq!(parse(&address(&uri)).unwrap().vhost, uri.vhost);
+        }
     }
 
     /// Without a bound, lapin would allocate 137 GB and abort the process.

@@ -69,6 +69,10 @@ async fn status_works_without_broker_or_index() {
     let fixture = fixture.with("AMQP", "amqp://me:hunter2@127.0.0.1:1");
     let output = fixture.run("status").await;
     let line = output.line("broker amqp://127.0.0.1:1");
+    assert!(
+        !line.contains(":1/"),
+        "the default vhost has no path: {line}"
+    );
     assert!(line.contains("unreachable") && !output.stdout.contains("hunter2"));
     let status = &fixture.run("status --json").await.json()[0];
     assert_eq!(status["unpublished"], 1);
