@@ -6,6 +6,7 @@ use super::invalid_arg;
 use crate::{
     error::{Error, Result},
     model::retry::APPROVAL_THRESHOLD,
+    util::text::at_least,
 };
 
 const MAX_APPROVAL_LEN: usize = 128;
@@ -78,6 +79,7 @@ impl Limits {
     pub(super) fn check_approval(
         &self,
         rows: u64,
+        is_capped: bool,
         option: &str,
         preview_command: &str,
     ) -> Result<()> {
@@ -88,6 +90,7 @@ impl Limits {
         if rows <= APPROVAL_THRESHOLD {
             return Ok(());
         }
+        let rows = at_least(rows, is_capped);
         let expected = format!(
             "sending {rows} rows requires approval (more than {APPROVAL_THRESHOLD}), so nothing was changed; \
              review them with `{preview_command}`, then pass a ticket id or the approver's name"
@@ -115,18 +118,18 @@ mod tests {
         let mut limits = Limits::default();
         assert!(
             limits
-                .check_approval(APPROVAL_THRESHOLD, "approval", "list")
+                .check_approval(APPROVAL_THRESHOLD, false, "approval", "list")
                 .is_ok()
         );
         let error = limits
-            .check_approval(APPROVAL_THRESHOLD + 1, "approval", "list")
+            .check_approval(APPROVAL_THRESHOLD + 1, false, "approval", "list")
             .unwrap_err()
             .to_string();
         assert!(error.contains("101 rows"), "{error}");
         limits.approval = Some("OPS-1".into());
         assert!(
             limits
-                .check_approval(APPROVAL_THRESHOLD + 1, "approval", "list")
+                .check_approval(APPROVAL_THRESHOLD + 1, false, "approval", "list")
                 .is_ok()
         );
     }

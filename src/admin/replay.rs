@@ -24,6 +24,7 @@ use crate::{
         DeadDelivery, StoreRef, StoredId,
         inspect::{Filter, RowMatch, StateFilter},
     },
+    util::text::plural,
 };
 
 pub(crate) use self::steps::SkipReason;
@@ -125,8 +126,9 @@ pub struct Summary {
     pub bytes: u64,
     /// The selected deliveries that could not be changed.
     pub skipped: u64,
-    /// The selected deliveries that were not reached because of the [`Limits`](super::Limits).
-    pub remaining: u64,
+    /// The matching deliveries that were not reached because of the [`Limits`](super::Limits), or
+    /// `None` if the selection was [`truncated`](Self::truncated): more remain than were counted.
+    pub remaining: Option<u64>,
     /// Whether more rows match than the filter's limit allowed.
     pub truncated: bool,
     /// Sentences for a person: which sinks are paused or not running, whether events will arrive
@@ -147,6 +149,8 @@ pub(crate) struct Plan<'a> {
     requested: Filter,
     registry: RegistrySnapshot,
     items: Vec<PlanItem<'a>>,
+    /// The number of selected deliveries.
+    pub(crate) selected: u64,
     /// The sinks whose own backoff a replay ends, such as the delay of a `Retry-After`.
     pub(crate) retried_sinks: BTreeSet<String>,
     pub(crate) summary: Summary,
@@ -199,6 +203,7 @@ impl<'a> Plan<'a> {
             }
             retried_sinks.retain(|name| filter.sink.as_ref().is_none_or(|sink| sink == name));
         }
+        let mut selected = 0;
         let mut rows = search(outboxes, &registry, &filter).await?;
         while let Some((outbox, row)) = rows.next().await? {
             if scanned == max_rows {
@@ -223,11 +228,12 @@ impl<'a> Plan<'a> {
                     retried_sinks.insert(route.sink.to_string());
                 }
             }
-            summary.remaining += by_delivery(&steps, row.row.name.as_deref()).count() as u64;
+            selected += by_delivery(&steps, row.row.name.as_deref()).count() as u64;
             if !steps.is_empty() {
                 items.push(PlanItem::new(&outbox.store, row, steps));
             }
         }
+        summary.remaining = (!summary.truncated).then_some(selected);
         // A removed sink can still have dead letters, so its name is checked only if none matched.
         if items.is_empty()
             && let Some(sink) = &filter.sink
@@ -240,6 +246,7 @@ impl<'a> Plan<'a> {
             requested,
             registry,
             items,
+            selected,
             retried_sinks,
             summary,
         })
@@ -285,8 +292,12 @@ impl<'a> Plan<'a> {
         };
         let summary = &self.summary;
         format!(
-            "{verb} {} rows ({} deliveries, {} bytes); {} deliveries unchanged, {} remaining",
-            summary.rows, summary.deliveries, summary.bytes, summary.skipped, summary.remaining
+            "{verb} {} ({}, {}); {} unchanged, {} remaining",
+            plural(summary.rows, "row"),
+            plural(summary.deliveries, "delivery"),
+            plural(summary.bytes, "byte"),
+            plural(summary.skipped, "delivery"),
+            summary.remaining.map_or("more".into(), |it| it.to_string()),
         )
     }
 

@@ -23,6 +23,7 @@ use crate::{
         backlog::{BacklogStats, RowFilter},
         inspect::RouteState,
     },
+    util::text::counted,
 };
 
 /// The maximum length of a pause reason, in characters.
@@ -242,14 +243,14 @@ impl Resumption<'_> {
     }
 
     async fn check_limits(&self, limits: &Limits, backlog: &BacklogStats) -> Result<()> {
-        limits.check_approval(backlog.rows, self.terms.approval, self.terms.status)?;
-        let truncated = is_truncated(backlog.rows);
+        let (terms, truncated) = (self.terms, is_truncated(backlog.rows));
+        limits.check_approval(backlog.rows, truncated, terms.approval, terms.status)?;
         if let Some(max) = limits.max_rows
             && (backlog.rows > max || truncated)
         {
             let expected = format!(
-                "the sink stays paused because at least {} rows are outstanding",
-                backlog.rows
+                "the sink stays paused because at least {} outstanding",
+                counted(backlog.rows, "row is", "rows are")
             );
             return Err(invalid_arg(self.terms.max_rows, &max.to_string(), expected));
         }

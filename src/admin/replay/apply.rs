@@ -144,7 +144,7 @@ impl Plan<'_> {
                         changed = to.first().cloned();
                     }
                 }
-                summary.remaining -= 1;
+                summary.remaining = summary.remaining.map(|it| it - 1);
                 let skipped = skipped.filter(|_| changed.is_none());
                 if skipped.is_some() {
                     summary.skipped += 1;
@@ -174,7 +174,7 @@ impl Plan<'_> {
             .filter(|item| item.steps.iter().any(|(_, step)| step.sends_again()));
         let rows = limits.max_rows.unwrap_or(u64::MAX).min(rows.count() as u64);
         let terms = self.operator.terms;
-        limits.check_approval(rows, terms.approval, terms.dry_run)?;
+        limits.check_approval(rows, false, terms.approval, terms.dry_run)?;
         if let Some(approval) = &limits.approval {
             let sinks: BTreeSet<&str> = self.steps().map(|(route, _)| &*route.sink).collect();
             let registry = Registry::new(self.operator.database);

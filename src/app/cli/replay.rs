@@ -12,6 +12,7 @@ use super::{
     options::Options,
     output::{Output, progress_bar},
     rows::Selector,
+    run::Signals,
 };
 use crate::{
     admin::{
@@ -92,7 +93,7 @@ impl ReplayArgs {
         }
         let plan = Plan::new(outboxes.operator(), operation, filter.clone());
         let mut plan = with_progress(&filter.progress, plan).await?;
-        if is_by_key && plan.summary.remaining == 0 {
+        if is_by_key && plan.selected == 0 {
             print_stderr(BLOCKED_KEY_HINT);
         }
         // Warn first, so that the operator does not wait for a canary that cannot be delivered.
@@ -103,7 +104,7 @@ impl ReplayArgs {
 
         let actor = std::env::var("USER").map_or("CLI".into(), |user| format!("{user} (CLI)"));
         let stop = CancellationToken::new();
-        let bar = progress_bar(plan.summary.remaining, "deliveries");
+        let bar = progress_bar(plan.selected, "deliveries");
         let mut output = Output::best_effort(options.json);
         let report = |id: &str, route: &RouteId, skipped: Option<&SkipReason>| {
             bar.inc(1);
@@ -117,9 +118,16 @@ impl ReplayArgs {
             // A failed write must not interrupt the operation. Printing the summary reports it.
             let _ = bar.suspend(|| output.print(&line, text));
         };
-        let result = plan
-            .run(limits, self.dry_run, Some(actor.as_str()), &stop, report)
-            .await;
+        let mut signals = Signals::new();
+        let interrupt = async {
+            signals.next().await;
+            stop.cancel();
+            signals.second().await;
+        };
+        let result = tokio::select! {
+            result = plan.run(limits, self.dry_run, Some(actor.as_str()), &stop, report) => result,
+            () = interrupt => Ok(()),
+        };
         bar.finish_and_clear();
 
         let summary = &plan.summary;
@@ -127,6 +135,11 @@ impl ReplayArgs {
         document["dryRun"] = json!(self.dry_run);
         output.print(&document, plan.describe(self.dry_run))?;
         result?;
+        if stop.is_cancelled() {
+            return Err(CliError::Failed(
+                "interrupted; the remaining deliveries are unchanged".into(),
+            ));
+        }
         if plan.unblocks_key() && !self.dry_run && summary.deliveries > 0 {
             print_stderr(
                 "a key that was blocked continues within 12 poll intervals, by default a minute",

@@ -46,7 +46,10 @@ use crate::{
     model::{retry::APPROVAL_THRESHOLD, route::RouteId},
     registry::Registry,
     store::inspect::{Filter, StateFilter},
-    util::lock::lock,
+    util::{
+        lock::lock,
+        text::{counted, plural},
+    },
 };
 
 /// How long a request waits for its action, so that quick actions appear as already finished.
@@ -143,14 +146,18 @@ fn parse_search(console: &Console, kind: ActionKind, fields: &Fields) -> Result<
 }
 
 /// Names the deliveries that an action applies to.
-fn deliveries_name(search: &Search) -> &'static str {
+/// Returns the singular and the plural.
+fn deliveries_name(search: &Search) -> [&'static str; 2] {
     match search.filter().state() {
-        StateFilter::Skipped => "skipped deliveries",
-        StateFilter::Delivered => "delivered messages",
-        StateFilter::Retrying => "retrying deliveries",
-        StateFilter::Outstanding => "outstanding deliveries",
-        StateFilter::Unreadable => "deliveries of unreadable rows",
-        _ => "dead letters",
+        StateFilter::Skipped => ["skipped delivery", "skipped deliveries"],
+        StateFilter::Delivered => ["delivered message", "delivered messages"],
+        StateFilter::Retrying => ["retrying delivery", "retrying deliveries"],
+        StateFilter::Outstanding => ["outstanding delivery", "outstanding deliveries"],
+        StateFilter::Unreadable => [
+            "delivery of an unreadable row",
+            "deliveries of unreadable rows",
+        ],
+        _ => ["dead letter", "dead letters"],
     }
 }
 
@@ -171,7 +178,8 @@ fn parse_limits(fields: &Fields) -> Result<Limits> {
 fn describe_subject(search: &Search) -> String {
     let mut parts = search.describe();
     if !search.is_specific() {
-        parts.insert(0, format!("all {}", deliveries_name(search)));
+        let [_, deliveries] = deliveries_name(search);
+        parts.insert(0, format!("all {deliveries}"));
     }
     parts.join(", ")
 }
@@ -304,8 +312,7 @@ async fn apply(
     let limits = parse_limits(fields)?;
     let mut plan = select(console, &outboxes, kind, search, MAX_ROWS).await?;
     let order_warning = plan.order_warning().await;
-    let total = plan.summary.remaining;
-    progress.total.store(total, Ordering::Relaxed);
+    progress.total.store(plan.selected, Ordering::Relaxed);
     let mut skipped = BTreeMap::<String, u64>::new();
     let report = |_: &str, _: &RouteId, reason: Option<&SkipReason>| {
         progress.done.fetch_add(1, Ordering::Relaxed);
@@ -340,7 +347,8 @@ async fn apply(
         }
     };
     counts.extend(skipped.iter().map(|(text, count)| (*count, text.as_str())));
-    counts.push((summary.remaining, "unchanged"));
+    let unreached = plan.selected - summary.deliveries - summary.skipped;
+    counts.push((unreached, "unchanged"));
     counts.retain(|(number, _)| *number > 0);
     let parts = counts
         .iter()
@@ -349,7 +357,7 @@ async fn apply(
     if summary.truncated {
         let max = format_count(MAX_ROWS.into(), false);
         parts.push(format!(
-            "reached the limit of {max} rows per action; repeat the action or narrow the filter"
+            "more remaining, beyond the limit of {max} rows; repeat the action or narrow the filter"
         ));
     }
     if parts.is_empty() && kind == ActionKind::Retry && !plan.retried_sinks.is_empty() {
@@ -429,7 +437,7 @@ impl View for Review {
         let outboxes = console.outboxes().await?;
         let limit = u32::try_from(MAX_COUNT).unwrap_or(u32::MAX);
         let plan = select(console, &outboxes, kind, &review.search, limit).await?;
-        (review.count, review.truncated) = (plan.summary.remaining, plan.summary.truncated);
+        (review.count, review.truncated) = (plan.selected, plan.summary.truncated);
         let examples = plan.dead_letters().take(MAX_EXAMPLES);
         review.examples = examples.map(|it| console.privacy.apply(it)).collect();
         let warnings = plan.warnings().await?.into_iter();
@@ -447,7 +455,7 @@ impl View for Review {
     }
 
     fn render(&self, session: &Session) -> Markup {
-        let (wording, deliveries) = (self.wording(), deliveries_name(&self.search));
+        let (wording, [_, deliveries]) = (self.wording(), deliveries_name(&self.search));
         let options = self.params.iter();
         let options = options.filter(|(name, _)| *name != "selection" && !Search::is_param(name));
         let params = options.chain(self.search.params().iter());
@@ -484,9 +492,13 @@ struct Wording {
 impl Review {
     fn wording(&self) -> Wording {
         let number = format_count(self.count, self.truncated);
-        let (deliveries, subject) = (
+        let ([delivery, deliveries], subject) = (
             deliveries_name(&self.search),
             describe_subject(&self.search),
+        );
+        let (selected, rows) = (
+            counted(&number, delivery, deliveries),
+            plural(&number, "outstanding row"),
         );
         let is_resend = self.search.filter().state() == StateFilter::Delivered;
         match self.kind {
@@ -499,33 +511,29 @@ impl Review {
             },
             ActionKind::Replay => Wording {
                 title: format!("Replay {deliveries}?"),
-                summary: format!("{number} {deliveries} will be replayed ({subject})."),
+                summary: format!("{selected} will be replayed ({subject})."),
                 button: format!("Replay {number}"),
             },
             ActionKind::Discard => Wording {
                 title: format!("Discard {deliveries}?"),
                 summary: format!(
-                    "{number} {deliveries} will be discarded ({subject}). They can be replayed only until their rows expire."
+                    "{selected} will be discarded ({subject}). A discarded delivery can be replayed only until its row expires."
                 ),
                 button: format!("Discard {number}"),
             },
             ActionKind::Pause => Wording {
                 title: "Pause sink?".into(),
-                summary: format!(
-                    "Delivery will stop, and {number} outstanding rows will be retained ({subject})."
-                ),
+                summary: format!("Delivery will stop, and {rows} will be retained ({subject})."),
                 button: "Pause".into(),
             },
             ActionKind::Resume => Wording {
                 title: "Resume sink?".into(),
-                summary: format!("Delivery of {number} outstanding rows will resume ({subject})."),
+                summary: format!("Delivery of {rows} will resume ({subject})."),
                 button: "Resume".into(),
             },
             ActionKind::Retry => Wording {
                 title: "Retry now?".into(),
-                summary: format!(
-                    "{number} {deliveries} will skip their backoff and retry now ({subject})."
-                ),
+                summary: format!("{selected} will be retried now, without backoff ({subject})."),
                 button: "Retry now".into(),
             },
         }

@@ -266,6 +266,7 @@ async fn unsafe_actions_are_refused() {
 
     let preview = admin.replay(delivered()).dry_run(true).await.unwrap();
     assert_eq!((preview.rows, preview.truncated), (100, true));
+    assert_eq!(preview.remaining, None);
     let approved = replay_all().limits(Limits::new().approval("OPS-17"));
     assert_eq!(approved.await.unwrap().rows, 101);
 }

@@ -67,7 +67,7 @@ async fn replay_after_retention_targets_only_its_sink() {
     }
 
     let dry_run = library.run("replay a --dry-run").await;
-    dry_run.line("would replay 1 rows (1 deliveries");
+    dry_run.line("would replay 1 row (1 delivery");
     // The canary is rejected, so the other dead letter is not replayed.
     let canary = "replay --sink bad --canary";
     let output = library.try_run(canary).await.assert_code(1);

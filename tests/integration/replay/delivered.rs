@@ -101,7 +101,7 @@ async fn replay_resends_a_row_that_is_outstanding_for_another_sink() {
     // A bare id retries the unfinished delivery and does not resend the delivered one.
     till.set(Behavior::Accept);
     let output = library.run(&["replay", &id]).await;
-    output.line("replayed 1 rows (1 deliveries");
+    output.line("replayed 1 row (1 delivery");
     library.wait_published().await;
     assert_eq!((till.delivered().len(), good.delivered()[&id]), (1, 3));
     service.shutdown().await;
@@ -122,7 +122,7 @@ async fn replay_reports_unchanged_ids_and_missing_relays() {
         assert_eq!(fixture.row(id).await, before);
     }
     let output = fixture.try_run("replay done missing").await.assert_code(1);
-    output.line("replayed 1 rows");
+    output.line("replayed 1 row");
     for warning in ["missing: no such row", "no relay is running for sink amqp"] {
         assert!(output.stderr.contains(warning), "{output:?}");
     }

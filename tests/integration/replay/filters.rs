@@ -1,6 +1,10 @@
 //! The arguments that select what `replay` and `discard` change.
 
-use test_support::{Fixture, state, store_test, with};
+use std::process::Stdio;
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use test_support::{CliOutput, Fixture, state, store_test, with};
 
 use crate::common::seeded::{change, due, published, renamed};
 
@@ -21,6 +25,12 @@ async fn replay_respects_filter_limit_dry_run_and_approval() {
     let dry_run = replay("--dry-run --limit 2", 0).await;
     dry_run.line("would replay 2 rows (2 deliveries");
     assert!(dry_run.stderr.contains("more rows match"), "{dry_run:?}");
+    dry_run.line("0 deliveries unchanged, more remaining");
+    let summary = replay("--dry-run --limit 2 --json", 0).await.json().pop();
+    assert_eq!(summary.unwrap().get("remaining"), Some(&Value::Null));
+    let limited = replay("--dry-run --limit 0 --max-rows 1", 0).await;
+    limited.line("would replay 1 row (1 delivery, ");
+    limited.line(", 149 remaining");
     let unapproved = replay("--limit 0", 2).await;
     assert!(unapproved.stderr.contains("--approval"), "{unapproved:?}");
     replay("--until 1h", 0).await.line("replayed 0 rows");
@@ -81,7 +91,7 @@ async fn list_previews_replay_by_label_event_name_and_sink() {
     }
 
     let output = fixture.run("discard --sink gone --event placed").await;
-    output.line("discarded 1 rows");
+    output.line("discarded 1 row");
     let output = fixture.run("list --state dead").await;
     assert!(output.line("dead-").contains("\tshipped\t"));
     let output = fixture.try_run("discard placed").await.assert_code(1);
@@ -99,7 +109,7 @@ async fn replay_ignores_labels_that_the_event_does_not_have() {
     let deleted = fixture.try_run("replay new --event deleted");
     deleted.await.assert_code(1);
     let output = fixture.run("replay new").await;
-    output.line("replayed 1 rows (1 deliveries");
+    output.line("replayed 1 row (1 delivery");
 }
 
 #[store_test(mongodb, sql)]
@@ -120,4 +130,27 @@ async fn arguments_are_printed_without_passwords() {
             "{text}"
         );
     }
+}
+
+/// No relay runs, so the replay waits for its canary until it is interrupted.
+#[store_test(mongodb, sqlite)]
+async fn interrupted_replay_reports_what_remains() {
+    let fixture = Fixture::new().await;
+    fixture.register("amqp/*").await;
+    let rows = (0..3).map(|number| published(due(format!("row-{number}"), 1)));
+    fixture.insert_all(rows.collect()).await;
+    let mut command = fixture.command("replay --state delivered --event placed --canary");
+    let replay = command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    fixture.wait_listed("--state outstanding", 1).await;
+    let pid = Pid::from_raw(replay.id().unwrap().cast_signed()).unwrap();
+    kill_process(pid, Signal::INT).unwrap();
+    let output = CliOutput::from(replay.wait_with_output().await.unwrap()).assert_code(1);
+    assert!(
+        output.line("replayed 1 row").ends_with(", 2 remaining"),
+        "{output:?}"
+    );
 }

@@ -18,7 +18,7 @@ const ID: &str = "pot";
 
 async fn replay(fixture: &Fixture, filter: &str) {
     let output = fixture.run(&format!("replay {filter}")).await;
-    output.line("replayed 1 rows (1 deliveries");
+    output.line("replayed 1 row (1 delivery");
 }
 
 /// Inserts the row, and waits until nothing is outstanding.
