@@ -167,7 +167,7 @@ async fn assert_receives(fixture: &Fixture, ids: &[String]) {
 
 async fn start_without_outbox(fixture: &Fixture) -> Sidecar {
     let sidecar = fixture.start();
-    sidecar.wait_for_log("no outboxes found").await;
+    sidecar.wait_for_log("no outboxes to relay").await;
     sidecar
 }
 

@@ -10,15 +10,24 @@ use crate::{
         },
     },
     telemetry::{log::LogThrottle, metrics},
-    util::clock::BootInstant,
+    util::clock::{BootInstant, format_duration},
 };
 
 /// Leases between repeated warnings about one stall.
 const STALL_LOG_LEASES: u32 = 10;
 
+/// What the log has said about the start of delivery.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Startup {
+    Silent,
+    Announced,
+    Begun,
+}
+
 pub(super) struct MembershipLog {
     sink: String,
     lease: Duration,
+    startup: Startup,
     /// When to warn if the member is still waiting for lanes.
     warn_at: Option<BootInstant>,
     pub(super) route_count: usize,
@@ -36,6 +45,7 @@ impl MembershipLog {
         Self {
             sink: sink.into(),
             lease,
+            startup: Startup::Silent,
             warn_at: None,
             route_count: 0,
             owner: None,
@@ -101,11 +111,57 @@ impl MembershipLog {
         match assignment {
             Ok(ownership) => {
                 let epoch = ownership.epoch.number;
-                tracing::info!(sink, member_id, slots, epoch, members, "acquired lanes");
+                let prefix = match std::mem::replace(&mut self.startup, Startup::Begun) {
+                    Startup::Begun => "",
+                    Startup::Silent | Startup::Announced => "delivery has begun: ",
+                };
+                tracing::info!(
+                    sink,
+                    member_id,
+                    slots,
+                    epoch,
+                    members,
+                    "{prefix}acquired lanes"
+                );
             }
+            Err(
+                reason @ (IdleReason::Waiting
+                | IdleReason::Rebalancing
+                | IdleReason::Draining
+                | IdleReason::NoRoutes),
+            ) if self.startup != Startup::Begun => self.announce(*reason, members),
             Err(reason) => self.on_unassigned(*reason, member_id),
         }
         self.last_state = Some(state);
+    }
+
+    /// Says once when delivery will begin.
+    fn announce(&mut self, reason: IdleReason, members: usize) {
+        if self.startup != Startup::Silent {
+            return;
+        }
+        let lease = format_duration(self.lease);
+        let message = match (reason, self.route_count) {
+            (IdleReason::Waiting, 0) => {
+                format!(
+                    "no outboxes to relay yet; delivery begins when one has a row, in {lease} at the earliest"
+                )
+            }
+            (_, 0) => "no outboxes to relay yet; delivery begins when one has a row".into(),
+            (IdleReason::Waiting, _) => {
+                format!(
+                    "delivery begins in about {lease}: a first start waits for any earlier leases to expire"
+                )
+            }
+            (IdleReason::Rebalancing, _) if members > 1 => {
+                format!(
+                    "delivery begins within about {lease}, once the other instances respond or time out"
+                )
+            }
+            _ => return,
+        };
+        tracing::info!(sink = &*self.sink, "{message}");
+        self.startup = Startup::Announced;
     }
 
     fn on_unassigned(&self, reason: IdleReason, member_id: &str) {

@@ -115,9 +115,6 @@ impl Discovery {
         found.skips =
             BacklogSkips::find(&database, &found.components, &requests, &snapshot).await?;
         let activation = attacher.register(requests, &stores, &found.skips).await?;
-        if found.components.is_empty() {
-            tracing::info!("no outboxes found, watching for new ones");
-        }
         Ok((activation, found))
     }
 

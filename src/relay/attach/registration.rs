@@ -30,7 +30,7 @@ use crate::{
     settings::Settings,
     sink::options::SinkOptions,
     store::{DatabaseRef, RowClass, StoreRef},
-    util::task::spawn,
+    util::{clock::format_duration, task::spawn},
 };
 
 /// The number of concurrent registrations.
@@ -141,6 +141,17 @@ impl Activation {
     /// Waits until every instance writes and keeps rows for the sinks.
     pub(crate) async fn wait(&self) {
         for (deadline, sink, since) in &self.0 {
+            let wait = deadline
+                .duration_since(Instant::now())
+                .as_secs_f64()
+                .round();
+            if wait > 0.0 {
+                let wait = format_duration(Duration::from_secs_f64(wait));
+                tracing::info!(
+                    sink,
+                    "sink becomes active in about {wait}, once running writers know of it"
+                );
+            }
             sleep_until(*deadline).await;
             tracing::info!(sink, %since, "sink is active");
         }

@@ -34,6 +34,7 @@ impl LogCapture {
             line.contains(" toa_outbox")
                 && !line.contains(" toa_outbox::lease")
                 && !line.contains("sink is active")
+                && !line.contains("sink becomes active")
                 && line.contains(needle)
         })
     }

@@ -99,3 +99,31 @@ async fn check_passes_with_a_running_relay_and_an_empty_outbox() {
     sidecar.wait_for_log("acquired lanes").await;
     fixture.run("check").await;
 }
+
+#[store_test(mongodb, sql)]
+async fn first_start_says_when_delivery_begins() {
+    let fixture = Fixture::new().await.with_sink("hook", "");
+    let fixture = fixture.with("HEARTBEAT", 1000);
+    fixture.write(1).await;
+    let sidecar = fixture.start();
+    fixture.wait_published().await;
+    sidecar.wait_for_log("delivery has begun").await;
+    // SQLite admits only one relay, so there is no earlier lease to wait for.
+    let waits = usize::from(!fixture.url.starts_with("sqlite"));
+    assert_eq!(sidecar.logs("delivery begins in about 3s").len(), waits);
+    assert_eq!(sidecar.logs("delivery begins").len(), waits);
+    assert_eq!(sidecar.logs("no lanes"), [""; 0]);
+}
+
+#[store_test(mongodb, sql)]
+async fn first_start_without_rows_says_what_it_waits_for() {
+    let fixture = Fixture::new().await.with_sink("hook", "");
+    let sidecar = fixture.start();
+    sidecar
+        .wait_for_log("delivery begins when one has a row")
+        .await;
+    fixture.write(1).await;
+    fixture.wait_published().await;
+    sidecar.wait_for_log("delivery has begun").await;
+    assert_eq!(sidecar.logs("delivery begins").len(), 1);
+}

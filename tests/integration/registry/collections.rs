@@ -96,7 +96,7 @@ async fn first_collection_is_streamed() {
     let fixture = Fixture::empty().await.with_timers(3_600_000, 2000);
     let fixture = fixture.with_broker().await;
     let (consumer, sidecar) = (fixture.consumer("created").await, fixture.start());
-    sidecar.wait_for_log("no outboxes found").await;
+    sidecar.wait_for_log("no outboxes to relay").await;
     commit_change(&fixture).await;
     consumer.wait_for(1, TIMEOUT).await;
     for written in 2..5 {

@@ -21,7 +21,7 @@ async fn start_declared(fixture: &Fixture, options: &str) -> Sidecar {
 /// Starts and stops a sidecar while there is no row to find.
 async fn run_without_rows(fixture: &Fixture, config: &str) {
     let sidecar = fixture.start_with(config);
-    sidecar.wait_for_log("no outboxes found").await;
+    sidecar.wait_for_log("no outboxes to relay").await;
     sidecar.stop().await;
 }
 
@@ -165,7 +165,7 @@ async fn start_now_delivers_first_rows_of_emptied_outbox() {
 async fn start_now_survives_deleted_registry() {
     let fixture = new_fixture().await.with_sink("hook", "start = 'now'");
     let sidecar = fixture.start();
-    sidecar.wait_for_log("no outboxes found").await;
+    sidecar.wait_for_log("no outboxes to relay").await;
     fixture.store.restore_registry(Vec::new()).await;
     eventually(TIMEOUT, "the registration is restored", async || {
         fixture.is_registered("hook").await
@@ -193,7 +193,7 @@ async fn unreadable_collection_is_reported_and_blocks_no_other() {
     let fixture = Fixture::on_mongo(&mongo.uri()).await.with_sink("hook", "");
     fixture.store.create_groups(&["hook"]).await;
     let sidecar = fixture.start();
-    sidecar.wait_for_log("no outboxes found").await;
+    sidecar.wait_for_log("no outboxes to relay").await;
     let unreadable = fixture.sibling("unreadable_outbox");
     let namespace = unreadable.collection().namespace().to_string();
     let data = doc! { "failCommands": ["find"], "namespace": &namespace, "errorCode": 8 };

@@ -131,7 +131,7 @@ async fn start_now_delivers_first_events_of_database() {
     let path = fixture.dir().join("orders.jsonl");
     let ordered = file_sink(&path, "*.placed") + "order = 'commit'\nstart = 'now'\n";
     let sidecar = fixture.start_with(&(fixture.sink("hook", "start = 'now'") + &ordered));
-    sidecar.wait_for_log("no outboxes found").await;
+    sidecar.wait_for_log("no outboxes to relay").await;
     let ids = fixture.write(20).await;
     fixture.wait_published().await;
     assert_received(&fixture, "hook", &ids);
