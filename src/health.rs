@@ -101,7 +101,7 @@ pub(crate) fn assess(observed: Observations) -> Report {
     members::assess(&observed, &mut report);
     outbox::assess(&observed, &mut report);
     for status in &observed.sinks {
-        status.assess(&mut report);
+        status.assess(&observed, &mut report);
     }
     let mut unbound = Vec::new();
     for sink in &observed.configured {

@@ -1,6 +1,7 @@
 //! Data types and settings shared by all layers.
 
 pub(crate) mod backlog_limit;
+pub(crate) mod blame;
 pub(crate) mod canonical;
 pub(crate) mod entity_fields;
 pub(crate) mod extended_json;

@@ -28,6 +28,7 @@ mod recovery;
 mod removal;
 pub(crate) mod renamed;
 mod snapshot;
+mod streaks;
 #[cfg(all(test, feature = "mongodb"))]
 mod tests;
 
@@ -162,6 +163,9 @@ impl RegistrySnapshot {
             let sink = sink.to_owned();
             let history = bson::deserialize_from_document(document)?;
             self.consumers.insert(sink, history);
+        } else if let Some(sink) = id.and_then(|id| id.get_str("streak").ok()) {
+            let streak = streaks::parse(&document).unwrap_or_default();
+            self.streaks.insert(sink.to_owned(), streak);
         } else if id.is_some_and(|id| id.contains_key("collection")) {
             let unknown = records::take_unknown::<Order>(&mut document, "order")
                 .or(records::take_unknown::<SinkKind>(&mut document, "kind"));

@@ -225,7 +225,7 @@ impl Relay {
             maintainer.run(self.drained.clone()).boxed(),
         ));
         let reporter = Reporter {
-            registry: self.registry.registry.clone(),
+            cache: self.registry.clone(),
             instance: self.leases.instance.clone(),
             workers: self.dispatchers.workers.clone(),
             operations: self.operations.clone(),

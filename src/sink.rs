@@ -30,7 +30,7 @@ use tokio::sync::watch;
 
 use crate::{
     error::BoxError,
-    model::{row::Row, sink::HealthIssue},
+    model::{blame::Fault, row::Row, sink::HealthIssue},
     routing::{format::Format, message::Message, selector::Selector},
     settings::Settings,
     util::panic::catch_panic,
@@ -259,11 +259,17 @@ impl Outcome {
 
     /// Returns the outcome of a message whose filter, template or encoding has failed.
     pub(crate) fn unrenderable(row: &Row, reason: String) -> Self {
+        let reason = Fault::Configuration.error(reason);
         match row.event.payload().content_type() {
             // A rule that reads fields can never succeed on opaque bytes.
             Some(_) => Self::Reject(reason),
             None => Self::Retry(reason),
         }
+    }
+
+    /// Returns the outcome of a message whose address or headers the protocol does not allow.
+    pub(crate) fn unsendable(reason: String) -> Self {
+        Self::Reject(Fault::Configuration.error(reason))
     }
 
     /// Returns the failure reason, or `None` if the message was accepted.

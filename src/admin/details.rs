@@ -157,7 +157,7 @@ fn describe_row(
             let since = registration.map_or(Date(i64::MIN), |it| it.since);
             summary.skip_unless_sent(&route, since);
             let mut delivery = delivery_status(&summary, &route, &rendered);
-            delivery.issue = find_issue(&delivery, &rendered, registry, name);
+            delivery.issue = find_issue(&delivery, &rendered, registry, membership, name);
             if delivery.state == DeliveryState::Outstanding
                 && let Some(registration) = registration
             {
@@ -210,6 +210,7 @@ fn find_issue(
     delivery: &Delivery,
     rendered: &Rendered,
     registry: &RegistrySnapshot,
+    membership: &MembershipSnapshot,
     outbox: &str,
 ) -> Option<String> {
     let is_outstanding = delivery.state == DeliveryState::Outstanding;
@@ -220,7 +221,7 @@ fn find_issue(
         Rendered::Message(rendered) => Some(rendered.message.destination()),
         _ => None,
     };
-    let mut issues = registry.issues(outbox, &delivery.route.sink);
+    let mut issues = registry.issues(outbox, &delivery.route.sink, membership);
     let issue = issues.find(|issue| match &issue.scope {
         IssueScope::Sink
         | IssueScope::Outbox(_)
@@ -230,7 +231,8 @@ fn find_issue(
         | IssueScope::Auxiliary
         | IssueScope::Unattached(_)
         | IssueScope::Throughput
-        | IssueScope::Credentials => false,
+        | IssueScope::Credentials
+        | IssueScope::Limits => false,
         IssueScope::Sharding(_)
         | IssueScope::Order
         | IssueScope::Deleted

@@ -12,14 +12,13 @@ use crate::{
         sink::{MAX_COUNT, SinkStatus, is_truncated},
     },
     model::{
-        row::{Date, now_millis},
+        blame::{Fault, Streak},
         sink::IssueScope,
+        transition::ORPHANED,
     },
+    registry::HealthIssue,
     store::inspect::{FailureStats, cause, merge_by_cause},
 };
-
-/// A destination counts as healthy if a row was published after a failure or this long before it.
-const RECENT_WINDOW_MS: i64 = 60_000;
 
 /// Deliveries with the same sink, cause and state, across all outboxes. At most [`MAX_COUNT`]
 /// failed rows are counted per outbox.
@@ -44,9 +43,15 @@ pub(crate) enum LikelyCause {
     Paused,
     /// The relay cannot read the rows or record their results.
     Database,
+    /// No relay ran the sink for too long, so the deliveries were never attempted.
+    Relay,
+    /// An unreadable row blocks an ordered sink.
+    Row,
+    /// A template, filter or expression fails, so nothing was sent.
+    Configuration,
     /// The destination appears to be down, or is throttling these deliveries.
     Destination,
-    /// Other rows were delivered to every sink after the failure or shortly before it.
+    /// The sink delivers other messages.
     Message,
     /// There is too little traffic to decide.
     Unknown,
@@ -62,44 +67,46 @@ pub(crate) async fn failure_groups(
 ) -> Result<Vec<FailureSummary>> {
     let mut groups = Vec::new();
     for outbox in outboxes {
-        let mut reasons = outbox.store.failure_stats(MAX_COUNT).await?;
-        let last_delivered = if reasons.is_empty() {
-            None
-        } else {
-            outbox.store.last_published_at().await?
-        };
-        let failure = |reason: FailureStats, truncated, is_blocked| FailureSummary {
-            likely_cause: likely_cause(&reason, last_delivered, now_millis()),
-            components: [outbox.component.id()].into(),
-            reason,
-            truncated,
-            is_blocked,
-        };
+        let reasons = outbox.store.failure_stats(MAX_COUNT).await?;
+        let components = BTreeSet::from([outbox.component.id()]);
+        let sinks = sinks.iter().map(|it| &it.status);
+        let sinks = Vec::from_iter(sinks.filter(|sink| sink.outbox == outbox.name()));
         let start = groups.len();
-        let in_outbox = |sink: &&SinkStatus| sink.outbox == outbox.name();
-        for sink in sinks.iter().map(|it| &it.status).filter(in_outbox) {
-            let blockers = blocking_reasons(sink, mask.is_some()).into_iter();
-            groups.extend(blockers.map(|(likely_cause, reason)| FailureSummary {
+        groups.extend(sinks.iter().filter_map(|sink| {
+            let (likely_cause, reason) = blocker(sink, mask.is_some())?;
+            Some(FailureSummary {
+                reason,
+                truncated: sink.outstanding_more,
+                components: components.clone(),
                 likely_cause,
-                ..failure(reason, sink.outstanding_more, true)
-            }));
-        }
+                is_blocked: true,
+            })
+        }));
         // If the count hit `MAX_COUNT`, the uncounted rows could belong to any of these groups.
         let truncated = [false, true].map(|is_dead| {
             let same_state = reasons.iter().filter(|reason| reason.is_dead == is_dead);
             is_truncated(same_state.map(|reason| reason.deliveries).sum())
         });
-        // Avoid double counting: a sink-wide group already includes rows with the same error.
-        reasons.retain(|reason| {
+        for reason in reasons {
+            let sink = sinks.iter().find(|it| it.sink == reason.sink);
+            let likely_cause = likely_cause(&reason, sink.map(|it| it.streak).unwrap_or_default());
             let cause = mask.map_or_else(|| reason.cause.clone(), |mask| mask(&reason.error));
-            let mut blockers = groups[start..].iter().map(|group| &group.reason);
-            reason.is_dead
-                || !blockers.any(|it| it.sink == reason.sink && cause::covers(&cause, &it.cause))
-        });
-        groups.extend(reasons.into_iter().map(|reason| {
-            let truncated = truncated[usize::from(reason.is_dead)];
-            failure(reason, truncated, false)
-        }));
+            // A sink-wide group already includes the rows that its outage has failed.
+            let includes = |it: &FailureSummary| {
+                let is_same =
+                    it.likely_cause == likely_cause || cause::covers(&cause, &it.reason.cause);
+                it.is_blocked && it.reason.sink == reason.sink && is_same
+            };
+            if reason.is_dead || !groups[start..].iter().any(includes) {
+                groups.push(FailureSummary {
+                    truncated: truncated[usize::from(reason.is_dead)],
+                    components: components.clone(),
+                    reason,
+                    likely_cause,
+                    is_blocked: false,
+                });
+            }
+        }
     }
     let mut groups = merge_groups(groups);
     if let Some(mask) = mask {
@@ -110,14 +117,24 @@ pub(crate) async fn failure_groups(
     Ok(groups)
 }
 
-/// Returns the pause and the sink-wide issues that block `sink`. Rows do not record these.
-fn blocking_reasons(sink: &SinkStatus, is_masked: bool) -> Vec<(LikelyCause, FailureStats)> {
-    let paused = sink.paused.iter().map(|pause| {
+/// Returns the pause or the sink-wide issue that blocks `sink`. Rows do not record these.
+///
+/// There is only one, although every instance and cursor may describe an outage in its own words.
+fn blocker(sink: &SinkStatus, is_masked: bool) -> Option<(LikelyCause, FailureStats)> {
+    let paused = sink.paused.as_ref().map(|pause| {
         let reason = format!("sink is paused: {}", pause.reason);
-        (reason, Some(pause.since))
+        (LikelyCause::Paused, reason, Some(pause.since))
     });
+    let cause_of = |issue: &HealthIssue| match issue.scope {
+        IssueScope::Sink => issue.fault.map_or(LikelyCause::Destination, Into::into),
+        _ => LikelyCause::Database,
+    };
     let issues = sink.reported.iter().filter(|issue| !issue.is_partial());
-    let reason = |(error, since): (String, _)| FailureStats {
+    // An issue of all outboxes goes first, so that their groups merge.
+    let issue = issues.min_by_key(|issue| (cause_of(issue), issue.outbox.is_some(), issue.since));
+    let issue = issue.map(|issue| (cause_of(issue), issue.reason.clone(), issue.since));
+    let (likely_cause, error, since) = paused.or(issue)?;
+    let reason = FailureStats {
         sink: sink.sink.clone(),
         // A mask already stands for a cause, and looks like an id.
         cause: if is_masked {
@@ -135,27 +152,37 @@ fn blocking_reasons(sink: &SinkStatus, is_masked: bool) -> Vec<(LikelyCause, Fai
         next_attempt: None,
         row: sink.oldest.as_ref().map(|oldest| oldest.row.clone()),
     };
-    let paused = paused.map(|it| (LikelyCause::Paused, reason(it)));
-    let issues = issues.map(|issue| {
-        let likely_cause = match issue.scope {
-            IssueScope::Sink => LikelyCause::Destination,
-            _ => LikelyCause::Database,
-        };
-        (likely_cause, reason((issue.reason.clone(), issue.since)))
-    });
-    paused.chain(issues).collect()
+    Some((likely_cause, reason))
 }
 
-fn likely_cause(reason: &FailureStats, last_delivered: Option<Date>, now: i64) -> LikelyCause {
-    // Retrying deliveries do not record when they failed, so assume it was just now.
-    let last = reason.last.map_or(now, |last| last.0);
-    let is_healthy = last_delivered.is_some_and(|at| at.0 > last - RECENT_WINDOW_MS);
-    if reason.was_attempted && is_healthy {
+/// Judges a group by its error and its sink's `streak`, and never by the current time.
+fn likely_cause(reason: &FailureStats, streak: Streak) -> LikelyCause {
+    if let Some(fault) = Fault::of(&reason.error) {
+        return fault.into();
+    }
+    let is_outage = streak.failures >= Streak::OUTAGE;
+    let predates_streak = reason.last.is_some() && reason.last < streak.since;
+    // If the group is larger than the streak, a delivery has followed one of its failures.
+    let is_isolated = streak.failures <= 1 || reason.deliveries > streak.failures.into();
+    if reason.error == ORPHANED {
+        LikelyCause::Relay
+    } else if !reason.was_attempted {
+        LikelyCause::Destination
+    } else if streak.has_delivered && (predates_streak || is_isolated && !is_outage) {
         LikelyCause::Message
-    } else if !reason.was_attempted || reason.deliveries > 1 {
+    } else if is_outage || !streak.has_delivered && reason.deliveries > 1 {
         LikelyCause::Destination
     } else {
         LikelyCause::Unknown
+    }
+}
+
+impl From<Fault> for LikelyCause {
+    fn from(fault: Fault) -> Self {
+        match fault {
+            Fault::Configuration => Self::Configuration,
+            Fault::Row => Self::Row,
+        }
     }
 }
 
@@ -177,8 +204,7 @@ fn merge_groups(mut groups: Vec<FailureSummary>) -> Vec<FailureSummary> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const NOW: i64 = 1_000_000;
+    use crate::model::row::Date;
 
     fn reason(deliveries: u64, at: Option<(i64, i64)>) -> FailureStats {
         FailureStats {
@@ -196,36 +222,54 @@ mod tests {
         }
     }
 
+    /// Takes a `d` for each delivery and an `f` for each failure, one millisecond apart.
+    fn streak(results: &str) -> Streak {
+        let results = (0..).zip(results.chars()).map(|(at, result)| match result {
+            'd' => Streak::DELIVERED,
+            _ => Streak::failed(Date(at)),
+        });
+        results.fold(Streak::default(), Streak::then)
+    }
+
     #[test]
-    fn message_is_likely_cause_when_others_succeed() {
-        let cause = |deliveries, at, last_delivered: i64| {
-            let last_delivered = Some(Date(last_delivered));
-            likely_cause(&reason(deliveries, at), last_delivered, NOW)
-        };
-        let late = 10 * RECENT_WINDOW_MS;
-        assert_eq!(cause(1, Some((late, late)), late + 5), LikelyCause::Message);
-        assert_eq!(cause(9, Some((5, late)), late - 5), LikelyCause::Message);
-        assert_eq!(cause(9, Some((late, late)), 5), LikelyCause::Destination);
-        assert_eq!(cause(1, Some((late, late)), 5), LikelyCause::Unknown);
-        assert_eq!(cause(9, None, NOW - 1000), LikelyCause::Message, "retrying");
-        assert_eq!(
-            cause(9, None, NOW - 2 * RECENT_WINDOW_MS),
-            LikelyCause::Destination
-        );
-        assert_eq!(
-            likely_cause(&reason(9, None), None, NOW),
-            LikelyCause::Destination
-        );
-        let throttled = FailureStats {
-            was_attempted: false,
-            ..reason(1, None)
-        };
-        let last_delivered = Some(Date(NOW));
-        assert_eq!(
-            likely_cause(&throttled, last_delivered, NOW),
-            LikelyCause::Destination,
-            "throttled"
-        );
+    fn likely_cause_follows_the_sinks_results() {
+        use LikelyCause::*;
+        for (results, deliveries, dead_at, expected) in [
+            ("f", 1, None, Unknown),
+            ("ff", 2, None, Destination),
+            ("df", 1, None, Message),
+            ("dff", 2, None, Unknown),
+            ("fdff", 3, None, Message),
+            ("ffffffd", 6, None, Message),
+            ("fdffffff", 7, None, Destination),
+            ("fdffffff", 6, Some((2, 7)), Destination),
+            ("fdffffff", 1, Some((0, 0)), Message),
+        ] {
+            let actual = likely_cause(&reason(deliveries, dead_at), streak(results));
+            assert_eq!(actual, expected, "{results} {deliveries}");
+        }
+    }
+
+    #[test]
+    fn unsent_deliveries_are_judged_by_their_error() {
+        for (error, was_attempted, expected) in [
+            ("429".to_owned(), false, LikelyCause::Destination),
+            (ORPHANED.to_owned(), false, LikelyCause::Relay),
+            (
+                Fault::Configuration.error("url"),
+                true,
+                LikelyCause::Configuration,
+            ),
+        ] {
+            let reason = FailureStats {
+                error,
+                was_attempted,
+                ..reason(9, None)
+            };
+            for results in ["", "d", "fffff"] {
+                assert_eq!(likely_cause(&reason, streak(results)), expected);
+            }
+        }
     }
 
     #[test]

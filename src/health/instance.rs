@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::{DELIVERY_GOES_ON, RESUMES, Report, error, sink::reported, warning};
 use crate::{
     model::{
+        blame::Fault,
         issue::{Issue, IssueKind, Severity},
         lane::LANES,
         sink::IssueScope,
@@ -114,7 +115,7 @@ impl LocalSink {
         for (scope, reason) in &problems {
             report.add(Issue {
                 severity,
-                ..reported(&self.name, scope, reason)
+                ..reported(&self.name, scope, reason, Fault::of(reason))
             });
         }
     }

@@ -106,6 +106,17 @@ pub(crate) struct UnreadableProbe {
 }
 
 impl Probe {
+    /// Returns how many undeliverable rows the probe has found in `outbox`.
+    pub(super) fn unreadable_rows(&self, outbox: &str) -> u64 {
+        let probe = match self {
+            Self::Unreadable(probe) => Some(&**probe),
+            Self::Outbox(probe) => probe.unreadable.as_ref(),
+            _ => None,
+        };
+        let probe = probe.filter(|it| it.outbox == outbox);
+        probe.map_or(0, |it| it.report.count())
+    }
+
     pub(super) fn assess(&self, report: &mut Report) {
         match self {
             Self::Server {

@@ -4,9 +4,10 @@ mod status;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{DELIVERY_GOES_ON, RESUMES, Report, START_RELAY, warning};
+use super::{DELIVERY_GOES_ON, Observations, RESUMES, Report, START_RELAY, warning};
 use crate::{
     model::{
+        blame::Fault,
         issue::{Issue, IssueKind, Severity, SinkState},
         pause::Pause,
         retry::APPROVAL_THRESHOLD,
@@ -26,20 +27,29 @@ pub(crate) use status::{
 
 /// A sink lags once its oldest row has been due for longer. Well above the default gap, for which
 /// a row may wait in normal operation.
-const LAG_AGE: Duration = Duration::from_secs(60);
+pub(crate) const LAG_AGE: Duration = Duration::from_secs(60);
 
 impl SinkStatus {
-    pub(super) fn assess(&self, report: &mut Report) {
+    pub(super) fn assess(&self, observed: &Observations, report: &mut Report) {
         let name = &self.sink;
         if let Some(pause) = &self.paused {
             report.add(paused(name, pause));
         }
-        for issue in &self.reported {
-            report.add(Issue {
-                outbox: issue.outbox.clone(),
-                since: issue.since,
-                ..reported(name, &issue.scope, &issue.reason)
-            });
+        let is_idle = |it: &Self| it.sink != *name || it.outstanding == 0;
+        for entry in &self.reported {
+            let mut issue = Issue {
+                outbox: entry.outbox.clone(),
+                since: entry.since,
+                ..reported(name, &entry.scope, &entry.reason, entry.fault)
+            };
+            // Without a message to send, an instance cannot notice that the destination is back.
+            if matches!(entry.scope, IssueScope::Sink | IssueScope::Partition(_))
+                && observed.sinks.iter().all(is_idle)
+            {
+                issue.remedy += "; no row is waiting, so if it is already fixed, this clears with \
+                                 the next delivery or within two minutes";
+            }
+            report.add(issue);
         }
         for instance in &self.silent {
             report.add(of_sink(
@@ -72,7 +82,11 @@ impl SinkStatus {
             report.add(self.issue(
                 IssueKind::Retrying,
                 format!("{failed} being retried: {error}"),
-                "fix the cause; retries continue automatically",
+                format!(
+                    "{}; retries continue automatically, and {}",
+                    fix(self.fault),
+                    retry_now(name)
+                ),
             ));
         }
         if self.missed > 0 {
@@ -96,24 +110,30 @@ impl SinkStatus {
         }
         let age = self.oldest.as_ref().map_or(0, |oldest| oldest.age.max(0));
         self.assess_toa(Duration::from_millis(age.unsigned_abs()), report);
-        let is_old = Duration::from_millis(age.unsigned_abs()) > LAG_AGE;
-        // The backlog of a sink that cannot send needs no further explanation.
-        if (is_old || self.outstanding_more)
-            && report.of_sink(name, Some(&self.outbox)).0 < SinkState::Down
-        {
-            let rows = plural(at_least(self.outstanding, self.outstanding_more), "row");
-            let is_explained = self.reported.iter().any(|it| {
-                use IssueScope::{Key, Partition, Throughput};
-                matches!(it.scope, Key | Partition(_) | Throughput)
-            });
-            let remedy = if is_explained {
-                "fix the other issues of this sink first"
-            } else {
-                "inspect the oldest row with `toa-outbox show ID`; if rows move but too slowly, raise the sink's `concurrency` or add instances"
-            };
-            let cause = format!("lagging: {rows} and {} behind", format_millis(age));
-            report.add(self.issue(IssueKind::Lagging, cause, remedy));
+        if Duration::from_millis(age.unsigned_abs()) > LAG_AGE || self.outstanding_more {
+            self.assess_lag(age, observed, report);
         }
+    }
+
+    /// Reports the lag, unless other issues account for the whole backlog. `age` is in milliseconds.
+    fn assess_lag(&self, age: i64, observed: &Observations, report: &mut Report) {
+        let (state, issues) = report.of_sink(&self.sink, Some(&self.outbox));
+        let probes = observed.probes.iter();
+        let unreadable: u64 = probes.map(|it| it.unreadable_rows(&self.outbox)).sum();
+        let is_all_stuck = (1..=self.retrying + unreadable).contains(&self.outstanding);
+        if state >= SinkState::Down || is_all_stuck && !self.outstanding_more {
+            return;
+        }
+        let remedy = if issues.iter().any(Issue::may_delay_rows) {
+            "fix the other issues of this sink first"
+        } else if self.order.has_cursor() {
+            "inspect the oldest row with `toa-outbox show ID`; if rows move but too slowly, raise the sink's `batch_size` or any `rate_limit`"
+        } else {
+            "inspect the oldest row with `toa-outbox show ID`; if rows move but too slowly, raise the sink's `concurrency` or any `rate_limit`, or add instances"
+        };
+        let rows = plural(at_least(self.outstanding, self.outstanding_more), "row");
+        let cause = format!("lagging: {rows} and {} behind", format_millis(age));
+        report.add(self.issue(IssueKind::Lagging, cause, remedy));
     }
 
     /// `age` is that of the oldest outstanding row.
@@ -379,11 +399,34 @@ fn paused(sink: &str, pause: &Pause) -> Issue {
     }
 }
 
+/// Returns the first step of a remedy.
+fn fix(fault: Option<Fault>) -> &'static str {
+    match fault {
+        None => "fix the cause",
+        Some(Fault::Configuration) => {
+            "correct the template, filter or expression in the configuration, and restart the relay"
+        }
+        Some(Fault::Row) => "fix the row, which `toa-outbox show ID` prints",
+    }
+}
+
+fn retry_now(sink: &str) -> String {
+    format!("`toa-outbox replay --sink {sink} --state retrying` retries now")
+}
+
 /// Classifies a problem that an instance or a cursor reports.
-pub(super) fn reported(sink: &str, scope: &IssueScope, reason: &str) -> Issue {
+pub(super) fn reported(
+    sink: &str,
+    scope: &IssueScope,
+    reason: &str,
+    fault: Option<Fault>,
+) -> Issue {
     const IN_DATABASE: &str = "fix the cause in the database; the relay then recovers by itself";
     let (kind, remedy): (_, &str) = match scope {
-        IssueScope::Sink => (IssueKind::SinkFailing, RESUMES),
+        IssueScope::Sink => (
+            IssueKind::SinkFailing,
+            &format!("{}; delivery then resumes automatically", fix(fault)),
+        ),
         IssueScope::Outbox(_) => (IssueKind::PollFailing, IN_DATABASE),
         IssueScope::Results(_) => (IssueKind::RecordingFailing, IN_DATABASE),
         IssueScope::Coordination | IssueScope::Maintenance(_) => (IssueKind::Database, IN_DATABASE),
@@ -405,6 +448,10 @@ pub(super) fn reported(sink: &str, scope: &IssueScope, reason: &str) -> Issue {
             IssueKind::Broker,
             "fix the cause before the previous credentials expire",
         ),
+        IssueScope::Limits => (
+            IssueKind::Privileges,
+            "grant the permission; until then, limit the size of messages at the destination",
+        ),
         IssueScope::Order => (
             IssueKind::OrderLost,
             "check whether the destination needs repair, and size the oplog for the longest outage; this warning ends 24 hours after commit order is restored",
@@ -420,7 +467,9 @@ pub(super) fn reported(sink: &str, scope: &IssueScope, reason: &str) -> Issue {
         IssueScope::Key => (
             IssueKind::KeyBlocked,
             &format!(
-                "other keys are not affected; fix the cause, or skip a blocking row: `toa-outbox discard ID --sink {sink}`"
+                "other keys are not affected; {}, then {}; as a last resort, skip a blocking row: `toa-outbox discard ID --sink {sink}`",
+                fix(fault),
+                retry_now(sink)
             ),
         ),
     };

@@ -40,6 +40,8 @@ fn idle_sink(outbox: &str) -> SinkStatus {
         retrying: 0,
         retrying_more: false,
         error: None,
+        fault: None,
+        streak: Default::default(),
         reported: Vec::new(),
         dead: 0,
         dead_more: false,
@@ -73,7 +75,9 @@ fn report(sink: &mut SinkStatus, scope: IssueScope) {
         outbox: scope.outbox().map(str::to_owned),
         scope,
         reason: "denied".into(),
+        fault: None,
         since: None,
+        reporters: Vec::new(),
     });
 }
 
@@ -132,6 +136,33 @@ fn greatest_applicable_state_wins() {
             assert_eq!(states(vec![sink]), [*expected], "{i}, {j}");
         }
     }
+}
+
+#[test]
+fn concurrency_is_advised_only_for_unexplained_lag() {
+    let advises_concurrency = |change: Change| {
+        let mut sink = idle_sink("pots");
+        sink.outstanding = 3;
+        set_age(&mut sink, 61);
+        change(&mut sink);
+        let report = assess(Observations {
+            sinks: vec![sink],
+            ..Observations::default()
+        });
+        let mut issues = report.issues.iter();
+        let lag = issues.find(|it| it.kind == IssueKind::Lagging)?;
+        Some(lag.remedy.contains("concurrency"))
+    };
+    assert_eq!(advises_concurrency(|sink| sink.dead = 1), Some(true));
+    assert_eq!(advises_concurrency(|sink| sink.retrying = 3), None);
+    assert_eq!(advises_concurrency(|sink| orphan(sink, false)), None);
+    let changes: [Change; 4] = [
+        |sink| sink.retrying = 1,
+        |sink| sink.order = Order::Commit,
+        |sink| orphan(sink, true),
+        |sink| report(sink, IssueScope::Key),
+    ];
+    assert_eq!(changes.map(advises_concurrency), [Some(false); 4]);
 }
 
 #[test]

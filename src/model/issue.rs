@@ -213,6 +213,17 @@ impl Issue {
             && own_outbox.is_none_or(|own| Some(own) == outbox)
     }
 
+    /// Returns `true` if the issue can be why outstanding rows wait.
+    pub(crate) fn may_delay_rows(&self) -> bool {
+        use IssueKind::*;
+        let is_about_past = matches!(
+            self.kind,
+            DeadLetters | Missed | Unroutable | Unconfirmed | OrderLost | Unnumbered
+        );
+        let is_only_risk = matches!(self.kind, RowsAtRisk | SourceDetached | Privileges);
+        self.state() >= SinkState::Degraded && !is_about_past && !is_only_risk
+    }
+
     /// Returns the state that this issue causes in the sinks that it affects.
     pub(crate) fn state(&self) -> SinkState {
         use IssueKind::*;

@@ -124,6 +124,8 @@ pub(crate) enum IssueScope {
     Throughput,
     /// The renewal of a sink's credentials. The previous ones may still work.
     Credentials,
+    /// The size limits of the destination, which the sink needs but may not read.
+    Limits,
     /// The order of delivery, which fell back from commit order to id order.
     Order,
     /// The rows of Toa that were deleted before an ordered sink had them.

@@ -30,6 +30,7 @@ use super::{HealthIssue, Registry, RegistrySnapshot, encode_pause, get_date, pau
 use crate::{
     error::Result,
     model::{
+        blame::Fault,
         pause::Pause,
         route::RouteId,
         row::{Date, RowId, RowRef},
@@ -476,12 +477,14 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
     let id = document.get_document("_id").ok()?;
     let key = id.get_document("cursor").ok()?;
     let (sink, outbox) = (key.get_str("sink").ok()?, key.get_str("collection").ok()?);
-    let issue = |scope, reason, since| HealthIssue {
+    let issue = |scope, reason: String, since| HealthIssue {
         sink: sink.to_owned(),
         outbox: Some(outbox.to_owned()),
         scope,
+        fault: Fault::of(&reason),
         reason,
         since,
+        reporters: Vec::new(),
     };
     let blocked = document.get_document("failure").ok().and_then(|failure| {
         let row = StoredId::from_bson(failure.get("row")?.clone()).into_valid()?;

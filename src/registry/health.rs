@@ -9,7 +9,8 @@ use bson::{Bson, DateTime, Document, doc};
 use super::{Registry, RegistrySnapshot, get_date, get_datetime};
 use crate::{
     error::Result,
-    model::{row::Date, sink::IssueScope},
+    lease::group::snapshot::MembershipSnapshot,
+    model::{blame::Fault, row::Date, sink::IssueScope},
     store::documents::Query,
 };
 
@@ -24,7 +25,10 @@ pub(crate) struct HealthIssue {
     pub(crate) outbox: Option<String>,
     pub(crate) scope: IssueScope,
     pub(crate) reason: String,
+    pub(crate) fault: Option<Fault>,
     pub(crate) since: Option<Date>,
+    /// The instances that report it. Empty if a cursor records it.
+    pub(crate) reporters: Vec<String>,
 }
 
 impl HealthIssue {
@@ -37,10 +41,26 @@ impl HealthIssue {
 
 impl RegistrySnapshot {
     /// Returns the issues of a sink in one outbox.
-    pub(crate) fn issues(&self, outbox: &str, sink: &str) -> impl Iterator<Item = &HealthIssue> {
+    ///
+    /// A crashed instance leaves its report behind. So once the sink has a live member, other
+    /// instances count only with the issues that can keep an instance from becoming one.
+    pub(crate) fn issues(
+        &self,
+        outbox: &str,
+        sink: &str,
+        membership: &MembershipSnapshot,
+    ) -> impl Iterator<Item = &HealthIssue> {
+        let live = membership.live_instances(sink);
         self.issues.iter().filter(move |issue| {
+            let is_current = live.is_empty()
+                || issue.reporters.is_empty()
+                || issue.reporters.iter().any(|it| live.contains(it.as_str()))
+                || matches!(
+                    issue.scope,
+                    IssueScope::Coordination | IssueScope::Unattached(_)
+                );
             let scope = issue.outbox.as_deref();
-            issue.sink == sink && scope.is_none_or(|scope| scope == outbox)
+            issue.sink == sink && scope.is_none_or(|scope| scope == outbox) && is_current
         })
     }
 
@@ -61,7 +81,10 @@ impl RegistrySnapshot {
                 known.sink == new.sink && known.scope == new.scope && known.reason == new.reason
             });
             match same {
-                Some(known) => known.since = known.since.min(new.since),
+                Some(known) => {
+                    known.since = known.since.min(new.since);
+                    known.reporters.extend(new.reporters);
+                }
                 None => self.issues.push(new),
             }
         }
@@ -139,8 +162,10 @@ fn parse_report(document: &Document) -> Option<((String, String), Vec<HealthIssu
         sink: sink.to_owned(),
         outbox: scope.outbox().map(str::to_owned),
         scope,
+        fault: Fault::of(&reason),
         reason,
         since: get_date(health, "since"),
+        reporters: vec![instance.to_owned()],
     };
     let author = (sink.to_owned(), instance.to_owned());
     (!is_expired(document, now)).then(|| (author, reasons.map(to_issue).collect()))

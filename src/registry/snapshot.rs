@@ -20,6 +20,7 @@ use super::{
 };
 use crate::{
     model::{
+        blame::Streak,
         pause::Pause,
         route::RouteId,
         row::Date,
@@ -138,6 +139,7 @@ pub(crate) struct RegistrySnapshot {
     /// When an operator last asked each sink to end its backoff.
     pub(crate) retry_requests: BTreeMap<String, Date>,
     pub(crate) issues: Vec<HealthIssue>,
+    pub(super) streaks: BTreeMap<String, Streak>,
     /// The ids of the cursors that are in the `snapshot` phase.
     pub(super) snapshot_cursors: Vec<Document>,
     /// The id and the `toaRow` of each cursor that has one.

@@ -273,10 +273,12 @@ impl Sink for Amqp {
 
     fn health(&self) -> Vec<HealthIssue> {
         // Exchange issues are stale while the connection is down.
-        match self.shared.monitor.health_issue() {
+        let mut issues = match self.shared.monitor.health_issue() {
             Some(issue) => vec![issue],
             None => self.shared.unrouted.health_issues(),
-        }
+        };
+        issues.extend(self.shared.monitor.reload_issue());
+        issues
     }
 
     fn abort(&self) {

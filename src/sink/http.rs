@@ -37,7 +37,7 @@ use self::{
 use super::{BatchError, Limits, Outcome, Sink};
 use crate::{
     error::{BoxError, Error},
-    model::sink::HealthIssue,
+    model::{blame::Fault, sink::HealthIssue},
     routing::{
         cloud_event::{delivery_kind, message_id},
         encoding::Encoding,
@@ -254,7 +254,7 @@ impl Sink for Http {
         let credentials = self.credentials.current();
         let request = || {
             self.request(batch, &credentials)
-                .map_err(|error| BatchError::Failed(format!("cannot build the request: {error}")))
+                .map_err(|error| BatchError::Failed(Fault::Configuration.error(error)))
         };
         let mut result = credentials.pooled.execute(request()?).await;
         // The server may have closed an idle connection just as the request was sent. The other

@@ -29,7 +29,7 @@ use self::{
 use super::{BatchError, Limits, Outcome, Sink, options::SinkOptions};
 use crate::{
     error::Error,
-    model::{retry::RetryPolicy, sink::HealthIssue},
+    model::{blame::Fault, retry::RetryPolicy, sink::HealthIssue},
     routing::{format::Format, message::Message},
     util::text::abbreviate,
 };
@@ -120,7 +120,8 @@ impl Nats {
         let mut requests = Vec::with_capacity(messages.len());
         for message in messages {
             let headers = self.envelope.headers(message, nonce);
-            requests.push((headers.map_err(BatchError::failed)?, message.body.clone()));
+            let failed = |error| BatchError::Failed(Fault::Configuration.error(error));
+            requests.push((headers.map_err(failed)?, message.body.clone()));
         }
         let size = |(headers, body): &(_, Bytes)| capacity::size(subject, headers, body);
         let sizes = Vec::from_iter(requests.iter().map(size));
@@ -149,7 +150,7 @@ impl Sink for Nats {
         if let Some(problem) = envelope::subject_error(subject) {
             let start = abbreviate(subject, 100);
             let reason = format!("invalid subject {start:?}: {problem}");
-            return Ok(vec![Outcome::Reject(reason); batch.len()]);
+            return Ok(vec![Outcome::unsendable(reason); batch.len()]);
         }
         let connection = self.connector.monitor.connection();
         let connection = connection.ok_or_else(|| BatchError::unavailable("not connected"))?;
@@ -190,7 +191,13 @@ impl Sink for Nats {
     }
 
     fn health(&self) -> Vec<HealthIssue> {
-        Vec::from_iter(self.connector.monitor.health_issue())
+        let monitor = &self.connector.monitor;
+        let issues = [
+            monitor.health_issue(),
+            monitor.reload_issue(),
+            self.capacities.health_issue(),
+        ];
+        issues.into_iter().flatten().collect()
     }
 
     fn abort(&self) {

@@ -47,6 +47,7 @@ pub(super) const REGISTRY_FIELDS: &[&str] = &[
     "paused",
     "retryAt",
     "health",
+    "streak",
     "failure",
     "orderLoss",
     "toaRow",

@@ -24,8 +24,8 @@ use crate::{
 #[cfg(feature = "mongodb")]
 pub(crate) use failures::MAX_LABELS;
 pub(crate) use failures::{FailureStats, group_by_cause, merge_by_cause};
-pub(super) use malformed::{Diagnosis, SAMPLE_ROWS, SCAN_TIMEOUT, state_problem};
-pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, ScanDepth, UnreadableReport};
+pub(super) use malformed::{Diagnosis, SCAN_TIMEOUT, state_problem};
+pub(crate) use malformed::{InvalidRows, MAX_UNREADABLE, SAMPLE_ROWS, ScanDepth, UnreadableReport};
 pub(crate) use merge::MergedStream;
 pub use query::StateFilter;
 pub(crate) use query::{Coverage, Filter, RowMatch, SCAN_WINDOW};
@@ -41,9 +41,6 @@ pub(crate) trait Inspector: Send + Sync {
 
     /// Groups by cause the failures in up to `max_rows` dead and `max_rows` outstanding rows.
     async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>>;
-
-    /// Returns the latest `publishedAt`, or `None` if no index can find it.
-    async fn last_published_at(&self) -> Result<Option<Date>>;
 
     /// Counts undeliverable rows and collects examples.
     async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport>;

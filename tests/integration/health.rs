@@ -1,6 +1,7 @@
 //! Health: the endpoints, issues, sink states, metrics and traces.
 
 mod auxiliary;
+mod causes;
 mod endpoints;
 mod evidence;
 mod hazards;

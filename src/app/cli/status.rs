@@ -188,6 +188,9 @@ const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [
     ("LIKELY CAUSE", |failure| match failure.likely_cause {
         LikelyCause::Paused => "paused".into(),
         LikelyCause::Database => "database".into(),
+        LikelyCause::Relay => "relay".into(),
+        LikelyCause::Row => "row".into(),
+        LikelyCause::Configuration => "configuration".into(),
         LikelyCause::Destination => "destination".into(),
         LikelyCause::Message => "message".into(),
         LikelyCause::Unknown => "-".into(),

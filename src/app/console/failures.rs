@@ -51,9 +51,12 @@ fn cells(group: &FailureSummary, session: &Session) -> Vec<Markup> {
     let (cause, evidence) = match group.likely_cause {
         LikelyCause::Paused => ("Paused", "waiting to be resumed"),
         LikelyCause::Database => ("Database", "failing the relay's requests"),
+        LikelyCause::Relay => ("Relay", "none ran the sink for too long"),
+        LikelyCause::Row => ("Row", "it cannot be read"),
+        LikelyCause::Configuration => ("Configuration", "a template or filter fails"),
         LikelyCause::Destination => ("Destination", "not accepting messages"),
         LikelyCause::Message => ("Message", "other messages are delivered"),
-        LikelyCause::Unknown => ("Unknown", "not enough recent deliveries"),
+        LikelyCause::Unknown => ("Unknown", "too few deliveries to tell"),
     };
     vec![
         html! {

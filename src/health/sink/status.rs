@@ -11,6 +11,7 @@ use crate::{
     error::Result,
     lease::group::{instance_of, snapshot::MembershipSnapshot},
     model::{
+        blame::{Fault, Streak},
         pause::Pause,
         route::{RouteId, events_of},
         row::{Date, EventKind},
@@ -77,6 +78,10 @@ pub(crate) struct SinkStatus {
     pub(crate) retrying_more: bool,
     /// The error of one of the retrying deliveries.
     pub(crate) error: Option<String>,
+    #[serde(skip)]
+    pub(crate) fault: Option<Fault>,
+    #[serde(skip)]
+    pub(crate) streak: Streak,
     /// What the instances and the sink's cursor report.
     #[serde(skip)]
     pub(crate) reported: Vec<HealthIssue>,
@@ -300,6 +305,7 @@ impl SinkStatus {
             !is_replaced && orphaned.iter().all(|it| it.label != *label)
         };
         let orphaned_labels = Vec::from_iter(orphaned.iter().map(|it| &*it.label));
+        let reported = snapshot.issues(&sink.outbox, &sink.sink, membership);
         let former_pattern = snapshot.former_pattern(sink, &orphaned_labels);
         Self {
             sink: sink.sink.clone(),
@@ -329,8 +335,10 @@ impl SinkStatus {
             oldest: outstanding.oldest,
             retrying: outstanding.failed,
             retrying_more: outstanding.failed_truncated,
+            fault: outstanding.error.as_deref().and_then(Fault::of),
             error: outstanding.error,
-            reported: snapshot.issues(&sink.outbox, &sink.sink).cloned().collect(),
+            streak: snapshot.streak(&sink.sink),
+            reported: reported.cloned().collect(),
             dead: counts.dead,
             dead_more: is_truncated(counts.dead),
             missed: counts.missed,

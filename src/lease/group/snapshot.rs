@@ -125,6 +125,12 @@ impl MembershipSnapshot {
             .collect()
     }
 
+    /// Returns the instances that are live members of the group of `sink`.
+    pub(crate) fn live_instances(&self, sink: &str) -> BTreeSet<&str> {
+        let members = self.groups.get(sink).into_iter().flat_map(Group::live);
+        members.map(|member| instance_of(&member.id)).collect()
+    }
+
     pub(crate) fn live_members(&self) -> impl Iterator<Item = &Member> {
         self.groups.values().flat_map(Group::live)
     }

@@ -35,6 +35,7 @@ use super::{limit::max_rows, stats::StatsCollector};
 use crate::{
     error::BoxError,
     model::{
+        blame::{Fault, Streak},
         pause::{Pause, PauseState},
         rate_limit::SlidingWindow,
         row::Date,
@@ -103,6 +104,8 @@ struct State {
     consumers: Consumers,
     rate_limit: Option<SlidingWindow>,
     log_throttle: LogThrottle,
+    /// The results that are not yet stored in the registry.
+    streak: Streak,
 }
 
 /// Why no batch can be sent now.
@@ -179,6 +182,7 @@ impl Driver {
                 consumers: Consumers::default(),
                 rate_limit: options.rate_limit.map(SlidingWindow::new),
                 log_throttle: LogThrottle::default(),
+                streak: Streak::default(),
             }),
             changes: watch::Sender::default(),
             availability: watch::Sender::default(),
@@ -545,6 +549,11 @@ impl Driver {
         issues
     }
 
+    /// Returns the results since the last call.
+    pub(crate) fn take_streak(&self) -> Streak {
+        std::mem::take(&mut lock(&self.state).streak)
+    }
+
     /// Cancels the batches in flight, including what the sink has buffered. Later ones still work.
     pub(crate) fn abort(&self) {
         self.aborts.send_replace(());
@@ -766,14 +775,20 @@ impl Slot<'_> {
             );
         }
         driver.record_partitions(state, batch, outcomes);
-        for outcome in outcomes {
-            if let Outcome::Pause {
-                reason,
-                circuit,
-                retry_after,
-            } = outcome
-            {
-                driver.pause(Pause::new(circuit.clone(), reason.clone(), *retry_after));
+        for (message, outcome) in batch.iter().zip(outcomes) {
+            match outcome {
+                Outcome::Delivered | Outcome::Unroutable => state.streak = Streak::DELIVERED,
+                Outcome::Retry(reason) | Outcome::Reject(reason) => {
+                    if message.attempt == 1 && !message.is_replay() && Fault::of(reason).is_none() {
+                        state.streak = state.streak.then(Streak::failed(Date::now()));
+                    }
+                }
+                Outcome::Throttled { .. } => {}
+                Outcome::Pause {
+                    reason,
+                    circuit,
+                    retry_after,
+                } => driver.pause(Pause::new(circuit.clone(), reason.clone(), *retry_after)),
             }
         }
         match signal {

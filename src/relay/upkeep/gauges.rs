@@ -18,7 +18,8 @@ use crate::{
     health::{
         Observations, Report, assess,
         outbox::ObservedOutbox,
-        sink::{ConfiguredSink, OutboxCounts, SinkCounts, SinkStatus},
+        probe::{Probe, UnreadableProbe},
+        sink::{ConfiguredSink, LAG_AGE, OutboxCounts, SinkCounts, SinkStatus},
     },
     lease::group::snapshot::MembershipSnapshot,
     model::{
@@ -31,6 +32,7 @@ use crate::{
         dispatcher::{Dispatcher, Dispatchers},
         stats::StatsCollector,
     },
+    store::inspect::{SAMPLE_ROWS, ScanDepth, UnreadableReport},
     telemetry::{
         log::LogThrottle,
         metrics::{self, BacklogMetrics, SinkBacklogMetrics},
@@ -246,7 +248,12 @@ impl Gauges {
                     hazards: store.hazards().await?,
                     ..ObservedOutbox::default()
                 };
-                Ok::<_, Error>((counts, seen))
+                // A few rows that stay behind may be unreadable, which is not lag.
+                let mut unreadable = UnreadableReport::default();
+                if counts.total.age() > LAG_AGE && counts.total.rows <= SAMPLE_ROWS.into() {
+                    unreadable = store.scan_unreadable(ScanDepth::Sample).await?;
+                }
+                Ok::<_, Error>((counts, seen, unreadable))
             };
             let result = result.await;
             (dispatcher, result)
@@ -256,8 +263,16 @@ impl Gauges {
         let mut failure = None;
         while let Some((dispatcher, result)) = counts.next().await {
             match result {
-                Ok((counts, seen)) => {
+                Ok((counts, seen, report)) => {
                     let outbox = dispatcher.store.outbox();
+                    let probe = UnreadableProbe {
+                        name: dispatcher.store.name(),
+                        outbox: outbox.to_owned(),
+                        component: dispatcher.routes.component().to_owned(),
+                        wording: self.cache.registry.database().capabilities().wording,
+                        report,
+                    };
+                    observed.probes.push(Probe::Unreadable(Box::new(probe)));
                     self.record(outbox, counts, seen, snapshot, observed)
                 }
                 Err(error) => failure = failure.or(Some(error)),

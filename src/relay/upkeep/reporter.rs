@@ -1,17 +1,17 @@
-//! Stores this instance's health reports, so that other processes can see them.
+//! Stores this instance's health reports and [`Streak`]s, so that other processes can see them.
 //!
 //! A report without issues is stored too. It is the evidence that the sink's operations succeed.
 
 use std::{sync::Arc, time::Duration};
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    model::sink::IssueScope,
+    model::{blame::Streak, sink::IssueScope},
     operations::Operations,
-    registry::{ISSUE_TTL, Registry},
+    registry::{ISSUE_TTL, cache::RegistryCache},
     relay::pipeline::worker::Worker,
     store::sanitize_error,
     util::clock::ticker,
@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CLEANUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Reporter {
-    pub(crate) registry: Registry,
+    pub(crate) cache: Arc<RegistryCache>,
     pub(crate) instance: String,
     pub(crate) workers: Arc<[Arc<Worker>]>,
     pub(crate) operations: Operations,
@@ -32,12 +32,40 @@ pub(crate) struct Reporter {
 
 impl Reporter {
     pub(crate) async fn run(self, stop: CancellationToken) {
-        let reports = self.workers.iter().map(|worker| self.report(worker));
-        stop.run_until_cancelled(join_all(reports)).await;
         let workers = self.workers.iter();
-        let deletions = workers.map(|it| self.registry.delete_report(&it.name, &self.instance));
+        let reports = workers.map(|worker| join(self.report(worker), self.store_streak(worker)));
+        stop.run_until_cancelled(join_all(reports)).await;
+        let (registry, workers) = (&self.cache.registry, self.workers.iter());
+        let deletions = workers.map(|it| registry.delete_report(&it.name, &self.instance));
         // Best effort: readers ignore reports older than `ISSUE_TTL`.
         let _ = timeout(CLEANUP_TIMEOUT, join_all(deletions)).await;
+    }
+
+    /// Stores the sink's results if they change its streak, which those of a healthy sink do not.
+    async fn store_streak(&self, worker: &Worker) {
+        let (sink, mut tick) = (&worker.name, ticker(CHECK_INTERVAL));
+        let (mut recent, mut written) = (Streak::default(), None);
+        let name = format!("storing the delivery results of sink {sink}");
+        let operation = self
+            .operations
+            .add_for_sink(name, sink, IssueScope::Auxiliary);
+        loop {
+            tick.tick().await;
+            recent = recent.then(worker.driver.take_streak());
+            // The snapshot may predate this instance's last write.
+            let mut known = written
+                .into_iter()
+                .chain([self.cache.snapshot().streak(sink)]);
+            if known.any(|stored| stored.then(recent) != stored) {
+                let result = self.cache.registry.extend_streak(sink, recent).await;
+                operation.set_error(result.as_ref().err());
+                let Ok(stored) = result else { continue };
+                written = Some(stored);
+            } else {
+                operation.set_error(None);
+            }
+            recent = Streak::default();
+        }
     }
 
     /// Stores the sink's issues when they change, and renews them before they expire.
@@ -56,7 +84,10 @@ impl Reporter {
             if issues == stored && Instant::now() < renew_at {
                 continue;
             }
-            let report = self.registry.report_issues(sink, &self.instance, &issues);
+            let report = self
+                .cache
+                .registry
+                .report_issues(sink, &self.instance, &issues);
             let result = report.await;
             operation.set_error(result.as_ref().err());
             if result.is_ok() {

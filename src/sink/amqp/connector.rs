@@ -119,9 +119,12 @@ impl Connector {
             self.settings.amqp = read_uris(path);
         }
         let nodes = Node::from_settings(&self.settings).map(|nodes| self.nodes = nodes);
+        let problem = "cannot reload the broker's URI or certificate files";
         if let Err(error) = &nodes {
-            tracing::warn!(%error, "cannot reload the broker's URI or certificate files");
+            tracing::warn!(%error, "{problem}");
         }
+        let error = nodes.as_ref().err().map(|it| format!("{problem}: {it}"));
+        self.shared.monitor.set_reload_error(error);
         nodes.is_ok()
     }
 

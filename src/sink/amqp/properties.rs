@@ -43,7 +43,7 @@ impl PublishArgs {
         let failed = |reason| Outcome::unrenderable(&message.row, reason);
         let priority = addressing.priority(message).map_err(failed)?;
         let expiration = addressing.expiration(message).map_err(failed)?;
-        let mut args = Self::encode(addressing, message, frame_max).map_err(Outcome::Reject)?;
+        let mut args = Self::encode(addressing, message, frame_max).map_err(Outcome::unsendable)?;
         if let Some(priority) = priority {
             args.properties = args.properties.with_priority(priority);
         }

@@ -173,7 +173,7 @@ impl Shared {
         let exchanges: Vec<ShortString> = match exchanges.collect() {
             Ok(exchanges) => exchanges,
             Err(reason) if batch.iter().all(|it| it.destination() == first) => {
-                return Ok(vec![Outcome::Reject(reason); batch.len()]);
+                return Ok(vec![Outcome::unsendable(reason); batch.len()]);
             }
             Err(reason) => return Err(PublishError::Invalid(reason)),
         };

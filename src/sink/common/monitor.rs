@@ -1,10 +1,13 @@
 //! Holds a sink's connection to its broker, and derives readiness, health and timeouts from it.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use tokio::{sync::watch, time::Instant};
 
-use crate::model::sink::HealthIssue;
+use crate::{model::sink::HealthIssue, util::lock::lock};
 
 /// How long the connection may be down before it is reported as a health issue.
 pub(in crate::sink) const CONNECT_GRACE: Duration = Duration::from_secs(2);
@@ -39,6 +42,7 @@ pub(in crate::sink) struct ConnectionMonitor<C> {
     pub(in crate::sink) readiness: watch::Sender<bool>,
     state: watch::Sender<ConnectionState>,
     current: watch::Sender<Option<Arc<C>>>,
+    reload_error: Mutex<Option<String>>,
     adjust_gauges: Box<dyn Fn(i8, i8) + Send + Sync>,
 }
 
@@ -58,6 +62,7 @@ impl<C> ConnectionMonitor<C> {
             readiness: watch::Sender::new(false),
             state: watch::Sender::new(ConnectionState::Disconnected { since, reason }),
             current: watch::Sender::new(None),
+            reload_error: Mutex::default(),
             adjust_gauges: Box::new(adjust_gauges),
         }
     }
@@ -100,6 +105,17 @@ impl<C> ConnectionMonitor<C> {
                 return None;
             }
         }))
+    }
+
+    /// Records why the latest credentials are not in use, or that they are.
+    pub(in crate::sink) fn set_reload_error(&self, error: Option<String>) {
+        *lock(&self.reload_error) = error;
+    }
+
+    pub(in crate::sink) fn reload_issue(&self) -> Option<HealthIssue> {
+        lock(&self.reload_error)
+            .clone()
+            .map(HealthIssue::credentials)
     }
 
     pub(in crate::sink) fn on_opened(&self, connection: Arc<C>) {

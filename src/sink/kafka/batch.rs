@@ -101,7 +101,7 @@ pub(super) async fn send(kafka: &Kafka, batch: &[Message]) -> Result<Vec<Outcome
             _ if rejected_runs.contains(message) => {}
             Ok(record) => pending.push(record),
             Err(reason) => {
-                outcomes[index] = Some(Outcome::Reject(reason));
+                outcomes[index] = Some(Outcome::unsendable(reason));
                 rejected_runs.insert(message);
             }
         }

@@ -15,7 +15,11 @@ use super::{
     connection::{Connection, NoReply},
     envelope::overlap,
 };
-use crate::{telemetry::log::LogThrottle, util::lock::lock};
+use crate::{
+    model::sink::{HealthIssue, IssueScope},
+    telemetry::log::LogThrottle,
+    util::lock::lock,
+};
 
 /// How long limits are cached, and so how long a lowered one may go unnoticed.
 const TTL: Duration = Duration::from_secs(2);
@@ -29,6 +33,9 @@ const MEMORY_OVERHEAD: u64 = 16;
 
 /// The JetStream error for a cluster without a leader.
 const UNAVAILABLE: u64 = 10008;
+
+const DENIED: &str = "cannot read the limits of NATS streams, so a message that is larger than its \
+                      stream would block or erase it";
 
 pub(super) const DENIED_REMEDY: &str =
     "allow the user to publish to $JS.API.STREAM.LIST, or set the stream's `max_msg_size`";
@@ -145,6 +152,13 @@ impl Capacities {
         lock(&self.0).denied_at.is_some()
     }
 
+    pub(super) fn health_issue(&self) -> Option<HealthIssue> {
+        self.is_denied().then(|| HealthIssue {
+            scope: IssueScope::Limits,
+            reason: format!("{DENIED}; the user may not publish to $JS.API.STREAM.LIST"),
+        })
+    }
+
     /// Returns the capacity to check messages of up to `size` against. `None` means that they fit,
     /// or that this user cannot see the stream.
     ///
@@ -167,12 +181,7 @@ impl Capacities {
             Err(NoReply::Denied) => {
                 state.denied_at = Some(Instant::now());
                 state.log_throttle.log("denied", |count| {
-                    tracing::warn!(
-                        subject,
-                        count,
-                        "cannot read the limits of NATS streams, so a message that is larger than \
-                         its stream would block or erase it; {DENIED_REMEDY}"
-                    );
+                    tracing::warn!(subject, count, "{DENIED}; {DENIED_REMEDY}");
                 });
                 Ok(None)
             }

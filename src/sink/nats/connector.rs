@@ -34,6 +34,7 @@ impl Connector {
             let reason = match self.connect(&mut next_server).await {
                 Ok(connection) => {
                     backoff = MIN_BACKOFF;
+                    self.monitor.set_reload_error(None);
                     self.hold(connection, &mut next_server).await
                 }
                 Err(reason) => reason,
@@ -59,9 +60,14 @@ impl Connector {
             tokio::select! {
                 reason = connection.closed() => return reason,
                 result = reloaded => match result {
-                    Ok(new) => connection = new,
+                    Ok(new) => {
+                        self.monitor.set_reload_error(None);
+                        connection = new;
+                    }
                     Err(reason) => {
-                        tracing::warn!(reason, "cannot reconnect to NATS, keeping the connection");
+                        let problem = "cannot reconnect to NATS, keeping the connection";
+                        tracing::warn!(reason, "{problem}");
+                        self.monitor.set_reload_error(Some(format!("{problem}: {reason}")));
                     }
                 }
             }

@@ -77,7 +77,8 @@ async fn snapshot_makes_existing_rows_outstanding_once() {
         .unwrap();
     store.snapshot(&routes).await.unwrap();
 
-    assert_eq!(fixture.store.last_published_at().await.unwrap(), None);
+    let backlog = fixture.store.lane_backlog(None).await.unwrap();
+    assert_eq!(backlog.finished, Some(0));
     assert!(fixture.summaries(&["later"]).await[0].outstanding.is_none());
     let cursor = store.acquire().await.unwrap().unwrap();
     assert_ne!(cursor.phase, Phase::Snapshot);

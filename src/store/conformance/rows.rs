@@ -413,9 +413,8 @@ async fn retention_deletes_only_finished_rows() {
         while store.has_expired(second).await.unwrap()
             && store.delete_expired(second, not_held()).await.unwrap()
         {}
-        store.last_published_at().await.unwrap().is_none()
+        fixture.summaries(&finished).await.is_empty()
     })
     .await;
-    assert!(fixture.summaries(&finished).await.is_empty());
     assert_eq!(fixture.summaries(&kept).await.len(), kept.len());
 }

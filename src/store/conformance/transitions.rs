@@ -419,8 +419,8 @@ impl Model {
             store.count_dead(sink, None, 100).await.unwrap(),
             self.count(|it| it.dead.iter().any(|dead| *dead.route.sink == *sink))
         );
-        let last = store.last_published_at().await.unwrap();
-        assert_eq!(last, self.states().filter_map(|it| it.published_at).max());
+        let backlog = store.lane_backlog(None).await.unwrap();
+        assert_eq!(backlog.dead, self.count(|it| !it.dead.is_empty()));
     }
 
     async fn check_cursor(&self, fixture: &Fixture, sink: &str, position: Cursor) {

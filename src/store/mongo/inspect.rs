@@ -65,11 +65,6 @@ impl Inspector for MongoStore {
         Self::failure_stats(self, max_rows).await
     }
 
-    async fn last_published_at(&self) -> Result<Option<Date>> {
-        let finished = doc! { "published": true, "publishedAt": { "$exists": true } };
-        self.nth_published_at(finished, -1, 0).await
-    }
-
     async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {
         Self::scan_unreadable(self, depth).await
     }

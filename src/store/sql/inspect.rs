@@ -13,12 +13,12 @@ use futures::{
 };
 
 use super::{
-    connection::driver::{NO_PARAMS, Record},
+    connection::driver::Record,
     rows::{
         codec::{Projection, column},
         table::Table,
     },
-    schema::columns::{DEAD, FINISHED, NEW, PARTIAL, UNSCHEDULED},
+    schema::columns::{DEAD, NEW, PARTIAL, UNSCHEDULED},
 };
 use crate::{
     error::{Error, Result},
@@ -200,14 +200,6 @@ impl Inspector for Table {
             }
         }
         Ok(coverage)
-    }
-
-    async fn last_published_at(&self) -> Result<Option<Date>> {
-        let mut scan = self.scan_state(FINISHED);
-        scan.is_descending = true;
-        let sql = scan.select("done_at", 1);
-        let last = self.fetch_one("finding the last published row", &sql, NO_PARAMS);
-        Ok(last.await?.int_opt(0).map(Date))
     }
 
     async fn unknown_routes(&self, known: &[RouteId]) -> Result<Vec<(RouteId, u64)>> {

@@ -12,6 +12,7 @@ use tokio::{
 use super::{CommitOrderDelivery, StopReason, item::Item};
 use crate::{
     error::Result,
+    model::blame::Fault,
     registry::cursors::Cursor,
     relay::pipeline::{completion::EventKey, in_flight::Attempts, worker::RENDER_SLICE},
     sink::Outcome,
@@ -101,7 +102,7 @@ impl CommitOrderDelivery {
             }
             Err(malformed) => {
                 metrics.malformed.increment(1);
-                item.blocked = Some(malformed.to_string());
+                item.blocked = Some(Fault::Row.error(&malformed.problem));
                 return item;
             }
         };
@@ -128,6 +129,7 @@ impl CommitOrderDelivery {
         for (route, error) in rendered.failed {
             let label = &*self.routes().list[route].id.label;
             let reason = format!("label {}: {error}", item.event_name().unwrap_or(label));
+            let reason = Fault::Configuration.error(reason);
             if dead_letters {
                 item.results.push((route, first, Outcome::Reject(reason)));
             } else {

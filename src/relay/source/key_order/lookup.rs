@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc};
 use crate::{
     error::Result,
     lease::Lease,
-    model::row::Sequence,
+    model::{blame::Fault, row::Sequence},
     relay::pipeline::{
         dispatcher::Dispatcher,
         sendable::Sendable,
@@ -69,7 +69,8 @@ impl Lookup {
                     }
                     Err(malformed) => {
                         dispatcher.report_malformed(malformed);
-                        Err(row_problem(&malformed.id, &malformed.problem))
+                        let problem = Fault::Row.error(&malformed.problem);
+                        Err(row_problem(&malformed.id, &problem))
                     }
                 };
                 match loaded {

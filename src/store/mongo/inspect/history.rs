@@ -85,7 +85,7 @@ impl MongoStore {
     /// Returns the `publishedAt` at `offset` among the finished `rows`, sorted in `direction`.
     ///
     /// Uses our TTL index, or else another index on that field, and never scans the collection.
-    pub(super) async fn nth_published_at(
+    async fn nth_published_at(
         &self,
         rows: Document,
         direction: i32,

@@ -138,6 +138,7 @@ async fn user_who_cannot_read_the_limits_is_told_what_to_allow() {
     insert(&fixture, &[json!(1), text(LIMIT), json!(3)]).await;
     let sidecar = fixture.start();
     sidecar.wait_for_log("cannot read the limits").await;
+    wait_status(&fixture, &["cannot read the limits"]).await;
     let remedy = ["maximum bytes", "$JS.API.STREAM.LIST", "`max_msg_size`"];
     wait_status(&fixture, &remedy).await;
     nats.update_stream(STREAM, json!({ "max_msg_size": LIMIT / 2 }))

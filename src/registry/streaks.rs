@@ -1,0 +1,39 @@
+//! The [`Streak`] of each sink. All instances share it, and it outlives them.
+
+use bson::{Document, doc};
+
+use super::{Registry, RegistrySnapshot, get_date};
+use crate::{error::Result, model::blame::Streak};
+
+impl RegistrySnapshot {
+    pub(crate) fn streak(&self, sink: &str) -> Streak {
+        self.streaks.get(sink).copied().unwrap_or_default()
+    }
+}
+
+impl Registry {
+    /// Appends the `recent` results of one instance, and returns the stored streak.
+    pub(crate) async fn extend_streak(&self, sink: &str, recent: Streak) -> Result<Streak> {
+        let id = doc! { "streak": sink };
+        self.upsert("recording delivery results", &id, |stored, _| {
+            let streak = parse(stored).unwrap_or_default().then(recent);
+            let mut fields = doc! {
+                "hasDelivered": streak.has_delivered,
+                "failures": i64::from(streak.failures),
+            };
+            fields.extend(streak.since.map(|at| ("since".to_owned(), at.into())));
+            stored.insert("streak", fields);
+            Ok(streak)
+        })
+        .await
+    }
+}
+
+pub(super) fn parse(document: &Document) -> Option<Streak> {
+    let fields = document.get_document("streak").ok()?;
+    Some(Streak {
+        has_delivered: fields.get_bool("hasDelivered").ok()?,
+        failures: fields.get_i64("failures").ok()?.try_into().ok()?,
+        since: get_date(fields, "since"),
+    })
+}

@@ -1,0 +1,156 @@
+//! Issues and failure groups name the party that is at fault.
+
+use std::time::Duration;
+
+use bson::doc;
+use rustix::process::Signal;
+use serde_json::Value;
+use test_support::{EVENT, Fixture, Reply, TIMEOUT, event, eventually, store_test, with};
+
+use super::{metric, wait_state, wait_status};
+use crate::common::seeded::due;
+
+/// Waits until the failure groups of `sink` have these sizes and likely causes.
+async fn wait_groups(fixture: &Fixture, sink: &str, expected: &[(u64, &str)]) {
+    eventually(TIMEOUT, &format!("{sink} has {expected:?}"), async || {
+        let lines = fixture.run("status --json").await.json();
+        let groups = lines.iter().map(|line| &line["failure"]);
+        let groups = Vec::from_iter(groups.filter(|group| group["sink"] == sink));
+        let actual = groups.iter().map(|group| {
+            let cause = group["likelyCause"].as_str().unwrap();
+            (group["deliveries"].as_u64().unwrap(), cause)
+        });
+        let is_expected = actual.eq(expected.iter().copied());
+        is_expected.then_some(()).ok_or(format!("{groups:#?}"))
+    })
+    .await;
+}
+
+fn kinds(sink: &Value) -> Vec<&str> {
+    let issues = sink["issues"].as_array().unwrap().iter();
+    issues.map(|it| it["kind"].as_str().unwrap()).collect()
+}
+
+/// No row finishes, since one sink fails on all of them, and the evidence outlives the relay.
+#[store_test(mongodb, sql)]
+async fn likely_cause_is_judged_per_sink() {
+    let mut fixture = Fixture::new().await;
+    fixture.add_sink("picky", "");
+    fixture.add_sink("broken", "");
+    fixture.hook.respond_with(|request| {
+        let is_poison = request.header("toa-row").starts_with("poison");
+        if is_poison || request.request_line.contains("/broken") {
+            Reply::status(500)
+        } else {
+            Reply::status(204)
+        }
+    });
+    let sidecar = fixture.start();
+    let rows = ["poison1", "poison2"].map(|id| due(id, 0));
+    fixture.insert_all(rows.into()).await;
+    wait_groups(&fixture, "picky", &[(2, "destination")]).await;
+    fixture.write(1).await;
+    wait_groups(&fixture, "picky", &[(2, "message")]).await;
+    assert!(sidecar.stop().await.success());
+    wait_groups(&fixture, "picky", &[(2, "message")]).await;
+    wait_groups(&fixture, "broken", &[(3, "destination")]).await;
+}
+
+#[store_test(mongodb, sqlite)]
+async fn template_typo_is_blamed_on_the_configuration() {
+    let mut fixture = Fixture::new().await;
+    let typo = "headers = { x-plan = '{payload.paln}' }";
+    fixture.add_sink("header", typo);
+    fixture.add_sink("filter", "filter = 'payload.paln == 1'");
+    fixture.add_sink("audit", &format!("order = 'audit'\n{typo}"));
+    let _sidecar = fixture.start();
+    wait_state(&fixture, "audit", "healthy").await;
+    let rows = (0..8).map(|_| event(EVENT, doc! { "plan": 1 }));
+    fixture.insert_all(rows.collect()).await;
+    for sink in ["header", "filter", "audit"] {
+        wait_groups(&fixture, sink, &[(8, "configuration")]).await;
+    }
+    let sink = wait_state(&fixture, "header", "degraded").await;
+    let remedy = sink["issues"][0]["remedy"].as_str().unwrap();
+    assert!(remedy.starts_with("correct the template"), "{sink}");
+}
+
+#[store_test(mongodb)]
+async fn unreadable_row_is_not_an_outage_or_lag() {
+    let mut fixture = Fixture::new().await;
+    fixture.add_sink("hook", "");
+    fixture.add_sink("audit", "order = 'audit'");
+    let sidecar = fixture.start();
+    wait_state(&fixture, "audit", "healthy").await;
+    let row = with(due("altered", 600), doc! { "digest": "wrong" });
+    let insert = fixture.collection();
+    let insert = insert.insert_one(row).bypass_document_validation(true);
+    insert.await.unwrap();
+    wait_groups(&fixture, "audit", &[(1, "row")]).await;
+    let sink = wait_state(&fixture, "hook", "degraded").await;
+    assert_eq!(kinds(&sink), ["unreadable_rows"]);
+    eventually(TIMEOUT, "the metrics agree", async || {
+        let (_, metrics) = sidecar.get("/metrics").await;
+        metric(&metrics, "toa_outbox_issues{kind=\"unreadable_rows\"") == Some(1.0)
+    })
+    .await;
+}
+
+/// Both the circuit breaker and the cursor report it.
+#[store_test(mongodb, sqlite)]
+async fn outage_is_one_failure_group() {
+    let fixture = Fixture::new().await.with_sink("log", "order = 'commit'");
+    let _sidecar = fixture.start();
+    wait_state(&fixture, "log", "healthy").await;
+    fixture.hook.respond_with(|_| Reply::status(500));
+    fixture.write(3).await;
+    wait_status(&fixture, "there are two issues", |line| {
+        line["sink"] == "log" && kinds(line).starts_with(&["sink_failing"; 2])
+    })
+    .await;
+    wait_groups(&fixture, "log", &[(3, "destination")]).await;
+}
+
+#[store_test(mongodb, sql)]
+async fn killed_instance_does_not_keep_its_sink_down() {
+    let fixture = Fixture::new().await.with_sink("hook", "");
+    fixture.hook.stop().await;
+    fixture.write(1).await;
+    let sidecar = fixture.start();
+    wait_status(&fixture, "the outage is reported", |line| {
+        line["sink"] == "hook" && kinds(line).contains(&"sink_failing")
+    })
+    .await;
+    sidecar.kill();
+    fixture.hook.restart().await;
+    let _sidecar = fixture.start();
+    fixture.wait_published().await;
+    // The killed instance's report is valid for 45 seconds.
+    let healthy = wait_state(&fixture, "hook", "healthy");
+    let healthy = tokio::time::timeout(Duration::from_secs(20), healthy).await;
+    healthy.expect("the sink is healthy before the report expires");
+}
+
+#[store_test(sqlite)]
+#[ignore = "needs RabbitMQ"]
+async fn failed_reload_of_broker_credentials_is_an_issue() {
+    let broker = Fixture::new().await.with_broker().await;
+    let fixture = Fixture::new().await;
+    let path = fixture.dir().join("uri");
+    std::fs::write(&path, broker.amqp()).unwrap();
+    let fixture = fixture.with("AMQP_FILE", path.to_str().unwrap());
+    fixture.write(1).await;
+    let sidecar = fixture.start();
+    wait_state(&fixture, "amqp", "healthy").await;
+    std::fs::write(&path, "not a URI with a secret").unwrap();
+    sidecar.signal(Signal::HUP);
+    // The CLI could not start with that file.
+    let page = sidecar.wait_page("/readyz", 200, "cannot reload").await;
+    assert!(!page.contains("a secret"), "{page}");
+    std::fs::write(&path, broker.amqp()).unwrap();
+    sidecar.signal(Signal::HUP);
+    eventually(TIMEOUT, "the issue ends", async || {
+        !sidecar.get("/readyz").await.1.contains("cannot reload")
+    })
+    .await;
+}
