@@ -82,7 +82,7 @@ async fn delivers_exactly_the_committed_events() {
 #[tokio::test]
 async fn single_event_is_described_in_the_singular() {
     let mut demo = Demo::start(&["--events", "1"]);
-    demo.read("A shop committed 1 order event,").await;
+    demo.read("A shop committed 1 order event.").await;
     demo.finish("Resolved: 1 event was delivered").await;
 }
 

@@ -81,8 +81,8 @@ impl<'a> Incident<'a> {
         let delivered = events - dead - retrying - waiting;
         let events = plural(events, "order event");
         format!(
-            "A shop committed {events}, each in one transaction with its order. The relay
-sends them to a warehouse's webhook, in order for each key. The warehouse had a bad deploy:
+            "A shop committed {events}. An event shares a transaction with its order. The relay
+sends events to a warehouse's webhook, in order for each key. The warehouse had a bad deploy:
 
   {delivered:>3} delivered
   {dead:>3} rejected with HTTP 422; such dead letters are never retried
