@@ -20,6 +20,7 @@ mod library {
     }
     pub mod util {
         pub mod clock;
+        pub mod text;
     }
 }
 use library::{model, util};
