@@ -25,6 +25,7 @@ pub(crate) mod probe;
 pub(crate) mod sink;
 #[cfg(test)]
 mod tests;
+mod verdict;
 
 use std::cmp::Reverse;
 
@@ -109,7 +110,7 @@ pub(crate) fn assess(observed: Observations) -> Report {
         sink.assess(is_bound, observed.is_new_database, &mut report);
         unbound.extend((!is_bound).then(|| sink.name.clone()));
     }
-    let rank = |issue: &Issue| Reverse((issue.severity, issue.state()));
+    let rank = |issue: &Issue| Reverse((issue.severity, issue.urgency()));
     report.issues.sort_by_key(rank);
     for status in observed.sinks {
         let (state, issues) = report.of_sink(&status.sink, Some(&status.outbox));

@@ -61,7 +61,7 @@ pub(crate) enum LikelyCause {
 ///
 /// If the errors in `sinks` are masked, `mask` must be the function that did it.
 pub(crate) async fn failure_groups(
-    outboxes: &[OutboxHandle],
+    outboxes: &[&OutboxHandle],
     sinks: &[SinkHealth],
     mask: Option<fn(&str) -> String>,
 ) -> Result<Vec<FailureSummary>> {

@@ -18,6 +18,9 @@ use crate::{
 pub(crate) struct LastHour {
     /// The start of the first minute.
     pub(crate) since: Date,
+    /// How much of the current minute has passed, in milliseconds.
+    #[serde(skip)]
+    elapsed: i64,
     /// By name. Omits sinks that were idle throughout.
     pub(crate) sinks: BTreeMap<String, SinkStats>,
 }
@@ -31,12 +34,29 @@ pub(crate) struct SinkStats {
 
 impl LastHour {
     pub(crate) async fn load(database: &DatabaseRef) -> Result<Self> {
-        let since = window_start(now_millis());
-        let stored = read_minutes(database, since).await?;
-        Ok(Self::new(since, stored))
+        let now = now_millis();
+        let stored = read_minutes(database, window_start(now)).await?;
+        Ok(Self::new(now, stored))
     }
 
-    fn new(since: i64, stored: Vec<SinkMinute>) -> Self {
+    /// Returns the deliveries of `sink` per minute, averaged over this minute and the previous one.
+    pub(crate) fn rate(&self, sink: &str) -> u64 {
+        let minutes = self.sinks.get(sink).map_or(&[][..], |it| &it.minutes);
+        let delivered: i64 = minutes.iter().rev().take(2).map(|it| it.delivered).sum();
+        let scaled = delivered.saturating_mul(MINUTE_MS).unsigned_abs();
+        scaled.div_ceil((MINUTE_MS + self.elapsed).unsigned_abs())
+    }
+
+    /// Returns the number of minutes from the first one with any data up to the current one.
+    pub(crate) fn active_minutes(&self) -> usize {
+        let idle = |it: &&Counts| **it == Counts::default();
+        let sinks = self.sinks.values();
+        let active = sinks.map(|it| it.minutes.iter().skip_while(idle).count());
+        active.max().unwrap_or(0)
+    }
+
+    fn new(now: i64, stored: Vec<SinkMinute>) -> Self {
+        let since = window_start(now);
         let mut sinks = BTreeMap::new();
         for entry in stored.into_iter().filter(|entry| entry.minute >= since) {
             let stats = sinks.entry(entry.sink).or_insert_with(|| SinkStats {
@@ -50,6 +70,7 @@ impl LastHour {
         }
         Self {
             since: Date(since),
+            elapsed: now - minute_of(now),
             sinks,
         }
     }
@@ -75,7 +96,7 @@ mod tests {
     const NOW: i64 = 1000 * MINUTE_MS + 5;
 
     /// Takes the age in minutes and the number of deliveries of each stored entry.
-    fn stats(entries: impl IntoIterator<Item = (i64, i64)>) -> SinkStats {
+    fn hour(entries: impl IntoIterator<Item = (i64, i64)>) -> LastHour {
         let stored = entries.into_iter().map(|(age, delivered)| SinkMinute {
             sink: "shop".into(),
             minute: minute_of(NOW) - age * MINUTE_MS,
@@ -85,8 +106,19 @@ mod tests {
                 lag_millis: age,
             },
         });
-        let mut hour = LastHour::new(window_start(NOW), stored.collect());
-        hour.sinks.remove("shop").unwrap()
+        LastHour::new(NOW, stored.collect())
+    }
+
+    fn stats(entries: impl IntoIterator<Item = (i64, i64)>) -> SinkStats {
+        hour(entries).sinks.remove("shop").unwrap()
+    }
+
+    #[test]
+    fn rate_is_recent_and_period_starts_with_the_data() {
+        let mut hour = hour([(8, 1000), (1, 60), (0, 30)]);
+        hour.elapsed = MINUTE_MS / 2;
+        assert_eq!((hour.rate("shop"), hour.rate("idle")), (60, 0));
+        assert_eq!(hour.active_minutes(), 9);
     }
 
     #[test]

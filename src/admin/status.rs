@@ -6,11 +6,15 @@ use std::collections::BTreeMap;
 use futures::{StreamExt, stream};
 use serde::Serialize;
 
-use super::{Operator, OutboxHandle, format_secs, load_registry};
+use super::{
+    Operator, OutboxHandle,
+    failures::{FailureSummary, failure_groups},
+    format_secs, load_registry,
+};
 use crate::{
     error::Result,
     health::{
-        Observations, Report,
+        Observations, Report, assess,
         outbox::ObservedOutbox,
         probe::{Probe, UnreadableProbe},
         sink::{MAX_COUNT, OutboxCounts, SinkCounts, SinkStatus},
@@ -35,6 +39,28 @@ pub(crate) struct Status {
     /// Omits the outboxes that cannot be read, which `health` reports.
     pub(crate) outboxes: Vec<OutboxBacklog>,
     pub(crate) health: Report,
+    /// Omits the same outboxes.
+    pub(crate) failures: Vec<FailureSummary>,
+}
+
+impl Status {
+    /// Assesses what [`load_status`] has `observed` in `handles`, and groups their failures.
+    pub(crate) async fn new(
+        handles: &[OutboxHandle],
+        outboxes: Vec<OutboxBacklog>,
+        observed: Observations,
+        mask: Option<fn(&str) -> String>,
+    ) -> Result<Self> {
+        let readable = handles.iter().zip(&observed.outboxes);
+        let readable = readable.filter_map(|(handle, seen)| seen.error.is_none().then_some(handle));
+        let readable = Vec::from_iter(readable);
+        let health = assess(observed);
+        Ok(Self {
+            failures: failure_groups(&readable, &health.sinks, mask).await?,
+            outboxes,
+            health,
+        })
+    }
 }
 
 #[derive(Serialize)]

@@ -82,7 +82,13 @@ enum Command {
     /// if one is configured.
     #[command(after_help = "Example:
   toa-outbox status --json | jq 'select(.oldestSeconds > 60)'")]
-    Status(Target),
+    Status {
+        #[command(flatten)]
+        target: Target,
+        /// List every outbox, sink, instance and broker node, including those without an issue
+        #[arg(long)]
+        all: bool,
+    },
     /// List rows, oldest first; by default the outstanding ones.
     #[command(after_help = "Examples:
   toa-outbox list --component tea.pots --older-than 5m
@@ -189,7 +195,7 @@ impl Cli {
             Command::Config => config::run(options),
             Command::Init(init) => init.run(options).await,
             Command::Check(target) => check::run(&target, options).await,
-            Command::Status(target) => status::run(&target, options).await,
+            Command::Status { target, all } => status::run(&target, all, options).await,
             Command::List(selector) => rows::list(selector, options).await,
             Command::Show { id, target } => rows::show(&id, &target, options).await,
             Command::Replay { args, limits } => {

@@ -5,6 +5,7 @@
 mod actions;
 mod auth;
 mod cache;
+mod causes;
 mod chart;
 mod failures;
 mod form;
@@ -26,15 +27,10 @@ use axum::{
 };
 
 use crate::{
-    admin::{
-        audit_log::AuditLog,
-        failures::{FailureSummary, failure_groups},
-        stats::LastHour,
-        status::Status,
-    },
+    admin::{audit_log::AuditLog, stats::LastHour, status::Status},
     app::{config::Config, outboxes::Outboxes, privacy::Privacy},
     error::Result,
-    health::{assess, sink::MAX_COUNT},
+    health::sink::MAX_COUNT,
     store::DatabaseRef,
 };
 use actions::RunningActions;
@@ -56,7 +52,6 @@ pub(crate) struct Console {
     last_hour: Cached<LastHour>,
     outboxes: Cached<Outboxes>,
     status: Cached<Status>,
-    failures: Cached<Vec<FailureSummary>>,
 }
 
 impl Console {
@@ -74,7 +69,6 @@ impl Console {
             last_hour: Cached::default(),
             outboxes: Cached::default(),
             status: Cached::default(),
-            failures: Cached::default(),
         }
     }
 
@@ -119,27 +113,10 @@ impl Console {
         let load = async {
             let outboxes = self.outboxes().await?;
             let (backlogs, observed) = outboxes.status(&self.config, Some(MAX_COUNT)).await?;
-            let health = assess(self.privacy.apply(observed));
-            Ok(Status {
-                outboxes: backlogs,
-                health,
-            })
+            let (observed, mask) = (self.privacy.apply(observed), self.privacy.error_mask());
+            Status::new(&outboxes.handles, backlogs, observed, mask).await
         };
         self.status.get(load).await
-    }
-
-    async fn failures(&self) -> Result<Arc<Vec<FailureSummary>>> {
-        let load = async {
-            let (outboxes, status) = (self.outboxes().await?, self.status().await?);
-            let mask = self.privacy.error_mask();
-            failure_groups(&outboxes.handles, &status.health.sinks, mask).await
-        };
-        self.failures.get(load).await
-    }
-
-    async fn invalidate_caches(&self) {
-        self.status.invalidate().await;
-        self.failures.invalidate().await;
     }
 }
 

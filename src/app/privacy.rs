@@ -17,7 +17,10 @@ use crate::{
     },
     error::Result,
     health::{Observations, probe::Probe},
-    store::inspect::{Filter, StateFilter, cause},
+    store::inspect::{
+        Filter, StateFilter,
+        cause::{self, HTTP_STATUS_PREFIX},
+    },
 };
 
 /// Masks are keyed, so that a reader cannot confirm a guessed value by hashing it.
@@ -39,8 +42,6 @@ const ROW_METADATA: [&str; 7] = [
 const SUBJECT_METADATA: [&str; 8] = [
     "all", "row", "rows", "sink", "event", "label", "outbox", "until",
 ];
-
-const HTTP_STATUS_PREFIX: &str = "the destination returned HTTP ";
 
 /// Whether event data may be served.
 #[derive(Clone, Copy)]
@@ -94,7 +95,8 @@ impl Privacy {
         let Some(reason) = reason.filter(|_| filter.state() != StateFilter::Skipped) else {
             return Ok(resolved);
         };
-        let groups = failure_groups(outboxes, &[], None).await?.into_iter();
+        let outboxes = Vec::from_iter(outboxes);
+        let groups = failure_groups(&outboxes, &[], None).await?.into_iter();
         let mut groups = groups.map(|group| group.reason);
         let group = groups.find(|it| {
             [&it.cause, &it.error]

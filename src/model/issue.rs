@@ -224,6 +224,15 @@ impl Issue {
         self.state() >= SinkState::Degraded && !is_about_past && !is_only_risk
     }
 
+    /// Ranks the issue for an operator. A sink that is down counts as an error, although the
+    /// relay itself is in order.
+    pub(crate) fn urgency(&self) -> (Severity, SinkState) {
+        match self.state() {
+            SinkState::Down => (Severity::Error, SinkState::Down),
+            state => (self.severity, state),
+        }
+    }
+
     /// Returns the state that this issue causes in the sinks that it affects.
     pub(crate) fn state(&self) -> SinkState {
         use IssueKind::*;

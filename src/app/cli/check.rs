@@ -44,6 +44,13 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     for issue in &report.issues {
         output.labeled(issue, severity_label(issue), issue)?;
     }
+    if !output.is_json {
+        output.line(match (report.has_errors(), report.tally()) {
+            (true, tally) => format!("The check failed, with {tally}."),
+            (false, tally) if tally.is_empty() => "The check passed.".into(),
+            (false, tally) => format!("The check passed, with {tally}."),
+        })?;
+    }
     if report.has_errors() {
         return Err(CliError::Reported(ExitCode::FAILURE));
     }

@@ -1,6 +1,6 @@
 //! The `status` command.
 
-use std::{collections::BTreeSet, process::ExitCode};
+use std::{io, process::ExitCode};
 
 use clap::builder::styling::AnsiColor;
 use futures::{future::try_join_all, try_join};
@@ -16,14 +16,17 @@ use super::{
 };
 use crate::{
     admin::{
-        failures::{FailureSummary, LikelyCause, failure_groups},
-        status::{InstanceStatus, OutboxBacklog, instance_statuses},
+        failures::{FailureSummary, LikelyCause},
+        status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
     },
-    health::{Report, SinkHealth, UnboundSink, assess, probe::Probe},
-    model::issue::{Issue, Severity},
+    health::{SinkHealth, UnboundSink, probe::Probe},
+    model::issue::{Issue, Severity, SinkState},
     sink::findings::{NodeState, NodeStatus},
-    util::clock::format_millis,
+    util::{clock::format_millis, text::counted},
 };
+
+/// How many entries without an issue each section lists, so that a good report fits one screen.
+const MAX_LISTED: usize = 4;
 
 #[derive(Serialize)]
 struct BrokerNode {
@@ -49,8 +52,8 @@ impl BrokerNode {
 }
 
 /// Fails after printing the rest if an outbox cannot be read. Other issues do not fail it.
-pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
-    let (config, mut outboxes) = target.open(options).await?;
+pub(super) async fn run(target: &Target, all: bool, options: &Options) -> CliResult {
+    let (config, outboxes) = target.open(options).await?;
     let status = outboxes.status(&config, None);
     let nodes = try_join_all(config.sinks.iter().map(|sink| sink.target.nodes()));
     let ((backlogs, mut observed), nodes) = try_join!(status, nodes)?;
@@ -59,39 +62,27 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
         broker.extend(nodes.iter().map(|node| BrokerNode::new(&sink, node)));
         observed.probes.push(Probe::Broker { sink, nodes });
     }
-    let mut readable = observed.outboxes.iter().map(|it| it.error.is_none());
-    outboxes.handles.retain(|_| readable.next() == Some(true));
-    let is_complete = outboxes.handles.len() == observed.outboxes.len();
-    let health = assess(observed);
-    let failures = failure_groups(&outboxes.handles, &health.sinks, None).await?;
-    let mut output = Output::new(options.json);
+    let is_complete = observed.outboxes.iter().all(|it| it.error.is_none());
+    let status = Status::new(&outboxes.handles, backlogs, observed, None).await?;
+    let (health, mut output) = (&status.health, Output::new(options.json));
     if output.is_json {
-        output.json_lines(&backlogs)?;
+        output.json_lines(&status.outboxes)?;
         output.json_lines(&health.sinks)?;
         output.json_lines(&broker)?;
         output.json_lines(&health.unbound)?;
-        for failure in &failures {
+        for failure in &status.failures {
             output.json(&json!({ "failure": failure }))?;
         }
         for (outbox, reason) in &outboxes.skipped {
             output.json(&json!({ "outbox": outbox, "skipReason": reason.to_string() }))?;
         }
+        for issue in &health.issues {
+            output.json(&json!({ "issue": issue }))?;
+        }
     } else {
-        if !backlogs.is_empty() {
-            output.table(&COMPONENT_COLUMNS, &backlogs)?;
-        } else if is_complete {
-            output.line("no outbox to report on yet")?;
-        } else {
-            output.line("the backlog cannot be read; see the errors below")?;
-        }
-        print_details(&mut output, &backlogs, &health, &failures, &broker)?;
         let checked = broker.iter().map(|node| &*node.broker);
-        if let Some(note) = config.unchecked_broker_note(&health.sinks, checked) {
-            output.line(note)?;
-        }
-    }
-    for issue in &health.issues {
-        output.labeled(&json!({ "issue": issue }), severity_label(issue), issue)?;
+        let note = config.unchecked_broker_note(&health.sinks, checked);
+        print_report(&mut output, &status, &broker, note, all)?;
     }
     if !is_complete {
         return Err(CliError::Reported(ExitCode::FAILURE));
@@ -108,18 +99,21 @@ pub(super) fn severity_label(issue: &Issue) -> (AnsiColor, Severity) {
     (color, issue.severity)
 }
 
-const SINK_COLUMNS: [Column<SinkHealth>; 10] = [
+const SINK_COLUMNS: [Column<SinkHealth>; 9] = [
     ("SINK", |sink| sink.status.sink.clone()),
-    ("OUTBOX", |sink| sink.status.outbox.clone()),
+    ("OUTBOX", |sink| sink.status.component.clone()),
     ("KIND", |sink| sink.status.kind.into()),
     ("ORDER", |sink| sink.status.order.name().into()),
     ("STATE", |sink| sink.state.to_string()),
-    ("OUTSTANDING", |sink| {
+    ("BACKLOG", |sink| {
         format_count(sink.status.outstanding, sink.status.outstanding_more)
     }),
     ("OLDEST", |sink| {
         let oldest = sink.status.oldest.as_ref();
-        or_dash(oldest.map(|oldest| format!("{} {}", format_millis(oldest.age.max(0)), oldest.row)))
+        or_dash(oldest.map(|oldest| match format_millis(oldest.age.max(0)) {
+            age if sink.state == SinkState::Healthy => age,
+            age => format!("{age} {}", oldest.row),
+        }))
     }),
     ("RETRYING", |sink| {
         format_count(sink.status.retrying, sink.status.retrying_more)
@@ -127,27 +121,19 @@ const SINK_COLUMNS: [Column<SinkHealth>; 10] = [
     ("DEAD", |sink| {
         format_count(sink.status.dead, sink.status.dead_more)
     }),
-    ("ISSUES", |sink| format_kinds(&sink.issues)),
 ];
 
-const UNBOUND_COLUMNS: [Column<UnboundSink>; 3] = [
+const UNBOUND_COLUMNS: [Column<UnboundSink>; 2] = [
     ("SINK WITHOUT OUTBOX", |sink| sink.sink.clone()),
     ("STATE", |sink| sink.state.to_string()),
-    ("ISSUES", |sink| format_kinds(&sink.issues)),
 ];
 
-fn format_kinds(issues: &[Issue]) -> String {
-    let kinds = BTreeSet::from_iter(issues.iter().map(|issue| issue.kind.to_string()));
-    Vec::from_iter(kinds).join(",")
-}
-
-const COMPONENT_COLUMNS: [Column<OutboxBacklog>; 8] = [
-    ("COMPONENT", |outbox| {
+const OUTBOX_COLUMNS: [Column<OutboxBacklog>; 7] = [
+    ("OUTBOX", |outbox| {
         let flag = if outbox.embedded { " (embedded)" } else { "" };
         format!("{}{flag}", outbox.component)
     }),
     ("UNPUBLISHED", |outbox| outbox.unpublished.to_string()),
-    ("DUE", |outbox| outbox.due.to_string()),
     ("OLDEST", |outbox| or_dash(outbox.format_oldest())),
     ("SCHEDULED", |outbox| outbox.scheduled.to_string()),
     ("DEAD", |outbox| format_count(outbox.dead, outbox.dead_more)),
@@ -172,7 +158,7 @@ const INSTANCE_COLUMNS: [Column<InstanceStatus>; 5] = [
     ("UNPUBLISHED", |instance| instance.unpublished.to_string()),
 ];
 
-const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [
+const FAILURE_COLUMNS: [Column<FailureSummary>; 8] = [
     ("DELIVERIES", |failure| {
         format_count(failure.reason.deliveries, failure.truncated)
     }),
@@ -185,6 +171,9 @@ const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [
         Vec::from_iter(failure.reason.labels.clone()).join(",")
     }),
     ("SINCE", |failure| or_dash(failure.reason.since)),
+    ("NEXT ATTEMPT", |failure| {
+        or_dash(failure.reason.next_attempt)
+    }),
     ("LIKELY CAUSE", |failure| match failure.likely_cause {
         LikelyCause::Paused => "paused".into(),
         LikelyCause::Database => "database".into(),
@@ -198,34 +187,87 @@ const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [
     ("ERROR", |failure| failure.reason.error.clone()),
 ];
 
-fn print_details(
+/// Prints the verdict, then the tables, then the issues.
+fn print_report(
     output: &mut Output,
-    outboxes: &[OutboxBacklog],
-    health: &Report,
-    failures: &[FailureSummary],
+    status: &Status,
     broker: &[BrokerNode],
-) -> std::io::Result<()> {
-    let instances = instance_statuses(outboxes);
-    if !instances.is_empty() {
-        output.line("")?;
-        output.table(&INSTANCE_COLUMNS, &instances)?;
+    broker_note: Option<&str>,
+    all: bool,
+) -> io::Result<()> {
+    let health = &status.health;
+    let (verdict, tally) = (health.verdict().text, health.tally());
+    if tally.is_empty() {
+        output.line(verdict)?;
+    } else {
+        output.line(format_args!("{verdict} Found {tally}."))?;
     }
-    if !health.sinks.is_empty() {
-        output.line("")?;
-        output.table(&SINK_COLUMNS, &health.sinks)?;
+    let mut selector = Selector { all, omitted: 0 };
+    let is_unwell = |sink: &SinkHealth| sink.state != SinkState::Healthy;
+    let outboxes = selector.select(&status.outboxes, |outbox| {
+        let mut sinks = health.sinks.iter();
+        outbox.alive < outbox.instances.max(1)
+            || sinks.any(|it| it.status.outbox == outbox.name && is_unwell(it))
+    });
+    print_table(output, &OUTBOX_COLUMNS, outboxes)?;
+    print_table(
+        output,
+        &SINK_COLUMNS,
+        selector.select(&health.sinks, is_unwell),
+    )?;
+    print_table(output, &UNBOUND_COLUMNS, Vec::from_iter(&health.unbound))?;
+    let instances = instance_statuses(&status.outboxes);
+    if all || instances.iter().any(|it| !it.alive) {
+        print_table(output, &INSTANCE_COLUMNS, Vec::from_iter(&instances))?;
     }
-    if !health.unbound.is_empty() {
-        output.line("")?;
-        output.table(&UNBOUND_COLUMNS, &health.unbound)?;
-    }
-    if !failures.is_empty() {
-        output.line("")?;
-        output.table(&FAILURE_COLUMNS, failures)?;
-    }
+    print_table(output, &FAILURE_COLUMNS, Vec::from_iter(&status.failures))?;
     output.line("")?;
-    for node in broker {
+    for node in selector.select(broker, |node| node.state != "up") {
         let (address, sink, state) = (&node.address, &node.broker, &node.state);
         output.line(format_args!("broker {address} (sink {sink}): {state}"))?;
     }
+    broker_note.map_or(Ok(()), |note| output.line(note))?;
+    for issue in selector.select(&health.issues, |it| it.severity > Severity::Note) {
+        output.labeled(issue, severity_label(issue), issue)?;
+    }
+    if selector.omitted > 0 {
+        let omitted = counted(selector.omitted, "line needs", "lines need");
+        output.line(format_args!(
+            "Another {omitted} no attention. Pass --all to see everything."
+        ))?;
+    }
     Ok(())
+}
+
+/// Chooses what each section lists, and counts the rest.
+struct Selector {
+    all: bool,
+    omitted: usize,
+}
+
+impl Selector {
+    /// Returns the `items` that need attention, and the first of the others.
+    fn select<'a, T>(
+        &mut self,
+        items: &'a [T],
+        needs_attention: impl Fn(&T) -> bool,
+    ) -> Vec<&'a T> {
+        let mut others = 0;
+        let selected = Vec::from_iter(items.iter().filter(|item| {
+            self.all || needs_attention(item) || {
+                others += 1;
+                others <= MAX_LISTED
+            }
+        }));
+        self.omitted += items.len() - selected.len();
+        selected
+    }
+}
+
+fn print_table<T>(output: &mut Output, columns: &[Column<T>], rows: Vec<&T>) -> io::Result<()> {
+    if rows.is_empty() {
+        return Ok(());
+    }
+    output.line("")?;
+    output.table(columns, rows)
 }

@@ -28,7 +28,8 @@ use super::{
     rows::{event_name, row_key, row_link},
     search::Search,
     view::{
-        HttpError, View, badge, empty_state, format_count, json_response, relative_time, table,
+        HttpError, View, badge, empty_state, error_cell, format_count, json_response, list,
+        relative_time, table,
     },
 };
 use crate::{
@@ -273,7 +274,7 @@ async fn execute(
         tracing::warn!(id, %error, "failed to record action result in audit log");
     }
     lock(&console.running).remove(id);
-    console.invalidate_caches().await;
+    console.status.invalidate().await;
 }
 
 /// Plans an action on up to `limit` rows.
@@ -476,7 +477,7 @@ impl View for Review {
             }
             @if !self.examples.is_empty() {
                 h2 { "Preview" }
-                (table(&["Row", "Event", "Key", "Delivery", "Dead-lettered", "Last error"], self.examples.iter().map(example_cells)))
+                (list(&["Row", "Event", "Key", "Delivery", "Dead-lettered", "Last error"], self.examples.iter().map(example_cells)))
             }
         }
     }
@@ -566,7 +567,7 @@ fn example_cells(example: &SelectedDeadLetter) -> Vec<Markup> {
         row_key(example.key.as_deref()),
         html! { (dead.route) },
         relative_time(dead.at),
-        html! { (dead.error) },
+        error_cell(&dead.error),
     ]
 }
 

@@ -304,6 +304,7 @@ pub(super) async fn login_form(State(console): State<Arc<Console>>, fields: Fiel
 
 fn render_login(console: &Console, fields: &Fields, error: Option<(StatusCode, &str)>) -> Response {
     let body = html! {
+        h1 { "Sign in" }
         @if console.auth.tokens.is_empty() {
             div.card.narrow {
                 p { "Sign-in is disabled because no tokens are configured." }

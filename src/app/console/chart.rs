@@ -11,7 +11,7 @@ use super::view::{empty_state, format_count};
 use crate::{
     admin::stats::{LastHour, SinkStats},
     error::Result,
-    model::stats::{Counts, MINUTE_MS, WINDOW_MINUTES},
+    model::stats::{Counts, MINUTE_MS},
     util::clock::format_millis,
 };
 
@@ -22,27 +22,30 @@ const HEIGHT: f64 = 100.0;
 /// Keeps small nonzero values visible.
 const MIN_BAR_HEIGHT: f64 = 2.0;
 
-/// Renders the charts of all sinks. An error replaces only the charts, not the page.
+/// The shortest period that the charts show.
+const MIN_MINUTES: usize = 5;
+
+/// Renders the charts of all sinks, over the period that has data. An error replaces only the
+/// charts, not the page.
 pub(super) fn render_charts(hour: &Result<Arc<LastHour>>) -> Markup {
+    let hour = match hour {
+        Ok(hour) => hour,
+        Err(error) => return html! { p.error { "The charts are unavailable: " (error) } },
+    };
+    let minutes = hour.active_minutes().max(MIN_MINUTES);
     html! {
-        h2 { "Last hour" }
-        @match hour {
-            Ok(hour) => {
-                @if hour.sinks.is_empty() {
-                    (empty_state("No instance has reported a delivery in the last hour."))
+        @if hour.sinks.is_empty() {
+            (empty_state("No instance has reported a delivery in the last hour."))
+        } @else {
+            h2 { "Last " (minutes) " minutes" }
+        }
+        @for (sink, stats) in &hour.sinks {
+            section.charts data-sink=(sink) {
+                h3 { (sink) }
+                @for series in [Series::Delivered, Series::Failed, Series::Lag] {
+                    (chart(sink, stats, series, minutes))
                 }
-                @for (sink, stats) in &hour.sinks {
-                    section.charts data-sink=(sink) {
-                        h3 { (sink) }
-                        @for series in [Series::Delivered, Series::Failed, Series::Lag] {
-                            (chart(sink, stats, series))
-                        }
-                    }
-                }
-            },
-            Err(error) => {
-                p.error { "The charts are unavailable: " (error) }
-            },
+            }
         }
     }
 }
@@ -123,18 +126,19 @@ impl Axis {
     }
 }
 
-fn chart(sink: &str, stats: &SinkStats, series: Series) -> Markup {
+fn chart(sink: &str, stats: &SinkStats, series: Series, minutes: usize) -> Markup {
     let (class, title, total_name) = match series {
         Series::Delivered => ("delivered", "Deliveries per minute", "total"),
         Series::Failed => ("failed", "Failed attempts per minute", "total"),
         Series::Lag => ("lag", "Maximum lag", "peak"),
     };
-    let values: Vec<i64> = stats.minutes.iter().map(|it| series.value(it)).collect();
+    let shown = &stats.minutes[stats.minutes.len() - minutes..];
+    let values: Vec<i64> = shown.iter().map(|it| series.value(it)).collect();
     let peak = values.iter().copied().max().unwrap_or(0);
     let axis = Axis::new(series, peak);
     let width = values.len() * STEP;
     let summary = format!(
-        "{title} of {sink} in the last hour: at most {}, and {} in the current minute",
+        "{title} of {sink} in the last {minutes} minutes: at most {}, and {} in the current minute",
         series.format(peak),
         series.format(values.last().copied().unwrap_or(0)),
     );
@@ -161,8 +165,7 @@ fn chart(sink: &str, stats: &SinkStats, series: Series) -> Markup {
                 }
             }
             div.x-axis aria-hidden="true" {
-                span { (WINDOW_MINUTES) " min ago" }
-                span { (WINDOW_MINUTES / 2) " min ago" }
+                span { (minutes) " min ago" }
                 span { "now" }
             }
         }

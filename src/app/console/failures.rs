@@ -1,6 +1,6 @@
 //! The Failures page: failed deliveries grouped by cause, largest group first.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 use maud::{Markup, html};
 use serde_json::{Value, json};
@@ -8,21 +8,40 @@ use serde_json::{Value, json};
 use super::{
     Console,
     auth::Session,
+    causes::render_issues,
     form::{Fields, url},
-    view::{View, badge, empty_state, format_count, relative_time, table},
+    sinks::{resume_button, retry_form, sink_url},
+    view::{View, badge, button, empty_state, error_cell, format_count, list, relative_time},
 };
 use crate::{
-    admin::failures::{FailureSummary, LikelyCause},
+    admin::{
+        failures::{FailureSummary, LikelyCause},
+        status::Status,
+    },
     error::Result,
+    health::Report,
+    model::issue::IssueKind,
+    util::text::plural,
 };
 
-pub(super) struct Failures(Arc<Vec<FailureSummary>>);
+pub(super) struct Failures(Arc<Status>);
+
+const COLUMNS: [&str; 8] = [
+    "Deliveries",
+    "Route",
+    "Events",
+    "Error",
+    "Likely cause",
+    "Since",
+    "Next attempt",
+    "",
+];
 
 impl View for Failures {
     const PAGE: &str = "/failures";
 
     async fn load(console: &Console, _: &Fields) -> Result<Self> {
-        Ok(Self(console.failures().await?))
+        Ok(Self(console.status().await?))
     }
 
     fn refresh_secs(&self) -> Option<u32> {
@@ -30,25 +49,50 @@ impl View for Failures {
     }
 
     fn to_json(&self) -> Value {
-        json!(*self.0)
+        json!(self.0.failures)
     }
 
     fn render(&self, session: &Session) -> Markup {
+        let (failures, health) = (&self.0.failures, &self.0.health);
+        // These explain why an outbox's failures are missing.
+        let mut gaps = Vec::from_iter(&health.issues);
+        gaps.retain(|it| it.kind == IssueKind::Unobservable);
         html! {
-            @if self.0.is_empty() {
-                (empty_state("No failed deliveries or paused sinks."))
-            } @else {
+            @if !gaps.is_empty() { div.error { (render_issues(&gaps)) } }
+            @if !failures.is_empty() {
                 p.lead { "Failed deliveries are grouped by cause, with * for the values that differ. Select a count to see each row and its error." }
-                (table(&["Deliveries", "Sink", "Error", "Likely cause", "Events", "Since", ""], self.0.iter().map(|group| cells(group, session))))
+                (list(&COLUMNS, failures.iter().map(|group| cells(group, health, session))))
+            } @else if gaps.is_empty() {
+                (empty_state("No failed deliveries or paused sinks."))
             }
         }
     }
 }
 
-fn cells(group: &FailureSummary, session: &Session) -> Vec<Markup> {
-    let join = |names: &BTreeSet<String>| names.iter().cloned().collect::<Vec<_>>().join(", ");
+fn cells(group: &FailureSummary, health: &Report, session: &Session) -> Vec<Markup> {
     let stats = &group.reason;
-    let (cause, evidence) = match group.likely_cause {
+    let (cause, evidence) = describe_likely_cause(group.likely_cause);
+    let events = Vec::from_iter(stats.labels.clone()).join(", ");
+    let components = Vec::from_iter(group.components.clone()).join(", ");
+    let kind = if stats.is_dead { "bad" } else { "warn" };
+    vec![
+        html! {
+            a.count href=(group_url("/rows", group, None)) { (format_count(stats.deliveries, group.truncated)) } " "
+            (badge(kind, state(group)))
+        },
+        html! { span title=(components) { (describe_route(group)) } },
+        html! { span title=(events) { (events) } },
+        error_cell(&stats.error),
+        html! { abbr title=(evidence) { (cause) } },
+        html! { @if let Some(since) = stats.since { (relative_time(since)) } },
+        html! { @if let Some(next) = stats.next_attempt { (relative_time(next)) } },
+        remedy(group, health, session),
+    ]
+}
+
+/// Returns the name of `cause`, and the evidence for it.
+pub(super) fn describe_likely_cause(cause: LikelyCause) -> (&'static str, &'static str) {
+    match cause {
         LikelyCause::Paused => ("Paused", "waiting to be resumed"),
         LikelyCause::Database => ("Database", "failing the relay's requests"),
         LikelyCause::Relay => ("Relay", "none ran the sink for too long"),
@@ -57,44 +101,57 @@ fn cells(group: &FailureSummary, session: &Session) -> Vec<Markup> {
         LikelyCause::Destination => ("Destination", "not accepting messages"),
         LikelyCause::Message => ("Message", "other messages are delivered"),
         LikelyCause::Unknown => ("Unknown", "too few deliveries to tell"),
-    };
-    vec![
-        html! {
-            a.count href=(group_url("/rows", group, None)) { (format_count(stats.deliveries, group.truncated)) } " "
-            @if stats.is_dead { (badge("bad", "dead")) } @else { (badge("warn", "outstanding")) }
-        },
-        html! { (stats.sink) br; small { (join(&group.components)) } },
-        html! { strong { (stats.error) } },
-        html! {
-            @if matches!(group.likely_cause, LikelyCause::Unknown) { (cause) } @else { strong { (cause) } }
-            br; small { (evidence) }
-        },
-        html! { (join(&stats.labels)) },
-        html! { @match stats.since { Some(since) => (relative_time(since)), None => "-" } },
-        html! {
-            @if session.can_write && stats.is_dead {
-                a.button href=(group_url("/review", group, Some("replay"))) { "Replay …" }
-            } @else if group.is_blocked {
-                a.button href={ "/sinks#sink-" (stats.sink) } { "View sink" }
-            } @else if session.can_write {
-                a.button href=(group_url("/review", group, Some("retry"))) { "Retry now …" }
-            }
-        },
-    ]
+    }
 }
 
-/// Links to the deliveries of `group`, so that its list and its action use the same filter.
-fn group_url(path: &str, group: &FailureSummary, action: Option<&str>) -> String {
-    let stats = &group.reason;
-    let state = if stats.is_dead {
+/// Returns `6 dead` or `3 retrying`.
+pub(super) fn describe_count(group: &FailureSummary) -> String {
+    let count = format_count(group.reason.deliveries, group.truncated);
+    format!("{count} {}", state(group))
+}
+
+/// Returns `shop.orders → billing`.
+pub(super) fn describe_route(group: &FailureSummary) -> String {
+    let source = match group.components.first() {
+        Some(name) if group.components.len() == 1 => name.clone(),
+        _ => plural(group.components.len(), "outbox"),
+    };
+    format!("{source} → {}", group.reason.sink)
+}
+
+/// Renders the button for the safest remedy. None of them drops a delivery.
+pub(super) fn remedy(group: &FailureSummary, health: &Report, session: &Session) -> Markup {
+    let name = &group.reason.sink;
+    let mut sinks = health.sinks.iter().map(|it| &it.status);
+    let pause = sinks.find_map(|it| it.paused.as_ref().filter(|_| it.sink == *name));
+    match pause {
+        _ if !session.can_write && group.is_blocked => button(&sink_url(name), "View sink"),
+        _ if !session.can_write => button(&group_url("/rows", group, None), "View rows"),
+        _ if group.reason.is_dead => {
+            button(&group_url("/review", group, Some("replay")), "Replay …")
+        }
+        Some(pause) => resume_button(name, pause),
+        None if group.is_blocked => retry_form(name, session),
+        None => button(&group_url("/review", group, Some("retry")), "Retry now …"),
+    }
+}
+
+/// Returns the row state that lists the deliveries of `group`.
+fn state(group: &FailureSummary) -> &'static str {
+    if group.reason.is_dead {
         "dead"
     } else if group.is_blocked {
         // A sink-wide failure is not recorded in the rows, so list the whole backlog.
         "outstanding"
     } else {
         "retrying"
-    };
-    let mut fields = vec![("sink", stats.sink.as_str()), ("state", state)];
+    }
+}
+
+/// Links to the deliveries of `group`, so that its list and its action use the same filter.
+pub(super) fn group_url(path: &str, group: &FailureSummary, action: Option<&str>) -> String {
+    let stats = &group.reason;
+    let mut fields = vec![("sink", stats.sink.as_str()), ("state", state(group))];
     if stats.is_dead || !group.is_blocked {
         fields.push(("reason", &stats.cause));
     }

@@ -57,10 +57,10 @@ impl View for Live {
         html! {
             p.lead { "New rows appear here as they are committed, newest first." }
             noscript { p.error { "This page requires JavaScript. Use " code { "toa-outbox tail" } " instead." } }
-            table {
+            div.list { table {
                 thead { tr { th scope="col" { "Row" } th scope="col" { "Outbox" } th scope="col" { "Event" } th scope="col" { "Key" } th scope="col" { "Lane" } th scope="col" { "Due" } } }
                 tbody data-live="/live/rows" {}
-            }
+            } }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The Overview page: issues, backlog and recent throughput.
+//! The Overview page: the verdict, its causes, and how events flow.
 
 use std::sync::Arc;
 
@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::{
     Console,
     auth::Session,
+    causes::render_causes,
     chart::render_charts,
     form::{Fields, url},
     sinks,
@@ -20,8 +21,9 @@ use crate::{
         status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
     },
     error::Result,
-    health::Report,
-    model::issue::{Issue, IssueKind, Severity, SinkState},
+    health::{Report, SinkHealth},
+    model::issue::{IssueKind, Severity, SinkState},
+    util::text::plural,
 };
 
 pub(super) struct Overview {
@@ -56,17 +58,23 @@ impl View for Overview {
         })
     }
 
+    fn heading(&self) -> Markup {
+        let verdict = self.status.health.verdict();
+        let class = match verdict.severity {
+            Some(Severity::Error) => "bad",
+            Some(_) => "warn",
+            None => "good",
+        };
+        html! { h1 class={ "verdict " (class) } { (verdict.text) } }
+    }
+
     fn render(&self, session: &Session) -> Markup {
-        let (outboxes, health) = (&self.status.outboxes, &self.status.health);
+        let outboxes = &self.status.outboxes;
         html! {
-            (render_issues(health, session))
             (stat_tiles(&self.status))
-            h2 { "Sinks" }
-            @if health.sinks.is_empty() && health.unbound.is_empty() {
-                (empty_state(sinks::NO_SINKS))
-            } @else {
-                (table(&sinks::COLUMNS, health.sinks.iter().map(sinks::cells).chain(health.unbound.iter().map(sinks::unbound_cells))))
-            }
+            (render_causes(&self.status, session))
+            h2 { "Flow" }
+            (render_flow(&self.status.health, self.last_hour.as_deref().ok()))
             (render_charts(&self.last_hour))
             h2 { "Outboxes" }
             @if outboxes.is_empty() {
@@ -76,93 +84,26 @@ impl View for Overview {
             }
             @let instances = instance_statuses(outboxes);
             @if !instances.is_empty() {
-                h2 { "Instances" }
-                (table(&["Sink", "Instance", "State", "Lanes (of 128)", "Unpublished"], instances.iter().map(instance_cells)))
-            }
-        }
-    }
-}
-
-/// Returns the page on which an operator can resolve `issue`, with the text of the button.
-fn issue_action(issue: &Issue, session: &Session) -> Option<(String, &'static str)> {
-    let scope = [
-        ("outbox", &issue.outbox),
-        ("sink", &issue.sink),
-        ("partition", &issue.partition),
-    ];
-    let scope = scope
-        .into_iter()
-        .filter_map(|(name, value)| Some((name, value.as_deref()?)));
-    let reason = match issue.kind {
-        IssueKind::Unroutable if session.can_write => "unroutable",
-        IssueKind::Unconfirmed if session.can_write => "unconfirmed",
-        IssueKind::UnreadableRows => {
-            let href = url("/rows", scope.chain([("state", "unreadable")]));
-            return Some((href, "View rows"));
-        }
-        _ => return None,
-    };
-    let replay = [
-        ("action", "replay"),
-        ("state", "skipped"),
-        ("reason", reason),
-    ];
-    Some((url("/review", scope.chain(replay)), "Replay …"))
-}
-
-fn render_issues(health: &Report, session: &Session) -> Markup {
-    let states = sinks::worst_states(health);
-    let is_down = states.values().any(|state| *state == SinkState::Down);
-    let issues = health.issues.iter();
-    let count = issues.filter(|it| it.severity > Severity::Note).count();
-    html! {
-        section.findings.good[count == 0].bad[is_down || health.has_errors()] aria-live="polite" {
-            @match count {
-                0 => strong { "No issues found." },
-                1 => strong { "1 issue needs attention." },
-                number => strong { (number) " issues need attention." },
-            }
-            @for (name, state) in &states {
-                @if *state != SinkState::Healthy { " " (name) " " (sinks::state_badge(*state)) }
-            }
-            @if !health.issues.is_empty() {
-                ul {
-                    @for issue in &health.issues {
-                        li {
-                            @if issue.severity == Severity::Note { "Note: " }
-                            strong { (issue.subject) } ": " (issue.cause)
-                            p.remedy { (render_code_spans(&issue.remedy)) }
-                            @if let Some((href, text)) = issue_action(issue, session) { a.button href=(href) { (text) } }
-                        }
-                    }
+                details data-key="instances" {
+                    summary { "Instances and their lanes" }
+                    (table(&["Sink", "Instance", "State", "Lanes (of 128)", "Unpublished"], instances.iter().map(instance_cells)))
                 }
             }
-            @if count > 0 { a href="/failures" { "View failures" } }
-        }
-    }
-}
-
-/// Renders text between backticks as `<code>`.
-fn render_code_spans(text: &str) -> Markup {
-    html! {
-        @for (index, part) in text.split('`').enumerate() {
-            @if index % 2 == 0 { (part) } @else { code { (part) } }
         }
     }
 }
 
 fn stat_tiles(status: &Status) -> Markup {
     let (outboxes, health) = (&status.outboxes, &status.health);
-    let sinks = Vec::from_iter(health.sinks.iter().map(|sink| &sink.status));
+    let sinks = || health.sinks.iter().map(|sink| &sink.status);
     let has_issue = |kind| health.issues.iter().any(|issue| issue.kind == kind);
-    let unpublished: u64 = outboxes.iter().map(|outbox| outbox.unpublished).sum();
-    let truncated = outboxes.iter().any(|outbox| outbox.unpublished_more);
+    let unpublished = outboxes
+        .iter()
+        .map(|it| (it.unpublished, it.unpublished_more));
     let oldest = outboxes.iter().filter_map(|outbox| outbox.oldest_seconds);
     let oldest = oldest.max().filter(|&seconds| seconds > 0);
-    let retrying: u64 = sinks.iter().map(|sink| sink.retrying).sum();
-    let retrying_more = sinks.iter().any(|sink| sink.retrying_more);
-    let dead: u64 = sinks.iter().map(|sink| sink.dead).sum();
-    let dead_more = sinks.iter().any(|sink| sink.dead_more);
+    let retrying = format_sum(sinks().map(|it| (it.retrying, it.retrying_more)));
+    let dead = format_sum(sinks().map(|it| (it.dead, it.dead_more)));
     let tile = |href: &str, name: &str, value: String, is_bad: bool| {
         html! {
             a.stat-tile.bad[is_bad] href=(href) { span { (name) } strong { (value) } }
@@ -170,11 +111,68 @@ fn stat_tiles(status: &Status) -> Markup {
     };
     html! {
         div.stat-tiles {
-            (tile("/rows", "Unpublished rows", format_count(unpublished, truncated), false))
-            (tile("/rows", "Oldest unpublished row", oldest.map_or_else(|| "-".into(), format_secs), has_issue(IssueKind::Lagging)))
-            (tile("/failures", "Retrying", format_count(retrying, retrying_more), has_issue(IssueKind::Retrying)))
-            (tile("/rows?state=dead", "Dead letters", format_count(dead, dead_more), has_issue(IssueKind::DeadLetters) || has_issue(IssueKind::Missed)))
+            (tile("/rows", "Unpublished rows", format_sum(unpublished), false))
+            (tile("/rows", "Oldest unpublished", oldest.map_or_else(|| "-".into(), format_secs), has_issue(IssueKind::Lagging)))
+            (tile("/failures", "Retrying", retrying, has_issue(IssueKind::Retrying)))
+            (tile("/rows?state=dead", "Dead letters", dead, has_issue(IssueKind::DeadLetters) || has_issue(IssueKind::Missed)))
         }
+    }
+}
+
+/// Formats the sum of `counts`, each with whether it was truncated.
+fn format_sum(counts: impl Iterator<Item = (u64, bool)>) -> String {
+    let (sum, is_truncated) = counts.fold((0, false), |a, b| (a.0 + b.0, a.1 || b.1));
+    format_count(sum, is_truncated)
+}
+
+/// Draws one arrow per sink, from the outboxes that feed it. Rates are recorded per sink.
+fn render_flow(health: &Report, hour: Option<&LastHour>) -> Markup {
+    let mut states = Vec::from_iter(health.sink_states());
+    states.sort_by_key(|(_, state)| *state == SinkState::Healthy);
+    html! {
+        @if states.is_empty() { (empty_state(sinks::NO_SINKS)) } @else {
+            ul.flow {
+                @for (name, state) in states {
+                    @let sources = Vec::from_iter(health.sinks.iter().filter(|it| it.status.sink == name));
+                    @let backlog = sources.iter().map(|it| (it.status.outstanding, it.status.outstanding_more));
+                    li data-sink=(name) {
+                        div.sources { (render_sources(&sources)) }
+                        div.arrow {
+                            @if let Some(hour) = hour {
+                                span.rate { strong { (format_count(hour.rate(name), false)) } " per min" }
+                            }
+                            a.backlog href=(url("/rows", [("sink", name)])) { strong { (format_sum(backlog)) } " outstanding" }
+                        }
+                        a.node href=(sinks::sink_url(name)) {
+                            strong { (name) }
+                            @if let Some(source) = sources.first() { small { (source.status.kind) } }
+                            (sinks::state_badge(state))
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// The number of outboxes that the flow names for one sink.
+const MAX_SOURCES: usize = 6;
+
+/// Renders the outboxes of a sink, with the largest backlog first.
+fn render_sources(sources: &[&SinkHealth]) -> Markup {
+    let mut sources = Vec::from_iter(sources.iter().map(|it| &it.status));
+    sources.sort_by_key(|it| std::cmp::Reverse(it.outstanding));
+    html! {
+        @if sources.is_empty() { small { "no outbox" } }
+        @for source in sources.iter().take(MAX_SOURCES) {
+            a.node href=(url("/rows", [("outbox", &*source.outbox), ("sink", &source.sink)])) {
+                (source.component)
+                @if sources.len() > 1 && source.outstanding > 0 {
+                    (badge("plain", &format_count(source.outstanding, source.outstanding_more)))
+                }
+            }
+        }
+        @if sources.len() > MAX_SOURCES { small { "and " (plural(sources.len() - MAX_SOURCES, "other")) } }
     }
 }
 

@@ -10,7 +10,7 @@ use super::{
     auth::Session,
     form::{Fields, hidden_inputs, url},
     search::Search,
-    view::{View, badge, empty_state, format_count, relative_time, table},
+    view::{View, badge, empty_state, error_cell, format_count, list, relative_time},
 };
 use crate::{
     admin::{
@@ -22,7 +22,9 @@ use crate::{
     error::Result,
     store::{
         DeadDelivery, MONGODB,
-        inspect::{Filter, RowMatch, RowSummary, SCAN_WINDOW, StateFilter, query::FinalState},
+        inspect::{
+            Filter, RowMatch, RowSummary, SCAN_WINDOW, StateFilter, cause, query::FinalState,
+        },
     },
     util::text::plural,
 };
@@ -38,6 +40,8 @@ pub(super) struct Rows {
     search: Search,
     page: Page,
 }
+
+const SHORT_ID_CHARS: usize = 8;
 
 const ROW_COLUMNS: [&str; 6] = ["Row", "Event", "Key", "Outbox", "State", "Undelivered"];
 
@@ -222,7 +226,7 @@ impl Rows {
             @if self.page.rows.is_empty() {
                 (empty_state("No matching rows."))
             } @else {
-                (table(&ROW_COLUMNS, self.page.rows.iter().map(cells)))
+                (list(&ROW_COLUMNS, self.page.rows.iter().map(cells)))
             }
             (self.pagination())
         }
@@ -261,15 +265,15 @@ impl Rows {
                 key_cell(&item.row),
                 html! { (item.component) },
                 html! { (route) },
-                html! { (relative_time(dead.at)) ", after " (plural(dead.attempt.attempts, "attempt")) },
-                html! { (dead.error) },
+                html! { (relative_time(dead.at)) " " small { (plural(dead.attempt.attempts, "attempt")) } },
+                error_cell(&dead.error),
             ]
         };
         let rows = self.page.rows.iter().flat_map(|item| {
             let dead_letters = self.search.filter().dead_deliveries(item);
             dead_letters.map(move |dead| cells(item, dead))
         });
-        let listing = table(&DEAD_COLUMNS, rows);
+        let listing = list(&DEAD_COLUMNS, rows);
         html! {
             @if self.page.rows.is_empty() {
                 (empty_state("No matching dead letters."))
@@ -293,8 +297,17 @@ impl Rows {
     }
 }
 
+/// Links to a row. Shows only the end of a long id, since UUIDv7s and `ObjectId`s start with a time.
 pub(super) fn row_link(row: &str) -> Markup {
-    html! { a.id href=(url("/row", [("id", row)])) { (row) } }
+    let tail = row.char_indices().nth_back(SHORT_ID_CHARS - 1);
+    html! {
+        a.id href=(url("/row", [("id", row)])) title=(row) {
+            @match tail.filter(|(start, _)| *start > SHORT_ID_CHARS) {
+                Some((start, _)) => { "…" (row[start..]) },
+                None => (row),
+            }
+        }
+    }
 }
 
 /// Only named events have a name.
@@ -346,19 +359,26 @@ fn cells(item: &RowMatch) -> Vec<Markup> {
         html! { (item.component) },
         state,
         html! {
-            @if let Some(problem) = &item.problem { p.error { (problem) } }
-            @if row.outstanding.is_none() { "all sinks" }
-            @for (is_dead, route, error) in row.unfinished() {
-                p {
-                    (row.display_route(route))
-                    @if row.is_parked(route) { ": " (WAITING_FOR_KEY) }
-                    @if is_dead { " " (badge("bad", "dead")) }
-                    @if let Some(error) = error { ": " (error) }
-                }
-            }
-            @for skipped in &row.skipped {
-                p { (row.display_route(&skipped.route)) " " (badge("plain", "skipped")) ": " (skipped.cause.as_str()) }
+            span.reason title=(describe_undelivered(item, str::to_owned)) {
+                (describe_undelivered(item, cause::brief))
             }
         },
     ]
+}
+
+/// Lists the deliveries that a row has not made, with each error passed through `format`.
+fn describe_undelivered(item: &RowMatch, format: fn(&str) -> String) -> String {
+    let row = &item.row;
+    let mut parts = Vec::from_iter(item.problem.clone());
+    parts.extend(row.outstanding.is_none().then(|| "all sinks".into()));
+    for (is_dead, route, error) in row.unfinished() {
+        let state = if is_dead { " (dead)" } else { "" };
+        let waiting = row.is_parked(route).then(|| WAITING_FOR_KEY.into());
+        let mut part = vec![format!("{}{state}", route.sink)];
+        part.extend(waiting.into_iter().chain(error.map(|it| format(it))));
+        parts.push(part.join(": "));
+    }
+    let skipped = row.skipped.iter();
+    parts.extend(skipped.map(|it| format!("{} (skipped): {}", it.route.sink, it.cause.as_str())));
+    parts.join("; ")
 }

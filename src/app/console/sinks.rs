@@ -1,9 +1,6 @@
 //! The Sinks page: backlog and health per sink, with pause and resume controls.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use maud::{Markup, html};
 use serde_json::{Value, json};
@@ -11,13 +8,14 @@ use serde_json::{Value, json};
 use super::{
     Console,
     auth::Session,
-    form::{Fields, hidden_inputs, url},
-    view::{View, badge, empty_state, format_count, relative_time, table},
+    causes::render_issues,
+    form::{Fields, url},
+    view::{View, badge, button, empty_state, format_count, relative_time, table},
 };
 use crate::{
     admin::status::Status,
     error::Result,
-    health::{Report, SinkHealth, UnboundSink},
+    health::{SinkHealth, UnboundSink},
     model::{
         issue::{Issue, SinkState},
         pause::Pause,
@@ -51,26 +49,33 @@ impl View for Sinks {
         for sink in &health.sinks {
             by_name.entry(&sink.status.sink).or_default().push(sink);
         }
+        let issues_of = |name: &str| {
+            let outboxes = by_name.get(name).into_iter().flatten();
+            let outboxes =
+                Vec::from_iter(outboxes.map(|it| Some(&*it.status.outbox)).chain([None]));
+            let affects = |issue: &&Issue| outboxes.iter().any(|it| issue.affects(name, *it));
+            render_issues(&Vec::from_iter(health.issues.iter().filter(affects)))
+        };
         html! {
             @if by_name.is_empty() && health.unbound.is_empty() {
                 (empty_state(NO_SINKS))
             }
-            @for (name, sinks) in by_name {
+            @for (name, sinks) in &by_name {
                 section.card id={ "sink-" (name) } {
-                    h2 { (name) }
+                    h2 { (name) " " small { (sinks[0].status.kind) } }
                     @match &sinks[0].status.paused {
                         Some(pause) => (resume_form(name, pause, session)),
                         None => (running_forms(name, session)),
                     }
                     (table(&COLUMNS, sinks.iter().copied().map(cells)))
-                    (render_issues(sinks.iter().flat_map(|sink| &sink.issues)))
+                    (issues_of(name))
                 }
             }
             @for sink in &health.unbound {
                 section.card id={ "sink-" (sink.sink) } {
                     h2 { (sink.sink) }
                     (table(&COLUMNS, [unbound_cells(sink)]))
-                    (render_issues(&sink.issues))
+                    (issues_of(&sink.sink))
                 }
             }
         }
@@ -83,11 +88,25 @@ fn resume_form(name: &str, pause: &Pause, session: &Session) -> Markup {
         @if let Some(seconds) = pause.retry_after_seconds {
             p { "The destination asked to retry after " (format_secs(seconds)) "." }
         }
-        @if session.can_write {
-            form action="/review" {
-                (hidden_inputs([("action", "resume"), ("sink", name), ("circuit", &pause.circuit)]))
-                button { "Resume …" }
-            }
+        @if session.can_write { div.actions { (resume_button(name, pause)) } }
+    }
+}
+
+pub(super) fn resume_button(name: &str, pause: &Pause) -> Markup {
+    let fields = [
+        ("action", "resume"),
+        ("sink", name),
+        ("circuit", &pause.circuit),
+    ];
+    button(&url("/review", fields), "Resume …")
+}
+
+/// Renders a button that ends the sink's backoff. That is harmless, so it needs no confirmation.
+pub(super) fn retry_form(name: &str, session: &Session) -> Markup {
+    html! {
+        form.inline-form method="post" action="/actions" {
+            (session.action_inputs([("action", "retry"), ("sink", name)]))
+            button { "Retry now" }
         }
     }
 }
@@ -100,16 +119,12 @@ fn running_forms(name: &str, session: &Session) -> Markup {
                 label { "Pause reason" input name="reason" placeholder="planned maintenance" size="30" required; }
                 button { "Pause" }
             }
-            form.inline-form method="post" action="/actions" {
-                (session.action_inputs([("action", "retry"), ("sink", name)]))
-                button { "Retry now" }
-            }
+            (retry_form(name, session))
         }
     }
 }
 
-pub(super) const COLUMNS: [&str; 8] = [
-    "Sink",
+const COLUMNS: [&str; 7] = [
     "Outbox",
     "Events",
     "State",
@@ -120,7 +135,7 @@ pub(super) const COLUMNS: [&str; 8] = [
 ];
 
 /// Renders the status of one sink in one outbox, in the order of [`COLUMNS`].
-pub(super) fn cells(health: &SinkHealth) -> Vec<Markup> {
+fn cells(health: &SinkHealth) -> Vec<Markup> {
     let sink = &health.status;
     let rows_url = |state: &str| {
         let fields = [
@@ -131,8 +146,7 @@ pub(super) fn cells(health: &SinkHealth) -> Vec<Markup> {
         url("/rows", fields)
     };
     vec![
-        html! { a href={ "/sinks#sink-" (sink.sink) } { (sink.sink) } },
-        html! { (sink.outbox) },
+        html! { (sink.component) },
         html! { (Vec::from_iter(sink.events.clone()).join(", ")) },
         state_badge(health.state),
         html! { a href=(rows_url("outstanding")) { (format_count(sink.outstanding, sink.outstanding_more)) } },
@@ -148,24 +162,16 @@ pub(super) fn cells(health: &SinkHealth) -> Vec<Markup> {
 }
 
 /// Like [`cells`], for a sink that has no outbox.
-pub(super) fn unbound_cells(sink: &UnboundSink) -> Vec<Markup> {
+fn unbound_cells(sink: &UnboundSink) -> Vec<Markup> {
     let cell = |column: &str| match column {
-        "Sink" => html! { a href={ "/sinks#sink-" (sink.sink) } { (sink.sink) } },
         "State" => state_badge(sink.state),
         _ => html! { "-" },
     };
     COLUMNS.map(cell).into()
 }
 
-/// Returns the state of each sink in the outbox where it is worst.
-pub(super) fn worst_states(health: &Report) -> BTreeMap<&str, SinkState> {
-    let unbound = health.unbound.iter().map(|it| (&*it.sink, it.state));
-    let mut states = BTreeMap::from_iter(unbound);
-    for sink in &health.sinks {
-        let state = states.entry(&*sink.status.sink).or_insert(sink.state);
-        *state = sink.state.max(*state);
-    }
-    states
+pub(super) fn sink_url(name: &str) -> String {
+    format!("/sinks#sink-{name}")
 }
 
 pub(super) fn state_badge(state: SinkState) -> Markup {
@@ -175,21 +181,4 @@ pub(super) fn state_badge(state: SinkState) -> Markup {
         SinkState::Down => "bad",
     };
     badge(kind, &state.to_string())
-}
-
-/// An issue of the whole sink is reported for each of its outboxes, but listed once.
-fn render_issues<'a>(issues: impl IntoIterator<Item = &'a Issue>) -> Markup {
-    let mut seen = HashSet::new();
-    let issues = issues
-        .into_iter()
-        .filter(|it| seen.insert((&it.subject, &it.cause)));
-    html! {
-        @for issue in issues {
-            p.issue {
-                @if let Some(outbox) = &issue.outbox { strong { (outbox) } ": " }
-                (issue.cause)
-                @if let Some(since) = issue.since { " (started " (relative_time(since)) ")" }
-            }
-        }
-    }
 }

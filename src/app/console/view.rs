@@ -23,6 +23,7 @@ use crate::{
     admin::Date,
     error::{Error, Result},
     model::row::now_millis,
+    store::inspect::cause,
     util::clock::format_millis,
 };
 
@@ -50,6 +51,10 @@ pub(super) trait View: Sized + Send {
     fn title(&self) -> String {
         let page = PAGES.iter().find(|(path, _)| *path == Self::PAGE);
         page.map_or_else(String::new, |(_, name)| (*name).to_owned())
+    }
+
+    fn heading(&self) -> Markup {
+        html! { h1 { (self.title()) } }
     }
 
     fn render(&self, session: &Session) -> Markup;
@@ -93,7 +98,7 @@ pub(super) async fn page_handler<V: View>(
 ) -> Result<Response, HttpError> {
     let view = load::<V>(&console, &fields).await?;
     let body = html! {
-        div data-refresh=[view.refresh_secs()] { (view.render(&session)) }
+        div data-refresh=[view.refresh_secs()] { (view.heading()) (view.render(&session)) }
     };
     Ok(layout(Some(&session), V::PAGE, &view.title(), &body))
 }
@@ -140,10 +145,7 @@ pub(super) fn layout(
                         (user_menu(session))
                     }
                 }
-                main id="main" {
-                    h1 { (title) }
-                    (body)
-                }
+                main id="main" { (body) }
             }
         }
     };
@@ -199,15 +201,16 @@ impl From<Error> for HttpError {
 
 impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
-        let body = html! {
-            p.error role="alert" { (self.reason) }
-            @if self.status == StatusCode::FORBIDDEN { p { a href="/login" { "Sign in" } } }
-            p { a href="/" { "Back to overview" } }
-        };
         let title = match self.status {
             StatusCode::BAD_GATEWAY => "Database error",
             StatusCode::FORBIDDEN => "Access denied",
             _ => "Request failed",
+        };
+        let body = html! {
+            h1 { (title) }
+            p.error role="alert" { (self.reason) }
+            @if self.status == StatusCode::FORBIDDEN { p { a href="/login" { "Sign in" } } }
+            p { a href="/" { "Back to overview" } }
         };
         (self.status, layout(None, "", title, &body)).into_response()
     }
@@ -218,7 +221,9 @@ pub(super) fn table(columns: &[&str], rows: impl IntoIterator<Item = Vec<Markup>
     html! {
         table {
             thead { tr {
-                @for column in columns { th scope="col" { (column) } }
+                @for column in columns {
+                    th scope="col" { @if column.is_empty() { span.unseen { "Actions" } } @else { (column) } }
+                }
             } }
             tbody {
                 @for row in rows {
@@ -231,6 +236,21 @@ pub(super) fn table(columns: &[&str], rows: impl IntoIterator<Item = Vec<Markup>
             }
         }
     }
+}
+
+/// Renders a [`table`] in which each row takes one line. A cell with the class `reason` gets the
+/// width that the others leave.
+pub(super) fn list(columns: &[&str], rows: impl IntoIterator<Item = Vec<Markup>>) -> Markup {
+    html! { div.list { (table(columns, rows)) } }
+}
+
+/// Renders the gist of `error` for a [`list`], with the whole text as a tooltip.
+pub(super) fn error_cell(error: &str) -> Markup {
+    html! { span.reason title=(error) { (cause::brief(error)) } }
+}
+
+pub(super) fn button(href: &str, text: &str) -> Markup {
+    html! { a.button href=(href) { (text) } }
 }
 
 /// Formats a count with thousands separators, and a `+` suffix if it is a lower bound.

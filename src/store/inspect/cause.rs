@@ -14,6 +14,19 @@ const ELLIPSIS: char = '…';
 /// Precedes the body of a webhook's response.
 const RESPONSE_MARKER: &str = "; response:";
 
+/// Precedes the status code of a webhook's response.
+pub(crate) const HTTP_STATUS_PREFIX: &str = "the destination returned HTTP ";
+
+/// The fields in which JSON APIs describe an error, most specific first.
+const MESSAGE_FIELDS: [&str; 6] = [
+    "detail",
+    "message",
+    "error_description",
+    "error",
+    "reason",
+    "title",
+];
+
 /// A short number after one of these words names the kind of an error, as in `HTTP 422`.
 const CODE_WORDS: [&str; 7] = [
     "http",
@@ -53,6 +66,28 @@ pub(crate) fn of(error: &str) -> String {
     cause.push_str(rest);
     cause.extend(is_truncated.then_some(ELLIPSIS));
     cause
+}
+
+/// Shortens `error` for a list. Of a webhook's error, it keeps the status and the message in the
+/// response, as in `HTTP 422: unknown carrier`.
+pub(crate) fn brief(error: &str) -> String {
+    let Some((before, rest)) = error.split_once(HTTP_STATUS_PREFIX) else {
+        return error.to_owned();
+    };
+    let (head, body) = rest.split_once(RESPONSE_MARKER).unwrap_or((rest, ""));
+    let (status, body) = (head.split(';').next().unwrap_or(head), body.trim());
+    // The body may be truncated or contain wildcards, so only the one string is parsed.
+    let field = |name: &&str| {
+        let (_, value) = body.split_once(&format!("\"{name}\":"))?;
+        let mut strings = serde_json::Deserializer::from_str(value).into_iter::<String>();
+        strings.next()?.ok()
+    };
+    let is_text = !body.is_empty() && !body.starts_with(['{', '[', '<']);
+    let message = MESSAGE_FIELDS.iter().find_map(field);
+    match message.as_deref().or(is_text.then_some(body)) {
+        Some(message) => format!("{before}HTTP {status}: {message}"),
+        None => format!("{before}HTTP {status}"),
+    }
 }
 
 /// Returns `true` if `other` is the same cause, or continues where `cause` was truncated. Values of
@@ -222,5 +257,29 @@ mod tests {
         assert!(sort_key(&short) < sort_key(&long));
         assert!(!covers(&short, &cause("1", "no cup ")));
         assert!(!covers("no tea", "no tea left"));
+    }
+
+    #[test]
+    fn brief_keeps_status_and_message() {
+        for (rest, expected) in [
+            ("503", "HTTP 503"),
+            (
+                "422; see the logs; response: no stock",
+                "HTTP 422: no stock",
+            ),
+            ("502; response: <html>…", "HTTP 502"),
+            (
+                r#"500; response: {"id":*,"error": "a \"b\""}"#,
+                r#"HTTP 500: a "b""#,
+            ),
+            (
+                r#"400; response: {"error":{"message":"no"},"#,
+                "HTTP 400: no",
+            ),
+            (r#"400; response: {"error":"trunc"#, "HTTP 400"),
+        ] {
+            assert_eq!(brief(&format!("{HTTP_STATUS_PREFIX}{rest}")), expected);
+        }
+        assert_eq!(brief("timed out; retrying"), "timed out; retrying");
     }
 }

@@ -38,7 +38,7 @@ async fn commands_use_labels_registered_by_instances() {
     pots.insert_all(vec![change("soon", -3600), partial]).await;
     cups.insert(change("cup", -3600)).await;
 
-    let table = fixture.run("status").await.stdout;
+    let table = fixture.run("status --all").await.stdout;
     assert!(
         table.contains("64 to 128") && !table.contains("unassigned"),
         "{table}"

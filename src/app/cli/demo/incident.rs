@@ -98,9 +98,9 @@ The warehouse is fixed now, and nothing is lost.\n"
         print(&format!(
             "Sign in: {link}
 
-  1. Open Failures, which groups the errors by cause. Select a count, then a key, to see an order.
+  1. The overview lists three causes. Unfold one to see its error and its rows.
   2. Replay both groups of dead letters.
-  3. Choose Retry now for the outstanding group. The events behind it then follow.
+  3. Choose Retry now for the retrying group. The events behind it then follow.
 
 Waiting for you. Press Ctrl-C to stop.\n"
         ))?;

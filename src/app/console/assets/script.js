@@ -1,11 +1,19 @@
 // Progressive enhancement: auto-refresh, live rows, keyboard shortcuts and sign-in links.
 'use strict'
 
-// Skip the refresh in a hidden tab, or if it would discard the user's input or keyboard focus.
+// Skip the refresh in a hidden tab, or if it would discard the user's input, selection or focus.
 const isBusy = () =>
   document.hidden ||
-  document.querySelector('main :is(input:focus, select:focus, button:focus, a:focus-visible, input:checked, details[open])') !== null ||
+  document.querySelector('main :is(input:focus, select:focus, button:focus, a:focus-visible, summary:focus-visible, input:checked)') !== null ||
+  !getSelection().isCollapsed ||
   [...document.querySelectorAll('main input')].some((field) => field.value !== field.defaultValue)
+
+// Replaces the page's content, and leaves unfolded what the user has unfolded.
+const replace = (current, updated) => {
+  const open = new Set([...current.querySelectorAll('details[open]')].map(({ dataset }) => dataset.key))
+  updated.querySelectorAll('details').forEach((details) => (details.open = open.has(details.dataset.key)))
+  current.replaceWith(updated)
+}
 
 const refresh = async () => {
   const current = document.querySelector('[data-refresh]')
@@ -17,7 +25,7 @@ const refresh = async () => {
       if (response.redirected) return location.reload()
       const page = new DOMParser().parseFromString(await response.text(), 'text/html')
       const updated = page.querySelector('[data-refresh]')
-      if (updated && !isBusy()) current.replaceWith(updated)
+      if (updated && !isBusy()) replace(current, updated)
       document.body.classList.toggle('stale', !updated)
     } catch {
       document.body.classList.add('stale')

@@ -1,0 +1,272 @@
+//! The overview's list of causes: one line for each thing to fix.
+//!
+//! One fault leads to several issues. An HTTP 500 makes deliveries retry, blocks their keys and
+//! lets the sink lag. Each group of failed deliveries is therefore a cause, with those issues as its
+//! details. Any other issue is a cause of its own, together with those that differ only in values.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use maud::{Markup, html};
+
+use super::{
+    auth::Session,
+    failures::{self, describe_count},
+    form::url,
+    rows::row_link,
+    sinks,
+    view::{badge, button, relative_time},
+};
+use crate::{
+    admin::{
+        Date,
+        failures::{FailureSummary, LikelyCause},
+        status::Status,
+    },
+    health::{Report, sink::SinkStatus},
+    model::issue::{Issue, IssueKind, Severity, SinkState},
+    store::inspect::cause,
+    util::text::plural,
+};
+
+/// The shortest word after "row" that is taken for an id: the length of an `ObjectId`.
+const MIN_ID_LEN: usize = 24;
+
+struct Cause<'a> {
+    failure: Option<&'a FailureSummary>,
+    /// Without a `failure`, there is at least one, and the first is the cause itself.
+    issues: Vec<&'a Issue>,
+}
+
+/// Returns the causes, worst first.
+fn find_causes(status: &Status) -> Vec<Cause<'_>> {
+    let mut causes = Vec::from_iter(status.failures.iter().map(|failure| Cause {
+        failure: Some(failure),
+        issues: Vec::new(),
+    }));
+    let health = &status.health;
+    let is_symptom = |issue: &Issue| match issue.kind {
+        IssueKind::Lagging => true,
+        IssueKind::Unserved | IssueKind::Unresponsive => health.is_stopped(),
+        _ => false,
+    };
+    let mut issues = Vec::from_iter(health.issues.iter());
+    issues.retain(|it| it.severity > Severity::Note);
+    // A symptom can only join a cause that is already known.
+    issues.sort_by_key(|it| is_symptom(it));
+    for issue in issues {
+        let mut related = Vec::from_iter(causes.iter_mut().filter(|it| match it.failure {
+            Some(failure) => explains(failure, issue),
+            None if is_symptom(issue) && it.issues[0].kind == IssueKind::NoRelay => {
+                health.is_stopped()
+            }
+            None => is_alike(it.issues[0], issue),
+        }));
+        let is_quoted = |it: &Cause<'_>| it.failure.is_some_and(|it| quotes(issue, it));
+        if related.iter().any(|it| is_quoted(it)) {
+            related.retain(|it| is_quoted(it));
+        }
+        let is_new = related.is_empty();
+        related.into_iter().for_each(|it| it.issues.push(issue));
+        if is_new {
+            let (failure, issues) = (None, vec![issue]);
+            causes.push(Cause { failure, issues });
+        }
+    }
+    causes.sort_by_key(|it| Reverse(it.urgency()));
+    causes
+}
+
+/// Returns `true` if `issue` reports the deliveries of `failure`, or follows from them.
+fn explains(failure: &FailureSummary, issue: &Issue) -> bool {
+    use IssueKind::*;
+    let (stats, is_paused) = (&failure.reason, failure.likely_cause == LikelyCause::Paused);
+    issue.sink.as_ref() == Some(&stats.sink)
+        && match issue.kind {
+            DeadLetters | Missed => stats.is_dead,
+            _ if stats.is_dead => false,
+            Paused => is_paused,
+            SinkFailing | PollFailing | RecordingFailing => failure.is_blocked && !is_paused,
+            PartitionFailing => quotes(issue, failure),
+            Retrying | KeyBlocked => !is_paused,
+            Lagging => true,
+            _ => false,
+        }
+}
+
+fn quotes(issue: &Issue, failure: &FailureSummary) -> bool {
+    let stats = &failure.reason;
+    issue.cause.contains(&stats.error) || cause::of(&issue.cause).contains(&stats.cause)
+}
+
+fn is_alike(a: &Issue, b: &Issue) -> bool {
+    (a.kind, &a.sink, &a.partition) == (b.kind, &b.sink, &b.partition)
+        && (a.sink.is_some() || a.subject == b.subject)
+        && cause::of(&a.cause) == cause::of(&b.cause)
+}
+
+impl Cause<'_> {
+    /// Ranks by the worst issue. Among equals, failures stay first, and the largest of them first.
+    fn urgency(&self) -> (Severity, SinkState) {
+        let worst = self.issues.iter().map(|it| it.urgency()).max();
+        worst.unwrap_or((Severity::Warning, SinkState::Degraded))
+    }
+
+    /// A retrying delivery does not record when it first failed, so its sink's backlog stands in.
+    fn since(&self, health: &Report) -> Option<Date> {
+        let recorded = self.failure.and_then(|it| it.reason.since);
+        let reported = self.issues.iter().filter_map(|it| it.since).min();
+        let is_waiting = |sink: &&SinkStatus| {
+            use IssueKind::{Lagging, Retrying, Unserved};
+            self.issues.iter().any(|it| {
+                matches!(it.kind, Lagging | Retrying | Unserved)
+                    && it.affects(&sink.sink, Some(&sink.outbox))
+            })
+        };
+        let sinks = health.sinks.iter().map(|it| &it.status).filter(is_waiting);
+        let oldest = sinks.filter_map(|it| Some(it.oldest.as_ref()?.since));
+        recorded.or(reported).or(oldest.min())
+    }
+
+    fn render(&self, health: &Report, session: &Session) -> Markup {
+        let (subject, text, action) = match self.failure {
+            Some(failure) => (
+                failures::describe_route(failure),
+                cause::brief(&failure.reason.error),
+                failures::remedy(failure, health, session),
+            ),
+            None => {
+                let issue = self.issues[0];
+                let action = remedy(issue, &self.issues, session);
+                (issue.subject.clone(), cause::brief(&issue.cause), action)
+            }
+        };
+        let (severity, _) = self.urgency();
+        let is_bad =
+            severity == Severity::Error || self.failure.is_some_and(|it| it.reason.is_dead);
+        let label = self.failure.map_or(severity.to_string(), describe_count);
+        html! {
+            li {
+                details data-key={ (subject) " " (cause::of(&text)) } {
+                    summary {
+                        (badge(if is_bad { "bad" } else { "warn" }, &label))
+                        strong.subject { (subject) }
+                        span.reason { (text.replace('`', "")) }
+                        @if let Some(since) = self.since(health) { small { (relative_time(since)) } }
+                    }
+                    @if let Some(failure) = self.failure { (render_failure(failure)) }
+                    (render_issues(&self.issues))
+                }
+                (action)
+            }
+        }
+    }
+}
+
+/// Renders the causes, and then the notes, which are folded into one line.
+pub(super) fn render_causes(status: &Status, session: &Session) -> Markup {
+    let (causes, health) = (find_causes(status), &status.health);
+    let mut notes = Vec::from_iter(&health.issues);
+    notes.retain(|it| it.severity == Severity::Note);
+    html! {
+        @if !causes.is_empty() {
+            h2 { (plural(causes.len(), "cause")) }
+            ol.causes { @for cause in &causes { (cause.render(health, session)) } }
+        }
+        @if !notes.is_empty() {
+            details data-key="notes" {
+                summary { (plural(notes.len(), "note")) }
+                (render_issues(&notes))
+            }
+        }
+    }
+}
+
+fn render_failure(failure: &FailureSummary) -> Markup {
+    let stats = &failure.reason;
+    let (cause, evidence) = failures::describe_likely_cause(failure.likely_cause);
+    html! {
+        p { code { (stats.error) } }
+        p {
+            "Likely cause: " strong { (cause) } " (" (evidence) "). "
+            @if let Some(next) = stats.next_attempt { "Next attempt: " (relative_time(next)) ". " }
+            a href=(failures::group_url("/rows", failure, None)) { "View rows" }
+        }
+    }
+}
+
+/// Lists `issues`. A remedy that several share follows the last of them.
+pub(super) fn render_issues(issues: &[&Issue]) -> Markup {
+    html! {
+        @for run in issues.chunk_by(|a, b| a.remedy == b.remedy) {
+            div.issue {
+                @for issue in run {
+                    p {
+                        strong { (issue.subject) } ": " (render_text(&issue.cause))
+                        @if let Some(since) = issue.since { " (started " (relative_time(since)) ")" }
+                    }
+                }
+                p.hint { "Remedy: " (render_text(&run[0].remedy)) }
+            }
+        }
+    }
+}
+
+/// Renders text between backticks as `<code>`, and links the id in `row ID`.
+fn render_text(text: &str) -> Markup {
+    let link_ids = |text: &str| {
+        let parts = text.split_inclusive("row ").enumerate();
+        html! {
+            @for (index, part) in parts {
+                @let rest = part.trim_start_matches(|c: char| c.is_ascii_hexdigit() || c == '-');
+                @let id = &part[..part.len() - rest.len()];
+                @if index > 0 && id.len() >= MIN_ID_LEN { (row_link(id)) (rest) } @else { (part) }
+            }
+        }
+    };
+    html! {
+        @for (index, part) in text.split('`').enumerate() {
+            @if index % 2 == 0 { (link_ids(part)) } @else { code { (part) } }
+        }
+    }
+}
+
+/// Renders the button for the safest remedy of `issue` and those `alike`, if the console has one.
+fn remedy(issue: &Issue, alike: &[&Issue], session: &Session) -> Markup {
+    let outboxes = BTreeSet::from_iter(alike.iter().map(|it| &it.outbox));
+    let outbox = issue.outbox.as_deref().filter(|_| outboxes.len() == 1);
+    let scope = [
+        ("outbox", outbox),
+        ("sink", issue.sink.as_deref()),
+        ("partition", issue.partition.as_deref()),
+    ];
+    let scope = scope.into_iter();
+    let scope = scope.filter_map(|(name, value)| Some((name, value?)));
+    let rows = |state| {
+        button(
+            &url("/rows", scope.clone().chain([("state", state)])),
+            "View rows",
+        )
+    };
+    let skipped = |reason| {
+        let filter = scope
+            .clone()
+            .chain([("state", "skipped"), ("reason", reason)]);
+        if session.can_write {
+            button(
+                &url("/review", filter.chain([("action", "replay")])),
+                "Replay …",
+            )
+        } else {
+            button(&url("/rows", filter), "View rows")
+        }
+    };
+    match (issue.kind, &issue.sink) {
+        (IssueKind::Unroutable, _) => skipped("unroutable"),
+        (IssueKind::Unconfirmed, _) => skipped("unconfirmed"),
+        (IssueKind::UnreadableRows, _) => rows("unreadable"),
+        (IssueKind::DeadLetters | IssueKind::Missed, _) => rows("dead"),
+        (IssueKind::Lagging | IssueKind::NoRelay | IssueKind::NoSink, _) => rows("outstanding"),
+        (_, Some(sink)) => button(&sinks::sink_url(sink), "View sink"),
+        (_, None) => html! {},
+    }
+}
