@@ -9,17 +9,22 @@ mod demo;
 mod http;
 mod live;
 mod logins;
+mod overview;
 mod pages;
 mod pause;
 mod privacy;
 mod screenshots;
 mod search;
 
-use std::{fs, ops::Deref, time::Duration};
+use std::{fs, ops::Deref, process::Stdio, time::Duration};
 
 use bson::Document;
 use serde_json::Value;
 use test_support::{EVENT, Fixture, Sidecar, event, eventually};
+use tokio::{
+    io::{AsyncBufReadExt, BufReader},
+    process::Child,
+};
 
 use self::browser::Browser;
 use crate::common::seeded::{created, keyed};
@@ -135,4 +140,18 @@ impl Console {
 
 fn events(count: usize) -> Vec<Document> {
     (0..count).map(|_| event(EVENT, Document::new())).collect()
+}
+
+/// Runs `toa-outbox console` with only the store configured, and opens its overview.
+async fn standalone(fixture: &Fixture) -> (Child, Browser) {
+    let mut operator = fixture.unconfigured();
+    operator.settings.clear();
+    let mut command = operator.command("console --listen 0");
+    let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stderr.as_mut().unwrap()).lines();
+    let line = lines.next_line().await.unwrap().unwrap();
+    let (_, address) = line.split_once("console listening on ").expect(&line);
+    let browser = Browser::start().await;
+    browser.open(address).await;
+    (child, browser)
 }

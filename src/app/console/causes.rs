@@ -49,6 +49,13 @@ fn find_causes(status: &Status) -> Vec<Cause<'_>> {
         IssueKind::Unserved | IssueKind::Unresponsive => health.is_stopped(),
         _ => false,
     };
+    let leads_to = |cause: &Issue, symptom: &Issue| match (&symptom.sink, cause.kind) {
+        (_, IssueKind::NoRelay) => health.is_stopped(),
+        (Some(sink), _) if symptom.kind == IssueKind::Lagging => {
+            cause.may_delay_rows() && cause.affects(sink, symptom.outbox.as_deref())
+        }
+        _ => false,
+    };
     let mut issues = Vec::from_iter(health.issues.iter());
     issues.retain(|it| it.severity > Severity::Note);
     // A symptom can only join a cause that is already known.
@@ -56,9 +63,7 @@ fn find_causes(status: &Status) -> Vec<Cause<'_>> {
     for issue in issues {
         let mut related = Vec::from_iter(causes.iter_mut().filter(|it| match it.failure {
             Some(failure) => explains(failure, issue),
-            None if is_symptom(issue) && it.issues[0].kind == IssueKind::NoRelay => {
-                health.is_stopped()
-            }
+            None if is_symptom(issue) && leads_to(it.issues[0], issue) => true,
             None => is_alike(it.issues[0], issue),
         }));
         let is_quoted = |it: &Cause<'_>| it.failure.is_some_and(|it| quotes(issue, it));
@@ -80,6 +85,9 @@ fn find_causes(status: &Status) -> Vec<Cause<'_>> {
 fn explains(failure: &FailureSummary, issue: &Issue) -> bool {
     use IssueKind::*;
     let (stats, is_paused) = (&failure.reason, failure.likely_cause == LikelyCause::Paused);
+    if issue.kind == UnreadableRows {
+        return failure.likely_cause == LikelyCause::Row;
+    }
     issue.sink.as_ref() == Some(&stats.sink)
         && match issue.kind {
             DeadLetters | Missed => stats.is_dead,

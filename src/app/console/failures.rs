@@ -125,6 +125,9 @@ pub(super) fn remedy(group: &FailureSummary, health: &Report, session: &Session)
     let mut sinks = health.sinks.iter().map(|it| &it.status);
     let pause = sinks.find_map(|it| it.paused.as_ref().filter(|_| it.sink == *name));
     match pause {
+        _ if group.likely_cause == LikelyCause::Row => {
+            button("/rows?state=unreadable", "View rows")
+        }
         _ if !session.can_write && group.is_blocked => button(&sink_url(name), "View sink"),
         _ if !session.can_write => button(&group_url("/rows", group, None), "View rows"),
         _ if group.reason.is_dead => {

@@ -1,6 +1,7 @@
 //! Headless Chromium, driven by the DevTools protocol over a pair of pipes.
 
 use std::{
+    fs,
     process::Stdio,
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
@@ -35,6 +36,37 @@ const CHROMIUM_ARGS: [&str; 11] = [
     "--no-first-run",
     "--window-size=1280,900",
 ];
+
+const AXE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/.servers/axe/node_modules/axe-core/axe.min.js"
+);
+
+/// A viewport in CSS pixels, and the preferred color scheme.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Screen {
+    pub width: u64,
+    height: u64,
+    pub scheme: &'static str,
+}
+
+/// A laptop, and what a phone's browser leaves between its bars.
+pub const SCREENS: [Screen; 4] = [
+    Screen::new(1280, 720, "light"),
+    Screen::new(1280, 720, "dark"),
+    Screen::new(390, 664, "light"),
+    Screen::new(390, 664, "dark"),
+];
+
+impl Screen {
+    const fn new(width: u64, height: u64, scheme: &'static str) -> Self {
+        Self {
+            width,
+            height,
+            scheme,
+        }
+    }
+}
 
 /// A browser with one tab and a fresh profile.
 pub struct Browser {
@@ -136,6 +168,27 @@ impl Browser {
             .to_owned()
     }
 
+    /// Returns the visible text of each element that matches `selector`.
+    pub async fn texts(&self, selector: &str) -> Vec<String> {
+        self.map(selector, "it.innerText").await
+    }
+
+    /// Returns the whole ids of the rows that the page links to.
+    pub async fn row_ids(&self) -> Vec<String> {
+        self.map(
+            "a[href^='/row?']",
+            "new URL(it.href).searchParams.get('id')",
+        )
+        .await
+    }
+
+    async fn map(&self, selector: &str, expression: &str) -> Vec<String> {
+        let script =
+            format!("[...document.querySelectorAll({selector:?})].map((it) => {expression})");
+        let values = self.eval(&script).await.unwrap_or_else(|| json!([]));
+        serde_json::from_value(values).unwrap()
+    }
+
     /// Waits until the page contains `text`, across refreshes and navigation.
     pub async fn wait_for(&self, text: &str) {
         let is_visible = async || self.text().await.contains(text);
@@ -143,12 +196,12 @@ impl Browser {
             .await;
     }
 
-    /// Waits for a link, button or summary with the text `name`, then clicks it.
+    /// Waits for a link, button or summary with the text or tooltip `name`, then clicks it.
     pub async fn click(&self, name: &str) {
         let script = format!(
             "(() => {{
                 const controls = [...document.querySelectorAll('a, button, summary')];
-                const found = controls.find((control) => control.innerText.trim() === {name});
+                const found = controls.find((control) => [control.innerText.trim(), control.title].includes({name}));
                 found?.click();
                 return found !== undefined;
             }})()",
@@ -201,22 +254,59 @@ impl Browser {
         .await;
     }
 
-    async fn resize(&self, width: u64, height: u64) {
+    pub async fn emulate(
+        &self,
+        Screen {
+            width,
+            height,
+            scheme,
+        }: Screen,
+    ) {
         let viewport = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600 });
         self.call("Emulation.setDeviceMetricsOverride", viewport)
             .await;
-    }
-
-    /// Captures the page as a PNG, from the top to its end or to `max_height`.
-    pub async fn screenshot(&self, width: u64, max_height: u64, is_dark: bool) -> Vec<u8> {
-        // A page is at least as high as the viewport.
-        self.resize(width, 300).await;
-        let height = self.eval("document.documentElement.scrollHeight").await;
-        let height = height.and_then(|height| height.as_u64()).unwrap();
-        self.resize(width, height.min(max_height)).await;
-        let scheme = if is_dark { "dark" } else { "light" };
         let media = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
         self.call("Emulation.setEmulatedMedia", media).await;
+    }
+
+    /// Asserts that the page fits the width of `screen`, and that axe-core finds no serious or
+    /// critical violation.
+    pub async fn assert_usable(&self, screen: Screen) {
+        self.emulate(screen).await;
+        let axe =
+            fs::read_to_string(AXE).expect("`install.sh browser` should have installed axe-core");
+        self.eval(&axe).await;
+        // The page does not refresh while text is selected.
+        let script = "(async () => {
+            getSelection().selectAllChildren(document.querySelector('h1'));
+            const { violations } = await axe.run({ preload: false });
+            getSelection().empty();
+            const serious = violations.filter(({ impact }) => ['serious', 'critical'].includes(impact));
+            return {
+                width: document.documentElement.scrollWidth,
+                violations: serious.map(({ id, nodes }) => `${id}: ${nodes[0].html}`),
+            };
+        })()";
+        let expected = json!({ "width": screen.width, "violations": [] });
+        let page = self.eval("location.href").await;
+        assert_eq!(
+            self.eval(script).await,
+            Some(expected),
+            "{page:?} on {screen:?}"
+        );
+    }
+
+    /// Captures the whole page as a PNG.
+    pub async fn screenshot(&self, screen: Screen) -> Vec<u8> {
+        // A page is at least as high as the viewport.
+        self.emulate(Screen {
+            height: 300,
+            ..screen
+        })
+        .await;
+        let height = self.eval("document.documentElement.scrollHeight").await;
+        let height = height.and_then(|height| height.as_u64()).unwrap();
+        self.emulate(Screen { height, ..screen }).await;
         let response = self.call("Page.captureScreenshot", json!({ "format": "png" }));
         let response = response.await;
         BASE64.decode(response["data"].as_str().unwrap()).unwrap()

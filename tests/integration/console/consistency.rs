@@ -1,11 +1,8 @@
 //! The console's counts and searches agree with the CLI and the database.
 
-use std::process::Stdio;
-
 use bson::DateTime;
 use serde_json::{Value, json};
 use test_support::{Reply, eventually, state, store_test};
-use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::{Browser, Console, TIMEOUT, events};
 use crate::common::seeded::due;
@@ -98,9 +95,7 @@ async fn capped_counts_are_marked() {
     dead.unwrap().insert("error", "out of stock");
     console.insert_with(events(5001), fields).await;
     let browser = console.browse("/").await;
-    browser
-        .wait_for("10000 or more deliveries are dead-lettered")
-        .await;
+    browser.wait_for("5\u{202f}001+ dead").await;
     browser.wait_for("10\u{202f}000+").await;
     // The failures page splits the capped count between the two errors.
     browser.open(&console.page("/failures")).await;
@@ -147,7 +142,7 @@ async fn published_search_ignores_sink_filter() {
     browser
         .wait_for("filters are ignored for delivered rows")
         .await;
-    browser.wait_for(&id).await;
+    assert_eq!(browser.row_ids().await, [id]);
 }
 
 /// If resubmitting the search dropped the filter, "Discard all matching" would include other sinks.
@@ -185,15 +180,7 @@ async fn standalone_console_shows_status() {
     let console = Console::new().await;
     console.write(3).await;
     console.wait_published().await;
-    let mut operator = console.unconfigured();
-    operator.settings.clear();
-    let mut command = operator.command("console --listen 0");
-    let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
-    let line = lines.next_line().await.unwrap().unwrap();
-    let (_, address) = line.split_once("console listening on ").expect(&line);
-    let browser = Browser::start().await;
-    browser.open(address).await;
+    let (_process, browser) = super::standalone(&console).await;
     browser.wait_for("No issues found.").await;
     browser.wait_for("healthy").await;
 }

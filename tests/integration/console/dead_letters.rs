@@ -16,7 +16,7 @@ async fn dead_letter_is_inspected_and_replayed() {
     let browser = console.sign_in(WRITE_TOKEN).await;
 
     // Navigate from the overview to the error and then to the row.
-    browser.wait_for("3 deliveries are dead-lettered").await;
+    browser.wait_for("3 dead").await;
     browser.click("Failures").await;
     browser.wait_for("400").await;
     browser.click("3").await;
@@ -100,9 +100,9 @@ async fn sink_with_dead_letters_is_not_healthy() {
     console.write(1).await;
     console.wait_dead(1).await;
     let browser = Browser::start().await;
-    for path in ["/", "/sinks"] {
+    for (path, issue) in [("/", "1 dead"), ("/sinks", "1 delivery is dead-lettered")] {
         browser.open(&console.page(path)).await;
-        browser.wait_for("1 delivery is dead-lettered").await;
+        browser.wait_for(issue).await;
         let text = browser.text().await;
         assert!(!text.contains("healthy"), "{text}");
     }
@@ -120,7 +120,7 @@ async fn discard_requires_confirmation_and_is_audited() {
     console.hook.respond_with(|_| Reply::status(400));
     console.write(2).await;
     let browser = console.sign_in(WRITE_TOKEN).await;
-    browser.wait_for("2 deliveries are dead-lettered").await;
+    browser.wait_for("2 dead").await;
     browser
         .open(&console.page("/rows?state=dead&sink=shop"))
         .await;
@@ -196,7 +196,7 @@ async fn discard_skips_dead_letters_created_after_review() {
     console.hook.respond_with(|_| Reply::status(400));
     console.write(2).await;
     let browser = console.sign_in(WRITE_TOKEN).await;
-    browser.wait_for("2 deliveries are dead-lettered").await;
+    browser.wait_for("2 dead").await;
     let review = "/review?action=discard&sink=shop";
     browser.open(&console.page(review)).await;
     browser.wait_for("will be discarded").await;
@@ -276,7 +276,7 @@ async fn discarded_dead_letters_are_listed_and_replayable() {
     console.hook.respond_with(|_| Reply::status(400));
     let ids = console.write(3).await;
     let browser = console.sign_in(WRITE_TOKEN).await;
-    browser.wait_for("3 deliveries are dead-lettered").await;
+    browser.wait_for("3 dead").await;
     browser
         .open(&console.page("/review?action=discard&sink=shop"))
         .await;

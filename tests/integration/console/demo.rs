@@ -2,34 +2,58 @@
 
 use std::process::Stdio;
 
+use tempfile::TempDir;
 use test_support::store_test;
 use tokio::{
-    io::{AsyncBufReadExt, BufReader},
-    process::Command,
+    io::{AsyncBufReadExt, BufReader, Lines},
+    process::{Child, ChildStdout, Command},
     time::timeout,
 };
 
 use super::{Browser, TIMEOUT};
 
+pub(super) struct Demo {
+    lines: Lines<BufReader<ChildStdout>>,
+    _child: Child,
+    /// The demo is killed, so it cannot remove its files.
+    _dir: TempDir,
+}
+
+impl Demo {
+    pub(super) fn start() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
+        command.arg("demo").env_clear().env("TMPDIR", dir.path());
+        let mut child = command
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
+        Self {
+            lines: BufReader::new(child.stdout.take().unwrap()).lines(),
+            _child: child,
+            _dir: dir,
+        }
+    }
+
+    /// Returns the rest of the next line that starts with `prefix`.
+    pub(super) async fn read(&mut self, prefix: &str) -> String {
+        loop {
+            let line = timeout(TIMEOUT, self.lines.next_line())
+                .await
+                .expect(prefix);
+            if let Some(rest) = line.unwrap().expect(prefix).strip_prefix(prefix) {
+                return rest.to_owned();
+            }
+        }
+    }
+}
+
 #[store_test(sqlite)]
 #[ignore = "needs Chromium"]
 async fn visitor_resolves_the_incident() {
-    // The demo is killed, so it cannot remove its files.
-    let dir = tempfile::tempdir().unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_toa-outbox"));
-    command.arg("demo").env_clear().env("TMPDIR", dir.path());
-    let mut demo = command
-        .stdout(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .unwrap();
-    let mut lines = BufReader::new(demo.stdout.take().unwrap()).lines();
-    let mut read = async |prefix: &str| loop {
-        let line = timeout(TIMEOUT, lines.next_line()).await.expect(prefix);
-        if let Some(rest) = line.unwrap().expect(prefix).strip_prefix(prefix) {
-            return rest.to_owned();
-        }
-    };
+    let mut demo = Demo::start();
+    let mut read = async |prefix: &str| demo.read(prefix).await;
     let browser = Browser::start().await;
     let (console, link) = (read("Console: ").await, read("Sign in: ").await);
     browser.open(&link).await;
@@ -45,19 +69,22 @@ async fn visitor_resolves_the_incident() {
 
     // Each response has its own id, and two causes share a status.
     for (cause, count) in [("unknown carrier", 6), ("unknown cancellation reason", 3)] {
-        browser.click("Failures").await;
-        browser
-            .wait_for(&format!(r#"{cause}","request_id":"*""#))
-            .await;
+        let error = format!("HTTP 422: {cause}");
+        browser.wait_for(&format!("{count} dead")).await;
+        let first = browser.texts(".causes > li").await.remove(0);
+        assert!(first.contains(&error), "{first}");
         browser.click("Replay …").await;
-        browser
-            .wait_for(&format!(r#"{cause}","request_id":"req_"#))
-            .await;
+        browser.wait_for("will be replayed").await;
+        assert_eq!(browser.texts("td .reason").await, vec![error; count]);
         assert!(!browser.text().await.contains("arrive after"));
         browser.click(&format!("Replay {count}")).await;
         browser.wait_for(&format!("{count} delivered")).await;
+        browser.click("Overview").await;
     }
     browser.click("Failures").await;
+    browser.wait_for("Next attempt").await;
+    let next = browser.texts("td[data-label='Next attempt']").await;
+    assert!(next[0].starts_with("in "), "{next:?}");
     browser.click("Retry now …").await;
     browser.click("Retry now").await;
     let verdict = read("Resolved: ").await;

@@ -9,8 +9,8 @@ async fn wait_for_live_rows(console: &Console, browser: &Browser) {
     let mut ids = Vec::new();
     eventually(TIMEOUT, "the page shows new rows", async || {
         ids.extend(console.write(1).await);
-        let text = browser.text().await;
-        ids.iter().any(|id| text.contains(id))
+        let shown = browser.row_ids().await;
+        ids.iter().any(|id| shown.contains(id))
     })
     .await;
 }

@@ -30,8 +30,7 @@ async fn sink_can_be_paused_and_resumed() {
     browser
         .wait_for("sink is paused: planned maintenance")
         .await;
-    browser.wait_for("waiting to be resumed").await;
-    browser.click("View sink").await;
+    assert_eq!(browser.texts("td abbr").await, ["Paused"]);
     browser.click("Resume …").await;
     browser.wait_for(" will resume").await;
     browser.click("Resume").await;

@@ -77,9 +77,7 @@ async fn bulk_action_applies_every_filter_on_screen() {
     let browser = console.sign_in(WRITE_TOKEN).await;
     let list = "/rows?state=dead&key=a&field=payload.country&value=de&older_than=1h";
     browser.open(&console.page(list)).await;
-    browser.wait_for(&ids[0]).await;
-    let text = browser.text().await;
-    assert!(!ids[1..].iter().any(|id| text.contains(id)), "{text}");
+    assert_eq!(browser.row_ids().await, ids[..1]);
 
     browser.click("Discard all matching …").await;
     browser.wait_for("1 dead letter will be discarded").await;

@@ -2,7 +2,7 @@
 
 use bson::{DateTime, doc};
 use serde_json::json;
-use test_support::{Fixture, store_test, with};
+use test_support::{Fixture, TIMEOUT, eventually, store_test, with};
 
 use super::unprepared;
 use crate::common::seeded::{due, published, scheduled};
@@ -58,6 +58,41 @@ async fn status_reports_backlog_and_owners() {
     assert!(
         table.stdout.is_ascii(),
         "piped output should have no box-drawing characters: {table:?}"
+    );
+}
+
+#[store_test(mongodb, sqlite)]
+async fn good_status_fits_one_screen() {
+    let fixture = Fixture::new().await.with_sink("billing", "");
+    let fixture = fixture.with_sink("search", "").with_long_lease();
+    for number in 0..8 {
+        let other = fixture.sibling(&format!("shop_pots{number}_outbox"));
+        other.init().await;
+    }
+    let _sidecar = fixture.start();
+    let status = eventually(TIMEOUT, "all is well", async || {
+        let status = fixture.run("status").await.stdout;
+        let is_good = status.starts_with("No issues found. All 2 sinks are healthy.\n");
+        is_good.then(|| status.clone()).ok_or(status)
+    })
+    .await;
+    assert!(status.lines().count() < 24, "{status}");
+    assert!(status.lines().all(|line| line.len() <= 80), "{status}");
+    let all = fixture.run("status --all").await.stdout;
+    assert_eq!(all.matches(" healthy ").count(), 18, "{all}");
+    let check = fixture.run("check").await.stdout;
+    assert!(check.ends_with("\nThe check passed.\n"), "{check}");
+
+    // What needs attention is never left out.
+    fixture.pause("search").await;
+    let status = fixture.run("status").await.stdout;
+    assert!(status.starts_with("Sink search is paused."), "{status}");
+    let is_paused = |line: &&str| line.starts_with("search ") && line.contains(" paused ");
+    assert_eq!(status.lines().filter(is_paused).count(), 9, "{status}");
+    let check = fixture.run("check").await.stdout;
+    assert!(
+        check.ends_with("\nThe check passed, with 1 warning.\n"),
+        "{check}"
     );
 }
 

@@ -82,6 +82,7 @@ for group in "$@"; do
         ;;
     browser)
         has chromium || package Chromium chromium
+        has npm || package npm npm
         ;;
     deny | mutants | nextest) ;; # install.sh downloads it.
     promtool)
