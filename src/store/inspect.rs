@@ -148,6 +148,13 @@ impl RowSummary {
         row.serialize(serializer)
     }
 
+    /// Returns the time of the next attempt, which is [`PARKED`] if all wait for an earlier row.
+    pub(crate) fn due(&self) -> Option<Date> {
+        let outstanding = self.outstanding.iter().flatten();
+        let next_attempt = outstanding.filter_map(|entry| entry.next_attempt_at).min();
+        next_attempt.map(Date).or(self.pending)
+    }
+
     /// Returns `true` if the delivery on `route` waits for an earlier row of its key.
     pub(crate) fn is_parked(&self, route: &RouteId) -> bool {
         let mut outstanding = self.outstanding.iter().flatten();

@@ -123,9 +123,7 @@ fn format_state(item: &RowMatch) -> String {
     if let Some(due) = row.scheduled_for() {
         return format!("scheduled {due}");
     }
-    let outstanding = row.outstanding.iter().flatten();
-    let next_attempt = outstanding.filter_map(|entry| entry.next_attempt_at).min();
-    match next_attempt.or(row.pending.map(|Date(pending)| pending)) {
+    match row.due().map(|Date(due)| due) {
         Some(PARKED) => "waiting".into(),
         Some(due) if due > now_millis() => format!("due in {}", format_millis(due - now_millis())),
         Some(due) => format!("due for {}", format_millis(now_millis() - due)),

@@ -25,8 +25,9 @@ use crate::{
     util::{clock::format_millis, text::counted},
 };
 
-/// How many entries without an issue each section lists, so that a good report fits one screen.
-const MAX_LISTED: usize = 4;
+// How much each section lists that needs no attention, so that a good report fits one screen.
+const MAX_ROWS: usize = 4;
+const MAX_LINES: usize = 2;
 
 #[derive(Serialize)]
 struct BrokerNode {
@@ -128,14 +129,16 @@ const UNBOUND_COLUMNS: [Column<UnboundSink>; 2] = [
     ("STATE", |sink| sink.state.to_string()),
 ];
 
-const OUTBOX_COLUMNS: [Column<OutboxBacklog>; 7] = [
+const OUTBOX_COLUMNS: [Column<OutboxBacklog>; 6] = [
     ("OUTBOX", |outbox| {
         let flag = if outbox.embedded { " (embedded)" } else { "" };
         format!("{}{flag}", outbox.component)
     }),
-    ("UNPUBLISHED", |outbox| outbox.unpublished.to_string()),
+    ("UNPUBLISHED", |outbox| match outbox.scheduled {
+        0 => outbox.unpublished.to_string(),
+        scheduled => format!("{} and {scheduled} scheduled", outbox.unpublished),
+    }),
     ("OLDEST", |outbox| or_dash(outbox.format_oldest())),
-    ("SCHEDULED", |outbox| outbox.scheduled.to_string()),
     ("DEAD", |outbox| format_count(outbox.dead, outbox.dead_more)),
     ("FINISHED", |outbox| or_dash(outbox.finished)),
     ("INSTANCES", |outbox| match outbox.instances {
@@ -204,16 +207,20 @@ fn print_report(
     }
     let mut selector = Selector { all, omitted: 0 };
     let is_unwell = |sink: &SinkHealth| sink.state != SinkState::Healthy;
-    let outboxes = selector.select(&status.outboxes, |outbox| {
+    let outboxes = selector.select(&status.outboxes, MAX_ROWS, |outbox| {
         let mut sinks = health.sinks.iter();
-        outbox.alive < outbox.instances.max(1)
+        let mut issues = health
+            .issues
+            .iter()
+            .filter(|it| it.severity > Severity::Note);
+        issues.any(|it| it.outbox.as_ref() == Some(&outbox.name))
             || sinks.any(|it| it.status.outbox == outbox.name && is_unwell(it))
     });
     print_table(output, &OUTBOX_COLUMNS, outboxes)?;
     print_table(
         output,
         &SINK_COLUMNS,
-        selector.select(&health.sinks, is_unwell),
+        selector.select(&health.sinks, MAX_ROWS, is_unwell),
     )?;
     print_table(output, &UNBOUND_COLUMNS, Vec::from_iter(&health.unbound))?;
     let instances = instance_statuses(&status.outboxes);
@@ -222,12 +229,12 @@ fn print_report(
     }
     print_table(output, &FAILURE_COLUMNS, Vec::from_iter(&status.failures))?;
     output.line("")?;
-    for node in selector.select(broker, |node| node.state != "up") {
+    for node in selector.select(broker, MAX_LINES, |node| node.state != "up") {
         let (address, sink, state) = (&node.address, &node.broker, &node.state);
         output.line(format_args!("broker {address} (sink {sink}): {state}"))?;
     }
     broker_note.map_or(Ok(()), |note| output.line(note))?;
-    for issue in selector.select(&health.issues, |it| it.severity > Severity::Note) {
+    for issue in selector.select(&health.issues, MAX_LINES, |it| it.severity > Severity::Note) {
         output.labeled(issue, severity_label(issue), issue)?;
     }
     if selector.omitted > 0 {
@@ -246,17 +253,18 @@ struct Selector {
 }
 
 impl Selector {
-    /// Returns the `items` that need attention, and the first of the others.
+    /// Returns the `items` that need attention, and the first `max` of the others.
     fn select<'a, T>(
         &mut self,
         items: &'a [T],
+        max: usize,
         needs_attention: impl Fn(&T) -> bool,
     ) -> Vec<&'a T> {
         let mut others = 0;
         let selected = Vec::from_iter(items.iter().filter(|item| {
             self.all || needs_attention(item) || {
                 others += 1;
-                others <= MAX_LISTED
+                others <= max
             }
         }));
         self.omitted += items.len() - selected.len();

@@ -159,7 +159,10 @@ impl Cause<'_> {
                         (badge(if is_bad { "bad" } else { "warn" }, &label))
                         strong.subject { (subject) }
                         span.reason { (text.replace('`', "")) }
-                        @if let Some(since) = self.since(health) { small { (relative_time(since)) } }
+                        @if let Some(at) = self.failure.and_then(|it| it.reason.next_attempt) {
+                            small.next { (failures::next_attempt(at)) }
+                        }
+                        @if let Some(since) = self.since(health) { small.since { "started " (relative_time(since)) } }
                     }
                     @if let Some(failure) = self.failure { (render_failure(failure)) }
                     (render_issues(&self.issues))
@@ -180,10 +183,17 @@ pub(super) fn render_causes(status: &Status, session: &Session) -> Markup {
             h2 { (plural(causes.len(), "cause")) }
             ol.causes { @for cause in &causes { (cause.render(health, session)) } }
         }
-        @if !notes.is_empty() {
-            details data-key="notes" {
-                summary { (plural(notes.len(), "note")) }
-                (render_issues(&notes))
+        (fold_issues("notes", "note", &notes))
+    }
+}
+
+/// Folds `issues` into a line that counts them as `noun`. `key` identifies it across refreshes.
+pub(super) fn fold_issues(key: &str, noun: &str, issues: &[&Issue]) -> Markup {
+    html! {
+        @if !issues.is_empty() {
+            details data-key=(key) {
+                summary { (plural(issues.len(), noun)) }
+                (render_issues(issues))
             }
         }
     }
@@ -196,7 +206,6 @@ fn render_failure(failure: &FailureSummary) -> Markup {
         p { code { (stats.error) } }
         p {
             "Likely cause: " strong { (cause) } " (" (evidence) "). "
-            @if let Some(next) = stats.next_attempt { "Next attempt: " (relative_time(next)) ". " }
             a href=(failures::group_url("/rows", failure, None)) { "View rows" }
         }
     }

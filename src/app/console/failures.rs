@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     admin::{
+        Date,
         failures::{FailureSummary, LikelyCause},
         status::Status,
     },
@@ -26,14 +27,13 @@ use crate::{
 
 pub(super) struct Failures(Arc<Status>);
 
-const COLUMNS: [&str; 8] = [
+const COLUMNS: [&str; 7] = [
     "Deliveries",
-    "Route",
+    "Outbox and sink",
     "Events",
     "Error",
     "Likely cause",
-    "Since",
-    "Next attempt",
+    "When",
     "",
 ];
 
@@ -84,10 +84,20 @@ fn cells(group: &FailureSummary, health: &Report, session: &Session) -> Vec<Mark
         html! { span title=(events) { (events) } },
         error_cell(&stats.error),
         html! { abbr title=(evidence) { (cause) } },
-        html! { @if let Some(since) = stats.since { (relative_time(since)) } },
-        html! { @if let Some(next) = stats.next_attempt { (relative_time(next)) } },
+        html! {
+            @match (stats.next_attempt, stats.since) {
+                (Some(next), _) => (next_attempt(next)),
+                (None, Some(since)) => (relative_time(since)),
+                (None, None) => {},
+            }
+        },
         remedy(group, health, session),
     ]
+}
+
+/// Renders `retry in 5m`, or `retry due`.
+pub(super) fn next_attempt(at: Date) -> Markup {
+    html! { "retry " @if at > Date::now() { (relative_time(at)) } @else { "due" } }
 }
 
 /// Returns the name of `cause`, and the evidence for it.

@@ -14,12 +14,14 @@ use super::{
 };
 use crate::{
     admin::{
+        Date,
         delivery::WAITING_FOR_KEY,
         load_registry,
         rows::{MAX_PAGES, Page, load_page},
     },
     app::outboxes::Outboxes,
     error::Result,
+    model::transition::PARKED,
     store::{
         DeadDelivery, MONGODB,
         inspect::{
@@ -334,7 +336,7 @@ fn key_cell(row: &RowSummary) -> Markup {
 
 fn cells(item: &RowMatch) -> Vec<Markup> {
     let row = &item.row;
-    let state = match (row.published_at, row.pending) {
+    let state = match (row.published_at, row.due()) {
         (Some(at), _) => {
             let state = match item.final_state() {
                 FinalState::Delivered => badge("good", "delivered"),
@@ -349,6 +351,7 @@ fn cells(item: &RowMatch) -> Vec<Markup> {
         (None, Some(due)) if row.scheduled_for().is_some() => {
             html! { (badge("plain", "scheduled")) " " (relative_time(due)) }
         }
+        (None, Some(Date(PARKED))) => html! { "waiting" },
         (None, Some(due)) => html! { "due " (relative_time(due)) },
         (None, None) => badge("bad", "unreadable"),
     };

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{
     Console,
     auth::Session,
-    causes::render_issues,
+    causes::fold_issues,
     form::{Fields, url},
     view::{View, badge, button, empty_state, format_count, relative_time, table},
 };
@@ -54,7 +54,11 @@ impl View for Sinks {
             let outboxes =
                 Vec::from_iter(outboxes.map(|it| Some(&*it.status.outbox)).chain([None]));
             let affects = |issue: &&Issue| outboxes.iter().any(|it| issue.affects(name, *it));
-            render_issues(&Vec::from_iter(health.issues.iter().filter(affects)))
+            fold_issues(
+                name,
+                "issue",
+                &Vec::from_iter(health.issues.iter().filter(affects)),
+            )
         };
         html! {
             @if by_name.is_empty() && health.unbound.is_empty() {

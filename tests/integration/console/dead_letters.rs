@@ -86,6 +86,7 @@ async fn exchange_that_never_had_a_consumer_is_a_note() {
     console.wait_published().await;
     let browser = console.sign_in(WRITE_TOKEN).await;
     browser.open(&console.page("/sinks")).await;
+    browser.click("1 issue").await;
     browser.wait_for("it has no queue").await;
     browser.wait_for("healthy").await;
     browser.open(&console.page("/failures")).await;
@@ -100,7 +101,7 @@ async fn sink_with_dead_letters_is_not_healthy() {
     console.write(1).await;
     console.wait_dead(1).await;
     let browser = Browser::start().await;
-    for (path, issue) in [("/", "1 dead"), ("/sinks", "1 delivery is dead-lettered")] {
+    for (path, issue) in [("/", "1 dead"), ("/sinks", "1 issue")] {
         browser.open(&console.page(path)).await;
         browser.wait_for(issue).await;
         let text = browser.text().await;
@@ -111,6 +112,7 @@ async fn sink_with_dead_letters_is_not_healthy() {
     other.write(1).await;
     other.wait_published().await;
     browser.wait_for("healthy").await;
+    browser.click("1 issue").await;
     browser.wait_for("1 delivery is dead-lettered").await;
 }
 

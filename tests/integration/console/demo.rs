@@ -82,9 +82,7 @@ async fn visitor_resolves_the_incident() {
         browser.click("Overview").await;
     }
     browser.click("Failures").await;
-    browser.wait_for("Next attempt").await;
-    let next = browser.texts("td[data-label='Next attempt']").await;
-    assert!(next[0].starts_with("in "), "{next:?}");
+    browser.wait_for("retry in ").await;
     browser.click("Retry now …").await;
     browser.click("Retry now").await;
     let verdict = read("Resolved: ").await;

@@ -107,6 +107,7 @@ async fn one_cause_takes_one_line() {
         &route,
         "HTTP 500: the ledger is locked",
         " ago",
+        "retry in ",
         "Retry now …",
     ] {
         assert!(cause.contains(part), "{part}: {cause}");
@@ -125,7 +126,7 @@ async fn one_cause_takes_one_line() {
         browser.eval("list.isConnected").await == Some(json!(false))
     })
     .await;
-    browser.wait_for("Next attempt: in ").await;
+    browser.wait_for("Likely cause").await;
     let linked = browser.row_ids().await;
     assert!(ids.iter().all(|id| linked.contains(id)), "{linked:?}");
     assert_leads_with(&browser, &VERDICT_AND_ACTION).await;

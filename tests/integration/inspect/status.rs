@@ -63,13 +63,16 @@ async fn status_reports_backlog_and_owners() {
 
 #[store_test(mongodb, sqlite)]
 async fn good_status_fits_one_screen() {
-    let fixture = Fixture::new().await.with_sink("billing", "");
+    let fixture = Fixture::empty().await.with_sink("billing", "");
     let fixture = fixture.with_sink("search", "").with_long_lease();
-    for number in 0..8 {
-        let other = fixture.sibling(&format!("shop_pots{number}_outbox"));
-        other.init().await;
+    for number in 0..9 {
+        let outbox = fixture.sibling(&format!("shop_pots{number}_outbox"));
+        outbox.init().await.write(1).await;
     }
     let _sidecar = fixture.start();
+    for sink in ["billing", "search"] {
+        fixture.wait_distinct(sink, 9).await;
+    }
     let status = eventually(TIMEOUT, "all is well", async || {
         let status = fixture.run("status").await.stdout;
         let is_good = status.starts_with("No issues found. All 2 sinks are healthy.\n");

@@ -77,11 +77,8 @@ pub(crate) async fn other_databases(database: &Database) -> Vec<String> {
         let collections = list_collections(&other, outbox_filter()).await.ok()?;
         (!collections.is_empty()).then_some(name)
     });
-    sampled
-        .buffered(CONCURRENCY)
-        .filter_map(async |name| name)
-        .collect()
-        .await
+    let sampled: Vec<_> = sampled.buffered(CONCURRENCY).collect().await;
+    sampled.into_iter().flatten().collect()
 }
 
 pub(crate) async fn list_outboxes(database: &Database) -> Result<Vec<(String, bool)>> {
