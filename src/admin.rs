@@ -52,7 +52,7 @@ use crate::{
     error::{Error, Result},
     model::retention::Retention,
     registry::{Registry, RegistrySnapshot},
-    routing::{component::Component, routes::Routes},
+    routing::{component::Component, outbox_name::OutboxNames, routes::Routes},
     settings::mask_uris,
     store::{DEFAULT_RETENTION, DatabaseRef, FinishedRows, StoreRef},
 };
@@ -105,6 +105,11 @@ pub(crate) async fn load_registry(
     let mut snapshot = Registry::new(database).load().await?;
     outboxes.iter().for_each(|it| snapshot.include(it.name()));
     Ok(snapshot)
+}
+
+/// Returns the names of `outboxes`, and of the other outboxes in the registry.
+pub(crate) fn outbox_names(outboxes: &[OutboxHandle], registry: &RegistrySnapshot) -> OutboxNames {
+    registry.names(outboxes.iter().map(|it| it.component.table_and_name()))
 }
 
 /// A component's outbox, with the routes from the local configuration.

@@ -165,7 +165,7 @@ pub enum Error {
     IdTaken {
         /// The row id.
         id: String,
-        /// The outbox, as `<database>.<outbox>`.
+        /// The name of the outbox, such as `shop.orders`.
         outbox: String,
     },
 

@@ -38,13 +38,7 @@ use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
 
 use crate::{
     error::{Error, Result},
-    model::{
-        pause::Pause,
-        route::RouteId,
-        row::Date,
-        sink::{Order, SinkKind},
-        transition::REGISTRY_MAX_AGE,
-    },
+    model::{pause::Pause, route::RouteId, row::Date, sink::Order, transition::REGISTRY_MAX_AGE},
     store::{
         DatabaseRef,
         documents::{Query, REGISTRY_COLLECTION, outbox_id},
@@ -79,7 +73,7 @@ pub(crate) struct Registry {
 #[derive(Clone, Debug)]
 pub(crate) struct RegistrationRequest {
     pub(crate) id: RegistrationId,
-    pub(crate) kind: SinkKind,
+    pub(crate) kind: &'static str,
     pub(crate) order: Order,
     /// How long the routes stay registered without renewal.
     pub(crate) grace: Duration,
@@ -126,7 +120,7 @@ impl RegistrationRequest {
             let route = route.to_string();
             Bson::from(doc! { "route": route, "at": now, "grace": grace, "since": since })
         };
-        sink.insert("kind", self.kind.name());
+        sink.insert("kind", self.kind);
         sink.insert("order", self.order.name());
         match self.mandatory {
             Some(mandatory) => sink.insert("mandatory", mandatory),
@@ -167,8 +161,7 @@ impl RegistrySnapshot {
             let streak = streaks::parse(&document).unwrap_or_default();
             self.streaks.insert(sink.to_owned(), streak);
         } else if id.is_some_and(|id| id.contains_key("collection")) {
-            let unknown = records::take_unknown::<Order>(&mut document, "order")
-                .or(records::take_unknown::<SinkKind>(&mut document, "kind"));
+            let unknown = records::take_unknown::<Order>(&mut document, "order");
             let sink: records::StoredSink = bson::deserialize_from_document(document)?;
             if let Some(setting) = unknown.filter(|_| !sink.routes.is_empty()) {
                 self.unknown.insert(sink.id.clone(), setting);

@@ -300,7 +300,7 @@ impl Relay {
             .map(|mut sink| {
                 sink.sequencer = sink
                     .worker
-                    .add_sequencer(store.outbox(), self.settings.interval);
+                    .add_sequencer(store.name(), self.settings.interval);
                 Arc::new(sink)
             });
         let sinks: Vec<Arc<SinkHandle>> = sinks.collect();

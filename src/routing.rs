@@ -11,6 +11,7 @@ pub(crate) mod format;
 pub(crate) mod label;
 pub(crate) mod message;
 pub(crate) mod naming;
+pub(crate) mod outbox_name;
 pub(crate) mod redact;
 pub(crate) mod routes;
 pub(crate) mod selector;

@@ -127,6 +127,11 @@ pub trait Sink: Send + Sync + 'static {
         Format::default()
     }
 
+    /// Returns the kind of destination that `status` and the console show. Defaults to `custom`.
+    fn kind(&self) -> &'static str {
+        "custom"
+    }
+
     /// Returns the options that [`Builder::sink`](crate::Builder::sink) uses for this sink.
     fn default_options(&self) -> SinkOptions {
         SinkOptions::new()
@@ -321,6 +326,7 @@ pub(crate) trait DynSink: Send + Sync {
     fn send<'a>(&'a self, batch: &'a [Message]) -> BoxFuture<'a, Result<Vec<Outcome>, BatchError>>;
     fn limits(&self) -> Limits;
     fn format(&self) -> Format;
+    fn kind(&self) -> &'static str;
     fn partition<'a>(&self, message: &'a Message) -> Result<Cow<'a, str>, BoxError>;
     fn readiness(&self) -> Option<watch::Receiver<bool>>;
     fn health(&self) -> Vec<HealthIssue>;
@@ -340,6 +346,10 @@ impl<S: Sink> DynSink for S {
 
     fn format(&self) -> Format {
         Sink::format(self)
+    }
+
+    fn kind(&self) -> &'static str {
+        Sink::kind(self)
     }
 
     fn partition<'a>(&self, message: &'a Message) -> Result<Cow<'a, str>, BoxError> {

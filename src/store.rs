@@ -81,14 +81,19 @@ pub(crate) type StoreRef = Arc<dyn Store>;
 /// commit. `scan`, `scan_refs` and `find_sequenced` never do.
 #[async_trait]
 pub(crate) trait Store: Backlog + Inspector + Schema {
-    /// Returns `<database>.<outbox>`, for errors and logs.
-    fn name(&self) -> String;
+    /// Returns the name for logs and issues, such as `shop.orders`, or else the table.
+    fn name(&self) -> &str {
+        self.options().name.as_deref().unwrap_or(self.outbox())
+    }
+
+    /// Returns `<database>.<outbox>`, for the errors of database requests.
+    fn qualified_name(&self) -> String;
 
     /// Returns the name under which the registry knows the outbox.
     fn outbox(&self) -> &str;
 
     /// Returns the options that decide how rows are decoded.
-    fn options(&self) -> StoreOptions;
+    fn options(&self) -> &StoreOptions;
 
     /// Returns `true` if the outbox exists and has a row in any state.
     async fn has_rows(&self) -> Result<bool>;

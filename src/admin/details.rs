@@ -17,7 +17,7 @@ use crate::{
     lease::group::snapshot::MembershipSnapshot,
     model::{route::RouteId, sink::IssueScope, transition::SkipCause},
     registry::RegistrySnapshot,
-    routing::routes::matches_name,
+    routing::{outbox_name::OutboxName, routes::matches_name},
     store::{
         StoredId,
         inspect::{RouteState, RowDescription, RowSummary},
@@ -27,10 +27,7 @@ use crate::{
 /// A row with its payload and all of its deliveries.
 #[derive(Debug)]
 pub struct RowDetails {
-    pub(crate) component: String,
-    /// `<database>.<outbox>`.
-    pub(crate) namespace: String,
-    pub(crate) outbox: String,
+    pub(crate) outbox: OutboxName,
     /// The timestamp embedded in the row id.
     pub(crate) written_at: Option<Date>,
     pub(crate) not_before: Option<Date>,
@@ -109,8 +106,8 @@ impl RowDetails {
         };
         let messages = self.routes.iter().map(message);
         json!({
-            "component": self.component,
-            "outbox": self.outbox,
+            "component": self.outbox.name,
+            "outbox": self.outbox.table,
             "row": self.row,
             "problem": self.problem,
             "messages": messages.collect::<Vec<_>>(),
@@ -170,9 +167,9 @@ fn describe_row(
         }
     }
     RowDetails {
-        component: outbox.component.id(),
-        namespace: outbox.store.name(),
-        outbox: name.to_owned(),
+        outbox: registry
+            .names([outbox.component.table_and_name()])
+            .get(name),
         written_at: decoded.and_then(|row| row.id.timestamp_millis().map(Date)),
         not_before: summary.not_before,
         finished_at: summary.published_at,

@@ -224,7 +224,10 @@ impl Admin {
         match (backlogs.first(), problem) {
             (Some(backlog), None) => Ok(OutboxStatus::new(backlog, assess(observed))),
             (_, problem) => {
-                let (name, problem) = (self.outbox.store.name(), problem.unwrap_or_default());
+                let (name, problem) = (
+                    self.outbox.store.qualified_name(),
+                    problem.unwrap_or_default(),
+                );
                 Err(Error::store("reading the status", name, problem))
             }
         }

@@ -342,6 +342,7 @@ impl<'a> Plan<'a> {
         }
         let membership = MembershipSnapshot::load(self.operator.database).await?;
         let mut warnings = BTreeSet::new();
+        let names = super::outbox_names(self.operator.outboxes, &self.registry);
         for (outbox, route, name) in routes {
             let sink = &route.sink;
             let carriers = self.registry.carriers(outbox, route, name);
@@ -351,6 +352,7 @@ impl<'a> Plan<'a> {
                     "sink {sink} is paused ({reason}); its deliveries wait until it is resumed"
                 ));
             } else if !carriers.iter().any(|it| membership.is_covered(outbox, it)) {
+                let outbox = names.get(outbox);
                 warnings.insert(format!("no relay is running for sink {sink} of {outbox}; its deliveries wait until one starts"));
             }
         }

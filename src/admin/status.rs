@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::{
     Operator, OutboxHandle,
     failures::{FailureSummary, failure_groups},
-    format_secs, load_registry,
+    format_secs, load_registry, outbox_names,
 };
 use crate::{
     error::Result,
@@ -23,10 +23,15 @@ use crate::{
         Owners,
         snapshot::{Group, MembershipSnapshot},
     },
-    model::{lane::LANES, route::RouteId},
+    model::{
+        lane::LANES,
+        route::{NAMED_PREFIX, RouteId, retain_used},
+        row::EventKind,
+    },
     registry::RegistrySnapshot,
+    routing::{label::Label, outbox_name::OutboxName},
     store::{
-        DatabaseRef,
+        DatabaseRef, RowClass,
         backlog::LaneBacklog,
         inspect::{ScanDepth, UnreadableReport},
     },
@@ -139,7 +144,7 @@ pub(crate) async fn load_status(
             Ok((backlog, report)) => {
                 let status = OutboxBacklog::new(outbox, &backlog, membership, &registry);
                 statuses.push(status);
-                let probe = unreadable_probe(database, outbox, report);
+                let probe = unreadable_probe(database, seen.name.clone(), report);
                 observed.probes.push(Probe::Unreadable(Box::new(probe)));
             }
             Err(error) => seen.error = Some(error.to_string()),
@@ -163,13 +168,11 @@ async fn load_backlog(
 
 pub(crate) fn unreadable_probe(
     database: &DatabaseRef,
-    outbox: &OutboxHandle,
+    name: OutboxName,
     report: UnreadableReport,
 ) -> UnreadableProbe {
     UnreadableProbe {
-        name: outbox.store.name(),
-        outbox: outbox.name().to_owned(),
-        component: outbox.component.id(),
+        name,
         wording: database.capabilities().wording,
         report,
     }
@@ -181,10 +184,10 @@ pub(crate) async fn observe(
     membership: MembershipSnapshot,
     registry: &RegistrySnapshot,
 ) -> Observations {
-    let mut observed = Observations::default();
+    let (mut observed, names) = (Observations::default(), outbox_names(outboxes, registry));
     let queries = outboxes
         .iter()
-        .map(|outbox| observe_outbox(outbox, &membership, registry));
+        .map(|outbox| observe_outbox(outbox, names.get(outbox.name()), &membership, registry));
     let results = stream::iter(queries.collect::<Vec<_>>()).buffered(CONCURRENCY);
     for (outbox, sinks) in results.collect::<Vec<_>>().await {
         observed.outboxes.push(outbox);
@@ -196,13 +199,13 @@ pub(crate) async fn observe(
 
 async fn observe_outbox(
     outbox: &OutboxHandle,
+    title: OutboxName,
     membership: &MembershipSnapshot,
     registry: &RegistrySnapshot,
 ) -> (ObservedOutbox, Vec<SinkStatus>) {
     let name = outbox.name();
     let mut observed = ObservedOutbox {
-        name: name.to_owned(),
-        component: outbox.component.id(),
+        name: title.clone(),
         expired: registry.expired_sinks(name),
         is_unadopted: outbox.retention(registry).await.is_none(),
         ..ObservedOutbox::default()
@@ -234,9 +237,53 @@ async fn observe_outbox(
         Ok(hazards) => observed.hazards = hazards,
         Err(error) => observed.error = observed.error.or(Some(error.to_string())),
     }
-    let sinks = records.into_iter().zip(counts);
-    let sinks = sinks.map(|(sink, counts)| SinkStatus::new(sink, membership, registry, counts));
+    let mut unused = Vec::new();
+    if observed.error.is_none() {
+        let routes = records.iter().flat_map(|sink| &sink.routes);
+        let routes = routes
+            .map(|it| &it.route)
+            .chain(&observed.unregistered)
+            .collect();
+        // This only shortens lists, so a failure is no issue of the outbox.
+        let found = unused_routes(outbox, routes, membership, registry).await;
+        unused = found.unwrap_or_default();
+    }
+    retain_used(&mut observed.unregistered, &unused);
+    let sinks = records.into_iter().zip(counts).map(|(sink, mut counts)| {
+        counts.unused.clone_from(&unused);
+        SinkStatus::new(sink, title.clone(), membership, registry, counts)
+    });
     (observed, sinks.collect())
+}
+
+/// Returns those of the default `routes` whose kind of event is not in a sample of the rows. An
+/// orphaned route that has rows is in use.
+async fn unused_routes(
+    outbox: &OutboxHandle,
+    mut routes: Vec<&RouteId>,
+    membership: &MembershipSnapshot,
+    registry: &RegistrySnapshot,
+) -> Result<Vec<RouteId>> {
+    let is_change = |route: &&RouteId| route.kind() == EventKind::Change;
+    if !registry.has_entities {
+        return Ok(routes.into_iter().filter(is_change).cloned().collect());
+    }
+    let (kinds, defaults) = (outbox.store.sample_kinds().await?, Label::defaults());
+    let is_custom =
+        |it: &&RouteId| is_change(it) && defaults.iter().all(|label| label.name() != &*it.label);
+    let has_changes = kinds.contains(&EventKind::Change) || routes.iter().any(is_custom);
+    routes.retain(|route| match route.kind() {
+        EventKind::Change => !has_changes,
+        EventKind::Named => *route.label == *NAMED_PREFIX && kinds == [EventKind::Change],
+    });
+    let mut unused = Vec::new();
+    for route in routes {
+        let outstanding = outbox.store.first_ids(RowClass::OutstandingOn(route));
+        if membership.is_covered(outbox.name(), route) || outstanding.await?.is_empty() {
+            unused.push(route.clone());
+        }
+    }
+    Ok(unused)
 }
 
 impl OutboxBacklog {

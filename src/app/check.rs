@@ -20,6 +20,7 @@ use crate::{
     model::{route::RouteId, row::EventKind},
     registry::RegistrySnapshot,
     relay::attach::check::{CheckedOutbox, DryRun},
+    routing::outbox_name::OutboxNames,
     sink::{
         config::Check,
         findings::{Finding, NodeStatus},
@@ -39,6 +40,7 @@ pub(crate) struct Inspection {
     pub(crate) observed: Observations,
     pub(crate) is_reachable: bool,
     pub(crate) outboxes: Vec<OutboxHandle>,
+    names: OutboxNames,
     pub(crate) registry: RegistrySnapshot,
 }
 
@@ -102,7 +104,7 @@ impl Inspection {
             Ok(outboxes) => outboxes,
             Err(error @ Error::Setting { .. }) => return Err(error),
             Err(error) => {
-                fail("components".into(), error);
+                fail("outboxes".into(), error);
                 return Ok(());
             }
         };
@@ -118,7 +120,7 @@ impl Inspection {
             }
             Err(error) => fail(database.qualified_name(REGISTRY_COLLECTION), error),
         }
-        self.outboxes = outboxes.handles;
+        (self.outboxes, self.names) = (outboxes.handles, outboxes.names);
         Ok(())
     }
 
@@ -131,13 +133,12 @@ impl Inspection {
         let store = &outbox.store;
         let mut observed = self.observed.outboxes.iter();
         let mut probe = OutboxProbe {
-            name: store.name(),
-            outbox: outbox.name().to_owned(),
+            name: self.names.get(outbox.name()),
             wording: database.capabilities().wording,
             ordered_across_shards: None,
             toa_conflicts: None,
             drift: Vec::new(),
-            is_at_risk: observed.any(|it| it.name == outbox.name() && !it.hazards.is_empty()),
+            is_at_risk: observed.any(|it| it.name.table == outbox.name() && !it.hazards.is_empty()),
             writers: None,
             postdated: None,
             unreadable: None,
@@ -183,7 +184,7 @@ impl Inspection {
                 .scan_unreadable(ScanDepth::Full { has_validator })
                 .await?;
             probe.postdated = report.postdated.clone();
-            probe.unreadable = Some(unreadable_probe(database, outbox, report));
+            probe.unreadable = Some(unreadable_probe(database, probe.name.clone(), report));
             probe.unknown_routes = store.unknown_routes(&self.known_routes(outbox)).await?;
             Ok(())
         };

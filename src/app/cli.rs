@@ -91,7 +91,7 @@ enum Command {
     },
     /// List rows, oldest first; by default the outstanding ones.
     #[command(after_help = "Examples:
-  toa-outbox list --component tea.pots --older-than 5m
+  toa-outbox list --outbox tea.pots --older-than 5m
   toa-outbox list --state dead --sink billing --newest")]
     List(rows::Selector),
     /// Show a row, the state of each of its deliveries, and its rendered messages.

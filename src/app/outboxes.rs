@@ -19,7 +19,7 @@ use crate::{
         discovery::{SkipReason, discover, undeclared_outboxes},
         renamed::RenamedOutbox,
     },
-    routing::{component::Component, selector::Selector},
+    routing::{component::Component, outbox_name::OutboxNames, selector::Selector},
     store::{DatabaseRef, open_store},
 };
 
@@ -42,6 +42,8 @@ pub(crate) const CLI_TERMS: Terms = Terms {
 pub(crate) struct Outboxes {
     pub(crate) database: DatabaseRef,
     pub(crate) handles: Vec<OutboxHandle>,
+    /// Also covers the outboxes that are not selected.
+    pub(crate) names: OutboxNames,
     /// Outbox-like tables or collections that the sidecar skips. Empty outboxes and those that a
     /// service relays itself also appear in `handles`.
     pub(crate) skipped: Vec<(String, SkipReason)>,
@@ -51,7 +53,7 @@ pub(crate) struct Outboxes {
 
 impl Outboxes {
     /// Opens the outboxes of the declared components, or discovers them if none are declared. A
-    /// non-empty `only` filters them by component id or outbox name.
+    /// non-empty `only` filters them by name or table.
     pub(crate) async fn find(
         database: &DatabaseRef,
         config: &Config,
@@ -96,8 +98,16 @@ impl Outboxes {
                 skipped.push((name, SkipReason::Archived { former }));
             }
         }
+        let names = registry.names(components.iter().map(Component::table_and_name));
         if !only.is_empty() {
-            retain_named(&mut components, &mut skipped, only, database, &registry)?;
+            retain_named(
+                &mut components,
+                &mut skipped,
+                only,
+                database,
+                &names,
+                &registry,
+            )?;
         }
         let open = |component: Component| -> Result<OutboxHandle> {
             Ok(OutboxHandle {
@@ -112,9 +122,16 @@ impl Outboxes {
         Ok(Self {
             database: database.clone(),
             handles: handles?,
+            names,
             skipped,
             is_filtered: !only.is_empty(),
         })
+    }
+
+    /// Returns the table of the one outbox that the `value` of an argument selects, or else `value`.
+    pub(crate) fn table(&self, argument: &str, value: &str) -> Result<String> {
+        let table = self.names.table(value).map(str::to_owned);
+        table.map_err(|problem| invalid_arg(argument, value, problem))
     }
 
     pub(crate) fn operator(&self) -> Operator<'_> {
@@ -147,9 +164,9 @@ impl Outboxes {
         observed: &mut Observations,
     ) {
         let (database, handles) = (self.database.name(), &self.handles);
-        for (name, reason) in &self.skipped {
+        for (table, reason) in &self.skipped {
             observed.probes.push(Probe::Skipped {
-                name: format!("{database}.{name}"),
+                name: self.names.get(table).with_table(),
                 reason: reason.clone(),
             });
         }
@@ -201,10 +218,11 @@ fn retain_named(
     skipped: &mut Vec<(String, SkipReason)>,
     only: &[String],
     database: &DatabaseRef,
+    names: &OutboxNames,
     registry: &RegistrySnapshot,
 ) -> Result<()> {
     let has_name = |component: &Component, name: &String| {
-        component.id() == *name || component.outbox_name() == *name
+        names.select(name).contains(&&*component.outbox_name())
     };
     let is_unknown = |name: &&String| !components.iter().any(|component| has_name(component, name));
     if let Some(unknown) = only.iter().find(is_unknown) {
@@ -216,9 +234,9 @@ fn retain_named(
         let expected = match (skip, ids.as_slice()) {
             (Some((_, reason)), _) => format!("the outbox is skipped: {reason}"),
             (None, []) => format!("database {} has no outbox", database.name()),
-            (None, ids) => format!("unknown component; expected one of {}", ids.join(", ")),
+            (None, ids) => format!("unknown outbox; expected one of {}", ids.join(", ")),
         };
-        return Err(invalid_arg("--component", unknown, expected));
+        return Err(invalid_arg("--outbox", unknown, expected));
     }
     components.retain(|component| only.iter().any(|name| has_name(component, name)));
     let retained: Vec<_> = components.iter().map(Component::outbox_name).collect();

@@ -286,7 +286,7 @@ impl Sidecar {
 
     fn attach(&self, outboxes: Vec<PlannedOutbox>) {
         if !outboxes.is_empty() {
-            let names = Vec::from_iter(outboxes.iter().map(|it| it.store.outbox()));
+            let names = Vec::from_iter(outboxes.iter().map(|it| it.store.name()));
             let (count, names) = (names.len(), names.join(" "));
             tracing::info!(count, outboxes = %names, "attached outboxes");
             self.warn_duplicates(&outboxes);
@@ -305,8 +305,8 @@ impl Sidecar {
             let component = routes.component();
             if !names.insert(component) {
                 tracing::warn!(
-                    outbox = store.outbox(),
-                    component,
+                    outbox = component,
+                    table = store.outbox(),
                     "multiple collections share a component name and its exchanges; rename one \
                      with `toa-outbox init --name`"
                 );

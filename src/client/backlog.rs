@@ -90,7 +90,7 @@ impl BacklogLimiter {
             let cause = format!("timed out after {}", format_duration(COUNT_TIMEOUT));
             Err(Error::store(
                 "counting the backlog",
-                self.store.name(),
+                self.store.qualified_name(),
                 cause,
             ))
         });

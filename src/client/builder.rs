@@ -10,10 +10,7 @@ use futures::FutureExt;
 use crate::{
     error::{BoxError, Error, Result},
     lease::Membership,
-    model::{
-        retry::RetryPolicy,
-        sink::{Order, SinkKind},
-    },
+    model::{retry::RetryPolicy, sink::Order},
     registry::{Registry, RegistrySnapshot},
     relay::{
         AttachedOutbox, Relay,
@@ -294,7 +291,6 @@ impl<D> Builder<D> {
                 patterns: patterns.cloned().collect(),
                 sink: Arc::new(consumer),
                 options: SinkOptions {
-                    kind: SinkKind::Consumer,
                     grace: Some(self.settings.consumer_grace),
                     ..options
                 },
@@ -412,7 +408,7 @@ impl<D> Builder<D> {
         let prepared = attacher.prepare_declared(vec![outbox]).await?;
         if self.settings.defer {
             tracing::info!(
-                component = self.component.id(),
+                outbox = self.component.id(),
                 "TOA_OUTBOX_DEFER is set, so rows are delivered by polling instead of on commit"
             );
         }

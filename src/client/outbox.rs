@@ -413,7 +413,7 @@ impl Outbox {
             })),
             _ => Err(Error::IdTaken {
                 id: id.to_string(),
-                outbox: store.name(),
+                outbox: store.name().to_owned(),
             }),
         }
     }

@@ -117,7 +117,11 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         let table = self.component.outbox_name();
         let name = TableName { schema, table };
         let routes = self.routes()?;
-        let store = database.store(&name.table, StoreOptions::default());
+        let options = StoreOptions {
+            name: Some(self.component.id()),
+            ..StoreOptions::default()
+        };
+        let store = database.store(&name.table, options);
         let has_relay = with_relay && !routes.list.is_empty();
         if self.settings.auto_migrate {
             let (table, is_ordered) = (&name.table, self.component.ordered);

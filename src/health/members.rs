@@ -21,14 +21,14 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
     let has_idle_member = membership.live_members().any(|it| it.routes.is_empty());
     for outbox in &observed.outboxes {
         let subject = if observed.is_running() {
-            &outbox.name
+            outbox.name.to_string()
         } else {
-            "instances"
+            "instances".into()
         };
         // A discovering relay counts as serving an empty outbox that it has yet to attach.
         let mut sinks = observed.sinks.iter();
-        let is_served = sinks.any(|it| it.outbox == outbox.name && it.is_served);
-        match membership.instance_counts(&outbox.name) {
+        let is_served = sinks.any(|it| it.outbox == outbox.name.table && it.is_served);
+        match membership.instance_counts(&outbox.name.table) {
             (0, 0) if is_served || has_idle_member || !membership.parse_errors.is_empty() => {}
             (0, 0) => report.add(warning(
                 IssueKind::NoRelay,

@@ -8,14 +8,14 @@ use crate::{
         issue::{Issue, IssueKind, Severity},
         route::RouteId,
     },
+    routing::outbox_name::OutboxName,
     store::Hazard,
     telemetry::log::shell_word,
 };
 
 #[derive(Default)]
 pub(crate) struct ObservedOutbox {
-    pub(crate) name: String,
-    pub(crate) component: String,
+    pub(crate) name: OutboxName,
     /// Why this release has stopped serving it.
     pub(crate) newer_format: Option<String>,
     pub(crate) unpublished: u64,
@@ -35,13 +35,13 @@ pub(crate) struct ObservedOutbox {
 pub(super) fn assess(observed: &Observations, report: &mut Report) {
     let mut names = HashMap::new();
     for outbox in &observed.outboxes {
-        let name = &outbox.name;
+        let (name, table) = (&outbox.name.to_string(), &outbox.name.table);
         // A known defect, such as a missing table, explains why the rows cannot be counted.
         if let Some(cause) = &outbox.error
-            && !report.has_error_in(name)
+            && !report.has_error_in(table)
         {
             let remedy = "fix the cause; until then, the backlog of this outbox is unknown";
-            report.add_in(name, error(IssueKind::Unobservable, name, cause, remedy));
+            report.add_in(table, error(IssueKind::Unobservable, name, cause, remedy));
         }
         for source in &outbox.detached_sources {
             let cause = format!(
@@ -50,25 +50,41 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
             );
             let source = shell_word(source);
             let remedy = format!(
-                "repeat `toa-outbox init {name} --from {source}` with its options, and select the \
+                "repeat `toa-outbox init {table} --from {source}` with its options, and select the \
                  missed rows with --unsent; if that table is retired, run \
                  `toa-outbox init --from {source} --remove`"
             );
-            report.add_in(name, error(IssueKind::SourceDetached, name, cause, remedy));
+            report.add_in(
+                table,
+                error(
+                    IssueKind::SourceDetached,
+                    outbox.name.with_table(),
+                    cause,
+                    remedy,
+                ),
+            );
         }
         for Hazard { cause, remedy } in &outbox.hazards {
-            report.add_in(name, error(IssueKind::RowsAtRisk, name, cause, remedy));
+            report.add_in(
+                table,
+                error(
+                    IssueKind::RowsAtRisk,
+                    outbox.name.with_table(),
+                    cause,
+                    remedy,
+                ),
+            );
         }
         if let Some(cause) = &outbox.newer_format {
             report.add(error(IssueKind::Skipped, name, cause, "upgrade toa-outbox"));
         }
-        if let Some(other) = names.insert(&outbox.component, name) {
+        if let Some(other) = names.insert(&outbox.name.name, table) {
             report.add(warning(
                 IssueKind::NameConflict,
                 name,
                 format!(
                     "its name is {}, like that of {other}, so their events cannot be told apart",
-                    outbox.component
+                    outbox.name.name
                 ),
                 "unless that is intended, rename one with `toa-outbox init OUTBOX --name NAME`",
             ));
@@ -79,7 +95,7 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
                 name,
                 "it had finished rows but no manifest, like a copy, so none of its rows expire",
                 format!(
-                    "choose a retention, or `forever`: `toa-outbox init {name} --retention DURATION`"
+                    "choose a retention, or `forever`: `toa-outbox init {table} --retention DURATION`"
                 ),
             ));
         }
@@ -93,11 +109,12 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
                 ),
                 format!(
                     "start it and replay what it missed or, if it is retired, run \
-                     `toa-outbox sinks remove {sink} --outbox {name}`"
+                     `toa-outbox sinks remove {sink} {}`",
+                    outbox.name.option()
                 ),
             ));
         }
-        let has_sink = observed.sinks.iter().any(|it| it.outbox == *name);
+        let has_sink = observed.sinks.iter().any(|it| it.outbox == *table);
         if observed.is_serving() && !outbox.unregistered.is_empty() {
             let routes = Vec::from_iter(outbox.unregistered.iter().map(RouteId::to_string));
             let cause = format!("no instance serves {}", routes.join(", "));

@@ -8,6 +8,7 @@ use crate::{
         route::RouteId,
     },
     registry::discovery::SkipReason,
+    routing::outbox_name::OutboxName,
     sink::findings::{Finding, NodeState, NodeStatus},
     store::{
         check::{Drift, DriftKind, ServerReport, Wording, Writers},
@@ -74,9 +75,7 @@ pub(crate) struct StartupFailure {
 
 /// The schema and the rows of one outbox.
 pub(crate) struct OutboxProbe {
-    /// `<database>.<outbox>`.
-    pub(crate) name: String,
-    pub(crate) outbox: String,
+    pub(crate) name: OutboxName,
     pub(crate) wording: Wording,
     /// A sink with commit or audit order, if the database is a sharded cluster.
     pub(crate) ordered_across_shards: Option<String>,
@@ -97,10 +96,7 @@ pub(crate) struct OutboxProbe {
 
 /// The undeliverable rows that a scan of one outbox has found.
 pub(crate) struct UnreadableProbe {
-    /// `<database>.<outbox>`.
-    pub(crate) name: String,
-    pub(crate) outbox: String,
-    pub(crate) component: String,
+    pub(crate) name: OutboxName,
     pub(crate) wording: Wording,
     pub(crate) report: UnreadableReport,
 }
@@ -113,7 +109,7 @@ impl Probe {
             Self::Outbox(probe) => probe.unreadable.as_ref(),
             _ => None,
         };
-        let probe = probe.filter(|it| it.outbox == outbox);
+        let probe = probe.filter(|it| it.name.table == outbox);
         probe.map_or(0, |it| it.report.count())
     }
 
@@ -139,7 +135,7 @@ impl Probe {
             )),
             Self::Unreadable(probe) => {
                 for issue in probe.issues() {
-                    report.add_in(&probe.outbox, issue);
+                    report.add_in(&probe.name.table, issue);
                 }
             }
             Self::NoOutbox { database } => report.add(warning(
@@ -279,9 +275,9 @@ fn assess_broker(sink: &str, nodes: &[NodeStatus], report: &mut Report) {
 
 impl OutboxProbe {
     fn assess(&self, report: &mut Report) {
-        let (name, outbox) = (&self.name, &self.outbox);
+        let (name, with_table) = (&self.name.to_string(), &self.name.with_table());
         let conflicts = self.toa_conflicts.iter().flatten();
-        let mut issues = Vec::from_iter(conflicts.map(|sink| toa_conflict(sink, outbox)));
+        let mut issues = Vec::from_iter(conflicts.map(|sink| toa_conflict(sink, &self.name)));
         if let Some(sink) = &self.ordered_across_shards {
             issues.push(warning(
                 IssueKind::Sharding,
@@ -296,17 +292,23 @@ impl OutboxProbe {
                 _ => Severity::Warning,
             };
             let (cause, remedy) = (&drift.message, &drift.remedy);
-            issues.push(Issue::new(IssueKind::Schema, severity, name, cause, remedy));
+            issues.push(Issue::new(
+                IssueKind::Schema,
+                severity,
+                with_table,
+                cause,
+                remedy,
+            ));
         }
         if let Some(writers) = &self.writers {
             let names = writers.names.iter().map(String::as_str);
             let names = Vec::from_iter(names.chain([writers.unlisted])).join(", ");
-            report.pass("writers", format!("{outbox} can be written by {names}"));
+            report.pass("writers", format!("{with_table} can be written by {names}"));
         }
         if let Some(writers) = self.writers.as_ref().filter(|it| !it.public.is_empty()) {
             issues.push(warning(
                 IssueKind::Privileges,
-                name,
+                with_table,
                 format!("{} can forge or delete events", writers.public.join(", ")),
                 "revoke that access, or move the outbox to a private schema; see docs/stores/sql.md",
             ));
@@ -338,7 +340,8 @@ impl OutboxProbe {
                 name,
                 format!("{rows} outstanding for unknown route {route}"),
                 format!(
-                    "run a relay that serves this route, or drop the deliveries with `toa-outbox sinks remove {sink} --outbox {outbox} --route '{label}'`"
+                    "run a relay that serves this route, or drop the deliveries with `toa-outbox sinks remove {sink} {} --route '{label}'`",
+ self.name.option()
                 ),
             ));
         }
@@ -351,14 +354,14 @@ impl OutboxProbe {
             report.pass(name, verdict);
         }
         for issue in issues {
-            report.add_in(outbox, issue);
+            report.add_in(&self.name.table, issue);
         }
     }
 }
 
 impl UnreadableProbe {
     fn issues(&self) -> impl Iterator<Item = Issue> {
-        let (name, component, unreadable) = (&self.name, &self.component, &self.report);
+        let (option, unreadable) = (self.name.option(), &self.report);
         let issue = |invalid: &InvalidRows, [one, many]: [&str; 2], remedy: &str| {
             let count = match invalid.rows {
                 0 => return None,
@@ -368,14 +371,12 @@ impl UnreadableProbe {
             let examples = invalid.examples.join("; ");
             Some(error(
                 IssueKind::UnreadableRows,
-                name,
+                self.name.to_string(),
                 format!("{}, such as {examples}", counted(count, one, many)),
-                format!(
-                    "list them with `toa-outbox list --state unreadable --component {component}`{remedy}"
-                ),
+                format!("list them with `toa-outbox list --state unreadable {option}`{remedy}"),
             ))
         };
-        let fix_malformed = (self.wording.fix_malformed)(&self.outbox);
+        let fix_malformed = (self.wording.fix_malformed)(&self.name.table);
         let issues = [
             issue(
                 &unreadable.malformed,

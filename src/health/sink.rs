@@ -15,6 +15,7 @@ use crate::{
         sink::IssueScope,
         transition::ORPHANED,
     },
+    routing::outbox_name::OutboxName,
     util::{
         clock::{format_millis, format_secs},
         text::{at_least, counted, plural},
@@ -42,6 +43,9 @@ impl SinkStatus {
                 since: entry.since,
                 ..reported(name, &entry.scope, &entry.reason, entry.fault)
             };
+            if entry.outbox.is_some() {
+                issue.subject += &format!(" of {}", self.title);
+            }
             // Without a message to send, an instance cannot notice that the destination is back.
             if matches!(entry.scope, IssueScope::Sink | IssueScope::Partition(_))
                 && observed.sinks.iter().all(is_idle)
@@ -140,7 +144,7 @@ impl SinkStatus {
     fn assess_toa(&self, age: Duration, report: &mut Report) {
         match self.toa {
             ToaRows::None => {}
-            ToaRows::Unreadable => report.add(toa_conflict(&self.sink, &self.outbox)),
+            ToaRows::Unreadable => report.add(toa_conflict(&self.sink, &self.title)),
             ToaRows::Missed(rows) => report.add(self.issue(
                 IssueKind::ToaManaged,
                 format!(
@@ -168,14 +172,14 @@ impl SinkStatus {
     /// Creates a warning about this sink in this outbox.
     fn issue(&self, kind: IssueKind, cause: String, remedy: impl Into<String>) -> Issue {
         Issue {
-            subject: format!("sink {} of {}", self.sink, self.outbox),
+            subject: format!("sink {} of {}", self.sink, self.title),
             outbox: Some(self.outbox.clone()),
             ..of_sink(&self.sink, kind, cause, remedy)
         }
     }
 
     fn missed_issue(&self) -> Issue {
-        let (name, outbox) = (&self.sink, &self.outbox);
+        let (name, outbox) = (&self.sink, self.title.option());
         let count = at_least(self.missed, self.dead_more);
         let count = counted(count, "delivery was", "deliveries were");
         let approval = approval_option(self.missed);
@@ -185,7 +189,7 @@ impl SinkStatus {
                 "{count} missed and dead-lettered, because no instance ran the sink for too long"
             ),
             format!(
-                "send them with `toa-outbox replay --sink {name} --component {outbox} --state dead \
+                "send them with `toa-outbox replay --sink {name} {outbox} --state dead \
                  --reason '{ORPHANED}' --limit 0{approval}`, or `discard` them with that filter"
             ),
         )
@@ -224,8 +228,9 @@ impl SinkStatus {
         let count = at_least(self.unconfirmed, is_truncated(self.unconfirmed));
         let count = counted(count, "row was", "rows were");
         let filter = format!(
-            "--component {} --sink {} --state skipped --reason unconfirmed --limit 0",
-            self.outbox, self.sink
+            "{} --sink {} --state skipped --reason unconfirmed --limit 0",
+            self.title.option(),
+            self.sink
         );
         let approval = approval_option(self.unconfirmed);
         self.issue(
@@ -243,8 +248,7 @@ impl SinkStatus {
     fn orphan_issue(&self, remaining: u64) -> Issue {
         let (name, remaining) = (&self.sink, format_secs(remaining));
         // Limit the command to this outbox. Others may still use a sink with this name.
-        let outbox = &self.outbox;
-        let remove = format!("toa-outbox sinks remove {name} --outbox {outbox}");
+        let remove = format!("toa-outbox sinks remove {name} {}", self.title.option());
         let alternative = match (self.scope, &self.former_pattern) {
             (Scope::Declared, _) if !self.is_served => {
                 "; a discovering sidecar with this sink then takes over its deliveries".into()
@@ -278,7 +282,9 @@ impl SinkStatus {
         let is_pattern = |label: &&str| label.starts_with(NAMED_PREFIX);
         let served = self.served_routes.iter().map(String::as_str);
         let served = Vec::from_iter(served.filter(is_pattern));
-        let mut events = list(&labels);
+        let mut used = labels.clone();
+        used.retain(|label| self.events.contains(events_of(label)));
+        let mut events = list(if used.is_empty() { &labels } else { &used });
         if labels.iter().any(is_pattern) && !served.is_empty() {
             events += &format!(" (other than {})", list(&served));
         }
@@ -371,7 +377,7 @@ fn of_sink(sink: &str, kind: IssueKind, cause: String, remedy: impl Into<String>
 }
 
 /// Creates the error of a sink without a cursor in an outbox that Toa manages.
-pub(super) fn toa_conflict(sink: &str, outbox: &str) -> Issue {
+pub(super) fn toa_conflict(sink: &str, outbox: &OutboxName) -> Issue {
     let cause = "Toa manages rows of this outbox, and they are not delivered to this sink";
     let remedy = "to run beside Toa, replace it with a sink that has `order = \"commit\"` and \
                   another destination than Toa's exchanges; to take over, set \
@@ -380,7 +386,7 @@ pub(super) fn toa_conflict(sink: &str, outbox: &str) -> Issue {
     Issue {
         severity: Severity::Error,
         subject: format!("sink {sink} of {outbox}"),
-        outbox: Some(outbox.to_owned()),
+        outbox: Some(outbox.table.clone()),
         ..of_sink(sink, IssueKind::ToaManaged, cause.into(), remedy)
     }
 }

@@ -10,6 +10,7 @@ use crate::{
         sink::{IssueScope, Order},
     },
     registry::HealthIssue,
+    routing::outbox_name::OutboxNames,
     store::backlog::OldestRow,
 };
 
@@ -19,7 +20,8 @@ fn idle_sink(outbox: &str) -> SinkStatus {
         sink: "hook".into(),
         outbox: outbox.into(),
         component: outbox.into(),
-        kind: "sink",
+        title: Default::default(),
+        kind: "http".into(),
         order: Order::None,
         scope: Scope::Declared,
         events: ["created".into(), "deleted".into()].into(),
@@ -176,7 +178,7 @@ fn failure_in_one_outbox_leaves_the_other_healthy() {
 fn uncounted_backlog_degrades_its_sinks() {
     let report = assess(Observations {
         outboxes: vec![ObservedOutbox {
-            name: "pots".into(),
+            name: OutboxNames::default().get("pots"),
             error: Some("timed out".into()),
             ..ObservedOutbox::default()
         }],

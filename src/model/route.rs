@@ -59,6 +59,13 @@ pub(crate) fn events_of(label: &str) -> &str {
     pattern.and_then(|it| it.strip_prefix(':')).unwrap_or(label)
 }
 
+/// Removes the `unused` routes from a list that is displayed, unless that would leave none.
+pub(crate) fn retain_used(routes: &mut Vec<RouteId>, unused: &[RouteId]) {
+    if routes.iter().any(|route| !unused.contains(route)) {
+        routes.retain(|route| !unused.contains(route));
+    }
+}
+
 impl fmt::Display for RouteId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.sink, self.label)

@@ -4,26 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use super::transition::PARKED;
 
-/// Determines when a sink's registration ends.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum SinkKind {
-    /// Expires if no instance serves it for seven days.
-    #[default]
-    Sink,
-    /// An in-process handler. Expires if no instance serves it for `consumer_grace`.
-    Consumer,
-}
-
-impl SinkKind {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Sink => "sink",
-            Self::Consumer => "consumer",
-        }
-    }
-}
-
 /// A sink's ordering mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]

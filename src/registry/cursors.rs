@@ -494,7 +494,7 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
         Some(issue(IssueScope::Sink, reason, since))
     });
     let lost = OrderLoss::parse(document).and_then(|loss| {
-        let reason = loss.describe(outbox, get_date(document, "now")?)?;
+        let reason = loss.describe(get_date(document, "now")?)?;
         Some(issue(IssueScope::Order, reason, Some(loss.at)))
     });
     let deleted = document.get_document("deleted").ok().and_then(|deleted| {
@@ -503,7 +503,7 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<HealthIssue>> {
             0 => "rows of Toa may have been".to_owned(),
             rows => counted(rows, "row of Toa was", "rows of Toa were"),
         };
-        let reason = format!("{rows} deleted from {outbox} before delivery");
+        let reason = format!("{rows} deleted before delivery");
         Some(issue(IssueScope::Deleted, reason, Some(at)))
     });
     Some(blocked.into_iter().chain(lost).chain(deleted).collect())

@@ -23,7 +23,7 @@ use super::{
 use crate::{
     error::{Error, Result},
     model::retention::Retention,
-    routing::{component::Component, naming::Naming},
+    routing::{component::Component, naming::Naming, outbox_name::OutboxNames},
     settings::Settings,
     store::{
         DEFAULT_RETENTION, FinishedRows, SampledContents, Store,
@@ -269,11 +269,20 @@ impl RegistrySnapshot {
         self.manifest(outbox)?.name.as_ref()
     }
 
-    /// Returns the stored or derived name of `outbox`, or else `outbox` itself.
-    pub(crate) fn name_of(&self, outbox: &str) -> String {
-        let derived = || self.derived_names(outbox).into_iter().next();
-        let name = self.stored_name(outbox).cloned().or_else(derived);
-        name.unwrap_or_else(|| outbox.to_owned())
+    /// Returns the names of the recorded outboxes, and of those that are `known` here as a table
+    /// and a name. The latter take precedence.
+    pub(crate) fn names(&self, known: impl IntoIterator<Item = (String, String)>) -> OutboxNames {
+        let mut names = OutboxNames::default();
+        for (table, record) in &self.outboxes {
+            let derived = || self.derived_names(table).into_iter().next();
+            let name = record.manifest.name.clone().or_else(derived);
+            let aliases = name.iter().chain(&record.components);
+            let aliases = aliases.map(|alias| (alias.clone(), table.clone()));
+            names.aliases.extend(aliases);
+            names.current.extend(name.map(|it| (table.clone(), it)));
+        }
+        names.current.extend(known);
+        names
     }
 
     /// Maps the id of a collection to the outbox that it is or was.
@@ -461,11 +470,16 @@ impl Registry {
             && matches!(author, Author::Discovery)
             && *name != derived
         {
-            tracing::info!(outbox, name, derived, "using the stored component name");
+            tracing::info!(
+                outbox = name,
+                table = outbox,
+                derived,
+                "using the stored component name"
+            );
         }
         match manifest.retention() {
             None => tracing::warn!(
-                outbox,
+                outbox = store.name(),
                 "the outbox had finished rows but no manifest, so none of its rows expire; to \
                  adopt it, run `toa-outbox init {outbox} --retention DURATION`"
             ),

@@ -25,10 +25,7 @@ use serde::{
 };
 
 use super::{DEFAULT_GRACE, Gap, manifest::Manifest, millis};
-use crate::model::{
-    route::RouteId,
-    sink::{Order, SinkKind},
-};
+use crate::model::{route::RouteId, sink::Order};
 
 /// Identifies a registration.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -63,7 +60,7 @@ pub(super) struct StoredSink {
     #[serde(rename = "_id")]
     pub(super) id: RegistrationId,
     #[serde(default)]
-    pub(super) kind: SinkKind,
+    pub(super) kind: String,
     #[serde(default)]
     pub(super) order: Order,
     pub(super) mandatory: Option<bool>,

@@ -75,8 +75,9 @@ impl Registry {
             .await?;
         }
         for sink in &sinks {
+            let outbox = sink.id.outbox.as_ref();
             tracing::warn!(
-                outbox = sink.id.outbox,
+                outbox = outbox.map(|it| previous.names([]).get(it).to_string()),
                 sink = sink.id.sink,
                 "sink registration was deleted, restoring it; use `toa-outbox sinks remove` to remove a sink"
             );
@@ -93,7 +94,7 @@ impl Registry {
         let entries = entries.map_err(|error| self.error(operation, error.to_string()))?;
         let routes: Vec<_> = sink.routes.iter().map(|it| it.route.clone()).collect();
         self.upsert(operation, &sink.id.encode(), |stored, _| {
-            set_default(stored, "kind", sink.kind.name());
+            set_default(stored, "kind", &sink.kind);
             set_default(stored, "order", sink.order.name());
             if let Some(mandatory) = sink.mandatory {
                 set_default(stored, "mandatory", mandatory);

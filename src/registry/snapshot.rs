@@ -24,7 +24,7 @@ use crate::{
         pause::Pause,
         route::RouteId,
         row::Date,
-        sink::{Order, SinkKind},
+        sink::Order,
         transition::{REGISTRY_MAX_AGE, RegisteredRoute, RegisteredRoutes},
     },
     routing::{
@@ -47,7 +47,7 @@ const SKEW_MARGIN: Duration = REGISTRY_MAX_AGE
 pub(crate) struct SinkRecord {
     pub(crate) outbox: String,
     pub(crate) sink: String,
-    pub(crate) kind: SinkKind,
+    pub(crate) kind: String,
     pub(crate) order: Order,
     pub(crate) mandatory: Option<bool>,
     pub(crate) routes: Vec<Registration>,
@@ -453,7 +453,7 @@ impl RegistrySnapshot {
         (!routes.is_empty() || !removed.is_empty()).then(|| SinkRecord {
             outbox: outbox.to_owned(),
             sink: sink.to_owned(),
-            kind: source.kind,
+            kind: source.kind.clone(),
             order: source.order,
             mandatory: source.mandatory,
             routes,

@@ -18,7 +18,7 @@ pub(super) async fn open() -> (Registry, Collection<Document>) {
 fn request(label: &str) -> RegistrationRequest {
     RegistrationRequest {
         id: RegistrationId::new(Some("tea_pots_outbox"), "hook"),
-        kind: SinkKind::default(),
+        kind: "http",
         order: Order::None,
         grace: DEFAULT_GRACE,
         routes: vec![RouteId::new("hook", label)],

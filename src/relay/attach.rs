@@ -130,7 +130,7 @@ impl Attacher {
         let outbox = self.plan(component, open_store(self.database(), component), routes)?;
         if outbox.routes.list.is_empty() {
             tracing::warn!(
-                component = component.id(),
+                outbox = component.id(),
                 "component has no routes, its rows will not be delivered"
             );
             return Ok(None);
@@ -247,7 +247,7 @@ impl Attacher {
             let manifest = registry.write_manifest(store, snapshot, author, settings.retention);
             manifest.await?;
             tracing::info!(
-                component = id,
+                outbox = id,
                 "no sink is registered, so no rows are written until one is"
             );
             return Ok(());

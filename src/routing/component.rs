@@ -251,6 +251,10 @@ impl Component {
         format!("{}.{}", self.namespace, self.name)
     }
 
+    pub(crate) fn table_and_name(&self) -> (String, String) {
+        (self.outbox_name(), self.id())
+    }
+
     pub(crate) fn fields(&self) -> &EntityFields {
         &self.entity_fields
     }

@@ -242,6 +242,10 @@ impl Amqp {
 }
 
 impl Sink for Amqp {
+    fn kind(&self) -> &'static str {
+        "amqp"
+    }
+
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         self.shared.send(&self.addressing, batch).await
     }

@@ -118,6 +118,10 @@ impl JsonLines {
 }
 
 impl Sink for JsonLines {
+    fn kind(&self) -> &'static str {
+        "file"
+    }
+
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let lines = encode_lines(batch).map_err(BatchError::failed)?;
         let writer = self.file.open().await.map_err(BatchError::Unavailable)?;

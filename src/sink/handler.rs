@@ -43,6 +43,10 @@ impl Consumer {
 }
 
 impl Sink for Consumer {
+    fn kind(&self) -> &'static str {
+        "handler"
+    }
+
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let mut outcomes = Vec::new();
         for message in batch {

@@ -250,6 +250,10 @@ pub(crate) fn without_excerpt(reason: &str) -> &str {
 }
 
 impl Sink for Http {
+    fn kind(&self) -> &'static str {
+        "http"
+    }
+
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let credentials = self.credentials.current();
         let request = || {

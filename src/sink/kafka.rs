@@ -94,6 +94,10 @@ impl Kafka {
 
 // `abort` has nothing to do, because a dropped `send` future purges the producer itself.
 impl Sink for Kafka {
+    fn kind(&self) -> &'static str {
+        "kafka"
+    }
+
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         batch::send(self, batch).await
     }

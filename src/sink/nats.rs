@@ -145,6 +145,10 @@ impl Nats {
 }
 
 impl Sink for Nats {
+    fn kind(&self) -> &'static str {
+        "nats"
+    }
+
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let subject = batch[0].destination();
         if let Some(problem) = envelope::subject_error(subject) {

@@ -6,11 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     error::BoxError,
-    model::{
-        rate_limit::RateLimit,
-        retry::RetryPolicy,
-        sink::{Order, SinkKind},
-    },
+    model::{rate_limit::RateLimit, retry::RetryPolicy, sink::Order},
     routing::{format::Filter, message::Message},
 };
 
@@ -31,7 +27,8 @@ pub struct SinkOptions {
     /// Set in the default options of a sink whose user has to choose the order.
     pub(crate) requires_order: bool,
     pub(crate) max_in_flight_per_key: Option<usize>,
-    pub(crate) kind: SinkKind,
+    /// Set by the relay from [`Sink::kind`](crate::Sink::kind).
+    pub(crate) kind: &'static str,
     /// How long a route stays registered while no instance serves it, if not the default.
     pub(crate) grace: Option<Duration>,
     pub(crate) starts_now: bool,

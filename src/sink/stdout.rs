@@ -52,6 +52,10 @@ impl Stdout {
 }
 
 impl Sink for Stdout {
+    fn kind(&self) -> &'static str {
+        "stdout"
+    }
+
     async fn send(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
         let lines = encode_lines(batch).map_err(BatchError::failed)?;
         let Ok(mut remainder) = self.remainder.clone().try_lock_owned() else {

@@ -147,8 +147,10 @@ impl SampledContents {
     }
 }
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 pub(crate) struct StoreOptions {
+    /// The name of the outbox, such as `shop.orders`.
+    pub(crate) name: Option<String>,
     /// Whether a row without a digest is malformed.
     pub(crate) require_digest: bool,
     /// How long a new row may be reserved for its writer. It counts as backlog meanwhile.
@@ -160,6 +162,7 @@ pub(crate) struct StoreOptions {
 /// Returns a handle to the outbox of `component`, for a process that does not write it.
 pub(crate) fn open_store(database: &DatabaseRef, component: &Component) -> StoreRef {
     let options = StoreOptions {
+        name: Some(component.id()),
         require_digest: component.integrity,
         takes_over: component.was_taken_over,
         ..StoreOptions::default()

@@ -16,7 +16,7 @@ use crate::{
     error::Result,
     model::{
         route::{NAMED_PREFIX, RouteId},
-        row::Date,
+        row::{Date, EventKind},
         transition::{DeadDelivery, PARKED, PendingDelivery, SkipCause, SkippedDelivery},
     },
 };
@@ -41,6 +41,11 @@ pub(crate) trait Inspector: Send + Sync {
 
     /// Groups by cause the failures in up to `max_rows` dead and `max_rows` outstanding rows.
     async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>>;
+
+    /// Returns the distinct kinds of event among the oldest and the newest rows.
+    async fn sample_kinds(&self) -> Result<Vec<EventKind>> {
+        Ok(vec![EventKind::Named])
+    }
 
     /// Counts undeliverable rows and collects examples.
     async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport>;

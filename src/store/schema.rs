@@ -92,7 +92,7 @@ pub(crate) async fn try_set_retention(store: &dyn Store, retention: Retention) -
         Err(error) if error.is_refused() => {
             let outbox = store.outbox();
             tracing::warn!(
-                outbox,
+                outbox = store.name(),
                 %error,
                 "cannot apply the retention; ask an administrator to run `toa-outbox init {outbox}`"
             );

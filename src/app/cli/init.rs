@@ -50,8 +50,8 @@ const BREAKPOINT: &str = "\n-- --> statement-breakpoint\n";
   toa-outbox init --print --dialect postgres --name tea.pots --ordered
   toa-outbox init --store postgres://localhost/tea events_outbox --from outboxevent")]
 pub(super) struct Init {
-    /// The outboxes, such as tea_pots_outbox [default: those of all components, or else the table
-    /// outbox]
+    /// The tables, such as tea_pots_outbox, or the names of existing outboxes [default: those of
+    /// all components, or else the table outbox]
     #[arg(value_name = "OUTBOX")]
     outboxes: Vec<String>,
     /// The component name that the outbox's events start with, such as shop.orders [default: the
@@ -114,7 +114,9 @@ impl Init {
         let mut config = options.load_config()?;
         let kind = self.store_kind(&mut config)?;
         for name in &mut self.outboxes {
-            *name = connect::resolve_name(kind, name, &mut config.process.schema)?;
+            if self.print || is_table(name, &config.components) {
+                *name = connect::resolve_name(kind, name, &mut config.process.schema)?;
+            }
         }
         let trigger = self.from.trigger()?;
         if let Some(trigger) = trigger.as_ref().filter(|_| kind == store::MONGODB) {
@@ -317,9 +319,12 @@ impl Init {
             names.extend(database.naming().await?.default_outbox.map(str::to_owned));
         }
         let mut selected = Vec::new();
+        let known = snapshot.names(declared.iter().map(Component::table_and_name));
         for name in &names {
+            let table = known.table(name);
+            let table = table.map_err(|problem| invalid_arg("OUTBOX", name, problem))?;
             selected.push(Selected {
-                component: find_component(name, &declared, snapshot)?,
+                component: find_component(table, &declared, snapshot)?,
                 is_chosen: true,
             });
         }
@@ -541,7 +546,14 @@ fn parse_size(text: &str) -> Result<u64, &'static str> {
     }
 }
 
-/// Returns the component of the outbox called `name`.
+/// Returns `false` for a name such as `shop.orders`, and `true` for a table such as `app.outbox`.
+fn is_table(text: &str, declared: &[Component]) -> bool {
+    text.rsplit_once('.').is_none_or(|(_, last)| {
+        last.ends_with(DEFAULT_OUTBOX) || declared.iter().any(|it| it.outbox_name() == last)
+    })
+}
+
+/// Returns the component of the outbox in the table `name`.
 ///
 /// Rejects names that are not outboxes. The validator would block writes to any other collection.
 fn find_component(
@@ -555,7 +567,7 @@ fn find_component(
     }
     let suggestion = declared
         .iter()
-        .find(|component| component.entity_collection() == name || component.id() == name);
+        .find(|component| component.entity_collection() == name);
     let suggestion = suggestion.map_or_else(|| suggest_name(name), Component::outbox_name);
     let expected = format!(
         "neither declared in a [[component]] nor named like an outbox; did you mean {suggestion}?"

@@ -88,7 +88,7 @@ impl ReplayArgs {
         let (_, outboxes) = target.open(options).await?;
         // Ignoring such an outbox would look as if none of its rows matched.
         if let Some((name, reason)) = outboxes.skipped.iter().find(|(_, it)| it.is_error()) {
-            let problem = format!("cannot use {name}: {reason}, or select others with --component");
+            let problem = format!("cannot use {name}: {reason}, or select others with --outbox");
             return Err(Error::unsupported(outboxes.database.name(), problem).into());
         }
         let plan = Plan::new(outboxes.operator(), operation, filter.clone());

@@ -36,7 +36,7 @@ pub(super) struct Selector {
 
 const ROW_COLUMNS: [Column<RowMatch>; 7] = [
     ("ID", |item| item.row.id.clone()),
-    ("COMPONENT", |item| item.component.clone()),
+    ("OUTBOX", |item| item.component.clone()),
     ("LANE", |item| or_dash(item.row.lane)),
     ("STATE", |item| match item.problem {
         Some(_) if !item.row.is_published => "unreadable".into(),
@@ -96,7 +96,10 @@ pub(super) async fn list(Selector { filter, target }: Selector, options: &Option
         let mut rows = Listing::open(outboxes.operator(), filter).await?;
         let mut output = Output::new(options.json);
         output.header(&ROW_COLUMNS, &WIDTHS)?;
-        while let Some(item) = rows.next().await? {
+        while let Some(mut item) = rows.next().await? {
+            if !output.is_json {
+                item.component = outboxes.names.get(&item.outbox).to_string();
+            }
             output.row(&item, &ROW_COLUMNS, &WIDTHS)?;
         }
         Ok(())
@@ -176,7 +179,7 @@ pub(super) async fn show(id: &str, target: &Target, options: &Options) -> CliRes
 }
 
 fn print_row(row: &RowDetails, output: &mut Output) -> std::io::Result<()> {
-    output.line(format_args!("{} in {}", row.component, row.namespace))?;
+    output.line(format_args!("outbox {}", row.outbox))?;
     output.pretty(&row.row, "")?;
     output.line("")?;
     if let Some(problem) = &row.problem {

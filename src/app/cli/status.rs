@@ -75,7 +75,8 @@ pub(super) async fn run(target: &Target, all: bool, options: &Options) -> CliRes
             output.json(&json!({ "failure": failure }))?;
         }
         for (outbox, reason) in &outboxes.skipped {
-            output.json(&json!({ "outbox": outbox, "skipReason": reason.to_string() }))?;
+            let (name, reason) = (outboxes.names.get(outbox).name, reason.to_string());
+            output.json(&json!({ "outbox": outbox, "component": name, "skipReason": reason }))?;
         }
         for issue in &health.issues {
             output.json(&json!({ "issue": issue }))?;
@@ -102,8 +103,8 @@ pub(super) fn severity_label(issue: &Issue) -> (AnsiColor, Severity) {
 
 const SINK_COLUMNS: [Column<SinkHealth>; 9] = [
     ("SINK", |sink| sink.status.sink.clone()),
-    ("OUTBOX", |sink| sink.status.component.clone()),
-    ("KIND", |sink| sink.status.kind.into()),
+    ("OUTBOX", |sink| sink.status.title.to_string()),
+    ("KIND", |sink| sink.status.kind.clone()),
     ("ORDER", |sink| sink.status.order.name().into()),
     ("STATE", |sink| sink.state.to_string()),
     ("BACKLOG", |sink| {

@@ -10,7 +10,6 @@ use super::{
     target::Target,
 };
 use crate::{
-    admin::OutboxHandle,
     app::{
         config::Config,
         outboxes::Outboxes,
@@ -25,7 +24,7 @@ use crate::{
 /// Does not affect delivery.
 #[derive(Args)]
 #[command(after_help = "Example:
-  toa-outbox tail --component tea.pots --state --json | jq .state.material")]
+  toa-outbox tail --outbox tea.pots --state --json | jq .state.material")]
 pub(super) struct Tail {
     #[command(flatten)]
     target: Target,
@@ -53,8 +52,11 @@ impl Tail {
     ) -> CliResult {
         let outboxes = Outboxes::find(database, config, &self.target.names).await?;
         let watch_all = config.components.is_empty() && !self.target.is_filtered();
-        let names = outboxes.handles.iter().map(OutboxHandle::name);
-        let names: Vec<&str> = names.collect();
+        let names = outboxes
+            .handles
+            .iter()
+            .map(|it| outboxes.names.get(it.name()).to_string());
+        let names: Vec<String> = names.collect();
         let mut stream = match RowTail::open(&outboxes, watch_all, self.state).await {
             Err(Error::Unsupported { database, problem }) => {
                 return Err(CliError::Failed(format!(

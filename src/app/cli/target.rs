@@ -1,4 +1,4 @@
-//! The `--component` option.
+//! The `--outbox` option.
 
 use clap::Args;
 
@@ -9,11 +9,11 @@ use crate::{
     registry::Registry,
 };
 
-/// The components that a command applies to. Defaults to all declared or discovered ones.
+/// The outboxes that a command applies to. Defaults to all declared or discovered ones.
 #[derive(Args, Default)]
 pub(super) struct Target {
-    /// Select a component, such as tea.pots, or an outbox; can be repeated
-    #[arg(long = "component", value_name = "NS.NAME")]
+    /// Select an outbox by its name, such as shop.orders, or by its table; can be repeated
+    #[arg(long = "outbox", value_name = "NAME")]
     pub(super) names: Vec<String>,
 }
 

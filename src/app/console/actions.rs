@@ -221,7 +221,10 @@ fn stop(console: &Console, user: &str, fields: &Fields) -> Result<String, HttpEr
 /// Records the action in the audit log, then spawns it. Returns its id.
 async fn start(console: Arc<Console>, user: &str, fields: Fields) -> Result<String> {
     let kind = ActionKind::from_fields(&fields)?;
-    let search = parse_search(&console, kind, &fields)?;
+    let mut search = parse_search(&console, kind, &fields)?;
+    if kind.targets_rows() {
+        search = search.resolve(&*console.outboxes().await?)?;
+    }
     let action = AuditEntry {
         id: Uuid::now_v7().simple().to_string(),
         actor: user.to_owned(),
@@ -436,6 +439,7 @@ impl View for Review {
             return Ok(review);
         }
         let outboxes = console.outboxes().await?;
+        review.search = review.search.resolve(&outboxes)?;
         let limit = u32::try_from(MAX_COUNT).unwrap_or(u32::MAX);
         let plan = select(console, &outboxes, kind, &review.search, limit).await?;
         (review.count, review.truncated) = (plan.selected, plan.summary.truncated);

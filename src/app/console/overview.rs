@@ -166,7 +166,7 @@ fn render_sources(sources: &[&SinkHealth]) -> Markup {
         @if sources.is_empty() { small { "no outbox" } }
         @for source in sources.iter().take(MAX_SOURCES) {
             a.node href=(url("/rows", [("outbox", &*source.outbox), ("sink", &source.sink)])) {
-                (source.component)
+                (source.title)
                 @if sources.len() > 1 && source.outstanding > 0 {
                     (badge("plain", &format_count(source.outstanding, source.outstanding_more)))
                 }

@@ -61,7 +61,7 @@ impl View for Row {
             @for row in &self.rows {
                 (render_summary(row))
                 @if row.problem.is_some() && session.can_write {
-                    @let fields = [("action", "discard"), ("state", "unreadable"), ("id", &self.id), ("outbox", &row.outbox)];
+                    @let fields = [("action", "discard"), ("state", "unreadable"), ("id", &self.id), ("outbox", row.outbox.selector())];
                     div.actions { a.button href=(url("/review", fields)) { "Discard row …" } }
                 }
                 h2 { "Deliveries" }
@@ -84,7 +84,7 @@ impl Row {
         let fields = |action, state| {
             [
                 ("id", self.id.as_str()),
-                ("outbox", &row.outbox),
+                ("outbox", row.outbox.selector()),
                 ("sink", &delivery.route.sink),
                 (label_param, &delivery.route.label),
                 ("action", action),
@@ -125,7 +125,7 @@ impl Row {
 fn render_summary(row: &RowDetails) -> Markup {
     html! {
         dl.metadata {
-            div { dt { "Outbox" } dd { (row.namespace) } }
+            div { dt { "Outbox" } dd { (row.outbox) } }
             @if let Some(written_at) = row.written_at {
                 div { dt { "Created" } dd { (relative_time(written_at)) } }
             }

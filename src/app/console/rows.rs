@@ -65,7 +65,7 @@ impl View for Rows {
         let registry = load_registry(&console.database, &outboxes.handles).await?;
         let show_payloads = console.privacy.show_payloads;
         let page_index = parse_page(fields)?;
-        let search = Search::parse(fields, "outstanding", show_payloads)?;
+        let search = Search::parse(fields, "outstanding", show_payloads)?.resolve(&outboxes)?;
         let (selected, filter) = (search.outboxes(&outboxes), list_filter(&search, fields));
         let query = console.privacy.resolve(selected, &filter).await?;
         let page = load_page(selected, &registry, &query, page_index).await?;
@@ -141,7 +141,11 @@ impl Rows {
     fn search_form(&self) -> Markup {
         let param = |name: &'static str| self.params.get(name);
         let outboxes = self.outboxes.handles.iter();
-        let outboxes = outboxes.map(|outbox| (outbox.name(), outbox.name()));
+        let outboxes = outboxes.map(|outbox| self.outboxes.names.get(outbox.name()));
+        let outboxes = Vec::from_iter(outboxes.map(|name| (name.to_string(), name)));
+        let outboxes = outboxes
+            .iter()
+            .map(|(text, name)| (name.selector(), &**text));
         let sinks = self.sinks.iter().map(|name| (&**name, &**name));
         let states = StateFilter::VALUES.map(StateFilter::as_str);
         let states = states.map(|name| (name, name[..1].to_uppercase() + &name[1..]));
@@ -180,7 +184,7 @@ impl Rows {
         placeholder: Option<&str>,
         values: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Markup {
-        let current = self.params.get(name);
+        let current = self.search.params().get(name);
         html! {
             select name=(name) {
                 @if let Some(placeholder) = placeholder { option value="" { (placeholder) } }

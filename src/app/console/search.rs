@@ -81,6 +81,19 @@ impl Search {
         Self::from_params(self.params.with("until", &until.to_string()))
     }
 
+    /// Accepts the name or the table of an outbox, and prefers the name in the parameters. Call
+    /// this last.
+    pub(super) fn resolve(mut self, outboxes: &Outboxes) -> Result<Self> {
+        if let Some(value) = self.params.get("outbox") {
+            let name = outboxes.names.get(&outboxes.table("outbox", value)?);
+            self.params = self.params.with("outbox", name.selector());
+        }
+        for (outbox, ..) in &mut self.filter.dead_letters {
+            *outbox = outboxes.table("dead_letter", outbox)?;
+        }
+        Ok(self)
+    }
+
     fn from_params(params: Fields) -> Result<Self> {
         let state = params.parse_field("state", |text| {
             let state = StateFilter::VALUES
@@ -138,7 +151,8 @@ impl Search {
         let Some(name) = self.params.get("outbox") else {
             return handles;
         };
-        let selected = handles.iter().find(|outbox| outbox.name() == name);
+        let tables = outboxes.names.select(name);
+        let selected = handles.iter().find(|outbox| tables == [outbox.name()]);
         selected.map_or(&[], std::slice::from_ref)
     }
 

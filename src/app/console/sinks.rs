@@ -150,7 +150,7 @@ fn cells(health: &SinkHealth) -> Vec<Markup> {
         url("/rows", fields)
     };
     vec![
-        html! { (sink.component) },
+        html! { (sink.title) },
         html! { (Vec::from_iter(sink.events.clone()).join(", ")) },
         state_badge(health.state),
         html! { a href=(rows_url("outstanding")) { (format_count(sink.outstanding, sink.outstanding_more)) } },

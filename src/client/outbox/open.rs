@@ -134,6 +134,7 @@ impl Builder<Database> {
             _ => Some(Inbox::open(&self.database).await?),
         };
         let options = StoreOptions {
+            name: Some(self.component.id()),
             gap: self.settings.gap(),
             takes_over: self.component.was_taken_over,
             ..StoreOptions::default()
@@ -199,7 +200,7 @@ impl Builder<Database> {
             return Err(Error::standalone(&self.database, &reason));
         }
         tracing::warn!(
-            component = self.component.id(),
+            outbox = self.component.id(),
             "standalone server has no transactions, so events are published inline and a crash can \
              lose them; run MongoDB as a replica set (one member is enough)"
         );

@@ -159,7 +159,7 @@ impl Transaction {
         while let Some((outbox, event, _)) = self.unwritten.get(index) {
             let is_cancelled = cancelled.is_some_and(|(other, id)| {
                 event.id.as_ref() == Some(id)
-                    && other.inner.store.name() == outbox.inner.store.name()
+                    && other.inner.store.qualified_name() == outbox.inner.store.qualified_name()
             });
             if !is_cancelled && !outbox.has_sinks() {
                 index += 1;
@@ -237,7 +237,7 @@ impl Outbox {
         F: AsyncFnMut(&mut Transaction) -> Result<T, E>,
         E: From<Error> + AsStdError<M>,
     {
-        let collection = self.inner.store.name();
+        let collection = self.inner.store.qualified_name();
         let mut tx = Transaction {
             outbox: self.clone(),
             session: start_session(self.inner.database.client(), &collection).await?,

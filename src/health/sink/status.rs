@@ -13,13 +13,13 @@ use crate::{
     model::{
         blame::{Fault, Streak},
         pause::Pause,
-        route::{RouteId, events_of},
+        route::{RouteId, events_of, retain_used},
         row::{Date, EventKind},
         sink::Order,
         transition::SkipCause,
     },
     registry::{HealthIssue, Registration, RegistrySnapshot, SinkRecord},
-    routing::routes::matches_name,
+    routing::{outbox_name::OutboxName, routes::matches_name},
     store::{
         StoreRef,
         backlog::{BacklogStats, OldestRow, RowFilter},
@@ -44,10 +44,14 @@ pub(crate) struct SinkStatus {
     pub(crate) outbox: String,
     /// The name of the outbox, such as `shop.orders`.
     pub(crate) component: String,
-    pub(crate) kind: &'static str,
+    /// How text refers to the outbox.
+    #[serde(skip)]
+    pub(crate) title: OutboxName,
+    /// Such as `amqp` or `handler`.
+    pub(crate) kind: String,
     pub(crate) order: Order,
     pub(crate) scope: Scope,
-    /// The patterns of event names and the entity labels that the sink receives.
+    /// The patterns of event names and the entity labels that the sink receives, if in use.
     pub(crate) events: BTreeSet<String>,
     /// The labels of the routes that an instance serves.
     #[serde(skip)]
@@ -138,6 +142,8 @@ pub(crate) struct SinkCounts {
     pub(crate) unroutable: BTreeMap<String, u64>,
     pub(crate) unconfirmed: u64,
     pub(crate) toa: ToaRows,
+    /// The routes for a kind of event that the outbox does not appear to have.
+    pub(crate) unused: Vec<RouteId>,
 }
 
 /// The rows of one outbox.
@@ -265,6 +271,7 @@ async fn count_unroutable(
 impl SinkStatus {
     pub(crate) fn new(
         sink: &SinkRecord,
+        title: OutboxName,
         membership: &MembershipSnapshot,
         snapshot: &RegistrySnapshot,
         counts: SinkCounts,
@@ -306,19 +313,22 @@ impl SinkStatus {
         };
         let orphaned_labels = Vec::from_iter(orphaned.iter().map(|it| &*it.label));
         let reported = snapshot.issues(&sink.outbox, &sink.sink, membership);
+        let mut used = Vec::from_iter(routes.iter().map(|it| it.route.clone()));
+        retain_used(&mut used, &counts.unused);
         let former_pattern = snapshot.former_pattern(sink, &orphaned_labels);
         Self {
             sink: sink.sink.clone(),
             outbox: sink.outbox.clone(),
-            component: snapshot.name_of(&sink.outbox),
-            kind: sink.kind.name(),
+            component: title.name.clone(),
+            title,
+            kind: sink.kind.clone(),
             order: sink.order,
             scope: if sink.is_declared() {
                 Scope::Declared
             } else {
                 Scope::Discovered
             },
-            events: labels.clone().map(|it| events_of(it).to_owned()).collect(),
+            events: used.iter().map(|it| events_of(&it.label).into()).collect(),
             served_routes: labels.filter(is_served).map(str::to_owned).collect(),
             since: sink.since,
             active_at: sink.active_at,

@@ -36,7 +36,7 @@ impl OrderLoss {
     }
 
     /// Returns the text for operators, or `None` once the loss is no longer reported.
-    pub(super) fn describe(&self, outbox: &str, now: Date) -> Option<String> {
+    pub(super) fn describe(&self, now: Date) -> Option<String> {
         let state = match self.recovered_at {
             None => "the outstanding rows follow in id order".to_owned(),
             Some(at) if now.duration_since(at) < REPORT_PERIOD => {
@@ -45,9 +45,7 @@ impl OrderLoss {
             Some(_) => return None,
         };
         let reason = &self.reason;
-        Some(format!(
-            "commit order was lost in {outbox}, {state}: {reason}"
-        ))
+        Some(format!("commit order was lost, {state}: {reason}"))
     }
 }
 
@@ -60,9 +58,9 @@ mod tests {
         let hours = |hours: i64| Date(hours * 3_600_000);
         let mut loss = OrderLoss::new("history lost");
         loss.at = hours(0);
-        assert!(loss.describe("pots_outbox", hours(100)).is_some());
+        assert!(loss.describe(hours(100)).is_some());
         loss.recovered_at = Some(hours(100));
-        assert!(loss.describe("pots_outbox", hours(123)).is_some());
-        assert!(loss.describe("pots_outbox", hours(124)).is_none());
+        assert!(loss.describe(hours(123)).is_some());
+        assert!(loss.describe(hours(124)).is_none());
     }
 }

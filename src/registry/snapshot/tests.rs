@@ -211,7 +211,7 @@ fn route(label: &str) -> RouteId {
 fn request(outbox: Option<&str>, routes: impl Into<Vec<RouteId>>) -> RegistrationRequest {
     RegistrationRequest {
         id: RegistrationId::new(outbox, "hook"),
-        kind: SinkKind::Sink,
+        kind: "http",
         order: Order::None,
         grace: DEFAULT_GRACE,
         routes: routes.into(),

@@ -39,10 +39,10 @@ pub(crate) struct AttachFailure {
 
 impl AttachFailure {
     pub(crate) fn new(component: &Component, cause: impl Display) -> Self {
-        let name = component.outbox_name();
+        let name = component.id();
         Self {
             cause: format!("cannot attach {name}: {cause}; run `toa-outbox check` for details"),
-            scope: Some(IssueScope::Unattached(Some(name))),
+            scope: Some(IssueScope::Unattached(Some(component.outbox_name()))),
         }
     }
 }

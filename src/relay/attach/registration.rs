@@ -193,9 +193,9 @@ pub(super) async fn register(
     let created = requests.iter().zip(created).filter(|(_, is_new)| *is_new);
     let created: Vec<&RegistrationId> = created.map(|(request, _)| &request.id).collect();
     for (store, ids) in backlogs {
-        let outbox = store.outbox();
+        let outbox = store.name();
         let mut sinks = created.clone();
-        sinks.retain(|id| starting.contains(outbox, &id.sink));
+        sinks.retain(|id| starting.contains(store.outbox(), &id.sink));
         if let Err(error) = skip(cache, store, &sinks, ids).await {
             tracing::warn!(outbox, %error, "cannot skip the backlog, delivering the rest of it");
             let cause = format!(
@@ -262,7 +262,7 @@ async fn expire_displaced(cache: &RegistryCache, store: &StoreRef) -> Result<()>
         cache.registry.expire_routes(sink, &displaced).await?;
         let labels: Vec<&str> = displaced.iter().map(|route| &*route.label).collect();
         tracing::warn!(
-            outbox,
+            outbox = store.name(),
             sink = sink.sink,
             ?labels,
             "the declaration leaves out labels that were discovered; any outstanding deliveries that \
@@ -323,7 +323,7 @@ async fn skip(
     for record in &records {
         let sink = &record.sink;
         tracing::info!(
-            outbox,
+            outbox = store.name(),
             sink,
             rows,
             "skipped the backlog of a sink that starts now"

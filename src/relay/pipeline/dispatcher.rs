@@ -196,12 +196,12 @@ impl Dispatcher {
         let withheld: BTreeSet<&str> = withheld.iter().map(|route| &*route.sink).collect();
         let records = snapshot.records(outbox);
         for record in records.iter().filter(|it| withheld.contains(&*it.sink)) {
-            let sink = &record.sink;
+            let (sink, option) = (&record.sink, snapshot.names([]).get(outbox).option());
             tracing::warn!(
-                outbox,
+                outbox = self.store.name(),
                 sink,
                 "leaving the sink to the instances that declare this outbox; if they are retired, \
-                 run `toa-outbox sinks remove {sink} --outbox {outbox}`"
+                 run `toa-outbox sinks remove {sink} {option}`"
             );
         }
     }

@@ -76,6 +76,7 @@ impl Workers {
         mut options: SinkOptions,
         settings: &Settings,
     ) {
+        options.kind = sink.kind();
         options.mandatory = options.mandatory.or(settings.mandatory);
         let (jobs, receiver) = mpsc::unbounded_channel();
         let renderer = Renderer {

@@ -157,7 +157,7 @@ impl GapKeeper {
         }
         if count > 0 {
             tracing::warn!(
-                outbox = self.store.outbox(),
+                outbox = self.store.name(),
                 sink,
                 rows = count,
                 "the sink missed rows while it was expired; `toa-outbox status` shows how to replay them"

@@ -32,6 +32,7 @@ use crate::{
         dispatcher::{Dispatcher, Dispatchers},
         stats::StatsCollector,
     },
+    routing::outbox_name::OutboxNames,
     store::inspect::{SAMPLE_ROWS, ScanDepth, UnreadableReport},
     telemetry::{
         log::LogThrottle,
@@ -65,6 +66,7 @@ pub(crate) struct Gauges {
     outboxes: HashMap<String, OutboxGauges>,
     /// The latest that could be read.
     membership: MembershipSnapshot,
+    names: OutboxNames,
     /// Keeps the series of resolved issues, which must return to zero.
     issues: BTreeMap<(IssueKind, Severity), u32>,
     operation: Operation,
@@ -79,18 +81,17 @@ struct OutboxGauges {
     updated_at: Instant,
 }
 
-impl OutboxGauges {
-    /// Returns what is known about the outbox without counting its rows.
-    fn observe(&self, outbox: &str, snapshot: &RegistrySnapshot) -> ObservedOutbox {
-        ObservedOutbox {
-            name: outbox.to_owned(),
-            component: self.component.clone(),
-            newer_format: snapshot.newer_format(outbox),
-            expired: snapshot.expired_sinks(outbox),
-            ..ObservedOutbox::default()
-        }
+/// Returns what is known about an outbox without counting its rows.
+fn observe(outbox: &str, names: &OutboxNames, snapshot: &RegistrySnapshot) -> ObservedOutbox {
+    ObservedOutbox {
+        name: names.get(outbox),
+        newer_format: snapshot.newer_format(outbox),
+        expired: snapshot.expired_sinks(outbox),
+        ..ObservedOutbox::default()
     }
+}
 
+impl OutboxGauges {
     fn sink(&mut self, name: &str) -> &mut (SinkBacklogMetrics, Duration) {
         let states = SinkState::OF_OUTBOX.map(|state| state.to_string());
         let metrics = || {
@@ -120,6 +121,7 @@ impl Gauges {
             min_interval: interval.max(MIN_INTERVAL),
             outboxes: HashMap::new(),
             membership: MembershipSnapshot::default(),
+            names: OutboxNames::default(),
             issues: BTreeMap::new(),
             operation: operations.add_for_all(OPERATION.into(), IssueScope::Auxiliary),
             log_throttle: LogThrottle::default(),
@@ -153,6 +155,8 @@ impl Gauges {
                 updated_at: Instant::now(),
             });
         }
+        let known = self.outboxes.iter();
+        self.names = snapshot.names(known.map(|(table, it)| (table.clone(), it.component.clone())));
         let mut observed = Observations {
             is_new_database: dispatchers.is_empty() && !snapshot.has_outboxes(),
             ..Observations::default()
@@ -166,11 +170,16 @@ impl Gauges {
             failure.get_or_insert_with(timed_out);
             observed.outboxes.push(ObservedOutbox {
                 error: Some("its rows were not counted in time".into()),
-                ..gauges.observe(outbox, &snapshot)
+                ..observe(outbox, &self.names, &snapshot)
             });
             for sink in snapshot.sinks_for(outbox).filter(|it| !it.is_removed()) {
-                let status =
-                    SinkStatus::new(sink, &self.membership, &snapshot, SinkCounts::default());
+                let status = SinkStatus::new(
+                    sink,
+                    self.names.get(outbox),
+                    &self.membership,
+                    &snapshot,
+                    SinkCounts::default(),
+                );
                 observed.sinks.push(status);
             }
             // Assume that the oldest row is still there, or that new rows have arrived.
@@ -266,9 +275,7 @@ impl Gauges {
                 Ok((counts, seen, report)) => {
                     let outbox = dispatcher.store.outbox();
                     let probe = UnreadableProbe {
-                        name: dispatcher.store.name(),
-                        outbox: outbox.to_owned(),
-                        component: dispatcher.routes.component().to_owned(),
+                        name: self.names.get(outbox),
                         wording: self.cache.registry.database().capabilities().wording,
                         report,
                     };
@@ -304,7 +311,7 @@ impl Gauges {
             unpublished: counts.total.rows,
             detached_sources: seen.detached_sources,
             hazards: seen.hazards,
-            ..gauges.observe(outbox, snapshot)
+            ..observe(outbox, &self.names, snapshot)
         });
         gauges.sinks.retain(|name, (metrics, _)| {
             let is_registered = snapshot.sinks_for(outbox).any(|sink| sink.sink == *name);
@@ -317,7 +324,13 @@ impl Gauges {
             let (metrics, age) = gauges.sink(&sink.sink);
             *age = counts.outstanding.age();
             self.stats.record_lag(&sink.sink, *age);
-            let status = SinkStatus::new(sink, &self.membership, snapshot, counts);
+            let status = SinkStatus::new(
+                sink,
+                self.names.get(outbox),
+                &self.membership,
+                snapshot,
+                counts,
+            );
             metrics.outstanding.set(status.outstanding as f64);
             metrics.oldest.set(*age);
             metrics.retrying.set(status.retrying as f64);

@@ -105,7 +105,7 @@ impl Handover {
         let events = BTreeSet::from_iter(unselected.map(|route| events_of(&route.label)));
         if !own.is_empty() && !events.is_empty() {
             tracing::warn!(
-                outbox = self.dispatcher.store.outbox(),
+                outbox = self.dispatcher.store.name(),
                 sink = &*self.sink.worker.name,
                 ?events,
                 "the sink is also registered for other events; those that no instance selects are \

@@ -285,7 +285,7 @@ impl RegistryMaintainer {
         }
         if !stale.is_empty() {
             tracing::warn!(
-                outbox = sink.outbox,
+                outbox = store.name(),
                 sink = sink.sink,
                 ?stale,
                 "orphaned routes expired, outstanding deliveries were dead-lettered and new rows will skip them"

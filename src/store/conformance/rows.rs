@@ -33,7 +33,7 @@ async fn schema_is_created_concurrently_and_discovered() {
         )
     };
     assert_eq!(
-        store.name(),
+        store.qualified_name(),
         format!("{}.{}", database.name(), store.outbox())
     );
     assert!(!store.has_rows().await.unwrap());

@@ -92,7 +92,7 @@ pub(crate) fn encode(row: &Row) -> Result<RawDocumentBuf, bson::error::Error> {
 }
 
 /// Decodes a row, and verifies its digest if it has one.
-pub(crate) fn decode(raw: &RawDocument, options: StoreOptions) -> Fetched {
+pub(crate) fn decode(raw: &RawDocument, options: &StoreOptions) -> Fetched {
     let is_toa_managed = is_toa_managed(raw, options.takes_over);
     let malformed = |defect, problem: &str| {
         Box::new(Malformed {
@@ -271,7 +271,7 @@ mod tests {
 
     fn decode(raw: &RawDocument) -> Result<Row, Box<Malformed>> {
         Ok(Arc::unwrap_or_clone(
-            super::decode(raw, StoreOptions::default())?.0,
+            super::decode(raw, &StoreOptions::default())?.0,
         ))
     }
 

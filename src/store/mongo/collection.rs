@@ -98,7 +98,7 @@ impl MongoStore {
     }
 
     pub(super) fn decode(&self, raw: &RawDocument) -> Fetched {
-        codec::decode(raw, self.options)
+        codec::decode(raw, &self.options)
     }
 
     pub(super) async fn aggregate(

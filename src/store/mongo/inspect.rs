@@ -16,7 +16,11 @@ use futures::stream::BoxStream;
 use super::{collection::MongoStore, connection::request::fetch_all, rows::opaque};
 use crate::{
     error::Result,
-    model::{extended_json, route::RouteId, row::Date},
+    model::{
+        extended_json,
+        route::RouteId,
+        row::{Date, EventKind},
+    },
     store::{
         StoredId,
         inspect::{
@@ -26,6 +30,9 @@ use crate::{
     },
 };
 use summary::{summarize, summary_projection};
+
+/// How many rows at each end of the outbox show which kinds of event it has.
+const KIND_SAMPLE_ROWS: i64 = 40;
 
 fn has_id(ids: &[StoredId]) -> Document {
     doc! { "_id": { "$in": Vec::from_iter(ids.iter().map(StoredId::to_bson)) } }
@@ -63,6 +70,30 @@ impl Inspector for MongoStore {
 
     async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
         Self::failure_stats(self, max_rows).await
+    }
+
+    async fn sample_kinds(&self) -> Result<Vec<EventKind>> {
+        // Toa's rows may lack our indexes, so no route is worth a query.
+        if self.read_toa_outbox().await?.is_some() {
+            return Ok(vec![EventKind::Change, EventKind::Named]);
+        }
+        let (collection, mut kinds) = (&self.rows(), Vec::new());
+        for direction in [-1, 1] {
+            let query = collection.find(doc! {}).limit(KIND_SAMPLE_ROWS);
+            let query = query.sort(doc! { "$natural": direction });
+            let query = query.projection(doc! { "event.name": 1 });
+            for row in fetch_all(collection, "sampling rows", query).await? {
+                let kind = match row.get_document("event").map(|it| it.get_str("name")) {
+                    Ok(Ok(_)) => EventKind::Named,
+                    Ok(Err(_)) => EventKind::Change,
+                    Err(_) => continue,
+                };
+                if !kinds.contains(&kind) {
+                    kinds.push(kind);
+                }
+            }
+        }
+        Ok(kinds)
     }
 
     async fn scan_unreadable(&self, depth: ScanDepth) -> Result<UnreadableReport> {

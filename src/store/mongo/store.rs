@@ -34,7 +34,7 @@ use crate::{
 
 #[async_trait]
 impl Store for MongoStore {
-    fn name(&self) -> String {
+    fn qualified_name(&self) -> String {
         self.namespace()
     }
 
@@ -42,8 +42,8 @@ impl Store for MongoStore {
         &self.collection
     }
 
-    fn options(&self) -> StoreOptions {
-        self.options
+    fn options(&self) -> &StoreOptions {
+        &self.options
     }
 
     async fn has_rows(&self) -> Result<bool> {

@@ -77,7 +77,7 @@ fn named<'a>(labels: &[&'a str]) -> Vec<&'a str> {
 
 #[async_trait]
 impl Store for Table {
-    fn name(&self) -> String {
+    fn qualified_name(&self) -> String {
         self.database.qualify(&self.name)
     }
 
@@ -85,8 +85,8 @@ impl Store for Table {
         &self.name
     }
 
-    fn options(&self) -> StoreOptions {
-        self.options
+    fn options(&self) -> &StoreOptions {
+        &self.options
     }
 
     async fn has_rows(&self) -> Result<bool> {

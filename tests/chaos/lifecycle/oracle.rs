@@ -316,7 +316,7 @@ impl Oracle {
     async fn check_shown(&mut self, delivery: &Delivery, cli: &Cli, receiver: &Receiver) {
         // This fails if retention has deleted the row meanwhile.
         let Event { id, component, .. } = &delivery.write.event;
-        let args = format!("show {id} --component {}", collection(component));
+        let args = format!("show {id} --outbox {}", collection(component));
         let shown = cli.try_run(&args).await;
         let shown = shown.unwrap_or_default();
         let mut messages = shown.iter().flat_map(|row| entries(row, "messages"));

@@ -240,7 +240,7 @@ impl Run {
     }
 
     async fn await_expiry(&mut self) {
-        let filter = format!("--state all --component {}", collection(RETAINED));
+        let filter = format!("--state all --outbox {}", collection(RETAINED));
         let first = self.writers.state().log.len();
         // A slow database postpones the expiry, because it may have delayed renewals too.
         eventually(

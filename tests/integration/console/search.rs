@@ -169,3 +169,26 @@ async fn key_is_listed_in_sequence_order_and_can_be_resent() {
         );
     }
 }
+
+#[store_test(mongodb, sqlite)]
+async fn outbox_is_selected_by_its_name_or_table() {
+    let console = Console::new().await;
+    console.seed_dead(1).await;
+    let (name, client) = (console.component(), Client::bearer(&console, WRITE_TOKEN));
+    for outbox in [&name, &console.outbox] {
+        let query = format!("state=dead&outbox={outbox}");
+        let page = console.json(&format!("/api/rows?{query}")).await;
+        assert_eq!(page["rows"][0]["component"], name, "{page}");
+        let page = client.get(&format!("/rows?{query}")).await.body;
+        assert!(
+            page.contains(&format!("selected>{name}</option>")),
+            "{page}"
+        );
+        let review = client.get(&format!("/review?action=replay&{query}")).await;
+        assert!(
+            review.body.contains(&format!("outbox {name}")),
+            "{}",
+            review.body
+        );
+    }
+}

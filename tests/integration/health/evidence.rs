@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use test_support::{Fixture, OUTBOX, ReplicaSet, Sidecar, TIMEOUT, eventually, store_test};
 
 use super::{wait_state, wait_status, writes::Writes};
+use crate::common::seeded::change;
 
 /// Waits until `status` shows `state` for the fixture's outbox, with an issue of this kind.
 async fn wait_issue(fixture: &Fixture, state: &str, kind: &str) {
@@ -123,7 +124,7 @@ async fn sink_that_nothing_serves_is_shown() {
     assert_eq!(issue["kind"], "unregistered", "{issue}");
 }
 
-#[store_test(sql, gate)]
+#[store_test(mongodb, sql, gate)]
 async fn entity_labels_are_not_shown() {
     let mut fixture = Fixture::new().await.with_sink("all", "");
     fixture.run(&["init", OUTBOX, "--name=shop.orders"]).await;
@@ -136,7 +137,25 @@ async fn entity_labels_are_not_shown() {
         assert_eq!(line["events"], json!([events]), "{line}");
     }
     let metrics = sidecar.wait_page("/metrics", 200, "event=\"placed\"").await;
-    assert!(!metrics.contains("event=\"created\""), "{metrics}");
+    if fixture.store.is_mongo() {
+        fixture.insert(change("pot", 0)).await;
+        let events = json!(["*", "created", "deleted", "updated"]);
+        assert_eq!(
+            wait_state(&fixture, "all", "healthy").await["events"],
+            events
+        );
+    } else {
+        assert!(!metrics.contains("event=\"created\""), "{metrics}");
+    }
+}
+
+#[store_test(mongodb, sql, gate)]
+async fn kind_is_shown_without_the_configuration() {
+    let fixture = Fixture::new().await.with_sink("hook", "");
+    fixture.write(1).await;
+    let _sidecar = fixture.start();
+    let line = wait_state(&fixture.unconfigured(), "hook", "healthy").await;
+    assert_eq!(line["kind"], "http", "{line}");
 }
 
 #[store_test(mongodb, sql, gate)]
@@ -161,7 +180,10 @@ async fn unmatched_pattern_is_an_issue_on_every_surface() {
     assert_eq!(issue["kind"], "unmatched", "{issue}");
     eventually(TIMEOUT, "the outbox has no sink", async || {
         let status = fixture.run("status").await.stdout;
-        let is_shown = status.contains("warning: orders_outbox: no sink gets its events");
+        let is_shown = status.contains(&format!(
+            "warning: {}: no sink gets its events",
+            fixture.component()
+        ));
         is_shown.then_some(()).ok_or(status)
     })
     .await;

@@ -23,7 +23,7 @@ async fn list_sorts_oldest_first_across_components() {
     };
     // Only on MongoDB can a row that is not scheduled be due later.
     let soon = if is_mongo { " soon" } else { "" };
-    let component = format!("--component {}", fixture.component());
+    let component = format!("--outbox {}", fixture.component());
     for (args, expected) in [
         ("", &*format!("a b c d{soon}")),
         ("--limit 2", "a b"),

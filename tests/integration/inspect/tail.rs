@@ -80,7 +80,7 @@ async fn tail_filters_component_and_tolerates_closed_stdout() {
     let fixture = Fixture::new().await.with_default_timers();
     let (cups, component) = (cups(&fixture).await, fixture.component());
     fixture.insert(due("before", 0)).await;
-    let (child, mut rows) = spawn_tail(&fixture, &format!("--component {component}")).await;
+    let (child, mut rows) = spawn_tail(&fixture, &format!("--outbox {component}")).await;
     cups.insert(due("cup", 0)).await;
     fixture.insert(created(&fixture, "pot", 0)).await;
     let line = next_line(&mut rows).await;

@@ -31,7 +31,7 @@ async fn assert_loss_is_reported(fixture: &Fixture) {
     let issue = issues.find(|issue| issue["kind"] == "order_lost");
     let issue = issue.unwrap_or_else(|| panic!("{status}"));
     let since = issue["since"].as_str().unwrap();
-    let expected = format!("{LOST} in {}", fixture.outbox);
+    let expected = format!("of {}: {LOST}", fixture.component());
     for command in ["status", "check"] {
         let output = fixture.try_run(command).await.stdout;
         let is_report = |line: &str| line.contains(&expected) && line.contains(since);

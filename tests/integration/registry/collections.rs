@@ -39,13 +39,14 @@ async fn broken_outbox_does_not_block_others() {
     fixture.wait_published().await;
     let line = sidecar.wait_for_log("cannot attach").await;
     assert!(line.contains("bad_outbox"), "{line}");
-    let warning = "outboxes: warning: cannot attach bad_outbox";
-    sidecar.wait_page("/readyz", 200, warning).await;
+    let cause = format!("cannot attach {}", bad.component());
+    let warning = format!("outboxes: warning: {cause}");
+    sidecar.wait_page("/readyz", 200, &warning).await;
     let (_, metrics) = sidecar.get("/metrics").await;
     assert!(metrics.contains("toa_outbox_failed_outboxes 1\n"));
     let is_in_status = async || {
         let status = fixture.try_run("status --json").await;
-        status.text().contains("cannot attach bad_outbox")
+        status.text().contains(&cause)
     };
     eventually(TIMEOUT, "`status` has the cause", is_in_status).await;
     bad.collection().drop_index("toa_outbox_due").await.unwrap();

@@ -141,7 +141,7 @@ async fn wait_for_report(fixture: &Fixture, command: &str, issue: &str, is_expec
     let description = format!("`{command}` reports {issue:?}: {is_expected}");
     eventually(TIMEOUT, &description, async || {
         let output = fixture.try_run(command).await.text();
-        output.contains(&fixture.outbox) && output.contains(issue) == is_expected
+        output.contains(&fixture.component()) && output.contains(issue) == is_expected
     })
     .await;
 }

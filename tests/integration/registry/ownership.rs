@@ -83,7 +83,7 @@ async fn cli_skips_non_outbox_collections() {
             assert!(lines.into_iter().all(is_skipped), "{output}");
         }
     }
-    let output = fixture.try_run("list --component mail_outbox").await.text();
+    let output = fixture.try_run("list --outbox mail_outbox").await.text();
     assert!(output.contains("skipped"), "{output}");
     assert!(output.contains("not outbox rows"), "{output}");
     let output = fixture.try_run("init mail_outbox").await.text();

@@ -138,7 +138,7 @@ async fn removing_orphaned_sink_releases_its_rows() {
     assert_eq!(library.sink_status("till").await["outstanding"], 30);
     let check = library.try_run("check").await;
     let line = check.line("no instance serves this sink; 30 outstanding rows");
-    let hint = format!("sinks remove till --outbox {} --yes", library.outbox);
+    let hint = format!("sinks remove till --outbox {} --yes", library.component());
     assert!(line.contains(&hint), "{check:?}");
     assert!(line.contains("dead-lettered in 6 days 23h"), "{line}");
 
@@ -186,7 +186,7 @@ async fn orphaned_label_can_be_removed_alone() {
     })
     .await;
     let check = library.try_run("check").await;
-    let hint = format!("remove amqp --outbox {} --route", library.outbox);
+    let hint = format!("remove amqp --outbox {} --route", library.component());
     assert!(check.line(issue).contains(&hint), "{check:?}");
     let remove = async |label| {
         library
@@ -204,7 +204,7 @@ async fn orphaned_label_can_be_removed_alone() {
     library.wait_published().await;
     assert_eq!(library.rows().await.len(), 5);
     let sink = library.sink_status("amqp").await;
-    assert_eq!(sink["events"], json!(["*", "created"]), "{sink}");
+    assert_eq!(sink["events"], json!(["created"]), "{sink}");
     service.shutdown().await;
 }
 
@@ -219,7 +219,8 @@ async fn suggested_removal_affects_only_that_collection() {
         outbox.insert_with(vec![event("boiled", 1)], fields).await;
     }
     cups.register("hook/boiled").await;
-    let remove = format!("sinks remove hook --outbox {OUTBOX} --route 'boiled'");
+    let outbox = fixture.component();
+    let remove = format!("sinks remove hook --outbox {outbox} --route 'boiled'");
     let check = fixture.try_run("check").await;
     let line = check.line("1 row is outstanding for unknown route hook/boiled");
     assert!(line.contains(&remove), "{check:?}");

@@ -121,7 +121,7 @@ async fn arguments_are_printed_without_passwords() {
         ("replay", 1),
         ("discard --json", 1),
         ("replay x --sink", 2),
-        ("list --component", 2),
+        ("list --outbox", 2),
     ] {
         let output = fixture.try_run(&format!("{args} mongodb://me:hunter2@db/tea"));
         let text = output.await.assert_code(code).text();

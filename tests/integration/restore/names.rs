@@ -103,6 +103,48 @@ async fn shared_name_is_an_issue() {
     fixture.run("init sales_outbox --name shop.sales").await;
     let check = fixture.run("check").await;
     check.line("its name is shop.sales, like that of orders_outbox");
+    check.line("ok: shop.sales (table orders_outbox): ");
+}
+
+#[store_test(mongodb, sql, gate)]
+async fn outbox_is_shown_and_selected_by_its_name() {
+    let fixture = initialized("--name shop.sales").await;
+    let ids = fixture.write(1).await;
+    fixture.register("gone/*").await;
+    let remove = "sinks remove gone --outbox shop.sales --yes";
+    let show = format!("show {} --outbox shop.sales", ids[0]);
+    let dry_run = format!("{remove} --dry-run");
+    for command in [
+        "status",
+        "check",
+        "list --outbox shop.sales",
+        &show,
+        &dry_run,
+    ] {
+        let output = fixture.try_run(command).await.stdout;
+        // Privileges belong to the table.
+        let mut lines = output.lines().filter(|line| !line.contains("writers"));
+        assert!(output.contains("shop.sales"), "{command}: {output}");
+        assert!(!lines.any(|it| it.contains(OUTBOX)), "{command}: {output}");
+    }
+    fixture.try_run("check").await.line(remove);
+    let output = fixture.run("init shop.sales").await;
+    output.line("orders_outbox: ready");
+
+    // A shared name must not widen the removal, even if only one outbox was examined.
+    fixture.run("init sales_outbox --name shop.sales").await;
+    let refused = fixture.try_run(remove).await.assert_code(2);
+    assert!(
+        refused.stderr.contains("orders_outbox, sales_outbox"),
+        "{refused:?}"
+    );
+    let remove = "sinks remove gone --outbox orders_outbox --yes";
+    fixture
+        .try_run("check --outbox orders_outbox")
+        .await
+        .line(remove);
+    let removed = fixture.run(remove).await;
+    removed.line("gone of shop.sales (table orders_outbox): removed");
 }
 
 #[store_test(mongodb, sql, gate)]
@@ -153,7 +195,7 @@ async fn declared_component_finds_its_outbox() {
     let mut outboxes = fixture.store.tables().await;
     outboxes.retain(|name| name.ends_with("_outbox"));
     assert_eq!(Vec::from_iter(outboxes), [OUTBOX, "sales_outbox"]);
-    let delivered = "--component shop.sales --state delivered";
+    let delivered = "--outbox shop.sales --state delivered";
     fixture.wait_listed(delivered, 2).await;
 }
 

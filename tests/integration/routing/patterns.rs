@@ -111,7 +111,7 @@ async fn narrowed_sink_receives_its_backlog_in_order() {
     sidecar.wait_for_log("registered for other events").await;
     wait_status(&fixture, "key", |sink| sink["outstanding"] == 2).await;
     let status = fixture.try_run("status").await;
-    let issue = status.line("sink key of orders_outbox: no instance serves events");
+    let issue = status.line("sink key of shop.orders: no instance serves events");
     assert!(issue.contains("(other than placed)"), "{issue}");
     status.line("`toa-outbox sinks remove key --events 'shop.orders.*' --yes`");
     let remove = "sinks remove key --events shop.orders.* --yes";

@@ -10,7 +10,7 @@ use test_support::{
 };
 
 use super::assert_finding;
-use crate::common::Library;
+use crate::common::{Library, seeded::change};
 
 /// Returns a fixture with the sink `hook` and one row.
 async fn initialized() -> Fixture {
@@ -322,9 +322,9 @@ async fn warns_about_empty_database() {
     let fixture = Fixture::empty().await.with_broker().await;
     let output = check(&fixture, 0).await;
     assert_finding(&output, "warning", "no outbox exists", "toa-outbox init");
-    let args = ["check", "--component", &unique("x")];
+    let args = ["check", "--outbox", &unique("x")];
     let output = fixture.try_run(&args).await.assert_code(2);
-    assert!(output.stderr.contains("--component"), "{output:?}");
+    assert!(output.stderr.contains("--outbox"), "{output:?}");
 }
 
 #[store_test(mongodb, sql)]
@@ -340,10 +340,17 @@ async fn warns_about_orphaned_routes() {
     let fixture = initialized().await;
     let cups = fixture.sibling("cups_outbox").init().await;
     insert_group(&fixture, &["alive"], &["hook/created", "hook/updated"]).await;
+    // Entity labels are listed only for an outbox that has entity events.
+    let mut unserved = "hook/*;";
+    if fixture.store.is_mongo() {
+        fixture.insert(change("pot", 0)).await;
+        unserved = "hook/deleted, hook/*;";
+    }
     let output = check(&fixture, 0).await;
-    let all = "hook/created, hook/updated, hook/deleted, hook/*;";
-    let unserved = "hook/deleted, hook/*;";
-    for (outbox, routes) in [(&fixture.outbox, unserved), (&cups.outbox, all)] {
+    for (outbox, routes) in [
+        (fixture.component(), unserved),
+        (cups.component(), "hook/*;"),
+    ] {
         let text = format!("{outbox}: no instance serves {routes}");
         assert_finding(&output, "warning", &text, "start a relay");
     }

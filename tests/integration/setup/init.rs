@@ -22,7 +22,7 @@ async fn init_without_outbox_suggests_a_name() {
     let fixture = Fixture::empty().await;
     assert_refused(&fixture, "", 1, "pass a name such as tea_pots_outbox").await;
     fixture.write(1).await;
-    assert_refused(&fixture, "--component tea.cups", 2, &fixture.component()).await;
+    assert_refused(&fixture, "--outbox tea.cups", 2, &fixture.component()).await;
 }
 
 #[store_test(mongodb, sql)]
@@ -54,10 +54,8 @@ async fn declared_outbox_can_have_any_name() {
     let mut fixture = Fixture::empty().await;
     fixture.config = "[[component]]\nnamespace = 'tea'\nname = 'pots'\noutbox = 'letters'".into();
     fixture.run("init letters").await.line("letters: ready");
-    // On a SQL store, `tea.pots` names a table in the schema `tea`.
-    if fixture.store.is_mongo() {
-        assert_refused(&fixture, "tea.pots", 2, "did you mean letters?").await;
-    }
+    fixture.run("init tea.pots").await.line("letters: ready");
+    assert_refused(&fixture, "tea_pots", 2, "did you mean letters?").await;
 }
 
 #[store_test(mongodb)]

@@ -259,7 +259,7 @@ async fn read_write_role_is_sufficient() {
     let sidecar = fixture.start().ready().await;
     fixture.wait_published().await;
     fixture.run("status").await;
-    let output = fixture.run("check --component tea.pots").await;
+    let output = fixture.run("check --outbox tea.pots").await;
     assert!(!output.stdout.contains("retention"), "{output:?}");
     assert_eq!(sidecar.logs(UNAUTHORIZED), [""; 0]);
 
@@ -290,7 +290,7 @@ async fn outbox_without_update_privilege_is_skipped() {
     let fixture = user_without(&admin, "relay", "update", OUTBOX).await;
     fixture.write(1).await;
     let sidecar = fixture.start();
-    let line = sidecar.wait_for_log("cannot attach tea_pots_outbox").await;
+    let line = sidecar.wait_for_log("cannot attach tea.pots").await;
     let expected = format!("find, update on {}.{OUTBOX}", fixture.name);
     assert!(line.contains(&expected), "{line}");
     assert_eq!(fixture.distinct("hook"), 0);
@@ -310,7 +310,7 @@ async fn ordered_sink_requires_change_stream_privilege() {
     let fixture = user_without(&admin, "relay", "changeStream", "").await;
     fixture.write(1).await;
     let sidecar = fixture.start();
-    let line = sidecar.wait_for_log("cannot attach tea_pots_outbox").await;
+    let line = sidecar.wait_for_log("cannot attach tea.pots").await;
     for expected in ["privileges find, changeStream", "grantPrivilegesToRole"] {
         assert!(line.contains(expected), "{line}");
     }

@@ -76,7 +76,11 @@ async fn unreadable_discovered_outbox_does_not_stop_the_others() {
     let sidecar = fixture.start();
     fixture.wait_received("hook", &["pot"]).await;
     sidecar
-        .wait_page("/readyz", 200, "cannot attach cups_outbox")
+        .wait_page(
+            "/readyz",
+            200,
+            &format!("cannot attach {}.cups", fixture.name),
+        )
         .await;
     fixture.run("status").await.line("it cannot be read");
     fixture.execute(&grant).await;
@@ -93,7 +97,11 @@ async fn unreadable_declared_outbox_does_not_stop_the_others() {
     let sidecar = fixture.start();
     fixture.wait_received("hook", &["pot"]).await;
     sidecar
-        .wait_page("/readyz", 503, "cannot attach cups_outbox")
+        .wait_page(
+            "/readyz",
+            503,
+            &format!("cannot attach {}.cups", fixture.name),
+        )
         .await;
     fixture.execute(&grant).await;
     fixture.wait_received("hook", &["cup"]).await;

@@ -26,16 +26,16 @@ use crate::{
     },
     registry::{RegistrationId, Registry, RegistrySnapshot, SinkRecord},
     relay::upkeep::cleanup,
-    routing::routes::matches_name,
+    routing::{outbox_name::OutboxName, routes::matches_name},
     store::{DatabaseRef, RemainingRoutes, StoreRef, backlog::BacklogStats},
     util::text::plural,
 };
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub(in crate::app::cli) struct RemoveArgs {
     /// The sink name, as printed by `status`
     name: String,
-    /// Remove the sink only from this outbox, such as tea_pots_outbox
+    /// Remove the sink only from this outbox: its name, such as shop.orders, or its table
     #[arg(long, value_name = "NAME")]
     outbox: Option<String>,
     /// Remove only this route, as printed by `status`: an entity label, `*` or `*:PATTERN`
@@ -64,6 +64,9 @@ pub(in crate::app::cli) struct RemoveArgs {
 struct RemovalReport {
     sink: String,
     outbox: String,
+    component: String,
+    #[serde(skip)]
+    title: String,
     outstanding: u64,
     outstanding_more: bool,
     dead: u64,
@@ -72,10 +75,12 @@ struct RemovalReport {
 }
 
 impl RemovalReport {
-    fn new(args: &RemoveArgs, outbox: &str, outstanding: u64, dead: u64) -> Self {
+    fn new(args: &RemoveArgs, outbox: OutboxName, outstanding: u64, dead: u64) -> Self {
         Self {
             sink: args.name.clone(),
-            outbox: outbox.to_owned(),
+            title: outbox.to_string(),
+            outbox: outbox.table,
+            component: outbox.name,
             outstanding,
             outstanding_more: is_truncated(outstanding),
             dead,
@@ -90,6 +95,11 @@ pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
     let config = options.load_config()?;
     let outboxes = Outboxes::find(&config.connect().await?, &config, &[]).await?;
     let mut output = Output::best_effort(options.json);
+    let mut args = args.clone();
+    if let Some(text) = &mut args.outbox {
+        *text = outboxes.table("--outbox", text)?;
+    }
+    let args = &args;
     let reports = remove(&outboxes, args).await?;
     for report in &reports {
         output.print(report, format_removal(report, args))?;
@@ -124,7 +134,7 @@ fn format_removal(report: &RemovalReport, args: &RemoveArgs) -> String {
     };
     format!(
         "{} of {}: {part}{would}removed, deliveries of {qualifier}{outstanding} {will}dropped, {dead} {would}{action}",
-        report.sink, report.outbox
+        report.sink, report.title
     )
 }
 
@@ -170,7 +180,8 @@ async fn remove(outboxes: &Outboxes, args: &RemoveArgs) -> Result<Vec<RemovalRep
             }
             dead = store.count_dead(name, None, MAX_COUNT).await?;
         }
-        let report = RemovalReport::new(args, &sink.outbox, outstanding.rows, dead);
+        let title = outboxes.names.get(&sink.outbox);
+        let report = RemovalReport::new(args, title.clone(), outstanding.rows, dead);
         reports.push(report);
         if !args.dry_run {
             let counts = SinkCounts {
@@ -180,7 +191,7 @@ async fn remove(outboxes: &Outboxes, args: &RemoveArgs) -> Result<Vec<RemovalRep
             };
             args.check_orphaned(
                 &routes,
-                &SinkStatus::new(sink, &membership, &snapshot, counts),
+                &SinkStatus::new(sink, title, &membership, &snapshot, counts),
             )?;
         }
         targets.push((sink, routes));
@@ -189,7 +200,12 @@ async fn remove(outboxes: &Outboxes, args: &RemoveArgs) -> Result<Vec<RemovalRep
     expired.retain(|store| reports.iter().all(|it| it.outbox != store.outbox()));
     for store in &expired {
         let dead = store.count_dead(name, None, MAX_COUNT).await?;
-        reports.push(RemovalReport::new(args, store.outbox(), 0, dead));
+        reports.push(RemovalReport::new(
+            args,
+            outboxes.names.get(store.outbox()),
+            0,
+            dead,
+        ));
     }
     if reports.is_empty() && selectors.is_empty() {
         return Err(args.no_match());
@@ -345,7 +361,7 @@ impl RemoveArgs {
         if self.force || !routes.iter().any(is_served) {
             return Ok(());
         }
-        let target = format!("{} from {}", sink.sink, sink.outbox);
+        let target = format!("{} from {}", sink.sink, sink.title);
         Err(still_served(&target, &sink.served_by.join(", ")))
     }
 }

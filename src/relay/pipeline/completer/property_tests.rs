@@ -241,7 +241,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
             .await
             .unwrap();
         let Some((row, remaining)) =
-            found.map(|raw| codec::decode(&raw, Default::default()).unwrap())
+            found.map(|raw| codec::decode(&raw, &Default::default()).unwrap())
         else {
             continue;
         };
@@ -418,7 +418,7 @@ impl Simulation {
         let mut history = self.history.lock().unwrap();
         for (id, inserted_at) in std::mem::take(&mut history.inserted) {
             let row = &documents[&id];
-            let (decoded, remaining) = codec::decode(row, Default::default()).unwrap();
+            let (decoded, remaining) = codec::decode(row, &Default::default()).unwrap();
             let event = &decoded.event;
             let is_published = row.get_bool("published").unwrap();
             let remaining = if is_published {

@@ -422,7 +422,7 @@ impl<'a> DeliveryLoop<'a> {
         stall.retry_at = now + delay;
         stall.reload_at = now + delay.min(stream.dispatcher.interval);
         let (row, failures) = (stall.row.clone(), stall.policy.failures);
-        let outbox = stream.dispatcher.store.outbox();
+        let outbox = stream.dispatcher.store.name();
         let blockage = format!("ordered delivery from {outbox} is blocked by row {row}: {reason}");
         stall.blockage = Some(stream.sink.worker.report_blockage(&blockage));
         self.log_throttle.log(&format!("{row}: {reason}"), |_| {

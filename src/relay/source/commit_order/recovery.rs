@@ -25,19 +25,19 @@ impl Owner<'_> {
         let recovery = stream.cursors.recover(cursor, &routes, reason, pauses);
         match recovery.await?.ok_or(StopReason::Superseded)? {
             Recovery::Restarted => tracing::info!(
-                collection = outbox,
+                outbox,
                 sink,
                 reason,
                 "cannot resume the change stream, restarting it"
             ),
             Recovery::OutOfOrder => tracing::error!(
-                collection = outbox,
+                outbox,
                 sink,
                 reason,
                 "commit order was lost, delivering the outstanding rows in id order"
             ),
             Recovery::Paused => tracing::error!(
-                collection = outbox,
+                outbox,
                 sink,
                 reason,
                 "commit order was lost, sink paused; `toa-outbox status` shows how to resume it in \

@@ -132,7 +132,7 @@ pub(crate) fn describe_error(error: &Error) -> Option<String> {
             format!("cannot reach MongoDB: {servers}{remedy}")
         }
         _ if error.is_timeout() => {
-            format!("{error}; narrow the query, for example with --component or row ids")
+            format!("{error}; narrow the query, for example with --outbox or row ids")
         }
         _ => format!("{error}{remedy}"),
     })

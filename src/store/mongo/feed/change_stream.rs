@@ -94,7 +94,7 @@ impl InsertStream {
         let filter = doc! { "fullDocument.published": false };
         let rows = store.stream_rows();
         Ok(Self {
-            options: store.options,
+            options: store.options.clone(),
             ..Self::open_with(&store.db, rows.watch(), vec![inserts(filter)]).await?
         })
     }
@@ -211,7 +211,7 @@ impl InsertFeed for InsertStream {
         Ok(event.and_then(|event| {
             let raw = event.document()?;
             Some(Insert {
-                row: codec::decode(raw, self.options),
+                row: codec::decode(raw, &self.options),
                 position: to_position(event.cluster_time()?),
                 outbox: event.outbox()?.to_owned(),
                 summary: summarize(raw),

@@ -56,7 +56,8 @@ impl CommitLog for MongoDatabase {
         sink: &str,
         routes: &[RouteId],
     ) -> Result<Option<RowId>> {
-        let outbox = MongoStore::open(self.clone(), outbox.outbox()).with_options(outbox.options());
+        let outbox =
+            MongoStore::open(self.clone(), outbox.outbox()).with_options(outbox.options().clone());
         let (store, mut first) = (SinkRows::new(&outbox, sink), None);
         let mut scan = store.scan_outstanding(routes, i64::MAX);
         while let Some(rows) = scan.next_batch(codec::read_ref).await? {

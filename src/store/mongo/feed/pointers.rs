@@ -139,7 +139,7 @@ impl<'a> PointerStream<'a> {
         }
         if missing > 0 {
             tracing::info!(
-                outbox = self.outbox.namespace(),
+                table = self.outbox.namespace(),
                 rows = missing,
                 "skipping inserts whose rows were deleted or replaced, as by a restore"
             );

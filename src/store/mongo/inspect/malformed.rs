@@ -176,7 +176,7 @@ mod tests {
     fn problem_names_invalid_field() {
         let problem = |row: &Document| {
             let raw = RawDocumentBuf::try_from(row).unwrap();
-            let fetched = codec::decode(&raw, Default::default());
+            let fetched = codec::decode(&raw, &Default::default());
             Diagnosis::new(&display_id(&raw), hiding_problem(&raw), &fetched).map(|it| it.message)
         };
         let row = doc! { "_id": "x", "lane": 1, "published": false, "pending": 1, "event": { "state": {} } };

@@ -23,7 +23,7 @@ impl MongoStore {
         self.check_index_conflicts().await?;
         match self.install_validator().await {
             Err(error) if error.is_refused() => tracing::warn!(
-                outbox = self.namespace(),
+                table = self.namespace(),
                 %error,
                 "continuing without the validator"
             ),
@@ -45,7 +45,7 @@ impl MongoStore {
         match result.map_err(|error| self.error(operation, error)) {
             Err(error) if error.is_refused() => {
                 tracing::warn!(
-                    outbox = self.namespace(),
+                    table = self.namespace(),
                     %error,
                     "cannot create the outbox or update its indexes; \
                      ask an administrator to run `toa-outbox init --database {} {}`, \
@@ -78,7 +78,7 @@ impl MongoStore {
         let indexes = self.indexes().await?;
         for drift in drift::ttl_drift(&indexes, None) {
             let remedy = drift.remedy(&self.collection);
-            tracing::warn!(outbox = self.namespace(), "{drift}; {remedy}");
+            tracing::warn!(table = self.namespace(), "{drift}; {remedy}");
         }
         self.create_indexes(drift::missing_indexes(&indexes).collect())
             .await
