@@ -96,11 +96,16 @@ pub(super) async fn list(Selector { filter, target }: Selector, options: &Option
         let mut rows = Listing::open(outboxes.operator(), filter).await?;
         let mut output = Output::new(options.json);
         output.header(&ROW_COLUMNS, &WIDTHS)?;
+        let mut count = 0;
         while let Some(mut item) = rows.next().await? {
             if !output.is_json {
                 item.component = outboxes.names.get(&item.outbox).to_string();
             }
             output.row(&item, &ROW_COLUMNS, &WIDTHS)?;
+            count += 1;
+        }
+        if filter.max_rows() == Some(count) {
+            print_stderr("more rows may match; pass --limit 0 to list them all");
         }
         Ok(())
     };

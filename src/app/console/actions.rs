@@ -352,7 +352,7 @@ async fn apply(
     };
     counts.extend(skipped.iter().map(|(text, count)| (*count, text.as_str())));
     let unreached = plan.selected - summary.deliveries - summary.skipped;
-    counts.push((unreached, "unchanged"));
+    counts.push((unreached, "remaining"));
     counts.retain(|(number, _)| *number > 0);
     let parts = counts
         .iter()
@@ -361,7 +361,7 @@ async fn apply(
     if summary.truncated {
         let max = format_count(MAX_ROWS.into(), false);
         parts.push(format!(
-            "more remaining, beyond the limit of {max} rows; repeat the action or narrow the filter"
+            "more remain beyond the limit of {max} rows; repeat the action or narrow the filter"
         ));
     }
     if parts.is_empty() && kind == ActionKind::Retry && !plan.retried_sinks.is_empty() {

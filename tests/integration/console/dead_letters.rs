@@ -236,7 +236,7 @@ async fn bulk_action_size_is_capped() {
     browser.fill("max_rows", "1").await;
     browser.fill("approval", "OPS-17").await;
     browser.click("Replay 10\u{202f}000+").await;
-    browser.wait_for("19\u{202f}999 unchanged").await;
+    browser.wait_for("19\u{202f}999 remaining").await;
     browser
         .wait_for("repeat the action or narrow the filter")
         .await;
@@ -265,7 +265,7 @@ async fn bulk_replay_runs_in_background_and_can_stop() {
     .await;
     browser.open(&console.page("/actions")).await;
     browser.click("Stop").await;
-    browser.wait_for("unchanged").await;
+    browser.wait_for(" remaining").await;
     let dead = console.dead().await.len();
     assert!((1..9000).contains(&dead), "{dead}");
     let approval = doc! { "approval": "OPS-17", "sink": "shop" };
