@@ -14,7 +14,6 @@ use super::{
     suspects::{Cause, Suspects},
 };
 use crate::{
-    model::blame::Fault,
     routing::message::Message,
     sink::{BatchError, Limits, Outcome},
 };
@@ -315,8 +314,6 @@ impl Partition {
                 } if !message.deadline.is_valid() => {}
                 // The sink has withheld the message, so that it does not overtake a rejected one.
                 Outcome::Throttled { .. } if is_blocked => {}
-                // The message was never sent.
-                Outcome::Retry(reason) if Fault::of(reason).is_some() => {}
                 Outcome::Retry(reason) | Outcome::Throttled { reason, .. } => {
                     if self.breaker.on_failure(hash(message), message.attempt == 1) {
                         signal = Signal::Outage(reason, None);
