@@ -86,6 +86,10 @@ impl ReplayArgs {
             return Err(error.into());
         }
         let (_, outboxes) = target.open(options).await?;
+        // A name that several outboxes share must not widen a change.
+        for name in &target.names {
+            outboxes.table("--outbox", name)?;
+        }
         // Ignoring such an outbox would look as if none of its rows matched.
         if let Some((name, reason)) = outboxes.skipped.iter().find(|(_, it)| it.is_error()) {
             let problem = format!("cannot use {name}: {reason}, or select others with --outbox");

@@ -131,13 +131,13 @@ async fn outbox_is_shown_and_selected_by_its_name() {
     let output = fixture.run("init shop.sales").await;
     output.line("orders_outbox: ready");
 
-    // A shared name must not widen the removal, even if only one outbox was examined.
+    // A shared name must not widen a change, even if only one outbox was examined.
     fixture.run("init sales_outbox --name shop.sales").await;
-    let refused = fixture.try_run(remove).await.assert_code(2);
-    assert!(
-        refused.stderr.contains("orders_outbox, sales_outbox"),
-        "{refused:?}"
-    );
+    for command in [remove, "discard --outbox shop.sales --state outstanding"] {
+        let refused = fixture.try_run(command).await.assert_code(2);
+        let tables = "orders_outbox, sales_outbox";
+        assert!(refused.stderr.contains(tables), "{refused:?}");
+    }
     let remove = "sinks remove gone --outbox orders_outbox --yes";
     fixture
         .try_run("check --outbox orders_outbox")
