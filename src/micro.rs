@@ -43,7 +43,8 @@ fn encode_step(mut row: Row, event: EventData) -> Step {
 
 fn decode_step(row: &Row) -> Step {
     let raw = encode(row).expect("the sample row is valid BSON");
-    Box::new(move || drop(black_box(decode(black_box(&raw), Default::default()))))
+    let options = Default::default();
+    Box::new(move || drop(black_box(decode(black_box(&raw), &options))))
 }
 
 fn render_step(row: Row) -> Step {

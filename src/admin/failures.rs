@@ -7,14 +7,11 @@ use serde::Serialize;
 use super::OutboxHandle;
 use crate::{
     error::Result,
-    health::{
-        SinkHealth,
-        sink::{MAX_COUNT, SinkStatus, is_truncated},
-    },
+    health::sink::{MAX_COUNT, SinkStatus, is_truncated},
     model::{
         blame::{Fault, Streak},
         sink::IssueScope,
-        transition::ORPHANED,
+        transition::{ORPHANED, PASSED_OVER},
     },
     registry::HealthIssue,
     store::inspect::{FailureStats, cause, merge_by_cause},
@@ -34,6 +31,9 @@ pub(crate) struct FailureSummary {
     /// Whether the whole sink is paused or unavailable, which is not recorded in rows.
     #[serde(skip)]
     pub(crate) is_blocked: bool,
+    /// Whether the sink is registered for none of the outboxes, so that nothing can be sent to it.
+    #[serde(skip)]
+    pub(crate) is_stray: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -45,7 +45,7 @@ pub(crate) enum LikelyCause {
     Database,
     /// No relay ran the sink for too long, so the deliveries were never attempted.
     Relay,
-    /// An unreadable row blocks an ordered sink.
+    /// An ordered sink has met an unreadable row.
     Row,
     /// A template, filter or expression fails, so nothing was sent.
     Configuration,
@@ -62,15 +62,15 @@ pub(crate) enum LikelyCause {
 /// If the errors in `sinks` are masked, `mask` must be the function that did it.
 pub(crate) async fn failure_groups(
     outboxes: &[&OutboxHandle],
-    sinks: &[SinkHealth],
+    sinks: &[SinkStatus],
     mask: Option<fn(&str) -> String>,
 ) -> Result<Vec<FailureSummary>> {
     let mut groups = Vec::new();
     for outbox in outboxes {
         let reasons = outbox.store.failure_stats(MAX_COUNT).await?;
-        let components = BTreeSet::from([outbox.component.id()]);
-        let sinks = sinks.iter().map(|it| &it.status);
-        let sinks = Vec::from_iter(sinks.filter(|sink| sink.outbox == outbox.name()));
+        let sinks = Vec::from_iter(sinks.iter().filter(|sink| sink.outbox == outbox.name()));
+        let name = sinks.first().map(|it| it.title.to_string());
+        let components = BTreeSet::from([name.unwrap_or_else(|| outbox.component.id())]);
         let start = groups.len();
         groups.extend(sinks.iter().filter_map(|sink| {
             let (likely_cause, reason) = blocker(sink, mask.is_some())?;
@@ -80,6 +80,7 @@ pub(crate) async fn failure_groups(
                 components: components.clone(),
                 likely_cause,
                 is_blocked: true,
+                is_stray: false,
             })
         }));
         // If the count hit `MAX_COUNT`, the uncounted rows could belong to any of these groups.
@@ -104,6 +105,7 @@ pub(crate) async fn failure_groups(
                     reason,
                     likely_cause,
                     is_blocked: false,
+                    is_stray: sink.is_none(),
                 });
             }
         }
@@ -166,6 +168,8 @@ fn likely_cause(reason: &FailureStats, streak: Streak) -> LikelyCause {
     let is_isolated = streak.failures <= 1 || reason.deliveries > streak.failures.into();
     if reason.error == ORPHANED {
         LikelyCause::Relay
+    } else if reason.error == PASSED_OVER {
+        LikelyCause::Row
     } else if !reason.was_attempted {
         LikelyCause::Destination
     } else if streak.has_delivered && (predates_streak || is_isolated && !is_outage) {
@@ -187,9 +191,23 @@ impl From<Fault> for LikelyCause {
 }
 
 impl FailureSummary {
+    /// Returns the word for the state of the deliveries.
+    pub(crate) fn state(&self) -> &'static str {
+        if self.reason.is_dead {
+            "dead"
+        } else if self.is_blocked {
+            "outstanding"
+        } else if self.reason.was_attempted {
+            "retrying"
+        } else {
+            "postponed"
+        }
+    }
+
     fn merge(&mut self, other: &Self) {
         self.reason.merge(&other.reason);
         self.truncated |= other.truncated;
+        self.is_stray &= other.is_stray;
         self.components.extend(other.components.iter().cloned());
         self.likely_cause = self.likely_cause.min(other.likely_cause);
     }
@@ -255,6 +273,7 @@ mod tests {
         for (error, was_attempted, expected) in [
             ("429".to_owned(), false, LikelyCause::Destination),
             (ORPHANED.to_owned(), false, LikelyCause::Relay),
+            (PASSED_OVER.to_owned(), false, LikelyCause::Row),
             (
                 Fault::Configuration.error("url"),
                 true,
@@ -280,6 +299,7 @@ mod tests {
             components: [component.to_owned()].into(),
             likely_cause: LikelyCause::Unknown,
             is_blocked: false,
+            is_stray: false,
         };
         let merged = merge_groups(vec![
             group("tea.pots", 3, None),

@@ -1,7 +1,7 @@
 //! The backlog of each outbox, the instances that own its lanes, and the observations that are
 //! cheap enough for every health report.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use futures::{StreamExt, stream};
 use serde::Serialize;
@@ -53,17 +53,24 @@ impl Status {
     pub(crate) async fn new(
         handles: &[OutboxHandle],
         outboxes: Vec<OutboxBacklog>,
-        observed: Observations,
+        mut observed: Observations,
         mask: Option<fn(&str) -> String>,
     ) -> Result<Self> {
         let readable = handles.iter().zip(&observed.outboxes);
         let readable = readable.filter_map(|(handle, seen)| seen.error.is_none().then_some(handle));
         let readable = Vec::from_iter(readable);
-        let health = assess(observed);
+        let failures = failure_groups(&readable, &observed.sinks, mask).await?;
+        for group in failures
+            .iter()
+            .filter(|it| it.is_stray && it.reason.is_dead)
+        {
+            let count = observed.stray_dead.entry(group.reason.sink.clone());
+            *count.or_default() += group.reason.deliveries;
+        }
         Ok(Self {
-            failures: failure_groups(&readable, &health.sinks, mask).await?,
             outboxes,
-            health,
+            health: assess(observed),
+            failures,
         })
     }
 }
@@ -74,6 +81,9 @@ pub(crate) struct OutboxBacklog {
     pub(crate) component: String,
     #[serde(rename = "outbox")]
     pub(crate) name: String,
+    /// How text refers to the outbox.
+    #[serde(skip)]
+    pub(crate) title: OutboxName,
     /// Whether the service that writes the outbox relays it, which excludes it from discovery.
     pub(crate) embedded: bool,
     /// Does not include `scheduled`.
@@ -139,10 +149,10 @@ pub(crate) async fn load_status(
         observe(outboxes, membership, &registry),
     );
     let (mut statuses, membership) = (Vec::new(), &observed.membership);
-    for ((outbox, backlog), seen) in outboxes.iter().zip(backlogs).zip(&mut observed.outboxes) {
+    for (backlog, seen) in backlogs.into_iter().zip(&mut observed.outboxes) {
         match backlog {
             Ok((backlog, report)) => {
-                let status = OutboxBacklog::new(outbox, &backlog, membership, &registry);
+                let status = OutboxBacklog::new(seen.name.clone(), &backlog, membership, &registry);
                 statuses.push(status);
                 let probe = unreadable_probe(database, seen.name.clone(), report);
                 observed.probes.push(Probe::Unreadable(Box::new(probe)));
@@ -222,6 +232,8 @@ async fn observe_outbox(
     let counts = match OutboxCounts::load(&outbox.store, registry, &records, MAX_COUNT).await {
         Ok(counts) => {
             observed.unpublished = counts.total.rows;
+            let age = counts.total.oldest.map_or(0, |it| it.age.max(0));
+            observed.oldest_age = Duration::from_millis(age.unsigned_abs());
             counts.sinks
         }
         Err(error) => {
@@ -295,12 +307,12 @@ impl OutboxBacklog {
     }
 
     fn new(
-        outbox: &OutboxHandle,
+        title: OutboxName,
         backlog: &LaneBacklog,
         membership: &MembershipSnapshot,
         registry: &RegistrySnapshot,
     ) -> Self {
-        let name = outbox.name();
+        let name = &*title.table;
         let (alive, instances) = membership.instance_counts(name);
         let groups = membership.groups_for(name).into_iter();
         let owners = groups.flat_map(|(sink, group)| {
@@ -311,9 +323,10 @@ impl OutboxBacklog {
             lane_owners(sink, group, name, &assignment, backlog)
         });
         Self {
-            component: outbox.component.id(),
-            name: outbox.name().to_owned(),
-            embedded: registry.outbox(outbox.name()).is_some_and(|it| it.embedded),
+            component: title.name.clone(),
+            name: name.to_owned(),
+            title: title.clone(),
+            embedded: registry.outbox(name).is_some_and(|it| it.embedded),
             unpublished: backlog.unpublished,
             unpublished_more: backlog.is_truncated,
             due: backlog.due,

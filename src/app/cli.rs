@@ -77,7 +77,7 @@ enum Command {
     Check(Target),
     /// Show the backlog, the running relays, the sinks and why deliveries fail.
     ///
-    /// Counts every unpublished row, which takes a few seconds per million. The published count is
+    /// Counts every unpublished row, which takes a few seconds per million. The finished count is
     /// an estimate. Instances with different routes can own the same lane. Also probes the broker,
     /// if one is configured.
     #[command(after_help = "Example:

@@ -80,7 +80,7 @@ fn assess_group(sink: &str, group: &Group, report: &mut Report) {
                 IssueKind::Rebalancing,
                 &subject,
                 format!("starting or rebalancing: no lane is owned until {id} is ready"),
-                "this takes about ten seconds; if it lasts, read that instance's log",
+                "this takes a few seconds; if it lasts, read that instance's log",
             )
         } else {
             continue;

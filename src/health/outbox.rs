@@ -1,8 +1,8 @@
 //! Issues of an outbox as a whole.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, time::Duration};
 
-use super::{Observations, Report, START_RELAY, error, warning};
+use super::{Observations, Report, START_RELAY, error, sink::LAG_AGE, warning};
 use crate::{
     model::{
         issue::{Issue, IssueKind, Severity},
@@ -11,6 +11,7 @@ use crate::{
     routing::outbox_name::OutboxName,
     store::Hazard,
     telemetry::log::shell_word,
+    util::clock::format_secs,
 };
 
 #[derive(Default)]
@@ -19,6 +20,8 @@ pub(crate) struct ObservedOutbox {
     /// Why this release has stopped serving it.
     pub(crate) newer_format: Option<String>,
     pub(crate) unpublished: u64,
+    /// How long the oldest of them has been due.
+    pub(crate) oldest_age: Duration,
     /// Why the rows could not be counted. The counts of the outbox and its sinks are then zero.
     pub(crate) error: Option<String>,
     /// The routes in the local configuration that are neither registered nor served.
@@ -115,6 +118,17 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
             ));
         }
         let has_sink = observed.sinks.iter().any(|it| it.outbox == *table);
+        let mut sinks = observed.sinks.iter();
+        let is_awaited = sinks.any(|it| it.outbox == *table && it.outstanding > 0);
+        if has_sink && !is_awaited && outbox.oldest_age > LAG_AGE && !report.has_error_in(table) {
+            let age = format_secs(outbox.oldest_age.as_secs());
+            report.add(warning(
+                IssueKind::UnknownRoute,
+                name,
+                format!("a row has been due for {age}, but for no registered sink"),
+                "run `toa-outbox check`, which names the sink",
+            ));
+        }
         if observed.is_serving() && !outbox.unregistered.is_empty() {
             let routes = Vec::from_iter(outbox.unregistered.iter().map(RouteId::to_string));
             let cause = format!("no instance serves {}", routes.join(", "));

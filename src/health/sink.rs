@@ -46,6 +46,10 @@ impl SinkStatus {
             if entry.outbox.is_some() {
                 issue.subject += &format!(" of {}", self.title);
             }
+            // Only a cursor has no reporter, and it reports the row that it cannot pass.
+            if entry.scope == IssueScope::Sink && entry.reporters.is_empty() {
+                issue.remedy += &format!("; {}", skip_row(name));
+            }
             // Without a message to send, an instance cannot notice that the destination is back.
             if matches!(entry.scope, IssueScope::Sink | IssueScope::Partition(_))
                 && observed.sinks.iter().all(is_idle)
@@ -260,7 +264,10 @@ impl SinkStatus {
         };
         if !self.is_served {
             let count = at_least(self.outstanding, self.outstanding_more);
-            let rows = plural(count, "outstanding row");
+            let rows = match self.outstanding {
+                0 => "new rows".to_owned(),
+                _ => plural(count, "outstanding row"),
+            };
             let outcome = match self.toa {
                 ToaRows::Expiring(_) => "will expire with Toa's retention".to_owned(),
                 _ => format!("will be dead-lettered in {remaining}"),
@@ -341,7 +348,7 @@ impl ConfiguredSink {
             let remedy = match &pattern.suggestion {
                 Some(suggestion) => &format!("did you mean {suggestion}?"),
                 None => {
-                    "use the form <namespace>.<name>.<event> with a component that `toa-outbox status` lists, or give an outbox that name with `toa-outbox init OUTBOX --name NAME`"
+                    "use the form <namespace>.<name>.<event> with an outbox that `toa-outbox status` lists, or give an outbox that name with `toa-outbox init OUTBOX --name NAME`"
                 }
             };
             let cause = format!("pattern {text:?} {cause}");
@@ -374,6 +381,20 @@ fn of_sink(sink: &str, kind: IssueKind, cause: String, remedy: impl Into<String>
         sink: Some(sink.to_owned()),
         ..warning(kind, format!("sink {sink}"), cause, remedy)
     }
+}
+
+pub(super) fn stray_dead_letters(sink: &str, count: u64) -> Issue {
+    of_sink(
+        sink,
+        IssueKind::DeadLetters,
+        format!(
+            "it is not registered, but has {}",
+            plural(count, "dead letter")
+        ),
+        format!(
+            "start a relay with this sink and replay them or, if it is retired, run `toa-outbox discard --state dead --sink {sink} --limit 0`"
+        ),
+    )
 }
 
 /// Creates the error of a sink without a cursor in an outbox that Toa manages.
@@ -420,6 +441,10 @@ fn retry_now(sink: &str) -> String {
     format!("`toa-outbox replay --sink {sink} --state retrying` retries now")
 }
 
+fn skip_row(sink: &str) -> String {
+    format!("as a last resort, skip a blocking row: `toa-outbox discard ID --sink {sink}`")
+}
+
 /// Classifies a problem that an instance or a cursor reports.
 pub(super) fn reported(
     sink: &str,
@@ -431,7 +456,11 @@ pub(super) fn reported(
     let (kind, remedy): (_, &str) = match scope {
         IssueScope::Sink => (
             IssueKind::SinkFailing,
-            &format!("{}; delivery then resumes automatically", fix(fault)),
+            &format!(
+                "{}; delivery then resumes automatically, and {}",
+                fix(fault),
+                retry_now(sink)
+            ),
         ),
         IssueScope::Outbox(_) => (IssueKind::PollFailing, IN_DATABASE),
         IssueScope::Results(_) => (IssueKind::RecordingFailing, IN_DATABASE),
@@ -473,9 +502,10 @@ pub(super) fn reported(
         IssueScope::Key => (
             IssueKind::KeyBlocked,
             &format!(
-                "other keys are not affected; {}, then {}; as a last resort, skip a blocking row: `toa-outbox discard ID --sink {sink}`",
+                "other keys are not affected; {}, then {}; {}",
                 fix(fault),
-                retry_now(sink)
+                retry_now(sink),
+                skip_row(sink)
             ),
         ),
     };

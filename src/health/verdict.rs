@@ -59,13 +59,25 @@ impl Report {
         if self.is_stopped() {
             return "Nothing is being delivered.".into();
         }
+        let is_all = |kinds: &[IssueKind]| {
+            let mut issues = self.issues.iter();
+            issues.all(|it| it.severity == Severity::Note || kinds.contains(&it.kind))
+        };
+        if is_all(&[IssueKind::Rebalancing]) {
+            return "Relays are starting or rebalancing.".into();
+        }
+        if is_all(&[IssueKind::NoOutbox, IssueKind::Rebalancing]) {
+            return "There is no outbox yet.".into();
+        }
         let mut states = self.sink_states();
         states.retain(|_, state| *state != SinkState::Healthy);
         let ranked = states
             .values()
             .max_by_key(|it| (**it == SinkState::Down, **it));
         let Some(&worst) = ranked else {
-            return "The setup needs attention.".into();
+            // The issues are sorted, and there is one at least.
+            let subject = self.issues.first().map_or("", |it| &it.subject);
+            return format!("Attention is needed for {subject}.");
         };
         let names = Vec::from_iter(states.keys().filter(|name| states[*name] == worst));
         let subject = match names[..] {

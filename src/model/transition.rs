@@ -39,6 +39,10 @@ pub(crate) const REGISTRY_MAX_AGE: Duration = if cfg!(test) {
 /// The error of an orphaned delivery that was never attempted.
 pub(crate) const ORPHANED: &str = "no instance serves this sink and label";
 
+/// The error of a delivery that an ordered sink's cursor has left to the pump. It lasts only if the
+/// pump cannot read the row either.
+pub(crate) const PASSED_OVER: &str = "passed over in commit order, probably as unreadable";
+
 /// The next attempt time of a delivery that waits for an earlier row of its key. The owner of the
 /// key sends it in turn. For a sink that no longer has key order, it is due.
 pub(crate) const PARKED: i64 = i64::MAX;

@@ -167,7 +167,7 @@ pub(super) async fn show(id: &str, target: &Target, options: &Options) -> CliRes
     let rows = row_details(outboxes.operator(), id).await?;
     if rows.is_empty() {
         return Err(CliError::Failed(format!(
-            "no row {} in database {}; delivered rows are deleted after the retention period",
+            "no row {} in database {}; pass the whole id, and note that delivered rows are deleted after the retention period",
             mask_uris(id),
             outboxes.database.name(),
         )));

@@ -19,8 +19,11 @@ use crate::{
         failures::{FailureSummary, LikelyCause},
         status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
     },
-    health::{SinkHealth, UnboundSink, probe::Probe},
-    model::issue::{Issue, Severity, SinkState},
+    health::{SinkHealth, UnboundSink, probe::Probe, sink::LAG_AGE},
+    model::{
+        issue::{Issue, Severity, SinkState},
+        row::{Date, now_millis},
+    },
     sink::findings::{NodeState, NodeStatus},
     util::{clock::format_millis, text::counted},
 };
@@ -107,7 +110,7 @@ const SINK_COLUMNS: [Column<SinkHealth>; 9] = [
     ("KIND", |sink| sink.status.kind.clone()),
     ("ORDER", |sink| sink.status.order.name().into()),
     ("STATE", |sink| sink.state.to_string()),
-    ("BACKLOG", |sink| {
+    ("OUTSTANDING", |sink| {
         format_count(sink.status.outstanding, sink.status.outstanding_more)
     }),
     ("OLDEST", |sink| {
@@ -133,7 +136,7 @@ const UNBOUND_COLUMNS: [Column<UnboundSink>; 2] = [
 const OUTBOX_COLUMNS: [Column<OutboxBacklog>; 6] = [
     ("OUTBOX", |outbox| {
         let flag = if outbox.embedded { " (embedded)" } else { "" };
-        format!("{}{flag}", outbox.component)
+        format!("{}{flag}", outbox.title)
     }),
     ("UNPUBLISHED", |outbox| match outbox.scheduled {
         0 => outbox.unpublished.to_string(),
@@ -162,21 +165,23 @@ const INSTANCE_COLUMNS: [Column<InstanceStatus>; 5] = [
     ("UNPUBLISHED", |instance| instance.unpublished.to_string()),
 ];
 
-const FAILURE_COLUMNS: [Column<FailureSummary>; 8] = [
+const FAILURE_COLUMNS: [Column<FailureSummary>; 7] = [
     ("DELIVERIES", |failure| {
         format_count(failure.reason.deliveries, failure.truncated)
     }),
-    ("STATE", |failure| {
-        let is_dead = failure.reason.is_dead;
-        if is_dead { "dead" } else { "outstanding" }.into()
-    }),
+    ("STATE", |failure| failure.state().into()),
     ("SINK", |failure| failure.reason.sink.clone()),
     ("EVENTS", |failure| {
         Vec::from_iter(failure.reason.labels.clone()).join(",")
     }),
-    ("SINCE", |failure| or_dash(failure.reason.since)),
-    ("NEXT ATTEMPT", |failure| {
-        or_dash(failure.reason.next_attempt)
+    ("WHEN", |failure| {
+        match (failure.reason.next_attempt, failure.reason.since) {
+            (Some(Date(at)), _) if at < now_millis() + 1000 => "retry due".into(),
+            (Some(Date(at)), _) => format!("retry in {}", format_millis(at - now_millis())),
+            (None, since) => {
+                or_dash(since.map(|Date(at)| format!("for {}", format_millis(now_millis() - at))))
+            }
+        }
     }),
     ("LIKELY CAUSE", |failure| match failure.likely_cause {
         LikelyCause::Paused => "paused".into(),
@@ -186,7 +191,7 @@ const FAILURE_COLUMNS: [Column<FailureSummary>; 8] = [
         LikelyCause::Configuration => "configuration".into(),
         LikelyCause::Destination => "destination".into(),
         LikelyCause::Message => "message".into(),
-        LikelyCause::Unknown => "-".into(),
+        LikelyCause::Unknown => "unknown".into(),
     }),
     ("ERROR", |failure| failure.reason.error.clone()),
 ];
@@ -214,7 +219,9 @@ fn print_report(
             .issues
             .iter()
             .filter(|it| it.severity > Severity::Note);
-        issues.any(|it| it.outbox.as_ref() == Some(&outbox.name))
+        outbox.dead > 0
+            || outbox.oldest_seconds > Some(LAG_AGE.as_secs().cast_signed())
+            || issues.any(|it| it.outbox.as_ref() == Some(&outbox.name))
             || sinks.any(|it| it.status.outbox == outbox.name && is_unwell(it))
     });
     print_table(output, &OUTBOX_COLUMNS, outboxes)?;

@@ -640,6 +640,7 @@ impl View for Actions {
                 (empty_state("No console actions in the last 90 days."))
             } @else {
                 (table(&["Started", "User", "Action", "Target", "Result"], self.0.iter().map(cells)))
+                div.actions { a.button href="/" { "Back to overview" } }
             }
         }
     }

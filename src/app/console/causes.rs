@@ -23,7 +23,10 @@ use crate::{
         status::Status,
     },
     health::{Report, sink::SinkStatus},
-    model::issue::{Issue, IssueKind, Severity, SinkState},
+    model::{
+        blame::Fault,
+        issue::{Issue, IssueKind, Severity, SinkState},
+    },
     store::inspect::cause,
     util::text::plural,
 };
@@ -46,11 +49,14 @@ fn find_causes(status: &Status) -> Vec<Cause<'_>> {
     let health = &status.health;
     let is_symptom = |issue: &Issue| match issue.kind {
         IssueKind::Lagging => true,
-        IssueKind::Unserved | IssueKind::Unresponsive => health.is_stopped(),
-        _ => false,
+        IssueKind::Unserved | IssueKind::Unregistered | IssueKind::Unresponsive => {
+            health.is_stopped()
+        }
+        _ => Fault::of(&issue.cause) == Some(Fault::Row),
     };
     let leads_to = |cause: &Issue, symptom: &Issue| match (&symptom.sink, cause.kind) {
         (_, IssueKind::NoRelay) => health.is_stopped(),
+        (_, IssueKind::UnreadableRows) if Fault::of(&symptom.cause) == Some(Fault::Row) => true,
         (Some(sink), _) if symptom.kind == IssueKind::Lagging => {
             cause.may_delay_rows() && cause.affects(sink, symptom.outbox.as_deref())
         }
@@ -77,7 +83,9 @@ fn find_causes(status: &Status) -> Vec<Cause<'_>> {
             causes.push(Cause { failure, issues });
         }
     }
-    causes.sort_by_key(|it| Reverse(it.urgency()));
+    // No other remedy has an effect without a relay.
+    let is_root = |it: &Cause<'_>| it.issues.iter().any(|it| it.kind == IssueKind::NoRelay);
+    causes.sort_by_key(|it| Reverse((is_root(it), it.urgency())));
     causes
 }
 
@@ -85,7 +93,7 @@ fn find_causes(status: &Status) -> Vec<Cause<'_>> {
 fn explains(failure: &FailureSummary, issue: &Issue) -> bool {
     use IssueKind::*;
     let (stats, is_paused) = (&failure.reason, failure.likely_cause == LikelyCause::Paused);
-    if issue.kind == UnreadableRows {
+    if issue.kind == UnreadableRows || Fault::of(&issue.cause) == Some(Fault::Row) {
         return failure.likely_cause == LikelyCause::Row;
     }
     issue.sink.as_ref() == Some(&stats.sink)
@@ -124,15 +132,14 @@ impl Cause<'_> {
         let recorded = self.failure.and_then(|it| it.reason.since);
         let reported = self.issues.iter().filter_map(|it| it.since).min();
         let is_waiting = |sink: &&SinkStatus| {
-            use IssueKind::{Lagging, Retrying, Unserved};
-            self.issues.iter().any(|it| {
-                matches!(it.kind, Lagging | Retrying | Unserved)
+            self.issues.first().is_some_and(|it| {
+                matches!(it.kind, IssueKind::Lagging | IssueKind::Retrying)
                     && it.affects(&sink.sink, Some(&sink.outbox))
             })
         };
         let sinks = health.sinks.iter().map(|it| &it.status).filter(is_waiting);
         let oldest = sinks.filter_map(|it| Some(it.oldest.as_ref()?.since));
-        recorded.or(reported).or(oldest.min())
+        recorded.into_iter().chain(reported).min().or(oldest.min())
     }
 
     fn render(&self, health: &Report, session: &Session) -> Markup {
@@ -148,15 +155,17 @@ impl Cause<'_> {
                 (issue.subject.clone(), cause::brief(&issue.cause), action)
             }
         };
-        let (severity, _) = self.urgency();
-        let is_bad =
-            severity == Severity::Error || self.failure.is_some_and(|it| it.reason.is_dead);
-        let label = self.failure.map_or(severity.to_string(), describe_count);
+        let label = match (self.failure, self.urgency()) {
+            (Some(failure), _) => badge(failures::tone(failure), &describe_count(failure)),
+            (None, (_, SinkState::Down)) => badge("bad", "down"),
+            (None, (Severity::Error, _)) => badge("bad", "error"),
+            (None, _) => badge("warn", "warning"),
+        };
         html! {
             li {
                 details data-key={ (subject) " " (cause::of(&text)) } {
                     summary {
-                        (badge(if is_bad { "bad" } else { "warn" }, &label))
+                        (label)
                         strong.subject { (subject) }
                         span.reason { (text.replace('`', "")) }
                         @if let Some(at) = self.failure.and_then(|it| it.reason.next_attempt) {
@@ -164,7 +173,10 @@ impl Cause<'_> {
                         }
                         @if let Some(since) = self.since(health) { small.since { "started " (relative_time(since)) } }
                     }
-                    @if let Some(failure) = self.failure { (render_failure(failure)) }
+                    @if let Some(failure) = self.failure {
+                        (render_failure(failure))
+                        @if !self.issues.is_empty() { p.hint { "It is part of these issues:" } }
+                    }
                     (render_issues(&self.issues))
                 }
                 (action)
@@ -282,7 +294,10 @@ fn remedy(issue: &Issue, alike: &[&Issue], session: &Session) -> Markup {
         (IssueKind::Unconfirmed, _) => skipped("unconfirmed"),
         (IssueKind::UnreadableRows, _) => rows("unreadable"),
         (IssueKind::DeadLetters | IssueKind::Missed, _) => rows("dead"),
-        (IssueKind::Lagging | IssueKind::NoRelay | IssueKind::NoSink, _) => rows("outstanding"),
+        (
+            IssueKind::Lagging | IssueKind::NoRelay | IssueKind::NoSink | IssueKind::UnknownRoute,
+            _,
+        ) => rows("outstanding"),
         (_, Some(sink)) => button(&sinks::sink_url(sink), "View sink"),
         (_, None) => html! {},
     }

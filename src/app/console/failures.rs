@@ -60,7 +60,7 @@ impl View for Failures {
         html! {
             @if !gaps.is_empty() { div.error { (render_issues(&gaps)) } }
             @if !failures.is_empty() {
-                p.lead { "Failed deliveries are grouped by cause, with * for the values that differ. Select a count to see each row and its error." }
+                p.lead { "Failed deliveries are grouped by cause. Select a count to see each row and its error." }
                 (list(&COLUMNS, failures.iter().map(|group| cells(group, health, session))))
             } @else if gaps.is_empty() {
                 (empty_state("No failed deliveries or paused sinks."))
@@ -74,11 +74,10 @@ fn cells(group: &FailureSummary, health: &Report, session: &Session) -> Vec<Mark
     let (cause, evidence) = describe_likely_cause(group.likely_cause);
     let events = Vec::from_iter(stats.labels.clone()).join(", ");
     let components = Vec::from_iter(group.components.clone()).join(", ");
-    let kind = if stats.is_dead { "bad" } else { "warn" };
     vec![
         html! {
             a.count href=(group_url("/rows", group, None)) { (format_count(stats.deliveries, group.truncated)) } " "
-            (badge(kind, state(group)))
+            (badge(tone(group), group.state()))
         },
         html! { span title=(components) { (describe_route(group)) } },
         html! { span title=(events) { (events) } },
@@ -95,9 +94,19 @@ fn cells(group: &FailureSummary, health: &Report, session: &Session) -> Vec<Mark
     ]
 }
 
+/// Returns the class of the badge of `group`.
+pub(super) fn tone(group: &FailureSummary) -> &'static str {
+    let is_down = group.is_blocked && group.likely_cause != LikelyCause::Paused;
+    if group.reason.is_dead || is_down {
+        "bad"
+    } else {
+        "warn"
+    }
+}
+
 /// Renders `retry in 5m`, or `retry due`.
 pub(super) fn next_attempt(at: Date) -> Markup {
-    html! { "retry " @if at > Date::now() { (relative_time(at)) } @else { "due" } }
+    html! { "retry " @if at.0 >= Date::now().0 + 1000 { (relative_time(at)) } @else { "due" } }
 }
 
 /// Returns the name of `cause`, and the evidence for it.
@@ -117,7 +126,7 @@ pub(super) fn describe_likely_cause(cause: LikelyCause) -> (&'static str, &'stat
 /// Returns `6 dead` or `3 retrying`.
 pub(super) fn describe_count(group: &FailureSummary) -> String {
     let count = format_count(group.reason.deliveries, group.truncated);
-    format!("{count} {}", state(group))
+    format!("{count} {}", group.state())
 }
 
 /// Returns `shop.orders → billing`.
@@ -139,7 +148,9 @@ pub(super) fn remedy(group: &FailureSummary, health: &Report, session: &Session)
             button("/rows?state=unreadable", "View rows")
         }
         _ if !session.can_write && group.is_blocked => button(&sink_url(name), "View sink"),
-        _ if !session.can_write => button(&group_url("/rows", group, None), "View rows"),
+        _ if !session.can_write || group.is_stray => {
+            button(&group_url("/rows", group, None), "View rows")
+        }
         _ if group.reason.is_dead => {
             button(&group_url("/review", group, Some("replay")), "Replay …")
         }
@@ -149,22 +160,18 @@ pub(super) fn remedy(group: &FailureSummary, health: &Report, session: &Session)
     }
 }
 
-/// Returns the row state that lists the deliveries of `group`.
-fn state(group: &FailureSummary) -> &'static str {
-    if group.reason.is_dead {
+/// Links to the deliveries of `group`, so that its list and its action use the same filter.
+pub(super) fn group_url(path: &str, group: &FailureSummary, action: Option<&str>) -> String {
+    let stats = &group.reason;
+    let state = if stats.is_dead {
         "dead"
     } else if group.is_blocked {
         // A sink-wide failure is not recorded in the rows, so list the whole backlog.
         "outstanding"
     } else {
         "retrying"
-    }
-}
-
-/// Links to the deliveries of `group`, so that its list and its action use the same filter.
-pub(super) fn group_url(path: &str, group: &FailureSummary, action: Option<&str>) -> String {
-    let stats = &group.reason;
-    let mut fields = vec![("sink", stats.sink.as_str()), ("state", state(group))];
+    };
+    let mut fields = vec![("sink", stats.sink.as_str()), ("state", state)];
     if stats.is_dead || !group.is_blocked {
         fields.push(("reason", &stats.cause));
     }

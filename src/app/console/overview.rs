@@ -103,7 +103,12 @@ fn stat_tiles(status: &Status) -> Markup {
     let oldest = outboxes.iter().filter_map(|outbox| outbox.oldest_seconds);
     let oldest = oldest.max().filter(|&seconds| seconds > 0);
     let retrying = format_sum(sinks().map(|it| (it.retrying, it.retrying_more)));
-    let dead = format_sum(sinks().map(|it| (it.dead, it.dead_more)));
+    let stray = status
+        .failures
+        .iter()
+        .filter(|it| it.is_stray && it.reason.is_dead);
+    let stray = stray.map(|it| (it.reason.deliveries, it.truncated));
+    let dead = format_sum(sinks().map(|it| (it.dead, it.dead_more)).chain(stray));
     let tile = |href: &str, name: &str, value: String, is_bad: bool| {
         html! {
             a.stat-tile.bad[is_bad] href=(href) { span { (name) } strong { (value) } }
@@ -145,7 +150,7 @@ fn render_flow(health: &Report, hour: Option<&LastHour>) -> Markup {
                         }
                         a.node href=(sinks::sink_url(name)) {
                             strong { (name) }
-                            @if let Some(source) = sources.first() { small { (source.status.kind) } }
+                            @if let Some(source) = sources.first().filter(|it| it.status.kind != name) { small { (source.status.kind) } }
                             (sinks::state_badge(state))
                         }
                     }
@@ -182,7 +187,7 @@ fn outbox_cells(outbox: &OutboxBacklog) -> Vec<Markup> {
         url("/rows", fields)
     };
     vec![
-        html! { (outbox.component) },
+        html! { (outbox.title) },
         html! {
             a href=(rows_url("outstanding")) { (format_count(outbox.unpublished, outbox.unpublished_more)) }
             @if outbox.scheduled > 0 { " and " a href=(rows_url("scheduled")) { (format_count(outbox.scheduled, outbox.scheduled_more)) " scheduled" } }

@@ -382,7 +382,7 @@ fn describe_undelivered(item: &RowMatch, format: fn(&str) -> String) -> String {
         let state = if is_dead { " (dead)" } else { "" };
         let waiting = row.is_parked(route).then(|| WAITING_FOR_KEY.into());
         let mut part = vec![format!("{}{state}", route.sink)];
-        part.extend(waiting.into_iter().chain(error.map(|it| format(it))));
+        part.extend(waiting.into_iter().chain(error.map(format)));
         parts.push(part.join(": "));
     }
     let skipped = row.skipped.iter();

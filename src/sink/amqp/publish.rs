@@ -408,7 +408,7 @@ impl Shared {
                 _ if is_returned && !is_kept(message) => Outcome::Unroutable,
                 // The destination's other messages would be returned too.
                 _ if is_returned && !addressing.is_selective() => {
-                    retry_later("it has no queue (returned by the broker)")
+                    retry_later("the exchange has no queue (returned by the broker); bind one")
                 }
                 // Counting an attempt keeps its retries apart from messages with other keys.
                 _ if is_returned => Outcome::Retry(NO_BINDING.into()),

@@ -308,9 +308,7 @@ const LONG_DELAY: Duration = Duration::from_secs(60);
 /// Returns a suffix for the reason. It omits the duration, so that the health issue stays stable.
 fn long_delay_hint(delay: Option<Duration>) -> &'static str {
     match delay {
-        Some(delay) if delay >= LONG_DELAY => {
-            " and requested a long delay; to retry now, run `toa-outbox replay --sink NAME --state retrying`"
-        }
+        Some(delay) if delay >= LONG_DELAY => " and requested a long delay",
         _ => "",
     }
 }

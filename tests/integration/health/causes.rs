@@ -8,7 +8,7 @@ use serde_json::Value;
 use test_support::{EVENT, Fixture, Reply, TIMEOUT, event, eventually, store_test, with};
 
 use super::{metric, wait_state, wait_status};
-use crate::common::seeded::due;
+use crate::common::seeded::{due, outstanding_for};
 
 /// Waits until the failure groups of `sink` have these sizes and likely causes.
 async fn wait_groups(fixture: &Fixture, sink: &str, expected: &[(u64, &str)]) {
@@ -70,7 +70,8 @@ async fn template_typo_is_blamed_on_the_configuration() {
     for sink in ["header", "filter", "audit"] {
         wait_groups(&fixture, sink, &[(8, "configuration")]).await;
     }
-    let sink = wait_state(&fixture, "header", "degraded").await;
+    // The circuit breaker keeps the typo from using up the attempts of the whole backlog.
+    let sink = wait_state(&fixture, "header", "down").await;
     let remedy = sink["issues"][0]["remedy"].as_str().unwrap();
     assert!(remedy.starts_with("correct the template"), "{sink}");
 }
@@ -153,4 +154,32 @@ async fn failed_reload_of_broker_credentials_is_an_issue() {
         !sidecar.get("/readyz").await.1.contains("cannot reload")
     })
     .await;
+}
+
+#[store_test(mongodb, sql)]
+async fn rows_of_an_unregistered_sink_are_an_issue() {
+    let fixture = Fixture::new().await.with_sink("hook", "");
+    let _sidecar = fixture.start();
+    fixture.write(1).await;
+    fixture.wait_published().await;
+    let wait_report = async |verdict: &str, issue: &str| {
+        eventually(TIMEOUT, verdict, async || {
+            let status = fixture.run("status").await.stdout;
+            let is_match = status.starts_with(verdict) && status.contains(issue);
+            is_match.then_some(()).ok_or(status)
+        })
+        .await;
+    };
+    wait_report("No issues found.", "").await;
+    fixture.insert_dead(vec![event(EVENT, 1)], "gone/*").await;
+    wait_report("Attention is needed for sink gone.", "has 1 dead letter").await;
+    fixture
+        .run("discard --state dead --sink gone --limit 0")
+        .await;
+    wait_report("No issues found.", "").await;
+    fixture
+        .insert(outstanding_for(due("old", 600), "gone/*"))
+        .await;
+    let verdict = format!("Attention is needed for {}.", fixture.component());
+    wait_report(&verdict, "for no registered sink").await;
 }

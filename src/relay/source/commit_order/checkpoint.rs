@@ -8,7 +8,10 @@ use tokio::time::{Instant, sleep};
 use super::{Owner, StopReason, check_saved, item::Item};
 use crate::{
     error::Result,
-    model::row::{RowId, RowRef},
+    model::{
+        row::{RowId, RowRef},
+        transition::PASSED_OVER,
+    },
     registry::cursors::Cursor,
     relay::pipeline::{completion::Completion, in_flight::OrderedGuard},
     store::{
@@ -174,7 +177,7 @@ impl Owner<'_> {
         let update = DeliveryUpdate::Postponed {
             attempt: Attempt::default(),
             delay: Duration::ZERO,
-            error: "not delivered by the change stream".into(),
+            error: PASSED_OVER.into(),
         };
         let completions = outstanding
             .iter()
