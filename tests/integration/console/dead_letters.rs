@@ -158,7 +158,7 @@ async fn discard_affects_only_selected_deliveries() {
     let dead = state::dead_fields(["shop/created", "shop/deleted"]);
     console.insert(with(row(doc! {}), dead)).await;
     let browser = console.sign_in(WRITE_TOKEN).await;
-    browser.wait_for(" dead-lettered").await;
+    browser.wait_for("2 dead").await;
     browser.open(&console.page("/rows?state=dead")).await;
     let script = "[...document.querySelectorAll('tr')]
         .find((row) => row.innerText.includes('shop/created')).querySelector('input').click()";

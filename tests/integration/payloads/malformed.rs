@@ -35,7 +35,8 @@ async fn assert_reported_and_discard(
     fixture.wait_listed("--state delivered", 2).await;
     let rows = fixture.wait_listed("--state unreadable", count).await;
     let (_, page) = sidecar.get("/rows?state=unreadable").await;
-    assert_eq!(page.matches(reason).count(), count, "{page}");
+    let listed = page.split("<tr>").filter(|row| row.contains(reason));
+    assert_eq!(listed.count(), count, "{page}");
     for command in ["check", "status"] {
         let output = fixture.try_run(command).await;
         assert!(output.stdout.contains(reason), "{output:?}");

@@ -119,7 +119,7 @@ fn reports_orphan(text: &str) -> bool {
         let date = DateTime::from_millis(now_millis() + hours * 3_600_000);
         date.try_to_rfc3339_string().unwrap()[..10].to_owned()
     };
-    let expiries = ["6d ", "167 h", "168 h", "7d ", &date(167), &date(168)];
+    let expiries = ["6 days 23h", "7 days", &date(167), &date(168)];
     text.contains("sync")
         && text.contains("no instance serves")
         && expiries.iter().any(|expiry| text.contains(expiry))

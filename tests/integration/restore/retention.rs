@@ -123,7 +123,8 @@ async fn printed_ddl_stores_name_and_retention() {
 
     let _sidecar = fixture.start();
     assert_kept(&fixture, 5).await;
-    fixture.run("status").await.line("shop.sales");
+    let status = fixture.run("status").await.stdout;
+    assert!(status.contains("\nshop.sales "), "{status}");
     let unknown = fixture.try_run("init --print --migration 2");
     unknown.await.assert_code(2);
 }

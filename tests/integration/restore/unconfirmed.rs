@@ -47,7 +47,7 @@ async fn issue(fixture: &Fixture, sink: &str) -> Option<Value> {
 async fn resolve(fixture: &Fixture, sink: &str, rows: usize, verb: &str) {
     let found = issue(fixture, sink).await.expect("an issue");
     let [cause, remedy] = ["cause", "remedy"].map(|it| found[it].as_str().unwrap());
-    assert!(cause.starts_with(&format!("{rows} rows")), "{cause}");
+    assert!(cause.starts_with(&format!("{rows} row")), "{cause}");
     let options = remedy.split('`').nth(1).unwrap().split(' ').skip(2);
     let command = Vec::from_iter([verb].into_iter().chain(options));
     fixture.run(&command).await;

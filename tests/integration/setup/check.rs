@@ -247,7 +247,7 @@ async fn broker_is_optional_when_sinks_exist() {
 
     // Add a sink that the running instance does not serve.
     fixture.config += &sink.replace("'out'", "'more'");
-    let text = "no instance serves more/created, more/updated, more/deleted, more/*;";
+    let text = "no instance serves more/*;";
     assert_finding(&check(&fixture, 0).await, "warning", text, "start");
 }
 

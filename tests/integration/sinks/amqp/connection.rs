@@ -77,7 +77,7 @@ async fn assert_connect_error(address: String, scheme: &str, cause: &str) {
     let log = LogCapture::start();
     let outbox = fixture.open().await;
     commit(&outbox, 3, |_| doc! {}).await;
-    let key = format!("{scheme}://{}", address.replace("%2f", "/"));
+    let key = format!("{scheme}://{}", address.replace("/%2f", ""));
     let lines = || log.crate_lines(&key);
     eventually(TIMEOUT, &key, async || {
         lines()
@@ -295,7 +295,7 @@ async fn uri_file_is_read_on_reload_and_reconnect() {
     let log = LogCapture::start();
     let wait_for = async |proxy: &Proxy, text: &str, count: usize| {
         eventually(TIMEOUT, text, async || {
-            count_logs(&log, &format!(":{}/", proxy.port()), text) == count
+            count_logs(&log, &format!(":{}", proxy.port()), text) == count
         })
         .await;
     };

@@ -90,7 +90,7 @@ async fn deleted_exchange_does_not_block_others() {
         started.elapsed()
     );
     // The bare port number could also occur in a row id or a duration.
-    let lines = log.crate_lines(&format!("127.0.0.1:{}/", proxy.port()));
+    let lines = log.crate_lines(&format!("127.0.0.1:{}", proxy.port()));
     assert!(lines.is_empty(), "{lines:#?}");
     outbox.shutdown().await;
 }
