@@ -8,8 +8,8 @@ use bson::doc;
 use futures::future::join_all;
 use lapin::{Connection, ConnectionProperties};
 use test_support::{
-    BrokerAdmin, Fixture, OUTBOX, Reply, TIMEOUT, WebhookServer, eventually, shared_rabbit,
-    store_test,
+    BrokerAdmin, Fixture, OUTBOX, Progress, Reply, TIMEOUT, WebhookServer, eventually,
+    shared_rabbit, store_test,
 };
 
 use counter::{Counter, ID_PREFIX};
@@ -117,7 +117,8 @@ async fn statements_of_failing_sinks_do_not_depend_on_names() {
     };
     compare(&["flaky", "down"], configure, async |fixtures| {
         eventually(TIMEOUT, "the flaky sink has every row", async || {
-            fixtures.iter().all(|it| it.distinct("flaky") == ROWS)
+            let found: usize = fixtures.iter().map(|it| it.distinct("flaky")).sum();
+            Progress::count(found as u64, (fixtures.len() * ROWS) as u64)
         })
         .await;
         down.restart().await;

@@ -100,11 +100,16 @@ impl RecordingSink {
         self.rows().into_iter().collect()
     }
 
+    /// Each new row restarts the timeout, so this fails on a stall, and not on a slow machine.
     pub async fn wait_for(&self, rows: usize) {
-        let mut messages = self.messages.subscribe();
-        let wait = messages
-            .wait_for(|all| BTreeSet::from_iter(all.iter().map(Message::row_id)).len() >= rows);
-        let is_done = tokio::time::timeout(long_timeout(), wait).await.is_ok();
-        assert!(is_done, "{} of {rows} rows", self.distinct().len());
+        let count = |all: &[Message]| BTreeSet::from_iter(all.iter().map(Message::row_id)).len();
+        let (mut messages, mut found) = (self.messages.subscribe(), 0);
+        while found < rows {
+            let wait = messages.wait_for(|all| count(all) > found);
+            let Ok(Ok(all)) = tokio::time::timeout(long_timeout(), wait).await else {
+                panic!("{found} of {rows} rows");
+            };
+            found = count(&all);
+        }
     }
 }

@@ -10,7 +10,7 @@ use bson::{DateTime, Document, doc};
 use futures::{StreamExt, stream};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 use serde_json::Value;
-use test_support::{Sidecar, TIMEOUT, eventually, id, shared_rabbit, state, store_test};
+use test_support::{Progress, Sidecar, TIMEOUT, eventually, id, shared_rabbit, state, store_test};
 
 use super::{Broker, Destination, SINK, assert_no_violations, seeds};
 use crate::key_order::{
@@ -114,9 +114,12 @@ impl<'a> Writer<'a> {
                     .partition(|it| matches!(it, Violation::Missing(_)));
             assert_no_violations(&violations, SINK, seed);
             let (found, expected) = ((failed.len(), missing.len()), (blocked.len(), waiting));
-            (found == expected).then_some(()).ok_or(format!(
-                "SEED={seed}: {found:?} rows have failed and are missing, not {expected:?}"
-            ))
+            Progress {
+                remaining: (found.0.abs_diff(expected.0) + found.1.abs_diff(expected.1)) as u64,
+                observed: format!(
+                    "SEED={seed}: {found:?} rows have failed and are missing, not {expected:?}"
+                ),
+            }
         })
         .await;
         self.outbox.wait_unpublished(waiting as u64).await;
