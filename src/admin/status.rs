@@ -56,17 +56,7 @@ impl Status {
         mut observed: Observations,
         mask: Option<fn(&str) -> String>,
     ) -> Result<Self> {
-        let readable = handles.iter().zip(&observed.outboxes);
-        let readable = readable.filter_map(|(handle, seen)| seen.error.is_none().then_some(handle));
-        let readable = Vec::from_iter(readable);
-        let failures = failure_groups(&readable, &observed.sinks, mask).await?;
-        for group in failures
-            .iter()
-            .filter(|it| it.is_stray && it.reason.is_dead)
-        {
-            let count = observed.stray_dead.entry(group.reason.sink.clone());
-            *count.or_default() += group.reason.deliveries;
-        }
+        let failures = observe_failures(handles, &mut observed, mask).await?;
         Ok(Self {
             outboxes,
             health: assess(observed),
@@ -205,6 +195,23 @@ pub(crate) async fn observe(
     }
     observed.membership = membership;
     observed
+}
+
+/// Groups the failures of the outboxes that [`observe`] could read. Adds the dead letters of
+/// unregistered sinks to `observed`, because no sink's counts include them.
+pub(crate) async fn observe_failures(
+    outboxes: &[OutboxHandle],
+    observed: &mut Observations,
+    mask: Option<fn(&str) -> String>,
+) -> Result<Vec<FailureSummary>> {
+    let readable = outboxes.iter().zip(&observed.outboxes);
+    let readable = readable.filter_map(|(outbox, seen)| seen.error.is_none().then_some(outbox));
+    let groups = failure_groups(&Vec::from_iter(readable), &observed.sinks, mask).await?;
+    for group in groups.iter().filter(|it| it.is_stray && it.reason.is_dead) {
+        let count = observed.stray_dead.entry(group.reason.sink.clone());
+        *count.or_default() += group.reason.deliveries;
+    }
+    Ok(groups)
 }
 
 async fn observe_outbox(

@@ -173,6 +173,8 @@ async fn rows_of_an_unregistered_sink_are_an_issue() {
     wait_report("No issues found.", "").await;
     fixture.insert_dead(vec![event(EVENT, 1)], "gone/*").await;
     wait_report("Attention is needed for sink gone.", "has 1 dead letter").await;
+    let check = fixture.run("check").await.stdout;
+    assert!(check.contains("has 1 dead letter"), "{check}");
     fixture
         .run("discard --state dead --sink gone --limit 0")
         .await;
