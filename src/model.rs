@@ -1,10 +1,10 @@
 //! Data types and settings shared by all layers.
 
 pub(crate) mod backlog_limit;
-pub(crate) mod blame;
 pub(crate) mod canonical;
 pub(crate) mod entity_fields;
 pub(crate) mod extended_json;
+pub(crate) mod failure;
 pub(crate) mod issue;
 pub(crate) mod json;
 pub(crate) mod lane;

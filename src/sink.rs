@@ -30,7 +30,7 @@ use tokio::sync::watch;
 
 use crate::{
     error::BoxError,
-    model::{blame::Fault, row::Row, sink::HealthIssue},
+    model::{failure::Fault, row::Row, sink::HealthIssue},
     routing::{format::Format, message::Message, selector::Selector},
     settings::Settings,
     util::panic::catch_panic,

@@ -9,7 +9,7 @@ use crate::{
     error::Result,
     health::sink::{MAX_COUNT, SinkStatus, is_truncated},
     model::{
-        blame::{Fault, Streak},
+        failure::{Fault, Streak},
         sink::IssueScope,
         transition::{ORPHANED, PASSED_OVER},
     },

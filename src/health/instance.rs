@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{DELIVERY_GOES_ON, RESUMES, Report, error, sink::reported, warning};
 use crate::{
     model::{
-        blame::Fault,
+        failure::Fault,
         issue::{Issue, IssueKind, Severity},
         lane::LANES,
         sink::IssueScope,

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, time::Duration};
 use super::{DELIVERY_GOES_ON, Observations, RESUMES, Report, START_RELAY, warning};
 use crate::{
     model::{
-        blame::Fault,
+        failure::Fault,
         issue::{Issue, IssueKind, Severity, SinkState},
         pause::Pause,
         retry::APPROVAL_THRESHOLD,

@@ -30,7 +30,7 @@ use super::{HealthIssue, Registry, RegistrySnapshot, encode_pause, get_date, pau
 use crate::{
     error::Result,
     model::{
-        blame::Fault,
+        failure::Fault,
         pause::Pause,
         route::RouteId,
         row::{Date, RowId, RowRef},

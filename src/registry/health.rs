@@ -10,7 +10,7 @@ use super::{Registry, RegistrySnapshot, get_date, get_datetime};
 use crate::{
     error::Result,
     lease::group::snapshot::MembershipSnapshot,
-    model::{blame::Fault, row::Date, sink::IssueScope},
+    model::{failure::Fault, row::Date, sink::IssueScope},
     store::documents::Query,
 };
 

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     model::{
-        blame::Streak,
+        failure::Streak,
         pause::Pause,
         route::RouteId,
         row::Date,

@@ -3,7 +3,7 @@
 use bson::{Document, doc};
 
 use super::{Registry, RegistrySnapshot, get_date};
-use crate::{error::Result, model::blame::Streak};
+use crate::{error::Result, model::failure::Streak};
 
 impl RegistrySnapshot {
     pub(crate) fn streak(&self, sink: &str) -> Streak {

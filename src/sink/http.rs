@@ -37,7 +37,7 @@ use self::{
 use super::{BatchError, Limits, Outcome, Sink};
 use crate::{
     error::{BoxError, Error},
-    model::{blame::Fault, sink::HealthIssue},
+    model::{failure::Fault, sink::HealthIssue},
     routing::{
         cloud_event::{delivery_kind, message_id},
         encoding::Encoding,

@@ -29,7 +29,7 @@ use self::{
 use super::{BatchError, Limits, Outcome, Sink, options::SinkOptions};
 use crate::{
     error::Error,
-    model::{blame::Fault, retry::RetryPolicy, sink::HealthIssue},
+    model::{failure::Fault, retry::RetryPolicy, sink::HealthIssue},
     routing::{format::Format, message::Message},
     util::text::abbreviate,
 };

@@ -211,9 +211,9 @@ fn print_report(
     } else {
         output.line(format_args!("{verdict} Found {tally}."))?;
     }
-    let mut selector = Selector { all, omitted: 0 };
+    let mut listing = Listing { all, omitted: 0 };
     let is_unwell = |sink: &SinkHealth| sink.state != SinkState::Healthy;
-    let outboxes = selector.select(&status.outboxes, MAX_ROWS, |outbox| {
+    let outboxes = listing.select(&status.outboxes, MAX_ROWS, |outbox| {
         let mut sinks = health.sinks.iter();
         let mut issues = health
             .issues
@@ -228,7 +228,7 @@ fn print_report(
     print_table(
         output,
         &SINK_COLUMNS,
-        selector.select(&health.sinks, MAX_ROWS, is_unwell),
+        listing.select(&health.sinks, MAX_ROWS, is_unwell),
     )?;
     print_table(output, &UNBOUND_COLUMNS, Vec::from_iter(&health.unbound))?;
     let instances = instance_statuses(&status.outboxes);
@@ -237,16 +237,16 @@ fn print_report(
     }
     print_table(output, &FAILURE_COLUMNS, Vec::from_iter(&status.failures))?;
     output.line("")?;
-    for node in selector.select(broker, MAX_LINES, |node| node.state != "up") {
+    for node in listing.select(broker, MAX_LINES, |node| node.state != "up") {
         let (address, sink, state) = (&node.address, &node.broker, &node.state);
         output.line(format_args!("broker {address} (sink {sink}): {state}"))?;
     }
     broker_note.map_or(Ok(()), |note| output.line(note))?;
-    for issue in selector.select(&health.issues, MAX_LINES, |it| it.severity > Severity::Note) {
+    for issue in listing.select(&health.issues, MAX_LINES, |it| it.severity > Severity::Note) {
         output.labeled(issue, severity_label(issue), issue)?;
     }
-    if selector.omitted > 0 {
-        let omitted = counted(selector.omitted, "line needs", "lines need");
+    if listing.omitted > 0 {
+        let omitted = counted(listing.omitted, "line needs", "lines need");
         output.line(format_args!(
             "Another {omitted} no attention. Pass --all to see everything."
         ))?;
@@ -255,12 +255,12 @@ fn print_report(
 }
 
 /// Chooses what each section lists, and counts the rest.
-struct Selector {
+struct Listing {
     all: bool,
     omitted: usize,
 }
 
-impl Selector {
+impl Listing {
     /// Returns the `items` that need attention, and the first `max` of the others.
     fn select<'a, T>(
         &mut self,

@@ -24,7 +24,7 @@ use crate::{
     },
     health::{Report, sink::SinkStatus},
     model::{
-        blame::Fault,
+        failure::Fault,
         issue::{Issue, IssueKind, Severity, SinkState},
     },
     store::inspect::cause,
@@ -34,15 +34,15 @@ use crate::{
 /// The shortest word after "row" that is taken for an id: the length of an `ObjectId`.
 const MIN_ID_LEN: usize = 24;
 
-struct Cause<'a> {
+struct RootCause<'a> {
     failure: Option<&'a FailureSummary>,
     /// Without a `failure`, there is at least one, and the first is the cause itself.
     issues: Vec<&'a Issue>,
 }
 
 /// Returns the causes, worst first.
-fn find_causes(status: &Status) -> Vec<Cause<'_>> {
-    let mut causes = Vec::from_iter(status.failures.iter().map(|failure| Cause {
+fn find_causes(status: &Status) -> Vec<RootCause<'_>> {
+    let mut causes = Vec::from_iter(status.failures.iter().map(|failure| RootCause {
         failure: Some(failure),
         issues: Vec::new(),
     }));
@@ -72,7 +72,7 @@ fn find_causes(status: &Status) -> Vec<Cause<'_>> {
             None if is_symptom(issue) && leads_to(it.issues[0], issue) => true,
             None => is_alike(it.issues[0], issue),
         }));
-        let is_quoted = |it: &Cause<'_>| it.failure.is_some_and(|it| quotes(issue, it));
+        let is_quoted = |it: &RootCause<'_>| it.failure.is_some_and(|it| quotes(issue, it));
         if related.iter().any(|it| is_quoted(it)) {
             related.retain(|it| is_quoted(it));
         }
@@ -80,11 +80,11 @@ fn find_causes(status: &Status) -> Vec<Cause<'_>> {
         related.into_iter().for_each(|it| it.issues.push(issue));
         if is_new {
             let (failure, issues) = (None, vec![issue]);
-            causes.push(Cause { failure, issues });
+            causes.push(RootCause { failure, issues });
         }
     }
     // No other remedy has an effect without a relay.
-    let is_root = |it: &Cause<'_>| it.issues.iter().any(|it| it.kind == IssueKind::NoRelay);
+    let is_root = |it: &RootCause<'_>| it.issues.iter().any(|it| it.kind == IssueKind::NoRelay);
     causes.sort_by_key(|it| Reverse((is_root(it), it.urgency())));
     causes
 }
@@ -120,7 +120,7 @@ fn is_alike(a: &Issue, b: &Issue) -> bool {
         && cause::of(&a.cause) == cause::of(&b.cause)
 }
 
-impl Cause<'_> {
+impl RootCause<'_> {
     /// Ranks by the worst issue. Among equals, failures stay first, and the largest of them first.
     fn urgency(&self) -> (Severity, SinkState) {
         let worst = self.issues.iter().map(|it| it.urgency()).max();

@@ -11,7 +11,7 @@ use crate::{
     error::Result,
     lease::group::{instance_of, snapshot::MembershipSnapshot},
     model::{
-        blame::{Fault, Streak},
+        failure::{Fault, Streak},
         pause::Pause,
         route::{RouteId, events_of, retain_used},
         row::{Date, EventKind},

@@ -35,7 +35,7 @@ use super::{limit::max_rows, stats::StatsCollector};
 use crate::{
     error::BoxError,
     model::{
-        blame::{Fault, Streak},
+        failure::{Fault, Streak},
         pause::{Pause, PauseState},
         rate_limit::SlidingWindow,
         row::Date,

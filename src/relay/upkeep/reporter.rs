@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    model::{blame::Streak, sink::IssueScope},
+    model::{failure::Streak, sink::IssueScope},
     operations::Operations,
     registry::{ISSUE_TTL, cache::RegistryCache},
     relay::pipeline::worker::Worker,

@@ -12,7 +12,7 @@ use tokio::{
 use super::{CommitOrderDelivery, StopReason, item::Item};
 use crate::{
     error::Result,
-    model::blame::Fault,
+    model::failure::Fault,
     registry::cursors::Cursor,
     relay::pipeline::{completion::EventKey, in_flight::Attempts, worker::RENDER_SLICE},
     sink::Outcome,

@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc};
 use crate::{
     error::Result,
     lease::Lease,
-    model::{blame::Fault, row::Sequence},
+    model::{failure::Fault, row::Sequence},
     relay::pipeline::{
         dispatcher::Dispatcher,
         sendable::Sendable,

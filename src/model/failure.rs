@@ -1,4 +1,4 @@
-//! The evidence of who is to blame for a failed delivery.
+//! The evidence of why deliveries fail.
 
 use std::fmt::Display;
 
