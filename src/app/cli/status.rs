@@ -211,9 +211,9 @@ fn print_report(
     } else {
         output.line(format_args!("{verdict} Found {tally}."))?;
     }
-    let mut listing = Listing { all, omitted: 0 };
+    let mut limiter = LineLimiter { all, omitted: 0 };
     let is_unwell = |sink: &SinkHealth| sink.state != SinkState::Healthy;
-    let outboxes = listing.select(&status.outboxes, MAX_ROWS, |outbox| {
+    let outboxes = limiter.select(&status.outboxes, MAX_ROWS, |outbox| {
         let mut sinks = health.sinks.iter();
         let mut issues = health
             .issues
@@ -228,7 +228,7 @@ fn print_report(
     print_table(
         output,
         &SINK_COLUMNS,
-        listing.select(&health.sinks, MAX_ROWS, is_unwell),
+        limiter.select(&health.sinks, MAX_ROWS, is_unwell),
     )?;
     print_table(output, &UNBOUND_COLUMNS, Vec::from_iter(&health.unbound))?;
     let instances = instance_statuses(&status.outboxes);
@@ -237,16 +237,16 @@ fn print_report(
     }
     print_table(output, &FAILURE_COLUMNS, Vec::from_iter(&status.failures))?;
     output.line("")?;
-    for node in listing.select(broker, MAX_LINES, |node| node.state != "up") {
+    for node in limiter.select(broker, MAX_LINES, |node| node.state != "up") {
         let (address, sink, state) = (&node.address, &node.broker, &node.state);
         output.line(format_args!("broker {address} (sink {sink}): {state}"))?;
     }
     broker_note.map_or(Ok(()), |note| output.line(note))?;
-    for issue in listing.select(&health.issues, MAX_LINES, |it| it.severity > Severity::Note) {
+    for issue in limiter.select(&health.issues, MAX_LINES, |it| it.severity > Severity::Note) {
         output.labeled(issue, severity_label(issue), issue)?;
     }
-    if listing.omitted > 0 {
-        let omitted = counted(listing.omitted, "line needs", "lines need");
+    if limiter.omitted > 0 {
+        let omitted = counted(limiter.omitted, "line needs", "lines need");
         output.line(format_args!(
             "Another {omitted} no attention. Pass --all to see everything."
         ))?;
@@ -254,13 +254,13 @@ fn print_report(
     Ok(())
 }
 
-/// Chooses what each section lists, and counts the rest.
-struct Listing {
+/// Limits the lines of each section, and counts those that it omits.
+struct LineLimiter {
     all: bool,
     omitted: usize,
 }
 
-impl Listing {
+impl LineLimiter {
     /// Returns the `items` that need attention, and the first `max` of the others.
     fn select<'a, T>(
         &mut self,

@@ -84,8 +84,9 @@ fn find_causes(status: &Status) -> Vec<RootCause<'_>> {
         }
     }
     // No other remedy has an effect without a relay.
-    let is_root = |it: &RootCause<'_>| it.issues.iter().any(|it| it.kind == IssueKind::NoRelay);
-    causes.sort_by_key(|it| Reverse((is_root(it), it.urgency())));
+    let has_no_relay =
+        |it: &RootCause<'_>| it.issues.iter().any(|it| it.kind == IssueKind::NoRelay);
+    causes.sort_by_key(|it| Reverse((has_no_relay(it), it.urgency())));
     causes
 }
 
