@@ -27,7 +27,7 @@ pub(crate) mod sink;
 mod tests;
 mod verdict;
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::cmp::Reverse;
 
 use serde::Serialize;
 
@@ -54,8 +54,6 @@ pub(crate) struct Observations {
     pub(crate) sinks: Vec<SinkStatus>,
     /// Every known sink, whether or not it has an outbox.
     pub(crate) configured: Vec<ConfiguredSink>,
-    /// The dead letters of each sink that is no longer registered.
-    pub(crate) stray_dead: BTreeMap<String, u64>,
     pub(crate) probes: Vec<probe::Probe>,
     pub(crate) instance: Option<instance::Instance>,
 }
@@ -106,9 +104,6 @@ pub(crate) fn assess(observed: Observations) -> Report {
     for status in &observed.sinks {
         status.assess(&observed, &mut report);
     }
-    for (sink, &count) in &observed.stray_dead {
-        report.add(sink::stray_dead_letters(sink, count));
-    }
     let mut unbound = Vec::new();
     for sink in &observed.configured {
         let is_bound = observed.sinks.iter().any(|it| it.sink == sink.name);
@@ -116,8 +111,8 @@ pub(crate) fn assess(observed: Observations) -> Report {
         unbound.extend((!is_bound).then(|| sink.name.clone()));
     }
     let rank = |issue: &Issue| {
-        let is_root = issue.kind == IssueKind::NoRelay;
-        Reverse((issue.severity, is_root, issue.urgency()))
+        let is_no_relay = issue.kind == IssueKind::NoRelay;
+        Reverse((issue.severity, is_no_relay, issue.urgency()))
     };
     report.issues.sort_by_key(rank);
     for status in observed.sinks {

@@ -53,10 +53,12 @@ impl Status {
     pub(crate) async fn new(
         handles: &[OutboxHandle],
         outboxes: Vec<OutboxBacklog>,
-        mut observed: Observations,
+        observed: Observations,
         mask: Option<fn(&str) -> String>,
     ) -> Result<Self> {
-        let failures = observe_failures(handles, &mut observed, mask).await?;
+        let readable = handles.iter().zip(&observed.outboxes);
+        let readable = readable.filter_map(|(handle, seen)| seen.error.is_none().then_some(handle));
+        let failures = failure_groups(&Vec::from_iter(readable), &observed.sinks, mask).await?;
         Ok(Self {
             outboxes,
             health: assess(observed),
@@ -197,23 +199,6 @@ pub(crate) async fn observe(
     observed
 }
 
-/// Groups the failures of the outboxes that [`observe`] could read. Adds the dead letters of
-/// unregistered sinks to `observed`, because no sink's counts include them.
-pub(crate) async fn observe_failures(
-    outboxes: &[OutboxHandle],
-    observed: &mut Observations,
-    mask: Option<fn(&str) -> String>,
-) -> Result<Vec<FailureSummary>> {
-    let readable = outboxes.iter().zip(&observed.outboxes);
-    let readable = readable.filter_map(|(outbox, seen)| seen.error.is_none().then_some(outbox));
-    let groups = failure_groups(&Vec::from_iter(readable), &observed.sinks, mask).await?;
-    for group in groups.iter().filter(|it| it.is_stray && it.reason.is_dead) {
-        let count = observed.stray_dead.entry(group.reason.sink.clone());
-        *count.or_default() += group.reason.deliveries;
-    }
-    Ok(groups)
-}
-
 async fn observe_outbox(
     outbox: &OutboxHandle,
     title: OutboxName,
@@ -239,6 +224,7 @@ async fn observe_outbox(
     let counts = match OutboxCounts::load(&outbox.store, registry, &records, MAX_COUNT).await {
         Ok(counts) => {
             observed.unpublished = counts.total.rows;
+            observed.stray_dead = counts.stray_dead;
             let age = counts.total.oldest.map_or(0, |it| it.age.max(0));
             observed.oldest_age = Duration::from_millis(age.unsigned_abs());
             counts.sinks

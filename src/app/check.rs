@@ -9,7 +9,7 @@ use super::{
 use crate::{
     admin::{
         OutboxHandle, load_registry,
-        status::{observe, observe_failures, unreadable_probe},
+        status::{observe, unreadable_probe},
     },
     error::{Error, Result},
     health::{
@@ -115,10 +115,6 @@ impl Inspection {
                 if let Ok(membership) = membership {
                     self.observed = observe(&outboxes.handles, membership, &registry).await;
                     outboxes.compare(config, &registry, &mut self.observed);
-                    let failures = observe_failures(&outboxes.handles, &mut self.observed, None);
-                    if let Err(error) = failures.await {
-                        fail("failed deliveries".into(), error);
-                    }
                 }
                 self.registry = registry;
             }

@@ -1,8 +1,15 @@
 //! Issues of an outbox as a whole.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    time::Duration,
+};
 
-use super::{Observations, Report, START_RELAY, error, sink::LAG_AGE, warning};
+use super::{
+    Observations, Report, START_RELAY, error,
+    sink::{LAG_AGE, stray_dead_letters},
+    warning,
+};
 use crate::{
     model::{
         issue::{Issue, IssueKind, Severity},
@@ -28,6 +35,8 @@ pub(crate) struct ObservedOutbox {
     pub(crate) unregistered: Vec<RouteId>,
     /// The sinks that have expired, and were neither removed nor started again.
     pub(crate) expired: Vec<String>,
+    /// See [`OutboxCounts::stray_dead`](super::sink::OutboxCounts::stray_dead).
+    pub(crate) stray_dead: BTreeMap<String, u64>,
     /// Whether it had finished rows before it had a manifest, and no retention was chosen since.
     pub(crate) is_unadopted: bool,
     /// The tables that have lost the trigger that copies their inserts to it.
@@ -116,6 +125,9 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
                     outbox.name.option()
                 ),
             ));
+        }
+        for (sink, &count) in &outbox.stray_dead {
+            report.add(stray_dead_letters(sink, &outbox.name, count));
         }
         let has_sink = observed.sinks.iter().any(|it| it.outbox == *table);
         let mut sinks = observed.sinks.iter();

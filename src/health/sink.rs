@@ -383,18 +383,20 @@ fn of_sink(sink: &str, kind: IssueKind, cause: String, remedy: impl Into<String>
     }
 }
 
-pub(super) fn stray_dead_letters(sink: &str, count: u64) -> Issue {
-    of_sink(
-        sink,
-        IssueKind::DeadLetters,
-        format!(
-            "it is not registered, but has {}",
-            plural(count, "dead letter")
-        ),
-        format!(
-            "start a relay with this sink and replay them or, if it is retired, run `toa-outbox discard --state dead --sink {sink} --limit 0`"
-        ),
-    )
+pub(super) fn stray_dead_letters(sink: &str, outbox: &OutboxName, count: u64) -> Issue {
+    let count = plural(at_least(count, is_truncated(count)), "dead letter");
+    let cause = format!("it is not registered, but has {count}");
+    // Limit the command to this outbox. Others may still use a sink with this name.
+    let remedy = format!(
+        "start a relay with this sink and replay them or, if it is retired, run \
+         `toa-outbox discard --state dead --sink {sink} {} --limit 0`",
+        outbox.option()
+    );
+    Issue {
+        subject: format!("sink {sink} of {outbox}"),
+        outbox: Some(outbox.table.clone()),
+        ..of_sink(sink, IssueKind::DeadLetters, cause, remedy)
+    }
 }
 
 /// Creates the error of a sink without a cursor in an outbox that Toa manages.

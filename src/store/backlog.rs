@@ -31,6 +31,9 @@ pub(crate) trait Backlog: Send + Sync {
     /// under these labels that were never attempted, because no instance served them.
     async fn count_dead(&self, sink: &str, missed: Option<&[&str]>, max: u64) -> Result<u64>;
 
+    /// Returns the sinks other than `known` that have a dead letter, from up to `max` such rows.
+    async fn unknown_dead_sinks(&self, known: &[&str], max: u64) -> Result<Vec<String>>;
+
     /// Counts the rows that `sink` skipped as unroutable in each of `partitions`, up to `max` rows
     /// in total. Leaves out the partitions that have none.
     async fn count_unroutable(

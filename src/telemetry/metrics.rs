@@ -342,12 +342,12 @@ impl SinkBacklogMetrics {
             .set(expires_in.map_or(f64::INFINITY, |remaining| remaining.as_secs_f64()));
     }
 
-    /// Clears the gauges of a sink that is no longer registered.
-    pub(crate) fn reset(&self) {
+    /// Clears the gauges of a sink that is no longer registered, except for its `dead` letters.
+    pub(crate) fn set_unregistered(&self, dead: u64) {
         self.outstanding.set(0);
         self.oldest.set(0);
         self.retrying.set(0);
-        self.dead.set(0);
+        self.dead.set(dead as f64);
         self.set_state(None);
         self.set_orphaned(None);
     }

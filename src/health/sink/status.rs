@@ -152,6 +152,8 @@ pub(crate) struct OutboxCounts {
     pub(crate) total: BacklogStats,
     /// In the order of the sinks that were counted.
     pub(crate) sinks: Vec<SinkCounts>,
+    /// The number of dead letters of each sink that has some, but is removed or not registered.
+    pub(crate) stray_dead: BTreeMap<String, u64>,
 }
 
 impl OutboxCounts {
@@ -166,9 +168,10 @@ impl OutboxCounts {
         let toa = store.toa_outbox().await?;
         // Each of the other counts would scan all the rows that Toa retains.
         let is_indexed = toa.is_none_or(|it| it.has_our_indexes);
-        let mut partial = BacklogStats::default();
+        let (mut partial, mut stray_dead) = (BacklogStats::default(), BTreeMap::new());
         if is_indexed {
             partial = store.stats(RowFilter::Partial, max).await?;
+            stray_dead = count_stray_dead(store, sinks).await?;
         }
         let routes = sinks.iter().flat_map(|sink| &sink.routes);
         let unconfirmed = match routes.map(|it| it.since).min() {
@@ -207,6 +210,7 @@ impl OutboxCounts {
         Ok(Self {
             total,
             sinks: counts,
+            stray_dead,
         })
     }
 }
@@ -234,6 +238,20 @@ impl SinkCounts {
         counts.unroutable = count_unroutable(store, registry, sink).await?;
         Ok(counts)
     }
+}
+
+async fn count_stray_dead(
+    store: &StoreRef,
+    sinks: &[&SinkRecord],
+) -> Result<BTreeMap<String, u64>> {
+    let known = sinks.iter().filter(|it| !it.is_removed());
+    let known = Vec::from_iter(known.map(|it| &*it.sink));
+    let mut counts = BTreeMap::new();
+    for sink in store.unknown_dead_sinks(&known, MAX_COUNT).await? {
+        let count = store.count_dead(&sink, None, MAX_COUNT).await?;
+        counts.extend((count > 0).then_some((sink, count)));
+    }
+    Ok(counts)
 }
 
 /// Counts the `rows` that `sink` should have had, and has missed for `cause`.

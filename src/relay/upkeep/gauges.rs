@@ -307,18 +307,23 @@ impl Gauges {
                 .set(MAX_ROWS.min(counts.total.rows) as f64);
             metrics.oldest.set(*age);
         }
+        for name in counts.stray_dead.keys() {
+            gauges.sink(name);
+        }
+        gauges.sinks.retain(|name, (metrics, _)| {
+            let is_registered = snapshot.sinks_for(outbox).any(|sink| sink.sink == *name);
+            let dead = counts.stray_dead.get(name).copied().unwrap_or_default();
+            if !is_registered {
+                metrics.set_unregistered(dead);
+            }
+            is_registered || dead > 0
+        });
         observed.outboxes.push(ObservedOutbox {
             unpublished: counts.total.rows,
+            stray_dead: counts.stray_dead,
             detached_sources: seen.detached_sources,
             hazards: seen.hazards,
             ..observe(outbox, &self.names, snapshot)
-        });
-        gauges.sinks.retain(|name, (metrics, _)| {
-            let is_registered = snapshot.sinks_for(outbox).any(|sink| sink.sink == *name);
-            if !is_registered {
-                metrics.reset();
-            }
-            is_registered
         });
         for (sink, counts) in snapshot.sinks_for(outbox).zip(counts.sinks) {
             let (metrics, age) = gauges.sink(&sink.sink);

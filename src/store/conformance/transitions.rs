@@ -419,6 +419,14 @@ impl Model {
             store.count_dead(sink, None, 100).await.unwrap(),
             self.count(|it| it.dead.iter().any(|dead| *dead.route.sink == *sink))
         );
+        for known in [&[][..], &[sink]] {
+            let unknown = store.unknown_dead_sinks(known, 100).await.unwrap();
+            let is_unknown = |it: &str| !known.contains(&it);
+            assert!(unknown.iter().all(|it| is_unknown(it)), "{unknown:?}");
+            let is_missing = |it: &str| is_unknown(it) && !unknown.iter().any(|name| name == it);
+            let missing = self.count(|it| it.dead.iter().any(|dead| is_missing(&dead.route.sink)));
+            assert_eq!(missing, 0, "{unknown:?}");
+        }
         let backlog = store.lane_backlog(None).await.unwrap();
         assert_eq!(backlog.dead, self.count(|it| !it.dead.is_empty()));
     }

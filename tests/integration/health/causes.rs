@@ -159,9 +159,20 @@ async fn failed_reload_of_broker_credentials_is_an_issue() {
 #[store_test(mongodb, sql)]
 async fn rows_of_an_unregistered_sink_are_an_issue() {
     let fixture = Fixture::new().await.with_sink("hook", "");
-    let _sidecar = fixture.start();
+    let sidecar = fixture.start();
     fixture.write(1).await;
     fixture.wait_published().await;
+    let wait_metrics = async |count: f64| {
+        let component = fixture.component();
+        let dead =
+            format!(r#"toa_outbox_sink_dead_deliveries{{component="{component}",sink="gone""#);
+        eventually(TIMEOUT, "the metrics agree", async || {
+            let (_, metrics) = sidecar.get("/metrics").await;
+            let series = [&dead, r#"toa_outbox_issues{kind="dead_letters""#];
+            series.map(|it| metric(&metrics, it)) == [Some(count); 2]
+        })
+        .await;
+    };
     let wait_report = async |verdict: &str, issue: &str| {
         eventually(TIMEOUT, verdict, async || {
             let status = fixture.run("status").await.stdout;
@@ -172,13 +183,15 @@ async fn rows_of_an_unregistered_sink_are_an_issue() {
     };
     wait_report("No issues found.", "").await;
     fixture.insert_dead(vec![event(EVENT, 1)], "gone/*").await;
-    wait_report("Attention is needed for sink gone.", "has 1 dead letter").await;
+    wait_metrics(1.0).await;
+    wait_report("Attention is needed for sink gone of ", "has 1 dead letter").await;
     let check = fixture.run("check").await.stdout;
     assert!(check.contains("has 1 dead letter"), "{check}");
     fixture
         .run("discard --state dead --sink gone --limit 0")
         .await;
     wait_report("No issues found.", "").await;
+    wait_metrics(0.0).await;
     fixture
         .insert(outstanding_for(due("old", 600), "gone/*"))
         .await;

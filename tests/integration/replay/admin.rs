@@ -185,6 +185,23 @@ async fn dead_letters_are_listed_replayed_and_discarded() {
 }
 
 #[store_test(mongodb, sql)]
+async fn status_reports_the_dead_letters_of_an_unregistered_sink() {
+    let (library, handler) = (library().await, Arc::new(Handler::default()));
+    let service = handler.open(&library).await;
+    for (route, count) in [("billing/*", 1), ("gone/*", 2)] {
+        let rows = (0..count).map(|n| test_support::event("boiled", n));
+        library.insert_dead(rows.collect(), route).await;
+    }
+    let status = service.admin().status().await.unwrap();
+    let issues = Vec::from_iter(status.issues.iter().map(ToString::to_string));
+    let stray = Vec::from_iter(issues.iter().filter(|it| it.contains("is not registered")));
+    assert_eq!(stray.len(), 1, "{issues:#?}");
+    for text in ["has 2 dead letters", "--sink gone --outbox "] {
+        assert!(stray[0].contains(text), "{issues:#?}");
+    }
+}
+
+#[store_test(mongodb, sql)]
 async fn outbox_without_sinks_pauses_and_resumes_a_handler() {
     let (library, handler) = (library().await, Arc::new(Handler::default()));
     handler.open(&library).await.shutdown().await;

@@ -204,6 +204,21 @@ impl Backlog for MongoStore {
         Ok(get_u64(&totals, "dead"))
     }
 
+    async fn unknown_dead_sinks(&self, known: &[&str], max: u64) -> Result<Vec<String>> {
+        let is_unknown = doc! { "$type": "string", "$nin": known };
+        let stages = [
+            doc! { "$match": { "dead": { "$exists": true, "$elemMatch": { "sink": &is_unknown } } } },
+            limit_stage(max),
+            doc! { "$unwind": "$dead" },
+            doc! { "$group": { "_id": "$dead.sink" } },
+            doc! { "$match": { "_id": is_unknown } },
+        ];
+        let query = self.aggregate(&stages, ddl::DEAD_INDEX, Default::default());
+        let groups = fetch_all(&self.rows(), "counting dead letters", query).await?;
+        let names = groups.iter().filter_map(|it| it.get_str("_id").ok());
+        Ok(names.map(str::to_owned).collect())
+    }
+
     async fn count_unroutable(
         &self,
         sink: &str,

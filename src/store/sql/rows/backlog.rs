@@ -304,6 +304,23 @@ impl Backlog for Table {
         Ok(count.count(0))
     }
 
+    async fn unknown_dead_sinks(&self, known: &[&str], max: u64) -> Result<Vec<String>> {
+        let mut scan = self.marked(self.scan_dead(None)).await?;
+        if !known.is_empty() {
+            let known = scan.params.bind_all(known);
+            scan = scan.and(format!("sink NOT IN ({known})"));
+        }
+        let first = scan.select_entries(1);
+        if self.finds_nothing(&first, &scan.params).await {
+            return Ok(Vec::new());
+        }
+        let entries = scan.select("sink", max);
+        let sql = format!("SELECT DISTINCT sink FROM ({entries}) entries");
+        let sinks = self.fetch(OPERATION, &sql, &scan.params).await?;
+        let names = sinks.iter().filter_map(|it| it.text(0));
+        Ok(names.map(str::to_owned).collect())
+    }
+
     async fn size(&self, limit: BacklogLimit) -> Result<u64> {
         let scans = [
             self.marked_due().await?,
