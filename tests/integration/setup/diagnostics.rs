@@ -189,8 +189,8 @@ async fn certificate_and_port_errors_are_actionable() {
 #[store_test(mongodb, nightly)]
 async fn broker_errors_are_actionable() {
     let table = r#"
---amqp amqp://me:hunter2@127.0.0.1:1 => running | amqp://127.0.0.1:1/ | Connection refused | check host and port in the broker URI
---amqp amqp://me:hunter2@nowhere.invalid => running | amqp://nowhere.invalid:5672/ | check host and port in the broker URI
+--amqp amqp://me:hunter2@127.0.0.1:1 => running | "amqp://127.0.0.1:1" | Connection refused | check host and port in the broker URI
+--amqp amqp://me:hunter2@nowhere.invalid => running | "amqp://nowhere.invalid:5672" | check host and port in the broker URI
 --amqp amqp://guest:hunter2@127.0.0.1:{RABBIT}/%2f => running | 127.0.0.1:{RABBIT} | ACCESS_REFUSED | check user and password in the broker URI
 --amqp amqp://me:hunter2@127.0.0.1:{RABBIT}/%2f => running | 127.0.0.1:{RABBIT} | ACCESS_REFUSED | check user and password in the broker URI
 --amqp amqp://guest:guest@127.0.0.1:{RABBIT}/nowhere => running | 127.0.0.1:{RABBIT}/nowhere | check the virtual host in the broker URI
