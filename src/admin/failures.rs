@@ -33,7 +33,7 @@ pub(crate) struct FailureSummary {
     pub(crate) is_blocked: bool,
     /// Whether the sink is registered for none of the outboxes, so that nothing can be sent to it.
     #[serde(skip)]
-    pub(crate) is_stray: bool,
+    pub(crate) is_unregistered: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -80,7 +80,7 @@ pub(crate) async fn failure_groups(
                 components: components.clone(),
                 likely_cause,
                 is_blocked: true,
-                is_stray: false,
+                is_unregistered: false,
             })
         }));
         // If the count hit `MAX_COUNT`, the uncounted rows could belong to any of these groups.
@@ -105,7 +105,7 @@ pub(crate) async fn failure_groups(
                     reason,
                     likely_cause,
                     is_blocked: false,
-                    is_stray: sink.is_none(),
+                    is_unregistered: sink.is_none(),
                 });
             }
         }
@@ -207,7 +207,7 @@ impl FailureSummary {
     fn merge(&mut self, other: &Self) {
         self.reason.merge(&other.reason);
         self.truncated |= other.truncated;
-        self.is_stray &= other.is_stray;
+        self.is_unregistered &= other.is_unregistered;
         self.components.extend(other.components.iter().cloned());
         self.likely_cause = self.likely_cause.min(other.likely_cause);
     }
@@ -299,7 +299,7 @@ mod tests {
             components: [component.to_owned()].into(),
             likely_cause: LikelyCause::Unknown,
             is_blocked: false,
-            is_stray: false,
+            is_unregistered: false,
         };
         let merged = merge_groups(vec![
             group("tea.pots", 3, None),

@@ -46,6 +46,8 @@ pub(crate) struct Status {
     pub(crate) health: Report,
     /// Omits the same outboxes.
     pub(crate) failures: Vec<FailureSummary>,
+    /// The number of dead letters for each outbox and unregistered sink. `health` has the others.
+    pub(crate) unregistered_dead: Vec<u64>,
 }
 
 impl Status {
@@ -59,8 +61,13 @@ impl Status {
         let readable = handles.iter().zip(&observed.outboxes);
         let readable = readable.filter_map(|(handle, seen)| seen.error.is_none().then_some(handle));
         let failures = failure_groups(&Vec::from_iter(readable), &observed.sinks, mask).await?;
+        let unregistered_dead = observed.outboxes.iter().map(|it| &it.unregistered_dead);
         Ok(Self {
             outboxes,
+            unregistered_dead: unregistered_dead
+                .flat_map(BTreeMap::values)
+                .copied()
+                .collect(),
             health: assess(observed),
             failures,
         })
@@ -218,13 +225,13 @@ async fn observe_outbox(
         let served = membership.routes(name);
         let routes = outbox.routes.list.iter().map(|route| &route.id);
         let routes = routes.filter(|id| !registered.contains(id) && !served.contains(*id));
-        observed.unregistered = routes.cloned().collect();
+        observed.unregistered_routes = routes.cloned().collect();
     }
     let records = Vec::from_iter(registry.sinks_for(name).filter(|sink| !sink.is_removed()));
     let counts = match OutboxCounts::load(&outbox.store, registry, &records, MAX_COUNT).await {
         Ok(counts) => {
             observed.unpublished = counts.total.rows;
-            observed.stray_dead = counts.stray_dead;
+            observed.unregistered_dead = counts.unregistered_dead;
             let age = counts.total.oldest.map_or(0, |it| it.age.max(0));
             observed.oldest_age = Duration::from_millis(age.unsigned_abs());
             counts.sinks
@@ -247,13 +254,13 @@ async fn observe_outbox(
         let routes = records.iter().flat_map(|sink| &sink.routes);
         let routes = routes
             .map(|it| &it.route)
-            .chain(&observed.unregistered)
+            .chain(&observed.unregistered_routes)
             .collect();
         // This only shortens lists, so a failure is no issue of the outbox.
         let found = unused_routes(outbox, routes, membership, registry).await;
         unused = found.unwrap_or_default();
     }
-    retain_used(&mut observed.unregistered, &unused);
+    retain_used(&mut observed.unregistered_routes, &unused);
     let sinks = records.into_iter().zip(counts).map(|(sink, mut counts)| {
         counts.unused.clone_from(&unused);
         SinkStatus::new(sink, title.clone(), membership, registry, counts)

@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     Observations, Report, START_RELAY, error,
-    sink::{LAG_AGE, stray_dead_letters},
+    sink::{LAG_AGE, unregistered_dead_letters},
     warning,
 };
 use crate::{
@@ -32,11 +32,11 @@ pub(crate) struct ObservedOutbox {
     /// Why the rows could not be counted. The counts of the outbox and its sinks are then zero.
     pub(crate) error: Option<String>,
     /// The routes in the local configuration that are neither registered nor served.
-    pub(crate) unregistered: Vec<RouteId>,
+    pub(crate) unregistered_routes: Vec<RouteId>,
     /// The sinks that have expired, and were neither removed nor started again.
     pub(crate) expired: Vec<String>,
-    /// See [`OutboxCounts::stray_dead`](super::sink::OutboxCounts::stray_dead).
-    pub(crate) stray_dead: BTreeMap<String, u64>,
+    /// See [`OutboxCounts::unregistered_dead`](super::sink::OutboxCounts::unregistered_dead).
+    pub(crate) unregistered_dead: BTreeMap<String, u64>,
     /// Whether it had finished rows before it had a manifest, and no retention was chosen since.
     pub(crate) is_unadopted: bool,
     /// The tables that have lost the trigger that copies their inserts to it.
@@ -126,8 +126,8 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
                 ),
             ));
         }
-        for (sink, &count) in &outbox.stray_dead {
-            report.add(stray_dead_letters(sink, &outbox.name, count));
+        for (sink, &count) in &outbox.unregistered_dead {
+            report.add(unregistered_dead_letters(sink, &outbox.name, count));
         }
         let has_sink = observed.sinks.iter().any(|it| it.outbox == *table);
         let mut sinks = observed.sinks.iter();
@@ -141,8 +141,8 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
                 "run `toa-outbox check`, which names the sink",
             ));
         }
-        if observed.is_serving() && !outbox.unregistered.is_empty() {
-            let routes = Vec::from_iter(outbox.unregistered.iter().map(RouteId::to_string));
+        if observed.is_serving() && !outbox.unregistered_routes.is_empty() {
+            let routes = Vec::from_iter(outbox.unregistered_routes.iter().map(RouteId::to_string));
             let cause = format!("no instance serves {}", routes.join(", "));
             report.add(warning(IssueKind::Unregistered, name, cause, START_RELAY));
         } else if observed.is_running() && !has_sink {

@@ -383,7 +383,7 @@ fn of_sink(sink: &str, kind: IssueKind, cause: String, remedy: impl Into<String>
     }
 }
 
-pub(super) fn stray_dead_letters(sink: &str, outbox: &OutboxName, count: u64) -> Issue {
+pub(super) fn unregistered_dead_letters(sink: &str, outbox: &OutboxName, count: u64) -> Issue {
     let count = plural(at_least(count, is_truncated(count)), "dead letter");
     let cause = format!("it is not registered, but has {count}");
     // Limit the command to this outbox. Others may still use a sink with this name.

@@ -1,6 +1,9 @@
 //! Counts of outstanding and dead-lettered rows. A scheduled row is not backlog until it is due.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use bson::Bson;
@@ -31,8 +34,9 @@ pub(crate) trait Backlog: Send + Sync {
     /// under these labels that were never attempted, because no instance served them.
     async fn count_dead(&self, sink: &str, missed: Option<&[&str]>, max: u64) -> Result<u64>;
 
-    /// Returns the sinks other than `known` that have a dead letter, from up to `max` such rows.
-    async fn unknown_dead_sinks(&self, known: &[&str], max: u64) -> Result<Vec<String>>;
+    /// Returns the sinks other than `registered` that may have a dead letter, from up to `max` of
+    /// their rows. Reads only the index ranges [between](ranges_between) the registered names.
+    async fn unregistered_dead_sinks(&self, registered: &[&str], max: u64) -> Result<Vec<String>>;
 
     /// Counts the rows that `sink` skipped as unroutable in each of `partitions`, up to `max` rows
     /// in total. Leaves out the partitions that have none.
@@ -60,6 +64,15 @@ pub(crate) trait Backlog: Send + Sync {
 
     /// Measures unpublished and dead-lettered rows in the unit of `limit`, stopping at the limit.
     async fn size(&self, limit: BacklogLimit) -> Result<u64>;
+}
+
+/// Returns the ranges of all names other than `names`. Both bounds are exclusive, and the last
+/// range has no end.
+pub(super) fn ranges_between<'a>(names: &[&'a str]) -> Vec<(&'a str, Option<&'a str>)> {
+    let names = BTreeSet::from_iter(names.iter().copied());
+    let starts = [""].into_iter().chain(names.iter().copied());
+    let ends = names.iter().copied().map(Some).chain([None]);
+    starts.zip(ends).collect()
 }
 
 /// An outbox that Toa writes and relays.

@@ -148,7 +148,7 @@ pub(super) fn remedy(group: &FailureSummary, health: &Report, session: &Session)
             button("/rows?state=unreadable", "View rows")
         }
         _ if !session.can_write && group.is_blocked => button(&sink_url(name), "View sink"),
-        _ if !session.can_write || group.is_stray => {
+        _ if !session.can_write || group.is_unregistered => {
             button(&group_url("/rows", group, None), "View rows")
         }
         _ if group.reason.is_dead => {

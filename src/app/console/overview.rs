@@ -21,7 +21,7 @@ use crate::{
         status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
     },
     error::Result,
-    health::{Report, SinkHealth},
+    health::{Report, SinkHealth, sink::is_truncated},
     model::issue::{IssueKind, Severity, SinkState},
     util::text::plural,
 };
@@ -103,12 +103,13 @@ fn stat_tiles(status: &Status) -> Markup {
     let oldest = outboxes.iter().filter_map(|outbox| outbox.oldest_seconds);
     let oldest = oldest.max().filter(|&seconds| seconds > 0);
     let retrying = format_sum(sinks().map(|it| (it.retrying, it.retrying_more)));
-    let stray = status
-        .failures
-        .iter()
-        .filter(|it| it.is_stray && it.reason.is_dead);
-    let stray = stray.map(|it| (it.reason.deliveries, it.truncated));
-    let dead = format_sum(sinks().map(|it| (it.dead, it.dead_more)).chain(stray));
+    let unregistered = status.unregistered_dead.iter();
+    let unregistered = unregistered.map(|&count| (count, is_truncated(count)));
+    let dead = format_sum(
+        sinks()
+            .map(|it| (it.dead, it.dead_more))
+            .chain(unregistered),
+    );
     let tile = |href: &str, name: &str, value: String, is_bad: bool| {
         html! {
             a.stat-tile.bad[is_bad] href=(href) { span { (name) } strong { (value) } }

@@ -153,7 +153,7 @@ pub(crate) struct OutboxCounts {
     /// In the order of the sinks that were counted.
     pub(crate) sinks: Vec<SinkCounts>,
     /// The number of dead letters of each sink that has some, but is removed or not registered.
-    pub(crate) stray_dead: BTreeMap<String, u64>,
+    pub(crate) unregistered_dead: BTreeMap<String, u64>,
 }
 
 impl OutboxCounts {
@@ -168,10 +168,10 @@ impl OutboxCounts {
         let toa = store.toa_outbox().await?;
         // Each of the other counts would scan all the rows that Toa retains.
         let is_indexed = toa.is_none_or(|it| it.has_our_indexes);
-        let (mut partial, mut stray_dead) = (BacklogStats::default(), BTreeMap::new());
+        let (mut partial, mut unregistered_dead) = (BacklogStats::default(), BTreeMap::new());
         if is_indexed {
             partial = store.stats(RowFilter::Partial, max).await?;
-            stray_dead = count_stray_dead(store, sinks).await?;
+            unregistered_dead = count_unregistered_dead(store, sinks).await?;
         }
         let routes = sinks.iter().flat_map(|sink| &sink.routes);
         let unconfirmed = match routes.map(|it| it.since).min() {
@@ -210,7 +210,7 @@ impl OutboxCounts {
         Ok(Self {
             total,
             sinks: counts,
-            stray_dead,
+            unregistered_dead,
         })
     }
 }
@@ -240,14 +240,17 @@ impl SinkCounts {
     }
 }
 
-async fn count_stray_dead(
+async fn count_unregistered_dead(
     store: &StoreRef,
     sinks: &[&SinkRecord],
 ) -> Result<BTreeMap<String, u64>> {
-    let known = sinks.iter().filter(|it| !it.is_removed());
-    let known = Vec::from_iter(known.map(|it| &*it.sink));
+    let registered = sinks.iter().filter(|it| !it.is_removed());
+    let registered = Vec::from_iter(registered.map(|it| &*it.sink));
     let mut counts = BTreeMap::new();
-    for sink in store.unknown_dead_sinks(&known, MAX_COUNT).await? {
+    for sink in store
+        .unregistered_dead_sinks(&registered, MAX_COUNT)
+        .await?
+    {
         let count = store.count_dead(&sink, None, MAX_COUNT).await?;
         counts.extend((count > 0).then_some((sink, count)));
     }

@@ -307,12 +307,16 @@ impl Gauges {
                 .set(MAX_ROWS.min(counts.total.rows) as f64);
             metrics.oldest.set(*age);
         }
-        for name in counts.stray_dead.keys() {
+        for name in counts.unregistered_dead.keys() {
             gauges.sink(name);
         }
         gauges.sinks.retain(|name, (metrics, _)| {
             let is_registered = snapshot.sinks_for(outbox).any(|sink| sink.sink == *name);
-            let dead = counts.stray_dead.get(name).copied().unwrap_or_default();
+            let dead = counts
+                .unregistered_dead
+                .get(name)
+                .copied()
+                .unwrap_or_default();
             if !is_registered {
                 metrics.set_unregistered(dead);
             }
@@ -320,7 +324,7 @@ impl Gauges {
         });
         observed.outboxes.push(ObservedOutbox {
             unpublished: counts.total.rows,
-            stray_dead: counts.stray_dead,
+            unregistered_dead: counts.unregistered_dead,
             detached_sources: seen.detached_sources,
             hazards: seen.hazards,
             ..observe(outbox, &self.names, snapshot)

@@ -420,7 +420,7 @@ impl Model {
             self.count(|it| it.dead.iter().any(|dead| *dead.route.sink == *sink))
         );
         for known in [&[][..], &[sink]] {
-            let unknown = store.unknown_dead_sinks(known, 100).await.unwrap();
+            let unknown = store.unregistered_dead_sinks(known, 100).await.unwrap();
             let is_unknown = |it: &str| !known.contains(&it);
             assert!(unknown.iter().all(|it| is_unknown(it)), "{unknown:?}");
             let is_missing = |it: &str| is_unknown(it) && !unknown.iter().any(|name| name == it);

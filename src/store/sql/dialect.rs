@@ -103,7 +103,8 @@ impl Dialect {
     /// The query must pass through [`resolve_hints`](super::rows::table::Table::resolve_hints).
     ///
     /// PostgreSQL has no hints. There, the [settings](super::connection::settings) disable
-    /// sorting, and each query asks for an order that only its index provides.
+    /// sorting, and each query asks for an order that only its index provides. The exception is
+    /// the scan of one sink's dead letters, for which the planner chooses between two indexes.
     pub(super) fn indexed(self, table: &str, index: &str) -> String {
         self.hint(table, &format!("{table}_{index}"))
     }

@@ -206,3 +206,20 @@ async fn stopped_relay_is_one_cause() {
     browser.wait_for("Nothing is being delivered.").await;
     wait_for_causes(&browser, 1, "no relay is running").await;
 }
+
+#[store_test(mongodb, sqlite)]
+#[ignore = "needs Chromium"]
+async fn total_includes_dead_letters_of_a_sink_that_only_another_outbox_has() {
+    let fixture = Fixture::new().await;
+    fixture.create_table().await;
+    let refunds = fixture.writable("refunds_outbox").await;
+    fixture.register("shop/*").await;
+    refunds.register("ledger/*").await;
+    fixture.insert_dead(events(1), "shop/*").await;
+    refunds.insert_dead(events(2), "shop/*").await;
+
+    let (_console, browser) = super::standalone(&fixture).await;
+    browser.wait_for("Dead letters").await;
+    let tile = ".stat-tile[href='/rows?state=dead'] strong";
+    assert_eq!(browser.texts(tile).await, ["3"]);
+}

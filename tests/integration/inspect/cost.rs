@@ -37,6 +37,32 @@ async fn commands_do_not_scan_published_rows() {
     }
 }
 
+#[store_test(mongodb)]
+async fn search_for_unregistered_sinks_passes_no_other_dead_letters() {
+    let fixture = Fixture::new().await;
+    for route in ["ledger/*", "till/*"] {
+        fixture.register(route).await;
+        let dead = (0..200).map(|_| row(doc! {})).collect();
+        fixture.insert_dead(dead, route).await;
+    }
+    let unregistered = ["archive", "ledger-2", "warehouse"];
+    for sink in unregistered {
+        let route = format!("{sink}/*");
+        fixture.insert_dead(vec![row(doc! {})], &route).await;
+    }
+    let database = fixture.mongo();
+    database.run_command(doc! { "profile": 2 }).await.unwrap();
+    let status = fixture.try_run("status").await.text();
+    for sink in unregistered {
+        let remedy = format!("discard --state dead --sink {sink} ");
+        assert!(status.contains(&remedy), "{status}");
+    }
+    let filter = doc! { "command.pipeline.$group._id": "$dead.sink" };
+    let profile = database.collection::<Document>("system.profile");
+    let query = profile.find_one(filter).await.unwrap().unwrap();
+    assert!(query.get_i32("keysExamined").unwrap() < 50, "{query}");
+}
+
 /// The command may run inside a relay's container, under a tight memory limit.
 #[store_test(mongodb)]
 async fn listing_dead_letters_uses_bounded_memory() {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Deserializer, Value};
 use sqlx::{AssertSqlSafe, Executor};
 use test_support::{
-    Fixture, Reply, TIMEOUT, eventually, insert_into, now_millis,
+    EVENT, Fixture, Reply, TIMEOUT, event, eventually, insert_into, now_millis,
     sql::{Engine, SqlServer, TestDatabase},
     store_test,
 };
@@ -118,6 +118,21 @@ async fn load(fixture: &Fixture) {
     .await;
 }
 
+/// Returns a fixture whose commands and relays log their plans.
+async fn explained(server: &SqlServer) -> Fixture {
+    let mut fixture = Fixture::on_sql_server(server)
+        .await
+        .sibling("outbox")
+        .with_default_timers();
+    fixture.run("init --ordered").await;
+
+    let role = "CREATE USER relay SUPERUSER PASSWORD 'relay';
+                ALTER USER relay SET auto_explain.log_min_duration = 0";
+    fixture.execute(role).await;
+    fixture.url = fixture.url.replace("postgres@", "relay:relay@");
+    fixture
+}
+
 /// Inserts rows until cancelled. The server logs every wait for a lock that exceeds 1 ms.
 async fn write_forever(database: &TestDatabase) {
     let mut writer = database.pool.acquire().await.unwrap().detach();
@@ -178,17 +193,7 @@ async fn run_relay(fixture: &Fixture, server: &SqlServer) -> (Vec<Scan>, Vec<Sca
 #[store_test(postgres, nightly)]
 async fn polls_use_indexes_and_inserts_never_wait() {
     let server = SqlServer::start_with(Engine::Postgres, &SERVER_OPTIONS).await;
-    let mut fixture = Fixture::on_sql_server(&server)
-        .await
-        .sibling("outbox")
-        .with_default_timers();
-    fixture.run("init --ordered").await;
-
-    let role = "CREATE USER relay SUPERUSER PASSWORD 'relay';
-                ALTER USER relay SET auto_explain.log_min_duration = 0";
-    fixture.execute(role).await;
-    fixture.url = fixture.url.replace("postgres@", "relay:relay@");
-
+    let mut fixture = explained(&server).await;
     fixture.add_sink("unordered", "batch_size = 100");
     fixture.add_sink("keyed", "batch_size = 100\norder = 'key'");
     fixture.add_sink("commit", "batch_size = 100\norder = 'commit'");
@@ -269,4 +274,47 @@ async fn polls_use_indexes_and_inserts_never_wait() {
         (1.0..=MAX_POLL_PAGES).contains(&median.pages),
         "{median:#?}"
     );
+}
+
+#[store_test(postgres, nightly)]
+async fn counts_do_not_pass_the_dead_letters_of_other_sinks() {
+    let server = SqlServer::start_with(Engine::Postgres, &SERVER_OPTIONS).await;
+    let fixture = explained(&server).await;
+    for route in ["many/*", "few/*", "none/*"] {
+        fixture.register(route).await;
+    }
+    for (route, count) in [("many/*", 25_000), ("few/*", 1), ("unregistered/*", 2)] {
+        let rows = (0..count).map(|n| event(EVENT, n));
+        fixture.insert_dead(rows.collect(), route).await;
+    }
+    for statistics in ["SELECT 'none yet'", "ANALYZE"] {
+        fixture.execute(statistics).await;
+        let start = server.output().len();
+        let status = fixture.try_run("status").await.text();
+        for text in ["1 delivery is dead-lettered", "has 2 dead letters"] {
+            assert!(status.contains(text), "{status}");
+        }
+        let mut scans = parse_scans(&server.output()[start..]);
+        // The outbox's own count has a higher limit.
+        scans.retain(|scan| scan.query.contains("sink"));
+        assert!(!scans.is_empty());
+        for scan in scans {
+            assert!(scan.rows <= MAX_SCANNED_ROWS, "{statistics}: {scan:#?}");
+        }
+    }
+
+    // The search for unregistered sinks has no mark, and a snapshot keeps deleted entries.
+    let mut snapshot = fixture.sql().pool.begin().await.unwrap();
+    let hold = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM outbox";
+    snapshot.execute(hold).await.unwrap();
+    let delete = "DELETE FROM outbox_deliveries WHERE sink = 'many'";
+    fixture.execute(delete).await;
+    let start = server.output().len();
+    fixture.try_run("status").await;
+    let mut scans = parse_scans(&server.output()[start..]);
+    scans.retain(|scan| scan.query.contains("ORDER BY sink, dead_at"));
+    assert!(!scans.is_empty());
+    for scan in scans {
+        assert!(scan.pages <= MAX_POLL_PAGES, "{scan:#?}");
+    }
 }

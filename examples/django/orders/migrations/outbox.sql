@@ -131,6 +131,9 @@ CREATE INDEX IF NOT EXISTS outbox_deliveries_by_key
 CREATE INDEX IF NOT EXISTS outbox_deliveries_dead
     ON outbox_deliveries (dead_at, row_id) WHERE dead_at IS NOT NULL;
 -- --> statement-breakpoint
+CREATE INDEX IF NOT EXISTS outbox_deliveries_dead_sink
+    ON outbox_deliveries (sink, dead_at, row_id) WHERE dead_at IS NOT NULL;
+-- --> statement-breakpoint
 CREATE INDEX IF NOT EXISTS outbox_deliveries_unroutable
     ON outbox_deliveries (sink, unroutable, row_id) WHERE unroutable IS NOT NULL;
 -- --> statement-breakpoint

@@ -25,7 +25,9 @@ use crate::{
     },
     store::{
         StoredId,
-        backlog::{Backlog, BacklogStats, LaneBacklog, OldestRow, RowFilter, ToaOutbox},
+        backlog::{
+            Backlog, BacklogStats, LaneBacklog, OldestRow, RowFilter, ToaOutbox, ranges_between,
+        },
         evidence::{FINISHED_ELSEWHERE_AT, UnconfirmedRow},
         mongo::{
             codec,
@@ -204,14 +206,19 @@ impl Backlog for MongoStore {
         Ok(get_u64(&totals, "dead"))
     }
 
-    async fn unknown_dead_sinks(&self, known: &[&str], max: u64) -> Result<Vec<String>> {
-        let is_unknown = doc! { "$type": "string", "$nin": known };
+    async fn unregistered_dead_sinks(&self, registered: &[&str], max: u64) -> Result<Vec<String>> {
+        // The server would not bound the index scan by `$nin`.
+        let ranges = ranges_between(registered).into_iter();
+        let ranges = Vec::from_iter(ranges.map(|(start, end)| match end {
+            Some(end) => doc! { "sink": { "$gt": start, "$lt": end } },
+            None => doc! { "sink": { "$gt": start } },
+        }));
         let stages = [
-            doc! { "$match": { "dead": { "$exists": true, "$elemMatch": { "sink": &is_unknown } } } },
+            doc! { "$match": { "dead": { "$exists": true, "$elemMatch": { "$or": ranges } } } },
             limit_stage(max),
             doc! { "$unwind": "$dead" },
             doc! { "$group": { "_id": "$dead.sink" } },
-            doc! { "$match": { "_id": is_unknown } },
+            doc! { "$match": { "_id": { "$nin": registered } } },
         ];
         let query = self.aggregate(&stages, ddl::DEAD_INDEX, Default::default());
         let groups = fetch_all(&self.rows(), "counting dead letters", query).await?;

@@ -14,10 +14,11 @@ use crate::{
     model::{backlog_limit::BacklogLimit, row::Date, transition::ORPHANED},
     store::{
         BATCH_SIZE, StoredId,
-        backlog::{Backlog, BacklogStats, LaneBacklog, OldestRow, RowFilter},
+        backlog::{Backlog, BacklogStats, LaneBacklog, OldestRow, RowFilter, ranges_between},
         evidence::UnconfirmedRow,
         sql::{
             connection::driver::{NO_PARAMS, Params, Record},
+            dialect::Dialect,
             schema::columns::{DEAD, FINISHED, NEW, PARTIAL},
             text,
         },
@@ -47,26 +48,34 @@ impl Table {
         }])
     }
 
-    /// Returns the sinks that have outstanding deliveries, or the labels of one `sink`. Takes one
-    /// index lookup for each.
+    /// Returns the sinks that have outstanding deliveries, or the labels of one `sink`.
     pub(crate) async fn distinct(&self, column: &str, sink: Option<&str>) -> Result<Vec<String>> {
-        let order = if sink.is_some() {
-            "label"
-        } else {
-            "sink, label"
+        let mut params = Params::default();
+        let (condition, order) = match sink {
+            Some(sink) => (format!("sink = {}", params.bind(sink)), "label, due"),
+            None => ("TRUE".into(), "sink, label, due"),
         };
         let source = self.marked_deliveries("due").await?;
+        let range = format!("{source} WHERE due IS NOT NULL AND {condition}");
+        self.skip_scan(column, "", &range, &params, order).await
+    }
+
+    /// Returns the values of `column` above `start` in `range`, a table with a `WHERE` clause.
+    /// Takes one lookup for each, in an index whose `order` starts with that column.
+    async fn skip_scan(
+        &self,
+        column: &str,
+        start: &str,
+        range: &str,
+        params: &Params,
+        order: &str,
+    ) -> Result<Vec<String>> {
         let mut values: Vec<String> = Vec::new();
         loop {
-            let mut params = Params::default();
+            let mut params = params.clone();
             let sql = format!(
-                "SELECT {column} FROM {source} WHERE due IS NOT NULL AND {} AND {column} > {} \
-                 ORDER BY {order}, due LIMIT 1",
-                sink.map_or("TRUE".into(), |sink| format!(
-                    "sink = {}",
-                    params.bind(sink)
-                )),
-                params.bind(values.last().cloned().unwrap_or_default()),
+                "SELECT {column} FROM {range} AND {column} > {} ORDER BY {order} LIMIT 1",
+                params.bind(values.last().map_or(start, String::as_str)),
             );
             match self.fetch_one(OPERATION, &sql, &params).await?.text(0) {
                 Some(value) => values.push(value.to_owned()),
@@ -304,21 +313,22 @@ impl Backlog for Table {
         Ok(count.count(0))
     }
 
-    async fn unknown_dead_sinks(&self, known: &[&str], max: u64) -> Result<Vec<String>> {
-        let mut scan = self.marked(self.scan_dead(None)).await?;
-        if !known.is_empty() {
-            let known = scan.params.bind_all(known);
-            scan = scan.and(format!("sink NOT IN ({known})"));
+    async fn unregistered_dead_sinks(&self, registered: &[&str], _: u64) -> Result<Vec<String>> {
+        let source = self.dialect().indexed(&self.deliveries(), "dead_sink");
+        // MySQL has no partial indexes, so the condition would pass every outstanding delivery.
+        let condition = match self.dialect() {
+            Dialect::MySql => "TRUE",
+            Dialect::Postgres | Dialect::Sqlite => "dead_at IS NOT NULL",
+        };
+        let mut sinks = Vec::new();
+        for (start, end) in ranges_between(registered) {
+            let mut params = Params::default();
+            let end = end.map_or("TRUE".into(), |end| format!("sink < {}", params.bind(end)));
+            let range = format!("{source} WHERE {condition} AND {end}");
+            let found = self.skip_scan("sink", start, &range, &params, "sink, dead_at");
+            sinks.extend(found.await?);
         }
-        let first = scan.select_entries(1);
-        if self.finds_nothing(&first, &scan.params).await {
-            return Ok(Vec::new());
-        }
-        let entries = scan.select("sink", max);
-        let sql = format!("SELECT DISTINCT sink FROM ({entries}) entries");
-        let sinks = self.fetch(OPERATION, &sql, &scan.params).await?;
-        let names = sinks.iter().filter_map(|it| it.text(0));
-        Ok(names.map(str::to_owned).collect())
+        Ok(sinks)
     }
 
     async fn size(&self, limit: BacklogLimit) -> Result<u64> {

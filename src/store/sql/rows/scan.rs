@@ -236,10 +236,10 @@ impl Table {
 
     /// Scans the dead letters of one `sink`, or of all.
     pub(crate) fn scan_dead(&self, sink: Option<&str>) -> Scan {
-        let scan = self.scan_deliveries("dead", "dead_at", "TRUE");
+        let scan = |index| self.scan_deliveries(index, "dead_at", "TRUE");
         match sink {
-            Some(sink) => scan.and_equals("sink", sink),
-            None => scan,
+            Some(sink) => scan("dead_sink").and_equals("sink", sink),
+            None => scan("dead"),
         }
     }
 

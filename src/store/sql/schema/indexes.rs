@@ -71,6 +71,7 @@ impl Index {
                 deliveries("due", "sink, label, due, row_id", "due IS NOT NULL"),
                 deliveries("by_key", "sink, msg_key, seq", "seq IS NOT NULL"),
                 deliveries("dead", "dead_at, row_id", "dead_at IS NOT NULL"),
+                deliveries("dead_sink", "sink, dead_at, row_id", "dead_at IS NOT NULL"),
                 deliveries(
                     "unroutable",
                     "sink, unroutable, row_id",

@@ -81,6 +81,7 @@ CREATE TABLE IF NOT EXISTS {schema}{table}_deliveries (
     KEY {table}_deliveries_due (sink, label, due, row_id),
     KEY {table}_deliveries_by_key (sink, msg_key, seq),
     KEY {table}_deliveries_dead (dead_at, row_id),
+    KEY {table}_deliveries_dead_sink (sink, dead_at, row_id),
     KEY {table}_deliveries_unroutable (sink, unroutable, row_id)
 ) ENGINE InnoDB /*!80017 COLLATE utf8mb4_0900_bin */ /*M! COLLATE utf8mb4_nopad_bin */;
 

@@ -72,6 +72,8 @@ CREATE INDEX IF NOT EXISTS {table}_deliveries_by_key
     ON {table}_deliveries (sink, msg_key, seq) WHERE seq IS NOT NULL;
 CREATE INDEX IF NOT EXISTS {table}_deliveries_dead
     ON {table}_deliveries (dead_at, row_id) WHERE dead_at IS NOT NULL;
+CREATE INDEX IF NOT EXISTS {table}_deliveries_dead_sink
+    ON {table}_deliveries (sink, dead_at, row_id) WHERE dead_at IS NOT NULL;
 CREATE INDEX IF NOT EXISTS {table}_deliveries_unroutable
     ON {table}_deliveries (sink, unroutable, row_id) WHERE unroutable IS NOT NULL;
 
