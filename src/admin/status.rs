@@ -250,15 +250,20 @@ async fn observe_outbox(
         Err(error) => observed.error = observed.error.or(Some(error.to_string())),
     }
     let mut unused = Vec::new();
-    if observed.error.is_none() {
+    // This only shortens lists, so a failure is no issue of the outbox.
+    if observed.error.is_none()
+        && let Ok(kinds) = outbox.store.sample_kinds().await
+    {
         let routes = records.iter().flat_map(|sink| &sink.routes);
         let routes = routes
             .map(|it| &it.route)
             .chain(&observed.unregistered_routes)
             .collect();
-        // This only shortens lists, so a failure is no issue of the outbox.
-        let found = unused_routes(outbox, routes, membership, registry).await;
+        let found = unused_routes(outbox, routes, &kinds, membership, registry).await;
         unused = found.unwrap_or_default();
+        if kinds == [EventKind::Named] {
+            observed.unused_labels.clone_from(&unused);
+        }
     }
     retain_used(&mut observed.unregistered_routes, &unused);
     let sinks = records.into_iter().zip(counts).map(|(sink, mut counts)| {
@@ -268,11 +273,12 @@ async fn observe_outbox(
     (observed, sinks.collect())
 }
 
-/// Returns those of the default `routes` whose kind of event is not in a sample of the rows. An
+/// Returns those of the default `routes` whose kind of event is not among the sampled `kinds`. An
 /// orphaned route that has rows is in use.
 async fn unused_routes(
     outbox: &OutboxHandle,
     mut routes: Vec<&RouteId>,
+    kinds: &[EventKind],
     membership: &MembershipSnapshot,
     registry: &RegistrySnapshot,
 ) -> Result<Vec<RouteId>> {
@@ -280,7 +286,7 @@ async fn unused_routes(
     if !registry.has_entities {
         return Ok(routes.into_iter().filter(is_change).cloned().collect());
     }
-    let (kinds, defaults) = (outbox.store.sample_kinds().await?, Label::defaults());
+    let defaults = Label::defaults();
     let is_custom =
         |it: &&RouteId| is_change(it) && defaults.iter().all(|label| label.name() != &*it.label);
     let has_changes = kinds.contains(&EventKind::Change) || routes.iter().any(is_custom);

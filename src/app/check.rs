@@ -210,17 +210,26 @@ impl Inspection {
     ) -> Result<Vec<Finding>> {
         let (mut names, mut prefixes) = (BTreeSet::new(), BTreeSet::new());
         let template = sink.target.format().destination;
-        let routes = self.outboxes.iter().flat_map(|it| it.routes.list.iter());
-        for route in routes.filter(|route| *route.id.sink == sink.name) {
-            let has_label = route.id.kind() == EventKind::Change;
-            if let Some(template) = &template
-                && (database.capabilities().has_entities || !has_label)
-            {
-                let prefix = template.prefix(&route.message_type, has_label);
-                if prefix.is_whole {
-                    names.insert(prefix.text);
-                } else {
-                    prefixes.insert(prefix.text);
+        let consumed = &self.registry.consumers(&sink.name).consumed;
+        for outbox in &self.outboxes {
+            let mut observed = self.observed.outboxes.iter();
+            let observed = observed.find(|it| it.name.table == outbox.name());
+            let routes = outbox.routes.list.iter();
+            for route in routes.filter(|route| *route.id.sink == sink.name) {
+                let has_label = route.id.kind() == EventKind::Change;
+                if let Some(template) = &template
+                    && (database.capabilities().has_entities || !has_label)
+                {
+                    let prefix = template.prefix(&route.message_type, has_label);
+                    let is_unused = observed.is_some_and(|it| it.unused_labels.contains(&route.id));
+                    if is_unused && !consumed.contains(&prefix.text) {
+                        continue;
+                    }
+                    if prefix.is_whole {
+                        names.insert(prefix.text);
+                    } else {
+                        prefixes.insert(prefix.text);
+                    }
                 }
             }
         }
@@ -229,7 +238,7 @@ impl Inspection {
             nodes,
             destinations: Vec::from_iter(names),
             prefixes: Vec::from_iter(prefixes),
-            consumed: &self.registry.consumers(&sink.name).consumed,
+            consumed,
         };
         sink.target.check(&check).await
     }

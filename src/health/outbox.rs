@@ -33,6 +33,8 @@ pub(crate) struct ObservedOutbox {
     pub(crate) error: Option<String>,
     /// The routes in the local configuration that are neither registered nor served.
     pub(crate) unregistered_routes: Vec<RouteId>,
+    /// The routes of default entity labels, if there are rows and the sampled ones are all named.
+    pub(crate) unused_labels: Vec<RouteId>,
     /// The sinks that have expired, and were neither removed nor started again.
     pub(crate) expired: Vec<String>,
     /// See [`OutboxCounts::unregistered_dead`](super::sink::OutboxCounts::unregistered_dead).

@@ -364,7 +364,7 @@ impl ConfiguredSink {
             let remedy = "compare its `events` with the outboxes that `toa-outbox status` lists";
             add(IssueKind::Unmatched, Severity::Warning, cause, remedy);
         } else {
-            let cause = "it is configured but not registered, so no rows are kept for it";
+            let cause = "it is configured but not registered, so nothing is sent to it";
             add(
                 IssueKind::Unregistered,
                 Severity::Warning,

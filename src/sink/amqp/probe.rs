@@ -28,7 +28,7 @@ use crate::{
         config::Check,
         findings::{Finding, NodeState, NodeStatus},
     },
-    util::clock::format_duration,
+    util::{clock::format_duration, text::counted},
 };
 
 const DECLARE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -134,12 +134,13 @@ pub(super) async fn check_destinations(
     if let Ok(session) = session {
         session.close().await;
     }
+    let existing = counted(found, "exists", "exist");
     findings.extend((found + missing > 0).then(|| Finding::Passed {
         subject: format!("{noun}s"),
         message: if is_queue {
-            format!("{found} exist (sink {sink})")
+            format!("{existing} (sink {sink})")
         } else {
-            format!("{found} exist, {missing} will be declared on first publish (sink {sink})")
+            format!("{existing}, {missing} will be declared on first publish (sink {sink})")
         },
     }));
     Ok(findings)

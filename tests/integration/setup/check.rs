@@ -19,8 +19,13 @@ async fn initialized() -> Fixture {
     fixture
 }
 
+/// Returns a fixture with the default sink. On MongoDB, its outbox also has an entity event.
 async fn with_broker() -> Fixture {
-    initialized().await.unconfigured().with_broker().await
+    let fixture = initialized().await.unconfigured().with_broker().await;
+    if fixture.store.is_mongo() {
+        fixture.insert(change("pot", 0)).await;
+    }
+    fixture
 }
 
 async fn check(fixture: &Fixture, code: i32) -> CliOutput {
@@ -174,7 +179,7 @@ async fn reports_exchanges_that_will_not_be_created() {
     // Each missing exchange uses up a channel id.
     let uri = format!("{}?channel_max=1", fixture.amqp());
     fixture.settings.insert("AMQP", uri);
-    let text = "1 exist, 2 will be declared";
+    let text = "1 exists, 2 will be declared";
     assert_finding(&check(&fixture, 0).await, "ok", text, "");
 
     let sink = "[[sink]]\nname = 'amqp'\nkind = 'amqp'\n";
@@ -182,10 +187,23 @@ async fn reports_exchanges_that_will_not_be_created() {
     let output = check(&fixture, 1).await;
     let exchange = fixture.exchange("updated");
     assert_finding(&output, "error", &exchange, "set `exchange_type`");
-    assert_finding(&output, "ok", "1 exist, 0 will be declared", "");
+    assert_finding(&output, "ok", "1 exists, 0 will be declared", "");
 
     fixture.config = format!("{sink}exchange = 'amq.topics'");
     assert_finding(&check(&fixture, 1).await, "error", "amq.topics", "reserved");
+}
+
+#[store_test(mongodb)]
+async fn named_events_need_no_exchanges_for_entity_labels() {
+    let mut fixture = initialized().await.unconfigured().with_broker().await;
+    // With a routing key, the relay creates no exchange.
+    fixture.config = "[[sink]]\nname = 'amqp'\nkind = 'amqp'\nrouting_key = 'a'".into();
+    let output = check(&fixture, 0).await;
+    assert!(!output.stdout.contains("exchange"), "{output:?}");
+
+    fixture.insert(change("pot", 0)).await;
+    let (output, exchange) = (check(&fixture, 1).await, fixture.exchange("created"));
+    assert_finding(&output, "error", &exchange, "set `exchange_type`");
 }
 
 #[store_test(mongodb)]
@@ -200,7 +218,7 @@ async fn reports_missing_queue_of_the_default_exchange() {
     let output = check(&fixture, 0).await;
     let missing = format!("queue {}", fixture.exchange("updated"));
     assert_finding(&output, "warning", &missing, "declare it");
-    assert_finding(&output, "ok", "queues: 1 exist", "");
+    assert_finding(&output, "ok", "queues: 1 exists", "");
 }
 
 #[store_test(mongodb, sql)]

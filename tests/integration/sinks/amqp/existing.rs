@@ -53,7 +53,8 @@ async fn exchange_is_used_as_it_is() {
     admin
         .declare_with(&exchange, Fanout, durable, arguments)
         .await;
-    fixture.emit("created", 3).await;
+    let created = (0..3).map(|_| row(doc! {}));
+    fixture.insert_all(created.collect()).await;
 
     fixture
         .run("check")
@@ -154,10 +155,10 @@ async fn write_permission_is_enough() {
     let fixture = fixture.with("AMQP", uri);
     let queue = admin.queue(&fixture.exchange("created")).await;
     admin.queue(&fixture.exchange("forbidden")).await;
+    fixture.run("check").await.line("1 exists");
     for name in ["missing", "forbidden", "created"] {
         fixture.emit(name, 3).await;
     }
-    fixture.run("check").await.line("1 exist");
     let _sidecar = fixture.start();
     wait_depth(&admin, &queue, 3).await;
     let missing = fixture.exchange("missing");
