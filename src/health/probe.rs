@@ -14,6 +14,7 @@ use crate::{
         check::{Drift, DriftKind, ServerReport, Wording, Writers},
         inspect::{InvalidRows, MAX_UNREADABLE, UnreadableReport},
     },
+    telemetry::log::shell_word,
     util::{
         clock::format_secs,
         text::{at_least, counted},
@@ -333,15 +334,16 @@ impl OutboxProbe {
             }
         }
         for (route, count) in &self.unknown_routes {
-            let RouteId { sink, label } = route;
+            let (sink, label) = (shell_word(&route.sink), shell_word(&route.label));
             let rows = counted(count, "row is", "rows are");
             issues.push(error(
                 IssueKind::UnknownRoute,
                 name,
                 format!("{rows} outstanding for unknown route {route}"),
                 format!(
-                    "run a relay that serves this route, or drop the deliveries with `toa-outbox sinks remove {sink} {} --route '{label}'`",
- self.name.option()
+                    "run a relay that serves this route, or drop the deliveries with \
+                     `toa-outbox sinks remove {sink} {} --route {label}`",
+                    self.name.option()
                 ),
             ));
         }

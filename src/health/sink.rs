@@ -16,6 +16,7 @@ use crate::{
         transition::ORPHANED,
     },
     routing::outbox_name::OutboxName,
+    telemetry::log::shell_word,
     util::{
         clock::{format_millis, format_secs},
         text::{at_least, counted, plural},
@@ -206,7 +207,7 @@ impl SinkStatus {
         let mut filter = format!("--sink {sink} --state skipped --reason unroutable --limit 0");
         let mut target = String::new();
         if let Some(name) = partition {
-            filter += &format!(" --exchange '{name}'");
+            filter += &format!(" --exchange {}", shell_word(name));
             target = format!(" to {name}");
         }
         let approval = approval_option(rows);
@@ -295,7 +296,7 @@ impl SinkStatus {
         if labels.iter().any(is_pattern) && !served.is_empty() {
             events += &format!(" (other than {})", list(&served));
         }
-        let command = |label: &&str| format!("{remove} --route '{label}' --yes");
+        let command = |label: &&str| format!("{remove} --route {} --yes", shell_word(label));
         let commands = Vec::from_iter(labels.iter().map(command)).join(" && ");
         self.issue(
             IssueKind::Orphaned,
@@ -389,7 +390,8 @@ pub(super) fn unregistered_dead_letters(sink: &str, outbox: &OutboxName, count: 
     // Limit the command to this outbox. Others may still use a sink with this name.
     let remedy = format!(
         "start a relay with this sink and replay them or, if it is retired, run \
-         `toa-outbox discard --state dead --sink {sink} {} --limit 0`",
+         `toa-outbox discard --state dead --sink {} {} --limit 0`",
+        shell_word(sink),
         outbox.option()
     );
     Issue {

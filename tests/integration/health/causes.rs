@@ -198,3 +198,16 @@ async fn rows_of_an_unregistered_sink_are_an_issue() {
     let verdict = format!("Attention is needed for {}.", fixture.component());
     wait_report(&verdict, "for no registered sink").await;
 }
+
+/// Anyone who can write a row chooses these names, and an operator pastes the commands.
+#[store_test(mongodb, sqlite)]
+async fn suggested_commands_quote_the_names_in_rows() {
+    let fixture = Fixture::new().await.with_sink("hook", "");
+    fixture.insert_dead(vec![event(EVENT, 1)], "a;id/*").await;
+    let row = outstanding_for(due("old", 600), "$(id)/b';id");
+    fixture.insert(row).await;
+    let check = fixture.try_run("check").await;
+    check.line("--sink 'a;id' ");
+    check.line("sinks remove '$(id)' ");
+    check.line(r"--route 'b'\'';id'");
+}

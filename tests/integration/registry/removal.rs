@@ -220,7 +220,7 @@ async fn suggested_removal_affects_only_that_collection() {
     }
     cups.register("hook/boiled").await;
     let outbox = fixture.component();
-    let remove = format!("sinks remove hook --outbox {outbox} --route 'boiled'");
+    let remove = format!("sinks remove hook --outbox {outbox} --route boiled");
     let check = fixture.try_run("check").await;
     let line = check.line("1 row is outstanding for unknown route hook/boiled");
     assert!(line.contains(&remove), "{check:?}");
