@@ -166,6 +166,8 @@ fn likely_cause(reason: &FailureStats, streak: Streak) -> LikelyCause {
     let predates_streak = reason.last.is_some() && reason.last < streak.since;
     // If the group is larger than the streak, a delivery has followed one of its failures.
     let is_isolated = streak.failures <= 1 || reason.deliveries > streak.failures.into();
+    // A removed sink has no recorded results, which is no evidence that it never delivered.
+    let has_only_failed = !streak.has_delivered && streak.failures > 0;
     if reason.error == ORPHANED {
         LikelyCause::Relay
     } else if reason.error == PASSED_OVER {
@@ -174,7 +176,7 @@ fn likely_cause(reason: &FailureStats, streak: Streak) -> LikelyCause {
         LikelyCause::Destination
     } else if streak.has_delivered && (predates_streak || is_isolated && !is_outage) {
         LikelyCause::Message
-    } else if is_outage || !streak.has_delivered && reason.deliveries > 1 {
+    } else if is_outage || has_only_failed && reason.deliveries > 1 {
         LikelyCause::Destination
     } else {
         LikelyCause::Unknown
@@ -253,6 +255,7 @@ mod tests {
     fn likely_cause_follows_the_sinks_results() {
         use LikelyCause::*;
         for (results, deliveries, dead_at, expected) in [
+            ("", 9, Some((0, 8)), Unknown),
             ("f", 1, None, Unknown),
             ("ff", 2, None, Destination),
             ("df", 1, None, Message),
