@@ -62,13 +62,22 @@ impl Status {
         let readable = readable.filter_map(|(handle, seen)| seen.error.is_none().then_some(handle));
         let failures = failure_groups(&Vec::from_iter(readable), &observed.sinks, mask).await?;
         let unregistered_dead = observed.outboxes.iter().map(|it| &it.unregistered_dead);
+        let unregistered_dead = unregistered_dead
+            .flat_map(BTreeMap::values)
+            .copied()
+            .collect();
+        let unreadable = observed.outboxes.iter().filter(|it| it.error.is_some());
+        let unreadable = Vec::from_iter(unreadable.map(|it| it.name.table.clone()));
+        let mut health = assess(observed);
+        // A failed count is only a lower bound. The assessment would take that for a large backlog.
+        let sinks = health.sinks.iter_mut().map(|it| &mut it.status);
+        for sink in sinks.filter(|it| unreadable.contains(&it.outbox)) {
+            (sink.outstanding_more, sink.retrying_more, sink.dead_more) = (true, true, true);
+        }
         Ok(Self {
             outboxes,
-            unregistered_dead: unregistered_dead
-                .flat_map(BTreeMap::values)
-                .copied()
-                .collect(),
-            health: assess(observed),
+            unregistered_dead,
+            health,
             failures,
         })
     }

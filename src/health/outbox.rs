@@ -54,7 +54,8 @@ pub(super) fn assess(observed: &Observations, report: &mut Report) {
         if let Some(cause) = &outbox.error
             && !report.has_error_in(table)
         {
-            let remedy = "fix the cause; until then, the backlog of this outbox is unknown";
+            let remedy =
+                "run `toa-outbox check` and fix the cause; until then, the backlog is unknown";
             report.add_in(table, error(IssueKind::Unobservable, name, cause, remedy));
         }
         for source in &outbox.detached_sources {

@@ -99,7 +99,8 @@ fn stat_tiles(status: &Status) -> Markup {
     let has_issue = |kind| health.issues.iter().any(|issue| issue.kind == kind);
     let unpublished = outboxes
         .iter()
-        .map(|it| (it.unpublished, it.unpublished_more));
+        .map(|it| (it.unpublished, it.unpublished_more))
+        .chain([(0, has_issue(IssueKind::Unobservable))]);
     let oldest = outboxes.iter().filter_map(|outbox| outbox.oldest_seconds);
     let oldest = oldest.max().filter(|&seconds| seconds > 0);
     let retrying = format_sum(sinks().map(|it| (it.retrying, it.retrying_more)));

@@ -211,3 +211,16 @@ async fn suggested_commands_quote_the_names_in_rows() {
     check.line("sinks remove '$(id)' ");
     check.line(r"--route 'b'\'';id'");
 }
+
+#[store_test(sqlite)]
+async fn failed_counts_are_shown_as_lower_bounds() {
+    let fixture = Fixture::new().await;
+    fixture.register("hook/*").await;
+    fixture.insert_dead(vec![event(EVENT, 1)], "hook/*").await;
+    let drop = format!("DROP INDEX {}_deliveries_dead_sink", fixture.outbox);
+    fixture.execute(&drop).await;
+    let status = fixture.try_run("status").await.text();
+    assert_eq!(status.matches(" 0+").count(), 3, "{status}");
+    assert!(status.contains("run `toa-outbox check`"), "{status}");
+    assert!(!status.contains("0 or more"), "{status}");
+}
