@@ -10,7 +10,6 @@ mod servers;
 
 pub use fixture::*;
 pub use servers::*;
-#[cfg(feature = "sql")]
 pub use test_support_macros::store_test;
 use uuid::Uuid;
 

@@ -19,7 +19,6 @@ mod rabbit_admin;
 mod replica_set;
 pub(crate) mod run;
 mod sharded;
-#[cfg(feature = "sql")]
 pub mod sql;
 mod webhook_server;
 

@@ -160,11 +160,8 @@ mod tests {
         include_str!("../../../docs/stores/sql.md"),
         include_str!("../../../docs/sinks/overview.md"),
         include_str!("../../../docs/sinks/rabbitmq.md"),
-        #[cfg(feature = "kafka")]
         include_str!("../../../docs/sinks/kafka.md"),
-        #[cfg(feature = "kafka")]
         include_str!("../../../docs/guides/debezium.md"),
-        #[cfg(feature = "nats")]
         include_str!("../../../docs/sinks/nats.md"),
         include_str!("../../../docs/sinks/webhooks.md"),
         include_str!("../../../docs/sinks/files-and-handlers.md"),
@@ -183,6 +180,17 @@ mod tests {
         sinks::validate_files(&built, &layer)
     }
 
+    /// Returns `true` if `snippet` has a kind of sink that this build leaves out.
+    fn needs_disabled_feature(snippet: &str) -> bool {
+        let optional = [
+            ("kafka", cfg!(feature = "kafka")),
+            ("nats", cfg!(feature = "nats")),
+        ];
+        optional
+            .iter()
+            .any(|(kind, is_enabled)| !is_enabled && snippet.contains(&format!("kind = {kind:?}")))
+    }
+
     #[test]
     fn documentation_snippets_are_valid() {
         validate(include_str!("../../../examples/deploy/toa-outbox.toml")).unwrap();
@@ -191,6 +199,10 @@ mod tests {
             .flat_map(|page| page.split("```toml\n").skip(1))
         {
             let (text, _) = block.split_once("```").unwrap();
+            if needs_disabled_feature(text) {
+                continue;
+            }
+
             // The secret files and variables do not exist here.
             let text = text
                 .replace("client_secret_file", "client_secret")

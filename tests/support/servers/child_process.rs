@@ -71,7 +71,6 @@ impl ChildProcess {
     }
 
     /// Returns `true` if dropping this kills the server.
-    #[cfg(feature = "sql")]
     pub fn is_private(&self) -> bool {
         self.private.is_some()
     }
