@@ -17,7 +17,7 @@ jobs:
   test:
     name: Lint and test
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 75
     # As root on Debian, .ci/run installs its own prerequisites. The Rust version is pinned, because
     # each release adds Clippy lints.
     container:
@@ -28,30 +28,46 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - uses: actions/setup-node@v6
+      - uses: ./.github/actions/setup
         with:
-          node-version: 20
-          package-manager-cache: false
-      - uses: actions/setup-go@v6
-        with:
-          go-version: stable
-          cache: false
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
-      - run: rustup component add clippy rustfmt
+          debian-packages: false
       - run: .ci/run
 
-  # The test servers run only on Linux.
-  macos:
-    name: Check on macOS
-    runs-on: macos-15
+  msrv:
+    name: Check with the minimum Rust version
+    runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - name: Install the `rust-version` of Cargo.toml
+        run: |
+          version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+          rustup toolchain install "${version:?}" --profile minimal --no-self-update
+          echo "RUSTUP_TOOLCHAIN=$version" >>"$GITHUB_ENV"
+      - uses: Swatinem/rust-cache@v2
+        with:
+          cache-bin: false
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - run: cargo check --locked --package toa-outbox --features kafka-vendored,mongodb-cloud-auth,nats,opentelemetry
+
+  # The test servers run only on Linux, so `make test` runs only the tests that need none.
+  macos:
+    name: Check and test on macOS
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: Swatinem/rust-cache@v2
+        with:
+          cache-bin: false
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       # Also compiles librdkafka and OpenSSL, as packages/build.sh does.
       - run: cargo check --locked --package toa-outbox --features kafka-vendored,mongodb-cloud-auth,nats,opentelemetry
         env:
           PKG_CONFIG: 'false'
+      - if: ${{ !cancelled() }}
+        run: make test

@@ -12,7 +12,7 @@ jobs:
   test-all:
     name: All tests, with random seeds
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 150
     container:
       image: rust:1.95-bookworm
       # The tests kill servers, so orphaned processes must be reaped.
@@ -21,17 +21,5 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - uses: actions/setup-node@v6
-        with:
-          node-version: 20
-          package-manager-cache: false
-      - uses: actions/setup-go@v6
-        with:
-          go-version: stable
-          cache: false
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
-      - run: rustup component add clippy
-      - run: apt-get update -qq && apt-get install -qq -y --no-install-recommends chromium python3-pip python3-venv default-jdk-headless maven
+      - uses: ./.github/actions/setup
       - run: make test-all
