@@ -30,9 +30,9 @@ from pymongo import MongoClient
 from toa_outbox import Outbox
 from toa_outbox.ids import uuid7
 
-ROUNDS = int(os.environ.get("ROUNDS", 3))
-TRANSACTIONS = int(os.environ.get("TRANSACTIONS", 1000))
-ROWS = int(os.environ.get("ROWS", 3000))
+ROUNDS = int(os.environ.get("ROUNDS", "3"))
+TRANSACTIONS = int(os.environ.get("TRANSACTIONS", "1000"))
+ROWS = int(os.environ.get("ROWS", "3000"))
 WRITERS = 8
 IDLE_SECONDS = 5
 PORTS = {"rs": 29400, "config": 29401, "a": 29402, "b": 29403, "mongos": 29404, "amqp": 29410}
@@ -42,7 +42,7 @@ AMQP = f"amqp://guest:guest@127.0.0.1:{PORTS['amqp']}/%2f"
 @contextmanager
 def process(*command):
     """Runs a command in its own process group, and yields its pid."""
-    child = subprocess.Popen(map(str, command), stdout=subprocess.DEVNULL, preexec_fn=os.setpgrp)
+    child = subprocess.Popen(map(str, command), stdout=subprocess.DEVNULL, process_group=0)
     try:
         yield child.pid
     finally:
@@ -153,8 +153,7 @@ def insert_rows(rows):
     state = {"published": False, "pending": Int64(time.time() * 1000)}
     events = ({"name": "placed", "payload": new_order(), "key": ObjectId()} for _ in range(ROWS))
     documents = (
-        {"_id": Binary.from_uuid(uuid7()), "lane": n % 128, **state, "event": event}
-        for n, event in enumerate(events)
+        {"_id": Binary.from_uuid(uuid7()), "lane": n % 128, **state, "event": event} for n, event in enumerate(events)
     )
     rows.insert_many(documents, ordered=False)
 

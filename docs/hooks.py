@@ -32,10 +32,10 @@ def on_page_markdown(markdown, page, **_):
         return f"]({os.path.relpath(target, location.parent)}"
 
     markdown = re.sub(r"\]\(([^)#:\s]+)(?=[)#])", relink, markdown)
-    return re.sub(r"^```rust\S*\n(.*?)^```", plain_rust, markdown, flags=re.M | re.S)
+    return re.sub(r"^```rust\S*\n(.*?)^```", plain_rust, markdown, flags=re.MULTILINE | re.DOTALL)
 
 
 def plain_rust(match):
     """Removes a doctest's attributes, which MkDocs cannot parse, and its hidden lines."""
-    code = re.sub(r"^# .*\n", "", match[1], flags=re.M)
+    code = re.sub(r"^# .*\n", "", match[1], flags=re.MULTILINE)
     return f"```rust\n{code}```"

@@ -26,7 +26,7 @@ def license_texts(crate):
     files = sorted(
         file
         for file in pathlib.Path(crate["manifest_path"]).parent.iterdir()
-        if file.is_file() and re.match(r"(un)?licen[sc]e|copying|copyright|notice", file.name, re.I)
+        if file.is_file() and re.match(r"(un)?licen[sc]e|copying|copyright|notice", file.name, re.IGNORECASE)
     )
     if " AND " not in crate["license"]:
         files = [file for file in files if "mit" in file.name.lower()] or files
@@ -43,9 +43,14 @@ def fallback_notice(crate):
 
 
 target, features = sys.argv[1:]
-crates = {(crate["name"], crate["version"]): crate for crate in json.loads(cargo("metadata", "--format-version=1"))["packages"]}
+crates = {
+    (crate["name"], crate["version"]): crate
+    for crate in json.loads(cargo("metadata", "--format-version=1"))["packages"]
+}
 tree = ["--edges=normal,no-proc-macro", "--prefix=none", "--no-dedupe", "--format={p}"]
-used = {tuple(line.split()[:2]) for line in cargo("tree", "--package=toa-outbox", f"--target={target}", *tree).splitlines()}
+used = {
+    tuple(line.split()[:2]) for line in cargo("tree", "--package=toa-outbox", f"--target={target}", *tree).splitlines()
+}
 
 # Group crates with identical license text.
 crates_by_text = {}
@@ -61,7 +66,10 @@ for user, library, source, file in C_LIBRARIES:
         text = (folders[source] / file).read_text(errors="replace").strip("\n")
         crates_by_text.setdefault(text, []).append(library)
 
-print("The toa-outbox binary contains the Rust standard library (copyright The Rust Project Developers, MIT OR Apache-2.0,")
+print(
+    "The toa-outbox binary contains the Rust standard library "
+    "(copyright The Rust Project Developers, MIT OR Apache-2.0,"
+)
 print("see LICENSE-MIT and LICENSE-APACHE) and the following crates and C libraries, grouped by license.")
 for text, names in crates_by_text.items():
     print(f"\n{'=' * 100}\n{', '.join(names)}\n{'-' * 100}\n\n{text}")

@@ -18,7 +18,7 @@ PATTERNS = {
 
 
 def find(path, pattern):
-    return re.findall(pattern, (ROOT / path).read_text("utf-8"), re.M) or ["no version"]
+    return re.findall(pattern, (ROOT / path).read_text("utf-8"), re.MULTILINE) or ["no version"]
 
 
 found = [(path, version) for path, pattern in PATTERNS.items() for version in find(path, pattern)]

@@ -57,7 +57,7 @@ class ServiceTests:
 
         self.port = find_free_port()
         readme = (self.project / "README.md").read_text().replace(str(self.readme_port), str(self.port))
-        blocks = re.findall(r"^```sh\n(.*?)^```", readme, flags=re.S | re.M)
+        blocks = re.findall(r"^```sh\n(.*?)^```", readme, flags=re.DOTALL | re.MULTILINE)
         self.install_packages, _export_urls, self.prepare, self.start, requests = blocks
         self.place_request, self.pay_request = requests.splitlines()
 
@@ -147,7 +147,7 @@ class ServiceTests:
 
     def sh(self, script):
         options = {"stdin": subprocess.DEVNULL, "capture_output": True, "text": True, "timeout": 600}
-        process = subprocess.run(["bash", "-ec", script], cwd=self.project, env=self.env, **options)
+        process = subprocess.run(["bash", "-ec", script], cwd=self.project, env=self.env, check=False, **options)
         self.assertEqual(process.returncode, 0, script + process.stdout + process.stderr + self.log.read_text())
         return process.stdout
 

@@ -14,4 +14,4 @@ INSTALLED_APPS = ["orders", "toa_outbox.django"]
 
 DATABASES = {"default": dj_database_url.parse(os.environ["TOA_OUTBOX_STORE"])}
 AMQP_URL = os.environ["TOA_OUTBOX_AMQP"]
-REMINDER_SECONDS = int(os.environ.get("REMINDER_SECONDS", 3600))
+REMINDER_SECONDS = int(os.environ.get("REMINDER_SECONDS", "3600"))

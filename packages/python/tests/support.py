@@ -58,7 +58,11 @@ def database_uri(database):
 
 def sidecar_env(database):
     """Returns the environment for running toa-outbox against `database`."""
-    overrides = {"TOA_OUTBOX_MONGODB": database_uri(database), "TOA_OUTBOX_LOG_LEVEL": "error", "TOA_ATOMICITY_INTERVAL": "300"}
+    overrides = {
+        "TOA_OUTBOX_MONGODB": database_uri(database),
+        "TOA_OUTBOX_LOG_LEVEL": "error",
+        "TOA_ATOMICITY_INTERVAL": "300",
+    }
     return {**os.environ, **overrides}
 
 

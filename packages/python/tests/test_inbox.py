@@ -69,7 +69,9 @@ class Once:
         expected = CONTRACT["record"]
         record = await self.call(self.db[expected["collection"]].find_one, {"_id": expected["_id"]})
         self.assertEqual(set(record), {"_id", "at"})
-        self.assertLess(abs(datetime.now(timezone.utc) - record["at"].replace(tzinfo=timezone.utc)), timedelta(minutes=1))
+        self.assertLess(
+            abs(datetime.now(timezone.utc) - record["at"].replace(tzinfo=timezone.utc)), timedelta(minutes=1)
+        )
         self.assertEqual(await self.retention_days(), expected["retention_days"])
 
     async def test_concurrent_duplicates_are_processed_once(self):
@@ -110,7 +112,13 @@ class Once:
         row, label, component = "order 7.ü", "placed", "shop.orders"
         messages = [
             {"row": row, "label": label, "component": component, "id": "order%207%2E%C3%BC.placed", "data": {}},
-            {"toarow": row, "toalabel": label, "source": component, "type": "shop.orders.placed", "row": "an attribute"},
+            {
+                "toarow": row,
+                "toalabel": label,
+                "source": component,
+                "type": "shop.orders.placed",
+                "row": "an attribute",
+            },
             {"Toa-Row": "order%207.%C3%BC", "Toa-Label": "placed", "Toa-Component": component},
             {"message_id": row, "type": label, "app_id": component},
         ]

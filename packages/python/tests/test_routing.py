@@ -88,7 +88,9 @@ class Routing(unittest.TestCase):
 
 def read_with_pika(channel, queue, count):
     deliveries = [channel.basic_get(queue, auto_ack=True) for _ in range(count)]
-    return [(json.loads(body), properties.type, properties.headers["traceparent"]) for _, properties, body in deliveries]
+    return [
+        (json.loads(body), properties.type, properties.headers["traceparent"]) for _, properties, body in deliveries
+    ]
 
 
 def node_reader(script):

@@ -20,7 +20,6 @@ import nats
 from pymongo import AsyncMongoClient, MongoClient
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
-
 from toa_outbox import AsyncInbox, Inbox, MissingId, sql
 
 ADDRESS, SOURCE, MONGODB, DATABASE = (os.environ[name] for name in ("ADDRESS", "SOURCE", "MONGODB", "DATABASE"))

@@ -5,7 +5,6 @@ from uuid import uuid4
 
 from bson import ObjectId
 from pymongo import MongoClient
-
 from toa_outbox import Outbox
 
 # As if the event carried the headers of the message that caused it.

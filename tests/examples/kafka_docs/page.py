@@ -60,7 +60,7 @@ class PageTest(unittest.TestCase):
 
     def blocks(self, page, language):
         text = self.localize((ROOT / page).read_text())
-        return re.findall(rf"^```{language}\n(.*?)^```", text, flags=re.S | re.M)
+        return re.findall(rf"^```{language}\n(.*?)^```", text, flags=re.DOTALL | re.MULTILINE)
 
     def copy_project(self, source):
         shutil.copytree(ROOT / source, self.project, ignore=shutil.ignore_patterns("target"), dirs_exist_ok=True)

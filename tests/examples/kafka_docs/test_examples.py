@@ -107,7 +107,9 @@ class ExampleTests:
             self.kill(self.service)
 
         for days in (29, 31):
-            self.database.query(f"INSERT INTO inbox VALUES ('age/{days}', extract(epoch FROM now()) * 1000 - {days * DAY_MS})")
+            self.database.query(
+                f"INSERT INTO inbox VALUES ('age/{days}', extract(epoch FROM now()) * 1000 - {days * DAY_MS})"
+            )
         self.start_service()
         self.assert_billed_once()
         aged = "SELECT message_key FROM inbox WHERE message_key LIKE 'age/%'"

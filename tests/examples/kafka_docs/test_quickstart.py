@@ -16,7 +16,7 @@ class QuickstartTest(PageTest):
 
         output = self.sh("trap 'cat relay.log >&2' EXIT\n" + "".join(steps))
 
-        records = re.findall(r"^\{.*\n", output, flags=re.M)
+        records = re.findall(r"^\{.*\n", output, flags=re.MULTILINE)
         self.assertEqual("".join(records), "".join(self.blocks(PAGE, "text")))
         # `list` shows the second event while Kafka is down.
         self.assertRegex(output, r"\tshop\.orders\t.*\tpaid\t7\t")

@@ -23,7 +23,7 @@ def snippets(heading):
     """Returns the code blocks of a section of the page."""
     page = (ROOT / "docs/guides/migration-tools.md").read_text()
     section = page.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return re.findall(r"^```\w+\n(.*?)^```", section, flags=re.S | re.M)
+    return re.findall(r"^```\w+\n(.*?)^```", section, flags=re.DOTALL | re.MULTILINE)
 
 
 class RecipeTest(unittest.TestCase):
@@ -66,6 +66,7 @@ class RecipeTest(unittest.TestCase):
             ["bash", "-ec", script.replace("--dialect postgres", f"--dialect {DIALECT}")],
             cwd=self.project,
             env=env,
+            check=False,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -91,8 +92,8 @@ class RecipeTest(unittest.TestCase):
 
     def deliver(self, count):
         """Runs a relay that may not change the schema. Returns its first `count` messages."""
-        command = "timeout 120 toa-outbox run --auto-migrate false --listen 127.0.0.1:0 --log-level warn".split()
-        with subprocess.Popen(command, cwd=self.project, env=self.env, stdout=subprocess.PIPE) as relay:
+        command = "timeout 120 toa-outbox run --auto-migrate false --listen 127.0.0.1:0 --log-level warn"
+        with subprocess.Popen(command.split(), cwd=self.project, env=self.env, stdout=subprocess.PIPE) as relay:
             messages = [json.loads(line) for line in islice(relay.stdout, count)]
             relay.terminate()
         return messages

@@ -145,7 +145,9 @@ class LiquibaseTest(SqlFileTests, RecipeTest):
     def liquibase(self, command):
         self.env["LIQUIBASE_ANALYTICS_ENABLED"] = "false"
         main = "liquibase.integration.commandline.LiquibaseCommandLine"
-        return self.sh(f"{JAVA} {main} {command} --changelog-file db/changelog/changelog.yaml --url '{self.jdbc_url()}'")
+        return self.sh(
+            f"{JAVA} {main} {command} --changelog-file db/changelog/changelog.yaml --url '{self.jdbc_url()}'"
+        )
 
     def roll_back_and_reapply(self):
         for command in ["rollback-count --count 1", "update"]:

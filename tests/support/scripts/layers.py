@@ -36,12 +36,8 @@ WITHOUT_SIDECAR = {"model", "store"}
 MAX_FILES = 20
 
 SOURCE = pathlib.Path(__file__).resolve().parents[3] / "src"
-COMMENT_OR_LITERAL = re.compile(
-    r"""//[^\n]*|\bb?r(#*)".*?"\1|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])'""", re.DOTALL
-)
-TEST_ITEM = re.compile(
-    r"^#\[cfg\((?:all\()?test\b.*\n(?:.*\buse [^;]+;|.*\{\n(?s:.*?)^\})", re.MULTILINE
-)
+COMMENT_OR_LITERAL = re.compile(r"""//[^\n]*|\bb?r(#*)".*?"\1|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])'""", re.DOTALL)
+TEST_ITEM = re.compile(r"^#\[cfg\((?:all\()?test\b.*\n(?:.*\buse [^;]+;|.*\{\n(?s:.*?)^\})", re.MULTILINE)
 USE = re.compile(r"\buse ([^;]+);")
 PATH = re.compile(r"(?<![\w:])(?<!pub\(in )\w+(?:::\w+)+")
 
@@ -49,6 +45,7 @@ PATH = re.compile(r"(?<![\w:])(?<!pub\(in )\w+(?:::\w+)+")
 def flatten(tree):
     """Yields the name that each leaf of a `use` tree binds, and its path."""
     groups, path = [()], ()
+    name = None
     for token, alias in re.findall(r"([\w*]+|[{},])(?: as (\w+))?", tree + ","):
         if token == "{":
             groups.append(path)
@@ -67,13 +64,9 @@ FILES = {file.relative_to(SOURCE).with_suffix("").parts: file for file in SOURCE
 CODE = {
     module: TEST_ITEM.sub("", COMMENT_OR_LITERAL.sub("", file.read_text()))
     for module, file in sorted(FILES.items())
-    if module[0] not in ("lib", "main")
-    and not any(part.endswith(("tests", "conformance")) for part in module)
+    if module[0] not in ("lib", "main") and not any(part.endswith(("tests", "conformance")) for part in module)
 }
-USES = {
-    module: [leaf for tree in USE.findall(code) for leaf in flatten(tree)]
-    for module, code in CODE.items()
-}
+USES = {module: [leaf for tree in USE.findall(code) for leaf in flatten(tree)] for module, code in CODE.items()}
 
 
 def resolve(module, path):
@@ -141,8 +134,7 @@ def check_files():
         if count > MAX_FILES:
             yield f"{folder.relative_to(SOURCE.parent)}: has more than {MAX_FILES} files"
     mongo, sql = (
-        {path.name for path in (SOURCE / "store" / backend).iterdir() if path.is_dir()}
-        for backend in ("mongo", "sql")
+        {path.name for path in (SOURCE / "store" / backend).iterdir() if path.is_dir()} for backend in ("mongo", "sql")
     )
     for name in sorted(mongo ^ sql):
         yield f"src/store: only one backend has the folder `{name}`"

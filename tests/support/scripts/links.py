@@ -12,12 +12,12 @@ PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
 
 
 def prose(page):
-    return re.sub(r"```.*?```", "", page.read_text(), flags=re.S)
+    return re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
 
 
 def anchors(page):
     """Returns the anchors that GitHub generates for the page's headings."""
-    headings = re.findall(r"^#+ (.+)$", prose(page), flags=re.M)
+    headings = re.findall(r"^#+ (.+)$", prose(page), flags=re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 

@@ -128,6 +128,7 @@ function testContract({ name, open, isSync = false, canOvertake = false, unguard
     /** Returns the handles of a transaction that committed and of one that rolled back, both unused. */
     async function endedHandles() {
       const handles = []
+      // eslint-disable-next-line require-yield -- transaction bodies must be generators
       const keep = function* (tx) {
         handles.push(tx)
       }
@@ -152,6 +153,7 @@ function testContract({ name, open, isSync = false, canOvertake = false, unguard
     test('the handle of a nested transaction is refused after its rollback', { skip: unguarded.includes('outer') }, async () => {
       await transaction(function* (tx) {
         let ended
+        // eslint-disable-next-line require-yield -- transaction bodies must be generators
         yield* errorOf(() => nested(tx, function* (inner) {
           ended = inner
           throw failure

@@ -178,7 +178,7 @@ for (const [options, setup] of ENCODINGS) {
     const [text, similar] = ['Привет🙂é', 'Привет🙃é']
     const event = { name: text, payload: text, key: text, headers: { [text]: text }, id: text }
     for (const statement of [setup, 'BEGIN']) await db.query(statement)
-    for (const _ of [1, 2]) await emit(db, event, { integrity: true })
+    for (let n = 0; n < 2; n++) await emit(db, event, { integrity: true })
     for (const field of ['name', 'payload', 'key']) await assert.rejects(emit(db, { ...event, [field]: similar }), IdTaken)
     await emit(db, { ...event, id: similar, notBefore: inSeconds(1000) })
     assert.equal(await cancel(db, similar), 'cancelled')

@@ -38,7 +38,9 @@ def record_id(consumer: str, message: Any) -> str:
         raise ValueError('The consumer name must be a non-empty string without "/", such as "billing".')
     row, label, component = _identity(message)
     if not row or not isinstance(row, str):
-        location = "message_id in RabbitMQ, toa-row in Kafka and NATS, row in a webhook, id in the body of a Toa message"
+        location = (
+            "message_id in RabbitMQ, toa-row in Kafka and NATS, row in a webhook, id in the body of a Toa message"
+        )
         raise _missing_id(consumer, "id", location)
     if not _is_id_segment(label):
         raise _missing_id(consumer, "label", "type in RabbitMQ, toa-label in Kafka and NATS, label in a webhook")

@@ -338,9 +338,7 @@ class AsyncOutbox:
 def _outbox_name(collection: str, outbox: str | None) -> str:
     # Otherwise a Collection argument would silently create an outbox named after its repr.
     if not isinstance(collection, str):
-        raise TypeError(
-            f'Outbox.open expects a collection name, such as "orders", but it is {describe(collection)}.'
-        )
+        raise TypeError(f'Outbox.open expects a collection name, such as "orders", but it is {describe(collection)}.')
     return outbox or f"{collection}_outbox"
 
 
