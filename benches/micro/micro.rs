@@ -8,7 +8,7 @@
 //! ```
 
 #[expect(dead_code, reason = "one event is enough here")]
-#[path = "bench/workload.rs"]
+#[path = "../bench/workload.rs"]
 mod workload;
 
 use std::{collections::BTreeMap, env, fs, path::Path, process::Command};
@@ -22,7 +22,7 @@ const ROUNDS: u64 = 5000;
 /// Stores the counts of the previous run, which serve as the baseline.
 const REPORT: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/target/bench/instructions.json"
+    "/../../target/bench/instructions.json"
 );
 
 fn main() {
