@@ -14,11 +14,8 @@ ulimit -Sn hard
 # Use a small cache, because tests run many servers at once.
 [[ $* == *wiredTigerCacheSizeGB* ]] || set -- --wiredTigerCacheSizeGB 0.5 "$@"
 
-# Enable fail points, speed up the TTL monitor and shutdown, and write nothing outside DATA.
+# Write nothing outside DATA.
 exec "$prefix/bin/mongod" \
     --dbpath "$data" --port "$port" --bind_ip 127.0.0.1 --nounixsocket \
-    --setParameter enableTestCommands=1 \
-    --setParameter ttlMonitorSleepSecs=1 \
-    --setParameter shutdownTimeoutMillisForSignaledShutdown=100 \
     --setParameter diagnosticDataCollectionEnabled=false \
     "$@"

@@ -26,6 +26,12 @@ package() {
     missing+=("$1: use your package manager (Debian: apt install $2)")
 }
 
+needs_conda() {
+    has micromamba || has mamba || has conda || missing+=(
+        'micromamba, mamba or conda, to download the test servers (needs no root):
+    https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html')
+}
+
 if [[ " $* " =~ \ (rust|servers)\  ]]; then
     has cc || package 'a C compiler' build-essential
 fi
@@ -37,16 +43,15 @@ for group in "$@"; do
         has_version cargo "$minimum" || missing+=("Rust $minimum or later: https://rustup.rs")
         ;;
     conda)
-        has micromamba || has mamba || has conda || missing+=(
-            'micromamba, mamba or conda, to download the test servers (needs no root):
-    https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html')
+        needs_conda
         ;;
     servers)
-        if [[ $OSTYPE != linux* ]]; then
-            missing+=('Linux: the test servers run nowhere else, but the demo can use Docker')
-        elif ! has setsid || ! has setpriv; then
-            package 'setsid and setpriv' util-linux
+        if [[ $(uname -s) != Linux ]]; then
+            missing+=('Linux: the test servers run nowhere else, except in Docker')
+            continue
         fi
+        { has setsid && has setpriv; } || package 'setsid and setpriv' util-linux
+        [[ -f .servers/current/.installed ]] || needs_conda
         [[ $PWD != *[[:space:]]* ]] ||
             missing+=('a path without spaces, which the Erlang start scripts need: move this checkout')
         ;;

@@ -23,6 +23,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Enables fail points, and speeds up the TTL monitor and the shutdown.
+const TEST_PARAMETERS: [&str; 3] = [
+    "--setParameter=enableTestCommands=1",
+    "--setParameter=ttlMonitorSleepSecs=1",
+    "--setParameter=shutdownTimeoutMillisForSignaledShutdown=100",
+];
+
 /// One server: a standalone, a member of a [`ReplicaSet`](crate::ReplicaSet), or a `mongos`.
 #[derive(Serialize, Deserialize)]
 pub struct Mongo {
@@ -147,7 +154,8 @@ impl Mongo {
 
         let port = ports::allocate(1);
         let mut command = Command::new(child_process::script_path("mongod.sh"));
-        command.arg(data).arg(port.to_string()).args(args);
+        command.arg(data).arg(port.to_string());
+        command.args(TEST_PARAMETERS).args(args);
 
         Self {
             process: ChildProcess::spawn(dir, command).await,

@@ -23,7 +23,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .init();
     match std::env::args().nth(1).as_deref() {
         Some("service") => run_service().await,
-        _ => demo::run().await,
+        Some(control) => demo::run(control.to_owned()).await,
+        None => Err("start this example with `make demo`".into()),
     }
 }
 

@@ -14,7 +14,6 @@ use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
 use lapin::{options::*, types::FieldTable};
 use mongodb::Collection;
-use test_support::{Rabbit, ReplicaSet};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::{Child, Command},
@@ -53,13 +52,15 @@ struct Stats {
     arrived: HashMap<(String, i64), i64>,
 }
 
-pub async fn run() -> Result<(), BoxError> {
+/// Runs the demo. `control` is a program that takes the argument `stop-broker` or `start-broker`.
+pub async fn run(control: String) -> Result<(), BoxError> {
+    let servers = Servers::from_env(control)?;
+
     let bar = ProgressBar::new(CHANGES);
     let style = "{elapsed:>4} [{bar:40}] {pos}/{len} delivered  {msg}";
     bar.set_style(ProgressStyle::with_template(style)?);
     bar.enable_steady_tick(Duration::from_millis(200));
-    bar.set_message("starting MongoDB and RabbitMQ");
-    let servers = Servers::start().await;
+
     let rows = servers.reset_outbox().await?;
     let stats = Arc::new(Mutex::new(Stats::default()));
     bind(&servers.amqp).await?;
@@ -76,9 +77,9 @@ pub async fn run() -> Result<(), BoxError> {
     wait_for_commits(&rows, CHANGES * 2 / 3).await?;
 
     bar.set_message("broker stopped");
-    servers.stop_broker().await?;
+    servers.control("stop-broker").await?;
     tokio::time::sleep(OUTAGE).await;
-    servers.start_broker().await?;
+    servers.control("start-broker").await?;
     let (restarted, backlog) = (Instant::now(), committed_ids(&rows).await?);
     bar.set_message("broker restarted");
     wait_for_delivery(&stats, &backlog).await;
@@ -99,45 +100,26 @@ pub async fn run() -> Result<(), BoxError> {
     report(&stats, &row_ids, healthy_until, recovery)
 }
 
-/// The servers given in the environment (Docker Compose), or else temporary local ones.
 struct Servers {
     mongodb: String,
     amqp: String,
-    local: Option<(ReplicaSet, Rabbit)>,
+    control: String,
 }
 
 impl Servers {
-    async fn start() -> Self {
-        let env = |name| std::env::var(name).ok();
-        match (env("TOA_OUTBOX_MONGODB"), env("TOA_OUTBOX_AMQP")) {
-            (Some(mongodb), Some(amqp)) => Self {
-                mongodb,
-                amqp,
-                local: None,
-            },
-            _ => {
-                let (mongo, rabbit) = tokio::join!(ReplicaSet::start(1), Rabbit::start());
-                Self {
-                    mongodb: mongo.uri(),
-                    amqp: rabbit.uri(),
-                    local: Some((mongo, rabbit)),
-                }
-            }
-        }
+    fn from_env(control: String) -> Result<Self, BoxError> {
+        let read = |name| std::env::var(name).map_err(|_| format!("{name} is not set"));
+        Ok(Self {
+            mongodb: read("TOA_OUTBOX_MONGODB")?,
+            amqp: read("TOA_OUTBOX_AMQP")?,
+            control,
+        })
     }
 
-    async fn stop_broker(&self) -> Result<(), BoxError> {
-        match &self.local {
-            Some((_, rabbit)) => rabbit.stop().await,
-            None => compose("stop").await?,
-        }
-        Ok(())
-    }
-
-    async fn start_broker(&self) -> Result<(), BoxError> {
-        match &self.local {
-            Some((_, rabbit)) => rabbit.restart().await,
-            None => compose("start").await?,
+    async fn control(&self, action: &str) -> Result<(), BoxError> {
+        let status = Command::new(&self.control).arg(action).status().await?;
+        if !status.success() {
+            return Err(format!("`{} {action}` failed: {status}", self.control).into());
         }
         Ok(())
     }
@@ -168,17 +150,6 @@ impl Servers {
         tokio::spawn(record_commits(stdout, stats.clone()));
         Ok(service)
     }
-}
-
-async fn compose(command: &str) -> Result<(), BoxError> {
-    let status = Command::new("docker")
-        .args(["compose", command, "rabbitmq"])
-        .status()
-        .await?;
-    status
-        .success()
-        .then_some(())
-        .ok_or_else(|| format!("docker compose {command} failed").into())
 }
 
 /// Records the commits that the service prints.
